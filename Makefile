@@ -186,7 +186,7 @@ soak: build
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
 	@$(STEP) licences tools/deny.sh
 	@$(STEP) fuzz tests/fuzz/run.sh 300
-	@$(STEP) seeds env KOS_SEEDS=10000 $(TEST) --lib --test suite -- lease:: leases::times
+	@$(STEP) seeds env KOS_SEEDS=10000 $(TEST) --lib --test suite -- lease:: leases::ttls
 	@$(STEP) seeds-record env KOS_SEEDS=20000 $(TEST) --test suite -- cluster::no_seed
 	@$(STEP) seeds-driver env KOS_SEEDS=200 $(TEST) --test simulation -- seeded
 	@$(STEP) cuts env KOS_CUTS=50 $(TEST) --test power
@@ -198,7 +198,7 @@ soak: build
 	@$(STEP) firsts env KOS_FIRSTS=200 $(TEST) --test cli each_machine
 	@$(STEP) machines $(TEST) --test cli -- --ignored --test-threads 1 soak
 	@$(STEP) memory env KOS_SCALE=5 $(TEST) --test node footprint::
-	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- --skip inplace --skip fstab
+	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- --skip passthrough:: --skip fstab
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
 	@$(STEP) million env KOS_ENTRIES=1000000 $(TEST) --test node limits::
 	@$(STEP) chaos $(CHAOS) --minutes 30

@@ -10,15 +10,17 @@ use std::process::{Child, Command, Stdio};
 
 use kos_tests::binary;
 
-use crate::work::{COPY, Kind, OF_CLUSTERS, Place, Work};
-use crate::{RAM_BYTES, ROUNDS, Sample, cpu_each, cpu_of, is_wanted, keep_in_memory, measure, rate, unit};
+use crate::work::{CLUSTER_WORKLOADS, ResultKind, TCP_BASELINE, Workload, WorkloadTarget};
+use crate::{
+    RAM_BYTES, ROUNDS, Sample, cpu_per_unit, cpu_seconds, create_memory_dir, is_selected, measure, rate, unit,
+};
 
 /// A cluster started by `kos up`, with its data directories on tmpfs.
-pub(crate) struct Cluster {
+pub(crate) struct BenchCluster {
     root: PathBuf,
     pub(crate) pids: Vec<u32>,
     /// The mount points of the network mounts that simulate other machines.
-    far: Vec<PathBuf>,
+    remote_mount: Vec<PathBuf>,
     /// The tmpfs mounts that simulate a separate disk for each node.
     disks: Vec<PathBuf>,
     /// The name prefix of the nodes' network namespaces, and the host's address on their network. `None` if
@@ -26,18 +28,18 @@ pub(crate) struct Cluster {
     networks: Option<(String, Ipv4Addr)>,
 }
 
-impl Cluster {
+impl BenchCluster {
     pub(crate) fn start(nodes: u32) -> Self {
         let cluster = Self::empty(&nodes.to_string()).up(nodes);
-        keep_in_memory(&cluster.dir());
+        create_memory_dir(&cluster.dir());
         cluster
     }
 
     /// Starts a cluster in which every node except node 1 has its own network namespace. A veth link connects
     /// each namespace to the host, which routes between them.
-    pub(crate) fn apart(nodes: u32) -> Self {
+    pub(crate) fn in_network_namespaces(nodes: u32) -> Self {
         let mut cluster = Self::empty("apart").up_with(nodes, &["--netns"]);
-        keep_in_memory(&cluster.dir());
+        create_memory_dir(&cluster.dir());
         // Parse a line such as `node 2 up (247.1.2.2:7661, pid 7)`.
         let status = cluster.kos(&["status"]);
         let found = status.split("(247.").nth(1).and_then(|rest| rest.split(':').next());
@@ -47,29 +49,29 @@ impl Cluster {
         for node in 2..=nodes {
             let forwards = format!("/proc/sys/net/ipv4/conf/{name}{node}/forwarding");
             fs::write(forwards, "1").expect("forwarding");
-            let (space, all) = (format!("{name}{node}"), format!("{first}.{a}.{b}.0/24"));
-            run("ip", &["-n", &space, "route", "add", &all, "via", &own.to_string()]);
+            let (namespace, all) = (format!("{name}{node}"), format!("{first}.{a}.{b}.0/24"));
+            run("ip", &["-n", &namespace, "route", "add", &all, "via", &own.to_string()]);
         }
         cluster.networks = Some((name, own));
         cluster
     }
 
     /// Limits a node's bandwidth to `rate` in both directions.
-    pub(crate) fn limit(&self, node: u32, rate: &str) {
-        let cable = self.cable(node).expect("a network of its own");
+    pub(crate) fn limit_bandwidth(&self, node: u32, rate: &str) {
+        let link = self.link_name(node).expect("a network of its own");
         let limit = ["root", "tbf", "rate", rate, "burst", "256kb", "latency", "50ms"];
-        run("tc", &[&["qdisc", "replace", "dev", &cable][..], &limit].concat());
-        run("tc", &[&["-n", &cable, "qdisc", "replace", "dev", "eth0"][..], &limit].concat());
+        run("tc", &[&["qdisc", "replace", "dev", &link][..], &limit].concat());
+        run("tc", &[&["-n", &link, "qdisc", "replace", "dev", "eth0"][..], &limit].concat());
     }
 
     /// Returns the name of a node's veth link, which is also the name of its network namespace.
-    pub(crate) fn cable(&self, node: u32) -> Option<String> {
+    pub(crate) fn link_name(&self, node: u32) -> Option<String> {
         self.networks.as_ref().map(|(name, _)| format!("{name}{node}"))
     }
 
     /// Starts a cluster with replicated metadata, as on several machines. Each node gets its own filesystem,
     /// so that the leader places a replica there.
-    fn with_copies(nodes: u32) -> Self {
+    fn with_replicas(nodes: u32) -> Self {
         let mut cluster = Self::empty("copies").up(1);
         cluster.kos(&["down"]);
         for node in 2..=nodes {
@@ -80,19 +82,19 @@ impl Cluster {
             cluster.disks.push(disk);
         }
         let cluster = cluster.up(nodes);
-        let copies = || {
+        let has_replicas = || {
             let events = fs::read_to_string(cluster.root.join("mnt/sys/events")).expect("events");
             events.matches("now has an up-to-date metadata").count() >= cluster.disks.len()
         };
-        kos_tests::wait_for("metadata replicas", copies);
-        keep_in_memory(&cluster.dir());
+        kos_tests::wait_for("metadata replicas", has_replicas);
+        create_memory_dir(&cluster.dir());
         cluster
     }
 
     fn empty(name: &str) -> Self {
         let root = PathBuf::from(format!("/dev/shm/kos-bench-{}-{name}", std::process::id()));
         fs::create_dir(&root).expect("tmpfs at /dev/shm");
-        Self { root, pids: Vec::new(), far: Vec::new(), disks: Vec::new(), networks: None }
+        Self { root, pids: Vec::new(), remote_mount: Vec::new(), disks: Vec::new(), networks: None }
     }
 
     fn up(self, nodes: u32) -> Self {
@@ -127,12 +129,12 @@ impl Cluster {
 
     /// Mounts the cluster over the network with the identity of `node`. Returns the mount point and the PID
     /// of the mount process.
-    pub(crate) fn far(&mut self, addr: &str, node: u32) -> (PathBuf, u32) {
+    pub(crate) fn remote_mount(&mut self, addr: &str, node: u32) -> (PathBuf, u32) {
         let dir = self.root.join(format!("far-{node}"));
         fs::create_dir(&dir).expect("mkdir");
         let state = if node == 1 { "state".to_owned() } else { format!("state/nodes/{node}") };
         let state = format!("state={}", self.root.join(state).display());
-        let mut mount = match self.cable(node) {
+        let mut mount = match self.link_name(node) {
             Some(name) => {
                 let mut there = Command::new("nsenter");
                 there.arg(format!("--net=/run/netns/{name}")).arg(binary("mount-kosfs"));
@@ -142,7 +144,7 @@ impl Cluster {
         };
         let mounted = mount.arg(addr).arg(&dir).args(["-o", &state]).status().expect("mount");
         assert!(mounted.success(), "{addr} is not mounted");
-        self.far.push(dir.clone());
+        self.remote_mount.push(dir.clone());
         let words = ["-f", "--", "--serve"].map(str::to_owned);
         let found = Command::new("pgrep").args(words).output().expect("pgrep").stdout;
         let serves = |pid: &u32| {
@@ -168,9 +170,9 @@ fn run(program: &str, arguments: &[&str]) {
     assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-impl Drop for Cluster {
+impl Drop for BenchCluster {
     fn drop(&mut self) {
-        for dir in &self.far {
+        for dir in &self.remote_mount {
             assert!(Command::new("umount").arg(dir).status().expect("umount").success());
         }
         if !self.disks.is_empty() {
@@ -198,18 +200,18 @@ impl Gluster {
             .stderr(Stdio::null())
             .spawn()
             .expect("a script");
-        let mut said = String::new();
-        BufReader::new(process.stdout.take().expect("stdout")).read_line(&mut said).expect("a line");
-        if said.is_empty() {
+        let mut line = String::new();
+        BufReader::new(process.stdout.take().expect("stdout")).read_line(&mut line).expect("a line");
+        if line.is_empty() {
             process.wait().expect("a script");
             return None;
         }
-        let space = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/net")).ok();
-        let own = space(&process.id().to_string());
+        let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/net")).ok();
+        let own = namespace(&process.id().to_string());
         let names = fs::read_dir("/proc")
             .expect("/proc")
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        let pids = names.filter(|name| space(name) == own).filter_map(|name| name.parse().ok()).collect();
+        let pids = names.filter(|name| namespace(name) == own).filter_map(|name| name.parse().ok()).collect();
         Some(Self { process, pids })
     }
 
@@ -227,16 +229,16 @@ impl Drop for Gluster {
 }
 
 /// Measures a workload in `dir`. `pids` are the processes that serve that directory.
-fn of(work: &Work, dir: &Path, pids: &[u32]) -> Sample {
-    measure(work, &Place { dir, percent: 100 }, pids)
+fn measure_in(work: &Workload, dir: &Path, pids: &[u32]) -> Sample {
+    measure(work, &WorkloadTarget { dir, percent: 100 }, pids)
 }
 
 pub(crate) fn table() {
-    if !is_wanted("cluster") {
+    if !is_selected("cluster") {
         return;
     }
     let gluster = Gluster::start();
-    let (six, one) = (Cluster::start(6), Cluster::start(1));
+    let (six, one) = (BenchCluster::start(6), BenchCluster::start(1));
     println!("\n### A cluster of six nodes beside GlusterFS, dispersed 4+2\n");
     if gluster.is_none() {
         println!("GlusterFS is left out: it is not installed (apt-get install glusterfs-server).\n");
@@ -245,65 +247,67 @@ pub(crate) fn table() {
         "| path | six nodes | GlusterFS | ratio | one node | over TCP | CPU, s/GiB: six, one, GlusterFS, TCP |"
     );
     println!("|---|---|---|---|---|---|---|");
-    let copy = of(&COPY, Path::new(""), &[]);
+    let copy = measure_in(&TCP_BASELINE, Path::new(""), &[]);
     let mut created = None;
-    for work in &OF_CLUSTERS {
-        let other = gluster.as_ref().map(|gluster| of(work, &gluster.dir(), &gluster.pids));
-        let (ours, alone) = (of(work, &six.dir(), &six.pids), of(work, &one.dir(), &one.pids));
+    for work in &CLUSTER_WORKLOADS {
+        let other = gluster.as_ref().map(|gluster| measure_in(work, &gluster.dir(), &gluster.pids));
+        let (ours, standalone) =
+            (measure_in(work, &six.dir(), &six.pids), measure_in(work, &one.dir(), &one.pids));
         let (unit, speed) = unit(work);
         let text = |sample| format!("{:.0}", rate(work, sample));
         let (theirs, ratio) = other.map_or_else(
             || ("-".to_owned(), "-".to_owned()),
             |other| (text(other), format!("{:.2}", speed(rate(work, ours), rate(work, other)))),
         );
-        if matches!(work.kind, Kind::Operations) {
+        if matches!(work.kind, ResultKind::Operations) {
             created = other;
         }
-        let is_copied = matches!(work.kind, Kind::Bytes);
+        let is_copied = matches!(work.kind, ResultKind::Bytes);
         let copied = if is_copied { text(copy) } else { "-".to_owned() };
-        let spent = [Some(ours), Some(alone), other, is_copied.then_some(copy)];
+        let spent = [Some(ours), Some(standalone), other, is_copied.then_some(copy)];
         let spent =
-            spent.map(|sample| sample.map_or_else(|| "-".to_owned(), |sample| cpu_each(work, sample)));
+            spent.map(|sample| sample.map_or_else(|| "-".to_owned(), |sample| cpu_per_unit(work, sample)));
         println!(
             "| {}, {unit} | {} | {theirs} | {ratio} | {} | {copied} | {} |",
             work.name,
             text(ours),
-            text(alone),
+            text(standalone),
             spent.join(", ")
         );
     }
-    from_another_machine(six);
-    with_copies(created);
+    remote_mount_table(six);
+    with_replicas(created);
 }
 
 /// Measures the cost of replicating the metadata. `created` is GlusterFS's result for the same file-creation
 /// workload.
-fn with_copies(created: Option<Sample>) {
-    let cluster = Cluster::with_copies(3);
+fn with_replicas(created: Option<Sample>) {
+    let cluster = BenchCluster::with_replicas(3);
     println!("\n### Three nodes that all have the metadata\n");
     println!("| path | /s | beside GlusterFS | CPU |\n|---|---|---|---|");
-    for work in OF_CLUSTERS.iter().filter(|work| matches!(work.kind, Kind::Operations)) {
-        let sample = of(work, &cluster.dir(), &cluster.pids);
+    for work in CLUSTER_WORKLOADS.iter().filter(|work| matches!(work.kind, ResultKind::Operations)) {
+        let sample = measure_in(work, &cluster.dir(), &cluster.pids);
         let ratio = created.map(|other| format!("{:.1}", rate(work, sample) / rate(work, other)));
         let (name, ratio) = (work.name, ratio.unwrap_or_else(|| "-".to_owned()));
-        println!("| {name} | {:.0} | {ratio} | {} |", rate(work, sample), cpu_each(work, sample));
+        println!("| {name} | {:.0} | {ratio} | {} |", rate(work, sample), cpu_per_unit(work, sample));
     }
 }
 
 /// Measures the throughput of a network mount, and how much of the CPU time is spent by the leader.
-fn from_another_machine(mut cluster: Cluster) {
+fn remote_mount_table(mut cluster: BenchCluster) {
     let addr = cluster.listen();
-    let (mount, pid) = cluster.far(&addr, 1);
+    let (mount, pid) = cluster.remote_mount(&addr, 1);
     println!("\n### The same six nodes, mounted as from another machine\n");
     println!("| path | MB/s | CPU, s/GiB: all, the leader |\n|---|---|---|");
     let status = cluster.kos(&["status", "--json"]);
     let first = status.split_once("\"leader_pid\":").and_then(|(_, rest)| rest.split([',', '}']).next());
     let first: u32 = first.and_then(|pid| pid.trim().parse().ok()).expect("the leader's pid");
     let pids = [&cluster.pids[1..], &[first, pid]].concat();
-    for work in OF_CLUSTERS.iter().filter(|work| matches!(work.kind, Kind::Bytes)) {
-        let before = cpu_of(first);
-        let sample = of(work, &mount.join("mem/bench"), &pids);
-        let own = (cpu_of(first) - before) / ROUNDS as f64 / (work.amount)() as f64 * (1_u64 << 30) as f64;
-        println!("| {} | {:.0} | {}, {own:.2} |", work.name, rate(work, sample), cpu_each(work, sample));
+    for work in CLUSTER_WORKLOADS.iter().filter(|work| matches!(work.kind, ResultKind::Bytes)) {
+        let before = cpu_seconds(first);
+        let sample = measure_in(work, &mount.join("mem/bench"), &pids);
+        let own =
+            (cpu_seconds(first) - before) / ROUNDS as f64 / (work.amount)() as f64 * (1_u64 << 30) as f64;
+        println!("| {} | {:.0} | {}, {own:.2} |", work.name, rate(work, sample), cpu_per_unit(work, sample));
     }
 }

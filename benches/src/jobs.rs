@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use kos_tests::{Daemon, binary};
 
 use crate::work::{SCALE, seal};
-use crate::{RAM_BYTES, is_wanted};
+use crate::{RAM_BYTES, is_selected};
 
 /// The number of no-op programs in a throughput run.
 const PROGRAMS: u64 = 1000;
@@ -21,7 +21,7 @@ const BATCHED: u64 = 100_000;
 const BATCH: u64 = 5000;
 /// A no-op WebAssembly module: `(module (memory (export "memory") 17) (func (export "_start")))`. 17 pages is
 /// the initial memory of a Rust program.
-const NOTHING: &[u8] = b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x05\x03\x01\0\x11\
+const NOOP_WASM: &[u8] = b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x05\x03\x01\0\x11\
     \x07\x13\x02\x06memory\x02\0\x06_start\0\0\x0a\x04\x01\x02\0\x0b";
 /// The number of jobs that are run in sequence to measure the time to the first byte of output.
 const JOBS: u64 = 100;
@@ -29,7 +29,7 @@ const JOBS: u64 = 100;
 const LISTED: u64 = 5000;
 const LIGHT: &str = "sandbox = \"light\"";
 /// The interval at which a job's output is polled for its first byte.
-const LOOK: Duration = Duration::from_micros(100);
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 fn wait(jobs: &Path, name: &str) {
     let exit = fs::read_to_string(jobs.join("by-name").join(name).join("wait")).expect("wait");
@@ -43,7 +43,7 @@ fn to_first_byte(mut begin: impl FnMut(u64) -> File) -> Duration {
             let start = Instant::now();
             let mut output = begin(n);
             while output.read(&mut [0]).expect("read") == 0 {
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_INTERVAL);
             }
             start.elapsed()
         })
@@ -104,8 +104,9 @@ fn xargs(count: u64) -> f64 {
 
 /// Measures task-spooler in programs per second. Returns `None` if it is not installed.
 fn spooler() -> Option<f64> {
-    let is_there = Command::new("tsp").arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
-    is_there.then(|| {
+    let is_installed =
+        Command::new("tsp").arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
+    is_installed.then(|| {
         let script = "export TS_SOCKET=$(mktemp -u) TS_MAXFINISHED=10; tsp -S $(nproc)\n\
                       for _ in $(seq $1); do tsp -n true; done; tsp -w; tsp -K";
         rate(PROGRAMS, |count| shell(script, count))
@@ -119,13 +120,13 @@ fn peer(script: &str, count: u64) -> Option<Vec<f64>> {
     let program = kos_tests::repository().join("benches/peers").join(words.next()?);
     let output = Command::new(program).args(words).arg(count.to_string()).stderr(Stdio::null()).output();
     let output = output.expect("a script");
-    let said = String::from_utf8_lossy(&output.stdout);
-    let rates = said.split_whitespace().map(|rate| rate.parse().ok()).collect::<Option<Vec<_>>>()?;
+    let printed = String::from_utf8_lossy(&output.stdout);
+    let rates = printed.split_whitespace().map(|rate| rate.parse().ok()).collect::<Option<Vec<_>>>()?;
     Some(rates).filter(|rates| output.status.success() && !rates.is_empty())
 }
 
 /// Measures array jobs with many short tasks.
-fn large(daemon: &Daemon) {
+fn large_arrays(daemon: &Daemon) {
     let jobs = daemon.mount().join("jobs");
     let reference = xargs(TASKS);
     let row = |what: &str, by: &str, rate: f64| {
@@ -135,14 +136,14 @@ fn large(daemon: &Daemon) {
     row(&programs, "xargs", reference);
     row(&programs, "an array, light sandbox", array(&jobs, TASKS, "true", LIGHT));
     let module = daemon.mem().join("nothing.wasm");
-    fs::write(&module, NOTHING).expect("a module");
+    fs::write(&module, NOOP_WASM).expect("a module");
     let batch = format!("batch = {}", (BATCH / *SCALE).max(1));
     let rate = array(&jobs, BATCHED, &module.to_string_lossy(), &batch);
     row(&format!("{BATCHED} tasks in wasm that do nothing"), &format!("an array, {BATCH} a process"), rate);
 }
 
 /// Measures `kos ps` on a separate node that has many pending jobs.
-fn listed() {
+fn list_pending_jobs() {
     let (daemon, count) = (Daemon::start(), (LISTED / *SCALE).max(1));
     for n in 0..count {
         let job = daemon.mount().join(format!("jobs/waits-{n}"));
@@ -150,9 +151,9 @@ fn listed() {
     }
     let mut took = [(); 5].map(|()| {
         let (start, mut ps) = (Instant::now(), Command::new(binary("kos")));
-        let said =
+        let printed =
             ps.args(["ps", "-n", &count.to_string(), "--mount"]).arg(daemon.mount()).output().expect("kos");
-        assert!(said.status.success(), "{said:?}");
+        assert!(printed.status.success(), "{printed:?}");
         start.elapsed()
     });
     took.sort_unstable();
@@ -161,7 +162,7 @@ fn listed() {
 
 /// Measures how long a job takes to map a 1 GiB file that the previous job wrote, compared with a file in
 /// `/dev/shm`.
-fn handed_on(daemon: &Daemon) {
+fn map_previous_output(daemon: &Daemon) {
     // The script maps the file, reads its first, middle and last byte, and prints the elapsed milliseconds.
     let map = "import mmap, sys, time\n\
                start = time.perf_counter()\n\
@@ -228,7 +229,7 @@ fn tiles(daemon: &Daemon) {
 }
 
 pub(crate) fn run() {
-    if !is_wanted("programs") {
+    if !is_selected("programs") {
         return;
     }
     let daemon = Daemon::with_ram(RAM_BYTES);
@@ -269,8 +270,8 @@ pub(crate) fn run() {
             _ => println!("| programs that do nothing | {name} | not installed | |"),
         }
     }
-    large(&daemon);
-    listed();
-    handed_on(&daemon);
+    large_arrays(&daemon);
+    list_pending_jobs();
+    map_previous_output(&daemon);
     tiles(&daemon);
 }

@@ -5,15 +5,15 @@
 //! standalone node. The other modules cover clusters, mount caches, the sealed cache, metadata throughput,
 //! FUSE backends, recovery and jobs.
 
-mod again;
-mod back;
+mod backends;
 mod bindfs;
-mod changes;
+mod caching;
 mod cluster;
+mod job_locality;
 mod jobs;
-mod jobs_near;
-mod near;
-mod sessions;
+mod metadata;
+mod recovery;
+mod sealed_cache;
 mod work;
 
 use std::fs;
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use bindfs::Bindfs;
 use kos_tests::Daemon;
-use work::{Kind, Place, WORKS, Work};
+use work::{ResultKind, WORKLOADS, Workload, WorkloadTarget};
 
 /// Memory tier of the benchmark's node.
 const RAM_BYTES: u64 = 3 << 30;
@@ -43,7 +43,7 @@ struct Sample {
 }
 
 /// Returns a process's peak resident memory in bytes since the previous call, and resets the peak.
-fn peak_of(pid: u32) -> u64 {
+fn take_peak_memory(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let kib = peak.and_then(|peak| peak.trim().strip_suffix(" kB")).and_then(|kib| kib.parse::<u64>().ok());
@@ -54,7 +54,7 @@ fn peak_of(pid: u32) -> u64 {
 }
 
 /// Returns the user and system CPU time of a process, in seconds.
-fn cpu_of(pid: u32) -> f64 {
+fn cpu_seconds(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     // `utime` and `stime` are fields 14 and 15 in proc(5). `fields` starts at field 3, after the command
@@ -63,19 +63,19 @@ fn cpu_of(pid: u32) -> f64 {
     (ticks(11) + ticks(12)) / TICKS_PER_SECOND
 }
 
-fn measure(work: &Work, place: &Place<'_>, daemons: &[u32]) -> Sample {
-    let cpu = || daemons.iter().chain(&[std::process::id()]).map(|&pid| cpu_of(pid)).sum::<f64>();
-    let peak = || daemons.iter().map(|&pid| peak_of(pid)).sum();
+fn measure(work: &Workload, target: &WorkloadTarget<'_>, daemons: &[u32]) -> Sample {
+    let cpu = || daemons.iter().chain(&[std::process::id()]).map(|&pid| cpu_seconds(pid)).sum::<f64>();
+    let peak = || daemons.iter().map(|&pid| take_peak_memory(pid)).sum();
     let mut best: Option<Sample> = None;
     let mut memory = 0;
     let _: u64 = peak();
     for _ in 0..ROUNDS {
-        (work.prepare)(place);
+        (work.prepare)(target);
         if work.cold {
             drop_caches();
         }
         let (start, before) = (Instant::now(), cpu());
-        let counts = (work.run)(place);
+        let counts = (work.run)(target);
         let sample =
             Sample { elapsed: counts.unwrap_or_else(|| start.elapsed()), cpu: cpu() - before, memory: 0 };
         memory = memory.max(peak());
@@ -94,84 +94,87 @@ fn drop_caches() {
 }
 
 /// Converts a sample to the workload's unit: MB/s, operations per second or microseconds.
-fn rate(work: &Work, sample: Sample) -> f64 {
+fn rate(work: &Workload, sample: Sample) -> f64 {
     let seconds = sample.elapsed.as_secs_f64().max(1e-9);
     match work.kind {
-        Kind::Bytes => (work.amount)() as f64 / seconds / 1e6,
-        Kind::Operations => (work.amount)() as f64 / seconds,
-        Kind::Latency => seconds * 1e6,
+        ResultKind::Bytes => (work.amount)() as f64 / seconds / 1e6,
+        ResultKind::Operations => (work.amount)() as f64 / seconds,
+        ResultKind::Latency => seconds * 1e6,
     }
 }
 
 /// Formats the CPU cost as seconds per GiB or as microseconds per operation.
-fn cpu_each(work: &Work, sample: Sample) -> String {
+fn cpu_per_unit(work: &Workload, sample: Sample) -> String {
     let each = sample.cpu / (work.amount)() as f64;
     match work.kind {
-        Kind::Bytes => format!("{:.2}", each * (1_u64 << 30) as f64),
-        Kind::Operations => format!("{:.0} us", each * 1e6),
-        Kind::Latency => "-".to_owned(),
+        ResultKind::Bytes => format!("{:.2}", each * (1_u64 << 30) as f64),
+        ResultKind::Operations => format!("{:.0} us", each * 1e6),
+        ResultKind::Latency => "-".to_owned(),
     }
 }
 
 /// Returns the workload's unit and a function that computes the speedup of one result over another. A speedup
 /// above 1 always means that the first result is better.
-fn unit(work: &Work) -> (&'static str, fn(f64, f64) -> f64) {
+fn unit(work: &Workload) -> (&'static str, fn(f64, f64) -> f64) {
     match work.kind {
-        Kind::Bytes => ("MB/s", |a, b| a / b),
-        Kind::Operations => ("/s", |a, b| a / b),
-        Kind::Latency => ("us", |a, b| b / a),
+        ResultKind::Bytes => ("MB/s", |a, b| a / b),
+        ResultKind::Operations => ("/s", |a, b| a / b),
+        ResultKind::Latency => ("us", |a, b| b / a),
     }
 }
 
 /// Prints a table row that compares kosfs with each baseline.
-fn row(work: &Work, ours: Sample, references: &[Option<Sample>]) {
+fn row(work: &Workload, ours: Sample, baselines: &[Option<Sample>]) {
     let (own, (unit, speed)) = (rate(work, ours), unit(work));
     let none = || "-".to_owned();
-    let beside = |sample: Sample| {
+    let comparison = |sample: Sample| {
         let its = rate(work, sample);
         [format!("{its:.0} {unit}"), format!("{:.2}", speed(own, its))]
     };
     let mut cells = vec![format!("{own:.0} {unit}")];
-    cells.extend(references.iter().flat_map(|sample| sample.map_or_else(|| [none(), none()], beside)));
-    let all = [&[Some(ours)], references].concat();
-    cells.extend(all.into_iter().map(|sample| sample.map_or_else(none, |sample| cpu_each(work, sample))));
+    cells.extend(baselines.iter().flat_map(|sample| sample.map_or_else(|| [none(), none()], comparison)));
+    let all = [&[Some(ours)], baselines].concat();
+    cells.extend(all.into_iter().map(|sample| sample.map_or_else(none, |sample| cpu_per_unit(work, sample))));
     println!("| {} | {} | {} MiB |", work.name, cells.join(" | "), ours.memory >> 20);
 }
 
 /// Returns whether a benchmark is selected. `KOS_BENCH_ONLY=TEXT` selects those whose name contains `TEXT`.
 /// The read workloads need the write workload to be selected too.
-fn is_wanted(name: &str) -> bool {
+fn is_selected(name: &str) -> bool {
     std::env::var("KOS_BENCH_ONLY").map_or(true, |only| name.contains(&only))
 }
 
 /// A filesystem that kosfs is compared with, and its server process if it has one.
-struct Reference<'a> {
+struct Baseline<'a> {
     name: &'a str,
-    place: Place<'a>,
+    target: WorkloadTarget<'a>,
     pid: Option<u32>,
     /// The name prefix of workloads that this filesystem cannot run.
-    lacks: Option<&'a str>,
+    unsupported_prefix: Option<&'a str>,
 }
 
-fn table(title: &str, ours: &Path, pid: u32, references: &[Reference<'_>]) {
+fn table(title: &str, ours: &Path, pid: u32, baselines: &[Baseline<'_>]) {
     println!("\n### {title}\n");
-    let names = || references.iter().map(|reference| reference.name);
-    let beside: String = names().map(|name| format!(" {name} | ratio |")).collect();
+    let names = || baselines.iter().map(|reference| reference.name);
+    let comparison: String = names().map(|name| format!(" {name} | ratio |")).collect();
     let cpu: String = ["kosfs"].into_iter().chain(names()).map(|name| format!(" CPU: {name} |")).collect();
-    println!("| path | kosfs |{beside}{cpu} memory |\n|---|---|{}", "---|".repeat(3 * references.len() + 2));
-    let ours = Place { dir: ours, percent: 100 };
-    for work in WORKS.iter().filter(|work| is_wanted(work.name)) {
+    println!(
+        "| path | kosfs |{comparison}{cpu} memory |\n|---|---|{}",
+        "---|".repeat(3 * baselines.len() + 2)
+    );
+    let ours = WorkloadTarget { dir: ours, percent: 100 };
+    for work in WORKLOADS.iter().filter(|work| is_selected(work.name)) {
         let own = measure(work, &ours, &[pid]);
-        let others = references.iter().map(|other| {
-            let lacks = other.lacks.is_some_and(|begin| work.name.starts_with(begin));
-            (!lacks).then(|| measure(work, &other.place, other.pid.as_slice()))
+        let others = baselines.iter().map(|other| {
+            let lacks = other.unsupported_prefix.is_some_and(|begin| work.name.starts_with(begin));
+            (!lacks).then(|| measure(work, &other.target, other.pid.as_slice()))
         });
         row(work, own, &others.collect::<Vec<_>>());
     }
 }
 
 /// Creates a directory with the durability class `memory`.
-fn keep_in_memory(dir: &Path) {
+fn create_memory_dir(dir: &Path) {
     fs::create_dir(dir).expect("mkdir");
     let set = Command::new("setfattr").args(["-n", "user.kos.durability", "-v", "memory"]).arg(dir).status();
     assert!(set.expect("setfattr").success(), "setfattr");
@@ -182,22 +185,26 @@ fn classes() {
     let daemon = Daemon::with_ram(RAM_BYTES);
     let pid = daemon.pid();
     let memory = daemon.mem().join("memory");
-    keep_in_memory(&memory);
+    create_memory_dir(&memory);
     let scratch = PathBuf::from("/dev/shm").join(format!("kos-bench-{}", std::process::id()));
     let [tmpfs, below] = ["tmpfs", "below"].map(|name| scratch.join(name));
     [&scratch, &tmpfs, &below].into_iter().for_each(|dir| fs::create_dir(dir).expect("tmpfs at /dev/shm"));
     let bindfs = Bindfs::start(&below, scratch.join("bindfs"));
-    let mut references =
-        vec![Reference { name: "tmpfs", place: Place { dir: &tmpfs, percent: 100 }, pid: None, lacks: None }];
-    references.extend(bindfs.as_ref().map(|bindfs| Reference {
+    let mut baselines = vec![Baseline {
+        name: "tmpfs",
+        target: WorkloadTarget { dir: &tmpfs, percent: 100 },
+        pid: None,
+        unsupported_prefix: None,
+    }];
+    baselines.extend(bindfs.as_ref().map(|bindfs| Baseline {
         name: "bindfs",
-        place: Place { dir: &bindfs.mount, percent: 100 },
+        target: WorkloadTarget { dir: &bindfs.mount, percent: 100 },
         pid: Some(bindfs.pid()),
         // bindfs does not support fallocate(2) or copy_file_range(2), which fsx uses.
-        lacks: Some("fsx"),
+        unsupported_prefix: Some("fsx"),
     }));
-    table("Class memory beside tmpfs, and what the way through FUSE costs", &memory, pid, &references);
-    drop(references);
+    table("Class memory beside tmpfs, and what the way through FUSE costs", &memory, pid, &baselines);
+    drop(baselines);
     drop(bindfs);
     fs::remove_dir_all(&scratch).expect("clean");
 
@@ -205,8 +212,12 @@ fn classes() {
     fs::create_dir(&disk).expect("mkdir");
     let plain = daemon.state().with_file_name("plain");
     fs::create_dir(&plain).expect("mkdir");
-    let plain =
-        Reference { name: "ext4", place: Place { dir: &plain, percent: 150 }, pid: None, lacks: None };
+    let plain = Baseline {
+        name: "ext4",
+        target: WorkloadTarget { dir: &plain, percent: 150 },
+        pid: None,
+        unsupported_prefix: None,
+    };
     table(
         "Class disk beside the filesystem of the state, which writes 1.5 times the bytes",
         &disk,
@@ -217,22 +228,22 @@ fn classes() {
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    if let Some((sessions::CLIENT, rest)) =
+    if let Some((backends::CLIENT, rest)) =
         arguments.split_first().map(|(first, rest)| (first.as_str(), rest))
     {
-        return sessions::client(rest);
+        return backends::client(rest);
     }
-    if WORKS.iter().any(|work| is_wanted(work.name)) {
+    if WORKLOADS.iter().any(|work| is_selected(work.name)) {
         classes();
     }
     cluster::table();
-    again::table();
-    again::many_mounts();
-    near::table();
-    jobs_near::table();
-    near::at_once();
-    changes::table();
-    back::table();
+    caching::table();
+    caching::many_mounts();
+    sealed_cache::table();
+    job_locality::table();
+    sealed_cache::concurrent_readers();
+    metadata::table();
+    recovery::table();
     jobs::run();
-    sessions::table();
+    backends::table();
 }

@@ -27,47 +27,47 @@ pub(crate) static SCALE: LazyLock<u64> = LazyLock::new(|| {
 });
 
 /// The size of the large file in bytes.
-fn large() -> u64 {
+fn large_file_bytes() -> u64 {
     (512 << 20) / *SCALE
 }
 
 /// The total number of random reads across all threads.
-fn reads() -> u64 {
+fn random_read_count() -> u64 {
     80_000 / *SCALE
 }
 
 /// The number of small files to write.
-fn small() -> u64 {
+fn small_file_count() -> u64 {
     5_000 / *SCALE
 }
 
 /// The number of empty files per thread.
-fn empty() -> u64 {
+fn empty_file_count() -> u64 {
     3_000 / *SCALE
 }
 
 /// The number of reads sampled for the median latency.
-fn singles() -> u64 {
+fn latency_sample_count() -> u64 {
     5_000 / *SCALE
 }
 
 /// The number of small writes that are synced individually.
-fn syncs() -> u64 {
+fn sync_count() -> u64 {
     500 / *SCALE
 }
 
 /// The number of random 4 KiB writes. Every 16th is followed by a sync.
-fn scattered() -> u64 {
+fn random_write_count() -> u64 {
     16_000 / *SCALE
 }
 
 /// The number of pages to touch in a mapping of the large file.
-fn faults() -> u64 {
+fn page_fault_count() -> u64 {
     20_000 / *SCALE
 }
 
 /// The directory in which a workload runs.
-pub(crate) struct Place<'a> {
+pub(crate) struct WorkloadTarget<'a> {
     pub(crate) dir: &'a Path,
     /// The amount to write, as a percentage of the normal amount. A baseline without redundancy writes more,
     /// to match kosfs's parity overhead.
@@ -75,267 +75,267 @@ pub(crate) struct Place<'a> {
 }
 
 /// How a workload's result is reported.
-pub(crate) enum Kind {
+pub(crate) enum ResultKind {
     Bytes,
     Operations,
     /// A duration, usually the median of many operations.
     Latency,
 }
 
-pub(crate) struct Work {
+pub(crate) struct Workload {
     pub(crate) name: &'static str,
-    pub(crate) kind: Kind,
+    pub(crate) kind: ResultKind,
     pub(crate) amount: fn() -> u64,
     /// Whether to drop the page cache before each run.
     pub(crate) cold: bool,
-    pub(crate) prepare: fn(&Place<'_>),
+    pub(crate) prepare: fn(&WorkloadTarget<'_>),
     /// Runs the workload. Returns the duration to report, or `None` to report the total elapsed time.
-    pub(crate) run: fn(&Place<'_>) -> Option<Duration>,
+    pub(crate) run: fn(&WorkloadTarget<'_>) -> Option<Duration>,
 }
 
-const WRITE: Work = Work {
+const WRITE: Workload = Workload {
     name: "sequential write, 1 MiB, fsync",
-    kind: Kind::Bytes,
-    amount: large,
+    kind: ResultKind::Bytes,
+    amount: large_file_bytes,
     cold: false,
     prepare: remove_large,
     run: write_large,
 };
 
-const READ: Work = Work {
+const READ: Workload = Workload {
     name: "sequential read, cold",
-    kind: Kind::Bytes,
-    amount: large,
+    kind: ResultKind::Bytes,
+    amount: large_file_bytes,
     cold: true,
-    prepare: nothing,
+    prepare: no_setup,
     run: read_large,
 };
 
 /// The workloads for clusters. The order matters, because the reads use the file that the first workload
 /// writes.
-pub(crate) const OF_CLUSTERS: [Work; 4] = [
+pub(crate) const CLUSTER_WORKLOADS: [Workload; 4] = [
     WRITE,
     READ,
-    Work {
+    Workload {
         name: "4 KiB random read, cold, median",
-        kind: Kind::Latency,
-        amount: singles,
+        kind: ResultKind::Latency,
+        amount: latency_sample_count,
         cold: true,
-        prepare: nothing,
+        prepare: no_setup,
         run: read_singly,
     },
-    Work {
+    Workload {
         name: "create, 1 thread",
-        kind: Kind::Operations,
-        amount: empty,
+        kind: ResultKind::Operations,
+        amount: empty_file_count,
         cold: false,
         prepare: remove_many,
-        run: |place| {
-            each_empty(place.dir, 1, create);
+        run: |target| {
+            each_empty(target.dir, 1, create);
             None
         },
     },
 ];
 
 /// A network baseline that sends the size of the large file over TCP between two threads.
-pub(crate) const COPY: Work = Work {
+pub(crate) const TCP_BASELINE: Workload = Workload {
     name: "the same bytes over TCP",
-    kind: Kind::Bytes,
-    amount: large,
+    kind: ResultKind::Bytes,
+    amount: large_file_bytes,
     cold: false,
-    prepare: nothing,
+    prepare: no_setup,
     run: copy_over_tcp,
 };
 
 /// The workloads for a standalone node. The order matters, because later workloads use the files of earlier
 /// ones.
-pub(crate) const WORKS: [Work; 21] = [
+pub(crate) const WORKLOADS: [Workload; 21] = [
     WRITE,
     READ,
-    Work {
+    Workload {
         name: "sequential read, warm",
-        kind: Kind::Bytes,
-        amount: large,
+        kind: ResultKind::Bytes,
+        amount: large_file_bytes,
         cold: false,
-        prepare: |place| _ = read_large(place),
+        prepare: |target| _ = read_large(target),
         run: read_large,
     },
-    Work {
+    Workload {
         name: "4 KiB random read, cold, 4 threads",
-        kind: Kind::Operations,
-        amount: reads,
+        kind: ResultKind::Operations,
+        amount: random_read_count,
         cold: true,
-        prepare: nothing,
-        run: |place| read_random(place, THREADS),
+        prepare: no_setup,
+        run: |target| read_random(target, THREADS),
     },
-    Work {
+    Workload {
         name: "the same, 4 jobs at depth 32",
-        kind: Kind::Operations,
-        amount: reads,
+        kind: ResultKind::Operations,
+        amount: random_read_count,
         cold: true,
-        prepare: nothing,
-        run: |place| read_random(place, DEPTH),
+        prepare: no_setup,
+        run: |target| read_random(target, DEPTH),
     },
-    Work {
+    Workload {
         name: "the same, one at a time, median",
-        kind: Kind::Latency,
-        amount: singles,
+        kind: ResultKind::Latency,
+        amount: latency_sample_count,
         cold: true,
-        prepare: nothing,
+        prepare: no_setup,
         run: read_singly,
     },
-    Work {
+    Workload {
         name: "4 KiB of a mapping, cold, after random writes",
-        kind: Kind::Operations,
-        amount: faults,
+        kind: ResultKind::Operations,
+        amount: page_fault_count,
         cold: true,
-        prepare: |place| {
-            let file = File::options().write(true).open(place.dir.join("large")).expect("open");
-            scatter(&file, large());
+        prepare: |target| {
+            let file = File::options().write(true).open(target.dir.join("large")).expect("open");
+            scatter(&file, large_file_bytes());
         },
         run: touch_pages,
     },
-    Work {
+    Workload {
         name: "create, 4 threads",
-        kind: Kind::Operations,
-        amount: || empty() * THREADS,
+        kind: ResultKind::Operations,
+        amount: || empty_file_count() * THREADS,
         cold: false,
         prepare: remove_many,
         run: create_many,
     },
-    Work {
+    Workload {
         name: "stat, 4 threads",
-        kind: Kind::Operations,
-        amount: || empty() * THREADS,
+        kind: ResultKind::Operations,
+        amount: || empty_file_count() * THREADS,
         cold: false,
-        prepare: |place| _ = stat_many(place),
+        prepare: |target| _ = stat_many(target),
         run: stat_many,
     },
-    Work {
+    Workload {
         name: "rename, 4 threads",
-        kind: Kind::Operations,
-        amount: || empty() * THREADS,
+        kind: ResultKind::Operations,
+        amount: || empty_file_count() * THREADS,
         cold: false,
         prepare: create_again,
         run: rename_many,
     },
-    Work {
+    Workload {
         name: "unlink, 4 threads",
-        kind: Kind::Operations,
-        amount: || empty() * THREADS,
+        kind: ResultKind::Operations,
+        amount: || empty_file_count() * THREADS,
         cold: false,
         prepare: create_again,
         run: unlink_many,
     },
-    Work {
+    Workload {
         name: "5,000 files of 16 KiB",
-        kind: Kind::Operations,
-        amount: small,
+        kind: ResultKind::Operations,
+        amount: small_file_count,
         cold: false,
         prepare: remove_small,
         run: write_small,
     },
-    Work {
+    Workload {
         name: "git add and commit, 300 files",
-        kind: Kind::Latency,
+        kind: ResultKind::Latency,
         amount: || 1,
         cold: false,
         prepare: make_repository,
         run: commit_all,
     },
-    Work {
+    Workload {
         name: "fsx, 5,000 operations",
-        kind: Kind::Latency,
+        kind: ResultKind::Latency,
         amount: || 1,
         cold: false,
         prepare: configure_fsx,
         run: run_fsx,
     },
-    Work {
+    Workload {
         name: "4 KiB random write, fsync each 16",
-        kind: Kind::Operations,
-        amount: scattered,
+        kind: ResultKind::Operations,
+        amount: random_write_count,
         cold: false,
-        prepare: nothing,
+        prepare: no_setup,
         run: write_scattered,
     },
-    Work {
+    Workload {
         name: "3 KB written, fsync, median",
-        kind: Kind::Latency,
-        amount: syncs,
+        kind: ResultKind::Latency,
+        amount: sync_count,
         cold: false,
-        prepare: nothing,
+        prepare: no_setup,
         run: write_and_sync,
     },
-    Work {
+    Workload {
         name: "3 KB stored, msync, median",
-        kind: Kind::Latency,
-        amount: syncs,
+        kind: ResultKind::Latency,
+        amount: sync_count,
         cold: false,
-        prepare: nothing,
+        prepare: no_setup,
         run: store_and_sync,
     },
-    Work {
+    Workload {
         name: "SQLite, commits, WAL",
-        kind: Kind::Operations,
-        amount: syncs,
+        kind: ResultKind::Operations,
+        amount: sync_count,
         cold: false,
-        prepare: |place| remove_database(place, "wal"),
+        prepare: |target| remove_database(target, "wal"),
         run: insert_rows,
     },
-    Work {
+    Workload {
         name: "SQLite, commits, rollback journal",
-        kind: Kind::Operations,
-        amount: syncs,
+        kind: ResultKind::Operations,
+        amount: sync_count,
         cold: false,
-        prepare: |place| remove_database(place, "delete"),
+        prepare: |target| remove_database(target, "delete"),
         run: insert_rows,
     },
-    Work {
+    Workload {
         name: "sealed, resident, read",
-        kind: Kind::Bytes,
-        amount: large,
+        kind: ResultKind::Bytes,
+        amount: large_file_bytes,
         cold: false,
         prepare: seal_large,
         run: read_large,
     },
-    Work {
+    Workload {
         name: "sealed, resident, mapped",
-        kind: Kind::Bytes,
-        amount: large,
+        kind: ResultKind::Bytes,
+        amount: large_file_bytes,
         cold: false,
         prepare: seal_large,
         run: map_large,
     },
 ];
 
-fn nothing(_place: &Place<'_>) {}
+fn no_setup(_target: &WorkloadTarget<'_>) {}
 
-fn remove_large(place: &Place<'_>) {
+fn remove_large(target: &WorkloadTarget<'_>) {
     // The files do not exist in the first round.
-    let _ = fs::remove_file(place.dir.join("large"));
-    let _ = fs::remove_file(place.dir.join("more"));
+    let _ = fs::remove_file(target.dir.join("large"));
+    let _ = fs::remove_file(target.dir.join("more"));
 }
 
-fn write_large(place: &Place<'_>) -> Option<Duration> {
+fn write_large(target: &WorkloadTarget<'_>) -> Option<Duration> {
     let data = Rng::new(1).bytes(REQUEST);
     let write = |name: &str, bytes: u64| {
-        let mut file = File::create(place.dir.join(name)).expect("create");
+        let mut file = File::create(target.dir.join(name)).expect("create");
         for _ in 0..bytes / REQUEST as u64 {
             file.write_all(&data).expect("write");
         }
         file.sync_all().expect("fsync");
     };
-    write("large", large());
-    if place.percent > 100 {
+    write("large", large_file_bytes());
+    if target.percent > 100 {
         // Write the extra bytes to a second file, so that `large` has the same size on every filesystem.
-        write("more", large() * (place.percent - 100) / 100);
+        write("more", large_file_bytes() * (target.percent - 100) / 100);
     }
     None
 }
 
-fn read_large(place: &Place<'_>) -> Option<Duration> {
-    let mut file = File::open(place.dir.join("large")).expect("open");
+fn read_large(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    let mut file = File::open(target.dir.join("large")).expect("open");
     let mut data = vec![0; REQUEST];
     while file.read(&mut data).expect("read") > 0 {}
     None
@@ -343,9 +343,9 @@ fn read_large(place: &Place<'_>) -> Option<Duration> {
 
 /// On kosfs, seals the large file and waits until it is cached. On a baseline, reading the file is enough to
 /// cache it.
-fn seal_large(place: &Place<'_>) {
-    let (large, metrics) = (place.dir.join("large"), root(place.dir).join("sys/metrics"));
-    read_large(place);
+fn seal_large(target: &WorkloadTarget<'_>) {
+    let (large, metrics) = (target.dir.join("large"), root(target.dir).join("sys/metrics"));
+    read_large(target);
     if metrics.exists() {
         seal(&large, &metrics);
     }
@@ -365,8 +365,8 @@ pub(crate) fn seal(file: &Path, metrics: &Path) {
 }
 
 /// Maps the large file and copies every byte out, for a fair comparison with read(2).
-fn map_large(place: &Place<'_>) -> Option<Duration> {
-    let file = File::open(place.dir.join("large")).expect("open");
+fn map_large(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    let file = File::open(target.dir.join("large")).expect("open");
     #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; nobody changes this one")]
     // SAFETY: The benchmark owns the file and does not modify it while it is mapped.
     let map = unsafe { memmap2::Mmap::map(&file) }.expect("map");
@@ -385,19 +385,19 @@ fn in_threads(threads: u64, f: impl Fn(u64) + Sync) {
     });
 }
 
-fn read_some(place: &Place<'_>, seed: u64, reads: u64, mut each: impl FnMut(Duration)) {
-    let file = File::open(place.dir.join("large")).expect("open");
+fn read_some(target: &WorkloadTarget<'_>, seed: u64, reads: u64, mut each: impl FnMut(Duration)) {
+    let file = File::open(target.dir.join("large")).expect("open");
     let mut rng = Rng::new(seed);
     let mut data = [0; 4096];
     for _ in 0..reads {
         let start = Instant::now();
-        file.read_exact_at(&mut data, rng.below(large() / 4096) * 4096).expect("read");
+        file.read_exact_at(&mut data, rng.below(large_file_bytes() / 4096) * 4096).expect("read");
         each(start.elapsed());
     }
 }
 
-fn read_random(place: &Place<'_>, threads: u64) -> Option<Duration> {
-    in_threads(threads, |number| read_some(place, number + 1, reads() / threads, drop));
+fn read_random(target: &WorkloadTarget<'_>, threads: u64) -> Option<Duration> {
+    in_threads(threads, |number| read_some(target, number + 1, random_read_count() / threads, drop));
     None
 }
 
@@ -406,14 +406,14 @@ fn median(mut took: Vec<Duration>) -> Option<Duration> {
     took.get(took.len() / 2).copied()
 }
 
-fn read_singly(place: &Place<'_>) -> Option<Duration> {
+fn read_singly(target: &WorkloadTarget<'_>) -> Option<Duration> {
     let mut took = Vec::new();
-    read_some(place, 99, singles(), |time| took.push(time));
+    read_some(target, 99, latency_sample_count(), |time| took.push(time));
     median(took)
 }
 
 /// Calls `sync` with random offsets in the small file and 3 KB of data each time. Returns the median latency.
-fn each_small(mut sync: impl FnMut(usize, &[u8])) -> Option<Duration> {
+fn median_small_write(mut sync: impl FnMut(usize, &[u8])) -> Option<Duration> {
     let mut rng = Rng::new(3);
     let each = |_| {
         let (at, data) = (rng.below(SMALL_FILE as u64 / 4096) as usize * 4096, rng.bytes(3000));
@@ -421,31 +421,31 @@ fn each_small(mut sync: impl FnMut(usize, &[u8])) -> Option<Duration> {
         sync(at, &data);
         start.elapsed()
     };
-    median((0..syncs()).map(each).collect())
+    median((0..sync_count()).map(each).collect())
 }
 
-fn small_file(place: &Place<'_>) -> File {
-    let path = place.dir.join("synced");
+fn small_file(target: &WorkloadTarget<'_>) -> File {
+    let path = target.dir.join("synced");
     fs::write(&path, Rng::new(4).bytes(SMALL_FILE)).expect("write");
     let file = File::options().read(true).write(true).open(path).expect("open");
     file.sync_all().expect("fsync");
     file
 }
 
-fn write_and_sync(place: &Place<'_>) -> Option<Duration> {
-    let file = small_file(place);
-    each_small(|at, data| {
+fn write_and_sync(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    let file = small_file(target);
+    median_small_write(|at, data| {
         file.write_all_at(data, at as u64).expect("write");
         file.sync_all().expect("fsync");
     })
 }
 
-fn store_and_sync(place: &Place<'_>) -> Option<Duration> {
-    let file = small_file(place);
+fn store_and_sync(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    let file = small_file(target);
     #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; nobody else changes this one")]
     // SAFETY: The benchmark owns the file and modifies it only through this mapping.
     let mut map = unsafe { memmap2::MmapMut::map_mut(&file) }.expect("map");
-    each_small(|at, data| {
+    median_small_write(|at, data| {
         map[at..at + data.len()].copy_from_slice(data);
         map.flush_range(at, data.len()).expect("msync");
     })
@@ -454,7 +454,7 @@ fn store_and_sync(place: &Place<'_>) -> Option<Duration> {
 fn scatter(file: &File, len: u64) {
     let mut rng = Rng::new(5);
     let data = rng.bytes(4096);
-    for number in 1..=scattered() {
+    for number in 1..=random_write_count() {
         file.write_all_at(&data, rng.below(len / 4096) * 4096).expect("write");
         if number % 16 == 0 {
             file.sync_data().expect("fdatasync");
@@ -462,32 +462,39 @@ fn scatter(file: &File, len: u64) {
     }
 }
 
-fn write_scattered(place: &Place<'_>) -> Option<Duration> {
-    let (file, start) = (small_file(place), Instant::now());
+fn write_scattered(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    let (file, start) = (small_file(target), Instant::now());
     scatter(&file, SMALL_FILE as u64);
     Some(start.elapsed())
 }
 
-fn touch_pages(place: &Place<'_>) -> Option<Duration> {
-    let file = File::open(place.dir.join("large")).expect("open");
+fn touch_pages(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    let file = File::open(target.dir.join("large")).expect("open");
     #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; nobody changes this one")]
     // SAFETY: The benchmark owns the file and does not modify it while it is mapped.
     let map = unsafe { memmap2::Mmap::map(&file) }.expect("map");
     map.advise(memmap2::Advice::Random).expect("madvise");
     let mut rng = Rng::new(7);
-    let sum = (0..faults()).map(|_| u64::from(map[rng.below(large() / 4096) as usize * 4096])).sum::<u64>();
+    let sum = (0..page_fault_count())
+        .map(|_| u64::from(map[rng.below(large_file_bytes() / 4096) as usize * 4096]))
+        .sum::<u64>();
     std::hint::black_box(sum);
     None
 }
 
-fn git(place: &Place<'_>, words: &[&str]) {
+fn git(target: &WorkloadTarget<'_>, words: &[&str]) {
     let mut git = Command::new("git");
-    git.arg("-C").arg(place.dir.join("repository")).args(["-c", "user.name=bench", "-c", "user.email=bench"]);
+    git.arg("-C").arg(target.dir.join("repository")).args([
+        "-c",
+        "user.name=bench",
+        "-c",
+        "user.email=bench",
+    ]);
     assert!(git.args(words).stdout(Stdio::null()).status().expect("git").success(), "git {words:?}");
 }
 
-fn make_repository(place: &Place<'_>) {
-    let dir = place.dir.join("repository");
+fn make_repository(target: &WorkloadTarget<'_>) {
+    let dir = target.dir.join("repository");
     // The directory does not exist in the first round.
     let _ = fs::remove_dir_all(&dir);
     let mut rng = Rng::new(6);
@@ -497,63 +504,64 @@ fn make_repository(place: &Place<'_>) {
         let len = 500 + rng.below(15_000) as usize;
         fs::write(below.join(number.to_string()), rng.bytes(len)).expect("write");
     }
-    git(place, &["init", "-q"]);
+    git(target, &["init", "-q"]);
 }
 
-fn commit_all(place: &Place<'_>) -> Option<Duration> {
-    git(place, &["add", "."]);
-    git(place, &["commit", "-qm", "all"]);
+fn commit_all(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    git(target, &["add", "."]);
+    git(target, &["commit", "-qm", "all"]);
     None
 }
 
 const FSX_CONFIGURATION: &str = "fsx.toml";
 
-fn configure_fsx(place: &Place<'_>) {
-    fs::write(place.dir.join(FSX_CONFIGURATION), include_str!("../../tests/suites/fsx.toml")).expect("write");
+fn configure_fsx(target: &WorkloadTarget<'_>) {
+    fs::write(target.dir.join(FSX_CONFIGURATION), include_str!("../../tests/suites/fsx.toml"))
+        .expect("write");
 }
 
-fn run_fsx(place: &Place<'_>) -> Option<Duration> {
+fn run_fsx(target: &WorkloadTarget<'_>) -> Option<Duration> {
     let own = std::env::current_exe().expect("own path");
     let program = own.ancestors().nth(2).expect("a target directory").join("suites/bin/fsx");
     let mut fsx = Command::new(program);
-    fsx.args(["-f", FSX_CONFIGURATION, "-N", "5000", "-S", "1", "fsx"]).current_dir(place.dir);
+    fsx.args(["-f", FSX_CONFIGURATION, "-N", "5000", "-S", "1", "fsx"]).current_dir(target.dir);
     let done = fsx.output().expect("fsx, of tests/suites/tools.sh");
     assert!(done.status.success(), "{done:?}");
     None
 }
 
-fn query(place: &Place<'_>, sql: &str) {
+fn query(target: &WorkloadTarget<'_>, sql: &str) {
     let mut shell = Command::new("sqlite3");
-    let shell = shell.arg(place.dir.join("db")).stdin(Stdio::piped()).stdout(Stdio::null());
+    let shell = shell.arg(target.dir.join("db")).stdin(Stdio::piped()).stdout(Stdio::null());
     let mut shell = shell.spawn().expect("sqlite3, of the package sqlite3");
     shell.stdin.take().expect("a pipe").write_all(sql.as_bytes()).expect("it reads");
     assert!(shell.wait().expect("it ends").success(), "sqlite3");
 }
 
-fn remove_database(place: &Place<'_>, journal: &str) {
+fn remove_database(target: &WorkloadTarget<'_>, journal: &str) {
     for end in ["", "-wal", "-shm", "-journal"] {
         // The file does not exist in the first round.
-        let _ = fs::remove_file(place.dir.join(format!("db{end}")));
+        let _ = fs::remove_file(target.dir.join(format!("db{end}")));
     }
-    query(place, &format!("pragma journal_mode = {journal}; create table numbers(number, text);"));
+    query(target, &format!("pragma journal_mode = {journal}; create table numbers(number, text);"));
 }
 
 /// Inserts rows with one durable SQLite transaction per row.
-fn insert_rows(place: &Place<'_>) -> Option<Duration> {
+fn insert_rows(target: &WorkloadTarget<'_>) -> Option<Duration> {
     let insert = |number| format!("insert into numbers values({number}, 'a hundred bytes or so');\n");
-    let rows: String = (0..syncs()).map(insert).collect();
-    query(place, &format!("pragma synchronous = full;\n{rows}"));
+    let rows: String = (0..sync_count()).map(insert).collect();
+    query(target, &format!("pragma synchronous = full;\n{rows}"));
     None
 }
 
-fn copy_over_tcp(_place: &Place<'_>) -> Option<Duration> {
+fn copy_over_tcp(_target: &WorkloadTarget<'_>) -> Option<Duration> {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut to = TcpStream::connect(listener.local_addr().expect("an address")).expect("connects");
     let (mut from, _) = listener.accept().expect("accepts");
     thread::scope(|scope| {
         scope.spawn(move || {
             let data = Rng::new(1).bytes(REQUEST);
-            (0..large() / REQUEST as u64).for_each(|_| to.write_all(&data).expect("write"));
+            (0..large_file_bytes() / REQUEST as u64).for_each(|_| to.write_all(&data).expect("write"));
         });
         let mut data = vec![0; REQUEST];
         while from.read(&mut data).expect("read") > 0 {}
@@ -567,55 +575,55 @@ fn create(path: &Path) {
 
 fn each_empty(dir: &Path, threads: u64, f: impl Fn(&Path) + Sync) {
     in_threads(threads, |number| {
-        for i in 0..empty() {
+        for i in 0..empty_file_count() {
             f(&dir.join(format!("many-{number}")).join(i.to_string()));
         }
     });
 }
 
-fn remove_many(place: &Place<'_>) {
+fn remove_many(target: &WorkloadTarget<'_>) {
     for number in 0..THREADS {
-        let many = place.dir.join(format!("many-{number}"));
+        let many = target.dir.join(format!("many-{number}"));
         let _ = fs::remove_dir_all(&many);
         fs::create_dir(many).expect("mkdir");
     }
 }
 
-fn create_many(place: &Place<'_>) -> Option<Duration> {
-    each_empty(place.dir, THREADS, create);
+fn create_many(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    each_empty(target.dir, THREADS, create);
     None
 }
 
-fn create_again(place: &Place<'_>) {
-    remove_many(place);
-    create_many(place);
+fn create_again(target: &WorkloadTarget<'_>) {
+    remove_many(target);
+    create_many(target);
 }
 
-fn stat_many(place: &Place<'_>) -> Option<Duration> {
-    each_empty(place.dir, THREADS, |path| assert!(path.exists(), "stat"));
+fn stat_many(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    each_empty(target.dir, THREADS, |path| assert!(path.exists(), "stat"));
     None
 }
 
-fn rename_many(place: &Place<'_>) -> Option<Duration> {
-    each_empty(place.dir, THREADS, |path| fs::rename(path, path.with_extension("new")).expect("rename"));
+fn rename_many(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    each_empty(target.dir, THREADS, |path| fs::rename(path, path.with_extension("new")).expect("rename"));
     None
 }
 
-fn unlink_many(place: &Place<'_>) -> Option<Duration> {
-    each_empty(place.dir, THREADS, |path| fs::remove_file(path).expect("unlink"));
+fn unlink_many(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    each_empty(target.dir, THREADS, |path| fs::remove_file(path).expect("unlink"));
     None
 }
 
-fn remove_small(place: &Place<'_>) {
-    let small = place.dir.join("small");
+fn remove_small(target: &WorkloadTarget<'_>) {
+    let small = target.dir.join("small");
     let _ = fs::remove_dir_all(&small);
     fs::create_dir(small).expect("mkdir");
 }
 
-fn write_small(place: &Place<'_>) -> Option<Duration> {
-    let dir = place.dir;
-    let data = Rng::new(2).bytes(SMALL_BYTES * place.percent as usize / 100);
-    for i in 0..small() {
+fn write_small(target: &WorkloadTarget<'_>) -> Option<Duration> {
+    let dir = target.dir;
+    let data = Rng::new(2).bytes(SMALL_BYTES * target.percent as usize / 100);
+    for i in 0..small_file_count() {
         fs::write(dir.join("small").join(i.to_string()), &data).expect("write");
     }
     // Make all files durable. syncfs does that on the baselines, but does not reach kosfs, which uses an

@@ -49,8 +49,8 @@ pub(crate) fn counted(number: u64, what: &str) -> String {
 pub(crate) struct Bar(Vec<(&'static str, f64)>);
 
 impl Bar {
-    pub(crate) fn new(parts: &[(&'static str, u64)], whole: u64) -> Self {
-        let percent = |part: u64| (part as f64 * 100.0 / whole.max(1) as f64).min(100.0);
+    pub(crate) fn new(parts: &[(&'static str, u64)], total: u64) -> Self {
+        let percent = |part: u64| (part as f64 * 100.0 / total.max(1) as f64).min(100.0);
         Self(parts.iter().map(|&(class, part)| (class, percent(part))).collect())
     }
 
@@ -67,9 +67,9 @@ impl Bar {
     }
 
     /// Creates a usage bar, which gets a warning colour at 90% and above.
-    pub(crate) fn used(used: u64, whole: u64) -> Self {
-        let is_full = whole > 0 && used as f64 >= 0.9 * whole as f64;
-        Self::new(&[(if is_full { "look" } else { "" }, used)], whole)
+    pub(crate) fn used(used: u64, total: u64) -> Self {
+        let is_full = total > 0 && used as f64 >= 0.9 * total as f64;
+        Self::new(&[(if is_full { "look" } else { "" }, used)], total)
     }
 }
 
@@ -107,13 +107,13 @@ mod tests {
     }
 
     #[test]
-    fn thousands_are_apart() {
+    fn count_has_thousands_separators() {
         assert_eq!([0, 999, 1000, 1_234_567].map(count), ["0", "999", "1,000", "1,234,567"]);
         assert_eq!([counted(1, "task"), counted(1200, "task")], ["1 task", "1,200 tasks"]);
     }
 
     #[test]
-    fn bars_end_where_the_whole_does() {
+    fn bar_segments_are_proportional_and_capped() {
         let bar = Bar::new(&[("", 1), ("rest", 2)], 4).to_string();
         assert!(
             bar.contains("x=\"0.0%\" width=\"25.0%\"") && bar.contains("x=\"25.0%\" width=\"50.0%\""),

@@ -1,29 +1,29 @@
 //! Reads the cluster's health from `sys/status`, and each machine's resources from `nodes/`.
 
 use crate::amount::{count, counted};
-use crate::source::Source;
-use kos_view::status::Status;
+use crate::source::MountAccess;
+use kos_view::status::StatusFields;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::{io, thread};
 
 /// The maximum number of unreachable nodes that the health summary lists by name.
-const NAMED_MAX: usize = 4;
+const LISTED_NODES_MAX: usize = 4;
 /// The minimum number of machines that each thread queries, one after another.
-const ASKED_IN_A_ROW: usize = 8;
+const MACHINES_PER_THREAD_MIN: usize = 8;
 const THREADS_MAX: usize = 16;
 const NO_REDUNDANCY: &str =
     "Some data has no redundancy left. Another node failure would make that data unreadable.";
 
 /// The fields of `sys/status` that the console displays.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterStatus {
     pub(crate) health: String,
-    pub(crate) nodes: Vec<Node>,
+    pub(crate) nodes: Vec<NodeSummary>,
     pub(crate) nodes_may_fail: Option<u64>,
     #[serde(default)]
     leader_may_fail: bool,
-    pub(crate) workers: Vec<Worker>,
+    pub(crate) workers: Vec<WorkerSlots>,
     pub(crate) leader: u64,
     pub(crate) under_replicated_stripes: u64,
     #[serde(default)]
@@ -34,7 +34,7 @@ pub(crate) struct Cluster {
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct Node {
+pub(crate) struct NodeSummary {
     pub(crate) id: u64,
     pub(crate) addr: String,
     pub(crate) host: String,
@@ -45,26 +45,26 @@ pub(crate) struct Node {
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct Worker {
+pub(crate) struct WorkerSlots {
     pub(crate) name: String,
     pub(crate) slots: u64,
     pub(crate) busy: u64,
 }
 
-impl Node {
+impl NodeSummary {
     /// Returns the name of the node's directory in `nodes/`.
     pub(crate) fn name(&self) -> String {
         if self.addr.is_empty() { self.host.clone() } else { format!("node-{}", self.id) }
     }
 
-    pub(crate) fn answers(&self) -> bool {
+    pub(crate) fn is_reachable(&self) -> bool {
         ["up", "draining"].contains(&&*self.state)
     }
 }
 
 /// The summary of the cluster's health at the top of a page.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Sentence {
+pub(crate) struct HealthSummary {
     pub(crate) sign: &'static str,
     /// The CSS class that sets the colour: empty, `bad` or `worse`.
     pub(crate) class: &'static str,
@@ -75,34 +75,38 @@ pub(crate) struct Sentence {
     pub(crate) more: String,
 }
 
-impl Cluster {
-    pub(crate) fn of(source: &Source) -> io::Result<Self> {
+impl ClusterStatus {
+    pub(crate) fn of(source: &MountAccess) -> io::Result<Self> {
         serde_json::from_str(&source.read("sys/status")?).map_err(io::Error::from)
     }
 
     /// Summarizes the cluster's health, reporting only the most severe problem.
-    pub(crate) fn sentence(&self) -> Sentence {
-        let bad = |text: String, more: &str| Sentence {
+    pub(crate) fn health_summary(&self) -> HealthSummary {
+        let bad = |text: String, more: &str| HealthSummary {
             sign: "▲",
             class: "bad",
             word: "degraded",
             text,
             more: more.to_owned(),
         };
-        let away: Vec<_> = self.nodes.iter().filter(|node| !node.answers()).map(Node::name).collect();
+        let unreachable: Vec<_> =
+            self.nodes.iter().filter(|node| !node.is_reachable()).map(NodeSummary::name).collect();
         if self.lost_stripes > 0 {
             let text = format!(
                 "Some file data is unreadable: too many shards are missing from {}.",
                 counted(self.lost_stripes, "stripe")
             );
-            return Sentence { sign: "■", class: "worse", word: "critical", ..bad(text, "") };
+            return HealthSummary { sign: "■", class: "worse", word: "critical", ..bad(text, "") };
         }
-        if !away.is_empty() {
-            let verb = if away.len() == 1 { "is" } else { "are" };
-            let who =
-                if away.len() > NAMED_MAX { counted(away.len() as u64, "node") } else { away.join(", ") };
+        if !unreachable.is_empty() {
+            let verb = if unreachable.len() == 1 { "is" } else { "are" };
+            let subject = if unreachable.len() > LISTED_NODES_MAX {
+                counted(unreachable.len() as u64, "node")
+            } else {
+                unreachable.join(", ")
+            };
             let more = if self.nodes_may_fail == Some(0) { NO_REDUNDANCY } else { "" };
-            return bad(format!("{who} {verb} unreachable. No data loss has been detected."), more);
+            return bad(format!("{subject} {verb} unreachable. No data loss has been detected."), more);
         }
         if self.under_replicated_stripes > 0 {
             let lack = counted(self.under_replicated_stripes, "stripe");
@@ -118,12 +122,12 @@ impl Cluster {
             1 => "The node is up, and all data is intact.".to_owned(),
             nodes => format!("All {} nodes are up, and all data is intact.", count(nodes as u64)),
         };
-        Sentence { sign: "✓", class: "", word: "healthy", text, more: self.may_fail() }
+        HealthSummary { sign: "✓", class: "", word: "healthy", text, more: self.fault_tolerance_text() }
     }
 
-    fn may_fail(&self) -> String {
+    fn fault_tolerance_text(&self) -> String {
         let leader =
-            self.nodes.iter().find(|node| node.id == self.leader).map(Node::name).unwrap_or_default();
+            self.nodes.iter().find(|node| node.id == self.leader).map(NodeSummary::name).unwrap_or_default();
         match self.nodes_may_fail {
             _ if self.nodes.len() < 2 => String::new(),
             None => String::new(),
@@ -138,16 +142,16 @@ impl Cluster {
     }
 
     /// Returns the busy and total task slots of a node's workers, or `None` if the node runs no jobs.
-    pub(crate) fn slots(&self, node: &Node) -> Option<(u64, u64)> {
+    pub(crate) fn slots(&self, node: &NodeSummary) -> Option<(u64, u64)> {
         let name = node.name();
-        let own = self.workers.iter().filter(|worker| is_on(&worker.name, &name));
+        let own = self.workers.iter().filter(|worker| worker_is_on_node(&worker.name, &name));
         own.map(|worker| (worker.busy, worker.slots)).reduce(|(busy, slots), (b, s)| (busy + b, slots + s))
     }
 }
 
 /// Returns whether a worker belongs to a node. A worker that has the whole machine is named after the node;
 /// other workers are named `NODE-NUMBER`.
-pub(crate) fn is_on(worker: &str, node: &str) -> bool {
+pub(crate) fn worker_is_on_node(worker: &str, node: &str) -> bool {
     let rest = worker.strip_prefix(node);
     rest.is_some_and(|rest| {
         rest.is_empty() || rest.strip_prefix('-').is_some_and(|number| number.parse::<u32>().is_ok())
@@ -156,26 +160,26 @@ pub(crate) fn is_on(worker: &str, node: &str) -> bool {
 
 /// One paragraph of `key value` lines from a control file.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Lines(BTreeMap<String, String>);
+pub(crate) struct KeyValues(BTreeMap<String, String>);
 
-impl Lines {
-    pub(crate) fn of(text: &str) -> Self {
+impl KeyValues {
+    pub(crate) fn parse(text: &str) -> Self {
         let pair = |line: &str| line.split_once(' ').map(|(key, value)| (key.to_owned(), value.to_owned()));
         Self(text.lines().filter_map(pair).collect())
     }
 
     /// Parses each paragraph of `text` separately.
-    pub(crate) fn all_of(text: &str) -> Vec<Self> {
-        text.split("\n\n").map(Self::of).filter(|lines| !lines.0.is_empty()).collect()
+    pub(crate) fn parse_paragraphs(text: &str) -> Vec<Self> {
+        text.split("\n\n").map(Self::parse).filter(|lines| !lines.0.is_empty()).collect()
     }
 
     /// Returns the value of `key`, or `None` if it is absent, empty or `unknown`.
-    pub(crate) fn word(&self, key: &str) -> Option<&str> {
+    pub(crate) fn get(&self, key: &str) -> Option<&str> {
         self.0.get(key).map(String::as_str).filter(|word| *word != "unknown" && !word.is_empty())
     }
 
     pub(crate) fn number(&self, key: &str) -> Option<u64> {
-        self.word(key)?.parse().ok()
+        self.get(key)?.parse().ok()
     }
 
     pub(crate) const fn all(&self) -> &BTreeMap<String, String> {
@@ -184,44 +188,47 @@ impl Lines {
 }
 
 /// Used bytes and total bytes, if known.
-pub(crate) type Usage = Option<(u64, u64)>;
+pub(crate) type ByteUsage = Option<(u64, u64)>;
 
 /// A machine's resources and their usage. Values that the machine does not report are `None` or empty.
 #[derive(Debug, Default)]
-pub(crate) struct Machine {
+pub(crate) struct MachineResources {
     /// The one-minute load average and the number of cores.
     pub(crate) load: Option<(f64, u64)>,
-    pub(crate) memory: Usage,
+    pub(crate) memory: ByteUsage,
     /// The usage of the memory tier, the part of RAM that stores file data.
-    pub(crate) tier: Usage,
-    pub(crate) gpus: Vec<Lines>,
+    pub(crate) tier: ByteUsage,
+    pub(crate) gpus: Vec<KeyValues>,
 }
 
-impl Machine {
+impl MachineResources {
     /// Reads the resources of all `nodes`, in parallel if there are many. The spawned threads inherit the
     /// calling thread's credentials.
-    pub(crate) fn all<'a>(source: &Source, nodes: &'a [Node]) -> Vec<(&'a Node, Self)> {
-        let ask =
-            |nodes: &'a [Node]| nodes.iter().map(|node| (node, Self::of(source, node))).collect::<Vec<_>>();
-        if nodes.len() <= ASKED_IN_A_ROW {
-            return ask(nodes);
+    pub(crate) fn all<'a>(source: &MountAccess, nodes: &'a [NodeSummary]) -> Vec<(&'a NodeSummary, Self)> {
+        let query = |nodes: &'a [NodeSummary]| {
+            nodes.iter().map(|node| (node, Self::of(source, node))).collect::<Vec<_>>()
+        };
+        if nodes.len() <= MACHINES_PER_THREAD_MIN {
+            return query(nodes);
         }
         thread::scope(|scope| {
-            let parts = nodes.chunks(ASKED_IN_A_ROW.max(nodes.len().div_ceil(THREADS_MAX)));
-            let asked: Vec<_> = parts.map(|nodes| scope.spawn(move || ask(nodes))).collect();
-            let told =
-                asked.into_iter().map(|asked| asked.join().unwrap_or_else(|e| std::panic::resume_unwind(e)));
-            told.flatten().collect()
+            let parts = nodes.chunks(MACHINES_PER_THREAD_MIN.max(nodes.len().div_ceil(THREADS_MAX)));
+            let spawned: Vec<_> = parts.map(|nodes| scope.spawn(move || query(nodes))).collect();
+            let results = spawned
+                .into_iter()
+                .map(|spawned| spawned.join().unwrap_or_else(|e| std::panic::resume_unwind(e)));
+            results.flatten().collect()
         })
     }
 
-    fn of(source: &Source, node: &Node) -> Self {
-        if !node.answers() {
+    fn of(source: &MountAccess, node: &NodeSummary) -> Self {
+        if !node.is_reachable() {
             return Self::default();
         }
         let name = node.name();
-        let [cpu, memory] = ["cpu", "memory"].map(|file| Lines::of(&source.machine(&name, file)));
-        let load = cpu.word("load").and_then(|load| load.split(' ').next()?.parse().ok());
+        let [cpu, memory] =
+            ["cpu", "memory"].map(|file| KeyValues::parse(&source.read_node_file(&name, file)));
+        let load = cpu.get("load").and_then(|load| load.split(' ').next()?.parse().ok());
         let total = memory.number("bytes_total");
         let used =
             memory.number("bytes_available").zip(total).map(|(free, total)| total.saturating_sub(free));
@@ -231,25 +238,29 @@ impl Machine {
             tier: memory
                 .number("tier_bytes_used")
                 .zip(memory.number("tier_bytes_total").filter(|&all| all > 0)),
-            gpus: Lines::all_of(&source.machine(&name, "gpus")),
+            gpus: KeyValues::parse_paragraphs(&source.read_node_file(&name, "gpus")),
         }
     }
 }
 
 /// Groups the running jobs by worker and then by job name. Each value holds the number of running tasks and
 /// the ID of one job with that name.
-pub(crate) fn runs(source: &Source, jobs: &[Status]) -> BTreeMap<String, BTreeMap<String, (u64, u64)>> {
-    let names: BTreeMap<_, _> = jobs.iter().map(|job| (job.count("id"), job.word("name"))).collect();
-    let places = source.rows("sched/running");
+pub(crate) fn running_jobs_by_worker(
+    source: &MountAccess,
+    jobs: &[StatusFields],
+) -> BTreeMap<String, BTreeMap<String, (u64, u64)>> {
+    let names: BTreeMap<_, _> = jobs.iter().map(|job| (job.count("id"), job.display("name"))).collect();
+    let placements = source.rows("sched/running");
     // A leader of an older version has no `sched/running`. Fall back to the job list, which names one node
     // per job.
-    let (places, tasks) = if places.is_empty() { (jobs, "tasks_running") } else { (&places[..], "tasks") };
+    let (placements, tasks) =
+        if placements.is_empty() { (jobs, "tasks_running") } else { (&placements[..], "tasks") };
     let mut runs: BTreeMap<String, BTreeMap<String, (u64, u64)>> = BTreeMap::new();
-    for place in places {
-        let id = place.count("id");
+    for placement in placements {
+        let id = placement.count("id");
         let name = names.get(&id).cloned().unwrap_or_else(|| format!("job {id}"));
-        let known = runs.entry(place.word("node")).or_default().entry(name).or_insert((0, id));
-        *known = (known.0 + place.count(tasks), id);
+        let known = runs.entry(placement.display("node")).or_default().entry(name).or_insert((0, id));
+        *known = (known.0 + placement.count(tasks), id);
     }
     runs
 }
@@ -258,7 +269,7 @@ pub(crate) fn runs(source: &Source, jobs: &[Status]) -> BTreeMap<String, BTreeMa
 mod tests {
     use super::*;
 
-    fn cluster(fields: &str) -> Cluster {
+    fn cluster(fields: &str) -> ClusterStatus {
         let text = r#"{"health":"ok","nodes":[{"id":1,"addr":"","host":"box","state":"up"},
             {"id":2,"addr":"10.0.0.2:7660","host":"b","state":"up"}],"workers":[],"leader":1,
             "under_replicated_stripes":0,"under_spread_stripes":0,"nodes_may_fail":1}"#;
@@ -272,40 +283,53 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_is_said_first() {
-        let says = |fields: &str| {
-            let Sentence { class, text, .. } = cluster(fields).sentence();
+    fn health_summary_reports_most_severe_problem() {
+        let summary = |fields: &str| {
+            let HealthSummary { class, text, .. } = cluster(fields).health_summary();
             format!("{class}: {text}")
         };
-        let away = r#""nodes":[{"id":3,"addr":"a","host":"c","state":"down"}],"health":"degraded""#;
-        assert_eq!(says("{}"), ": All 2 nodes are up, and all data is intact.");
+        let unreachable = r#""nodes":[{"id":3,"addr":"a","host":"c","state":"down"}],"health":"degraded""#;
+        assert_eq!(summary("{}"), ": All 2 nodes are up, and all data is intact.");
         assert_eq!(
-            says(&format!("{{{away}}}")),
+            summary(&format!("{{{unreachable}}}")),
             "bad: node-3 is unreachable. No data loss has been detected."
         );
         assert_eq!(
-            says(&format!(r#"{{{away},"lost_stripes":1}}"#)),
+            summary(&format!(r#"{{{unreachable},"lost_stripes":1}}"#)),
             "worse: Some file data is unreadable: too many shards are missing from 1 stripe."
         );
         assert_eq!(
-            says(r#"{"health":"degraded","under_replicated_stripes":3}"#),
+            summary(r#"{"health":"degraded","under_replicated_stripes":3}"#),
             "bad: Redundancy is being restored. No data loss has been detected."
         );
-        assert_eq!(says(r#"{"health":"degraded"}"#), "bad: The cluster is degraded.");
-        assert_eq!(cluster("{}").sentence().more, "Any one node except box can fail without data loss.");
+        assert_eq!(summary(r#"{"health":"degraded"}"#), "bad: The cluster is degraded.");
+        assert_eq!(
+            cluster("{}").health_summary().more,
+            "Any one node except box can fail without data loss."
+        );
     }
 
     #[test]
     fn workers_belong_to_their_nodes() {
-        assert!(is_on("box", "box") && is_on("box-12", "box") && is_on("node-1", "node-1"));
-        assert!(!is_on("box-a", "box") && !is_on("node-12", "node-1") && !is_on("boxer", "box"));
+        assert!(
+            worker_is_on_node("box", "box")
+                && worker_is_on_node("box-12", "box")
+                && worker_is_on_node("node-1", "node-1")
+        );
+        assert!(
+            !worker_is_on_node("box-a", "box")
+                && !worker_is_on_node("node-12", "node-1")
+                && !worker_is_on_node("boxer", "box")
+        );
     }
 
     #[test]
-    fn what_is_unknown_is_not_there() {
-        let lines = Lines::all_of("gpu 0\nmodel A 100\nbytes_total unknown\n\ngpu 1\nbytes_total 5\n\n");
+    fn unknown_values_parse_as_none() {
+        let lines = KeyValues::parse_paragraphs(
+            "gpu 0\nmodel A 100\nbytes_total unknown\n\ngpu 1\nbytes_total 5\n\n",
+        );
         assert_eq!(lines.len(), 2);
-        assert_eq!((lines[0].word("model"), lines[0].number("bytes_total")), (Some("A 100"), None));
+        assert_eq!((lines[0].get("model"), lines[0].number("bytes_total")), (Some("A 100"), None));
         assert_eq!(lines[1].number("bytes_total"), Some(5));
     }
 }

@@ -1,7 +1,7 @@
 //! Parses the event log `sys/events`. Event IDs are derived from timestamps instead of line numbers, because
 //! the log periodically drops its older half and each leader has its own log.
 
-use crate::source::Source;
+use crate::source::MountAccess;
 use kos_view::status::unix_seconds;
 use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
@@ -10,9 +10,9 @@ use utoipa::ToSchema;
 
 /// The number of event IDs reserved for each second. This is ample, because each kind of event is limited to
 /// 20 per minute.
-const IN_A_SECOND_MAX: u64 = 1000;
+const IDS_PER_SECOND: u64 = 1000;
 /// The number of past events with which a new stream starts.
-const FIRST_MAX: usize = 20;
+const BACKLOG_MAX: usize = 20;
 
 /// A cluster event.
 #[derive(Debug, Clone, Serialize, ToSchema)]
@@ -29,19 +29,19 @@ pub(crate) struct Event {
 impl Event {
     /// Returns the time of the event in Unix seconds.
     pub(crate) const fn seconds(&self) -> u64 {
-        self.id / IN_A_SECOND_MAX
+        self.id / IDS_PER_SECOND
     }
 }
 
 /// Returns all events, oldest first.
-pub(crate) fn all(source: &Source) -> io::Result<Vec<Event>> {
+pub(crate) fn all(source: &MountAccess) -> io::Result<Vec<Event>> {
     Ok(parse(&source.read("sys/events")?))
 }
 
 /// Returns the latest events, oldest first, without parsing the rest of the log.
-pub(crate) fn last(source: &Source, most: usize) -> io::Result<Vec<Event>> {
+pub(crate) fn last(source: &MountAccess, limit: usize) -> io::Result<Vec<Event>> {
     let text = source.read("sys/events")?;
-    Ok(parse(&text[text.rmatch_indices('\n').nth(most).map_or(0, |(end, _)| end + 1)..]))
+    Ok(parse(&text[text.rmatch_indices('\n').nth(limit).map_or(0, |(end, _)| end + 1)..]))
 }
 
 fn parse(text: &str) -> Vec<Event> {
@@ -50,7 +50,7 @@ fn parse(text: &str) -> Vec<Event> {
         let mut words = line.splitn(3, ' ');
         let (time, kind, text) = (words.next()?, words.next()?, words.next()?);
         // IDs must increase even if the clock went backwards.
-        last = (last + 1).max(unix_seconds(time)? * IN_A_SECOND_MAX);
+        last = (last + 1).max(unix_seconds(time)? * IDS_PER_SECOND);
         Some(Event { id: last, time: time.to_owned(), kind: kind.to_owned(), text: text.to_owned() })
     };
     text.lines().filter_map(event).collect()
@@ -58,30 +58,30 @@ fn parse(text: &str) -> Vec<Event> {
 
 /// The next chunk of an event stream.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct News {
+pub(crate) struct EventBatch {
     /// The events in the server-sent events format. If there are none, this is a comment line, so that
     /// sending it detects a disconnected client.
     pub(crate) text: String,
     /// The ID of the last event sent, after which the next batch starts.
-    pub(crate) end: u64,
+    pub(crate) last_id: u64,
 }
 
-impl News {
+impl EventBatch {
     pub(crate) fn of(events: &[Event], after: Option<u64>) -> io::Result<Self> {
         let first = match after {
             Some(after) => events.partition_point(|event| event.id <= after),
-            None => events.len().saturating_sub(FIRST_MAX),
+            None => events.len().saturating_sub(BACKLOG_MAX),
         };
-        let mut news = Self { text: String::new(), end: after.unwrap_or_default() };
+        let mut batch = Self { text: String::new(), last_id: after.unwrap_or_default() };
         for event in &events[first..] {
             // Writing to a `String` cannot fail.
-            let _ = write!(news.text, "id: {}\ndata: {}\n\n", event.id, serde_json::to_string(event)?);
-            news.end = event.id;
+            let _ = write!(batch.text, "id: {}\ndata: {}\n\n", event.id, serde_json::to_string(event)?);
+            batch.last_id = event.id;
         }
-        if news.text.is_empty() {
-            news.text = ":\n".to_owned();
+        if batch.text.is_empty() {
+            batch.text = ":\n".to_owned();
         }
-        Ok(news)
+        Ok(batch)
     }
 }
 
@@ -90,19 +90,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_event_is_told_once_also_when_older_ones_have_gone() {
+    fn events_are_sent_once_despite_log_truncation() {
         let lines = [
             "1970-01-01T00:00:01Z start a\n",
             "1970-01-01T00:00:02Z mount b\n",
             "1970-01-01T00:00:02Z mount c\r\"\n",
         ];
-        let first = News::of(&parse(&lines[..2].concat()), None).expect("news");
-        assert_eq!((first.text.matches("data: ").count(), first.end), (2, 2000));
+        let first = EventBatch::of(&parse(&lines[..2].concat()), None).expect("news");
+        assert_eq!((first.text.matches("data: ").count(), first.last_id), (2, 2000));
         let events = parse(&lines[1..].concat());
-        let second = News::of(&events, Some(first.end)).expect("news");
+        let second = EventBatch::of(&events, Some(first.last_id)).expect("news");
         let data = r#"{"id":2001,"time":"1970-01-01T00:00:02Z","kind":"mount","text":"c\r\""}"#;
         assert_eq!(second.text, format!("id: 2001\ndata: {data}\n\n"));
-        let third = News::of(&events, Some(second.end)).expect("news");
-        assert_eq!((&*third.text, third.end), (":\n", 2001));
+        let third = EventBatch::of(&events, Some(second.last_id)).expect("news");
+        assert_eq!((&*third.text, third.last_id), (":\n", 2001));
     }
 }

@@ -1,9 +1,9 @@
 //! Reads the details of one job from the files in its directory.
 
 use crate::output::{first_lines, last_lines};
-use crate::source::{Source, bytes};
+use crate::source::{MountAccess, bytes};
 use kos_core::job::spec::{self, Spec};
-use kos_view::status::Status;
+use kos_view::status::StatusFields;
 use std::io;
 
 /// The maximum number of bytes read from each of a job's status and output files.
@@ -12,37 +12,37 @@ const TEXT_BYTES_MAX: u64 = 64 << 10;
 const SPEC_BYTES_MAX: u64 = 1 << 20;
 const ADDRESS_BYTES_MAX: u64 = 64;
 /// The maximum number of tasks or result files that are listed individually.
-const NAMED_MAX: usize = 10;
+const LISTED_MAX: usize = 10;
 /// The number of result files at which counting stops.
 const RESULTS_MAX: usize = 10_000;
 
 #[derive(Debug)]
-pub(crate) struct Job {
-    pub(crate) status: Status,
+pub(crate) struct JobDetails {
+    pub(crate) status: StatusFields,
     /// The lines of the job's `why` file: the reason why it is not running, and notes about settings that
     /// kosfs ignores.
     pub(crate) why: Vec<String>,
-    pub(crate) metrics: Status,
+    pub(crate) metrics: StatusFields,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
     pub(crate) spec: String,
     /// The parsed job specification, or `None` if it cannot be read or parsed.
-    pub(crate) asked: Option<Spec>,
+    pub(crate) parsed_spec: Option<Spec>,
     pub(crate) nodes: Vec<String>,
     /// The tasks that failed or await a retry, up to a limit.
-    pub(crate) tasks: Vec<Task>,
+    pub(crate) tasks: Vec<TaskRow>,
     /// The task index and node of each running rank or service instance.
-    pub(crate) places: Vec<(String, String)>,
+    pub(crate) placements: Vec<(String, String)>,
     /// The tasks that are past their first attempt, up to a limit.
-    pub(crate) restarted: Vec<Task>,
+    pub(crate) restarted: Vec<TaskRow>,
     /// The address at which the job accepts connections, if it is a service.
     pub(crate) address: Option<String>,
-    pub(crate) results: Results,
+    pub(crate) results: ResultFiles,
 }
 
 /// One row of a job's `tasks` file.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Task {
+pub(crate) struct TaskRow {
     pub(crate) index: String,
     pub(crate) state: String,
     pub(crate) attempt: u64,
@@ -53,42 +53,44 @@ pub(crate) struct Task {
 
 /// A summary of the files in a job's `result` directory.
 #[derive(Debug, Default)]
-pub(crate) struct Results {
+pub(crate) struct ResultFiles {
     pub(crate) files: Vec<(String, u64)>,
     pub(crate) count: usize,
-    pub(crate) is_more: bool,
+    pub(crate) is_truncated: bool,
 }
 
-impl Job {
+impl JobDetails {
     /// Reads job `id`. Fails with `PermissionDenied` for another user's private job, and with `NotFound` if
     /// the job does not exist.
-    pub(crate) fn of(source: &Source, id: u64) -> io::Result<Self> {
+    pub(crate) fn of(source: &MountAccess, id: u64) -> io::Result<Self> {
         let path = |file: &str| format!("jobs/{id}/{file}");
-        let status = Status::parse(&source.start_of(&path("status"), TEXT_BYTES_MAX)?);
+        let status = StatusFields::parse(&source.read_head(&path("status"), TEXT_BYTES_MAX)?);
         // Tolerate errors on the remaining files, because the job can be removed concurrently.
-        let text = |file: &str, max| source.start_of(&path(file), max).unwrap_or_default();
+        let text = |file: &str, max| source.read_head(&path(file), max).unwrap_or_default();
         let printed = |file: &str| {
-            let end = source.end_of(&path(file), TEXT_BYTES_MAX);
-            end.map_or_else(|_| String::new(), |(text, is_cut)| last_lines(&text, is_cut))
+            let end = source.read_tail(&path(file), TEXT_BYTES_MAX);
+            end.map_or_else(|_| String::new(), |(text, is_truncated)| last_lines(&text, is_truncated))
         };
-        let dropped =
+        let spec_bytes =
             source.open(&path("spec")).and_then(|spec| bytes(&spec, SPEC_BYTES_MAX)).unwrap_or_default();
-        let asked = spec::parse(&dropped).ok();
+        let parsed_spec = spec::parse(&spec_bytes).ok();
         let tasks = text("tasks", SPEC_BYTES_MAX);
-        let is_placed = asked.as_ref().is_some_and(|asked| asked.ranks.is_some() || asked.service.is_some());
-        let places = all_tasks(&tasks).filter(|task| is_placed && task.state == "running");
-        let is_text = !dropped.contains(&0);
+        let is_placed = parsed_spec
+            .as_ref()
+            .is_some_and(|parsed_spec| parsed_spec.ranks.is_some() || parsed_spec.service.is_some());
+        let placements = all_tasks(&tasks).filter(|task| is_placed && task.state == "running");
+        let is_text = !spec_bytes.contains(&0);
         Ok(Self {
             why: text("why", TEXT_BYTES_MAX).lines().map(str::to_owned).collect(),
-            metrics: Status::parse(&text("metrics", TEXT_BYTES_MAX)),
+            metrics: StatusFields::parse(&text("metrics", TEXT_BYTES_MAX)),
             stdout: printed("stdout"),
             stderr: printed("stderr"),
-            spec: if is_text { first_lines(&String::from_utf8_lossy(&dropped)) } else { String::new() },
-            asked,
+            spec: if is_text { first_lines(&String::from_utf8_lossy(&spec_bytes)) } else { String::new() },
+            parsed_spec,
             nodes: text("nodes", TEXT_BYTES_MAX).lines().map(str::to_owned).collect(),
-            tasks: troubled(&tasks),
-            restarted: all_tasks(&tasks).filter(|task| task.attempt > 1).take(NAMED_MAX).collect(),
-            places: places.map(|task| (task.index, task.node)).collect(),
+            tasks: failed_tasks(&tasks),
+            restarted: all_tasks(&tasks).filter(|task| task.attempt > 1).take(LISTED_MAX).collect(),
+            placements: placements.map(|task| (task.index, task.node)).collect(),
             address: address_of(source, id),
             results: results(source, id).unwrap_or_default(),
             status,
@@ -97,37 +99,37 @@ impl Job {
 }
 
 /// Returns the address at which a job accepts connections, if it is a service.
-pub(crate) fn address_of(source: &Source, id: u64) -> Option<String> {
-    let text = source.start_of(&format!("jobs/{id}/address"), ADDRESS_BYTES_MAX).ok()?;
+pub(crate) fn address_of(source: &MountAccess, id: u64) -> Option<String> {
+    let text = source.read_head(&format!("jobs/{id}/address"), ADDRESS_BYTES_MAX).ok()?;
     text.trim_end().parse::<std::net::SocketAddr>().ok().map(|address| address.to_string())
 }
 
 /// Returns the first few tasks in a `tasks` file that failed or await a retry.
-fn troubled(table: &str) -> Vec<Task> {
-    all_tasks(table).filter(|task| task.state != "running").take(NAMED_MAX).collect()
+fn failed_tasks(table: &str) -> Vec<TaskRow> {
+    all_tasks(table).filter(|task| task.state != "running").take(LISTED_MAX).collect()
 }
 
-fn all_tasks(table: &str) -> impl Iterator<Item = Task> {
+fn all_tasks(table: &str) -> impl Iterator<Item = TaskRow> {
     let task = |line: &str| {
         let [index, state, attempt, exit, node, _, reason] =
             <[&str; 7]>::try_from(line.splitn(7, '\t').collect::<Vec<_>>()).ok()?;
         let [index, state, exit, node, reason] = [index, state, exit, node, reason].map(str::to_owned);
-        Some(Task { index, state, attempt: attempt.parse().unwrap_or_default(), exit, node, reason })
+        Some(TaskRow { index, state, attempt: attempt.parse().unwrap_or_default(), exit, node, reason })
     };
     table.lines().skip(1).filter_map(task)
 }
 
-fn results(source: &Source, id: u64) -> io::Result<Results> {
-    let mut results = Results::default();
+fn results(source: &MountAccess, id: u64) -> io::Result<ResultFiles> {
+    let mut results = ResultFiles::default();
     let dir = source.dir(&format!("jobs/{id}/result"))?;
     for name in dir.names()? {
         if results.count == RESULTS_MAX {
-            results.is_more = true;
+            results.is_truncated = true;
             break;
         }
         results.count += 1;
         let name = name?;
-        if results.files.len() < NAMED_MAX
+        if results.files.len() < LISTED_MAX
             && let Some(found) = dir.stat(&name)?
         {
             results.files.push((name.to_string_lossy().into_owned(), found.st_size.unsigned_abs()));
@@ -142,10 +144,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_that_did_not_go_well_are_named() {
+    fn failed_tasks_are_listed() {
         let table = "task\tstate\tattempt\texit\tnode\tstarted\treason\n3\trunning\t1\t-\tn1\tnow\t\n\
                      4\tfailed\t2\t7\tn1\tnow\tit failed\twith a tab\n5\n";
-        let [task] = &troubled(table)[..] else { panic!("one task") };
+        let [task] = &failed_tasks(table)[..] else { panic!("one task") };
         assert_eq!([&*task.index, &*task.exit, &*task.reason], ["4", "7", "it failed\twith a tab"]);
     }
 }

@@ -3,9 +3,9 @@
 //! A leader of an older version lacks those files. The fallback reads the newest world-readable jobs from
 //! `sched/jobs`, and older jobs from the directories in `jobs/`.
 
-use crate::source::Source;
-use kos_core::job::sched::is_nowhere;
-use kos_view::status::{Status, unix_seconds};
+use crate::source::MountAccess;
+use kos_core::job::sched;
+use kos_view::status::{StatusFields, unix_seconds};
 use kos_view::{uid_of, users};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -18,15 +18,15 @@ use utoipa::IntoParams;
 /// The number of jobs per page.
 pub(crate) const ROWS: usize = 50;
 /// The maximum number of jobs that one `sched/find` query returns.
-const FOUND_MAX: usize = 1000;
+const FIND_RESULTS_MAX: usize = 1000;
 /// The value of the state filter that selects the private jobs that the user may read.
-pub(crate) const CLOSED: &str = "closed";
+pub(crate) const PRIVATE: &str = "closed";
 /// The maximum number of jobs whose `status` files are read individually to fill one page.
-const LOOKED_MAX: usize = 500;
-/// `sched/jobs` may be truncated if it has this many jobs, or at least `TABLE_BYTES_NEAR` bytes. The latter
+const SCANNED_MAX: usize = 500;
+/// `sched/jobs` may be truncated if it has this many jobs, or at least `TABLE_BYTES_THRESHOLD` bytes. The latter
 /// is the file's size limit minus a margin that exceeds the length of any line.
 const TABLE_JOBS_MAX: usize = 10_000;
-const TABLE_BYTES_NEAR: usize = (3 << 20) - (64 << 10);
+const TABLE_BYTES_THRESHOLD: usize = (3 << 20) - (64 << 10);
 
 /// The subdirectories of `jobs/` that list jobs by state, each with the states that it includes.
 pub(crate) const VIEWS: [(&str, &[&str]); 4] = [
@@ -44,7 +44,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 5] =
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(default)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct Wanted {
+pub(crate) struct JobFilter {
     /// A job state, or a comma-separated list of states. On their own, `queued` and `failed` select all jobs in that directory of
     /// `jobs/`, so `failed` includes cancelled and lost jobs. `closed` selects the private jobs that you may read.
     pub(crate) state: String,
@@ -56,15 +56,15 @@ pub(crate) struct Wanted {
     pub(crate) after: Option<u64>,
 }
 
-impl Wanted {
+impl JobFilter {
     /// Returns the job states that the filter selects, or `None` if it names an unknown state.
     fn states(&self) -> Option<Vec<&str>> {
         let all = || VIEWS.iter().flat_map(|(_, states)| states.iter().copied());
         match VIEWS.iter().find(|(view, _)| *view == self.state) {
-            _ if self.state.is_empty() || self.state == CLOSED => Some(all().collect()),
+            _ if self.state.is_empty() || self.state == PRIVATE => Some(all().collect()),
             // `failed` names both a state and a directory. Use the directory, which includes more states.
             Some((_, states)) => Some(states.to_vec()),
-            None => self.state.split(',').map(|wanted| all().find(|state| *state == wanted)).collect(),
+            None => self.state.split(',').map(|filter| all().find(|state| *state == filter)).collect(),
         }
     }
 
@@ -81,129 +81,132 @@ impl Wanted {
 
 /// One page of jobs, newest first.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
-    pub(crate) jobs: Vec<Status>,
+pub(crate) struct JobSearchPage {
+    pub(crate) jobs: Vec<StatusFields>,
     /// The `after` value for the next page, if there may be more jobs.
     pub(crate) next: Option<u64>,
 }
 
 /// The jobs listed in `sched/jobs`, newest first.
 #[derive(Debug, Clone)]
-pub(crate) struct Table {
-    pub(crate) jobs: Vec<Status>,
+pub(crate) struct JobListing {
+    pub(crate) jobs: Vec<StatusFields>,
     /// Whether the list reached its size limit, so that older jobs may be missing.
-    pub(crate) is_cut: bool,
+    pub(crate) is_truncated: bool,
 }
 
-impl Table {
-    pub(crate) fn of(source: &Source) -> io::Result<Self> {
+impl JobListing {
+    pub(crate) fn of(source: &MountAccess) -> io::Result<Self> {
         let text = source.read("sched/jobs")?;
-        let jobs: Vec<_> = Status::rows(&text).collect();
-        let is_cut = jobs.len() >= TABLE_JOBS_MAX || text.len() >= TABLE_BYTES_NEAR;
-        Ok(Self { jobs, is_cut })
+        let jobs: Vec<_> = StatusFields::rows(&text).collect();
+        let is_truncated = jobs.len() >= TABLE_JOBS_MAX || text.len() >= TABLE_BYTES_THRESHOLD;
+        Ok(Self { jobs, is_truncated })
     }
 
     /// The number of jobs that are in any of these states.
     fn count(&self, states: &[&str]) -> usize {
-        self.jobs.iter().filter(|job| states.contains(&&*job.word("state"))).count()
+        self.jobs.iter().filter(|job| states.contains(&&*job.display("state"))).count()
     }
 
     /// Returns the waiting jobs, oldest first, with the jobs that no current node can run at the front.
-    fn waiting(&self) -> Vec<&Status> {
+    fn waiting(&self) -> Vec<&StatusFields> {
         let mut jobs: Vec<_> =
-            self.jobs.iter().filter(|job| ["ready", "waiting"].contains(&&*job.word("state"))).collect();
-        jobs.sort_by_key(|job| (!will_never_run(job), job.count("id")));
+            self.jobs.iter().filter(|job| ["ready", "waiting"].contains(&&*job.display("state"))).collect();
+        jobs.sort_by_key(|job| (!is_unschedulable(job), job.count("id")));
         jobs
     }
 }
 
 /// Runs a `sched/find` query. Returns `None` if the query fails or the leader does not support it.
-fn search(source: &Source, query: &str) -> Option<Vec<Status>> {
-    source.newer(&format!("sched/find/{query}")).map(|text| Status::rows(&text).collect())
+fn search(source: &MountAccess, query: &str) -> Option<Vec<StatusFields>> {
+    source.read_optional(&format!("sched/find/{query}")).map(|text| StatusFields::rows(&text).collect())
 }
 
 /// Job counts by state and by reason for waiting.
 #[derive(Debug)]
-pub(crate) struct Counts {
+pub(crate) struct JobCounts {
     /// The number of jobs in each of the [`GROUPS`].
     pub(crate) views: [u64; 5],
     /// The number of waiting jobs for each reason.
     pub(crate) why: Vec<(String, u64)>,
     /// Whether the counts come from a truncated list, and may therefore be too low.
-    pub(crate) is_cut: bool,
+    pub(crate) is_truncated: bool,
 }
 
-impl Counts {
-    pub(crate) fn of(source: &Source) -> io::Result<Self> {
-        let Some(counts) = source.newer("sched/counts").map(|text| Status::parse(&text)) else {
-            let table = Table::of(source)?;
+impl JobCounts {
+    pub(crate) fn of(source: &MountAccess) -> io::Result<Self> {
+        let Some(counts) = source.read_optional("sched/counts").map(|text| StatusFields::parse(&text)) else {
+            let table = JobListing::of(source)?;
             let why = vec![(
                 "never".to_owned(),
-                table.jobs.iter().filter(|job| will_never_run(job)).count() as u64,
+                table.jobs.iter().filter(|job| is_unschedulable(job)).count() as u64,
             )];
             return Ok(Self {
                 views: GROUPS.map(|(_, states)| table.count(states) as u64),
                 why,
-                is_cut: table.is_cut,
+                is_truncated: table.is_truncated,
             });
         };
         let why =
             counts.0.keys().filter_map(|key| Some((key.strip_prefix("why_")?.to_owned(), counts.count(key))));
         let views = GROUPS.map(|(_, states)| states.iter().map(|state| counts.count(state)).sum());
-        Ok(Self { views, why: why.collect(), is_cut: false })
+        Ok(Self { views, why: why.collect(), is_truncated: false })
     }
 
     /// Returns the number of jobs that no current node can run.
-    pub(crate) fn never(&self) -> u64 {
+    pub(crate) fn unschedulable(&self) -> u64 {
         self.why.iter().find(|(kind, _)| kind == "never").map_or(0, |(_, number)| *number)
     }
 }
 
 /// Returns a limited number of waiting jobs, oldest first, with the jobs that no current node can run at the
 /// front.
-pub(crate) fn waiting(source: &Source, most: usize) -> io::Result<Vec<Status>> {
-    let oldest = |term| search(source, &format!("{term},order=oldest,max={most}"));
+pub(crate) fn waiting(source: &MountAccess, limit: usize) -> io::Result<Vec<StatusFields>> {
+    let oldest = |term| search(source, &format!("{term},order=oldest,max={limit}"));
     let mut jobs = match oldest("why=never").zip(oldest("state=ready+waiting")) {
         Some((never, all)) => {
-            never.into_iter().chain(all.into_iter().filter(|job| !will_never_run(job))).collect()
+            never.into_iter().chain(all.into_iter().filter(|job| !is_unschedulable(job))).collect()
         }
-        None => Table::of(source)?.waiting().into_iter().take(most).cloned().collect::<Vec<_>>(),
+        None => JobListing::of(source)?.waiting().into_iter().take(limit).cloned().collect::<Vec<_>>(),
     };
-    jobs.truncate(most);
+    jobs.truncate(limit);
     Ok(jobs)
 }
 
 /// Returns a limited number of running jobs, oldest first.
-pub(crate) fn running(source: &Source, most: usize) -> io::Result<Vec<Status>> {
-    if let Some(jobs) = search(source, &format!("state=running,order=oldest,max={}", most.min(FOUND_MAX))) {
+pub(crate) fn running(source: &MountAccess, limit: usize) -> io::Result<Vec<StatusFields>> {
+    if let Some(jobs) =
+        search(source, &format!("state=running,order=oldest,max={}", limit.min(FIND_RESULTS_MAX)))
+    {
         return Ok(jobs);
     }
-    Ok(Table::of(source)?
+    Ok(JobListing::of(source)?
         .jobs
         .into_iter()
         .rev()
-        .filter(|job| job.word("state") == "running")
-        .take(most)
+        .filter(|job| job.display("state") == "running")
+        .take(limit)
         .collect())
 }
 
 /// Returns the seconds from submission to start for the newest jobs that have started, in ascending order.
-pub(crate) fn waits(source: &Source) -> io::Result<Vec<u64>> {
-    let begun = search(source, &format!("state=running+done+failed,max={FOUND_MAX}"));
-    let jobs = begun.map_or_else(|| Table::of(source).map(|table| table.jobs), Ok)?;
-    let wait = |job: &Status| Some(time(job, "started")?.saturating_sub(time(job, "submitted")?));
+pub(crate) fn queue_times(source: &MountAccess) -> io::Result<Vec<u64>> {
+    let begun = search(source, &format!("state=running+done+failed,max={FIND_RESULTS_MAX}"));
+    let jobs = begun.map_or_else(|| JobListing::of(source).map(|table| table.jobs), Ok)?;
+    let wait = |job: &StatusFields| Some(time(job, "started")?.saturating_sub(time(job, "submitted")?));
     let mut waits: Vec<_> = jobs.iter().filter_map(wait).collect();
     waits.sort_unstable();
     Ok(waits)
 }
 
 /// Returns whether the job is ready but no current node can run it.
-pub(crate) fn will_never_run(job: &Status) -> bool {
-    job.word("state") == "ready" && job.0.get("why").and_then(Value::as_str).is_some_and(is_nowhere)
+pub(crate) fn is_unschedulable(job: &StatusFields) -> bool {
+    job.display("state") == "ready"
+        && job.0.get("why").and_then(Value::as_str).is_some_and(sched::is_unschedulable)
 }
 
 /// Returns the timestamp field `key` of a job in Unix seconds.
-pub(crate) fn time(job: &Status, key: &str) -> Option<u64> {
+pub(crate) fn time(job: &StatusFields, key: &str) -> Option<u64> {
     unix_seconds(job.0.get(key)?.as_str()?)
 }
 
@@ -219,17 +222,17 @@ pub(crate) fn since(at: u64) -> u64 {
 
 /// Returns one page of the jobs that match the filter. The page is empty if the filter names an unknown state
 /// or user.
-pub(crate) fn find(source: &Source, wanted: &Wanted) -> io::Result<Found> {
-    find_by(source, wanted, || Table::of(source))
+pub(crate) fn find(source: &MountAccess, filter: &JobFilter) -> io::Result<JobSearchPage> {
+    find_by(source, filter, || JobListing::of(source))
 }
 
-fn query(states: &[&str], uid: Option<u64>, wanted: &Wanted) -> String {
+fn query(states: &[&str], uid: Option<u64>, filter: &JobFilter) -> String {
     let mut query = format!("max={},state={}", ROWS + 1, states.join("+"));
     query.extend(uid.map(|uid| format!(",uid={uid}")));
-    query.extend(wanted.after.map(|after| format!(",after={after}")));
-    if !wanted.name.is_empty() {
+    query.extend(filter.after.map(|after| format!(",after={after}")));
+    if !filter.name.is_empty() {
         query += ",name=";
-        for c in wanted.name.chars() {
+        for c in filter.name.chars() {
             // Writing to a `String` cannot fail.
             let _ = if ",/%+=\0".contains(c) {
                 write!(query, "%{:02X}", u32::from(c))
@@ -241,101 +244,109 @@ fn query(states: &[&str], uid: Option<u64>, wanted: &Wanted) -> String {
     query
 }
 
-impl Found {
+impl JobSearchPage {
     /// Builds a page from up to `ROWS + 1` jobs. The extra job only indicates that a next page exists.
-    fn page(mut jobs: Vec<Status>) -> Self {
+    fn page(mut jobs: Vec<StatusFields>) -> Self {
         let next = jobs.get(ROWS).map(|_| jobs[ROWS - 1].count("id"));
         jobs.truncate(ROWS);
         Self { jobs, next }
     }
 }
 
-fn find_by(source: &Source, wanted: &Wanted, table: impl FnOnce() -> io::Result<Table>) -> io::Result<Found> {
-    let Some(states) = wanted.states() else { return Ok(Found::default()) };
-    let users = if wanted.user.is_empty() { HashMap::new() } else { users() };
-    let uid = uid_of(&wanted.user, &users);
-    if uid.is_none() && !wanted.user.is_empty() {
-        return Ok(Found::default());
+fn find_by(
+    source: &MountAccess,
+    filter: &JobFilter,
+    table: impl FnOnce() -> io::Result<JobListing>,
+) -> io::Result<JobSearchPage> {
+    let Some(states) = filter.states() else { return Ok(JobSearchPage::default()) };
+    let users = if filter.user.is_empty() { HashMap::new() } else { users() };
+    let uid = uid_of(&filter.user, &users);
+    if uid.is_none() && !filter.user.is_empty() {
+        return Ok(JobSearchPage::default());
     }
-    let name = wanted.name.to_lowercase();
-    let is_meant = |job: &Status| {
-        states.contains(&&*job.word("state"))
+    let name = filter.name.to_lowercase();
+    let matches = |job: &StatusFields| {
+        states.contains(&&*job.display("state"))
             && uid.is_none_or(|uid| job.count("uid") == uid)
-            && (name.is_empty() || job.word("name").to_lowercase().contains(&name))
+            && (name.is_empty() || job.display("name").to_lowercase().contains(&name))
     };
-    let before = wanted.after.unwrap_or(u64::MAX);
-    if wanted.state == CLOSED {
-        return find_closed(source, before, is_meant);
+    let before = filter.after.unwrap_or(u64::MAX);
+    if filter.state == PRIVATE {
+        return find_private(source, before, matches);
     }
-    if let Some(jobs) = search(source, &query(&states, uid, wanted)) {
-        return Ok(Found::page(jobs));
+    if let Some(jobs) = search(source, &query(&states, uid, filter)) {
+        return Ok(JobSearchPage::page(jobs));
     }
     let table = table()?;
-    let known = table.jobs.iter().filter(|job| job.count("id") < before && is_meant(job));
+    let known = table.jobs.iter().filter(|job| job.count("id") < before && matches(job));
     let mut jobs: Vec<_> = known.take(ROWS + 1).cloned().collect();
-    if jobs.len() > ROWS || !table.is_cut {
-        return Ok(Found::page(jobs));
+    if jobs.len() > ROWS || !table.is_truncated {
+        return Ok(JobSearchPage::page(jobs));
     }
     let oldest = table.jobs.last().map_or(u64::MAX, |job| job.count("id"));
-    let next = find_older(source, &states, before.min(oldest), is_meant, &mut jobs)?;
-    Ok(Found { jobs, next })
+    let next = find_older(source, &states, before.min(oldest), matches, &mut jobs)?;
+    Ok(JobSearchPage { jobs, next })
 }
 
 /// Appends matching jobs that are too old to appear in `sched/jobs`. Returns the `after` value for the next
 /// page, if there may be more.
 fn find_older(
-    source: &Source,
+    source: &MountAccess,
     states: &[&str],
     before: u64,
-    is_meant: impl Fn(&Status) -> bool,
-    jobs: &mut Vec<Status>,
+    matches: impl Fn(&StatusFields) -> bool,
+    jobs: &mut Vec<StatusFields>,
 ) -> io::Result<Option<u64>> {
     let mut older = Vec::new();
     for (view, _) in VIEWS.iter().filter(|(_, own)| own.iter().any(|state| states.contains(state))) {
-        older.extend(source.numbers(&format!("jobs/{view}"))?);
+        older.extend(source.numeric_entries(&format!("jobs/{view}"))?);
     }
     older.retain(|&id| id < before);
     older.sort_unstable_by(|one, other| other.cmp(one));
     older.dedup();
-    Ok(look_at(source, &older, is_meant, jobs))
+    Ok(scan_jobs(source, &older, matches, jobs))
 }
 
 /// Returns one page of private jobs. No control file lists them, so this reads the jobs that appear in
 /// `jobs/` but not in the public list.
-fn find_closed(source: &Source, before: u64, is_meant: impl Fn(&Status) -> bool) -> io::Result<Found> {
-    let mut ids = source.numbers("jobs")?;
+fn find_private(
+    source: &MountAccess,
+    before: u64,
+    matches: impl Fn(&StatusFields) -> bool,
+) -> io::Result<JobSearchPage> {
+    let mut ids = source.numeric_entries("jobs")?;
     ids.retain(|&id| id < before);
     ids.sort_unstable_by(|one, other| other.cmp(one));
-    let rest = ids.get(FOUND_MAX).map(|id| id + 1);
-    ids.truncate(FOUND_MAX);
+    let rest = ids.get(FIND_RESULTS_MAX).map(|id| id + 1);
+    ids.truncate(FIND_RESULTS_MAX);
     // Bypass the cache: a new job would be missing from a stale list, and so would appear to be private.
-    let all = format!("sched/find/after={},max={FOUND_MAX}", ids.first().map_or(1, |id| id + 1));
-    let all = source.read_now(&all).or_else(|_earlier| source.read_now("sched/jobs"))?;
-    let open: HashSet<u64> = all.lines().filter_map(|line| line.split('\t').next()?.parse().ok()).collect();
-    ids.retain(|id| !open.contains(id));
+    let all = format!("sched/find/after={},max={FIND_RESULTS_MAX}", ids.first().map_or(1, |id| id + 1));
+    let all = source.read_uncached(&all).or_else(|_earlier| source.read_uncached("sched/jobs"))?;
+    let public: HashSet<u64> = all.lines().filter_map(|line| line.split('\t').next()?.parse().ok()).collect();
+    ids.retain(|id| !public.contains(id));
     let mut jobs = Vec::new();
-    let next = look_at(source, &ids, is_meant, &mut jobs).or(rest);
-    Ok(Found { jobs, next })
+    let next = scan_jobs(source, &ids, matches, &mut jobs).or(rest);
+    Ok(JobSearchPage { jobs, next })
 }
 
 /// Reads the status of each job in `older` and appends the matching jobs. If a limit stops the scan, returns
 /// the `after` value for the next page.
-fn look_at(
-    source: &Source,
+fn scan_jobs(
+    source: &MountAccess,
     older: &[u64],
-    is_meant: impl Fn(&Status) -> bool,
-    jobs: &mut Vec<Status>,
+    matches: impl Fn(&StatusFields) -> bool,
+    jobs: &mut Vec<StatusFields>,
 ) -> Option<u64> {
-    for (looked, &id) in older.iter().enumerate() {
-        if jobs.len() == ROWS || looked == LOOKED_MAX {
+    for (scanned, &id) in older.iter().enumerate() {
+        if jobs.len() == ROWS || scanned == SCANNED_MAX {
             // The next page starts with this job, which has not been read yet.
             return Some(id + 1);
         }
         // Skip jobs that the user may not read, or that were removed concurrently.
-        let Ok(text) = source.start_of(&format!("jobs/{id}/status"), 64 << 10) else {
+        let Ok(text) = source.read_head(&format!("jobs/{id}/status"), 64 << 10) else {
             continue;
         };
-        jobs.extend(Some(Status::parse(&text)).filter(&is_meant));
+        jobs.extend(Some(StatusFields::parse(&text)).filter(&matches));
     }
     None
 }
@@ -345,20 +356,21 @@ mod tests {
     use super::*;
     use kos_types::{JOBS_VIEWS, JobState};
 
-    fn table(rows: &[(u64, &str, &str, u64)]) -> Table {
+    fn table(rows: &[(u64, &str, &str, u64)]) -> JobListing {
         let row = |(id, state, name, uid): &(u64, &str, &str, u64)| {
-            Status::parse(&format!("id = {id}\nstate = \"{state}\"\nname = \"{name}\"\nuid = {uid}\n"))
+            StatusFields::parse(&format!("id = {id}\nstate = \"{state}\"\nname = \"{name}\"\nuid = {uid}\n"))
         };
-        Table { jobs: rows.iter().map(row).collect(), is_cut: false }
+        JobListing { jobs: rows.iter().map(row).collect(), is_truncated: false }
     }
 
-    fn ids(table: &Table, wanted: &Wanted) -> (Vec<u64>, Option<u64>) {
-        let found = find_by(&Source::new("/none".into(), None), wanted, || Ok(table.clone())).expect("found");
+    fn ids(table: &JobListing, filter: &JobFilter) -> (Vec<u64>, Option<u64>) {
+        let found =
+            find_by(&MountAccess::new("/none".into(), None), filter, || Ok(table.clone())).expect("found");
         (found.jobs.iter().map(|job| job.count("id")).collect(), found.next)
     }
 
     #[test]
-    fn each_state_is_in_one_directory_that_there_is() {
+    fn each_state_maps_to_one_existing_directory() {
         for state in JobState::ALL {
             let own = VIEWS.iter().filter(|(_, states)| states.contains(&&*state.to_string()));
             assert_eq!(own.count(), 1, "{state}");
@@ -371,23 +383,23 @@ mod tests {
     #[test]
     fn jobs_are_found_by_state_user_and_name() {
         let table = table(&[(9, "running", "Train", 0), (8, "lost", "sum", 5), (7, "failed", "train-2", 0)]);
-        let wanted = |state: &str, user: &str, name: &str| {
-            let wanted = Wanted { state: state.into(), user: user.into(), name: name.into(), after: None };
-            ids(&table, &wanted).0
+        let filter = |state: &str, user: &str, name: &str| {
+            let filter = JobFilter { state: state.into(), user: user.into(), name: name.into(), after: None };
+            ids(&table, &filter).0
         };
-        assert_eq!(wanted("", "", ""), [9, 8, 7]);
-        assert_eq!((wanted("failed", "", ""), wanted("lost", "", "")), (vec![8, 7], vec![8]));
-        assert_eq!((wanted("", "root", ""), wanted("", "5", "")), (vec![9, 7], vec![8]));
-        assert_eq!((wanted("", "", "tRAIN"), wanted("running", "0", "train")), (vec![9, 7], vec![9]));
-        assert_eq!([wanted("none", "", ""), wanted("", "nobody-is-called-so", "")], [[0; 0]; 2]);
+        assert_eq!(filter("", "", ""), [9, 8, 7]);
+        assert_eq!((filter("failed", "", ""), filter("lost", "", "")), (vec![8, 7], vec![8]));
+        assert_eq!((filter("", "root", ""), filter("", "5", "")), (vec![9, 7], vec![8]));
+        assert_eq!((filter("", "", "tRAIN"), filter("running", "0", "train")), (vec![9, 7], vec![9]));
+        assert_eq!([filter("none", "", ""), filter("", "nobody-is-called-so", "")], [[0; 0]; 2]);
     }
 
     #[test]
-    fn a_page_ends_where_the_next_begins() {
+    fn pagination_lists_each_job_once() {
         let rows: Vec<_> = (1..=120).rev().map(|id| (id, "done", "x", 0)).collect();
         let (table, mut all, mut after) = (table(&rows), Vec::new(), None);
         loop {
-            let (page, next) = ids(&table, &Wanted { after, ..Wanted::default() });
+            let (page, next) = ids(&table, &JobFilter { after, ..JobFilter::default() });
             assert!(page.len() <= ROWS);
             all.extend(page);
             after = next;
@@ -399,15 +411,16 @@ mod tests {
     }
 
     #[test]
-    fn those_that_will_never_run_are_first() {
-        let job = |id, why: &str| Status::parse(&format!("id = {id}\nstate = \"ready\"\nwhy = \"{why}\"\n"));
+    fn unschedulable_jobs_sort_first() {
+        let job =
+            |id, why: &str| StatusFields::parse(&format!("id = {id}\nstate = \"ready\"\nwhy = \"{why}\"\n"));
         let jobs = vec![
             job(9, "no node is large enough; needs 9 cpus"),
             job(8, "it is next"),
             job(7, "1 ahead of it"),
         ];
         let order: Vec<_> =
-            Table { jobs, is_cut: false }.waiting().iter().map(|job| job.count("id")).collect();
+            JobListing { jobs, is_truncated: false }.waiting().iter().map(|job| job.count("id")).collect();
         assert_eq!(order, [9, 7, 8]);
     }
 }

@@ -5,7 +5,7 @@
 //! file revokes it.
 
 use crate::jobs::now;
-use crate::source::{Folder, Source};
+use crate::source::{MountAccess, MountDirectory};
 use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, unlinkat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -25,12 +25,12 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 
 /// A login key or API token, written as `kos_UID_SECRET`.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Key {
+pub(crate) struct AuthKey {
     pub(crate) uid: u32,
     secret: String,
 }
 
-impl Key {
+impl AuthKey {
     fn new(uid: u32) -> io::Result<Self> {
         let mut bytes = [0; SECRET_DIGITS / 2];
         // getrandom(2) never returns a short read for a buffer this small.
@@ -49,20 +49,20 @@ impl Key {
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for AuthKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "kos_{}_{}", self.uid, self.secret)
     }
 }
 
 /// Omits the secret, so that it never reaches a log.
-impl fmt::Debug for Key {
+impl fmt::Debug for AuthKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a key of {}", self.uid)
     }
 }
 
-impl FromStr for Key {
+impl FromStr for AuthKey {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -77,7 +77,7 @@ impl FromStr for Key {
 /// The purpose of a key, which determines how a client must present it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Kind {
+pub(crate) enum KeyKind {
     /// A one-time key in a login URL, which is exchanged for a `Browser` key.
     Login,
     /// A key stored in a browser's cookie.
@@ -88,46 +88,46 @@ pub(crate) enum Kind {
 
 /// The contents of a key's file: the key's purpose, name and expiry time.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Grant {
-    pub(crate) kind: Kind,
+pub(crate) struct KeyGrant {
+    pub(crate) kind: KeyKind,
     /// The name of an API token. Empty for other kinds of key.
     pub(crate) name: String,
     /// The expiry time in Unix seconds.
     pub(crate) ends: u64,
 }
 
-impl Grant {
-    pub(crate) fn new(kind: Kind, name: &str, seconds: u64) -> Self {
+impl KeyGrant {
+    pub(crate) fn new(kind: KeyKind, name: &str, seconds: u64) -> Self {
         Self { kind, name: name.to_owned(), ends: now() + seconds }
     }
 }
 
 /// One user's key directory. It must be used from a thread that has that user's credentials.
 #[derive(Debug)]
-pub(crate) struct Keys<'a> {
-    source: &'a Source,
+pub(crate) struct KeyStore<'a> {
+    source: &'a MountAccess,
     uid: u32,
-    dir: Folder,
+    dir: MountDirectory,
 }
 
-impl<'a> Keys<'a> {
+impl<'a> KeyStore<'a> {
     /// Opens a user's key directory. Fails with `NotFound` if the user has never created a key.
-    pub(crate) fn of(source: &'a Source, uid: u32) -> io::Result<Self> {
-        his_alone(source, &format!("home/{uid}"), uid)?;
-        Ok(Self { source, uid, dir: his_alone(source, &format!("home/{uid}/{DIR}"), uid)? })
+    pub(crate) fn open(source: &'a MountAccess, uid: u32) -> io::Result<Self> {
+        open_owned_dir(source, &format!("home/{uid}"), uid)?;
+        Ok(Self { source, uid, dir: open_owned_dir(source, &format!("home/{uid}/{DIR}"), uid)? })
     }
 
     /// Opens a user's key directory, creating it if necessary. Fails with `NotFound` if the user has no home
     /// directory.
-    pub(crate) fn made(source: &'a Source, uid: u32) -> io::Result<Self> {
-        match mkdirat(his_alone(source, &format!("home/{uid}"), uid)?.0, DIR, Mode::RWXU) {
-            Ok(()) | Err(Errno::EXIST) => Self::of(source, uid),
+    pub(crate) fn open_or_create(source: &'a MountAccess, uid: u32) -> io::Result<Self> {
+        match mkdirat(open_owned_dir(source, &format!("home/{uid}"), uid)?.0, DIR, Mode::RWXU) {
+            Ok(()) | Err(Errno::EXIST) => Self::open(source, uid),
             Err(e) => Err(e.into()),
         }
     }
 
     /// Returns the key's grant, or `None` if the key is unknown or has expired.
-    pub(crate) fn grant(&self, key: &Key) -> io::Result<Option<Grant>> {
+    pub(crate) fn grant(&self, key: &AuthKey) -> io::Result<Option<KeyGrant>> {
         Ok(self.read(&key.hash())?.filter(|grant| grant.ends > now()))
     }
 
@@ -135,15 +135,15 @@ impl<'a> Keys<'a> {
         format!("home/{}/{DIR}/{hash}", self.uid)
     }
 
-    fn read(&self, hash: &str) -> io::Result<Option<Grant>> {
-        match self.source.start_of(&self.path(hash), FILE_BYTES_MAX) {
+    fn read(&self, hash: &str) -> io::Result<Option<KeyGrant>> {
+        match self.source.read_head(&self.path(hash), FILE_BYTES_MAX) {
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
             text => Ok(serde_json::from_str(&text?).ok()),
         }
     }
 
     /// Returns the file name and grant of every key, including expired keys.
-    pub(crate) fn all(&self) -> io::Result<Vec<(String, Grant)>> {
+    pub(crate) fn all(&self) -> io::Result<Vec<(String, KeyGrant)>> {
         let mut all = Vec::new();
         // Read more than `KEYS_MAX` entries, because concurrent additions can exceed that limit.
         for name in self.dir.names()?.take(2 * KEYS_MAX) {
@@ -153,14 +153,14 @@ impl<'a> Keys<'a> {
         Ok(all)
     }
 
-    pub(crate) fn add(&self, grant: &Grant) -> io::Result<Key> {
+    pub(crate) fn add(&self, grant: &KeyGrant) -> io::Result<AuthKey> {
         self.remove_all(|grant| grant.ends <= now())?;
         if self.all()?.len() >= KEYS_MAX {
             return Err(io::Error::other(format!(
                 "you have reached the limit of {KEYS_MAX} logins and tokens; revoke some with `kos logout`"
             )));
         }
-        let key = Key::new(self.uid)?;
+        let key = AuthKey::new(self.uid)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         let mut file = self.source.open_as(self.path(&key.hash()), flags, 0o600)?;
         file.write_all((serde_json::to_string(grant)? + "\n").as_bytes())?;
@@ -169,14 +169,14 @@ impl<'a> Keys<'a> {
     }
 
     /// Revokes a key and returns whether it existed. Of several concurrent callers, only one gets `true`.
-    pub(crate) fn remove(&self, key: &Key) -> io::Result<bool> {
+    pub(crate) fn remove(&self, key: &AuthKey) -> io::Result<bool> {
         self.unlink(&key.hash())
     }
 
     /// Revokes all keys that match the predicate, and returns their number.
-    pub(crate) fn remove_all(&self, is_meant: impl Fn(&Grant) -> bool) -> io::Result<usize> {
-        let meant = self.all()?.into_iter().filter(|(_, grant)| is_meant(grant));
-        meant.map(|(hash, _)| self.unlink(&hash).map(usize::from)).sum()
+    pub(crate) fn remove_all(&self, matches: impl Fn(&KeyGrant) -> bool) -> io::Result<usize> {
+        let matching = self.all()?.into_iter().filter(|(_, grant)| matches(grant));
+        matching.map(|(hash, _)| self.unlink(&hash).map(usize::from)).sum()
     }
 
     fn unlink(&self, hash: &str) -> io::Result<bool> {
@@ -190,7 +190,7 @@ impl<'a> Keys<'a> {
 }
 
 /// Opens a directory, and checks that `uid` owns it and that no other user can write to it.
-fn his_alone(source: &Source, path: &str, uid: u32) -> io::Result<Folder> {
+fn open_owned_dir(source: &MountAccess, path: &str, uid: u32) -> io::Result<MountDirectory> {
     let dir = source.dir(path)?;
     let found = dir.0.metadata()?;
     if found.uid() == uid && found.mode() & WRITABLE_BY_OTHERS == 0 {
@@ -204,7 +204,7 @@ fn his_alone(source: &Source, path: &str, uid: u32) -> io::Result<Folder> {
 }
 
 /// Creates a user's home directory, as the user's first job would. The caller needs write access to `home/`.
-pub(crate) fn make_home(source: &Source, uid: u32, gid: u32) -> io::Result<()> {
+pub(crate) fn make_home(source: &MountAccess, uid: u32, gid: u32) -> io::Result<()> {
     if !geteuid().is_root() && geteuid().as_raw() != uid {
         return Err(ErrorKind::PermissionDenied.into());
     }
@@ -220,18 +220,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_read_as_it_is_written_and_nothing_else_is_one() {
-        let key = Key::new(1000).expect("a key");
+    fn key_round_trips_and_malformed_keys_are_rejected() {
+        let key = AuthKey::new(1000).expect("a key");
         assert_eq!(key.to_string().parse(), Ok(key.clone()));
-        assert_ne!(key, Key::new(1000).expect("a key"));
+        assert_ne!(key, AuthKey::new(1000).expect("a key"));
         assert!(!format!("{key:?}").contains(&key.secret));
         let secret = &key.secret;
         let short = &secret[1..];
         for wrong in
             [format!("kos_4294967295_{secret}"), format!("kos_-1_{secret}"), format!("kos_0_{short}/")]
         {
-            assert!(wrong.parse::<Key>().is_err(), "{wrong}");
+            assert!(wrong.parse::<AuthKey>().is_err(), "{wrong}");
         }
-        assert!(["", "kos_0_", "kos_0", secret].iter().all(|wrong| wrong.parse::<Key>().is_err()));
+        assert!(["", "kos_0_", "kos_0", secret].iter().all(|wrong| wrong.parse::<AuthKey>().is_err()));
     }
 }

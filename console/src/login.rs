@@ -1,9 +1,9 @@
 //! `kos login` and `kos logout`, which create and revoke keys with the calling user's own permissions.
 
-use crate::door::beacon;
+use crate::http::discovery;
 use crate::jobs::now;
-use crate::keys::{Grant, Key, Keys, Kind, make_home};
-use crate::source::Source;
+use crate::keys::{AuthKey, KeyGrant, KeyKind, KeyStore, make_home};
+use crate::source::MountAccess;
 use kos_types::utc;
 use rustix::process::{getegid, geteuid};
 use std::io::{self, ErrorKind, Write};
@@ -27,13 +27,13 @@ pub(crate) struct Args {
     address: Option<String>,
 }
 
-pub(crate) fn run(mount: PathBuf, args: &Args, beacons: &[String]) -> Result<(), String> {
+pub(crate) fn run(mount: PathBuf, args: &Args, discovery_sockets: &[String]) -> Result<(), String> {
     let uid = geteuid().as_raw();
     let source = mounted(mount, uid)?;
     let failed = |e: io::Error| {
         format!("cannot access the logins and tokens in {}/home/{uid}: {e}", source.mount.display())
     };
-    let said = match (&args.token, &args.address) {
+    let output = match (&args.token, &args.address) {
         _ if args.list => list(&source, uid).map_err(failed)?,
         (Some(name), _) => {
             let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
@@ -42,30 +42,30 @@ pub(crate) fn run(mount: PathBuf, args: &Args, beacons: &[String]) -> Result<(),
                     "invalid token name {name:?}: use 1 to {NAME_BYTES_MAX} letters, digits, hyphens, underscores or dots"
                 ));
             }
-            let grant = Grant::new(Kind::Token, name, u64::from(args.days) * DAY_SECONDS);
-            format!("{}\n", add(&source, uid, &grant, beacons).map_err(failed)?)
+            let grant = KeyGrant::new(KeyKind::Token, name, u64::from(args.days) * DAY_SECONDS);
+            format!("{}\n", add(&source, uid, &grant, discovery_sockets).map_err(failed)?)
         }
         (None, Some(address)) => {
-            let key =
-                add(&source, uid, &Grant::new(Kind::Login, "", LOGIN_SECONDS), beacons).map_err(failed)?;
+            let key = add(&source, uid, &KeyGrant::new(KeyKind::Login, "", LOGIN_SECONDS), discovery_sockets)
+                .map_err(failed)?;
             kos_types::log_line(format_args!(
                 "Open this URL in a browser within 10 minutes. It works only once."
             ));
-            format!("{}login?key={key}\n", own_name(address, &key))
+            format!("{}login?key={key}\n", private_url(address, &key))
         }
         (None, None) => {
             return Err("no console is running for this mount; start it with `sudo kos up`".to_owned());
         }
     };
-    io::stdout().write_all(said.as_bytes()).map_err(|e| format!("cannot write to standard output: {e}"))
+    io::stdout().write_all(output.as_bytes()).map_err(|e| format!("cannot write to standard output: {e}"))
 }
 
 /// Revokes the API tokens with the given name, or all browser logins and login URLs if no name is given.
-pub(crate) fn end(mount: PathBuf, token: Option<&str>) -> Result<(), String> {
+pub(crate) fn logout(mount: PathBuf, token: Option<&str>) -> Result<(), String> {
     let uid = geteuid().as_raw();
     let source = mounted(mount, uid)?;
-    let is_meant = |grant: &Grant| (grant.kind == Kind::Token).then_some(&*grant.name) == token;
-    match (Keys::of(&source, uid).and_then(|keys| keys.remove_all(is_meant)), token) {
+    let matches = |grant: &KeyGrant| (grant.kind == KeyKind::Token).then_some(&*grant.name) == token;
+    match (KeyStore::open(&source, uid).and_then(|keys| keys.remove_all(matches)), token) {
         (Err(e), _) if e.kind() != ErrorKind::NotFound => {
             Err(format!("cannot revoke the logins or tokens: {e}"))
         }
@@ -76,8 +76,8 @@ pub(crate) fn end(mount: PathBuf, token: Option<&str>) -> Result<(), String> {
     }
 }
 
-fn mounted(mount: PathBuf, uid: u32) -> Result<Source, String> {
-    let source = Source::new(mount, Some(uid));
+fn mounted(mount: PathBuf, uid: u32) -> Result<MountAccess, String> {
+    let source = MountAccess::new(mount, Some(uid));
     match source.dir("home").and_then(|_| source.dir("jobs")) {
         Ok(_) => Ok(source),
         Err(e) => {
@@ -86,27 +86,34 @@ fn mounted(mount: PathBuf, uid: u32) -> Result<Source, String> {
     }
 }
 
-fn add(source: &Source, uid: u32, grant: &Grant, beacons: &[String]) -> io::Result<Key> {
+fn add(
+    source: &MountAccess,
+    uid: u32,
+    grant: &KeyGrant,
+    discovery_sockets: &[String],
+) -> io::Result<AuthKey> {
     match make_home(source, uid, getegid().as_raw()) {
         // Only the user who runs the node can create home directories, so ask the console to do it.
-        Err(e) if e.kind() == ErrorKind::PermissionDenied => beacon::ask_for_home(beacons.first().ok_or(e)?)?,
-        made => made?,
+        Err(e) if e.kind() == ErrorKind::PermissionDenied => {
+            discovery::request_home(discovery_sockets.first().ok_or(e)?)?
+        }
+        created => created?,
     }
-    Keys::made(source, uid)?.add(grant)
+    KeyStore::open_or_create(source, uid)?.add(grant)
 }
 
-fn list(source: &Source, uid: u32) -> io::Result<String> {
-    let mut all = match Keys::of(source, uid) {
+fn list(source: &MountAccess, uid: u32) -> io::Result<String> {
+    let mut all = match KeyStore::open(source, uid) {
         Err(e) if e.kind() == ErrorKind::NotFound => Vec::new(),
         keys => keys?.all()?,
     };
     all.retain(|(_, grant)| grant.ends > now());
     all.sort_by_key(|(_, grant)| grant.ends);
-    let line = |(_, grant): (_, Grant)| {
+    let line = |(_, grant): (_, KeyGrant)| {
         let what = match grant.kind {
-            Kind::Login => "unused login URL".to_owned(),
-            Kind::Browser => "browser login".to_owned(),
-            Kind::Token => format!("token {}", grant.name.replace(char::is_control, "?")),
+            KeyKind::Login => "unused login URL".to_owned(),
+            KeyKind::Browser => "browser login".to_owned(),
+            KeyKind::Token => format!("token {}", grant.name.replace(char::is_control, "?")),
         };
         format!("until {}Z  {what}\n", utc(grant.ends.cast_signed()))
     };
@@ -117,7 +124,7 @@ fn list(source: &Source, uid: u32) -> io::Result<String> {
 ///
 /// Browsers send the cookies of 127.0.0.1 to all of its ports, on which other users' services may listen. A
 /// host name that no other user knows keeps the cookie private, and still resolves to this machine.
-fn own_name(address: &str, key: &Key) -> String {
+fn private_url(address: &str, key: &AuthKey) -> String {
     match address.strip_prefix("http://127.0.0.1:").or_else(|| address.strip_prefix("http://[::1]:")) {
         Some(port) => format!("http://{}.localhost:{port}", key.label()),
         None => address.to_owned(),

@@ -3,28 +3,28 @@
 //!
 //! The console reads and changes the cluster only through files under the mount (`source`), so ordinary file
 //! permissions decide what each user may do. The web console runs as two processes: an unprivileged HTTP
-//! server (`door`), and a privileged helper (`keeper`) that acts on behalf of authenticated users.
+//! server (`http`), and a privileged helper (`helper`) that acts on behalf of authenticated users.
 //!
-//! `cluster`, `jobs`, `job`, `events` and `figures` parse the files. `pages`, `api` and `top` present the
+//! `cluster`, `jobs`, `job`, `events` and `metrics` parse the files. `pages`, `api` and `top` present the
 //! results.
 
 mod amount;
-mod answer;
 mod api;
-mod ask;
-mod change;
 mod cluster;
-mod door;
+mod credentials;
 mod events;
-mod figures;
+mod helper;
+mod http;
 mod job;
+mod job_action;
 mod jobs;
-mod keeper;
 mod keys;
 mod login;
+mod metrics;
 mod output;
 mod pages;
-mod rights;
+mod request;
+mod response;
 mod source;
 mod top;
 
@@ -85,10 +85,10 @@ fn main() -> ExitCode {
 fn run(args: Args) -> Result<(), String> {
     let mount = std::path::absolute(&args.mount).map_err(|e| format!("{}: {e}", args.mount.display()))?;
     match args.command {
-        None => door::run(mount, args.web.as_deref(), args.state.as_deref(), &args.beacon),
+        None => http::run(mount, args.web.as_deref(), args.state.as_deref(), &args.beacon),
         Some(Command::Login(login)) => login::run(mount, &login, &args.beacon),
-        Some(Command::Logout { token }) => login::end(mount, token.as_deref()),
+        Some(Command::Logout { token }) => login::logout(mount, token.as_deref()),
         Some(Command::Top) => top::run(mount),
-        Some(Command::Keep) => keeper::run(mount, args.state),
+        Some(Command::Keep) => helper::run(mount, args.state),
     }
 }

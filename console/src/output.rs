@@ -9,22 +9,22 @@ const HTML_BYTES_MAX: usize = 12 << 10;
 /// Returns as much of the end of `text` as fits on a page, without terminal control sequences.
 ///
 /// If `text` was already truncated at the front, its first line is dropped because it may be incomplete.
-pub(crate) fn last_lines(text: &str, is_cut: bool) -> String {
-    let text = if is_cut { text.split_once('\n').map_or(text, |(_, whole)| whole) } else { text };
-    let lines: Vec<_> = text.split('\n').map(shown).collect();
+pub(crate) fn last_lines(text: &str, is_truncated: bool) -> String {
+    let text = if is_truncated { text.split_once('\n').map_or(text, |(_, whole)| whole) } else { text };
+    let lines: Vec<_> = text.split('\n').map(visible_text).collect();
     let text = lines.join("\n");
-    let start = start_of_last(&text, HTML_BYTES_MAX);
+    let start = suffix_start(&text, HTML_BYTES_MAX);
     let line = text[start..].find('\n').filter(|_| start > 0).map_or(start, |end| start + end + 1);
     text[if line < text.len() { line } else { start }..].to_owned()
 }
 
 /// Returns as much of the start of `text` as fits on a page.
 pub(crate) fn first_lines(text: &str) -> String {
-    let mut room = HTML_BYTES_MAX / 2;
+    let mut budget = HTML_BYTES_MAX / 2;
     let fits = text.char_indices().find(|&(_, c)| {
         let cost = html_bytes(c);
-        let is_over = cost > room;
-        room = room.saturating_sub(cost);
+        let is_over = cost > budget;
+        budget = budget.saturating_sub(cost);
         is_over
     });
     match fits {
@@ -34,11 +34,11 @@ pub(crate) fn first_lines(text: &str) -> String {
 }
 
 /// Returns the offset of the longest suffix of `text` that takes at most `max` bytes after HTML escaping.
-fn start_of_last(text: &str, max: usize) -> usize {
-    let mut room = max;
+fn suffix_start(text: &str, max: usize) -> usize {
+    let mut budget = max;
     for (at, c) in text.char_indices().rev() {
-        let Some(left) = room.checked_sub(html_bytes(c)) else { return at + c.len_utf8() };
-        room = left;
+        let Some(left) = budget.checked_sub(html_bytes(c)) else { return at + c.len_utf8() };
+        budget = left;
     }
     0
 }
@@ -52,13 +52,13 @@ const fn html_bytes(c: char) -> usize {
 
 /// Returns a line without escape sequences, control characters, or text that a carriage return has
 /// overwritten.
-fn shown(line: &str) -> String {
+fn visible_text(line: &str) -> String {
     let line = line.trim_end_matches('\r');
     let mut chars = line.rsplit('\r').next().unwrap_or_default().chars().peekable();
     let mut text = String::new();
     while let Some(c) = chars.next() {
         match c {
-            '\u{1b}' => skip_command(&mut chars),
+            '\u{1b}' => skip_escape_sequence(&mut chars),
             '\t' => text.push(c),
             c if c.is_control() => {}
             c => text.push(c),
@@ -68,7 +68,7 @@ fn shown(line: &str) -> String {
 }
 
 /// Skips the rest of a terminal escape sequence after its ESC character.
-fn skip_command(chars: &mut Peekable<Chars<'_>>) {
+fn skip_escape_sequence(chars: &mut Peekable<Chars<'_>>) {
     match chars.next() {
         Some('[') => drop(chars.find(|c| ('@'..='~').contains(c))),
         // An OSC sequence, such as a title or a link, ends with BEL or with ESC and a backslash.
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_as_a_terminal_leaves_them() {
+    fn control_sequences_and_overwritten_text_are_removed() {
         for (printed, left) in [
             ("\u{1b}[1;31mred\u{1b}[0m text", "red text"),
             (" 10 %\r 50 %\r100 %\r\ndone\n", "100 %\ndone\n"),
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_has_room_for_the_last_lines() {
+    fn long_output_is_truncated_to_page_limit() {
         assert_eq!(last_lines("half\nwhole\n", true), "whole\n");
         let many: String = (0..10_000).map(|n| format!("<{n}>\n")).collect();
         let last = last_lines(&many, false);

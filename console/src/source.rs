@@ -2,7 +2,7 @@
 //! followed, because the owner of a job or directory could use one to redirect a reader to any file.
 
 use kos_types::lock;
-use kos_view::status::Status;
+use kos_view::status::StatusFields;
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, Stat, openat, openat2, statat};
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -17,33 +17,33 @@ use std::time::{Duration, Instant};
 const BYTES_MAX: u64 = 8 << 20;
 /// The cache is cleared when it exceeds this size. A limit is needed because each job search caches a
 /// different path.
-const KEPT_BYTES_MAX: usize = 16 << 20;
-const KEPT_MAX: usize = 4096;
+const CACHE_BYTES_MAX: usize = 16 << 20;
+const CACHE_FILES_MAX: usize = 4096;
 /// How long a control file is cached, so that the load on the mount does not grow with the number of viewers.
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// How long files in `nodes/` are cached. They change slowly, and each read costs a request to the machine
 /// concerned.
-const FRESH_OF_MACHINES: Duration = Duration::from_secs(10);
+const NODE_FILE_TTL: Duration = Duration::from_secs(10);
 
 /// One user's access to the mount, with a cache of the control files read for that user.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct MountAccess {
     pub(crate) mount: PathBuf,
     /// The authenticated user, or `None` for anonymous access.
     pub(crate) uid: Option<u32>,
-    kept: Mutex<Kept>,
+    cache: Mutex<ControlFileCache>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct ControlFileCache {
     files: HashMap<String, (Instant, Arc<str>)>,
     /// The total bytes inserted since the cache was last cleared.
     bytes: usize,
 }
 
-impl Source {
+impl MountAccess {
     pub(crate) fn new(mount: PathBuf, uid: Option<u32>) -> Self {
-        Self { mount, uid, kept: Mutex::default() }
+        Self { mount, uid, cache: Mutex::default() }
     }
 
     /// Opens a path beneath the mount point without following symbolic links. `mode` applies if the file is
@@ -60,54 +60,54 @@ impl Source {
         self.open_as(file, OFlags::RDONLY, 0)
     }
 
-    pub(crate) fn dir(&self, dir: &str) -> io::Result<Folder> {
-        self.open_as(dir, OFlags::RDONLY | OFlags::DIRECTORY, 0).map(Folder)
+    pub(crate) fn dir(&self, dir: &str) -> io::Result<MountDirectory> {
+        self.open_as(dir, OFlags::RDONLY | OFlags::DIRECTORY, 0).map(MountDirectory)
     }
 
-    /// Reads a control file, using cached contents if they are younger than `FRESH`.
+    /// Reads a control file, using cached contents if they are younger than `CACHE_TTL`.
     pub(crate) fn read(&self, file: &str) -> io::Result<Arc<str>> {
-        self.read_within(file, FRESH)
+        self.read_cached(file, CACHE_TTL)
     }
 
     /// Reads a control file without using cached contents.
-    pub(crate) fn read_now(&self, file: &str) -> io::Result<Arc<str>> {
-        self.read_within(file, Duration::ZERO)
+    pub(crate) fn read_uncached(&self, file: &str) -> io::Result<Arc<str>> {
+        self.read_cached(file, Duration::ZERO)
     }
 
     /// Reads a control file that older versions lack. Returns `None` if the file cannot be read, or contains
     /// an error message instead of data.
-    pub(crate) fn newer(&self, file: &str) -> Option<Arc<str>> {
+    pub(crate) fn read_optional(&self, file: &str) -> Option<Arc<str>> {
         self.read(file).ok().filter(|text| !text.starts_with("# ") && !text.starts_with("error"))
     }
 
     /// Reads a control file that contains a table. Returns no rows if the file is unavailable.
-    pub(crate) fn rows(&self, file: &str) -> Vec<Status> {
-        self.newer(file).map(|text| Status::rows(&text).collect()).unwrap_or_default()
+    pub(crate) fn rows(&self, file: &str) -> Vec<StatusFields> {
+        self.read_optional(file).map(|text| StatusFields::rows(&text).collect()).unwrap_or_default()
     }
 
     /// Reads `nodes/NODE/FILE`. Returns an empty string on error.
-    pub(crate) fn machine(&self, node: &str, file: &str) -> Arc<str> {
-        self.read_within(&format!("nodes/{node}/{file}"), FRESH_OF_MACHINES).unwrap_or_default()
+    pub(crate) fn read_node_file(&self, node: &str, file: &str) -> Arc<str> {
+        self.read_cached(&format!("nodes/{node}/{file}"), NODE_FILE_TTL).unwrap_or_default()
     }
 
-    fn read_within(&self, file: &str, fresh: Duration) -> io::Result<Arc<str>> {
-        if let Some((at, text)) = lock(&self.kept).files.get(file)
-            && at.elapsed() < fresh
+    fn read_cached(&self, file: &str, ttl: Duration) -> io::Result<Arc<str>> {
+        if let Some((at, text)) = lock(&self.cache).files.get(file)
+            && at.elapsed() < ttl
         {
             return Ok(Arc::clone(text));
         }
-        let text: Arc<str> = self.start_of(file, BYTES_MAX)?.into();
-        let mut kept = lock(&self.kept);
-        if kept.bytes > KEPT_BYTES_MAX || kept.files.len() >= KEPT_MAX {
-            *kept = Kept::default();
+        let text: Arc<str> = self.read_head(file, BYTES_MAX)?.into();
+        let mut cache = lock(&self.cache);
+        if cache.bytes > CACHE_BYTES_MAX || cache.files.len() >= CACHE_FILES_MAX {
+            *cache = ControlFileCache::default();
         }
-        kept.bytes += text.len();
-        kept.files.insert(file.to_owned(), (Instant::now(), Arc::clone(&text)));
+        cache.bytes += text.len();
+        cache.files.insert(file.to_owned(), (Instant::now(), Arc::clone(&text)));
         Ok(text)
     }
 
     /// Lists the directory entries whose names are numbers, such as job IDs.
-    pub(crate) fn numbers(&self, dir: &str) -> io::Result<Vec<u64>> {
+    pub(crate) fn numeric_entries(&self, dir: &str) -> io::Result<Vec<u64>> {
         let mut numbers = Vec::new();
         for name in self.dir(dir)?.names()? {
             numbers.extend(name?.to_str().and_then(|name| name.parse::<u64>().ok()));
@@ -116,18 +116,18 @@ impl Source {
     }
 
     /// Reads the first `max` bytes of a file as text.
-    pub(crate) fn start_of(&self, file: &str, max: u64) -> io::Result<String> {
+    pub(crate) fn read_head(&self, file: &str, max: u64) -> io::Result<String> {
         Ok(String::from_utf8_lossy(&bytes(&self.open(file)?, max)?).into_owned())
     }
 
     /// Reads the last `max` bytes of a file as text, and returns whether earlier bytes were skipped.
-    pub(crate) fn end_of(&self, file: &str, max: u64) -> io::Result<(String, bool)> {
-        end_of(&self.open(file)?, max)
+    pub(crate) fn read_tail(&self, file: &str, max: u64) -> io::Result<(String, bool)> {
+        read_tail(&self.open(file)?, max)
     }
 }
 
 /// Reads the last `max` bytes of an open file as text, and returns whether earlier bytes were skipped.
-pub(crate) fn end_of(mut file: &File, max: u64) -> io::Result<(String, bool)> {
+pub(crate) fn read_tail(mut file: &File, max: u64) -> io::Result<(String, bool)> {
     let from = file.seek(SeekFrom::End(0))?.saturating_sub(max);
     file.seek(SeekFrom::Start(from))?;
     Ok((String::from_utf8_lossy(&bytes(file, max)?).into_owned(), from > 0))
@@ -142,9 +142,9 @@ pub(crate) fn bytes(file: &File, max: u64) -> io::Result<Vec<u8>> {
 
 /// An open directory under the mount.
 #[derive(Debug)]
-pub(crate) struct Folder(pub(crate) File);
+pub(crate) struct MountDirectory(pub(crate) File);
 
-impl Folder {
+impl MountDirectory {
     pub(crate) fn names(&self) -> io::Result<impl Iterator<Item = io::Result<OsString>> + use<>> {
         let names = Dir::read_from(&self.0)?;
         let names = names.map(|entry| Ok(OsString::from_vec(entry?.file_name().to_bytes().to_vec())));

@@ -5,17 +5,17 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use kos_csi::{
-    CONTROLLER_SERVICE, CREATE_DELETE_VOLUME, Capabilities, Capability, Choice, Confirmed,
+    CONTROLLER_SERVICE, CREATE_DELETE_VOLUME, Capabilities, Capability, Confirmed,
     ControllerExpandVolumeRequest, ControllerExpandVolumeResponse, CreateVolumeRequest, CreateVolumeResponse,
-    DeleteVolumeRequest, EXPAND_VOLUME, Empty, GET_VOLUME_STATS, GetPluginInfoResponse, NodeGetInfoResponse,
-    NodeGetVolumeStatsResponse, NodePublishVolumeRequest, ONLINE, ProbeResponse,
-    ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse, Volume, VolumeAt,
+    DeleteVolumeRequest, EXPAND_VOLUME, Empty, EnumValue, GET_VOLUME_STATS, GetPluginInfoResponse,
+    NodeGetInfoResponse, NodeGetVolumeStatsResponse, NodePublishVolumeRequest, ONLINE, ProbeResponse,
+    ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse, Volume, VolumePathRequest,
 };
 use kos_types::lock;
 use tonic::{Code, Result, Status};
 
-use crate::asked::{self, Access, Id, Size, missing};
 use crate::mounts;
+use crate::validate::{self, SizeRange, VolumeAccess, VolumeId, missing};
 use crate::volumes::Volumes;
 
 /// The name under which the driver is registered with Kubernetes.
@@ -30,7 +30,7 @@ pub(crate) struct Driver {
 }
 
 fn capabilities(values: &[i32]) -> Capabilities {
-    let one = |&value| Capability { service: Some(Choice { value }), volume_expansion: None };
+    let one = |&value| Capability { service: Some(EnumValue { value }), volume_expansion: None };
     Capabilities { capabilities: values.iter().map(one).collect() }
 }
 
@@ -39,7 +39,7 @@ fn capacity(quota: u64) -> i64 {
     i64::try_from(quota).unwrap_or(0)
 }
 
-fn not_its_own(path: &Path) -> Status {
+fn not_provisioned_error(path: &Path) -> Status {
     Status::invalid_argument(format!(
         "the driver did not create /{}, so it will not change or delete it",
         path.display()
@@ -53,7 +53,7 @@ impl Driver {
 
     /// Runs `call`, or fails with `Aborted` if another call on the same volume or target is in progress. That
     /// happens when a client times out and retries.
-    fn alone<T>(&self, at: &str, call: impl FnOnce() -> Result<T>) -> Result<T> {
+    fn exclusively<T>(&self, at: &str, call: impl FnOnce() -> Result<T>) -> Result<T> {
         if !lock(&self.busy).insert(at.to_owned()) {
             return Err(Status::aborted(format!(
                 "another operation on {at} is in progress; try again later"
@@ -73,7 +73,8 @@ impl Driver {
 
     pub(crate) fn plugin_capabilities(&self, _: Empty) -> Result<Capabilities> {
         let mut all = capabilities(&[CONTROLLER_SERVICE]);
-        all.capabilities.push(Capability { service: None, volume_expansion: Some(Choice { value: ONLINE }) });
+        all.capabilities
+            .push(Capability { service: None, volume_expansion: Some(EnumValue { value: ONLINE }) });
         Ok(all)
     }
 
@@ -87,24 +88,24 @@ impl Driver {
     }
 
     pub(crate) fn create(&self, request: CreateVolumeRequest) -> Result<CreateVolumeResponse> {
-        let volume_id = asked::id_for(&request.name)?;
+        let volume_id = validate::id_for(&request.name)?;
         request.volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
-        Access::check(&request.volume_capabilities)?;
+        VolumeAccess::check(&request.volume_capabilities)?;
         if request.volume_content_source.is_some() {
             return Err(Status::invalid_argument(
                 "dataSource is not supported, because new volumes are always empty: remove dataSource",
             ));
         }
         let (size, attributes) =
-            (Size::of(request.capacity_range.as_ref())?, asked::attributes(&request.parameters)?);
-        let quota = self.alone(&volume_id, || self.volumes.create(&volume_id, size, &attributes))?;
+            (SizeRange::parse(request.capacity_range.as_ref())?, validate::attributes(&request.parameters)?);
+        let quota = self.exclusively(&volume_id, || self.volumes.create(&volume_id, size, &attributes))?;
         Ok(CreateVolumeResponse { volume: Some(Volume { capacity_bytes: capacity(quota), volume_id }) })
     }
 
     pub(crate) fn delete(&self, request: DeleteVolumeRequest) -> Result<Empty> {
-        match Id::of(&request.volume_id) {
-            Ok(Id::Made(name)) => self.alone(name, || self.volumes.delete(name))?,
-            Ok(Id::Given(path)) => return Err(not_its_own(path)),
+        match VolumeId::parse(&request.volume_id) {
+            Ok(VolumeId::Provisioned(name)) => self.exclusively(name, || self.volumes.delete(name))?,
+            Ok(VolumeId::Existing(path)) => return Err(not_provisioned_error(path)),
             Err(e) if e.code() == Code::NotFound => {}
             Err(e) => return Err(e),
         }
@@ -117,8 +118,8 @@ impl Driver {
     ) -> Result<ValidateVolumeCapabilitiesResponse> {
         let ValidateVolumeCapabilitiesRequest { volume_id, volume_capabilities } = request;
         volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
-        self.volumes.open(Id::of(&volume_id)?)?;
-        let (confirmed, message) = match Access::check(&volume_capabilities) {
+        self.volumes.open(VolumeId::parse(&volume_id)?)?;
+        let (confirmed, message) = match VolumeAccess::check(&volume_capabilities) {
             Ok(()) => (Some(Confirmed { volume_capabilities }), String::new()),
             Err(e) => (None, e.message().to_owned()),
         };
@@ -129,10 +130,12 @@ impl Driver {
         &self,
         request: ControllerExpandVolumeRequest,
     ) -> Result<ControllerExpandVolumeResponse> {
-        let size = Size::of(Some(request.capacity_range.as_ref().ok_or_else(|| missing("capacity_range"))?))?;
-        let quota = match Id::of(&request.volume_id)? {
-            Id::Made(name) => self.alone(name, || self.volumes.expand(name, size))?,
-            Id::Given(path) => return Err(not_its_own(path)),
+        let size = SizeRange::parse(Some(
+            request.capacity_range.as_ref().ok_or_else(|| missing("capacity_range"))?,
+        ))?;
+        let quota = match VolumeId::parse(&request.volume_id)? {
+            VolumeId::Provisioned(name) => self.exclusively(name, || self.volumes.expand(name, size))?,
+            VolumeId::Existing(path) => return Err(not_provisioned_error(path)),
         };
         // A volume without a quota reports the requested size.
         Ok(ControllerExpandVolumeResponse { capacity_bytes: capacity(quota).max(capacity(size.quota())) })
@@ -147,25 +150,26 @@ impl Driver {
     }
 
     pub(crate) fn publish(&self, request: NodePublishVolumeRequest) -> Result<Empty> {
-        let target = asked::target(&request.target_path)?;
-        let mut access =
-            Access::of(request.volume_capability.as_ref().ok_or_else(|| missing("volume_capability"))?)?;
-        access.reads_only |= request.readonly;
-        let id = Id::of(&request.volume_id)?;
-        self.alone(&request.target_path, || mounts::publish(&self.volumes.open(id)?, target, access))?;
+        let target = validate::target(&request.target_path)?;
+        let mut access = VolumeAccess::parse(
+            request.volume_capability.as_ref().ok_or_else(|| missing("volume_capability"))?,
+        )?;
+        access.read_only |= request.readonly;
+        let id = VolumeId::parse(&request.volume_id)?;
+        self.exclusively(&request.target_path, || mounts::publish(&self.volumes.open(id)?, target, access))?;
         Ok(Empty {})
     }
 
-    pub(crate) fn unpublish(&self, request: VolumeAt) -> Result<Empty> {
-        asked::given("volume_id", &request.volume_id)?;
-        let target = asked::target(&request.path)?;
-        self.alone(&request.path, || mounts::unpublish(target))?;
+    pub(crate) fn unpublish(&self, request: VolumePathRequest) -> Result<Empty> {
+        validate::required("volume_id", &request.volume_id)?;
+        let target = validate::target(&request.path)?;
+        self.exclusively(&request.path, || mounts::unpublish(target))?;
         Ok(Empty {})
     }
 
-    pub(crate) fn stats(&self, request: VolumeAt) -> Result<NodeGetVolumeStatsResponse> {
-        let path = Path::new(asked::given("volume_path", &request.path)?);
-        let volume = self.volumes.open(Id::of(&request.volume_id)?)?;
+    pub(crate) fn stats(&self, request: VolumePathRequest) -> Result<NodeGetVolumeStatsResponse> {
+        let path = Path::new(validate::required("volume_path", &request.path)?);
+        let volume = self.volumes.open(VolumeId::parse(&request.volume_id)?)?;
         Ok(NodeGetVolumeStatsResponse { usage: vec![mounts::usage(&volume, path)?] })
     }
 }

@@ -4,13 +4,13 @@
 //! The driver uses only files under the kosfs mount and keeps no state of its own, so it can be restarted at
 //! any time.
 //!
-//! `server` accepts gRPC requests and `calls` implements them. `asked` validates the arguments, `volumes`
+//! `server` accepts gRPC requests and `calls` implements them. `validate` validates the arguments, `volumes`
 //! manages the directories, and `mounts` manages the bind mounts.
 
-mod asked;
 mod calls;
 mod mounts;
 mod server;
+mod validate;
 mod volumes;
 
 use std::path::PathBuf;
@@ -49,7 +49,7 @@ fn run(args: &Args) -> Result<(), String> {
         return Err("the driver needs root to mount volumes and set quotas; run `sudo kos csi`".to_owned());
     }
     let mount = std::path::absolute(&args.mount).map_err(|e| format!("{}: {e}", args.mount.display()))?;
-    let socket = asked::socket(&args.endpoint)?;
+    let socket = validate::socket(&args.endpoint)?;
     let listener =
         server::listen(socket).map_err(|e| format!("cannot listen at {}: {e}", socket.display()))?;
     kos_types::log_line(format_args!("kos csi: {} listens at {}", calls::NAME, socket.display()));

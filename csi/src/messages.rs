@@ -33,7 +33,7 @@ pub struct Empty {}
 /// Stands in for the messages that wrap a single enum value: `Service`, `VolumeExpansion`, `RPC` and
 /// `AccessMode`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Choice {
+pub struct EnumValue {
     #[prost(int32, tag = "1")]
     pub value: i32,
 }
@@ -51,9 +51,9 @@ pub struct GetPluginInfoResponse {
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Capability {
     #[prost(message, optional, tag = "1")]
-    pub service: Option<Choice>,
+    pub service: Option<EnumValue>,
     #[prost(message, optional, tag = "2")]
-    pub volume_expansion: Option<Choice>,
+    pub volume_expansion: Option<EnumValue>,
 }
 
 /// The response to the capabilities call of the Identity, Controller or Node service.
@@ -93,7 +93,7 @@ pub struct VolumeCapability {
     #[prost(message, optional, tag = "2")]
     pub mount: Option<MountVolume>,
     #[prost(message, optional, tag = "3")]
-    pub access_mode: Option<Choice>,
+    pub access_mode: Option<EnumValue>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -180,7 +180,7 @@ pub struct NodePublishVolumeRequest {
 
 /// Stands in for both `NodeUnpublishVolumeRequest` and `NodeGetVolumeStatsRequest`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct VolumeAt {
+pub struct VolumePathRequest {
     #[prost(string, tag = "1")]
     pub volume_id: String,
     #[prost(string, tag = "2")]

@@ -11,71 +11,79 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount_bind, mount_remount, unmount};
 use tonic::{Result, Status};
 
-use crate::asked::Access;
-use crate::volumes::{FUSE, failed, path_of};
+use crate::validate::VolumeAccess;
+use crate::volumes::{FUSE_SUPER_MAGIC, io_status, path_of};
 
 /// The state of a path at which a volume may be mounted.
 #[derive(Debug, PartialEq, Eq)]
-enum Found {
-    Nothing,
+enum TargetState {
+    Missing,
     /// A local directory on which no volume is mounted.
     Directory,
     /// A mounted volume, identified by its device and inode numbers.
     Volume(u64, u64),
     /// A stale bind mount: the kosfs mount has stopped, or the volume was deleted.
-    Dead,
+    Stale,
 }
 
-fn look(path: &Path) -> Result<Found> {
+fn inspect(path: &Path) -> Result<TargetState> {
     // statfs(2) detects a stale mount because it always reaches the filesystem, whereas stat(2) may be
     // answered from the kernel's cache.
-    let found = fs::symlink_metadata(path).and_then(|found| Ok((statfs(path)?.f_type == FUSE, found)));
+    let found =
+        fs::symlink_metadata(path).and_then(|found| Ok((statfs(path)?.f_type == FUSE_SUPER_MAGIC, found)));
     match found {
         Ok((_, found)) if !found.is_dir() => {
             Err(Status::failed_precondition(format!("{} is not a directory", path.display())))
         }
-        Ok((true, found)) => Ok(Found::Volume(found.dev(), found.ino())),
-        Ok((false, _)) => Ok(Found::Directory),
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(Found::Nothing),
-        Err(e) if matches!(Errno::from_io_error(&e), Some(Errno::NOTCONN | Errno::STALE)) => Ok(Found::Dead),
-        Err(e) => Err(failed(path.display(), e)),
+        Ok((true, found)) => Ok(TargetState::Volume(found.dev(), found.ino())),
+        Ok((false, _)) => Ok(TargetState::Directory),
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(TargetState::Missing),
+        Err(e) if matches!(Errno::from_io_error(&e), Some(Errno::NOTCONN | Errno::STALE)) => {
+            Ok(TargetState::Stale)
+        }
+        Err(e) => Err(io_status(path.display(), e)),
     }
 }
 
-fn found_as(volume: &File) -> Result<Found> {
-    let own = volume.metadata().map_err(|e| failed("cannot stat the volume", e))?;
-    Ok(Found::Volume(own.dev(), own.ino()))
+fn state_when_mounted(volume: &File) -> Result<TargetState> {
+    let own = volume.metadata().map_err(|e| io_status("cannot stat the volume", e))?;
+    Ok(TargetState::Volume(own.dev(), own.ino()))
 }
 
-const fn access(flags: StatVfsMountFlags) -> Access {
-    Access {
-        reads_only: flags.contains(StatVfsMountFlags::RDONLY),
+const fn access(flags: StatVfsMountFlags) -> VolumeAccess {
+    VolumeAccess {
+        read_only: flags.contains(StatVfsMountFlags::RDONLY),
         no_exec: flags.contains(StatVfsMountFlags::NOEXEC),
     }
 }
 
 /// Bind-mounts a volume at `target`. Succeeds if it is already mounted there with the same options.
-pub(crate) fn publish(volume: &File, target: &Path, asked: Access) -> Result<()> {
-    let fail = |e: Errno| failed(target.display(), e);
+pub(crate) fn publish(volume: &File, target: &Path, requested: VolumeAccess) -> Result<()> {
+    let fail = |e: Errno| io_status(target.display(), e);
     // The volume inherits `ro` and `noexec` from the machine's kosfs mount.
-    let whole = access(fstatvfs(volume).map_err(fail)?.f_flag);
-    let wanted =
-        Access { reads_only: asked.reads_only || whole.reads_only, no_exec: asked.no_exec || whole.no_exec };
-    match look(target)? {
-        Found::Nothing => fs::create_dir(target)
+    let inherited = access(fstatvfs(volume).map_err(fail)?.f_flag);
+    let wanted = VolumeAccess {
+        read_only: requested.read_only || inherited.read_only,
+        no_exec: requested.no_exec || inherited.no_exec,
+    };
+    match inspect(target)? {
+        TargetState::Missing => fs::create_dir(target)
             .map_err(|e| Status::failed_precondition(format!("{}: {e}", target.display())))?,
-        Found::Directory => {}
-        Found::Dead => unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).map_err(fail)?,
-        found if found == found_as(volume)? && access(statvfs(target).map_err(fail)?.f_flag) == wanted => {
+        TargetState::Directory => {}
+        TargetState::Stale => unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).map_err(fail)?,
+        found
+            if found == state_when_mounted(volume)?
+                && access(statvfs(target).map_err(fail)?.f_flag) == wanted =>
+        {
             return Ok(());
         }
-        Found::Volume(..) => {
+        TargetState::Volume(..) => {
             let why = "already has another volume mounted, or this volume with different options";
             return Err(Status::already_exists(format!("{} {why}", target.display())));
         }
     }
     let mut flags = MountFlags::BIND | MountFlags::NOSUID | MountFlags::NODEV;
-    flags.set(MountFlags::RDONLY, wanted.reads_only);
+    flags.set(MountFlags::RDONLY, wanted.read_only);
     flags.set(MountFlags::NOEXEC, wanted.no_exec);
     mount_bind(path_of(volume), target).map_err(fail)?;
     mount_remount(target, flags, "")
@@ -88,18 +96,18 @@ pub(crate) fn publish(volume: &File, target: &Path, asked: Access) -> Result<()>
 pub(crate) fn unpublish(target: &Path) -> Result<()> {
     match unmount(target, UnmountFlags::NOFOLLOW) {
         // `EINVAL` means that nothing is mounted at the target.
-        Ok(()) | Err(Errno::INVAL) => fs::remove_dir(target).map_err(|e| failed(target.display(), e)),
+        Ok(()) | Err(Errno::INVAL) => fs::remove_dir(target).map_err(|e| io_status(target.display(), e)),
         Err(Errno::NOENT) => Ok(()),
-        Err(e) => Err(failed(target.display(), e)),
+        Err(e) => Err(io_status(target.display(), e)),
     }
 }
 
 /// Returns the space usage, as df(1) shows it, of a volume that is mounted at `path`.
 pub(crate) fn usage(volume: &File, path: &Path) -> Result<VolumeUsage> {
-    if look(path)? != found_as(volume)? {
+    if inspect(path)? != state_when_mounted(volume)? {
         return Err(Status::not_found(format!("the volume is not mounted at {}", path.display())));
     }
-    let space = fstatvfs(volume).map_err(|e| failed(path.display(), e))?;
+    let space = fstatvfs(volume).map_err(|e| io_status(path.display(), e))?;
     let bytes = |blocks: u64| i64::try_from(blocks.saturating_mul(space.f_frsize)).unwrap_or(i64::MAX);
     let used = bytes(space.f_blocks.saturating_sub(space.f_bfree));
     Ok(VolumeUsage { available: bytes(space.f_bavail), total: bytes(space.f_blocks), used, unit: BYTES })

@@ -57,7 +57,7 @@ pub(crate) async fn serve(listener: UnixListener, driver: Driver) -> io::Result<
     let server = Arc::new(Server { driver, calls: Arc::new(Semaphore::new(CALLS_MAX)) });
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let room = Arc::clone(&connections).acquire_owned().await.map_err(io::Error::other)?;
+        let permit = Arc::clone(&connections).acquire_owned().await.map_err(io::Error::other)?;
         let (stream, server) = (listener.accept().await?.0, Arc::clone(&server));
         let service = service_fn(move |request| {
             let server = Arc::clone(&server);
@@ -70,30 +70,30 @@ pub(crate) async fn serve(listener: UnixListener, driver: Driver) -> io::Result<
             if let Some(e) = served.await.err().filter(hyper::Error::is_parse) {
                 kos_types::log_line(format_args!("kos csi: invalid request on a connection: {e}"));
             }
-            drop(room);
+            drop(permit);
         });
     }
 }
 
 async fn route(server: Arc<Server>, request: hyper::Request<Incoming>) -> hyper::Response<Body> {
     let path = request.uri().path().to_owned();
-    let asked = (server, request);
+    let context = (server, request);
     match path.strip_prefix("/csi.v1.").unwrap_or_default() {
-        "Identity/GetPluginInfo" => answer(asked, Driver::plugin_info).await,
-        "Identity/GetPluginCapabilities" => answer(asked, Driver::plugin_capabilities).await,
-        "Identity/Probe" => answer(asked, Driver::probe).await,
-        "Controller/ControllerGetCapabilities" => answer(asked, Driver::controller_capabilities).await,
-        "Controller/CreateVolume" => answer(asked, Driver::create).await,
-        "Controller/DeleteVolume" => answer(asked, Driver::delete).await,
-        "Controller/ValidateVolumeCapabilities" => answer(asked, Driver::validate).await,
-        "Controller/ControllerExpandVolume" => answer(asked, Driver::expand).await,
-        "Node/NodeGetCapabilities" => answer(asked, Driver::node_capabilities).await,
-        "Node/NodeGetInfo" => answer(asked, Driver::node_info).await,
-        "Node/NodePublishVolume" => answer(asked, Driver::publish).await,
-        "Node/NodeUnpublishVolume" => answer(asked, Driver::unpublish).await,
-        "Node/NodeGetVolumeStats" => answer(asked, Driver::stats).await,
+        "Identity/GetPluginInfo" => respond(context, Driver::plugin_info).await,
+        "Identity/GetPluginCapabilities" => respond(context, Driver::plugin_capabilities).await,
+        "Identity/Probe" => respond(context, Driver::probe).await,
+        "Controller/ControllerGetCapabilities" => respond(context, Driver::controller_capabilities).await,
+        "Controller/CreateVolume" => respond(context, Driver::create).await,
+        "Controller/DeleteVolume" => respond(context, Driver::delete).await,
+        "Controller/ValidateVolumeCapabilities" => respond(context, Driver::validate).await,
+        "Controller/ControllerExpandVolume" => respond(context, Driver::expand).await,
+        "Node/NodeGetCapabilities" => respond(context, Driver::node_capabilities).await,
+        "Node/NodeGetInfo" => respond(context, Driver::node_info).await,
+        "Node/NodePublishVolume" => respond(context, Driver::publish).await,
+        "Node/NodeUnpublishVolume" => respond(context, Driver::unpublish).await,
+        "Node/NodeGetVolumeStats" => respond(context, Driver::stats).await,
         _ => {
-            answer(asked, |_, (): ()| {
+            respond(context, |_, (): ()| {
                 Err::<(), _>(Status::unimplemented("the driver does not implement this method"))
             })
             .await
@@ -101,47 +101,46 @@ async fn route(server: Arc<Server>, request: hyper::Request<Incoming>) -> hyper:
     }
 }
 
-async fn answer<Asked, Told>(
+async fn respond<Req, Resp>(
     (server, request): (Arc<Server>, hyper::Request<Incoming>),
-    call: fn(&Driver, Asked) -> Result<Told>,
+    call: fn(&Driver, Req) -> Result<Resp>,
 ) -> hyper::Response<Body>
 where
-    Asked: Message + Default + 'static,
-    Told: Message + 'static,
+    Req: Message + Default + 'static,
+    Resp: Message + 'static,
 {
-    let mut grpc =
-        Grpc::new(ProstCodec::<Told, Asked>::default()).max_decoding_message_size(REQUEST_BYTES_MAX);
-    grpc.unary(InThread { server, call }, request).await
+    let mut grpc = Grpc::new(ProstCodec::<Resp, Req>::default()).max_decoding_message_size(REQUEST_BYTES_MAX);
+    grpc.unary(BlockingCall { server, call }, request).await
 }
 
 /// A gRPC service that runs its call on a thread that may block.
-struct InThread<Asked, Told> {
+struct BlockingCall<Req, Resp> {
     server: Arc<Server>,
-    call: fn(&Driver, Asked) -> Result<Told>,
+    call: fn(&Driver, Req) -> Result<Resp>,
 }
 
-impl<Asked: Send + 'static, Told: Send + 'static> UnaryService<Asked> for InThread<Asked, Told> {
-    type Response = Told;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Told>>> + Send>>;
+impl<Req: Send + 'static, Resp: Send + 'static> UnaryService<Req> for BlockingCall<Req, Resp> {
+    type Response = Resp;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Resp>>> + Send>>;
 
-    fn call(&mut self, request: Request<Asked>) -> Self::Future {
+    fn call(&mut self, request: Request<Req>) -> Self::Future {
         let (server, call) = (Arc::clone(&self.server), self.call);
         Box::pin(async move {
-            let room = Arc::clone(&server.calls).try_acquire_owned();
-            let room = room.map_err(|_| {
+            let permit = Arc::clone(&server.calls).try_acquire_owned();
+            let permit = permit.map_err(|_| {
                 Status::unavailable(format!(
                     "{CALLS_MAX} calls are already waiting for kosfs; try again later"
                 ))
             })?;
-            let made = tokio::task::spawn_blocking(move || {
-                let _room = room;
+            let result = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
                 call(&server.driver, request.into_inner())
             });
-            let made = tokio::time::timeout(DEADLINE, made).await;
-            let made = made.map_err(|_| {
+            let result = tokio::time::timeout(DEADLINE, result).await;
+            let result = result.map_err(|_| {
                 Status::deadline_exceeded("the operation is still in progress; try again later")
             })?;
-            made.map_err(|e| Status::internal(e.to_string()))?.map(Response::new)
+            result.map_err(|e| Status::internal(e.to_string()))?.map(Response::new)
         })
     }
 }

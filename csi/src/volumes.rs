@@ -13,16 +13,16 @@ use rustix::fs::{
 use rustix::io::Errno;
 use tonic::{Code, Result, Status};
 
-use crate::asked::{Id, Size};
+use crate::validate::{SizeRange, VolumeId};
 
 /// The directory, relative to the mount point, that holds the volumes created by the driver.
-const MADE: &str = "mem/volumes";
+const VOLUMES_DIR: &str = "mem/volumes";
 const QUOTA: &str = "trusted.kos.quota";
 /// The filesystem type that statfs(2) reports for FUSE.
-pub(crate) const FUSE: rustix::fs::FsWord = 0x6573_5546;
+pub(crate) const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 
 /// Converts an I/O error to the corresponding gRPC status.
-pub(crate) fn failed(what: impl std::fmt::Display, error: impl Into<io::Error>) -> Status {
+pub(crate) fn io_status(what: impl std::fmt::Display, error: impl Into<io::Error>) -> Status {
     let error = error.into();
     let code = match Errno::from_io_error(&error) {
         Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Code::NotFound,
@@ -43,11 +43,11 @@ pub(crate) fn path_of(dir: &File) -> PathBuf {
 fn open_below(dir: &File, path: impl AsRef<Path>) -> Result<File> {
     let (path, flags) = (path.as_ref(), OFlags::DIRECTORY | OFlags::CLOEXEC);
     let opened = openat2(dir, path, flags, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
-    opened.map(File::from).map_err(|e| failed(path.display(), e))
+    opened.map(File::from).map_err(|e| io_status(path.display(), e))
 }
 
 /// Converts a `NotFound` error to `None`.
-fn if_there<T>(found: Result<T>) -> Result<Option<T>> {
+fn if_exists<T>(found: Result<T>) -> Result<Option<T>> {
     match found {
         Err(e) if e.code() == Code::NotFound => Ok(None),
         found => found.map(Some),
@@ -68,116 +68,119 @@ impl Volumes {
     /// Opens the mount's root. Fails with `Unavailable` if kosfs is not mounted, so that the driver neither
     /// creates volumes on the local disk nor reports existing volumes as deleted.
     pub(crate) fn root(&self) -> Result<File> {
-        let is_kosfs =
-            |root: &File| fstatfs(root).is_ok_and(|fs| fs.f_type == FUSE) && open_below(root, "mem").is_ok();
-        let away = || {
+        let is_kosfs = |root: &File| {
+            fstatfs(root).is_ok_and(|fs| fs.f_type == FUSE_SUPER_MAGIC) && open_below(root, "mem").is_ok()
+        };
+        let unavailable = || {
             Status::unavailable(format!(
                 "kosfs is not responding at {}; run `kos status` to see why",
                 self.mount.display()
             ))
         };
-        File::open(&self.mount).ok().filter(is_kosfs).ok_or_else(away)
+        File::open(&self.mount).ok().filter(is_kosfs).ok_or_else(unavailable)
     }
 
     /// Opens the parent directory of the driver's volumes, creating it if necessary. It is created with
     /// access for root only, because the volumes in it are world-writable.
-    fn made(&self) -> Result<File> {
+    fn volumes_dir(&self) -> Result<File> {
         let root = self.root()?;
-        match mkdirat(&root, MADE, Mode::RWXU) {
+        match mkdirat(&root, VOLUMES_DIR, Mode::RWXU) {
             Ok(()) | Err(Errno::EXIST) => {}
-            Err(e) => return Err(failed(MADE, e)),
+            Err(e) => return Err(io_status(VOLUMES_DIR, e)),
         }
         let is_roots = |dir: &File| dir.metadata().is_ok_and(|dir| dir.uid() == 0 && dir.mode() & 0o022 == 0);
         let foreign = || {
-            let dir = self.mount.join(MADE);
+            let dir = self.mount.join(VOLUMES_DIR);
             Status::failed_precondition(format!(
                 "{} must be a directory that only root can write to; move it away",
                 dir.display()
             ))
         };
-        if_there(open_below(&root, MADE))?.filter(is_roots).ok_or_else(foreign)
+        if_exists(open_below(&root, VOLUMES_DIR))?.filter(is_roots).ok_or_else(foreign)
     }
 
-    pub(crate) fn open(&self, id: Id<'_>) -> Result<File> {
+    pub(crate) fn open(&self, id: VolumeId<'_>) -> Result<File> {
         match id {
-            Id::Made(name) => open_below(&self.made()?, name),
-            Id::Given(path) => open_below(&self.root()?, path),
+            VolumeId::Provisioned(name) => open_below(&self.volumes_dir()?, name),
+            VolumeId::Existing(path) => open_below(&self.root()?, path),
         }
     }
 
     /// Creates a volume, or checks that the existing volume matches the request. Returns its quota in bytes.
-    pub(crate) fn create(&self, name: &str, size: Size, attributes: &[(String, &str)]) -> Result<u64> {
-        let all = self.made()?;
-        let volume = match if_there(open_below(&all, name))? {
+    pub(crate) fn create(&self, name: &str, size: SizeRange, attributes: &[(String, &str)]) -> Result<u64> {
+        let parent = self.volumes_dir()?;
+        let volume = match if_exists(open_below(&parent, name))? {
             Some(volume) => volume,
-            None => make(&all, name, size.quota(), attributes)?,
+            None => provision(&parent, name, size.quota(), attributes)?,
         };
         let (bytes, _) = quota(&volume)?;
-        let is_so = |(name, value): &(String, &str)| {
+        let has_value = |(name, value): &(String, &str)| {
             Ok(attribute(&volume, name)?.is_some_and(|has| has == value.as_bytes()))
         };
-        if !size.admits(bytes) || attributes.iter().map(is_so).collect::<Result<Vec<_>>>()?.contains(&false) {
+        if !size.contains(bytes)
+            || attributes.iter().map(has_value).collect::<Result<Vec<_>>>()?.contains(&false)
+        {
             return Err(Status::already_exists(format!(
                 "volume {name} already exists with a different size or different parameters"
             )));
         }
-        all.sync_all().map_err(|e| failed(name, e))?;
+        parent.sync_all().map_err(|e| io_status(name, e))?;
         Ok(bytes)
     }
 
     /// Deletes a volume and its contents. Succeeds if the volume does not exist.
     pub(crate) fn delete(&self, name: &str) -> Result<()> {
-        let all = self.made()?;
-        [name, &unfinished(name)].into_iter().try_for_each(|name| remove(&all, name))?;
-        all.sync_all().map_err(|e| failed(name, e))
+        let parent = self.volumes_dir()?;
+        [name, &temporary_name(name)].into_iter().try_for_each(|name| remove(&parent, name))?;
+        parent.sync_all().map_err(|e| io_status(name, e))
     }
 
     /// Raises a volume's quota to at least `size`, and returns the new quota in bytes.
-    pub(crate) fn expand(&self, name: &str, size: Size) -> Result<u64> {
-        let volume = self.open(Id::Made(name))?;
+    pub(crate) fn expand(&self, name: &str, size: SizeRange) -> Result<u64> {
+        let volume = self.open(VolumeId::Provisioned(name))?;
         let (bytes, inodes) = quota(&volume)?;
-        let grown = size.grown(bytes)?;
+        let grown = size.expanded_quota(bytes)?;
         if grown > bytes {
             set_quota(&volume, grown, inodes)?;
         }
-        volume.sync_all().map_err(|e| failed(name, e))?;
+        volume.sync_all().map_err(|e| io_status(name, e))?;
         Ok(grown)
     }
 }
 
 /// Returns the temporary name that a new volume has until its quota and attributes are set.
-fn unfinished(name: &str) -> String {
+fn temporary_name(name: &str) -> String {
     format!(".new-{name}")
 }
 
-fn make(all: &File, name: &str, bytes: u64, attributes: &[(String, &str)]) -> Result<File> {
-    let new = unfinished(name);
-    remove(all, &new)?;
-    mkdirat(all, &new, Mode::RWXU).map_err(|e| failed(&new, e))?;
+fn provision(parent: &File, name: &str, bytes: u64, attributes: &[(String, &str)]) -> Result<File> {
+    let new = temporary_name(name);
+    remove(parent, &new)?;
+    mkdirat(parent, &new, Mode::RWXU).map_err(|e| io_status(&new, e))?;
     let finish = || {
-        let volume = open_below(all, &new)?;
+        let volume = open_below(parent, &new)?;
         for (attribute, value) in attributes {
             fsetxattr(&volume, attribute, value.as_bytes(), XattrFlags::empty()).map_err(|e| match e {
                 Errno::INVAL => Status::invalid_argument(format!(
                     "invalid value {value:?} for {attribute}; see sys/events on the mount for the valid values"
                 )),
-                e => failed(attribute, e),
+                e => io_status(attribute, e),
             })?;
         }
         if bytes < u64::MAX {
             set_quota(&volume, bytes, u64::MAX)?;
         }
         // The volume is world-writable, because pods may run as any user.
-        chmodat(all, &new, Mode::from_raw_mode(0o777), rustix::fs::AtFlags::empty())
-            .and_then(|()| renameat_with(all, &new, all, name, RenameFlags::NOREPLACE))
-            .map_err(|e| failed(name, e))?;
+        chmodat(parent, &new, Mode::from_raw_mode(0o777), rustix::fs::AtFlags::empty())
+            .and_then(|()| renameat_with(parent, &new, parent, name, RenameFlags::NOREPLACE))
+            .map_err(|e| io_status(name, e))?;
         Ok(volume)
     };
-    finish().or_else(|e| remove(all, &new).and(Err(e)))
+    finish().or_else(|e| remove(parent, &new).and(Err(e)))
 }
 
-fn remove(all: &File, name: &str) -> Result<()> {
-    if_there(fs::remove_dir_all(path_of(all).join(name)).map_err(|e| failed(name, e))).map(drop)
+fn remove(parent: &File, name: &str) -> Result<()> {
+    if_exists(fs::remove_dir_all(path_of(parent).join(name)).map_err(|e| io_status(name, e))).map(drop)
 }
 
 fn attribute(dir: &File, name: &str) -> Result<Option<Vec<u8>>> {
@@ -185,18 +188,18 @@ fn attribute(dir: &File, name: &str) -> Result<Option<Vec<u8>>> {
     match fgetxattr(dir, name, &mut value) {
         Ok(len) => Ok(Some(value[..len].to_vec())),
         Err(Errno::NODATA) => Ok(None),
-        Err(e) => Err(failed(name, e)),
+        Err(e) => Err(io_status(name, e)),
     }
 }
 
 /// Returns a directory's byte and inode limits. `u64::MAX` means no limit.
 fn quota(dir: &File) -> Result<(u64, u64)> {
-    let Some(said) = attribute(dir, QUOTA)? else { return Ok((u64::MAX, u64::MAX)) };
-    kos_core::quota::parse(&said).map_err(|e| Status::internal(e.to_string()))
+    let Some(value) = attribute(dir, QUOTA)? else { return Ok((u64::MAX, u64::MAX)) };
+    kos_core::quota::parse(&value).map_err(|e| Status::internal(e.to_string()))
 }
 
 fn set_quota(dir: &File, bytes: u64, inodes: u64) -> Result<()> {
     let inodes = if inodes < u64::MAX { format!(" inodes={inodes}") } else { String::new() };
     fsetxattr(dir, QUOTA, format!("bytes={bytes}{inodes}").as_bytes(), XattrFlags::empty())
-        .map_err(|e| failed(QUOTA, e))
+        .map_err(|e| io_status(QUOTA, e))
 }

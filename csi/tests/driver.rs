@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use kos_csi::*;
-use kos_tests::second::Second;
+use kos_tests::second_mount::SecondMount;
 use kos_tests::{Daemon, Rng, binary, is_mounted, repository, wait_for};
 use prost::Message;
 use rustix::fs::{StatVfsMountFlags, XattrFlags, getxattr, setxattr, statvfs};
@@ -51,39 +51,39 @@ impl Driver {
     }
 
     fn call_with(&self, name: &str, message: &[u8]) -> Result<Vec<u8>, Code> {
-        let [asked, heads, told] = ["asked", "heads", "told"].map(|file| self.dir.path().join(file));
-        fs::write(&asked, [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat())
+        let [query, headers, response] = ["asked", "heads", "told"].map(|file| self.dir.path().join(file));
+        fs::write(&query, [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat())
             .expect("write");
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--http2-prior-knowledge", "--noproxy", "*", "--max-time", "60"]);
         curl.args(["-H", "content-type: application/grpc", "-H", "te: trailers"]);
         curl.arg("--unix-socket").arg(self.dir.path().join("plugin/csi.sock"));
         curl.arg("--data-binary")
-            .arg(format!("@{}", asked.display()))
+            .arg(format!("@{}", query.display()))
             .arg("-D")
-            .arg(&heads)
+            .arg(&headers)
             .arg("-o")
-            .arg(&told);
+            .arg(&response);
         let ran = curl.arg(format!("http://localhost/csi.v1.{name}")).output().expect("curl");
         assert!(ran.status.success(), "{name}: {ran:?}");
-        let heads = fs::read_to_string(heads).expect("the response headers");
-        let code = heads.lines().find_map(|line| line.strip_prefix("grpc-status: ")).expect(&heads);
+        let headers = fs::read_to_string(headers).expect("the response headers");
+        let code = headers.lines().find_map(|line| line.strip_prefix("grpc-status: ")).expect(&headers);
         match Code::from_bytes(code.as_bytes()) {
-            Code::Ok => Ok(fs::read(told).expect("the response body").split_off(5)),
+            Code::Ok => Ok(fs::read(response).expect("the response body").split_off(5)),
             code => {
-                assert!(heads.contains("grpc-message: "), "no reason: {heads}");
+                assert!(headers.contains("grpc-message: "), "no reason: {headers}");
                 Err(code)
             }
         }
     }
 
-    fn call<Told: Message + Default>(&self, name: &str, asked: &impl Message) -> Result<Told, Code> {
-        Ok(Told::decode(&self.call_with(name, &asked.encode_to_vec())?[..]).expect("an answer"))
+    fn call<Resp: Message + Default>(&self, name: &str, query: &impl Message) -> Result<Resp, Code> {
+        Ok(Resp::decode(&self.call_with(name, &query.encode_to_vec())?[..]).expect("an answer"))
     }
 
     fn create(&self, request: &CreateVolumeRequest) -> Result<Volume, Code> {
-        let told: CreateVolumeResponse = self.call("Controller/CreateVolume", request)?;
-        Ok(told.volume.expect("a volume"))
+        let response: CreateVolumeResponse = self.call("Controller/CreateVolume", request)?;
+        Ok(response.volume.expect("a volume"))
     }
 
     fn delete(&self, id: &str) -> Result<Empty, Code> {
@@ -92,9 +92,9 @@ impl Driver {
 
     fn expand(&self, id: &str, bytes: i64) -> Result<i64, Code> {
         let request = ControllerExpandVolumeRequest { volume_id: id.into(), capacity_range: range(bytes) };
-        let told: ControllerExpandVolumeResponse =
+        let response: ControllerExpandVolumeResponse =
             self.call("Controller/ControllerExpandVolume", &request)?;
-        Ok(told.capacity_bytes)
+        Ok(response.capacity_bytes)
     }
 
     fn target(&self, pod: &str) -> PathBuf {
@@ -103,21 +103,28 @@ impl Driver {
 
     fn publish(&self, id: &str, pod: &str, readonly: bool) -> Result<PathBuf, Code> {
         let (volume_id, target_path) = (id.into(), self.target(pod).display().to_string());
-        let request =
-            NodePublishVolumeRequest { volume_id, target_path, volume_capability: Some(many()), readonly };
+        let request = NodePublishVolumeRequest {
+            volume_id,
+            target_path,
+            volume_capability: Some(read_write_many()),
+            readonly,
+        };
         self.call("Node/NodePublishVolume", &request).map(|Empty {}| self.target(pod))
     }
 
-    fn at<Told: Message + Default>(&self, name: &str, id: &str, pod: &str) -> Result<Told, Code> {
-        self.call(name, &VolumeAt { volume_id: id.into(), path: self.target(pod).display().to_string() })
+    fn call_on_target<Resp: Message + Default>(&self, name: &str, id: &str, pod: &str) -> Result<Resp, Code> {
+        self.call(
+            name,
+            &VolumePathRequest { volume_id: id.into(), path: self.target(pod).display().to_string() },
+        )
     }
 
     fn unpublish(&self, id: &str, pod: &str) -> Result<Empty, Code> {
-        self.at("Node/NodeUnpublishVolume", id, pod)
+        self.call_on_target("Node/NodeUnpublishVolume", id, pod)
     }
 
     fn stats(&self, id: &str, pod: &str) -> Result<NodeGetVolumeStatsResponse, Code> {
-        self.at("Node/NodeGetVolumeStats", id, pod)
+        self.call_on_target("Node/NodeGetVolumeStats", id, pod)
     }
 }
 
@@ -131,8 +138,8 @@ impl Drop for Driver {
     }
 }
 
-fn many() -> VolumeCapability {
-    let access_mode = Some(Choice { value: MULTI_NODE_MULTI_WRITER });
+fn read_write_many() -> VolumeCapability {
+    let access_mode = Some(EnumValue { value: MULTI_NODE_MULTI_WRITER });
     VolumeCapability { block: None, mount: Some(MountVolume::default()), access_mode }
 }
 
@@ -144,7 +151,7 @@ fn claim(name: &str, bytes: i64, parameters: &[(&str, &str)]) -> CreateVolumeReq
     CreateVolumeRequest {
         name: name.into(),
         capacity_range: range(bytes),
-        volume_capabilities: vec![many()],
+        volume_capabilities: vec![read_write_many()],
         parameters: parameters
             .iter()
             .map(|&(key, value)| (key.into(), value.into()))
@@ -167,22 +174,22 @@ fn attribute(path: &Path, name: &str) -> String {
 }
 
 #[test]
-fn a_volume_lives_as_the_specification_says_and_each_call_may_be_repeated() {
+fn volume_lifecycle_follows_spec_and_calls_are_idempotent() {
     let mut daemon = Daemon::start();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let (mut one, other) = (Driver::start(&daemon.mount()), Driver::start(second.dir()));
     let info: GetPluginInfoResponse = one.call("Identity/GetPluginInfo", &Empty {}).expect("its name");
     let manifest =
         fs::read_to_string(repository().join("examples/kubernetes/driver.yaml")).expect("the example");
     assert!(manifest.contains(&format!("\nprovisioner: {}\n", info.name)) && !info.vendor_version.is_empty());
     // The expected bytes are protoc's encoding of the responses according to the CSI specification.
-    for (name, told) in [
+    for (name, response) in [
         ("Identity/GetPluginCapabilities", &[10, 4, 10, 2, 8, 1, 10, 4, 18, 2, 8, 1][..]),
         ("Identity/Probe", &[10, 2, 8, 1]),
         ("Controller/ControllerGetCapabilities", &[10, 4, 10, 2, 8, 1, 10, 4, 10, 2, 8, 9]),
         ("Node/NodeGetCapabilities", &[10, 4, 10, 2, 8, 2]),
     ] {
-        assert_eq!(one.call_with(name, &[]).as_deref(), Ok(told), "{name}");
+        assert_eq!(one.call_with(name, &[]).as_deref(), Ok(response), "{name}");
     }
     assert!(
         !one.call::<NodeGetInfoResponse>("Node/NodeGetInfo", &Empty {}).expect("its node").node_id.is_empty()
@@ -195,11 +202,13 @@ fn a_volume_lives_as_the_specification_says_and_each_call_may_be_repeated() {
             Ok(Volume { capacity_bytes: 4 * MIB, volume_id: "pvc-1".into() })
         );
     }
-    let asked =
-        ValidateVolumeCapabilitiesRequest { volume_id: "pvc-1".into(), volume_capabilities: vec![many()] };
-    let told: ValidateVolumeCapabilitiesResponse =
-        one.call("Controller/ValidateVolumeCapabilities", &asked).expect("valid");
-    assert_eq!(told.confirmed, Some(Confirmed { volume_capabilities: vec![many()] }));
+    let query = ValidateVolumeCapabilitiesRequest {
+        volume_id: "pvc-1".into(),
+        volume_capabilities: vec![read_write_many()],
+    };
+    let response: ValidateVolumeCapabilitiesResponse =
+        one.call("Controller/ValidateVolumeCapabilities", &query).expect("valid");
+    assert_eq!(response.confirmed, Some(Confirmed { volume_capabilities: vec![read_write_many()] }));
     let [here, _, there, reads] =
         [(&one, "a", false), (&one, "a", false), (&other, "b", false), (&other, "c", true)]
             .map(|(driver, pod, readonly)| driver.publish("pvc-1", pod, readonly).expect("mounted"));
@@ -253,7 +262,7 @@ fn a_volume_lives_as_the_specification_says_and_each_call_may_be_repeated() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_the_code_of_the_specification() {
+fn invalid_requests_fail_with_spec_status_codes() {
     let mut daemon = Daemon::start();
     let (driver, all) = (Driver::start(&daemon.mount()), daemon.mem().join("volumes"));
     let good = claim("good", MIB, &[]);
@@ -274,10 +283,10 @@ fn what_cannot_be_is_refused_with_the_code_of_the_specification() {
         claim("new", MIB, &[("durability", "wood")]),
         CreateVolumeRequest { volume_capabilities: Vec::new(), ..good.clone() },
         CreateVolumeRequest { volume_content_source: Some(Empty {}), ..good.clone() },
-        with(VolumeCapability { block: Some(Empty {}), mount: None, ..many() }),
-        with(VolumeCapability { access_mode: None, ..many() }),
-        with(VolumeCapability { mount: mount("ext4", "rw"), ..many() }),
-        with(VolumeCapability { mount: mount("", "suid"), ..many() }),
+        with(VolumeCapability { block: Some(Empty {}), mount: None, ..read_write_many() }),
+        with(VolumeCapability { access_mode: None, ..read_write_many() }),
+        with(VolumeCapability { mount: mount("ext4", "rw"), ..read_write_many() }),
+        with(VolumeCapability { mount: mount("", "suid"), ..read_write_many() }),
     ] {
         assert_eq!(driver.create(&request), Err(Code::InvalidArgument), "{request:?}");
     }
@@ -327,7 +336,7 @@ fn what_cannot_be_is_refused_with_the_code_of_the_specification() {
 }
 
 #[test]
-fn without_kosfs_nothing_is_made_and_pods_can_go_or_get_their_volume_anew() {
+fn kosfs_outage_blocks_create_but_allows_unpublish_and_later_remount() {
     let mut daemon = Daemon::start();
     let driver = Driver::start(&daemon.mount());
     driver.create(&claim("kept", MIB, &[])).expect("made");

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use kos_core::{Overlay, Tables, keys, read};
+use kos_core::{MetadataRead, Overlay, keys, read};
 use kos_store::fault;
 use kos_types::limits::{INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
 use kos_types::{
@@ -17,58 +17,58 @@ use kos_types::{
 };
 
 use crate::counters::Counters;
-use crate::events::Events;
-use crate::jobs::changes::Changed;
+use crate::events::EventLog;
+use crate::jobs::changes::ChangedJobs;
 use crate::jobs::schedule::Schedule;
-use crate::metadata::Watched;
-use crate::metadata::db::{self, By, Db};
+use crate::metadata::MetadataHealth;
+use crate::metadata::db::{self, MetadataStore, WriteThread};
 use crate::metadata::group_sync::GroupSync;
 use crate::metadata::policy_cache::PolicyCache;
 use crate::metadata::staged::StagedBytes;
+use crate::storage::cache_coordinator::CacheCoordinator;
 use crate::storage::eviction;
-use crate::storage::near::Near;
+use crate::storage::local_cache::LocalSealedCache;
 use crate::storage::reservations::{Reservations, coded};
-use crate::storage::sealed_copies::SealedCopies;
-use crate::storage::snapshots::Snapshots;
-use crate::storage::stripes::{Ids, Stripes};
+use crate::storage::snapshots::AutoSnapshotState;
+use crate::storage::stripes::{StripeIdAllocator, Stripes};
 use crate::storage::writing::DurableStripes;
-use crate::storage::{IndexChanges, Log};
+use crate::storage::{IndexChanges, StorageLog};
 use crate::sync::change_counter::ChangeCounter;
-use crate::sync::taken_along::Turns;
+use crate::sync::group_commit::GroupCommit;
 use crate::sync::timed_lock::TimedLock;
 
 /// The state shared by the metadata server's request handlers and its background threads.
 pub(crate) struct NodeState {
-    pub(crate) db: Arc<Db>,
+    pub(crate) db: Arc<MetadataStore>,
     pub(crate) stripes: Stripes,
     pub(crate) counters: Arc<Counters>,
     /// Incremented whenever a job changes, to wake waiting threads.
     pub(crate) jobs_changed: Arc<ChangeCounter>,
     /// The jobs that have changed since the job runner last checked.
-    pub(crate) changed: Changed,
+    pub(crate) changed_jobs: ChangedJobs,
     /// The jobs that have changed since the index for job listings was last updated.
-    pub(crate) changed_for_lists: Changed,
+    pub(crate) changed_jobs_for_index: ChangedJobs,
     pub(crate) schedule: Mutex<Schedule>,
-    pub(crate) events: Arc<Events>,
+    pub(crate) events: Arc<EventLog>,
     /// Held during garbage collection and while old snapshot versions are pruned.
-    pub(crate) collecting: TimedLock,
+    pub(crate) gc_lock: TimedLock,
     pub(crate) reservations: Reservations,
     pub(crate) policies: PolicyCache,
     pub(crate) staged: StagedBytes,
-    pub(crate) snapshots: Snapshots,
+    pub(crate) snapshots: AutoSnapshotState,
     /// The cache of sealed files in this process's memory tier.
-    pub(crate) copies: SealedCopies,
+    pub(crate) sealed_cache: LocalSealedCache,
     /// Tracks which other nodes cache which sealed files.
-    pub(crate) near: Near,
+    pub(crate) remote_sealed_caches: CacheCoordinator,
     /// The group-commit queue, which applies the commands of concurrent callers together.
-    pub(crate) committer: Turns<Proposal, Result<Reply>>,
+    pub(crate) committer: GroupCommit<Proposal, Result<Reply>>,
     pub(crate) sync: GroupSync,
-    pub(crate) ids: Ids,
+    pub(crate) ids: StripeIdAllocator,
     /// A number that is unique to this start of the metadata server.
     pub(crate) term: u64,
     /// The number of disk stalls whose effect on the stripes has been fully checked, or `u64::MAX` while a
     /// disk is stalled.
-    pub(crate) silences_known: AtomicU64,
+    pub(crate) stalls_checked: AtomicU64,
     /// Set when there may be old versions that no snapshot needs any more.
     pub(crate) prune: AtomicBool,
     /// Unlinked files whose deletion is incomplete and must be continued.
@@ -82,7 +82,7 @@ pub(crate) struct NodeState {
     /// Set to request a metadata backup.
     pub(crate) backup: AtomicBool,
     /// The health of the metadata store.
-    pub(crate) metadata: Arc<Watched>,
+    pub(crate) metadata: Arc<MetadataHealth>,
 }
 
 /// An operation that is waiting to be committed to the metadata store.
@@ -112,40 +112,51 @@ impl NodeState {
 
     /// Commits one operation, and writes the shard index changes `index` in the same batch.
     pub(crate) fn propose_with(&self, origin: Origin, op: Op, index: IndexChanges) -> Result<Reply> {
-        self.apply(vec![Proposal { origin, op, index, placed: Vec::new() }]).pop().unwrap_or_else(no_answer)
+        self.apply(vec![Proposal { origin, op, index, placed: Vec::new() }])
+            .pop()
+            .unwrap_or_else(missing_reply)
     }
 
     /// Applies `group` in order, together with the commands of other waiting callers. Returns the replies
     /// only after the changes are replicated, so that they survive a failover.
     fn apply(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
         let count = group.len();
-        let settle = |replies: Vec<Result<Reply>>| match self.db.await_far() {
+        let await_replication = |replies: Vec<Result<Reply>>| match self.db.await_replication() {
             Ok(()) => replies,
             Err(e) => replies.into_iter().map(|reply| reply.and_then(|_| Err(e.clone()))).collect(),
         };
-        let done = self.committer.run(group, || self.db.check(), |group| self.apply_here(group), settle);
+        let done = self.committer.run(
+            group,
+            || self.db.check(),
+            |group| self.apply_locally(group),
+            await_replication,
+        );
         done.unwrap_or_else(|e| vec![Err(e); count])
     }
 
     /// Applies `group` to the local metadata store with a single write, because a write costs about as much
     /// as applying a command.
-    fn apply_here(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
+    fn apply_locally(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
         // Refuse commands while a timed-out write is outstanding, because that write could still change the
         // data that they read.
         if let Err(e) = self.db.check() {
             return vec![Err(e); group.len()];
         }
-        let by = if group.iter().all(|p| p.op.touches().may_block) { By::Caller } else { By::DiskQueue };
+        let by = if group.iter().all(|p| p.op.effects().may_block) {
+            WriteThread::Caller
+        } else {
+            WriteThread::DiskQueue
+        };
         let mut tables = Overlay::new(&*self.db);
         let mut index = Vec::new();
         let run = |Proposal { origin, op, index: own, placed }| {
             // The clock is read under the commit lock, so timestamps follow commit order unless the clock is
             // set back.
-            let command = Command { now: now(), origin, op, placed };
+            let command = Command { now: now(), origin, op, placements: placed };
             let reply = kos_core::apply(&tables, &command).map(|applied| {
                 // A retried command that was already applied returns its stored reply and has no changes.
                 let changed = !applied.changes.is_empty();
-                tables.absorb(applied.changes);
+                tables.merge(applied.changes);
                 index.extend(own);
                 (applied.reply, changed)
             });
@@ -153,24 +164,24 @@ impl NodeState {
         };
         let ran: Vec<_> = group.into_iter().map(run).collect();
         let changes = tables.into_changes();
-        let jobs = Changed::of(&changes);
+        let jobs = ChangedJobs::records_in(&changes);
         let written =
             if changes.is_empty() { Ok(()) } else { self.db.write_by(by, db::join(changes, index)) };
         if written.is_err() {
             // The failed write may or may not have taken effect, so invalidate the caches.
-            self.policies.forget();
-            self.changed.all();
-            self.changed_for_lists.all();
+            self.policies.invalidate_all();
+            self.changed_jobs.mark_all();
+            self.changed_jobs_for_index.mark_all();
         }
         if !jobs.is_empty() {
-            self.changed_for_lists.add(jobs.clone());
+            self.changed_jobs_for_index.add(jobs.clone());
         }
-        self.changed.add(jobs);
+        self.changed_jobs.add(jobs);
         let end = |(op, reply): (Op, Result<(Reply, bool)>)| {
             let (reply, changed) = reply?;
             written.clone()?;
             if changed {
-                self.in_force(&op, &reply);
+                self.after_commit(&op, &reply);
             }
             Ok(reply)
         };
@@ -179,23 +190,25 @@ impl NodeState {
 
     /// Returns the nodes that cache the sealed file `ino` in memory, each with its cached bytes. This
     /// process's own cache comes first.
-    pub(crate) fn holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
-        let is_first = !self.stripes.tiers().nodes.is_beside();
-        let own = (is_first && self.copies.has(ino)).then(|| read::inode(&*self.db, ino).ok()).flatten();
+    pub(crate) fn cache_holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
+        let has_local_tier = !self.stripes.tiers().nodes.is_colocated();
+        let own = (has_local_tier && self.sealed_cache.contains(ino))
+            .then(|| read::inode(&*self.db, ino).ok())
+            .flatten();
         let own = own.map(|inode| (NodeId::FIRST, inode.attr.size));
-        own.into_iter().chain(self.near.holders(ino)).collect()
+        own.into_iter().chain(self.remote_sealed_caches.holders(ino)).collect()
     }
 
     /// Deletes the replies stored for the embedded mount's retries, once that mount can no longer repeat
     /// those requests.
-    pub(crate) fn forget_answers(&self) -> Result<()> {
+    pub(crate) fn forget_replies(&self) -> Result<()> {
         self.propose(Op::ForgetSession { session: SessionId::default() }).map(drop)
     }
 
     /// Updates caches and wakes background work after a command has been written, before the next group is
     /// applied.
-    fn in_force(&self, op: &Op, reply: &Reply) {
-        let touches = op.touches();
+    fn after_commit(&self, op: &Op, reply: &Reply) {
+        let touches = op.effects();
         self.policies.applied(touches.policies, reply);
         self.reservations.applied(op, reply);
         self.staged.applied(op, reply);
@@ -203,38 +216,38 @@ impl NodeState {
             self.prune.store(true, Ordering::Relaxed);
         }
         if let Op::Reap { ino } = op {
-            self.copies.forget(*ino);
-            self.near.forget(*ino);
+            self.sealed_cache.forget(*ino);
+            self.remote_sealed_caches.forget(*ino);
             if read::inode(&*self.db, *ino).is_ok() {
                 lock(&self.partly_deleted).push(*ino);
             }
         }
         // All jobs were evaluated under the old quotas, so they must be evaluated again.
         if touches.jobs == JobChange::Quotas {
-            self.share_memory();
-            self.changed.all();
+            self.update_memory_shares();
+            self.changed_jobs.mark_all();
         }
-        if touches.jobs != JobChange::Kept {
+        if touches.jobs != JobChange::Unchanged {
             self.jobs_changed.increase();
         }
     }
 
     /// Handles a write that completed after its caller had timed out. Its commands are unknown, so policies,
     /// memory shares and jobs are all refreshed.
-    pub(crate) fn in_force_late(&self) {
-        self.policies.forget();
-        self.share_memory();
+    pub(crate) fn after_late_commit(&self) {
+        self.policies.invalidate_all();
+        self.update_memory_shares();
         self.prune.store(true, Ordering::Relaxed);
-        self.changed.all();
-        self.changed_for_lists.all();
+        self.changed_jobs.mark_all();
+        self.changed_jobs_for_index.mark_all();
         self.jobs_changed.increase();
     }
 
     /// Applies the memory-tier share limits that are currently stored in the metadata.
-    pub(crate) fn share_memory(&self) {
+    pub(crate) fn update_memory_shares(&self) {
         let tiers = self.stripes.tiers();
         match tiers.ram_usage().and_then(|(_, total)| kos_core::shares(&*self.db, total)) {
-            Ok(table) => tiers.shares.limit(table),
+            Ok(table) => tiers.shares.set_limits(table),
             Err(e) => kos_types::log!(
                 "fabricd: cannot update the shares of the memory tier: {e}; keeping the previous limits"
             ),
@@ -242,7 +255,9 @@ impl NodeState {
     }
 
     pub(crate) fn sync(&self) -> Result<()> {
-        self.sync.run(|| self.db.begin_sync(), |syncing| self.db.sync(syncing)).map_err(db::unanswered)
+        self.sync
+            .run(|| self.db.begin_sync(), |syncing| self.db.sync(syncing))
+            .map_err(db::timeout_as_io_error)
     }
 
     pub(crate) fn open_batch(&self) -> Result<u64> {
@@ -257,11 +272,11 @@ impl NodeState {
     pub(crate) fn write_stripe(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
         // Fail early if the metadata store is not writable. Otherwise every retry would leave an uncommitted
         // stripe behind.
-        self.db.take_changes_again()?;
+        self.db.check_writable()?;
         let id = self.ids.next(|| self.open_batch())?;
         match self.stripes.write(id, policy, data) {
             Err(e) if e.kind() == Kind::NoSpace && policy.pin == Pin::Ram => {
-                self.make_room(Share::NONE, coded(policy, data.len() as u64))?;
+                self.evict_from_memory(Share::NONE, coded(policy, data.len() as u64))?;
                 self.stripes.write(id, policy, data)?;
             }
             result => result?,
@@ -271,14 +286,14 @@ impl NodeState {
 
     /// Allocates an ID for a stripe that a mount encodes itself, and chooses the node for each shard.
     pub(crate) fn assign_stripe(&self, policy: Policy) -> Result<(StripeId, Vec<NodeId>)> {
-        self.db.take_changes_again()?;
+        self.db.check_writable()?;
         let id = self.ids.next(|| self.open_batch())?;
         Ok((id, self.stripes.assign(id, policy)?))
     }
 
     /// Frees `bytes` of the memory tier by evicting data of `share`, or any data if it is `Share::NONE`.
-    pub(crate) fn make_room(&self, share: Share, bytes: u64) -> Result<()> {
-        eviction::make_room(&self.stripes, &self.copies, self, share, bytes)
+    pub(crate) fn evict_from_memory(&self, share: Share, bytes: u64) -> Result<()> {
+        eviction::make_space(&self.stripes, &self.sealed_cache, self, share, bytes)
     }
 
     /// The scheduler's view of the jobs.
@@ -287,25 +302,25 @@ impl NodeState {
     }
 
     pub(crate) fn commit(&self, origin: Origin, op: Op) -> Result<Reply> {
-        self.commit_all(origin, vec![op]).pop().unwrap_or_else(no_answer)
+        self.commit_all(origin, vec![op]).pop().unwrap_or_else(missing_reply)
     }
 
     /// Commits `ops` as one group, after making each operation's new stripes durable.
     pub(crate) fn commit_all(&self, origin: Origin, ops: Vec<Op>) -> Vec<Result<Reply>> {
         let mut group = Vec::with_capacity(ops.len());
         let take = |op: Op| {
-            let mut op = self.place(op)?;
+            let mut op = self.stripe_inline_data_if_full(op)?;
             self.stripes.correct_codes(&mut op);
             let durable = self.make_durable(origin, &op)?;
-            group.push(Proposal { origin, op, index: durable.index(), placed: durable.placed() });
+            group.push(Proposal { origin, op, index: durable.index(), placed: durable.placements() });
             Ok(durable)
         };
         let durable: Vec<Result<DurableStripes>> = ops.into_iter().map(take).collect();
         let mut replies = self.apply(group).into_iter();
         let end = |durable: Result<DurableStripes>| {
             let durable = durable?;
-            let reply = replies.next().unwrap_or_else(no_answer);
-            self.committed(&durable, &reply);
+            let reply = replies.next().unwrap_or_else(missing_reply);
+            self.finish_stripes(&durable, &reply);
             reply
         };
         durable.into_iter().map(end).collect()
@@ -313,11 +328,11 @@ impl NodeState {
 
     /// Moves a commit's inline data into a stripe if the metadata store has no room for more staged writes.
     /// Small files stay inline.
-    fn place(&self, mut op: Op) -> Result<Op> {
+    fn stripe_inline_data_if_full(&self, mut op: Op) -> Result<Op> {
         let Op::Commit { ino, stripes, extents, inline, size_min, .. } = &mut op else { return Ok(op) };
         let len = inline.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
         // Oversized inline data is left as it is, because applying the command rejects it.
-        if !(1..=INLINE_COMMIT_MAX).contains(&len) || self.staged.takes_more() {
+        if !(1..=INLINE_COMMIT_MAX).contains(&len) || self.staged.has_capacity() {
             return Ok(op);
         }
         let ends = inline.iter().map(|(off, bytes)| off.saturating_add(bytes.len() as u64));
@@ -342,7 +357,8 @@ impl NodeState {
     /// Makes the new stripes of `op` as durable as their class requires, before the metadata refers to them.
     fn make_durable(&self, origin: Origin, op: &Op) -> Result<DurableStripes> {
         // This is a retry of a command that was already applied, so its stripes are already durable.
-        if origin.seq > 0 && Tables::get(&*self.db, &keys::answer(origin.session, origin.seq))?.is_some() {
+        if origin.seq > 0 && MetadataRead::get(&*self.db, &keys::reply(origin.session, origin.seq))?.is_some()
+        {
             return Ok(DurableStripes::default());
         }
         let durable = match op {
@@ -352,12 +368,12 @@ impl NodeState {
             }
             _ => return Ok(DurableStripes::default()),
         };
-        fault::at(fault::SETTLED).map_err(|e| Error::io("commit", &e))?;
+        fault::at(fault::SHARDS_DURABLE).map_err(|e| Error::io("commit", &e))?;
         Ok(durable)
     }
 
     /// Marks a command's new stripes as committed if it succeeded, or discards them if it was rejected.
-    fn committed(&self, durable: &DurableStripes, reply: &Result<Reply>) {
+    fn finish_stripes(&self, durable: &DurableStripes, reply: &Result<Reply>) {
         match reply {
             Ok(_) => self.stripes.committed(durable),
             // The command may have been written despite the error, and could reappear after a restart, so
@@ -368,13 +384,13 @@ impl NodeState {
     }
 }
 
-impl Log for NodeState {
+impl StorageLog for NodeState {
     fn sync(&self) -> Result<()> {
         Self::sync(self)
     }
 
-    fn confirm_lead(&self) -> Result<()> {
-        self.db.confirm_lead()
+    fn confirm_leadership(&self) -> Result<()> {
+        self.db.confirm_leadership()
     }
 
     fn move_shards(&self, shards: Vec<(StripeId, u8, NodeId)>, index: IndexChanges) -> Result<()> {
@@ -383,6 +399,6 @@ impl Log for NodeState {
 }
 
 /// The error for a command without a reply, which should never occur.
-fn no_answer() -> Result<Reply> {
+fn missing_reply() -> Result<Reply> {
     Err(Error::new(Kind::Io, "a metadata change received no response"))
 }

@@ -40,7 +40,7 @@ pub struct Counters {
     /// Bytes that compaction has read and written.
     pub compact_bytes: AtomicU64,
     /// Compaction attempts abandoned because the file changed concurrently.
-    pub compact_lost: AtomicU64,
+    pub compact_conflicts: AtomicU64,
     /// Compaction attempts that failed because the data is lost, or is pinned to a full memory tier.
     pub compact_failed: AtomicU64,
     /// Compaction passes over all extents.
@@ -50,11 +50,11 @@ pub struct Counters {
     /// Bytes of shards moved back to memory.
     pub recalled_bytes: AtomicU64,
     /// Cached copies of sealed files that were created.
-    pub copies_made: AtomicU64,
+    pub cache_entries_created: AtomicU64,
     /// Failed attempts to rebuild a stripe.
     pub rebuilds_failed: AtomicU64,
     /// The number of times that a shard directory's disk stalled.
-    pub place_silences: AtomicU64,
+    pub shard_dir_stalls: AtomicU64,
 }
 
 impl Counters {
@@ -70,7 +70,7 @@ impl Counters {
             ("kos_bytes_read_total", get(&self.bytes_read)),
             ("kos_spilled_bytes_total", get(&self.spilled_bytes)),
             ("kos_recalled_bytes_total", get(&self.recalled_bytes)),
-            ("kos_copies_made_total", get(&self.copies_made)),
+            ("kos_copies_made_total", get(&self.cache_entries_created)),
             ("kos_stripes_freed_total", get(&self.stripes_freed)),
             ("kos_shards_bad_total", get(&self.shards_bad)),
             ("kos_shards_repaired_total", get(&self.shards_repaired)),
@@ -82,12 +82,12 @@ impl Counters {
             ("kos_scrub_passes_total", get(&self.scrub_passes)),
             ("kos_compact_extents_total", get(&self.compact_extents)),
             ("kos_compact_bytes_total", get(&self.compact_bytes)),
-            ("kos_compact_lost_total", get(&self.compact_lost)),
+            ("kos_compact_lost_total", get(&self.compact_conflicts)),
             ("kos_compact_failed_total", get(&self.compact_failed)),
             ("kos_compact_passes_total", get(&self.compact_passes)),
             ("kos_rebuild_bytes_total", get(&self.rebuild_bytes)),
             ("kos_rebuilds_failed_total", get(&self.rebuilds_failed)),
-            ("kos_place_silences_total", get(&self.place_silences)),
+            ("kos_place_silences_total", get(&self.shard_dir_stalls)),
         ]
     }
 }

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kos_types::{Error, LogLevel, Result, lock};
 
-use self::history::{History, Now, PERIOD, Update};
+use self::history::{EventHistory, EventTime, FileUpdate, PERIOD};
 
 /// Size limit of the events that survive a failover. Replicas receive all of them again whenever one is added.
 const REPLICATED_BYTES_MAX: usize = 64 << 10;
-/// How long [`Events::add`] waits for its event to be written if the writer has no backlog, so that the event
+/// How long [`EventLog::add`] waits for its event to be written if the writer has no backlog, so that the event
 /// normally survives an immediate crash.
 const ADD_WAIT: Duration = Duration::from_millis(50);
 /// How long the last events may take to reach the file when the log is closed.
@@ -43,7 +43,7 @@ const ROUTINE: [&str; 13] = [
 
 /// The node's log of notable events, which administrators read in `sys/events`.
 #[derive(Debug)]
-pub struct Events(Arc<Shared>);
+pub struct EventLog(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -54,7 +54,7 @@ struct Shared {
 
 #[derive(Debug)]
 struct State {
-    history: History,
+    history: EventHistory,
     is_writing: bool,
     is_closed: bool,
 }
@@ -65,19 +65,19 @@ impl State {
     }
 }
 
-fn now() -> Now {
+fn now() -> EventTime {
     let unix_secs = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs().cast_signed());
-    Now { instant: Instant::now(), unix_secs }
+    EventTime { instant: Instant::now(), unix_secs }
 }
 
 fn append_to(path: &Path) -> io::Result<File> {
     File::options().create(true).append(true).open(path)
 }
 
-fn write(path: &Path, update: Update) -> io::Result<()> {
+fn write(path: &Path, update: FileUpdate) -> io::Result<()> {
     match update {
-        Update::Append(text) => append_to(path)?.write_all(text.as_bytes()),
-        Update::Replace(text) => {
+        FileUpdate::Append(text) => append_to(path)?.write_all(text.as_bytes()),
+        FileUpdate::Replace(text) => {
             let new = path.with_extension("new");
             fs::write(&new, text)?;
             fs::rename(&new, path)
@@ -85,7 +85,7 @@ fn write(path: &Path, update: Update) -> io::Result<()> {
     }
 }
 
-impl Events {
+impl EventLog {
     /// Opens or creates the event log at `path`, and loads its existing events.
     ///
     /// # Errors
@@ -98,12 +98,12 @@ impl Events {
         append_to(path).map_err(step)?;
         let text = String::from_utf8_lossy(&fs::read(path).map_err(step)?).into_owned();
         let file = path.to_owned();
-        Self::start(History::of_file(text), move |update| write(&file, update)).map_err(step)
+        Self::start(EventHistory::from_file(text), move |update| write(&file, update)).map_err(step)
     }
 
     fn start(
-        history: History,
-        write: impl Fn(Update) -> io::Result<()> + Send + 'static,
+        history: EventHistory,
+        write: impl Fn(FileUpdate) -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
         let state = Mutex::new(State { history, is_writing: false, is_closed: false });
         let shared = Arc::new(Shared { state, changed: Condvar::new() });
@@ -141,7 +141,7 @@ impl Events {
     }
 }
 
-impl Drop for Events {
+impl Drop for EventLog {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         state.history.end_bursts(now(), Duration::ZERO);
@@ -165,7 +165,7 @@ impl Shared {
         self.changed.wait_timeout_while(state, limit, condition).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    fn write_until_closed(&self, write: &dyn Fn(Update) -> io::Result<()>) {
+    fn write_until_closed(&self, write: &dyn Fn(FileUpdate) -> io::Result<()>) {
         let (mut state, mut is_failing) = (lock(&self.state), false);
         loop {
             state = self.wait_while(state, TICK, |state| {
@@ -204,7 +204,7 @@ mod tests {
 
     use super::*;
 
-    fn lines(events: &Events) -> Vec<String> {
+    fn lines(events: &EventLog) -> Vec<String> {
         String::from_utf8(events.text()).expect("text").lines().map(str::to_owned).collect()
     }
 
@@ -212,12 +212,12 @@ mod tests {
     fn events_survive_a_restart_and_a_torn_line() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("log/events");
-        let events = Events::open(&path).expect("opens");
+        let events = EventLog::open(&path).expect("opens");
         events.add("start", "one");
         events.add("lost", "two\nlines");
         drop(events);
         append_to(&path).and_then(|mut file| file.write_all(b"torn")).expect("writes");
-        let events = Events::open(&path).expect("opens");
+        let events = EventLog::open(&path).expect("opens");
         events.add("stop", "three");
         let (lines, text) = (lines(&events), events.text());
         assert_eq!(lines.len(), 4, "{lines:?}");
@@ -231,7 +231,7 @@ mod tests {
     fn file_has_inherited_events_and_the_count_of_an_unfinished_burst() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("events");
-        let events = Events::open(&path).expect("opens");
+        let events = EventLog::open(&path).expect("opens");
         (0..history::BURST + 7).for_each(|_| events.add("lost", "a file"));
         events.inherit("2000-01-01T00:00:00Z ctl scrub\n");
         drop(events);
@@ -247,10 +247,10 @@ mod tests {
         let write = move |update| {
             // Simulate a stalled disk by blocking until the test drops the sender.
             assert!(stalled.recv().is_err());
-            let (Update::Append(text) | Update::Replace(text)) = update;
+            let (FileUpdate::Append(text) | FileUpdate::Replace(text)) = update;
             written.send(text).map_err(io::Error::other)
         };
-        let events = Events::start(History::of_file(String::new()), write).expect("starts");
+        let events = EventLog::start(EventHistory::from_file(String::new()), write).expect("starts");
         ["one", "two", "three"].iter().for_each(|text| events.add("lost", text));
         assert_eq!(lines(&events).len(), 3);
         let text = events.text();

@@ -8,7 +8,7 @@ mod program;
 
 fn main() -> ExitCode {
     if let Ok(haste) = std::env::var("KOS_HASTE") {
-        kos_types::make_haste(haste.parse().expect("KOS_HASTE: a number above 0"));
+        kos_types::set_timeout_divisor(haste.parse().expect("KOS_HASTE: a number above 0"));
     }
     program::main()
 }

@@ -1,8 +1,8 @@
 //! Discovers this machine's GPUs. The device files in `/dev` determine which GPUs are available. Their
-//! details come from NVIDIA's NVML library or, without it, from `/proc`. The submodule `now` reports their
+//! details come from NVIDIA's NVML library or, without it, from `/proc`. The submodule `usage` reports their
 //! current usage.
 
-mod now;
+mod usage;
 
 use std::fs;
 use std::path::Path;
@@ -13,9 +13,9 @@ use nvml_wrapper::error::NvmlError;
 
 use crate::machine::{self, names};
 
-pub use now::{drain, metrics, now};
+pub use usage::{drain, metrics, usage_text};
 
-const ALL: &str = "/proc/driver/nvidia/gpus";
+const PROC_GPUS: &str = "/proc/driver/nvidia/gpus";
 
 /// Returns the GPUs that can be assigned to jobs: one for each `/dev/nvidia<N>`, because a container may have
 /// fewer devices than the driver lists. GPUs in MIG mode are excluded, because they cannot be assigned whole.
@@ -26,16 +26,17 @@ pub fn find() -> Vec<Gpu> {
     if minors.is_empty() {
         return Vec::new();
     }
-    let known = by_library().unwrap_or_else(|e| {
+    let known = query_nvml().unwrap_or_else(|e| {
         kos_types::log!("fabricd: cannot query the GPUs through NVML: {e}; their memory size is unknown");
-        let files = names(ALL).into_iter().map(|bus| Path::new(ALL).join(bus).join("information"));
-        files.filter_map(|file| Some((by_text(&fs::read_to_string(file).ok()?)?, false))).collect()
+        let files =
+            names(PROC_GPUS).into_iter().map(|bus| Path::new(PROC_GPUS).join(bus).join("information"));
+        files.filter_map(|file| Some((parse_proc_info(&fs::read_to_string(file).ok()?)?, false))).collect()
     });
     minors.into_iter().filter_map(|minor| pick(&known, minor)).collect()
 }
 
 /// Queries NVML for all GPUs, each with whether it is in MIG mode.
-fn by_library() -> Result<Vec<(Gpu, bool)>, NvmlError> {
+fn query_nvml() -> Result<Vec<(Gpu, bool)>, NvmlError> {
     let library = Nvml::init()?;
     let gpu = |index| {
         let device = library.device_by_index(index)?;
@@ -52,7 +53,7 @@ fn by_library() -> Result<Vec<(Gpu, bool)>, NvmlError> {
 }
 
 /// Parses a GPU's `information` file under `/proc/driver/nvidia/gpus`.
-fn by_text(text: &str) -> Option<Gpu> {
+fn parse_proc_info(text: &str) -> Option<Gpu> {
     let minor: u32 = machine::field(text, "Device Minor").parse().ok()?;
     let uuid = machine::field(text, "GPU UUID");
     // The driver shows question marks as the UUID until the GPU is first used.
@@ -73,16 +74,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gpus_are_known_as_the_driver_tells() {
+    fn driver_information_is_parsed_and_mig_gpus_are_excluded() {
         let text = "Model: \t\t NVIDIA A\nGPU UUID: \t GPU-1b\nDevice Minor: \t 1\n";
-        let whole = by_text(text).expect("one");
+        let whole = parse_proc_info(text).expect("one");
         assert_eq!((&*whole.model, &*whole.uuid, whole.minor), ("NVIDIA A", "GPU-1b", 1));
         let known = [(whole.clone(), false), (Gpu { minor: 2, ..whole.clone() }, true)];
         assert_eq!((pick(&known, 1), pick(&known, 2)), (Some(whole), None));
         let unknown = pick(&known, 0).expect("it is there");
         assert_eq!((&*unknown.model, &*unknown.uuid), ("unknown", "0"));
-        let unused = by_text(&text.replace("1b", "????")).expect("one");
+        let unused = parse_proc_info(&text.replace("1b", "????")).expect("one");
         assert_eq!(unused.uuid, "1");
-        assert_eq!(by_text("Model: x\n"), None);
+        assert_eq!(parse_proc_info("Model: x\n"), None);
     }
 }

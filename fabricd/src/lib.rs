@@ -1,5 +1,5 @@
-//! The server side of kosfs, as a library. [`Node`] is the metadata server, which implements `trait Fabric`
-//! for mounts, and [`ShardStore`] stores shards on each machine of a cluster.
+//! The server side of kosfs, as a library. [`MetadataServer`] is the metadata server, which implements `trait Fabric`
+//! for mounts, and [`ShardNode`] stores shards on each machine of a cluster.
 //!
 //! Every metadata change passes through `committer`, which lets `kos_core` compute its effect and writes that
 //! atomically to RocksDB (`metadata`). File data is stored as erasure-coded stripes (`storage`). A stripe is
@@ -7,22 +7,22 @@
 //! released it is durable.
 //!
 //! `sessions` tracks each mount's open files, locks and leases, `maintenance` runs the background threads,
-//! `jobs` runs jobs, and `figures` collects metrics. `rescue` and `go_back` recover data offline.
+//! `jobs` runs jobs, and `metrics` collects metrics. `rescue` and `restore` recover data offline.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod committer;
 mod counters;
 mod events;
-mod figures;
-mod go_back;
 pub mod gpus;
 mod jobs;
 pub mod machine;
 mod maintenance;
 mod metadata;
+mod metrics;
 pub mod migrate;
 mod node;
 mod rescue;
+mod restore;
 mod sessions;
 mod shard_store;
 mod status;
@@ -30,19 +30,19 @@ mod storage;
 mod sync;
 
 pub use counters::Counters;
-pub use events::Events;
-pub use figures::metric_header;
-pub use go_back::Bereft;
+pub use events::EventLog;
 pub use jobs::workers::{AGENTS_MAX, WorkerStatus, Workers};
 pub use jobs::{Runner, RunnerOptions, agent_connection, agent_lock, agent_protocol};
-pub use metadata::Watched;
-pub use metadata::leading::{begin as begin_cluster, is_recorded, listen, tell_record};
+pub use metadata::MetadataHealth;
+pub use metadata::cluster::{bootstrap as bootstrap_cluster, prepare_to_join, sync_membership, uses_raft};
 pub use metadata::recovery::survey as survey_replicas;
-pub use node::{AccountUsage, Begins, Node, Options, Other};
-pub use rescue::{Counts, Wanted, rescue};
-pub use sessions::{KEPT, Local, Session, Sessions, Who};
-pub use shard_store::ShardStore;
-pub use status::{Away, DiskStatus, MountStatus, NodeStatus, Space, Status, Upgrade};
+pub use metrics::metric_header;
+pub use node::{AccountUsage, MetadataServer, NodeOptions, StorageNodeInfo, TermStart};
+pub use rescue::{RescueCounts, RescueOptions, rescue};
+pub use restore::RestoreTarget;
+pub use sessions::{EmbeddedMountHooks, MountDescription, SESSION_RETENTION, Session, Sessions};
+pub use shard_store::ShardNode;
+pub use status::{ClusterStatus, DiskStatus, MountStatus, NodeOutage, NodeStatus, PoolSpace, UpgradeStatus};
 pub use storage::memory_shares::ShareUsage;
 pub use storage::redundancy::Redundancy;
-pub use storage::tiers::PlaceUsage;
+pub use storage::tiers::ShardDirUsage;

@@ -12,7 +12,7 @@ use rustix::fs::{major, minor, statvfs};
 
 use crate::jobs::workers::Workers;
 use crate::storage::memory_shares::ShareUsage;
-use crate::storage::tiers::PlaceUsage;
+use crate::storage::tiers::ShardDirUsage;
 
 /// Reads a file in `/proc`. The error is a line to display instead of the contents.
 fn proc(path: &str) -> Result<String, String> {
@@ -57,13 +57,14 @@ pub fn names(dir: &str) -> Vec<String> {
     names
 }
 
-/// Returns the name and path of each entry of `dir` that consists of `word` and a number, such as `node0`.
-fn parts(dir: &str, word: &str) -> impl Iterator<Item = (String, PathBuf)> {
-    let is_one = move |name: &String| name.strip_prefix(word).is_some_and(|rest| rest.parse::<u32>().is_ok());
+/// Returns the name and path of each entry of `dir` that consists of `prefix` and a number, such as `node0`.
+fn numbered_entries(dir: &str, prefix: &str) -> impl Iterator<Item = (String, PathBuf)> {
+    let is_one =
+        move |name: &String| name.strip_prefix(prefix).is_some_and(|rest| rest.parse::<u32>().is_ok());
     names(dir).into_iter().filter(is_one).map(|name| (name.clone(), Path::new(dir).join(name)))
 }
 
-fn said(path: &Path, file: &str) -> String {
+fn read_attribute(path: &Path, file: &str) -> String {
     fs::read_to_string(path.join(file)).map_or_else(|_| "unknown".to_owned(), |text| text.trim().to_owned())
 }
 
@@ -71,15 +72,16 @@ fn said(path: &Path, file: &str) -> String {
 fn caches() -> String {
     let line = |(_, path): (_, PathBuf)| {
         let [level, kind, size, cores] =
-            ["level", "type", "size", "shared_cpu_list"].map(|file| said(&path, file));
+            ["level", "type", "size", "shared_cpu_list"].map(|file| read_attribute(&path, file));
         format!("cache L{level} {kind} {size} cores {cores}\n")
     };
-    parts("/sys/devices/system/cpu/cpu0/cache", "index").map(line).collect()
+    numbered_entries("/sys/devices/system/cpu/cpu0/cache", "index").map(line).collect()
 }
 
 fn numa() -> String {
-    let line = |(name, path): (String, PathBuf)| format!("numa {name} cores {}\n", said(&path, "cpulist"));
-    parts("/sys/devices/system/node", "node").map(line).collect()
+    let line =
+        |(name, path): (String, PathBuf)| format!("numa {name} cores {}\n", read_attribute(&path, "cpulist"));
+    numbered_entries("/sys/devices/system/node", "node").map(line).collect()
 }
 
 /// Renders the `memory` file: system and daemon memory, the memory tier's used and total bytes (`tier`), and
@@ -123,11 +125,11 @@ fn device(dir: &Path) -> io::Result<String> {
 
 /// Renders the `disks` file, with one paragraph for each shard directory.
 #[must_use]
-pub fn disks(places: Vec<PlaceUsage>) -> String {
+pub fn disks(shard_dirs: Vec<ShardDirUsage>) -> String {
     let mut text = String::new();
-    for (number, place) in places.into_iter().enumerate() {
-        let _ = writeln!(text, "place {number}\ndir {}", place.dir.display());
-        match device(&place.dir).and_then(|device| Ok((device, statvfs(&place.dir)?))) {
+    for (number, shard_dir) in shard_dirs.into_iter().enumerate() {
+        let _ = writeln!(text, "place {number}\ndir {}", shard_dir.dir.display());
+        match device(&shard_dir.dir).and_then(|device| Ok((device, statvfs(&shard_dir.dir)?))) {
             Ok((device, space)) => {
                 let (total, free) = (space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize);
                 let _ = writeln!(text, "device {device}\nbytes_total {total}\nbytes_free {free}");
@@ -136,13 +138,13 @@ pub fn disks(places: Vec<PlaceUsage>) -> String {
                 let _ = writeln!(text, "device unknown: {e}");
             }
         }
-        let _ = writeln!(text, "bytes_shards {}", place.bytes_shards);
-        for (kind, times) in ["read", "write", "sync"].into_iter().zip(place.times) {
+        let _ = writeln!(text, "bytes_shards {}", shard_dir.bytes_shards);
+        for (kind, times) in ["read", "write", "sync"].into_iter().zip(shard_dir.times) {
             let _ =
                 writeln!(text, "{kind}_count {}\n{kind}_seconds {:.6}", times.count, times.sum.as_secs_f64());
             text.extend(times.p99.map(|p99| format!("{kind}_p99_seconds {:.6}\n", p99.as_secs_f64())));
         }
-        let _ = match place.failed {
+        let _ = match shard_dir.failed {
             None => writeln!(text, "failed no\n"),
             Some(e) => writeln!(text, "failed {e}\n"),
         };
@@ -150,25 +152,27 @@ pub fn disks(places: Vec<PlaceUsage>) -> String {
     text
 }
 
-/// Renders the `gpus` file, with one paragraph for each GPU of the workers that `are_meant` selects. `now`
+/// Renders the `gpus` file, with one paragraph for each GPU of the workers that `includes_worker` selects. `usage`
 /// holds the current usage of each GPU, which is merged in. GPUs that belong to none of those workers come
 /// last.
 #[must_use]
-pub fn gpus(workers: &Workers, are_meant: impl Fn(&str) -> bool, now: &str) -> String {
+pub fn gpus(workers: &Workers, includes_worker: impl Fn(&str) -> bool, usage: &str) -> String {
     let mut text = String::new();
-    let mut now: Vec<_> = now.split_terminator("\n\n").filter_map(|one| one.split_once('\n')).collect();
-    let meant = workers.status().into_iter().filter(|worker| are_meant(&worker.name));
-    for about in meant.filter_map(|worker| workers.about(&worker.name)) {
-        for Gpu { minor, uuid, model, mem_bytes } in &about.machine.gpus {
-            let _ = writeln!(text, "gpu {minor}\nworker {}\nmodel {model}\nuuid {uuid}", about.name);
+    let mut usage: Vec<_> = usage.split_terminator("\n\n").filter_map(|one| one.split_once('\n')).collect();
+    let selected = workers.status().into_iter().filter(|worker| includes_worker(&worker.name));
+    for info in selected.filter_map(|worker| workers.info(&worker.name)) {
+        for Gpu { minor, uuid, model, mem_bytes } in &info.machine.gpus {
+            let _ = writeln!(text, "gpu {minor}\nworker {}\nmodel {model}\nuuid {uuid}", info.name);
             let _ = writeln!(text, "bytes_total {mem_bytes}");
             let is_it = |(name, _): &(&str, &str)| name.strip_prefix("gpu ") == Some(&minor.to_string());
-            let used =
-                now.iter().position(is_it).map_or_else(String::new, |at| format!("{}\n", now.remove(at).1));
+            let used = usage
+                .iter()
+                .position(is_it)
+                .map_or_else(String::new, |at| format!("{}\n", usage.remove(at).1));
             let _ = writeln!(text, "{used}");
         }
     }
-    for (name, used) in now {
+    for (name, used) in usage {
         let _ = writeln!(text, "{name}\n{used}\n");
     }
     text

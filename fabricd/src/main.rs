@@ -17,15 +17,15 @@ use std::process::{Command, ExitCode};
 
 use clap::Parser;
 use fabricd::AGENTS_MAX;
-use kos_fuse::SessionKind;
+use kos_fuse::FuseBackendKind;
 use kos_fuse::probe;
-use kos_fuse::supervisor::keeps_mount;
-use kos_kernels::launch::Site;
-use kos_rpc::disks::{Disk, FIRST};
-use kos_rpc::{Cluster, Disks, site};
+use kos_fuse::supervisor::holds_mount;
+use kos_kernels::launch::SandboxConfig;
+use kos_rpc::disks::{Disk, PRIMARY_LINK};
+use kos_rpc::{Disks, MemberList, cluster_files};
 use kos_types::{Error, Kind, Result};
 
-use self::daemon::{agent, control_files, go_back, gpu_memory, migrate, rescue, run, store};
+use self::daemon::{agent, control_files, gpu_memory, migrate, rescue, restore, run, store};
 
 /// The file in the data directory that tells the supervisor which binary to start as the next daemon.
 const UPGRADE: &str = "upgrade";
@@ -47,8 +47,8 @@ struct Args {
     #[arg(long, env = "KOS_PRIVATE_LOCKS", value_parser = clap::builder::FalseyValueParser::new())]
     private_locks: bool,
     /// How the mount speaks with the kernel: dev, uring or fuser.
-    #[arg(long, env = SessionKind::VARIABLE, default_value_t)]
-    session: SessionKind,
+    #[arg(long, env = FuseBackendKind::VARIABLE, default_value_t)]
+    session: FuseBackendKind,
     /// Run jobs by so many agents, each with its share of this machine; without, by one that has all of it.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=AGENTS_MAX as i64))]
     agents: u32,
@@ -71,20 +71,20 @@ pub(crate) fn main() -> ExitCode {
     if let [_, mode, options @ .., dir] = &args[..]
         && mode == probe::MODE
     {
-        let said = writeln!(
+        let written = writeln!(
             io::stdout(),
             "{}",
-            probe::answer(dir.as_ref(), options.iter().any(|word| word == "--fsync"))
+            probe::outcome(dir.as_ref(), options.iter().any(|word| word == "--fsync"))
         );
-        return ended(said.map_err(|e| Error::io("probe", &e)));
+        return exit_with(written.map_err(|e| Error::io("probe", &e)));
     }
     if args.get(1).is_some_and(|mode| mode == "--agent") {
-        return ended(agent::run(agent::Args::parse()));
+        return exit_with(agent::run(agent::Args::parse()));
     }
     if args.get(1).is_some_and(|mode| mode == "--store") {
         let args = store::Args::parse();
-        leave_session();
-        return ended(store::run(args));
+        detach();
+        return exit_with(store::run(args));
     }
     if args.get(1).is_some_and(|mode| mode == rescue::MODE) {
         return rescue::run(&rescue::Args::parse());
@@ -92,70 +92,70 @@ pub(crate) fn main() -> ExitCode {
     if args.get(1).is_some_and(|mode| mode == migrate::MODE) {
         return migrate::run(migrate::Args::parse());
     }
-    if args.get(1).is_some_and(|mode| mode == go_back::MODE) {
-        return go_back::run(&go_back::Args::parse());
+    if args.get(1).is_some_and(|mode| mode == restore::MODE) {
+        return restore::run(&restore::Args::parse());
     }
     if args.get(1).is_some_and(|mode| mode == gpu_memory::MODE) {
-        leave_session();
-        return ended(gpu_memory::run(&gpu_memory::Args::parse_from(&args[1..])));
+        detach();
+        return exit_with(gpu_memory::run(&gpu_memory::Args::parse_from(&args[1..])));
     }
-    let words = args;
+    let argv = args;
     let mut args = Args::parse();
-    leave_session();
-    if let Err(e) = all_states(&mut args.state) {
-        return ended(Err(e));
+    detach();
+    if let Err(e) = resolve_data_dirs(&mut args.state) {
+        return exit_with(Err(e));
     }
-    if let Err(e) = go_on_elsewhere(&args) {
-        return ended(Err(e));
+    if let Err(e) = exec_cluster_mount(&args) {
+        return exit_with(Err(e));
     }
     if args.supervise {
-        let code = supervise(&args, words);
-        kos_types::log_written();
+        let code = supervise(&args, argv);
+        kos_types::flush_log();
         return code;
     }
-    ended(run(&args))
+    exit_with(run(&args))
 }
 
 /// Replaces the data directories from the command line with the list stored in the first of them, because
 /// disks can be added and removed at run time.
-fn all_states(given: &mut Vec<PathBuf>) -> Result<()> {
+fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
     // Canonicalize the paths, so that they match the stored list.
     for dir in given.iter_mut().skip(1) {
         let whole = dir.canonicalize().or_else(|_| std::path::absolute(&*dir));
         *dir = whole.map_err(|e| Error::io("data directory", &e))?;
     }
-    let disks = Disks::of(given).map_err(|e| Error::io("the list of data directories", &e))?;
+    let disks = Disks::load(given).map_err(|e| Error::io("the list of data directories", &e))?;
     *given = disks.dirs();
     // Skip a draining disk that is already detached, or that was cleared just before the last daemon was
     // killed.
-    given.retain(|dir| disks.find(dir).is_some_and(Disk::is_used) || dir.join(FIRST).exists());
+    given.retain(|dir| disks.find(dir).is_some_and(Disk::is_active) || dir.join(PRIMARY_LINK).exists());
     Ok(())
 }
 
-fn leave_session() {
+fn detach() {
     // `setsid` fails only for a process group leader, which already has its own session or was started from a
     // shell.
     if let Err(e) = rustix::process::setsid() {
         kos_types::log!("fabricd: cannot detach from the parent's session: {e}");
     }
-    kos_types::log_in_thread();
+    kos_types::start_log_thread();
 }
 
-fn ended(how: Result<()>) -> ExitCode {
+fn exit_with(how: Result<()>) -> ExitCode {
     let how = how.inspect_err(|e| kos_types::log_error!("fabricd: {e}"));
-    kos_types::log_written();
+    kos_types::flush_log();
     // A normal exit frees the TLS library's random number generator, which aborts if another thread still uses it.
     signal_hook::low_level::exit(how.is_err().into())
 }
 
 /// If this node has become part of a cluster, executes `kos go-on`, which takes over the supervisor's mount
 /// and connects it to the cluster's leader. Otherwise returns `Ok`.
-fn go_on_elsewhere(args: &Args) -> Result<()> {
+fn exec_cluster_mount(args: &Args) -> Result<()> {
     let Some(state) = args.state.first() else { return Ok(()) };
-    if !state.join(site::JOINED).exists() && !Cluster::of(state)?.spans_machines() {
+    if !state.join(cluster_files::JOINED).exists() && !MemberList::load(state)?.spans_machines() {
         return Ok(());
     }
-    if !args.supervised || !keeps_mount() {
+    if !args.supervised || !holds_mount() {
         return Err(Error::new(Kind::Invalid, "this machine belongs to a cluster; start it with `kos up`"));
     }
     let own = std::env::current_exe().map_err(|e| Error::io("cannot find the path of this program", &e))?;
@@ -166,7 +166,7 @@ fn go_on_elsewhere(args: &Args) -> Result<()> {
 }
 
 /// Runs as the supervisor, which starts this executable as the daemon with the remaining arguments.
-fn supervise(args: &Args, words: Vec<OsString>) -> ExitCode {
+fn supervise(args: &Args, argv: Vec<OsString>) -> ExitCode {
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(e) => {
@@ -174,9 +174,9 @@ fn supervise(args: &Args, words: Vec<OsString>) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let words: Vec<OsString> = words.into_iter().skip(1).filter(|word| word != "--supervise").collect();
+    let argv: Vec<OsString> = argv.into_iter().skip(1).filter(|word| word != "--supervise").collect();
     let upgrade = args.state.first().map_or_else(PathBuf::new, |state| state.join(UPGRADE));
-    kos_fuse::supervisor::supervise(&program, &words, &upgrade)
+    kos_fuse::supervisor::supervise(&program, &argv, &upgrade)
 }
 
 /// Returns the names of the daemon's colocated agents. An agent that has the whole machine is named after the
@@ -194,7 +194,7 @@ fn launch(mount: PathBuf, hidden: &[OsString]) -> ExitCode {
     // Resolve symbolic links, because the sandbox needs the paths as the kernel sees them.
     let mount = std::fs::canonicalize(&mount).unwrap_or(mount);
     let hidden = hidden.iter().map(std::fs::canonicalize).collect::<io::Result<_>>();
-    match hidden.and_then(|hidden| kos_kernels::launch::run(Site::new(mount, hidden))) {
+    match hidden.and_then(|hidden| kos_kernels::launch::run(SandboxConfig::new(mount, hidden))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             kos_types::log_error!("fabricd: launcher: {e}");

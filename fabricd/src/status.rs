@@ -6,7 +6,7 @@ use crate::jobs::workers::WorkerStatus;
 
 /// The status of the cluster or standalone node, as `kos status --json` prints it.
 #[derive(Debug, Serialize)]
-pub struct Status {
+pub struct ClusterStatus {
     /// The overall health: `ok`, `degraded` or `down`.
     pub health: &'static str,
     /// The connected mounts.
@@ -29,7 +29,7 @@ pub struct Status {
     pub leader_may_fail: Option<bool>,
     /// The state of an upgrade that is not finalized, during which a downgrade is still possible.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub upgrade: Option<Upgrade>,
+    pub upgrade: Option<UpgradeStatus>,
     /// The node's data directories. Empty in a Raft cluster, where each machine reports its own.
     pub disks: Vec<DiskStatus>,
     /// The workers that run jobs.
@@ -46,7 +46,7 @@ pub struct Status {
     pub under_spread_stripes: u64,
     /// The pool's capacity and usage. Absent if they cannot be determined.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub usage: Option<Space>,
+    pub usage: Option<PoolSpace>,
     /// Messages for the administrator, about both problems and ongoing work such as a drain.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub remarks: Vec<String>,
@@ -54,7 +54,7 @@ pub struct Status {
 
 /// The state of an upgrade that is not finalized yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Upgrade {
+pub struct UpgradeStatus {
     /// Nodes that still run an older version.
     pub older: Vec<u16>,
     /// Nodes whose version is unknown because they are unreachable.
@@ -67,7 +67,7 @@ pub struct Upgrade {
 
 /// Details of a node that is down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Away {
+pub struct NodeOutage {
     /// When the leader first failed to reach the node, in seconds since 1970.
     pub since: u64,
     /// The error that contacting the node produces.
@@ -76,7 +76,7 @@ pub struct Away {
 
 /// The pool's capacity and usage, as also shown in `sys/usage`.
 #[derive(Debug, Serialize)]
-pub struct Space {
+pub struct PoolSpace {
     /// The total disk capacity, in bytes of file data.
     pub bytes_total: u64,
     /// The free disk capacity, in bytes of file data.
@@ -140,5 +140,5 @@ pub struct NodeStatus {
     pub copy: Option<&'static str>,
     /// Since when and why the node is down. Absent while it is up.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub away: Option<Away>,
+    pub away: Option<NodeOutage>,
 }

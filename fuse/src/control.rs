@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use kos_types::{Attr, Cred, Error, FileKind, HOMES, Ino, JOBS, KERNELS, Kind, ROOT, Result, Time, lock};
 use rustix::process::{getegid, geteuid};
 
-use crate::questions::Questions;
+use crate::queries::QueryFiles;
 use crate::settings::Drafts;
 
 /// The mount's root directory, which FUSE requires to be inode 1.
-pub(crate) const TOP: Ino = Ino(1);
+pub(crate) const MOUNT_ROOT: Ino = Ino(1);
 /// The first inode number of control entries. It is in a metadata group that stored inodes never use.
 pub(crate) const BASE: u64 = 0x3ff << 54;
 /// The directory of snapshots.
@@ -42,11 +42,11 @@ pub struct ControlFile {
     pub write: Option<WriteControl>,
     /// If set, any other name in this file's directory resolves to an unlisted query file, whose contents
     /// this function generates.
-    pub ask: Option<AskControl>,
+    pub query: Option<QueryControl>,
 }
 
 /// Generates the contents of a query file from its name.
-pub type AskControl = Box<dyn Fn(&str) -> Vec<u8> + Send + Sync>;
+pub type QueryControl = Box<dyn Fn(&str) -> Vec<u8> + Send + Sync>;
 
 /// The settings files: their text is edited as that of a regular file.
 pub const SETTINGS: [&str; 3] = ["sched/policy", "sched/quotas", "sys/snapshots"];
@@ -54,7 +54,7 @@ pub const SETTINGS: [&str; 3] = ["sched/policy", "sched/quotas", "sys/snapshots"
 /// Executes commands written to a control file. The arguments are the data of one write(2), which is empty
 /// for a truncation, and a function that makes all writes to the mount durable.
 type RunCommands = Box<dyn Fn(&[u8], &dyn Fn() -> Result<()>) -> Result<()> + Send + Sync>;
-type EditSettings = Box<dyn Fn(Edit, &[u8]) -> Result<()> + Send + Sync>;
+type EditSettings = Box<dyn Fn(SettingsEdit, &[u8]) -> Result<()> + Send + Sync>;
 
 /// What writing to a control file does.
 pub enum WriteControl {
@@ -72,14 +72,14 @@ impl fmt::Debug for WriteControl {
 
 /// What to do with a text for a settings file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Edit {
+pub struct SettingsEdit {
     /// Whether the text is appended to the current settings instead of replacing them.
     pub appends: bool,
     /// More text may follow: check it for bad lines, and change nothing.
     pub only_checks: bool,
 }
 
-impl Edit {
+impl SettingsEdit {
     const NAMES: [&str; 4] = ["replace", "append", "check-replace", "check-append"];
 
     /// Returns the path under which a mount sends this edit to the leader. A leader that runs release 0.1.0
@@ -91,7 +91,7 @@ impl Edit {
 
     /// The reverse of [`Self::path`].
     #[must_use]
-    pub fn of_path(path: &str) -> Option<(&str, Self)> {
+    pub fn from_path(path: &str) -> Option<(&str, Self)> {
         let (file, name) = path.split_once('?')?;
         let at = Self::NAMES.iter().position(|known| *known == name)?;
         Some((file, Self { appends: at % 2 == 1, only_checks: at >= 2 }))
@@ -105,23 +105,23 @@ impl fmt::Debug for ControlFile {
 }
 
 #[derive(Clone)]
-enum Node {
+enum ControlNode {
     Dir(Vec<(String, Ino)>),
-    File(Arc<ControlFile>, Arc<Size>),
+    File(Arc<ControlFile>, Arc<SizeCache>),
     /// A query file. It reports a size of 0, so that the query runs only when the file is opened.
-    Answer(Arc<ControlFile>),
+    Query(Arc<ControlFile>),
 }
 
 /// The cached size of a control file's contents, and when that value expires.
 #[derive(Default)]
-struct Size(Mutex<Option<(u64, Instant)>>);
+struct SizeCache(Mutex<Option<(u64, Instant)>>);
 
-impl Size {
+impl SizeCache {
     /// If generating the contents takes at least this long, their size is cached for ten times the generation
     /// time.
     const SLOW: Duration = Duration::from_millis(5);
 
-    fn make(&self, file: &ControlFile) -> Vec<u8> {
+    fn generate(&self, file: &ControlFile) -> Vec<u8> {
         let start = Instant::now();
         let contents = (file.read)();
         let took = start.elapsed();
@@ -130,38 +130,38 @@ impl Size {
         contents
     }
 
-    fn of(&self, file: &ControlFile) -> u64 {
+    fn get(&self, file: &ControlFile) -> u64 {
         let known = *lock(&self.0);
         match known {
             Some((size, until)) if Instant::now() < until => size,
-            _ => self.make(file).len() as u64,
+            _ => self.generate(file).len() as u64,
         }
     }
 }
 
 /// The control tree, in which entry 0 is the root. Entries can be added while mounted, but are never removed.
-pub(crate) struct Tree {
-    nodes: RwLock<Vec<(Ino, Node)>>,
-    questions: Questions,
+pub(crate) struct ControlTree {
+    nodes: RwLock<Vec<(Ino, ControlNode)>>,
+    queries: QueryFiles,
     pub(crate) drafts: Drafts,
     mounted: Time,
     /// The user who mounted the filesystem, who owns all control entries.
     owner: Cred,
 }
 
-impl Tree {
+impl ControlTree {
     /// Builds a tree that contains `snap`, `files`, and the directories of `TREES` for which `has` returns
     /// true.
     pub(crate) fn new(files: Vec<ControlFile>, mounted: Time, has: impl Fn(Ino) -> bool) -> Self {
         let trees = TREES.iter().filter(|&&(_, ino)| has(ino));
-        let root = Node::Dir(trees.map(|&(name, ino)| (name.to_owned(), ino)).collect());
+        let root = ControlNode::Dir(trees.map(|&(name, ino)| (name.to_owned(), ino)).collect());
         let owner = Cred { uid: geteuid().as_raw(), gid: getegid().as_raw() };
         // `snap` must be added first to get the inode number `SNAP`. Its entries come from the node.
-        let mut nodes = vec![(TOP, root)];
-        insert(&mut nodes, 0, "snap", Node::Dir(Vec::new()));
+        let mut nodes = vec![(MOUNT_ROOT, root)];
+        insert(&mut nodes, 0, "snap", ControlNode::Dir(Vec::new()));
         let tree = Self {
             nodes: RwLock::new(nodes),
-            questions: Questions::default(),
+            queries: QueryFiles::default(),
             drafts: Drafts::default(),
             mounted,
             owner,
@@ -179,24 +179,30 @@ impl Tree {
             let (dirs, name) = path.rsplit_once('/').unwrap_or(("", &path));
             for part in dirs.split('/').filter(|part| !part.is_empty()) {
                 dir = child(&nodes, dir, part)
-                    .unwrap_or_else(|| insert(&mut nodes, dir, part, Node::Dir(Vec::new())));
+                    .unwrap_or_else(|| insert(&mut nodes, dir, part, ControlNode::Dir(Vec::new())));
             }
             if child(&nodes, dir, name).is_none() {
-                insert(&mut nodes, dir, name, Node::File(Arc::new(file), Arc::default()));
+                insert(&mut nodes, dir, name, ControlNode::File(Arc::new(file), Arc::default()));
             }
         }
     }
 
-    fn node(&self, ino: Ino) -> Result<(Ino, Node)> {
+    fn node(&self, ino: Ino) -> Result<(Ino, ControlNode)> {
         let nodes = self.nodes.read().unwrap_or_else(PoisonError::into_inner);
         let found = index(ino).and_then(|i| nodes.get(i)).cloned();
         let asked = || {
-            let (dir, name) = self.questions.find(ino.0.checked_sub(BASE)?)?;
-            let (of, path) = (answers(&nodes, dir)?, name.to_string());
-            let read = Box::new(move || of.ask.as_ref().map(|ask| ask(&name)).unwrap_or_default());
+            let (dir, name) = self.queries.find(ino.0.checked_sub(BASE)?)?;
+            let (of, path) = (query_handler(&nodes, dir)?, name.to_string());
+            let read = Box::new(move || of.query.as_ref().map(|ask| ask(&name)).unwrap_or_default());
             Some((
                 ino,
-                Node::Answer(Arc::new(ControlFile { path, read, live: false, write: None, ask: None })),
+                ControlNode::Query(Arc::new(ControlFile {
+                    path,
+                    read,
+                    live: false,
+                    write: None,
+                    query: None,
+                })),
             ))
         };
         found.or_else(asked).ok_or_else(|| Error::new(Kind::Stale, "control entry"))
@@ -204,8 +210,8 @@ impl Tree {
 
     fn entries(&self, dir: Ino) -> Result<Vec<(String, Ino)>> {
         match self.node(dir)?.1 {
-            Node::Dir(entries) => Ok(entries),
-            Node::File(..) | Node::Answer(_) => Err(Error::new(Kind::NotDir, "control file")),
+            ControlNode::Dir(entries) => Ok(entries),
+            ControlNode::File(..) | ControlNode::Query(_) => Err(Error::new(Kind::NotDir, "control file")),
         }
     }
 
@@ -214,8 +220,8 @@ impl Tree {
         let found = self.entries(dir)?.into_iter().find(|(entry, _)| entry.as_bytes() == name);
         let asked = || {
             let dir = index(dir)?;
-            answers(&self.nodes.read().unwrap_or_else(PoisonError::into_inner), dir)?;
-            Some(Ino(BASE + self.questions.number(dir, str::from_utf8(name).ok()?)))
+            query_handler(&self.nodes.read().unwrap_or_else(PoisonError::into_inner), dir)?;
+            Some(Ino(BASE + self.queries.number(dir, str::from_utf8(name).ok()?)))
         };
         found.map(|(_, ino)| ino).or_else(asked).ok_or_else(|| Error::new(Kind::NotFound, "lookup"))
     }
@@ -233,8 +239,8 @@ impl Tree {
 
     pub(crate) fn file(&self, ino: Ino) -> Result<Arc<ControlFile>> {
         match self.node(ino)?.1 {
-            Node::File(file, _) | Node::Answer(file) => Ok(file),
-            Node::Dir(_) => Err(Error::new(Kind::IsDir, "control directory")),
+            ControlNode::File(file, _) | ControlNode::Query(file) => Ok(file),
+            ControlNode::Dir(_) => Err(Error::new(Kind::IsDir, "control directory")),
         }
     }
 
@@ -247,17 +253,17 @@ impl Tree {
     /// Contents of a file.
     pub(crate) fn read(&self, ino: Ino) -> Result<Vec<u8>> {
         match &self.node(ino)?.1 {
-            Node::File(file, size) => Ok(self.drafts.text(ino).unwrap_or_else(|| size.make(file))),
-            Node::Answer(file) => Ok((file.read)()),
-            Node::Dir(_) => Err(Error::new(Kind::IsDir, "control directory")),
+            ControlNode::File(file, size) => Ok(self.drafts.text(ino).unwrap_or_else(|| size.generate(file))),
+            ControlNode::Query(file) => Ok((file.read)()),
+            ControlNode::Dir(_) => Err(Error::new(Kind::IsDir, "control directory")),
         }
     }
 
     pub(crate) fn attr(&self, ino: Ino) -> Result<Attr> {
         let (kind, mode, nlink, size) = match &self.node(ino)?.1 {
-            Node::Dir(entries) => (FileKind::Dir, 0o755, 2 + entries.len() as u32, 0),
-            Node::Answer(_) => (FileKind::File, 0o444, 1, 0),
-            Node::File(file, size) => {
+            ControlNode::Dir(entries) => (FileKind::Dir, 0o755, 2 + entries.len() as u32, 0),
+            ControlNode::Query(_) => (FileKind::File, 0o444, 1, 0),
+            ControlNode::File(file, size) => {
                 let mode = match file.write {
                     Some(_) => 0o600,
                     None if file.path.starts_with(PROGRAMS) => 0o555,
@@ -267,7 +273,7 @@ impl Tree {
                     FileKind::File,
                     mode,
                     1,
-                    self.drafts.text(ino).map_or_else(|| size.of(file), |text| text.len() as u64),
+                    self.drafts.text(ino).map_or_else(|| size.get(file), |text| text.len() as u64),
                 )
             }
         };
@@ -275,24 +281,24 @@ impl Tree {
     }
 }
 
-fn child(nodes: &[(Ino, Node)], dir: usize, name: &str) -> Option<usize> {
-    let Node::Dir(entries) = &nodes[dir].1 else { return None };
+fn child(nodes: &[(Ino, ControlNode)], dir: usize, name: &str) -> Option<usize> {
+    let ControlNode::Dir(entries) = &nodes[dir].1 else { return None };
     entries.iter().find(|(entry, _)| entry == name).and_then(|&(_, ino)| index(ino))
 }
 
 /// Returns the file in `dir` that has a query handler, if any.
-fn answers(nodes: &[(Ino, Node)], dir: usize) -> Option<Arc<ControlFile>> {
-    let Node::Dir(entries) = &nodes.get(dir)?.1 else { return None };
+fn query_handler(nodes: &[(Ino, ControlNode)], dir: usize) -> Option<Arc<ControlFile>> {
+    let ControlNode::Dir(entries) = &nodes.get(dir)?.1 else { return None };
     entries.iter().find_map(|&(_, ino)| match &nodes.get(index(ino)?)?.1 {
-        Node::File(file, _) if file.ask.is_some() => Some(Arc::clone(file)),
+        ControlNode::File(file, _) if file.query.is_some() => Some(Arc::clone(file)),
         _ => None,
     })
 }
 
-fn insert(nodes: &mut Vec<(Ino, Node)>, dir: usize, name: &str, node: Node) -> usize {
+fn insert(nodes: &mut Vec<(Ino, ControlNode)>, dir: usize, name: &str, node: ControlNode) -> usize {
     let number = nodes.len();
     let ino = Ino(BASE + number as u64);
-    if let Node::Dir(entries) = &mut nodes[dir].1 {
+    if let ControlNode::Dir(entries) = &mut nodes[dir].1 {
         entries.push((name.to_owned(), ino));
     }
     nodes.push((nodes[dir].0, node));
@@ -301,11 +307,11 @@ fn insert(nodes: &mut Vec<(Ino, Node)>, dir: usize, name: &str, node: Node) -> u
 
 /// Whether an inode is virtual, meaning that the mount generates it and the node does not store it.
 pub(crate) fn owns(ino: Ino) -> bool {
-    ino == TOP || ino.0 >= BASE
+    ino == MOUNT_ROOT || ino.0 >= BASE
 }
 
 fn index(ino: Ino) -> Option<usize> {
-    if ino == TOP { Some(0) } else { ino.0.checked_sub(BASE).and_then(|i| usize::try_from(i).ok()) }
+    if ino == MOUNT_ROOT { Some(0) } else { ino.0.checked_sub(BASE).and_then(|i| usize::try_from(i).ok()) }
 }
 
 #[cfg(test)]
@@ -319,29 +325,34 @@ mod tests {
             read: Box::new(|| b"text\n".to_vec()),
             live: false,
             write: None,
-            ask: None,
+            query: None,
         };
-        let tree = Tree::new(
+        let tree = ControlTree::new(
             vec![file("sys/health"), file("sys/metrics"), file("nodes/a/status")],
             Time::default(),
             |ino| ![KERNELS, HOMES].contains(&ino),
         );
         let names = |dir| tree.list(dir, 0).expect("lists").map(|(_, name, _)| name).collect::<Vec<_>>();
-        assert_eq!(names(TOP), ["mem", "jobs", "snap", "sys", "nodes"]);
-        let sys = tree.lookup(TOP, b"sys").expect("sys");
+        assert_eq!(names(MOUNT_ROOT), ["mem", "jobs", "snap", "sys", "nodes"]);
+        let sys = tree.lookup(MOUNT_ROOT, b"sys").expect("sys");
         assert_eq!(names(sys), ["health", "metrics"]);
         let metrics = tree.lookup(sys, b"metrics").expect("metrics");
         assert_eq!(tree.read(metrics).expect("reads"), b"text\n");
-        assert_eq!((tree.parent(sys).ok(), tree.attr(metrics).map(|a| a.size).ok()), (Some(TOP), Some(5)));
+        assert_eq!(
+            (tree.parent(sys).ok(), tree.attr(metrics).map(|a| a.size).ok()),
+            (Some(MOUNT_ROOT), Some(5))
+        );
         assert!(
-            tree.lookup(TOP, b"none").is_err() && tree.read(sys).is_err() && tree.list(metrics, 0).is_err()
+            tree.lookup(MOUNT_ROOT, b"none").is_err()
+                && tree.read(sys).is_err()
+                && tree.list(metrics, 0).is_err()
         );
         assert_eq!(tree.list(sys, 16).expect("lists").count(), 1, "after the first");
-        assert_eq!(tree.lookup(TOP, b"snap").ok(), Some(SNAP));
+        assert_eq!(tree.lookup(MOUNT_ROOT, b"snap").ok(), Some(SNAP));
         // A node joins the cluster after the mount has started.
         tree.add(vec![file("nodes/b/status"), file("sys/metrics")]);
-        assert_eq!(names(tree.lookup(TOP, b"nodes").expect("nodes")), ["a", "b"]);
+        assert_eq!(names(tree.lookup(MOUNT_ROOT, b"nodes").expect("nodes")), ["a", "b"]);
         assert_eq!(tree.lookup(sys, b"metrics").ok(), Some(metrics), "existing paths stay");
-        assert!(owns(sys) && owns(TOP) && !owns(ROOT));
+        assert!(owns(sys) && owns(MOUNT_ROOT) && !owns(ROOT));
     }
 }

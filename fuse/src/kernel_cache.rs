@@ -11,15 +11,15 @@ use kos_types::Ino;
 
 /// How the kernel is to treat an open file.
 #[derive(Debug, Clone)]
-pub(crate) enum Caching {
+pub(crate) enum CacheMode {
     /// Use the page cache, and keep the pages from earlier opens.
     Keep,
     /// Use the page cache, but invalidate it at this open.
-    Fresh,
+    Invalidate,
     /// Bypass the page cache: every read and write is sent to the mount.
     Direct,
     /// The kernel reads a backing file directly (FUSE passthrough).
-    InPlace(Backing),
+    Passthrough(Backing),
 }
 
 /// A passthrough backing file that is registered with the kernel. Dropping the last clone unregisters it.
@@ -28,7 +28,7 @@ pub(crate) struct Backing {
     /// The kernel's backing ID, or 0 if the FUSE backend does not expose it.
     pub(crate) id: u32,
     /// The FUSE backend's handle that keeps the file registered.
-    pub(crate) held: Arc<dyn Any + Send + Sync>,
+    pub(crate) registration: Arc<dyn Any + Send + Sync>,
 }
 
 impl fmt::Debug for Backing {
@@ -38,23 +38,23 @@ impl fmt::Debug for Backing {
 }
 
 /// Registers a passthrough backing file with the kernel.
-pub(crate) type Register<'a> = &'a dyn Fn(&File) -> io::Result<Backing>;
+pub(crate) type RegisterBacking<'a> = &'a dyn Fn(&File) -> io::Result<Backing>;
 
 /// A registration callback that always fails, for opens that never use passthrough.
-pub(crate) fn no_copy(_: &File) -> io::Result<Backing> {
+pub(crate) fn no_passthrough(_: &File) -> io::Result<Backing> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Invalidates the kernel's caches of a mount. An invalidation may wait for FUSE requests, so the calling
 /// thread must neither serve requests nor hold a lock that a request may need.
-pub(crate) trait Caches: Send + Sync {
+pub(crate) trait KernelCache: Send + Sync {
     /// Writes back and invalidates all cached pages of a file. Succeeds if the kernel has not cached the
     /// inode.
     ///
     /// # Errors
     /// Fails if the kernel rejects the notification.
-    fn drop_pages(&self, file: Ino) -> io::Result<()> {
-        self.drop_range(file, 0, 0)
+    fn invalidate_pages(&self, file: Ino) -> io::Result<()> {
+        self.invalidate_range(file, 0, 0)
     }
 
     /// Writes back and invalidates `len` cached bytes from offset `off`. A `len` of 0 means to the end of the
@@ -62,25 +62,25 @@ pub(crate) trait Caches: Send + Sync {
     ///
     /// # Errors
     /// Fails if the kernel rejects the notification.
-    fn drop_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()>;
+    fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()>;
 
-    /// Invalidates a cached name, which waits for the directory's lock. If `stays` is set the name only
+    /// Invalidates a cached name, which waits for the directory's lock. If `expire_only` is set the name only
     /// expires, and otherwise the kernel treats it as deleted.
     ///
     /// # Errors
     /// Fails if the kernel rejects the notification.
-    fn drop_name(&self, name: (Ino, &[u8]), stays: bool) -> io::Result<()>;
+    fn invalidate_entry(&self, name: (Ino, &[u8]), expire_only: bool) -> io::Result<()>;
 
     /// Invalidates an inode's cached attributes. This is the only method that never waits for a request.
     ///
     /// # Errors
     /// Fails if the kernel rejects the notification.
-    fn drop_attributes(&self, file: Ino) -> io::Result<()>;
+    fn invalidate_attributes(&self, file: Ino) -> io::Result<()>;
 
     /// Raises the kernel's cached file size to at least `size`, which must be nonzero. Cached pages are
     /// unchanged.
     ///
     /// # Errors
     /// Fails if the kernel rejects the notification.
-    fn enlarge(&self, file: Ino, size: u64) -> io::Result<()>;
+    fn extend_size(&self, file: Ino, size: u64) -> io::Result<()>;
 }

@@ -2,7 +2,7 @@
 //! interface to the node, and must not depend on how that trait is implemented. A mount runs either inside
 //! the daemon or as a *client mount* in its own process.
 //!
-//! A FUSE backend (`session`) receives a request from the kernel, acquires the leases that it needs, and
+//! A FUSE backend (`backend`) receives a request from the kernel, acquires the leases that it needs, and
 //! calls the file operations in `fs`. Written data is buffered in `file` until it is flushed as stripes.
 //! `leases` keeps caches coherent between mounts, and `control` and `jobs` provide the virtual files. `mount`
 //! starts and stops all of these.
@@ -13,29 +13,30 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod arena;
+mod backend;
 mod control;
 mod file;
 mod fs;
 mod jobs;
 mod kernel_cache;
 mod leases;
-mod meter;
+mod metrics;
 mod mount;
+mod parallel;
 mod pause;
 pub mod probe;
-mod questions;
-mod session;
+mod queries;
 mod settings;
-mod side_by_side;
 pub mod supervisor;
 #[cfg(test)]
 mod tests;
 mod waiting;
 
 pub use arena::LAYOUT;
-pub use control::{AskControl, ControlFile, Edit, FIND, SETTINGS, WriteControl};
-pub use jobs::{found_table, jobs_table};
-pub use meter::take_calls;
+pub use control::{ControlFile, FIND, QueryControl, SETTINGS, SettingsEdit, WriteControl};
+pub use jobs::{jobs_table, search_table};
+pub use metrics::take_call_metrics;
 pub use mount::{
-    AddControl, MountFlags, MountOptions, Mounted, Recall, SessionKind, detach_dead, fusermount, mount,
+    AddControl, FuseBackendKind, MountFlags, MountOptions, MountRecall, Mounted, detach_dead, fusermount,
+    mount,
 };

@@ -7,49 +7,49 @@ use std::time::Duration;
 use kos_types::lock;
 
 #[derive(Debug, Default)]
-struct State {
-    is_on: bool,
-    under_way: usize,
+struct PauseState {
+    is_paused: bool,
+    in_flight: usize,
 }
 
 /// Counts a mount's modifying requests in progress, and can hold back new ones.
 #[derive(Debug, Default)]
-pub(crate) struct Pause {
-    state: Mutex<State>,
+pub(crate) struct RequestPause {
+    state: Mutex<PauseState>,
     changed: Condvar,
 }
 
 /// Counts a request as in progress until this guard is dropped after the reply.
 #[derive(Debug)]
-pub(crate) struct UnderWay(Arc<Pause>);
+pub(crate) struct InFlightGuard(Arc<RequestPause>);
 
-impl Drop for UnderWay {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
-        state.under_way -= 1;
-        if state.is_on {
+        state.in_flight -= 1;
+        if state.is_paused {
             self.0.changed.notify_all();
         }
     }
 }
 
-impl Pause {
+impl RequestPause {
     /// Registers a request, after waiting for any pause to end.
-    pub(crate) fn begin(self: &Arc<Self>) -> UnderWay {
-        let waited = self.changed.wait_while(lock(&self.state), |state| state.is_on);
-        waited.unwrap_or_else(PoisonError::into_inner).under_way += 1;
-        UnderWay(Arc::clone(self))
+    pub(crate) fn begin(self: &Arc<Self>) -> InFlightGuard {
+        let waited = self.changed.wait_while(lock(&self.state), |state| state.is_paused);
+        waited.unwrap_or_else(PoisonError::into_inner).in_flight += 1;
+        InFlightGuard(Arc::clone(self))
     }
 
     /// Holds back new requests, waits for the running ones, and calls `act`. Returns `None` if they do not
     /// finish within `limit`, which is needed because they may depend on a request that is held back.
-    pub(crate) fn during<R>(&self, limit: Duration, act: impl FnOnce() -> R) -> Option<R> {
+    pub(crate) fn while_paused<R>(&self, limit: Duration, act: impl FnOnce() -> R) -> Option<R> {
         let mut state = lock(&self.state);
-        state.is_on = true;
-        let waited = self.changed.wait_timeout_while(state, limit, |state| state.under_way > 0);
-        let is_still = !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out();
-        let done = is_still.then(act);
-        lock(&self.state).is_on = false;
+        state.is_paused = true;
+        let waited = self.changed.wait_timeout_while(state, limit, |state| state.in_flight > 0);
+        let is_drained = !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out();
+        let done = is_drained.then(act);
+        lock(&self.state).is_paused = false;
         self.changed.notify_all();
         done
     }
@@ -62,10 +62,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_waits_for_what_is_under_way_and_holds_up_what_comes() {
-        let (pause, moment) = (Arc::<Pause>::default(), Duration::from_millis(20));
+    fn pause_drains_running_requests_and_blocks_new_ones() {
+        let (pause, moment) = (Arc::<RequestPause>::default(), Duration::from_millis(20));
         let first = pause.begin();
-        assert_eq!(pause.during(moment, || ()), None);
+        assert_eq!(pause.while_paused(moment, || ()), None);
         thread::scope(|scope| {
             scope.spawn(move || drop(first));
             let comes = || {
@@ -73,7 +73,7 @@ mod tests {
                 thread::sleep(moment);
                 next.is_finished()
             };
-            assert_eq!(pause.during(Duration::from_secs(60), comes), Some(false));
+            assert_eq!(pause.while_paused(Duration::from_secs(60), comes), Some(false));
         });
     }
 }

@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(5);
 
 /// The outcome of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum ProbeOutcome {
     /// The call succeeded on a FUSE filesystem.
     Fuse,
     /// The call succeeded on a filesystem other than FUSE.
@@ -26,53 +26,53 @@ pub enum Answer {
     /// The call failed.
     Error(Errno),
     /// The probe gave no result in time.
-    Silence,
+    TimedOut,
 }
 
-impl Answer {
+impl ProbeOutcome {
     /// Whether the mount's process is gone ("Transport endpoint is not connected").
     #[must_use]
     pub const fn is_dead(self) -> bool {
         matches!(self, Self::Error(Errno::NOTCONN | Errno::CONNABORTED))
     }
 
-    fn from_word(word: &str) -> Self {
+    fn parse(word: &str) -> Self {
         match word.trim() {
             "fuse" => Self::Fuse,
             "other" => Self::Other,
             number => {
-                number.parse().map_or(Self::Silence, |errno| Self::Error(Errno::from_raw_os_error(errno)))
+                number.parse().map_or(Self::TimedOut, |errno| Self::Error(Errno::from_raw_os_error(errno)))
             }
         }
     }
 }
 
 /// The format in which the child reports its result.
-impl fmt::Display for Answer {
+impl fmt::Display for ProbeOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Fuse => f.write_str("fuse"),
             Self::Other => f.write_str("other"),
             Self::Error(errno) => errno.raw_os_error().fmt(f),
-            Self::Silence => f.write_str("silence"),
+            Self::TimedOut => f.write_str("silence"),
         }
     }
 }
 
 /// A running probe child.
 #[derive(Debug)]
-pub struct Question(Child);
+pub struct MountProbe(Child);
 
-impl Question {
+impl MountProbe {
     /// Starts a child that calls statfs(2) on `dir`.
     ///
     /// # Errors
     /// Fails if the process cannot be started.
-    pub fn ask(dir: &Path) -> io::Result<Self> {
-        Self::begin(dir, false)
+    pub fn start(dir: &Path) -> io::Result<Self> {
+        Self::spawn(dir, false)
     }
 
-    fn begin(dir: &Path, fsync: bool) -> io::Result<Self> {
+    fn spawn(dir: &Path, fsync: bool) -> io::Result<Self> {
         let mut command = Command::new("/proc/self/exe");
         command.arg(MODE).args(fsync.then_some("--fsync")).arg("--").arg(dir);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).current_dir("/");
@@ -83,7 +83,7 @@ impl Question {
     ///
     /// # Errors
     /// Fails if the child's status or output cannot be read.
-    pub fn answer(&mut self) -> io::Result<Option<Answer>> {
+    pub fn outcome(&mut self) -> io::Result<Option<ProbeOutcome>> {
         if self.0.try_wait()?.is_none() {
             return Ok(None);
         }
@@ -91,7 +91,7 @@ impl Question {
         if let Some(stdout) = &mut self.0.stdout {
             stdout.read_to_string(&mut word)?;
         }
-        Ok(Some(Answer::from_word(&word)))
+        Ok(Some(ProbeOutcome::parse(&word)))
     }
 }
 
@@ -99,8 +99,8 @@ impl Question {
 ///
 /// # Errors
 /// Fails if the child cannot be started, read or killed.
-pub fn statfs(dir: &Path, limit: Duration) -> io::Result<Answer> {
-    wait(Question::ask(dir)?, limit, |_waited| ())
+pub fn statfs(dir: &Path, limit: Duration) -> io::Result<ProbeOutcome> {
+    wait(MountProbe::start(dir)?, limit, |_waited| ())
 }
 
 /// Flushes the filesystem mounted at `dir`, waiting up to `limit`. `tick` is called periodically with the
@@ -108,20 +108,20 @@ pub fn statfs(dir: &Path, limit: Duration) -> io::Result<Answer> {
 ///
 /// # Errors
 /// Fails if the child cannot be started, read or killed.
-pub fn fsync(dir: &Path, limit: Duration, tick: impl FnMut(Duration)) -> io::Result<Answer> {
-    wait(Question::begin(dir, true)?, limit, tick)
+pub fn fsync(dir: &Path, limit: Duration, tick: impl FnMut(Duration)) -> io::Result<ProbeOutcome> {
+    wait(MountProbe::spawn(dir, true)?, limit, tick)
 }
 
-fn wait(mut question: Question, limit: Duration, mut tick: impl FnMut(Duration)) -> io::Result<Answer> {
+fn wait(mut probe: MountProbe, limit: Duration, mut tick: impl FnMut(Duration)) -> io::Result<ProbeOutcome> {
     let start = Instant::now();
     loop {
-        if let Some(answer) = question.answer()? {
+        if let Some(answer) = probe.outcome()? {
             return Ok(answer);
         }
         if start.elapsed() >= limit {
             // Do not wait for the killed child, which cannot exit while the mount hangs.
-            question.0.kill()?;
-            return Ok(Answer::Silence);
+            probe.0.kill()?;
+            return Ok(ProbeOutcome::TimedOut);
         }
         tick(start.elapsed());
         std::thread::sleep(POLL);
@@ -130,12 +130,12 @@ fn wait(mut question: Question, limit: Duration, mut tick: impl FnMut(Duration))
 
 /// Performs the probe in the child, which must print the result to standard output.
 #[must_use]
-pub fn answer(dir: &Path, fsync: bool) -> Answer {
+pub fn outcome(dir: &Path, fsync: bool) -> ProbeOutcome {
     let asked = if fsync { fsync_dir(dir) } else { Ok(()) };
     match asked.and_then(|()| rustix::fs::statfs(dir)) {
-        Ok(found) if u64::try_from(found.f_type) == Ok(FUSE_SUPER_MAGIC) => Answer::Fuse,
-        Ok(_) => Answer::Other,
-        Err(errno) => Answer::Error(errno),
+        Ok(found) if u64::try_from(found.f_type) == Ok(FUSE_SUPER_MAGIC) => ProbeOutcome::Fuse,
+        Ok(_) => ProbeOutcome::Other,
+        Err(errno) => ProbeOutcome::Error(errno),
     }
 }
 
@@ -150,23 +150,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_survive_the_pipe() {
-        for answer in [Answer::Fuse, Answer::Other, Answer::Error(Errno::NOTCONN), Answer::Silence] {
-            assert_eq!(Answer::from_word(&format!("{answer}\n")), answer);
+    fn outcomes_round_trip_as_text() {
+        for answer in [
+            ProbeOutcome::Fuse,
+            ProbeOutcome::Other,
+            ProbeOutcome::Error(Errno::NOTCONN),
+            ProbeOutcome::TimedOut,
+        ] {
+            assert_eq!(ProbeOutcome::parse(&format!("{answer}\n")), answer);
         }
-        assert_eq!(Answer::from_word(""), Answer::Silence);
+        assert_eq!(ProbeOutcome::parse(""), ProbeOutcome::TimedOut);
     }
 
     #[test]
     fn only_a_lost_connection_is_dead() {
-        assert!(Answer::Error(Errno::NOTCONN).is_dead());
-        assert!(!Answer::Error(Errno::ACCESS).is_dead());
-        assert!(!Answer::Silence.is_dead());
+        assert!(ProbeOutcome::Error(Errno::NOTCONN).is_dead());
+        assert!(!ProbeOutcome::Error(Errno::ACCESS).is_dead());
+        assert!(!ProbeOutcome::TimedOut.is_dead());
     }
 
     #[test]
-    fn a_directory_where_nothing_is_mounted_is_of_another_filesystem() {
-        assert_eq!(answer(Path::new("/proc"), false), Answer::Other);
-        assert_eq!(answer(Path::new("/proc/none"), false), Answer::Error(Errno::NOENT));
+    fn non_fuse_directory_is_reported_as_other() {
+        assert_eq!(outcome(Path::new("/proc"), false), ProbeOutcome::Other);
+        assert_eq!(outcome(Path::new("/proc/none"), false), ProbeOutcome::Error(Errno::NOENT));
     }
 }

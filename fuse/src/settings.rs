@@ -7,24 +7,24 @@ use std::sync::{Arc, Mutex};
 
 use kos_types::{Error, Ino, Kind, Result, lock};
 
-use crate::control::{ControlFile, Edit, WriteControl};
+use crate::control::{ControlFile, SettingsEdit, WriteControl};
 
 /// Size limit of a draft.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The drafts of one mount, by file handle.
 #[derive(Default)]
-pub(crate) struct Drafts(Mutex<BTreeMap<u64, Entry>>);
+pub(crate) struct Drafts(Mutex<BTreeMap<u64, DraftEntry>>);
 
 #[derive(Clone)]
-struct Entry {
+struct DraftEntry {
     ino: Ino,
     /// The thread that opened the file.
     opener: u32,
     draft: Arc<Mutex<Draft>>,
 }
 
-impl Entry {
+impl DraftEntry {
     fn is_opened_by(&self, thread: u32) -> bool {
         thread == self.opener || Path::new(&format!("/proc/{}/task/{thread}", self.opener)).exists()
     }
@@ -46,7 +46,9 @@ impl Draft {
 
     fn send(&self, only_checks: bool, bytes: &[u8]) -> Result<()> {
         match &self.file.write {
-            Some(WriteControl::Settings(edit)) => edit(Edit { appends: self.appends, only_checks }, bytes),
+            Some(WriteControl::Settings(edit)) => {
+                edit(SettingsEdit { appends: self.appends, only_checks }, bytes)
+            }
             _ => Err(Error::new(Kind::NotPermitted, "not a settings file")),
         }
     }
@@ -105,17 +107,18 @@ fn bounded(size: u64) -> Result<usize> {
 }
 
 impl Drafts {
-    fn entry(&self, handle: u64) -> Option<Entry> {
+    fn entry(&self, handle: u64) -> Option<DraftEntry> {
         lock(&self.0).get(&handle).cloned()
     }
 
     /// Returns the drafts of a file, newest first.
-    fn of_file(&self, ino: Ino) -> Vec<Entry> {
+    fn of_file(&self, ino: Ino) -> Vec<DraftEntry> {
         lock(&self.0).values().rev().filter(|entry| entry.ino == ino).cloned().collect()
     }
 
     pub(crate) fn open(&self, (ino, handle): (Ino, u64), file: Arc<ControlFile>, opener: u32) {
-        lock(&self.0).insert(handle, Entry { ino, opener, draft: Arc::new(Mutex::new(Draft::new(file))) });
+        lock(&self.0)
+            .insert(handle, DraftEntry { ino, opener, draft: Arc::new(Mutex::new(Draft::new(file))) });
     }
 
     /// The text of the newest draft that replaces the file. Readers see it, as they would in a regular file.

@@ -11,8 +11,8 @@ fn error(result: io::Result<impl Sized>) -> i32 {
     result.err().map_or(0, |e| e.raw_os_error().unwrap_or(-1))
 }
 
-fn called(answer: libc::c_long) -> i32 {
-    if answer < 0 { error(Err::<(), _>(io::Error::last_os_error())) } else { 0 }
+fn errno_of(result: libc::c_long) -> i32 {
+    if result < 0 { error(Err::<(), _>(io::Error::last_os_error())) } else { 0 }
 }
 
 fn main() {
@@ -21,9 +21,9 @@ fn main() {
         let (name, value) = arg.split_once('=').unwrap_or((&arg, "0"));
         let number = || value.parse::<i32>().expect("a number");
         let call = |number, a: libc::c_long, b: libc::c_long| {
-            called(unsafe { libc::syscall(number, a, b, 0, 0, 0) })
+            errno_of(unsafe { libc::syscall(number, a, b, 0, 0, 0) })
         };
-        let answer = match name {
+        let result = match name {
             "trace" => call(libc::SYS_ptrace, libc::PTRACE_ATTACH.into(), number().into()),
             "signal" => call(libc::SYS_kill, number().into(), libc::SIGKILL.into()),
             "user-namespace" => call(libc::SYS_unshare, libc::CLONE_NEWUSER.into(), 0),
@@ -37,6 +37,6 @@ fn main() {
             "socket" => error(UnixStream::connect(value)),
             _ => panic!("{name}"),
         };
-        println!("{name}: {answer}");
+        println!("{name}: {result}");
     }
 }

@@ -1,15 +1,15 @@
-//! A minimal launcher process through which `Native` can run jobs. Its arguments are a tag that identifies it
+//! A minimal launcher process through which `NativeExecutor` can run jobs. Its arguments are a tag that identifies it
 //! in the process list, the mount point, and the paths to hide from jobs.
 
 use std::io;
 use std::path::PathBuf;
 
-use kos_kernels::launch::{Site, run};
+use kos_kernels::launch::{SandboxConfig, run};
 
 fn main() -> io::Result<()> {
     let mut args = std::env::args_os().skip(1).map(PathBuf::from);
     let (Some(_), Some(mount)) = (args.next(), args.next()) else {
         return Err(io::Error::other("arguments: WORD MOUNT [HIDDEN…]"));
     };
-    run(Site::new(mount, args.collect()))
+    run(SandboxConfig::new(mount, args.collect()))
 }

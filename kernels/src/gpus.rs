@@ -9,15 +9,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::Task;
-use crate::gpu_memory::{Status, VARIABLE, status};
-use crate::launch::Site;
+use crate::gpu_memory::{GpuMemoryStatus, VARIABLE, status};
+use crate::launch::SandboxConfig;
 
 /// The device nodes that CUDA needs in addition to `/dev/nvidia<N>`.
-const COMMON: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools"];
+const CONTROL_DEVICES: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools"];
 
 /// The timeout for querying the GPU memory service. It is short, because the query blocks the launcher for
 /// all jobs.
-const ANSWER_LIMIT: Duration = Duration::from_millis(100);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A GPU that a worker can assign to tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,20 +36,24 @@ pub struct Gpu {
 /// resident. Sets `CUDA_VISIBLE_DEVICES` and `KOS_GPU_MEMORY` for the task.
 ///
 /// `taken` lists the minor numbers of the GPUs that other attempts are using.
-pub(crate) fn give(task: &mut Task, taken: &[u32], site: &Site) -> io::Result<()> {
+pub(crate) fn assign(task: &mut Task, taken: &[u32], sandbox_config: &SandboxConfig) -> io::Result<()> {
     let wanted = task.gpu_count as usize;
     task.gpus.retain(|gpu| !taken.contains(&gpu.minor));
     if task.gpus.len() < wanted {
         return Err(io::Error::other(format!("it needs {wanted} GPUs, and {} are free", task.gpus.len())));
     }
-    let memory = site.gpu_memory().filter(|_| wanted > 0);
+    let memory = sandbox_config.gpu_memory().filter(|_| wanted > 0);
     if task.gpus.len() > wanted
-        && let Some(held) = memory.as_deref().and_then(|socket| status(socket, ANSWER_LIMIT).ok())
+        && let Some(resident) = memory.as_deref().and_then(|socket| status(socket, STATUS_TIMEOUT).ok())
     {
-        let names: Vec<_> =
-            regions(task).filter_map(|path| site.below(path).ok()).map(Path::to_owned).collect();
-        let is_named = |name: &Path| site.below(name).is_ok_and(|name| names.iter().any(|own| own == name));
-        task.gpus.sort_by_cached_key(|gpu| Reverse(bytes_on(gpu, &held, is_named)));
+        let names: Vec<_> = input_paths(task)
+            .filter_map(|path| sandbox_config.relative_path(path).ok())
+            .map(Path::to_owned)
+            .collect();
+        let is_named = |name: &Path| {
+            sandbox_config.relative_path(name).is_ok_and(|name| names.iter().any(|own| own == name))
+        };
+        task.gpus.sort_by_cached_key(|gpu| Reverse(resident_bytes(gpu, &resident, is_named)));
     }
     task.gpus.truncate(wanted);
     if wanted > 0 {
@@ -64,40 +68,42 @@ pub(crate) fn give(task: &mut Task, taken: &[u32], site: &Site) -> io::Result<()
 
 /// Returns the paths that a task may read: its `reads`, and its arguments, because compute kernels take files
 /// as arguments.
-fn regions(task: &Task) -> impl Iterator<Item = &Path> {
+fn input_paths(task: &Task) -> impl Iterator<Item = &Path> {
     task.argv.iter().map(Path::new).chain(task.reads.iter().map(PathBuf::as_path))
 }
 
 /// Returns the total size of the files that are resident on `gpu` and match the predicate.
-fn bytes_on(gpu: &Gpu, held: &[Status], is_one: impl Fn(&Path) -> bool) -> u64 {
-    let files = held.iter().filter(|held| held.minor == gpu.minor).flat_map(|held| &held.files);
-    files.filter(|file| is_one(Path::new(&file.name))).map(|file| file.bytes).sum()
+fn resident_bytes(gpu: &Gpu, resident: &[GpuMemoryStatus], matches: impl Fn(&Path) -> bool) -> u64 {
+    let files =
+        resident.iter().filter(|resident| resident.minor == gpu.minor).flat_map(|resident| &resident.files);
+    files.filter(|file| matches(Path::new(&file.name))).map(|file| file.bytes).sum()
 }
 
 /// Returns the device nodes that a program needs to use these GPUs. Some of them may not exist on this
 /// machine.
-pub(crate) fn nodes(gpus: &[Gpu]) -> Vec<PathBuf> {
+pub(crate) fn device_nodes(gpus: &[Gpu]) -> Vec<PathBuf> {
     let own = gpus.iter().map(|gpu| format!("/dev/nvidia{}", gpu.minor).into());
-    let common = COMMON.into_iter().filter(|_| !gpus.is_empty()).map(PathBuf::from);
+    let common = CONTROL_DEVICES.into_iter().filter(|_| !gpus.is_empty()).map(PathBuf::from);
     own.chain(common).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gpu_memory::Held;
+    use crate::gpu_memory::GpuResidentFile;
 
     #[test]
     fn bytes_of_named_files_count_for_the_gpu_that_has_them() {
-        let held = |minor, names: &[&str]| {
-            let file = |name: &&str| Held { bytes: 8, owner: 0, programs: 0, name: (*name).to_owned() };
+        let resident = |minor, names: &[&str]| {
+            let file =
+                |name: &&str| GpuResidentFile { bytes: 8, owner: 0, programs: 0, name: (*name).to_owned() };
             let files = names.iter().map(file).collect();
-            Status { minor, bytes_total: 100, bytes_used: 8, is_drained: false, files }
+            GpuMemoryStatus { minor, bytes_total: 100, bytes_used: 8, is_drained: false, files }
         };
-        let all = [held(0, &["/kos/mem/a", "/kos/mem/b"]), held(1, &["/kos/mem/b", "/kos/mem/c"])];
+        let all = [resident(0, &["/kos/mem/a", "/kos/mem/b"]), resident(1, &["/kos/mem/b", "/kos/mem/c"])];
         let on = |minor| {
             let gpu = Gpu { minor, uuid: String::new(), model: String::new(), mem_bytes: 0 };
-            bytes_on(&gpu, &all, |name| name != "/kos/mem/a")
+            resident_bytes(&gpu, &all, |name| name != "/kos/mem/a")
         };
         assert_eq!([on(0), on(1), on(2)], [8, 16, 0]);
     }

@@ -12,13 +12,13 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use crate::Task;
 
 /// Directories to which programs write. They are not linked, so programs create their own writable versions.
-const WRITTEN: [&str; 8] = [".cache", ".config", ".keras", ".local", ".npm", ".nv", ".ray", ".triton"];
-/// Directories within `WRITTEN` whose existing contents programs also need. Their entries are linked
+const WRITABLE_DIRS: [&str; 8] = [".cache", ".config", ".keras", ".local", ".npm", ".nv", ".ray", ".triton"];
+/// Directories within `WRITABLE_DIRS` whose existing contents programs also need. Their entries are linked
 /// individually.
-const READ: [&str; 3] = [".config", ".local/bin", ".local/lib"];
+const LINKED_SUBDIRS: [&str; 3] = [".config", ".local/bin", ".local/lib"];
 /// The extended attribute that records the real home's mtime and path at the last scan, so that most jobs can
 /// skip the scan.
-const SEEN: &str = "user.home";
+const SCAN_XATTR: &str = "user.home";
 
 /// Creates the user's private home directory on the mount if it is missing. Call this before dropping
 /// privileges.
@@ -37,23 +37,23 @@ pub(crate) fn make(home: &Path, task: &Task) -> io::Result<()> {
 
 /// Adds links for any new entries in the user's real home.
 pub(crate) fn link(home: &Path, uid: u32) -> io::Result<()> {
-    let Some((own, found)) = own_home(uid).and_then(|own| Some((fs::metadata(&own).ok()?, own))) else {
+    let Some((own, found)) = real_home(uid).and_then(|own| Some((fs::metadata(&own).ok()?, own))) else {
         return Ok(());
     };
     let seen = format!("{}.{} {}", own.mtime(), own.mtime_nsec(), found.display()).into_bytes();
     let mut known = vec![0; seen.len()];
-    if getxattr(home, SEEN, &mut known[..]) == Ok(seen.len()) && known == seen {
+    if getxattr(home, SCAN_XATTR, &mut known[..]) == Ok(seen.len()) && known == seen {
         return Ok(());
     }
-    link_entries(&found, home, &WRITTEN)?;
-    for place in READ {
-        link_entries(&found.join(place), &home.join(place), &[])?;
+    link_entries(&found, home, &WRITABLE_DIRS)?;
+    for path in LINKED_SUBDIRS {
+        link_entries(&found.join(path), &home.join(path), &[])?;
     }
-    Ok(setxattr(home, SEEN, &seen, XattrFlags::empty())?)
+    Ok(setxattr(home, SCAN_XATTR, &seen, XattrFlags::empty())?)
 }
 
 /// Looks up the user's real home directory in `/etc/passwd`.
-fn own_home(uid: u32) -> Option<PathBuf> {
+fn real_home(uid: u32) -> Option<PathBuf> {
     let (users, uid) = (fs::read_to_string("/etc/passwd").ok()?, uid.to_string());
     let user = users.lines().find(|line| line.split(':').nth(2) == Some(&uid))?;
     user.split(':').nth(5).filter(|home| home.starts_with('/') && *home != "/").map(PathBuf::from)
@@ -62,9 +62,9 @@ fn own_home(uid: u32) -> Option<PathBuf> {
 fn link_entries(from: &Path, to: &Path, left_out: &[&str]) -> io::Result<()> {
     let Ok(entries) = fs::read_dir(from) else { return Ok(()) };
     fs::create_dir_all(to)?;
-    let there: HashSet<_> = fs::read_dir(to)?.flatten().map(|entry| entry.file_name()).collect();
+    let existing: HashSet<_> = fs::read_dir(to)?.flatten().map(|entry| entry.file_name()).collect();
     for name in entries.flatten().map(|entry| entry.file_name()) {
-        if there.contains(&name) || left_out.iter().any(|other| name == *other) {
+        if existing.contains(&name) || left_out.iter().any(|other| name == *other) {
             continue;
         }
         match symlink(from.join(&name), to.join(&name)) {
@@ -81,16 +81,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_programs_write_is_not_linked() {
-        let place = std::env::temp_dir().join(format!("kos-home-{}", std::process::id()));
-        let (own, home) = (place.join("own"), place.join("home"));
+    fn writable_dirs_are_not_linked() {
+        let path = std::env::temp_dir().join(format!("kos-home-{}", std::process::id()));
+        let (own, home) = (path.join("own"), path.join("home"));
         for dir in ["work", ".cache/pip", ".ray"] {
             fs::create_dir_all(own.join(dir)).expect("mkdir");
         }
         fs::create_dir_all(home.join("work")).expect("mkdir");
         fs::write(own.join(".bashrc"), "words").expect("write");
         for _ in 0..2 {
-            link_entries(&own, &home, &WRITTEN).expect("linked");
+            link_entries(&own, &home, &WRITABLE_DIRS).expect("linked");
         }
         let mut names: Vec<_> =
             fs::read_dir(&home).expect("lists").flatten().map(|e| e.file_name()).collect();
@@ -98,6 +98,6 @@ mod tests {
         assert_eq!(names, [".bashrc", "work"]);
         assert!(!home.join("work").is_symlink(), "existing entries are preserved");
         assert_eq!(fs::read_to_string(home.join(".bashrc")).expect("reads"), "words");
-        fs::remove_dir_all(place).expect("removed");
+        fs::remove_dir_all(path).expect("removed");
     }
 }

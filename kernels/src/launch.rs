@@ -17,11 +17,11 @@ use rustix::time::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::confine::{Leader, Means};
 use crate::program::{self, CANNOT_RUN};
-use crate::{Attempt, Ended, Stop, Task, gpus, usage};
+use crate::sandbox::{SandboxFactory, SandboxProcess};
+use crate::{Attempt, AttemptCommand, Ended, Task, gpus, usage};
 
-pub use crate::confine::Site;
+pub use crate::sandbox::SandboxConfig;
 
 /// The buffer size for reading requests.
 const READ_BYTES: usize = 64 << 10;
@@ -30,19 +30,19 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Under a lease without a deadline, the agent is considered stalled after this many seconds without a
 /// request. The launcher counts one-second poll timeouts, so a long pause of the whole machine counts only
 /// once.
-const SILENT_MAX: u32 = 3;
+const IDLE_SECONDS_MAX: u32 = 3;
 /// After the lease has expired, the agent is considered stalled after this many seconds without a request.
 /// Each of its searches for a leader can take up to 8 s.
-const SILENT_LAPSED_MAX: u32 = 10;
+const EXPIRED_IDLE_SECONDS_MAX: u32 = 10;
 const SECOND: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// The exit status of a process that SIGKILL terminated.
 const KILLED: i32 = 128 + 9;
 
 /// A request from the agent to the launcher.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Order {
+pub(crate) enum LauncherRequest {
     Start(Box<Task>),
-    Stop(Attempt, Stop),
+    Stop(Attempt, AttemptCommand),
     /// Lets attempts run until the given time on the [`now`] clock or, with `None`, for as long as requests
     /// keep arriving.
     Lease(Option<Duration>),
@@ -50,7 +50,7 @@ pub(crate) enum Order {
 
 /// An event that the launcher sends to the agent.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum News {
+pub(crate) enum LauncherEvent {
     /// An attempt has started, and its top process has this PID.
     Began(Attempt, u32),
     Ended(Ended),
@@ -60,10 +60,10 @@ pub(crate) enum News {
 
 /// The reason why the launcher stops serving requests.
 #[derive(Debug, PartialEq, Eq)]
-enum Over {
-    Input,
+enum ShutdownReason {
+    InputClosed,
     /// The agent has stalled, so the leader will reassign its tasks.
-    Silence,
+    AgentStalled,
 }
 
 /// The state of the lease that permits the attempts to run.
@@ -79,18 +79,18 @@ enum Lease {
 
 impl Lease {
     /// Returns the number of seconds without a request after which the agent is considered stalled.
-    const fn silent_max(self) -> u32 {
+    const fn idle_seconds_max(self) -> u32 {
         match self {
             Self::Timed => u32::MAX,
-            Self::Open => SILENT_MAX,
-            Self::Lapsed => SILENT_LAPSED_MAX,
+            Self::Open => IDLE_SECONDS_MAX,
+            Self::Lapsed => EXPIRED_IDLE_SECONDS_MAX,
         }
     }
 }
 
-struct Running {
+struct RunningAttempt {
     task: Box<Task>,
-    leader: Leader,
+    process: SandboxProcess,
     /// True if the lease expired and the agent has not yet confirmed that the attempt still belongs to this
     /// worker.
     is_in_doubt: bool,
@@ -100,19 +100,23 @@ struct Running {
 ///
 /// # Errors
 /// Fails if setup fails or if communication with the agent breaks.
-pub fn run(site: Site) -> io::Result<()> {
-    keep_from_jobs()?;
+pub fn run(sandbox_config: SandboxConfig) -> io::Result<()> {
+    mark_fds_cloexec()?;
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
-    let mut launcher =
-        Launcher { means: Means::find(site)?, running: Vec::new(), timer, lease: Lease::Timed };
+    let mut launcher = Launcher {
+        sandboxes: SandboxFactory::detect(sandbox_config)?,
+        running: Vec::new(),
+        timer,
+        lease: Lease::Timed,
+    };
     let served = launcher.serve();
-    let grace = if matches!(served, Ok(Over::Silence)) { Duration::ZERO } else { GRACE };
-    launcher.end(grace)?;
+    let grace = if matches!(served, Ok(ShutdownReason::AgentStalled)) { Duration::ZERO } else { GRACE };
+    launcher.shut_down(grace)?;
     served.map(drop)
 }
 
 /// Marks all inherited descriptors above standard error as close-on-exec, so that they do not leak into jobs.
-fn keep_from_jobs() -> io::Result<()> {
+fn mark_fds_cloexec() -> io::Result<()> {
     #[expect(unsafe_code, reason = "no safe wrapper marks a range of descriptors")]
     // SAFETY: the call changes only close-on-exec flags, and closes no descriptor.
     let marked = unsafe { libc::close_range(3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC as libc::c_int) };
@@ -120,67 +124,70 @@ fn keep_from_jobs() -> io::Result<()> {
 }
 
 struct Launcher {
-    means: Means,
-    running: Vec<Running>,
+    sandboxes: SandboxFactory,
+    running: Vec<RunningAttempt>,
     /// A timerfd that becomes readable when the lease expires.
     timer: OwnedFd,
     lease: Lease,
 }
 
 impl Launcher {
-    fn serve(&mut self) -> io::Result<Over> {
-        let (orders, mut ends) = (io::stdin(), io::stdout().lock());
-        let (mut input, mut silent) = (Vec::new(), 0);
+    fn serve(&mut self) -> io::Result<ShutdownReason> {
+        let (requests, mut events) = (io::stdin(), io::stdout().lock());
+        let (mut input, mut idle_seconds) = (Vec::new(), 0);
         loop {
-            let mut fds = vec![PollFd::new(&orders, PollFlags::IN), PollFd::new(&self.timer, PollFlags::IN)];
-            fds.push(self.means.mounts());
-            fds.extend(self.running.iter().map(|job| PollFd::new(&job.leader.ended, PollFlags::IN)));
-            let full = self.running.iter().filter_map(|job| job.leader.is_full());
-            fds.extend(full.map(|full| PollFd::from_borrowed_fd(full, PollFlags::IN)));
+            let mut fds =
+                vec![PollFd::new(&requests, PollFlags::IN), PollFd::new(&self.timer, PollFlags::IN)];
+            fds.push(self.sandboxes.mounts());
+            fds.extend(self.running.iter().map(|job| PollFd::new(&job.process.pidfd, PollFlags::IN)));
+            let oom_event = self.running.iter().filter_map(|job| job.process.oom_event());
+            fds.extend(oom_event.map(|oom_event| PollFd::from_borrowed_fd(oom_event, PollFlags::IN)));
             match poll(&mut fds, Some(&SECOND)) {
                 Err(rustix::io::Errno::INTR) => continue,
-                Ok(0) if silent + 1 >= self.lease.silent_max() => return Ok(Over::Silence),
+                Ok(0) if idle_seconds + 1 >= self.lease.idle_seconds_max() => {
+                    return Ok(ShutdownReason::AgentStalled);
+                }
                 Ok(0) => {
-                    silent += 1;
+                    idle_seconds += 1;
                     continue;
                 }
                 other => other?,
             };
-            let [has_orders, has_lapsed, has_other_mounts] =
+            let [has_requests, has_lapsed, mounts_changed] =
                 [0, 1, 2].map(|nth| !fds[nth].revents().is_empty());
             if has_lapsed {
-                self.lapse(&mut ends)?;
+                self.expire_lease(&mut events)?;
             }
-            if has_other_mounts {
-                self.means.dismiss_spares();
+            if mounts_changed {
+                self.sandboxes.discard_spares();
             }
             for job in &self.running {
-                if job.leader.is_full().is_some_and(is_readable) {
-                    job.leader.stop(Stop::Force);
+                if job.process.oom_event().is_some_and(is_readable) {
+                    job.process.stop(AttemptCommand::Force);
                 }
             }
-            while let Some(at) = self.running.iter().position(|job| is_readable(job.leader.ended.as_fd())) {
+            while let Some(at) = self.running.iter().position(|job| is_readable(job.process.pidfd.as_fd())) {
                 let job = self.running.swap_remove(at);
-                tell(&mut ends, &News::Ended(self.finish(&job)?))?;
-                self.means.take_back(job.leader);
+                send_event(&mut events, &LauncherEvent::Ended(self.finish(&job)?))?;
+                self.sandboxes.release(job.process);
             }
-            if has_orders {
-                silent = 0;
+            if has_requests {
+                idle_seconds = 0;
                 let had = input.len();
                 input.resize(had + READ_BYTES, 0);
-                let read = rustix::io::read(&orders, &mut input[had..])?;
+                let read = rustix::io::read(&requests, &mut input[had..])?;
                 input.truncate(had + read);
                 if read == 0 {
-                    return Ok(Over::Input);
+                    return Ok(ShutdownReason::InputClosed);
                 }
                 while let Some(end) = input.iter().position(|&byte| byte == b'\n') {
                     let line: Vec<u8> = input.drain(..=end).collect();
-                    self.obey(serde_json::from_slice(&line)?, &mut ends)?;
+                    self.handle(serde_json::from_slice(&line)?, &mut events)?;
                 }
                 // The next task often resembles the last, so prepare spare sandboxes now. Once the last task
                 // has ended, the next is already on its way.
                 if let Some(job) = self.running.last() {
-                    self.means.prepare(&job.task);
+                    self.sandboxes.prepare(&job.task);
                 }
             }
         }
@@ -188,46 +195,51 @@ impl Launcher {
 
     /// Freezes all attempts because the lease has expired. A frozen attempt cannot interfere with its
     /// replacement, and loses no work if the leader was only temporarily down.
-    fn lapse(&mut self, ends: &mut impl Write) -> io::Result<()> {
+    fn expire_lease(&mut self, events: &mut impl Write) -> io::Result<()> {
         for job in &mut self.running {
-            job.leader.stop(Stop::Freeze);
+            job.process.stop(AttemptCommand::Freeze);
             job.is_in_doubt = true;
         }
         self.lease = Lease::Lapsed;
         renew(&self.timer, None)?;
-        tell(ends, &News::Lapsed)
+        send_event(events, &LauncherEvent::Lapsed)
     }
 
-    fn obey(&mut self, order: Order, ends: &mut impl Write) -> io::Result<()> {
+    fn handle(&mut self, request: LauncherRequest, events: &mut impl Write) -> io::Result<()> {
         let has_lapsed = self.lease == Lease::Lapsed;
-        match order {
-            Order::Lease(Some(until)) if has_lapsed && until <= now() => {}
-            Order::Lease(until) => {
+        match request {
+            LauncherRequest::Lease(Some(until)) if has_lapsed && until <= now() => {}
+            LauncherRequest::Lease(until) => {
                 self.lease = if until.is_some() { Lease::Timed } else { Lease::Open };
                 renew(&self.timer, until)?;
             }
             // These requests would resume an attempt, and may predate its reassignment, so refuse them.
-            Order::Stop(_, Stop::Thaw | Stop::Ask) if has_lapsed => tell(ends, &News::Lapsed)?,
-            Order::Start(_) if has_lapsed => {
+            LauncherRequest::Stop(_, AttemptCommand::Thaw | AttemptCommand::Ask) if has_lapsed => {
+                send_event(events, &LauncherEvent::Lapsed)?
+            }
+            LauncherRequest::Start(_) if has_lapsed => {
                 return Err(io::Error::other("received an attempt after the agent's lease expired"));
             }
-            Order::Start(mut task) => match self.start(&mut task) {
-                Ok(leader) => {
-                    let began = News::Began(task.attempt, leader.pid.as_raw_pid().cast_unsigned());
-                    self.running.push(Running { task, leader, is_in_doubt: false });
-                    tell(ends, &began)?;
+            LauncherRequest::Start(mut task) => match self.start(&mut task) {
+                Ok(process) => {
+                    let began = LauncherEvent::Began(task.attempt, process.pid.as_raw_pid().cast_unsigned());
+                    self.running.push(RunningAttempt { task, process, is_in_doubt: false });
+                    send_event(events, &began)?;
                 }
                 Err(e) => {
                     let (exit, reason) = (CANNOT_RUN, format!("cannot start: {e}"));
                     let usage = Usage::default();
-                    tell(ends, &News::Ended(Ended { attempt: task.attempt, exit, reason, usage }))?;
+                    send_event(
+                        events,
+                        &LauncherEvent::Ended(Ended { attempt: task.attempt, exit, reason, usage }),
+                    )?;
                 }
             },
-            Order::Stop(attempt, how) => {
+            LauncherRequest::Stop(attempt, how) => {
                 // The attempt may have ended while the request was in transit.
                 if let Some(job) = self.running.iter_mut().find(|job| job.task.attempt == attempt) {
-                    job.is_in_doubt &= !matches!(how, Stop::Thaw | Stop::Ask);
-                    job.leader.stop(how);
+                    job.is_in_doubt &= !matches!(how, AttemptCommand::Thaw | AttemptCommand::Ask);
+                    job.process.stop(how);
                 }
             }
         }
@@ -236,48 +248,49 @@ impl Launcher {
 
     /// Assigns GPUs and starts an attempt. Returns without waiting for the sandbox setup, which may hang and
     /// must not block other jobs.
-    fn start(&mut self, task: &mut Task) -> io::Result<Leader> {
+    fn start(&mut self, task: &mut Task) -> io::Result<SandboxProcess> {
         let taken: Vec<_> = self.running.iter().flat_map(|job| &job.task.gpus).map(|gpu| gpu.minor).collect();
-        gpus::give(task, &taken, self.means.site())?;
-        self.means.start(task)
+        gpus::assign(task, &taken, self.sandboxes.config())?;
+        self.sandboxes.start(task)
     }
 
     /// Kills an attempt's remaining processes, reaps its top process, and returns its exit status and
     /// resource usage.
-    fn finish(&self, job: &Running) -> io::Result<Ended> {
-        let Running { task, leader, .. } = job;
-        leader.clear(self.running.len() + self.means.spares())?;
-        let (status, mut usage) = usage::reap(leader.pid)?;
-        let (mut exit, mut reason) = program::how_it_ended(status);
+    fn finish(&self, job: &RunningAttempt) -> io::Result<Ended> {
+        let RunningAttempt { task, process, .. } = job;
+        process.kill_remaining(self.running.len() + self.sandboxes.spares())?;
+        let (status, mut usage) = usage::reap(process.pid)?;
+        let (mut exit, mut reason) = program::describe_exit(status);
         if reason.is_empty() {
-            (&leader.why).read_to_string(&mut reason)?;
+            (&process.error_pipe).read_to_string(&mut reason)?;
         }
-        let (mem_bytes, was_full) = leader.memory();
+        let (mem_bytes, was_oom) = process.memory();
         usage.mem_bytes = mem_bytes.unwrap_or(usage.mem_bytes);
-        if let Some(bytes) = task.mem_bytes.filter(|_| was_full) {
-            (exit, reason) = (KILLED, format!("used more than its {} of memory", usage::in_words(bytes)));
+        if let Some(bytes) = task.mem_bytes.filter(|_| was_oom) {
+            (exit, reason) = (KILLED, format!("used more than its {} of memory", usage::format_size(bytes)));
         }
         Ok(Ended { attempt: task.attempt, exit, reason, usage })
     }
 
     /// Terminates all attempts at shutdown, giving them `grace` to exit after SIGTERM. Attempts that may have
     /// been reassigned are killed immediately.
-    fn end(mut self, grace: Duration) -> io::Result<()> {
+    fn shut_down(mut self, grace: Duration) -> io::Result<()> {
         for job in &self.running {
-            job.leader.stop(if job.is_in_doubt { Stop::Force } else { Stop::Ask });
+            job.process.stop(if job.is_in_doubt { AttemptCommand::Force } else { AttemptCommand::Ask });
         }
         let began = Instant::now();
-        while began.elapsed() < grace && self.running.iter().any(|job| !is_readable(job.leader.ended.as_fd()))
+        while began.elapsed() < grace
+            && self.running.iter().any(|job| !is_readable(job.process.pidfd.as_fd()))
         {
             thread::sleep(Duration::from_millis(5));
         }
         // Kill all attempts before waiting for any, so that a process that is stuck in Linux does not keep
         // the others alive.
-        self.running.iter().for_each(|job| job.leader.stop(Stop::Force));
+        self.running.iter().for_each(|job| job.process.stop(AttemptCommand::Force));
         while let Some(job) = self.running.pop() {
             self.finish(&job)?;
         }
-        self.means.dismiss_spares();
+        self.sandboxes.discard_spares();
         Ok(())
     }
 }
@@ -304,9 +317,9 @@ fn is_readable(fd: BorrowedFd<'_>) -> bool {
     poll(&mut [PollFd::from_borrowed_fd(fd, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
 }
 
-fn tell(ends: &mut impl Write, news: &News) -> io::Result<()> {
-    let mut line = serde_json::to_vec(news)?;
+fn send_event(events: &mut impl Write, event: &LauncherEvent) -> io::Result<()> {
+    let mut line = serde_json::to_vec(event)?;
     line.push(b'\n');
-    ends.write_all(&line)?;
-    ends.flush()
+    events.write_all(&line)?;
+    events.flush()
 }

@@ -1,21 +1,21 @@
 //! Starts a job's processes in a sandbox, and reports how they ended.
 //!
-//! An agent passes each `Task` to an `Executor`. The `Native` executor forwards it to the launcher process
-//! (`launch`), which assigns GPUs (`gpus`), forks a sandbox (`confine`) and executes the program (`program`).
+//! An agent passes each `Task` to an `Executor`. The `NativeExecutor` executor forwards it to the launcher process
+//! (`launch`), which assigns GPUs (`gpus`), forks a sandbox (`sandbox`) and executes the program (`program`).
 //! When an attempt is reported as ended, none of its processes remain. `image` unpacks container images, and
 //! `gpu_memory` keeps files resident in GPU memory between jobs.
 //!
 //! This crate knows nothing about job records or queues. The daemon decides when to start and stop each task.
 
-mod confine;
 pub mod gpu_memory;
 mod gpus;
 mod home;
 mod image;
-mod in_use;
 pub mod launch;
+mod live_usage;
 mod native;
 mod program;
+mod sandbox;
 mod usage;
 
 use std::path::PathBuf;
@@ -24,9 +24,9 @@ use kos_types::{Result, Usage};
 use serde::{Deserialize, Serialize};
 
 pub use gpus::Gpu;
-pub use in_use::{Attempts, InUse};
 pub use kos_types::Sandbox;
-pub use native::Native;
+pub use live_usage::{LiveUsage, RunningAttempts};
+pub use native::NativeExecutor;
 
 /// The name of the executable that runs compute kernels, as it appears in a task's `argv`. The launcher finds
 /// it next to its own executable, even if jobs cannot access that directory.
@@ -96,12 +96,12 @@ pub struct Task {
     pub hosts: Vec<String>,
     /// The connection details, if the task is an instance of a service.
     #[serde(default)]
-    pub service: Option<Service>,
+    pub service: Option<ServiceEndpoint>,
 }
 
 /// The details needed to connect to a service instance and to check its health.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Service {
+pub struct ServiceEndpoint {
     /// The port on which the program listens within its network namespace.
     pub port: u16,
     /// The HTTP path for health checks. Without it, the instance is healthy if it accepts connections.
@@ -127,14 +127,14 @@ pub struct Image {
 
 impl Task {
     /// Returns whether `reads` or `writes` restricts the task's access to the mount.
-    pub(crate) const fn is_narrowed(&self) -> bool {
+    pub(crate) const fn has_path_restrictions(&self) -> bool {
         !(self.reads.is_empty() && self.writes.is_empty())
     }
 }
 
 /// A command that suspends, resumes, signals or terminates an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stop {
+pub enum AttemptCommand {
     /// Suspends all processes. They retain their memory and other resources.
     Freeze,
     /// Resumes the suspended processes.
@@ -162,7 +162,7 @@ pub struct Ended {
 
 /// An event that an executor reports to its owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum ExecutorEvent {
     /// An attempt has ended. This is reported once per started attempt.
     Ended(Ended),
     /// The executor's lease has expired. All attempts stay frozen until they are thawed under a new lease.
@@ -183,7 +183,7 @@ pub trait Executor: Send + Sync {
     ///
     /// # Errors
     /// Returns `Io` if the executor has exited.
-    fn stop(&self, attempt: Attempt, how: Stop) -> Result<()>;
+    fn stop(&self, attempt: Attempt, how: AttemptCommand) -> Result<()>;
 
     /// Acknowledges that an attempt's outcome has been recorded, so that the executor need not report it
     /// again.

@@ -14,99 +14,103 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, Result};
 
-use crate::launch::{News, Order};
-use crate::{Attempt, Attempts, Event, Executor, Stop, Task};
+use crate::launch::{LauncherEvent, LauncherRequest};
+use crate::{Attempt, AttemptCommand, Executor, ExecutorEvent, RunningAttempts, Task};
 
 /// How long to wait for the launcher to kill its attempts and exit. It normally needs far less time.
-const END_DEADLINE: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs attempts on the local machine. Dropping the executor terminates them.
-pub struct Native {
+pub struct NativeExecutor {
     launcher: Child,
-    orders: Mutex<Option<UnixStream>>,
+    requests: Mutex<Option<UnixStream>>,
     reader: Option<JoinHandle<()>>,
-    attempts: Attempts,
+    attempts: RunningAttempts,
 }
 
-impl fmt::Debug for Native {
+impl fmt::Debug for NativeExecutor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Native").field("launcher", &self.launcher.id()).finish_non_exhaustive()
     }
 }
 
-impl Native {
+impl NativeExecutor {
     /// Starts the launcher process. Running `program` with `args` must call [`crate::launch::run`]. A
     /// dedicated thread calls `report` for each event.
     ///
     /// # Errors
     /// Returns `Io` if the launcher cannot be started.
-    pub fn start(program: &Path, args: &[&OsStr], report: impl Fn(Event) + Send + 'static) -> Result<Self> {
+    pub fn start(
+        program: &Path,
+        args: &[&OsStr],
+        report: impl Fn(ExecutorEvent) + Send + 'static,
+    ) -> Result<Self> {
         let failed = |e| Error::io("start the launcher", &e);
-        let (orders, input) = UnixStream::pair().map_err(failed)?;
+        let (requests, input) = UnixStream::pair().map_err(failed)?;
         let mut command = Command::new(program);
         // Set the name that `ps` shows, because the path in `program` may not be descriptive.
         command.arg0("fabricd").args(args).env_clear().stdin(OwnedFd::from(input)).stdout(Stdio::piped());
         let mut launcher = command.spawn().map_err(failed)?;
         // Drop the command to close this process's copy of the launcher's socket end.
         drop(command);
-        let ends = launcher.stdout.take();
-        let attempts = Attempts::default();
-        let known = attempts.clone();
+        let events = launcher.stdout.take();
+        let attempts = RunningAttempts::default();
+        let running = attempts.clone();
         let reader = move || {
-            if let Some(ends) = ends {
-                read(ends, &known, &report);
+            if let Some(events) = events {
+                read_events(events, &running, &report);
             }
-            report(Event::Gone);
+            report(ExecutorEvent::Gone);
         };
         let reader = thread::Builder::new().name("launcher".into()).spawn(reader);
         let reader = Some(reader.map_err(|e| Error::io("cannot start the launcher's reader thread", &e))?);
-        Ok(Self { launcher, orders: Mutex::new(Some(orders)), reader, attempts })
+        Ok(Self { launcher, requests: Mutex::new(Some(requests)), reader, attempts })
     }
 
     /// Returns a handle through which another thread can sample the running attempts' resource usage.
     #[must_use]
-    pub fn attempts(&self) -> Attempts {
+    pub fn attempts(&self) -> RunningAttempts {
         self.attempts.clone()
     }
 
     /// Lets attempts run until the given time on the [`crate::launch::now`] clock. With `None`, they run as
     /// long as this method is called every second.
     ///
-    /// At the deadline, the launcher [freezes the attempts](Event::Lapsed), even if this process has stalled.
+    /// At the deadline, the launcher [freezes the attempts](ExecutorEvent::Lapsed), even if this process has stalled.
     /// It kills them if the calls stop.
     ///
     /// # Errors
     /// Returns `Io` if the launcher has exited.
     pub fn lease(&self, until: Option<Duration>) -> Result<()> {
-        self.order(&Order::Lease(until))
+        self.send(&LauncherRequest::Lease(until))
     }
 
-    fn order(&self, order: &Order) -> Result<()> {
-        let mut line = serde_json::to_vec(order).map_err(|e| {
+    fn send(&self, request: &LauncherRequest) -> Result<()> {
+        let mut line = serde_json::to_vec(request).map_err(|e| {
             Error::new(Kind::Invalid, format!("cannot encode a request to the launcher: {e}"))
         })?;
         line.push(b'\n');
-        let mut orders = self.orders.lock().unwrap_or_else(PoisonError::into_inner);
-        let pipe = orders.as_mut().ok_or_else(ended)?;
+        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let pipe = requests.as_mut().ok_or_else(launcher_exited)?;
         pipe.write_all(&line).map_err(|e| Error::io("launcher", &e))
     }
 
     /// Terminates all attempts, and returns true if they are known to have exited.
     #[must_use]
-    pub fn end(mut self) -> bool {
+    pub fn shut_down(mut self) -> bool {
         self.finish().is_ok_and(|status| status.success())
     }
 
     fn finish(&mut self) -> io::Result<ExitStatus> {
         // Closing the launcher's input tells it to terminate all attempts and exit.
-        drop(self.orders.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.requests.lock().unwrap_or_else(PoisonError::into_inner).take());
         let began = Instant::now();
         loop {
             if let Some(status) = self.launcher.try_wait()? {
                 return Ok(status);
             }
-            if began.elapsed() > END_DEADLINE {
-                eprintln!("kos-kernels: the launcher did not exit within {END_DEADLINE:?} and was killed");
+            if began.elapsed() > EXIT_TIMEOUT {
+                eprintln!("kos-kernels: the launcher did not exit within {EXIT_TIMEOUT:?} and was killed");
                 self.launcher.kill()?;
                 return self.launcher.wait();
             }
@@ -115,36 +119,36 @@ impl Native {
     }
 }
 
-fn ended() -> Error {
+fn launcher_exited() -> Error {
     Error::new(Kind::Io, "the launcher has exited")
 }
 
-fn read(ends: ChildStdout, attempts: &Attempts, report: &impl Fn(Event)) {
-    for line in BufReader::new(ends).lines() {
+fn read_events(events: ChildStdout, attempts: &RunningAttempts, report: &impl Fn(ExecutorEvent)) {
+    for line in BufReader::new(events).lines() {
         let ended = line.map_err(|e| e.to_string());
         match ended.and_then(|line| serde_json::from_str(&line).map_err(|e| e.to_string())) {
-            Ok(News::Began(attempt, leader)) => attempts.began(attempt, leader),
-            Ok(News::Ended(ended)) => {
+            Ok(LauncherEvent::Began(attempt, pid)) => attempts.started(attempt, pid),
+            Ok(LauncherEvent::Ended(ended)) => {
                 attempts.ended(ended.attempt);
-                report(Event::Ended(ended));
+                report(ExecutorEvent::Ended(ended));
             }
-            Ok(News::Lapsed) => report(Event::Lapsed),
+            Ok(LauncherEvent::Lapsed) => report(ExecutorEvent::Lapsed),
             Err(e) => return eprintln!("kos-kernels: reading from the launcher: {e}"),
         }
     }
 }
 
-impl Executor for Native {
+impl Executor for NativeExecutor {
     fn start(&self, task: &Task) -> Result<()> {
-        self.order(&Order::Start(Box::new(task.clone())))
+        self.send(&LauncherRequest::Start(Box::new(task.clone())))
     }
 
-    fn stop(&self, attempt: Attempt, how: Stop) -> Result<()> {
-        self.order(&Order::Stop(attempt, how))
+    fn stop(&self, attempt: Attempt, how: AttemptCommand) -> Result<()> {
+        self.send(&LauncherRequest::Stop(attempt, how))
     }
 }
 
-impl Drop for Native {
+impl Drop for NativeExecutor {
     fn drop(&mut self) {
         if let Err(e) = self.finish() {
             eprintln!("kos-kernels: ending the launcher: {e}");

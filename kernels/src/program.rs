@@ -11,7 +11,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::process::{Resource, Rlimit, Signal};
 
-use crate::confine::{Means, release_signals};
+use crate::sandbox::{SandboxFactory, unblock_signals};
 use crate::{Task, home};
 
 /// The exit status for a program that cannot be executed. Like `NOT_FOUND`, it follows the shell's
@@ -24,10 +24,10 @@ const LINE_BYTES: u64 = 256;
 const FILES_MAX: u64 = 65_536;
 
 /// Executes the task's program. Returns only on failure, with the exit status to use.
-pub(crate) fn run(task: &Task, means: &Means, is_full: bool, tell_why: &mut File) -> i32 {
+pub(crate) fn run(task: &Task, sandboxes: &SandboxFactory, is_full: bool, error_writer: &mut File) -> i32 {
     let program = task.argv.first().map_or("", String::as_str);
-    let failed = become_job(task, means, is_full).err().unwrap_or_else(|| {
-        let mut command = Command::new(means.program(program));
+    let failed = prepare_process(task, sandboxes, is_full).err().unwrap_or_else(|| {
+        let mut command = Command::new(sandboxes.program(program));
         command
             .arg0(program)
             .args(&task.argv[1..])
@@ -36,13 +36,13 @@ pub(crate) fn run(task: &Task, means: &Means, is_full: bool, tell_why: &mut File
         command.stdin(Stdio::null()).exec()
     });
     let is_missing = failed.kind() == io::ErrorKind::NotFound;
-    let interpreter = if is_missing { missing_interpreter(&means.program(program)) } else { None };
+    let interpreter = if is_missing { missing_interpreter(&sandboxes.program(program)) } else { None };
     let why = interpreter.map_or_else(
         || failed.to_string(),
         |name| format!("its interpreter {name} does not exist, or is hidden by the job's sandbox"),
     );
     // Ignore a write error, because there is no other way to report it.
-    let _ = write!(tell_why, "cannot start {program}: {why}");
+    let _ = write!(error_writer, "cannot start {program}: {why}");
     if is_missing { NOT_FOUND } else { CANNOT_RUN }
 }
 
@@ -56,42 +56,42 @@ fn missing_interpreter(program: &Path) -> Option<String> {
 
 /// Prepares this process to execute the job. It starts a session, sets limits and switches to the submitter
 /// before it opens any of the job's files.
-fn become_job(task: &Task, means: &Means, is_full: bool) -> io::Result<()> {
+fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io::Result<()> {
     default_signals()?;
     rustix::process::setsid()?;
     limit(Resource::Core, 0)?;
     limit(Resource::Nofile, FILES_MAX)?;
-    if let Some(bytes) = task.mem_bytes.filter(|_| !means.bounds("memory", is_full)) {
+    if let Some(bytes) = task.mem_bytes.filter(|_| !sandboxes.has_controller("memory", is_full)) {
         limit(Resource::As, bytes)?;
     }
     let user_home = task.user_home.as_deref().map(|home| (home, home::make(home, task)));
-    let rules = means.become_submitter(task, is_full)?;
+    let rules = sandboxes.become_submitter(task, is_full)?;
     // Set the parent-death signal again, because changing the user cleared it.
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     rustix::process::umask(Mode::from_raw_mode(0o022));
-    let begun = std::env::set_current_dir(&task.cwd);
-    begun.map_err(|e| {
+    let entered = std::env::set_current_dir(&task.cwd);
+    entered.map_err(|e| {
         io::Error::new(e.kind(), format!("cannot enter the directory {}: {e}", task.cwd.display()))
     })?;
     rustix::stdio::dup2_stdout(append_to(&task.stdout)?)?;
     rustix::stdio::dup2_stderr(append_to(&task.stderr)?)?;
     // Do not link the real home inside an image, whose `/etc/passwd` describes other users.
     let user_home = user_home.filter(|_| task.image.is_none());
-    if let Some((home, made)) = user_home
-        && let Err(e) = made.and_then(|()| home::link(home, task.uid))
+    if let Some((home, created)) = user_home
+        && let Err(e) = created.and_then(|()| home::link(home, task.uid))
     {
         // Only warn, because most jobs do not need the home directory.
         eprintln!("kosfs: {}: {e}", home.display());
     }
     if !task.hosts.is_empty() {
-        tell_hosts(&task.home.join("hosts"), &task.hosts)?;
+        write_hosts(&task.home.join("hosts"), &task.hosts)?;
     }
     rules.restrict()
 }
 
 /// Writes the host list of a distributed job. Every rank writes the same bytes without truncating first, so
 /// no rank sees a partial file.
-fn tell_hosts(path: &Path, hosts: &[String]) -> io::Result<()> {
+fn write_hosts(path: &Path, hosts: &[String]) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let mut file = File::from(rustix::fs::open(path, flags, Mode::from_raw_mode(0o644))?);
     let text: String = hosts.iter().flat_map(|line| [line, "\n"]).collect();
@@ -108,7 +108,7 @@ fn default_signals() -> io::Result<()> {
         // cannot be changed.
         let _ = unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
-    release_signals()
+    unblock_signals()
 }
 
 /// Opens an output file for appending. Checks that it is still a regular file, because its owner may have
@@ -131,7 +131,7 @@ pub(crate) fn limit(resource: Resource, max: u64) -> io::Result<()> {
 }
 
 /// Returns a shell-style exit status, and an explanation if a signal killed the process.
-pub(crate) fn how_it_ended(status: ExitStatus) -> (i32, String) {
+pub(crate) fn describe_exit(status: ExitStatus) -> (i32, String) {
     let signal = status.signal();
     let reason = signal.map_or_else(String::new, |signal| format!("ended by signal {signal}"));
     (status.code().or_else(|| signal.map(|signal| 128 + signal)).unwrap_or(CANNOT_RUN), reason)

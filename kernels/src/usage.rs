@@ -38,7 +38,7 @@ pub(crate) fn reap(child: Pid) -> io::Result<(ExitStatus, Usage)> {
 }
 
 /// Formats a size as in a job specification, such as `64M`.
-pub(crate) fn in_words(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     let unit =
         [(30, "G"), (20, "M"), (10, "K")].into_iter().find(|(shift, _)| bytes.trailing_zeros() >= *shift);
     unit.filter(|_| bytes > 0)

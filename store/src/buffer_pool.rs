@@ -7,7 +7,7 @@ use crate::lock;
 /// A bounded pool of idle buffers.
 #[derive(Debug)]
 pub struct BufferPool {
-    kept: Mutex<Vec<Vec<u8>>>,
+    idle: Mutex<Vec<Vec<u8>>>,
     count_max: usize,
     bytes_max: usize,
 }
@@ -16,7 +16,7 @@ impl BufferPool {
     /// Creates a pool that retains up to `count_max` buffers of at most `bytes_max` each.
     #[must_use]
     pub const fn new(count_max: usize, bytes_max: usize) -> Self {
-        Self { kept: Mutex::new(Vec::new()), count_max, bytes_max }
+        Self { idle: Mutex::new(Vec::new()), count_max, bytes_max }
     }
 
     /// Returns an empty buffer with capacity for `len` bytes. It reserves exactly, because normal growth
@@ -43,14 +43,14 @@ impl BufferPool {
     /// Returns a pooled buffer with its previous contents, or a new buffer if the pool is empty.
     #[must_use]
     pub fn take(&self) -> Vec<u8> {
-        lock(&self.kept).pop().unwrap_or_default()
+        lock(&self.idle).pop().unwrap_or_default()
     }
 
     /// Returns a buffer to the pool, or drops it if it is too large or the pool is full.
-    pub fn give(&self, buffer: Vec<u8>) {
-        let mut kept = lock(&self.kept);
-        if kept.len() < self.count_max && buffer.capacity() <= self.bytes_max {
-            kept.push(buffer);
+    pub fn recycle(&self, buffer: Vec<u8>) {
+        let mut idle = lock(&self.idle);
+        if idle.len() < self.count_max && buffer.capacity() <= self.bytes_max {
+            idle.push(buffer);
         }
     }
 }
@@ -60,16 +60,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_and_small_ones_are_kept() {
+    fn pool_limits_buffer_count_and_size() {
         let pool = BufferPool::new(3, 100);
         let used: Vec<_> = (0..7).map(|_| pool.take_filled(10)).collect();
-        used.into_iter().for_each(|buffer| pool.give(buffer));
-        assert_eq!(lock(&pool.kept).len(), 3);
+        used.into_iter().for_each(|buffer| pool.recycle(buffer));
+        assert_eq!(lock(&pool.idle).len(), 3);
         let mut buffer = pool.take();
         assert_eq!(buffer.len(), 10, "a used one");
         buffer.reserve(100);
-        pool.give(buffer);
-        assert_eq!(lock(&pool.kept).len(), 2);
+        pool.recycle(buffer);
+        assert_eq!(lock(&pool.idle).len(), 2);
         assert!(pool.take_empty(50).is_empty());
     }
 }

@@ -14,16 +14,16 @@ pub const POINTS: [&str; 15] = [
     BATCH,
     SEGMENT,
     APPEND,
-    PLACE_SYNC,
-    SETTLED,
-    TABLES_WRITE,
-    TABLES_WRITTEN,
+    SHARD_DIR_SYNC,
+    SHARDS_DURABLE,
+    METADATA_WRITE,
+    METADATA_WRITTEN,
     LOG_SYNC,
-    KEPT,
+    NODE_SYNCED,
     COLLECTED,
     FREE,
     MOVE,
-    DISK_TAKEN,
+    DISK_LIST_APPLIED,
     DISK_EMPTY,
     DISK_CLEARED,
 ];
@@ -34,18 +34,18 @@ pub const SEGMENT: &str = "segment";
 /// A shard is about to be appended.
 pub const APPEND: &str = "append";
 /// A shard directory is about to be synced.
-pub const PLACE_SYNC: &str = "place-sync";
+pub const SHARD_DIR_SYNC: &str = "place-sync";
 /// A commit's shards are as durable as required, but the metadata has not been written yet.
-pub const SETTLED: &str = "settled";
+pub const SHARDS_DURABLE: &str = "settled";
 /// The metadata store is about to be written.
-pub const TABLES_WRITE: &str = "tables-write";
+pub const METADATA_WRITE: &str = "tables-write";
 /// The metadata store has been written. An error here simulates a write whose outcome is unknown to the
 /// caller.
-pub const TABLES_WRITTEN: &str = "tables-written";
+pub const METADATA_WRITTEN: &str = "tables-written";
 /// The metadata store's write-ahead log is about to be synced.
 pub const LOG_SYNC: &str = "log-sync";
 /// A shard node has synced shards but has not yet responded.
-pub const KEPT: &str = "kept";
+pub const NODE_SYNCED: &str = "kept";
 /// Dead stripes have been deleted from the metadata, but their shards have not been freed yet.
 pub const COLLECTED: &str = "collected";
 /// A shard's disk blocks are about to be freed.
@@ -54,7 +54,7 @@ pub const FREE: &str = "free";
 pub const MOVE: &str = "move";
 
 /// A changed disk list has just been applied.
-pub const DISK_TAKEN: &str = "disk-taken";
+pub const DISK_LIST_APPLIED: &str = "disk-taken";
 /// The index no longer references a draining data directory, which has not been cleared yet.
 pub const DISK_EMPTY: &str = "disk-empty";
 /// A drained data directory has been cleared, but is still in the disk list.
@@ -162,7 +162,7 @@ mod on {
             match fault.error {
                 Some(errno) => return Err(errno.into()),
                 None => {
-                    kos_types::log_written();
+                    kos_types::flush_log();
                     std::process::abort()
                 }
             }

@@ -18,21 +18,21 @@ use crate::{fault, lock};
 
 /// Tracks and syncs the writes to a shard directory that are not durable yet.
 #[derive(Debug)]
-pub(crate) struct GroupSync {
+pub(crate) struct ShardDirSync {
     dir: File,
-    state: Mutex<State>,
+    state: Mutex<ShardDirSyncState>,
     round_over: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ShardDirSyncState {
     /// The number of changes so far. A change's sequence number is called its *ticket*.
     changes: u64,
     /// All changes up to this sequence number are durable.
-    stable: u64,
+    durable: u64,
     /// The sequence number of the latest file creation in the directory.
     created: u64,
-    dirty: Dirty,
+    dirty: DirtyFiles,
     /// Whether a thread is currently syncing, which it does without holding the lock.
     running: bool,
     poison: Option<Error>,
@@ -40,12 +40,12 @@ struct State {
 
 /// The files, and possibly the directory, that the next round must sync.
 #[derive(Debug, Default)]
-struct Dirty {
+struct DirtyFiles {
     files: Vec<Arc<File>>,
     dir: bool,
 }
 
-impl GroupSync {
+impl ShardDirSync {
     /// Starts with nothing to sync. `dir` is the open shard directory.
     pub(crate) fn new(dir: File) -> Self {
         Self { dir, state: Mutex::default(), round_over: Condvar::new() }
@@ -57,7 +57,7 @@ impl GroupSync {
     }
 
     /// Records a completed write to `file`, which the next round must sync.
-    pub(crate) fn wrote(&self, file: &Arc<File>) {
+    pub(crate) fn record_write(&self, file: &Arc<File>) {
         let mut state = lock(&self.state);
         state.changes += 1;
         if !state.dirty.files.iter().any(|dirty| Arc::ptr_eq(dirty, file)) {
@@ -66,7 +66,7 @@ impl GroupSync {
     }
 
     /// Records that a file was created, so that the next round syncs the directory too.
-    pub(crate) fn created(&self) {
+    pub(crate) fn record_create(&self) {
         let mut state = lock(&self.state);
         state.changes += 1;
         state.created = state.changes;
@@ -79,7 +79,7 @@ impl GroupSync {
     }
 
     /// Whether so many segment files are dirty that the caller must sync to release their descriptors.
-    pub(crate) fn is_crowded(&self) -> bool {
+    pub(crate) fn has_too_many_dirty(&self) -> bool {
         lock(&self.state).dirty.files.len() > UNSYNCED_SEGMENTS_MAX
     }
 
@@ -100,36 +100,39 @@ impl GroupSync {
             if let Some(error) = &state.poison {
                 return Err(error.clone());
             }
-            if state.stable >= ticket {
+            if state.durable >= ticket {
                 return Ok(());
             }
             state = if state.running {
                 self.round_over.wait(state).expect("nothing panics under this lock")
             } else {
-                self.lead(state)
+                self.run_round(state)
             };
         }
     }
 
     /// Makes the directory entries of all newly created files durable.
     pub(crate) fn sync_dir(&self) -> Result<()> {
-        let (created, stable) = {
+        let (created, durable) = {
             let state = lock(&self.state);
-            (state.created, state.stable)
+            (state.created, state.durable)
         };
-        if created > stable { self.sync() } else { self.check() }
+        if created > durable { self.sync() } else { self.check() }
     }
 
     /// Runs one sync round on behalf of all waiters, and releases the lock during the I/O.
-    fn lead<'a>(&'a self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+    fn run_round<'a>(
+        &'a self,
+        mut state: MutexGuard<'a, ShardDirSyncState>,
+    ) -> MutexGuard<'a, ShardDirSyncState> {
         state.running = true;
         let (ticket, dirty) = (state.changes, mem::take(&mut state.dirty));
         drop(state);
-        let outcome = self.round(&dirty);
+        let outcome = self.sync_dirty(&dirty);
         let mut state = lock(&self.state);
         state.running = false;
         match outcome {
-            Ok(()) => state.stable = ticket,
+            Ok(()) => state.durable = ticket,
             Err(e) => {
                 state.poison = Some(Error::new(
                     Kind::Io,
@@ -141,8 +144,8 @@ impl GroupSync {
         state
     }
 
-    fn round(&self, dirty: &Dirty) -> io::Result<()> {
-        fault::at(fault::PLACE_SYNC)?;
+    fn sync_dirty(&self, dirty: &DirtyFiles) -> io::Result<()> {
+        fault::at(fault::SHARD_DIR_SYNC)?;
         if fault::fsync_is_out() {
             return Ok(());
         }
@@ -165,16 +168,16 @@ mod tests {
         Arc::new(File::options().write(true).open("/dev/null").expect("/dev/null"))
     }
 
-    fn flush() -> GroupSync {
-        GroupSync::new(File::open(std::env::temp_dir()).expect("temporary directory"))
+    fn flush() -> ShardDirSync {
+        ShardDirSync::new(File::open(std::env::temp_dir()).expect("temporary directory"))
     }
 
     #[test]
     fn a_failed_round_is_never_repeated() {
         let flush = flush();
-        flush.created();
+        flush.record_create();
         assert_eq!(flush.sync(), Ok(()));
-        flush.wrote(&null());
+        flush.record_write(&null());
         assert_eq!(flush.check(), Ok(()));
         for _ in 0..3 {
             assert_eq!(flush.sync().map_err(|e| e.kind()), Err(Kind::Io));
@@ -183,11 +186,11 @@ mod tests {
     }
 
     #[test]
-    fn nothing_new_needs_no_round() {
+    fn sync_without_new_writes_returns_immediately() {
         let flush = flush();
         let file = Arc::new(tempfile::tempfile().expect("temporary file"));
-        flush.wrote(&file);
-        flush.wrote(&file);
+        flush.record_write(&file);
+        flush.record_write(&file);
         assert_eq!(lock(&flush.state).dirty.files.len(), 1);
         assert_eq!(flush.sync(), Ok(()));
         assert!(lock(&flush.state).dirty.files.is_empty());
@@ -198,7 +201,7 @@ mod tests {
     #[test]
     fn a_round_that_began_before_the_write_does_not_count() {
         let flush = flush();
-        flush.wrote(&Arc::new(tempfile::tempfile().expect("temporary file")));
+        flush.record_write(&Arc::new(tempfile::tempfile().expect("temporary file")));
         lock(&flush.state).running = true;
         std::thread::scope(|scope| {
             let waiting = scope.spawn(|| flush.sync());
@@ -210,13 +213,13 @@ mod tests {
             flush.round_over.notify_all();
             assert_eq!(waiting.join().expect("no panic"), Ok(()));
         });
-        assert_eq!(lock(&flush.state).stable, 1);
+        assert_eq!(lock(&flush.state).durable, 1);
     }
 
     #[test]
     fn waiters_of_a_failed_round_all_fail() {
         let flush = flush();
-        flush.wrote(&null());
+        flush.record_write(&null());
         let failed = std::thread::scope(|scope| {
             let all: Vec<_> = (0..8).map(|_| scope.spawn(|| flush.sync().is_err())).collect();
             all.into_iter().map(|t| t.join().expect("no panic")).filter(|&f| f).count()

@@ -11,33 +11,33 @@
 //! - After a failed sync, a directory accepts no writes until it is reopened.
 //! - A hung disk blocks no caller for longer than the timeouts in `limits`.
 //!
-//! `Store` is the entry point. `place` opens and locks a shard directory, `log` manages its segments,
+//! `Store` is the entry point. `shard_dir` opens and locks a shard directory, `segment_log` manages its segments,
 //! `group_sync` batches its syncs, and `disk_queue` runs its I/O with timeouts.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod buffer_pool;
 pub mod disk_queue;
 pub mod fault;
-mod fds;
+mod fd_cache;
 mod group_sync;
+mod latency;
 mod limits;
 mod location;
-mod log;
-mod place;
 mod segment;
+mod segment_log;
+mod shard_dir;
 mod store;
 #[cfg(test)]
 mod tests;
-mod times;
 
 use std::sync::{Mutex, MutexGuard};
 
 pub use buffer_pool::BufferPool;
+pub use latency::DiskLatency;
 pub use location::Location;
-pub use log::SegmentUsage;
-pub use place::Medium;
-pub use store::{Disk, PlaceStatus, Store, Usage};
-pub use times::DiskTimes;
+pub use segment_log::SegmentUsage;
+pub use shard_dir::Medium;
+pub use store::{Disk, ShardDirStatus, Store, Usage};
 
 /// Locks a mutex. It cannot be poisoned, because no code in this crate panics while holding a lock.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub(crate) use kos_types::limits::PLACES_MAX;
+pub(crate) use kos_types::limits::SHARD_DIRS_MAX;
 use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
 
 /// Maximum size of a segment file. It is large enough that starting a new segment, with its directory fsync,
@@ -18,17 +18,17 @@ pub(crate) const UNSYNCED_SEGMENTS_MAX: usize = 8;
 pub(crate) const WRITE_PARTS_MAX: usize = 1024;
 /// Timeout for a read, after which the disk counts as stalled. It covers the worst case of a busy disk, and
 /// is short because the data can be reconstructed from other shards.
-pub(crate) const READ_LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for an append or a free, which can block while the kernel writes back dirty pages. It is below
 /// Linux's own 30 s timeout for disk commands.
-pub const WRITE_LIMIT: Duration = Duration::from_secs(20);
+pub const DISK_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a sync. A few hundred megabytes may be dirty, which takes a slow disk about ten seconds.
-pub const SYNC_LIMIT: Duration = Duration::from_secs(30);
+pub const DISK_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for listing a shard directory at startup. It allows for a sleeping disk and a large directory.
-pub(crate) const START_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Once a request has been running for this long, even cached reads of that disk go through its I/O threads
 /// instead of the caller's thread.
-pub(crate) const SLOW: Duration = Duration::from_millis(200);
+pub(crate) const SLOW_THRESHOLD: Duration = Duration::from_millis(200);
 /// Reader threads per shard directory, about as many concurrent reads as one disk handles well.
 pub(crate) const READERS: usize = 4;
 /// Threads per shard directory for appends and frees. Two are enough, because appends only copy into the page
@@ -39,7 +39,7 @@ pub(crate) const WRITERS: usize = 2;
 pub(crate) const SYNCERS: usize = 2;
 /// Maximum number of requests in one disk queue. It exceeds the number of daemon threads that submit
 /// requests.
-pub(crate) const QUESTIONS_MAX: usize = 256;
+pub(crate) const QUEUE_DEPTH_MAX: usize = 256;
 /// The number and maximum size of pooled I/O buffers. A buffer fits one shard of a full 4+2 stripe; only rare
 /// geometries have larger shards.
 pub(crate) const BUFFERS: usize = 16;
@@ -48,4 +48,4 @@ pub(crate) const BUFFER_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 const _: () = assert!(SEGMENT_BYTES.is_multiple_of(BLOCK_BYTES as u64));
 // A segment must fit the largest shard, which is a whole stripe plus a header and a checksum table.
 const _: () = assert!(SEGMENT_BYTES > 2 * STRIPE_BYTES_MAX as u64);
-const _: () = assert!(READ_FDS_MAX / PLACES_MAX >= 1);
+const _: () = assert!(READ_FDS_MAX / SHARD_DIRS_MAX >= 1);

@@ -40,11 +40,11 @@ impl Location {
         }
         let number = u64::from_le_bytes;
         let location = Self { segment: number(segment), offset: number(offset), len: number(len) };
-        if location.is_possible() { Ok(location) } else { Err(bad("range")) }
+        if location.is_valid() { Ok(location) } else { Err(bad("range")) }
     }
 
     /// Whether an append could have returned this location: it is non-empty, block-aligned and in range.
-    pub(crate) fn is_possible(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let block = BLOCK_BYTES as u64;
         // The largest segment number is invalid, so that every segment has a successor.
         self.segment < u64::MAX
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_append_returned_is_refused() {
+    fn invalid_location_is_rejected() {
         let refused = |bytes: &[u8]| Location::from_bytes(bytes).expect_err("refused").kind();
         let good = Location { segment: 1, offset: 4096, len: 8192 };
         for len in [0, 8, 23, 25, 32] {

@@ -6,25 +6,25 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
-use kos_types::{Error, Kind, Result, patience};
+use kos_types::{Error, Kind, Result, scaled_timeout};
 use rustix::fs::fstatvfs;
 
 use crate::Location;
 use crate::buffer_pool::BufferPool;
 use crate::disk_queue::DiskQueues;
+use crate::latency::DiskLatency;
 use crate::limits::{
-    BUFFER_BYTES_MAX, BUFFERS, PLACES_MAX, READ_FDS_MAX, READ_LIMIT, SEGMENT_BYTES, START_LIMIT, SYNC_LIMIT,
-    WRITE_LIMIT,
+    BUFFER_BYTES_MAX, BUFFERS, DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT, OPEN_TIMEOUT, READ_FDS_MAX,
+    READ_TIMEOUT, SEGMENT_BYTES, SHARD_DIRS_MAX,
 };
-use crate::log::{Log, SegmentUsage};
-use crate::place::{Medium, Opening, Place};
-use crate::times::DiskTimes;
+use crate::segment_log::{SegmentLog, SegmentUsage};
+use crate::shard_dir::{Medium, OpeningShardDir, ShardDir};
 
 /// Stores shards in a set of numbered shard directories. All methods are safe to call concurrently.
 #[derive(Debug)]
 pub struct Store {
     /// The shard directories, by number.
-    places: RwLock<BTreeMap<usize, Arc<Place>>>,
+    shard_dirs: RwLock<BTreeMap<usize, Arc<ShardDir>>>,
     medium: Medium,
     segment_bytes: u64,
     /// Reusable buffers for passing shard data to and from the I/O threads.
@@ -46,7 +46,7 @@ impl Usage {
     pub fn of(disks: &[Disk]) -> Self {
         disks.iter().fold(Self::default(), |all, disk| Self {
             bytes_total: all.bytes_total.saturating_add(disk.usage.bytes_total),
-            bytes_free: all.bytes_free.saturating_add(if disk.takes_appends {
+            bytes_free: all.bytes_free.saturating_add(if disk.accepts_appends {
                 disk.usage.bytes_free
             } else {
                 0
@@ -61,25 +61,25 @@ pub struct Disk {
     /// The filesystem's device number.
     pub device: u64,
     /// The numbers of the shard directories on this disk, excluding those that could not be opened.
-    pub places: Vec<usize>,
+    pub shard_dirs: Vec<usize>,
     /// Whether any shard directory on this disk accepts appends.
-    pub takes_appends: bool,
+    pub accepts_appends: bool,
     /// The disk's space, regardless of whether it accepts appends.
     pub usage: Usage,
 }
 
 /// The health of one shard directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PlaceStatus {
+pub struct ShardDirStatus {
     /// The shard directory's path.
     pub dir: PathBuf,
     /// The reason why the directory accepts no appends: it could not be opened, a sync has failed, or its
     /// disk is stalled.
     pub failed: Option<Error>,
     /// When the disk stalled, if requests to it have timed out and are still outstanding.
-    pub silent_since: Option<Instant>,
+    pub stalled_since: Option<Instant>,
     /// The number of times that the disk has stalled.
-    pub silences: u64,
+    pub stall_count: u64,
 }
 
 impl Store {
@@ -133,10 +133,10 @@ impl Store {
         medium: Medium,
         segment_bytes: u64,
     ) -> Result<Self> {
-        if dirs.is_empty() || dirs.len() > PLACES_MAX {
+        if dirs.is_empty() || dirs.len() > SHARD_DIRS_MAX {
             return Err(Error::new(
                 Kind::Invalid,
-                format!("{} shard directories were given; expected 1 to {PLACES_MAX}", dirs.len()),
+                format!("{} shard directories were given; expected 1 to {SHARD_DIRS_MAX}", dirs.len()),
             ));
         }
         // Check for duplicates first. The directories are locked in parallel below, so either number could
@@ -147,27 +147,27 @@ impl Store {
         }
         let mut claims: BTreeMap<usize, BTreeMap<u64, Vec<(u64, u64)>>> =
             dirs.iter().map(|&(number, _)| (number, BTreeMap::new())).collect();
-        for (place, location) in live {
-            let Some(claim) = claims.get_mut(&place) else {
+        for (shard_dir, location) in live {
+            let Some(claim) = claims.get_mut(&shard_dir) else {
                 let why = "holds shards but is not listed; give the same data directories as before";
-                return Err(Error::new(Kind::Invalid, format!("shard directory {place} {why}")));
+                return Err(Error::new(Kind::Invalid, format!("shard directory {shard_dir} {why}")));
             };
             claim.entry(location.segment).or_default().push((location.offset, location.len));
         }
         let fds_max = READ_FDS_MAX / dirs.len();
         // Open all directories in parallel with one deadline, so that the timeouts of hung disks do not add
         // up.
-        let until = Instant::now() + patience(START_LIMIT);
+        let until = Instant::now() + scaled_timeout(OPEN_TIMEOUT);
         let begin = |(number, dir): &(usize, PathBuf)| {
             let live = claims.remove(number).unwrap_or_default();
-            (*number, Opening::begin(dir, *number, !live.is_empty(), medium), live)
+            (*number, OpeningShardDir::begin(dir, *number, !live.is_empty(), medium), live)
         };
         let begun: Vec<_> = dirs.iter().map(begin).collect();
-        let open = |(number, begun, live): (usize, Opening, _)| {
+        let open = |(number, begun, live): (usize, OpeningShardDir, _)| {
             Ok((number, Arc::new(begun.open(until, live, (segment_bytes, fds_max))?)))
         };
-        let places = RwLock::new(begun.into_iter().map(open).collect::<Result<_>>()?);
-        Ok(Self { places, medium, segment_bytes, buffers: BufferPool::new(BUFFERS, BUFFER_BYTES_MAX) })
+        let shard_dirs = RwLock::new(begun.into_iter().map(open).collect::<Result<_>>()?);
+        Ok(Self { shard_dirs, medium, segment_bytes, buffers: BufferPool::new(BUFFERS, BUFFER_BYTES_MAX) })
     }
 
     /// Adds a shard directory that the index does not reference. Any segments in it are deleted.
@@ -175,46 +175,47 @@ impl Store {
     /// # Errors
     /// `Invalid` if `number` is in use or above 31; otherwise as [`Self::open_numbered`].
     pub fn add(&self, number: usize, dir: &Path) -> Result<()> {
-        if number >= PLACES_MAX || self.place(number).is_ok() {
+        if number >= SHARD_DIRS_MAX || self.shard_dir(number).is_ok() {
             return Err(Error::new(
                 Kind::Invalid,
                 format!("{}: shard directory number {number} is out of range or in use", dir.display()),
             ));
         }
-        let begun = Opening::begin(dir, number, false, self.medium);
-        let share = (self.segment_bytes, READ_FDS_MAX / PLACES_MAX);
-        let place = begun.open(Instant::now() + patience(START_LIMIT), BTreeMap::new(), share)?;
-        self.places.write().unwrap_or_else(PoisonError::into_inner).insert(number, Arc::new(place));
+        let begun = OpeningShardDir::begin(dir, number, false, self.medium);
+        let share = (self.segment_bytes, READ_FDS_MAX / SHARD_DIRS_MAX);
+        let shard_dir = begun.open(Instant::now() + scaled_timeout(OPEN_TIMEOUT), BTreeMap::new(), share)?;
+        self.shard_dirs.write().unwrap_or_else(PoisonError::into_inner).insert(number, Arc::new(shard_dir));
         Ok(())
     }
 
     /// Closes a shard directory that the caller's index no longer references. Returns false, and does
     /// nothing, while another thread is using it or it holds appends that the index may yet reference.
     pub fn remove(&self, number: usize) -> bool {
-        let mut places = self.places.write().unwrap_or_else(PoisonError::into_inner);
-        let is_idle = |place: &Arc<Place>| {
-            let is_free = match &place.log {
+        let mut shard_dirs = self.shard_dirs.write().unwrap_or_else(PoisonError::into_inner);
+        let is_idle = |shard_dir: &Arc<ShardDir>| {
+            let is_free = match &shard_dir.log {
                 Ok(log) if log.check().is_ok() => {
-                    place.asked().is_ok() && log.segments().iter().all(|segment| segment.bytes_live == 0)
+                    shard_dir.usable_log().is_ok()
+                        && log.segments().iter().all(|segment| segment.bytes_live == 0)
                 }
                 // A failed directory can always be removed: it takes no new appends, and its data may never
                 // be freed.
                 _ => true,
             };
-            is_free && Arc::strong_count(place) == 1
+            is_free && Arc::strong_count(shard_dir) == 1
         };
-        if !places.get(&number).is_none_or(is_idle) {
+        if !shard_dirs.get(&number).is_none_or(is_idle) {
             return false;
         }
-        let removed = places.remove(&number);
-        drop(places);
+        let removed = shard_dirs.remove(&number);
+        drop(shard_dirs);
         drop(removed);
         true
     }
 
-    fn all(&self) -> Vec<(usize, Arc<Place>)> {
-        let places = self.places.read().unwrap_or_else(PoisonError::into_inner);
-        places.iter().map(|(number, place)| (*number, Arc::clone(place))).collect()
+    fn all(&self) -> Vec<(usize, Arc<ShardDir>)> {
+        let shard_dirs = self.shard_dirs.read().unwrap_or_else(PoisonError::into_inner);
+        shard_dirs.iter().map(|(number, shard_dir)| (*number, Arc::clone(shard_dir))).collect()
     }
 
     /// Appends the concatenation of `parts` to a shard directory. The data is durable after [`Self::sync`].
@@ -222,21 +223,21 @@ impl Store {
     /// # Errors
     /// `Invalid` unless the total length is a positive multiple of 4 KiB; `NoSpace`; `TimedOut` if the disk
     /// is stalled; `Io`, also if the directory has failed.
-    pub fn append(&self, place: usize, parts: &[&[u8]]) -> Result<Location> {
-        let place = self.place(place)?;
-        let log = place.asked()?;
-        let Some(queues) = &place.queues else { return log.append(parts) };
+    pub fn append(&self, shard_dir: usize, parts: &[&[u8]]) -> Result<Location> {
+        let shard_dir = self.shard_dir(shard_dir)?;
+        let log = shard_dir.usable_log()?;
+        let Some(queues) = &shard_dir.queues else { return log.append(parts) };
         let len = parts.iter().map(|part| part.len()).sum();
         let (log, mut bytes) = (Arc::clone(log), self.buffers.take_empty(len));
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
-        let asked = queues.writes.ask(
+        let pending = queues.writes.submit(
             move || (log.append(&[&bytes]), log, bytes),
             // If the append completes after its timeout, nothing will reference it, so free it.
             |(appended, log, _)| drop(appended.map(|location| log.free(location))),
         );
-        let (appended, log, bytes) = asked?.wait_for(WRITE_LIMIT)?;
+        let (appended, log, bytes) = pending?.wait_for(DISK_WRITE_TIMEOUT)?;
         drop(log);
-        self.buffers.give(bytes);
+        self.buffers.recycle(bytes);
         appended
     }
 
@@ -245,32 +246,33 @@ impl Store {
     /// # Errors
     /// `TimedOut` if the disk is stalled. `Io` if the sync fails; all later appends and syncs in the
     /// directory then fail too, because a second fsync would not report the lost data.
-    pub fn sync(&self, place: usize) -> Result<()> {
-        self.sync_all([place]).pop().map_or(Ok(()), |(_, synced)| synced)
+    pub fn sync(&self, shard_dir: usize) -> Result<()> {
+        self.sync_all([shard_dir]).pop().map_or(Ok(()), |(_, synced)| synced)
     }
 
     /// Syncs several shard directories in parallel, and returns one result for each.
-    pub fn sync_all(&self, places: impl IntoIterator<Item = usize>) -> Vec<(usize, Result<()>)> {
-        let until = Instant::now() + patience(SYNC_LIMIT);
-        let ask = |number: usize| {
-            let place = self.place(number)?;
-            let log = place.asked()?;
+    pub fn sync_all(&self, shard_dirs: impl IntoIterator<Item = usize>) -> Vec<(usize, Result<()>)> {
+        let until = Instant::now() + scaled_timeout(DISK_SYNC_TIMEOUT);
+        let submit = |number: usize| {
+            let shard_dir = self.shard_dir(number)?;
+            let log = shard_dir.usable_log()?;
             // Take the ticket now, so that the sync does not wait for appends that complete after this call.
             let ticket = log.ticket();
-            let Some(queues) = &place.queues else { return log.sync_to(ticket).map(|()| None) };
+            let Some(queues) = &shard_dir.queues else { return log.sync_to(ticket).map(|()| None) };
             let log = Arc::clone(log);
-            queues.syncs.ask(move || (log.sync_to(ticket), log), drop).map(Some)
+            queues.syncs.submit(move || (log.sync_to(ticket), log), drop).map(Some)
         };
-        let asked: Vec<_> = places.into_iter().map(|place| (place, ask(place))).collect();
-        let wait = |asked: Result<Option<crate::disk_queue::Asked<_>>>| match asked? {
-            Some(asked) => {
-                let (synced, log): (Result<()>, Arc<Log>) = asked.wait(until)?;
+        let pending: Vec<_> =
+            shard_dirs.into_iter().map(|shard_dir| (shard_dir, submit(shard_dir))).collect();
+        let wait = |pending: Result<Option<crate::disk_queue::PendingIo<_>>>| match pending? {
+            Some(pending) => {
+                let (synced, log): (Result<()>, Arc<SegmentLog>) = pending.wait(until)?;
                 drop(log);
                 synced
             }
             None => Ok(()),
         };
-        asked.into_iter().map(|(place, asked)| (place, wait(asked))).collect()
+        pending.into_iter().map(|(shard_dir, pending)| (shard_dir, wait(pending))).collect()
     }
 
     /// Fills `out` from offset `at` of `location`.
@@ -278,11 +280,11 @@ impl Store {
     /// # Errors
     /// `Invalid` if the range exceeds the location; `TimedOut` if the disk is stalled; `NotFound` or `Io` if
     /// the data is lost.
-    pub fn read(&self, place: usize, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
-        let place = self.place(place)?;
-        let log = place.asked()?;
-        let Some(queues) = &place.queues else { return log.read(location, at, out) };
-        Log::check_range(location, at, out.len())?;
+    pub fn read(&self, shard_dir: usize, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
+        let shard_dir = self.shard_dir(shard_dir)?;
+        let log = shard_dir.usable_log()?;
+        let Some(queues) = &shard_dir.queues else { return log.read(location, at, out) };
+        SegmentLog::check_range(location, at, out.len())?;
         // Read data that is in the page cache on this thread, which avoids the handoff to an I/O thread.
         let done = if queues.is_slow() { 0 } else { log.read_cached(location, at, out) };
         let (rest, at) = (&mut out[done..], at + done as u64);
@@ -292,13 +294,13 @@ impl Store {
         let (log, mut bytes) = (Arc::clone(log), self.buffers.take_filled(rest.len()));
         let (read, log, bytes) = queues
             .reads
-            .ask(move || (log.read(location, at, &mut bytes), log, bytes), drop)?
-            .wait_for(READ_LIMIT)?;
+            .submit(move || (log.read(location, at, &mut bytes), log, bytes), drop)?
+            .wait_for(READ_TIMEOUT)?;
         drop(log);
         if read.is_ok() {
             rest.copy_from_slice(&bytes);
         }
-        self.buffers.give(bytes);
+        self.buffers.recycle(bytes);
         read
     }
 
@@ -308,65 +310,71 @@ impl Store {
     /// # Errors
     /// `Invalid` if the segment has fewer live bytes than the location; `TimedOut`, after which the free may
     /// still complete; `Io`, after which the location is still live.
-    pub fn free(&self, place: usize, location: Location) -> Result<()> {
-        let place = self.place(place)?;
-        let Ok(log) = place.asked() else { return Ok(()) };
-        let Some(queues) = &place.queues else { return log.free(location) };
+    pub fn free(&self, shard_dir: usize, location: Location) -> Result<()> {
+        let shard_dir = self.shard_dir(shard_dir)?;
+        let Ok(log) = shard_dir.usable_log() else { return Ok(()) };
+        let Some(queues) = &shard_dir.queues else { return log.free(location) };
         let log = Arc::clone(log);
         let (freed, log) =
-            queues.writes.ask(move || (log.free(location), log), drop)?.wait_for(WRITE_LIMIT)?;
+            queues.writes.submit(move || (log.free(location), log), drop)?.wait_for(DISK_WRITE_TIMEOUT)?;
         drop(log);
         freed
     }
 
     /// Whether a sync of the shard directory has failed.
     #[must_use]
-    pub fn poisoned(&self, place: usize) -> bool {
-        self.log(place).is_ok_and(|log| log.check().is_err())
+    pub fn poisoned(&self, shard_dir: usize) -> bool {
+        self.log(shard_dir).is_ok_and(|log| log.check().is_err())
     }
 
     /// Whether the shard directory accepts appends.
     #[must_use]
-    pub fn works(&self, place: usize) -> bool {
-        self.place(place).is_ok_and(|place| place.failed().is_none())
+    pub fn is_writable(&self, shard_dir: usize) -> bool {
+        self.shard_dir(shard_dir).is_ok_and(|shard_dir| shard_dir.failed().is_none())
     }
 
     /// Returns the numbers of the shard directories that accept appends.
     #[must_use]
-    pub fn working(&self) -> Vec<usize> {
-        let places = self.places.read().unwrap_or_else(PoisonError::into_inner);
-        places.iter().filter(|(_, place)| place.failed().is_none()).map(|(number, _)| *number).collect()
+    pub fn writable_dirs(&self) -> Vec<usize> {
+        let shard_dirs = self.shard_dirs.read().unwrap_or_else(PoisonError::into_inner);
+        shard_dirs
+            .iter()
+            .filter(|(_, shard_dir)| shard_dir.failed().is_none())
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     /// Whether the directory is usable, and the segment of `location` exists and is long enough. The data
     /// itself is not verified.
     #[must_use]
-    pub fn holds(&self, place: usize, location: Location) -> bool {
-        self.place(place).is_ok_and(|place| place.asked().is_ok_and(|log| log.holds(location)))
+    pub fn holds(&self, shard_dir: usize, location: Location) -> bool {
+        self.shard_dir(shard_dir)
+            .is_ok_and(|shard_dir| shard_dir.usable_log().is_ok_and(|log| log.holds(location)))
     }
 
     /// Whether `location` is definitely lost: its directory is usable, but its segment is missing or too
     /// short.
     #[must_use]
-    pub fn has_lost(&self, place: usize, location: Location) -> bool {
-        self.place(place).is_ok_and(|place| place.asked().is_ok_and(|log| !log.holds(location)))
+    pub fn has_lost(&self, shard_dir: usize, location: Location) -> bool {
+        self.shard_dir(shard_dir)
+            .is_ok_and(|shard_dir| shard_dir.usable_log().is_ok_and(|log| !log.holds(location)))
     }
 
     /// Returns the health of each shard directory, ordered by number.
     #[must_use]
-    pub fn places(&self) -> Vec<PlaceStatus> {
-        self.numbered().into_iter().map(|(_, status)| status).collect()
+    pub fn shard_dirs(&self) -> Vec<ShardDirStatus> {
+        self.numbered_statuses().into_iter().map(|(_, status)| status).collect()
     }
 
     /// Returns the number and the health of each shard directory.
     #[must_use]
-    pub fn numbered(&self) -> Vec<(usize, PlaceStatus)> {
-        let status = |(number, place): (usize, Arc<Place>)| {
-            let status = PlaceStatus {
-                dir: place.dir.clone(),
-                failed: place.failed(),
-                silent_since: place.queues.as_ref().and_then(DiskQueues::silent_since),
-                silences: place.queues.as_ref().map_or(0, DiskQueues::silences),
+    pub fn numbered_statuses(&self) -> Vec<(usize, ShardDirStatus)> {
+        let status = |(number, shard_dir): (usize, Arc<ShardDir>)| {
+            let status = ShardDirStatus {
+                dir: shard_dir.dir.clone(),
+                failed: shard_dir.failed(),
+                stalled_since: shard_dir.queues.as_ref().and_then(DiskQueues::stalled_since),
+                stall_count: shard_dir.queues.as_ref().map_or(0, DiskQueues::stall_count),
             };
             (number, status)
         };
@@ -376,10 +384,10 @@ impl Store {
     /// Returns the latency statistics of a shard directory's reads, writes and syncs. Reads served directly
     /// from the page cache are not included.
     #[must_use]
-    pub fn times(&self, place: usize) -> [DiskTimes; 3] {
-        self.place(place)
+    pub fn times(&self, shard_dir: usize) -> [DiskLatency; 3] {
+        self.shard_dir(shard_dir)
             .ok()
-            .and_then(|place| place.queues.as_ref().map(DiskQueues::times))
+            .and_then(|shard_dir| shard_dir.queues.as_ref().map(DiskQueues::times))
             .unwrap_or_default()
     }
 
@@ -387,8 +395,8 @@ impl Store {
     ///
     /// # Errors
     /// `Io` if the directory could not be opened.
-    pub fn segments(&self, place: usize) -> Result<Vec<SegmentUsage>> {
-        Ok(self.log(place)?.segments())
+    pub fn segments(&self, shard_dir: usize) -> Result<Vec<SegmentUsage>> {
+        Ok(self.log(shard_dir)?.segments())
     }
 
     /// Returns the space on all disks. A disk whose directories are all poisoned or stalled contributes no
@@ -408,13 +416,13 @@ impl Store {
     /// `Io` if no shard directory can be queried.
     pub fn disks(&self) -> Result<Vec<Disk>> {
         let mut disks = BTreeMap::<u64, Disk>::new();
-        let places = self.all();
-        let is_silent = |(_, place): &(usize, Arc<Place>)| {
-            place.asked().err().is_some_and(|e| e.kind() == Kind::TimedOut)
+        let shard_dirs = self.all();
+        let is_stalled = |(_, shard_dir): &(usize, Arc<ShardDir>)| {
+            shard_dir.usable_log().err().is_some_and(|e| e.kind() == Kind::TimedOut)
         };
-        let all_silent = places.iter().all(is_silent);
-        for (number, place) in places {
-            let Ok(log) = &place.log else { continue };
+        let all_stalled = shard_dirs.iter().all(is_stalled);
+        for (number, shard_dir) in shard_dirs {
+            let Ok(log) = &shard_dir.log else { continue };
             let disk = match disks.entry(log.device) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => {
@@ -426,8 +434,8 @@ impl Store {
                     new.insert(Disk { device: log.device, usage, ..Disk::default() })
                 }
             };
-            disk.places.push(number);
-            disk.takes_appends |= all_silent || place.failed().is_none();
+            disk.shard_dirs.push(number);
+            disk.accepts_appends |= all_stalled || shard_dir.failed().is_none();
         }
         if disks.is_empty() {
             return Err(Error::new(Kind::Io, "cannot measure disk usage: no shard directory works"));
@@ -436,13 +444,13 @@ impl Store {
     }
 
     /// Returns the segments of a shard directory, or the error that prevented opening it.
-    pub(crate) fn log(&self, place: usize) -> Result<Arc<Log>> {
-        self.place(place)?.log.clone()
+    pub(crate) fn log(&self, shard_dir: usize) -> Result<Arc<SegmentLog>> {
+        self.shard_dir(shard_dir)?.log.clone()
     }
 
-    fn place(&self, place: usize) -> Result<Arc<Place>> {
-        let places = self.places.read().unwrap_or_else(PoisonError::into_inner);
-        let found = places.get(&place).cloned();
-        found.ok_or_else(|| Error::new(Kind::Invalid, format!("shard directory {place} does not exist")))
+    fn shard_dir(&self, shard_dir: usize) -> Result<Arc<ShardDir>> {
+        let shard_dirs = self.shard_dirs.read().unwrap_or_else(PoisonError::into_inner);
+        let found = shard_dirs.get(&shard_dir).cloned();
+        found.ok_or_else(|| Error::new(Kind::Invalid, format!("shard directory {shard_dir} does not exist")))
     }
 }

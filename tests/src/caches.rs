@@ -11,14 +11,14 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice
 /// Pins a file's inode in the kernel's cache until the returned descriptor is closed, even if another test
 /// drops the caches. Uses `O_PATH`, so the filesystem sees no open.
 #[must_use]
-pub fn pinned(path: &Path) -> OwnedFd {
+pub fn pin_inode(path: &Path) -> OwnedFd {
     open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).expect("O_PATH")
 }
 
 /// Pins a file's pages by splicing them into pipes. Until the pipes are closed, the kernel cannot reclaim the
 /// pages, but the mount can still invalidate them.
 #[must_use]
-pub fn pinned_pages(path: &Path) -> Vec<OwnedFd> {
+pub fn pin_pages(path: &Path) -> Vec<OwnedFd> {
     const PIPE_BYTES: usize = 1 << 20;
     let file = File::open(path).expect("open");
     let fill = || {
@@ -31,6 +31,6 @@ pub fn pinned_pages(path: &Path) -> Vec<OwnedFd> {
 }
 
 /// Makes the kernel drop unused dentries and inodes. Evicting a FUSE inode also drops its cached pages.
-pub fn forget_unused() {
+pub fn drop_unused_inodes() {
     fs::write("/proc/sys/vm/drop_caches", "2").expect("drop caches");
 }

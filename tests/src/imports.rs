@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const CRATES: [&str; 3] = ["fabricd/src", "fabricd/core/src", "fuse/src"];
 
 /// Layering rules: (source directory, path prefix of a layer, path prefixes that the layer must not import).
-const MUST_NOT_KNOW: [(&str, &str, &[&str]); 7] = [
+const FORBIDDEN_IMPORTS: [(&str, &str, &[&str]); 7] = [
     ("fabricd/src", "storage/", &["committer", "maintenance/", "node/", "sessions/", "jobs/"]),
     ("fabricd/src", "metadata/", &["storage/", "committer", "maintenance/", "node/", "sessions/", "jobs/"]),
     (
@@ -19,12 +19,12 @@ const MUST_NOT_KNOW: [(&str, &str, &[&str]); 7] = [
     ),
     ("fabricd/src", "maintenance/", &["node/", "sessions/", "jobs/"]),
     ("fabricd/src", "jobs/", &["node/", "sessions/", "maintenance/"]),
-    ("fabricd/src", "figures/", &["node/", "sessions/", "maintenance/"]),
+    ("fabricd/src", "metrics/", &["node/", "sessions/", "maintenance/"]),
     ("fabricd/src", "node/", &["sessions/"]),
 ];
 
 /// Maximum number of files in an import cycle. Small cycles among related files are tolerated.
-const CIRCLE_MAX: usize = 7;
+const CYCLE_FILES_MAX: usize = 7;
 
 type Module = Vec<String>;
 
@@ -85,11 +85,11 @@ fn paths<'a>(text: &'a str, above: &Module, out: &mut Vec<Module>) -> &'a str {
 }
 
 /// Returns the crate-internal paths in a file's non-test code, as `[used, re-exported]`.
-fn named(module: &Module, text: &str, all: &BTreeMap<Module, PathBuf>) -> [Vec<Module>; 2] {
+fn referenced_paths(module: &Module, text: &str, all: &BTreeMap<Module, PathBuf>) -> [Vec<Module>; 2] {
     let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or(text);
     let code = code.lines().map(|line| line.split("//").next().unwrap_or(line));
     let code: String = code.flat_map(|line| [line, "\n"]).collect();
-    let (mut used, mut passed_on) = (Vec::new(), Vec::new());
+    let (mut used, mut reexported) = (Vec::new(), Vec::new());
     for (at, _) in code.match_indices("::") {
         let is_part = |c: char| c.is_alphanumeric() || c == '_';
         let begins = code[..at].rfind(|c| !is_part(c)).map_or(0, |before| before + 1);
@@ -97,11 +97,11 @@ fn named(module: &Module, text: &str, all: &BTreeMap<Module, PathBuf>) -> [Vec<M
         let is_child = || all.contains_key(&[&module[..], &[first.to_owned()]].concat());
         if !code[..begins].ends_with("::") && (matches!(first, "crate" | "super" | "self") || is_child()) {
             let statement = code[..begins].rsplit([';', '}']).next().unwrap_or("").trim_start();
-            let is_passed_on = statement.starts_with("pub") && statement.trim_end().ends_with("use");
-            paths(&code[begins..], module, if is_passed_on { &mut passed_on } else { &mut used });
+            let is_reexport = statement.starts_with("pub") && statement.trim_end().ends_with("use");
+            paths(&code[begins..], module, if is_reexport { &mut reexported } else { &mut used });
         }
     }
-    [used, passed_on]
+    [used, reexported]
 }
 
 /// Builds the import graph of the files under `root`. Importing a re-exported item counts as importing the
@@ -111,15 +111,15 @@ fn graph(root: &Path) -> BTreeMap<String, BTreeSet<String>> {
     modules(root, &Module::new(), &mut all);
     all.retain(|module, _| !module.iter().any(|name| name == "tests"));
     let read = |(module, path): (&Module, &PathBuf)| {
-        (module.clone(), named(module, &fs::read_to_string(path).expect("a source"), &all))
+        (module.clone(), referenced_paths(module, &fs::read_to_string(path).expect("a source"), &all))
     };
     let named: BTreeMap<_, _> = all.iter().map(read).collect();
     let module_of = |path: &Module| (0..=path.len()).rev().find(|&len| all.contains_key(&path[..len]));
-    let maker = |mut path: Module| {
+    let definer = |mut path: Module| {
         loop {
             let len = module_of(&path)?;
-            let [_, passed_on] = &named[&path[..len]];
-            match path.get(len).and_then(|item| passed_on.iter().find(|other| other.last() == Some(item))) {
+            let [_, reexported] = &named[&path[..len]];
+            match path.get(len).and_then(|item| reexported.iter().find(|other| other.last() == Some(item))) {
                 Some(other) if *other != path => path = other.clone(),
                 _ => return Some(path[..len].to_vec()),
             }
@@ -130,14 +130,14 @@ fn graph(root: &Path) -> BTreeMap<String, BTreeSet<String>> {
         path.with_extension("").to_string_lossy().into_owned()
     };
     let of = |(module, [used, _]): (&Module, &[Vec<Module>; 2])| {
-        let makers = used.iter().cloned().filter_map(maker).filter(|maker| maker != module);
-        (file(module), makers.map(|maker| file(&maker)).collect())
+        let definers = used.iter().cloned().filter_map(definer).filter(|definer| definer != module);
+        (file(module), definers.map(|definer| file(&definer)).collect())
     };
     named.iter().map(of).collect()
 }
 
 /// Returns all files that `from` imports, directly or transitively.
-fn reach<'a>(graph: &'a BTreeMap<String, BTreeSet<String>>, from: &'a str) -> BTreeSet<&'a str> {
+fn transitive_imports<'a>(graph: &'a BTreeMap<String, BTreeSet<String>>, from: &'a str) -> BTreeSet<&'a str> {
     let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
     while let Some(file) = next.pop() {
         next.extend(graph[file].iter().map(String::as_str).filter(|file| seen.insert(*file)));
@@ -146,14 +146,14 @@ fn reach<'a>(graph: &'a BTreeMap<String, BTreeSet<String>>, from: &'a str) -> BT
 }
 
 #[test]
-fn rooms_know_only_what_is_below_them() {
-    for (root, room, unknown) in MUST_NOT_KNOW {
+fn layers_import_only_lower_layers() {
+    for (root, layer, forbidden) in FORBIDDEN_IMPORTS {
         let graph = graph(&crate::repository().join(root));
-        let own: Vec<_> = graph.iter().filter(|(file, _)| file.starts_with(room)).collect();
-        assert!(!own.is_empty(), "{root}/{room} matches no file");
+        let own: Vec<_> = graph.iter().filter(|(file, _)| file.starts_with(layer)).collect();
+        assert!(!own.is_empty(), "{root}/{layer} matches no file");
         for (file, imported) in own {
             for other in imported {
-                let is_allowed = !unknown.iter().any(|unknown| other.starts_with(unknown));
+                let is_allowed = !forbidden.iter().any(|forbidden| other.starts_with(forbidden));
                 assert!(is_allowed, "{root}/{file}.rs imports {other}.rs");
             }
         }
@@ -161,14 +161,15 @@ fn rooms_know_only_what_is_below_them() {
 }
 
 #[test]
-fn circles_are_few_files_that_belong_together() {
+fn import_cycles_are_small() {
     for root in CRATES {
         let graph = graph(&crate::repository().join(root));
         assert!(graph.values().map(BTreeSet::len).sum::<usize>() > graph.len(), "{root}: imports are found");
-        let reached: BTreeMap<_, _> = graph.keys().map(|file| (file.as_str(), reach(&graph, file))).collect();
+        let reached: BTreeMap<_, _> =
+            graph.keys().map(|file| (file.as_str(), transitive_imports(&graph, file))).collect();
         for (&file, others) in &reached {
-            let circle: Vec<_> = others.iter().filter(|&&other| reached[other].contains(file)).collect();
-            assert!(circle.len() <= CIRCLE_MAX, "{root}: these import each other: {circle:?}");
+            let cycle: Vec<_> = others.iter().filter(|&&other| reached[other].contains(file)).collect();
+            assert!(cycle.len() <= CYCLE_FILES_MAX, "{root}: these import each other: {cycle:?}");
         }
     }
 }

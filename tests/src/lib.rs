@@ -4,20 +4,20 @@
 //! directory and is killed and unmounted on drop, so tests can run in parallel. Tests poll for conditions
 //! with `wait_for`, and take random data from `Rng`, whose seed `KOS_SEED` can reproduce.
 //!
-//! - `second` adds further mounts of a daemon, and `proxy` injects network faults between the two.
+//! - `second_mount` adds further mounts of a daemon, and `proxy` injects network faults between the two.
 //! - `power` simulates a disk that loses power, fails or hangs.
-//! - `history` checks linearizability.
-//! - `caches`, `seal` and `unnamed` have helpers for kernel caches, sealed files and `O_TMPFILE`.
+//! - `linearizability` checks linearizability.
+//! - `caches`, `seal` and `tmpfile` have helpers for kernel caches, sealed files and `O_TMPFILE`.
 
 pub mod caches;
-pub mod history;
 #[cfg(test)]
 mod imports;
+pub mod linearizability;
 pub mod power;
 pub mod proxy;
 pub mod seal;
-pub mod second;
-pub mod unnamed;
+pub mod second_mount;
+pub mod tmpfile;
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -28,7 +28,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use kos_rpc::{Authority, Cluster};
+use kos_rpc::{CertificateAuthority, MemberList};
 use kos_types::NodeId;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
@@ -47,7 +47,7 @@ pub struct Daemon {
     /// Number of agent processes to start for running jobs.
     agents: u32,
     /// Additional data directories, each passed to the daemon with `--state`.
-    pub further: Vec<PathBuf>,
+    pub extra_data_dirs: Vec<PathBuf>,
     /// The daemon's binary.
     pub program: PathBuf,
     /// Extra environment variables for the daemon.
@@ -63,7 +63,7 @@ pub fn repository() -> PathBuf {
 }
 
 /// Writes and syncs the marker file that identifies a kosfs data directory, as `kos up` does.
-pub fn mark_state(state: &Path) {
+pub fn mark_data_dir(state: &Path) {
     let marker = File::create(state.join("kosfs-state"));
     let marked = marker.and_then(|mut file| {
         file.write_all(b"kosfs state, format 1\n")?;
@@ -136,7 +136,7 @@ impl Daemon {
     #[must_use]
     pub fn supervised(ram_bytes: u64) -> Self {
         let mut daemon = Self::unstarted(ram_bytes);
-        daemon.be_supervised();
+        daemon.enable_supervisor();
         daemon.spawn();
         daemon
     }
@@ -145,7 +145,7 @@ impl Daemon {
     #[must_use]
     pub fn with_agents(agents: u32) -> Self {
         let mut daemon = Self::unstarted(0);
-        daemon.be_supervised();
+        daemon.enable_supervisor();
         daemon.agents = agents;
         daemon.spawn();
         wait_for("the agents", || daemon.agents().iter().all(|agent| agent.pid().is_some()));
@@ -161,7 +161,7 @@ impl Daemon {
     }
 
     /// Makes the daemon run under a supervisor from its next start.
-    pub const fn be_supervised(&mut self) {
+    pub const fn enable_supervisor(&mut self) {
         self.supervised = true;
     }
 
@@ -177,12 +177,12 @@ impl Daemon {
     /// Returns the PID of the supervisor's live child, which may not be serving the mount yet.
     #[must_use]
     pub fn child_pid(&self) -> Option<u32> {
-        let above = self.pid().to_string();
+        let parent = self.pid().to_string();
         let is_child = |pid: &u32| {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             // In /proc/PID/stat, the command name is followed by the process state and the parent's PID.
             let mut words = stat.rsplit(") ").next().unwrap_or_default().split(' ');
-            words.next().is_some_and(|state| state != "Z") && words.next() == Some(above.as_str())
+            words.next().is_some_and(|state| state != "Z") && words.next() == Some(parent.as_str())
         };
         let names =
             fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
@@ -192,16 +192,16 @@ impl Daemon {
     /// Kills a supervised daemon with SIGKILL, and waits until its replacement serves the mount.
     pub fn crash(&self) {
         let killed = self.serving_pid().expect("a daemon");
-        send(killed, rustix::process::Signal::KILL);
-        self.await_next(killed);
+        send_signal(killed, rustix::process::Signal::KILL);
+        self.await_replacement(killed);
     }
 
     /// Asks the supervisor to replace the running daemon, and waits until the new daemon has taken over the
     /// mount.
     pub fn upgrade(&self) {
         let before = self.serving_pid().expect("a daemon");
-        send(self.pid(), rustix::process::Signal::HUP);
-        self.await_next(before);
+        send_signal(self.pid(), rustix::process::Signal::HUP);
+        self.await_replacement(before);
     }
 
     /// Like `upgrade`, but the new daemon runs the binary `program`.
@@ -210,7 +210,7 @@ impl Daemon {
         self.upgrade();
     }
 
-    fn await_next(&self, before: u32) {
+    fn await_replacement(&self, before: u32) {
         wait_for("the next daemon", || self.serving_pid().is_some_and(|pid| pid != before));
     }
 
@@ -257,33 +257,33 @@ impl Daemon {
             ram_bytes,
             supervised: false,
             agents: 0,
-            further: Vec::new(),
+            extra_data_dirs: Vec::new(),
             program,
             env: Vec::new(),
         };
         // `KOS_REMOTE` runs the same tests over TCP, because remote mounts must give the same guarantees as
         // local ones.
         if std::env::var_os("KOS_REMOTE").is_some() {
-            daemon.let_machines_in();
+            daemon.enable_network_mounts();
         }
         daemon
     }
 
     /// Makes the daemon accept network mounts from its next start. The mounts authenticate with the daemon's
     /// own certificate.
-    pub fn let_machines_in(&self) {
+    pub fn enable_network_mounts(&self) {
         let state = self.state();
-        let authority = Authority::of(&state).expect("an authority");
-        authority.admit(NodeId::FIRST, &state).expect("a certificate");
+        let authority = CertificateAuthority::open_or_create(&state).expect("an authority");
+        authority.issue_credentials(NodeId::FIRST, &state).expect("a certificate");
         let port = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let cluster = Cluster { listen: port.local_addr().ok(), ..Cluster::default() };
+        let cluster = MemberList { listen: port.local_addr().ok(), ..MemberList::default() };
         cluster.write(&state).expect("writes");
     }
 
     /// Returns the address on which the daemon accepts network mounts, if configured.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
-        Cluster::of(&self.state()).expect("its file").listen
+        MemberList::load(&self.state()).expect("its file").listen
     }
 
     /// Returns the mount point.
@@ -330,13 +330,13 @@ impl Daemon {
     /// features, and the mount being in use elsewhere at shutdown. The latter happens because concurrent
     /// tests create mount namespaces, which start with copies of all mounts.
     #[must_use]
-    pub fn complaints(&self) -> Vec<String> {
+    pub fn fuse_warnings(&self) -> Vec<String> {
         let log = self.log();
-        let is_one = |line: &&str| {
+        let is_warning = |line: &&str| {
             let others = ["this kernel lacks", "is in use elsewhere"];
             line.contains("kos-fuse:") && !others.iter().any(|other| line.contains(other))
         };
-        log.lines().filter(is_one).map(str::to_owned).collect()
+        log.lines().filter(is_warning).map(str::to_owned).collect()
     }
 
     /// Returns the value of the metric `name` from `sys/metrics`.
@@ -364,8 +364,8 @@ impl Daemon {
 
     /// Returns the segment files in the shard directory with the given index.
     #[must_use]
-    pub fn segments_of(&self, place: usize) -> Vec<PathBuf> {
-        let dir = self.state().join("shards").join(place.to_string());
+    pub fn segments_of(&self, shard_dir: usize) -> Vec<PathBuf> {
+        let dir = self.state().join("shards").join(shard_dir.to_string());
         self.segments().into_iter().filter(|segment| segment.starts_with(&dir)).collect()
     }
 
@@ -373,8 +373,8 @@ impl Daemon {
     #[must_use]
     pub fn segments(&self) -> Vec<PathBuf> {
         let mut found = Vec::new();
-        for place in fs::read_dir(self.state().join("shards")).expect("shard directories") {
-            for file in fs::read_dir(place.expect("shard directory").path()).expect("shard directory") {
+        for shard_dir in fs::read_dir(self.state().join("shards")).expect("shard directories") {
+            for file in fs::read_dir(shard_dir.expect("shard directory").path()).expect("shard directory") {
                 let path = file.expect("file").path();
                 if path.extension().is_some_and(|e| e == "kos") {
                     found.push(path);
@@ -415,7 +415,7 @@ impl Daemon {
             .args((self.agents > 0).then(|| format!("--agents={}", self.agents)))
             .arg("--state")
             .arg(self.state())
-            .args(self.further.iter().flat_map(|dir| [Path::new("--state"), dir]))
+            .args(self.extra_data_dirs.iter().flat_map(|dir| [Path::new("--state"), dir]))
             .arg("--mount")
             .arg(self.mount())
             .arg("--tier-ram")
@@ -438,7 +438,7 @@ impl Daemon {
     }
 
     /// Returns true if the daemon is not running, for example because it has exited by itself.
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         self.child.as_mut().is_none_or(|child| child.try_wait().expect("child").is_some())
     }
 
@@ -466,7 +466,7 @@ impl Daemon {
             && let Some(pid) = self.serving_pid()
             && Path::new("/proc").join(pid.to_string()).exists()
         {
-            send(pid, rustix::process::Signal::KILL);
+            send_signal(pid, rustix::process::Signal::KILL);
         }
         Ok(())
     }
@@ -524,17 +524,17 @@ impl Agent {
     }
 
     /// Sends a signal to the agent's process.
-    pub fn send(&self, signal: rustix::process::Signal) {
-        send(self.pid().expect("an agent"), signal);
+    pub fn send_signal(&self, signal: rustix::process::Signal) {
+        send_signal(self.pid().expect("an agent"), signal);
     }
 }
 
 fn terminate(child: &Child) {
-    send(child.id(), rustix::process::Signal::TERM);
+    send_signal(child.id(), rustix::process::Signal::TERM);
 }
 
 /// Send a signal to a process that a test has started.
-pub fn send(pid: u32, signal: rustix::process::Signal) {
+pub fn send_signal(pid: u32, signal: rustix::process::Signal) {
     let pid = rustix::process::Pid::from_raw(pid.cast_signed()).expect("a process");
     rustix::process::kill_process(pid, signal).expect("signal");
 }

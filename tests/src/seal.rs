@@ -15,7 +15,7 @@ pub const SEAL: &str = "user.kos.seal";
 
 /// Starts a daemon if the kernel supports FUSE passthrough (Linux 6.9). Otherwise returns `None`, so that the
 /// test is skipped.
-pub fn in_place(start: impl FnOnce() -> Daemon) -> Option<Daemon> {
+pub fn start_if_passthrough(start: impl FnOnce() -> Daemon) -> Option<Daemon> {
     (!lacks_linux((6, 9))).then(start)
 }
 
@@ -34,7 +34,7 @@ pub fn unseal(path: &Path) -> Result<(), Errno> {
 }
 
 /// Writes and seals a file, then waits until the daemon has cached it. Returns `path`.
-pub fn sealed(daemon: &Daemon, path: PathBuf, data: &[u8]) -> PathBuf {
+pub fn write_sealed(daemon: &Daemon, path: PathBuf, data: &[u8]) -> PathBuf {
     fs::write(&path, data).expect("write");
     let before = daemon.metric("kos_copies_made_total");
     seal(&path);

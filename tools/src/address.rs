@@ -7,9 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddr
 
 /// Returns a free address to listen on. An explicitly requested address is the only candidate. Without one,
 /// tries the default port on `ip` and then any port.
-pub(crate) fn free(said: Option<SocketAddr>, ip: IpAddr) -> Outcome<SocketAddr> {
-    let tried = said.map_or_else(|| vec![PORT, 0], |addr| vec![addr.port()]);
-    let ip = said.map_or(ip, |addr| addr.ip());
+pub(crate) fn find_free(requested: Option<SocketAddr>, ip: IpAddr) -> Outcome<SocketAddr> {
+    let tried = requested.map_or_else(|| vec![PORT, 0], |addr| vec![addr.port()]);
+    let ip = requested.map_or(ip, |addr| addr.ip());
     let mut found =
         tried.into_iter().map(|port| TcpListener::bind((ip, port)).and_then(|own| own.local_addr()));
     found.find_map(Result::ok).ok_or_else(|| {
@@ -20,35 +20,35 @@ pub(crate) fn free(said: Option<SocketAddr>, ip: IpAddr) -> Outcome<SocketAddr> 
 }
 
 /// Returns whether `ip` belongs to this machine, judged by trying to bind to it.
-pub(crate) fn is_here(ip: IpAddr) -> bool {
+pub(crate) fn is_local(ip: IpAddr) -> bool {
     !TcpListener::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
 /// Returns the local address that routes to one of `hosts` (`HOST:PORT,…`), or `None` if there is no route.
-pub(crate) fn towards(hosts: &str) -> Option<IpAddr> {
-    hosts.split(',').filter_map(|host| host.to_socket_addrs().ok()).flatten().find_map(|there| {
+pub(crate) fn source_for(hosts: &str) -> Option<IpAddr> {
+    hosts.split(',').filter_map(|host| host.to_socket_addrs().ok()).flatten().find_map(|remote| {
         let any: IpAddr =
-            if there.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+            if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         // Connecting a UDP socket selects a route without sending a packet.
         let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(there).ok()?;
+        socket.connect(remote).ok()?;
         Some(socket.local_addr().ok()?.ip())
     })
 }
 
 /// Returns the first IPv4 address of this machine that other machines can reach.
-pub(crate) fn own() -> Option<IpAddr> {
+pub(crate) fn external() -> Option<IpAddr> {
     let routes = std::fs::read_to_string("/proc/net/fib_trie").unwrap_or_default();
-    own_addresses(&routes).next().map(IpAddr::V4)
+    external_addresses(&routes).next().map(IpAddr::V4)
 }
 
 /// Extracts this machine's addresses from the text of `/proc/net/fib_trie`, skipping host-only addresses such
 /// as loopback.
-fn own_addresses(routes: &str) -> impl Iterator<Item = Ipv4Addr> {
+fn external_addresses(routes: &str) -> impl Iterator<Item = Ipv4Addr> {
     let lines = routes.lines().zip(routes.lines().skip(1));
     let own = lines.filter(|(_, next)| next.trim_end().ends_with("/32 host LOCAL"));
     let found = own.filter_map(|(line, _)| line.trim_start_matches([' ', '|', '-']).parse::<Ipv4Addr>().ok());
-    found.filter(|&ip| !kos_rpc::is_of_one_machine(ip.into()))
+    found.filter(|&ip| !kos_rpc::is_host_local(ip.into()))
 }
 
 #[cfg(test)]
@@ -56,19 +56,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_routes_name_the_own_addresses() {
+    fn external_addresses_are_parsed_from_routing_table() {
         let routes = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 0.0.0.0\n        /0 universe UNICAST\n\
                       Local:\n     |-- 10.77.0.0\n        /24 link UNICAST\n     |-- 10.77.0.3\n        /32 host LOCAL\n\
                       \x20    |-- 10.77.0.255\n        /32 link BROADCAST\n           |-- 127.0.0.1\n              /32 host LOCAL\n\
                       \x20          |-- 247.1.2.1\n              /32 host LOCAL\n";
-        assert_eq!(own_addresses(routes).collect::<Vec<_>>(), [Ipv4Addr::new(10, 77, 0, 3)]);
-        assert_eq!(own_addresses("").count(), 0);
+        assert_eq!(external_addresses(routes).collect::<Vec<_>>(), [Ipv4Addr::new(10, 77, 0, 3)]);
+        assert_eq!(external_addresses("").count(), 0);
     }
 
     #[test]
-    fn an_address_of_nobody_is_not_here() {
+    fn unassigned_address_is_not_local() {
         let documentation = Ipv4Addr::new(192, 0, 2, 1);
-        assert!(is_here(Ipv4Addr::LOCALHOST.into()) && !is_here(documentation.into()));
-        assert_eq!(towards("127.0.0.1:7660"), Some(Ipv4Addr::LOCALHOST.into()));
+        assert!(is_local(Ipv4Addr::LOCALHOST.into()) && !is_local(documentation.into()));
+        assert_eq!(source_for("127.0.0.1:7660"), Some(Ipv4Addr::LOCALHOST.into()));
     }
 }

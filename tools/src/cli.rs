@@ -196,7 +196,7 @@ pub(crate) enum Command {
     /// Show a live view of the cluster in the terminal
     ///
     /// Press `?` for the list of keys. If the output is not a terminal, the command prints the overview once.
-    Top(jobs::Place),
+    Top(jobs::MountSelector),
     /// Run the CSI driver that provides Kubernetes volumes
     ///
     /// Each volume is a directory on kosfs, and the size of the volume is the quota of that directory.

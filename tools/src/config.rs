@@ -20,9 +20,9 @@ const FILE: &str = "/etc/kosfs.toml";
 const INSTALLED: &str = include_str!("../debian/kosfs.toml");
 /// The options that select a node. Commands that do not start a node read only one of them from the file: the
 /// option that has a built-in default.
-const PLACE: [&str; 2] = ["state", "mount"];
+const NODE_SELECTORS: [&str; 2] = ["state", "mount"];
 /// The commands that start a node, and therefore accept both `--state` and `--mount`.
-const STARTS: [&str; 3] = ["up", "init", "join"];
+const START_COMMANDS: [&str; 3] = ["up", "init", "join"];
 
 /// Keys, which are long options of `kos up`, and their values.
 type Settings = Vec<(String, Vec<String>)>;
@@ -30,24 +30,26 @@ type Settings = Vec<(String, Vec<String>)>;
 /// Parses the command line, taking defaults from the configuration file. On `--help` or a usage error, the
 /// process exits before the file is read.
 pub(crate) fn parse() -> Outcome<Args> {
-    let words = words(std::env::args_os());
+    let words = normalize_args(std::env::args_os());
     let typed = help::command().get_matches_from(&words);
-    let unsaid = typed.subcommand().map_or_else(Vec::new, |(name, matches)| unsaid(name, matches));
+    let unset = typed.subcommand().map_or_else(Vec::new, |(name, matches)| unset_options(name, matches));
     if let Some((name, matches)) = typed.subcommand()
-        && !STARTS.contains(&name)
-        && PLACE.iter().all(|key| is_typed(name, matches, key))
+        && !START_COMMANDS.contains(&name)
+        && NODE_SELECTORS.iter().all(|key| is_on_command_line(name, matches, key))
     {
         let why = "--state and --mount both select a node; give only one of them";
         Args::command().error(ErrorKind::ArgumentConflict, why).exit();
     }
-    let settings = if unsaid.is_empty() { Settings::new() } else { read()? };
+    let settings = if unset.is_empty() { Settings::new() } else { read()? };
     let mut command = Args::command();
     for (key, values) in settings {
-        let Some((name, _)) = typed.subcommand().filter(|_| unsaid.contains(&key)) else { continue };
+        let Some((name, _)) = typed.subcommand().filter(|_| unset.contains(&key)) else { continue };
         // clap needs `'static` default values. Leaking them is harmless, because this runs once per process.
         let values: Vec<&'static str> = values.into_iter().map(|value| &*value.leak()).collect();
         command = command.mut_subcommand(name, |command| {
-            command.mut_args(|arg| if is(&arg, &key) { arg.default_values(values.clone()) } else { arg })
+            command.mut_args(
+                |arg| if has_long_name(&arg, &key) { arg.default_values(values.clone()) } else { arg },
+            )
         });
     }
     Args::from_arg_matches(&command.get_matches_from(words)).map_err(|error| Failure::new(error.to_string()))
@@ -55,9 +57,9 @@ pub(crate) fn parse() -> Outcome<Args> {
 
 /// Normalizes the arguments. The hosts in `kos join a, b TOKEN` are joined into one list. If the program was
 /// invoked under the name of a Slurm command, all arguments are routed to that command.
-fn words(mut typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
+fn normalize_args(mut typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut words: Vec<OsString> = typed.next().into_iter().collect();
-    if let Some(name) = words.first().and_then(|program| slurm::called(program)) {
+    if let Some(name) = words.first().and_then(|program| slurm::command_name(program)) {
         words.extend(["slurm-call", name, "--"].map(OsString::from));
         words.extend(typed);
         return words;
@@ -73,34 +75,35 @@ fn words(mut typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     words
 }
 
-fn is_typed(name: &str, matches: &ArgMatches, key: &str) -> bool {
+fn is_on_command_line(name: &str, matches: &ArgMatches, key: &str) -> bool {
     let command = Args::command();
     let mut args = command.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
     args.any(|arg| {
-        is(arg, key) && matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine)
+        has_long_name(arg, key)
+            && matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine)
     })
 }
 
 /// Returns the options of command `name` that the file may supply and that neither the command line nor the
 /// environment has set.
-fn unsaid(name: &str, matches: &ArgMatches) -> Vec<String> {
+fn unset_options(name: &str, matches: &ArgMatches) -> Vec<String> {
     let command = Args::command();
     let args = command.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
     let open = args.filter(|arg| {
         let source = matches.value_source(arg.get_id().as_str());
         !matches!(source, Some(ValueSource::CommandLine | ValueSource::EnvVariable))
     });
-    let finds = |arg: &Arg| arg.get_long().is_some_and(|key| PLACE.contains(&key));
+    let finds = |arg: &Arg| arg.get_long().is_some_and(|key| NODE_SELECTORS.contains(&key));
     let completes = |arg: &&Arg| match name {
         "up" | "init" => arg.get_action().takes_values(),
-        "join" => finds(arg) || is(arg, "web") || is(arg, "failure-timeout"),
+        "join" => finds(arg) || has_long_name(arg, "web") || has_long_name(arg, "failure-timeout"),
         "units" => finds(arg),
         _ => finds(arg) && !arg.get_default_values().is_empty(),
     };
     open.filter(completes).filter_map(Arg::get_long).map(str::to_owned).collect()
 }
 
-fn is(arg: &Arg, key: &str) -> bool {
+fn has_long_name(arg: &Arg, key: &str) -> bool {
     arg.get_long() == Some(key)
 }
 
@@ -111,7 +114,7 @@ fn read() -> Outcome<Settings> {
         Ok(bytes) => settings(&bytes)
             .map_err(|(line, why)| Failure::new(format!("{}, line {line}: {why}", path.display()))),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && named.is_none() => Ok(Settings::new()),
-        Err(error) => Err(Failure::at("read", path, &error)),
+        Err(error) => Err(Failure::io("read", path, &error)),
     }
 }
 
@@ -122,7 +125,7 @@ fn settings(bytes: &[u8]) -> Result<Settings, (usize, String)> {
     let table = DeTable::parse(&text).map_err(|error| {
         let line = line(error.span().map_or(0, |span| span.start));
         let key = text.lines().nth(line - 1).and_then(|text| text.split('=').next()).unwrap_or_default();
-        (line, format!("{}; write it as {}", error.message().trim_end(), example(&plain_key(key))))
+        (line, format!("{}; write it as {}", error.message().trim_end(), example(&normalize_key(key))))
     })?;
     // Ignore environment variables, so that only the file's values are validated.
     let up = Up::augment_args(Command::new("up").no_binary_name(true)).mut_args(|arg| arg.env(None::<&str>));
@@ -131,7 +134,7 @@ fn settings(bytes: &[u8]) -> Result<Settings, (usize, String)> {
     entries.sort_by_key(|(key, _)| key.span().start);
     for (key, value) in entries {
         let refused = |why| (line(key.span().start), why);
-        let name = plain_key(key.get_ref());
+        let name = normalize_key(key.get_ref());
         let values = values(&up, &name, value.get_ref()).map_err(refused)?;
         if settings.iter().any(|(other, _)| *other == name) {
             return Err(refused(format!("{name} is set twice; remove one of the two lines")));
@@ -142,7 +145,7 @@ fn settings(bytes: &[u8]) -> Result<Settings, (usize, String)> {
 }
 
 /// Normalizes a key's case and separators, so that `TIER_RAM` means `tier-ram`.
-fn plain_key(key: &str) -> String {
+fn normalize_key(key: &str) -> String {
     key.trim().to_ascii_lowercase().replace('_', "-")
 }
 
@@ -155,7 +158,7 @@ fn example(key: &str) -> &'static str {
 
 /// Converts a key's TOML value to option values, and validates them with the command-line parser.
 fn values(up: &Command, key: &str, value: &DeValue<'_>) -> Result<Vec<String>, String> {
-    let Some(arg) = up.get_arguments().find(|arg| is(arg, key)) else {
+    let Some(arg) = up.get_arguments().find(|arg| has_long_name(arg, key)) else {
         let keys = up.get_arguments().filter(|arg| arg.get_action().takes_values()).filter_map(Arg::get_long);
         return Err(format!("unknown key {key:?}; keys: {}", keys.collect::<Vec<_>>().join(", ")));
     };
@@ -165,9 +168,9 @@ fn values(up: &Command, key: &str, value: &DeValue<'_>) -> Result<Vec<String>, S
     let wrong = |why: &str| format!("{key}: {why}; write it as {}", example(key));
     let words: Option<Vec<String>> = match value {
         DeValue::Array(list) if matches!(arg.get_action(), ArgAction::Append) => {
-            list.iter().map(|value| word(value.get_ref())).collect()
+            list.iter().map(|value| scalar_text(value.get_ref())).collect()
         }
-        one => word(one).map(|word| vec![word]),
+        one => scalar_text(one).map(|word| vec![word]),
     };
     let words = words.filter(|words| !words.is_empty()).ok_or_else(|| wrong("invalid value"))?;
     // Refuse relative paths, because `kos` may run in any working directory.
@@ -176,15 +179,15 @@ fn values(up: &Command, key: &str, value: &DeValue<'_>) -> Result<Vec<String>, S
     }
     let typed = words.iter().map(|word| format!("--{key}={word}"));
     up.clone().try_get_matches_from(typed).map_err(|error| {
-        let said = error.to_string();
-        let said = said.lines().next().unwrap_or_default();
+        let message = error.to_string();
+        let message = message.lines().next().unwrap_or_default();
         // Keep only the reason, which follows the value and the option name in clap's message.
-        wrong(said.split_once(">': ").map_or(said, |(_, why)| why))
+        wrong(message.split_once(">': ").map_or(message, |(_, why)| why))
     })?;
     Ok(words)
 }
 
-fn word(value: &DeValue<'_>) -> Option<String> {
+fn scalar_text(value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.as_ref().to_owned()),
         DeValue::Integer(number) if number.radix() == 10 => Some(number.as_str().to_owned()),
@@ -204,7 +207,7 @@ mod tests {
     #[test]
     fn hosts_are_one_list_however_they_are_typed() {
         let joined = |line: &str| {
-            let words = words(line.split(' ').map(OsString::from));
+            let words = normalize_args(line.split(' ').map(OsString::from));
             words.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
         };
         assert_eq!(joined("kos join a, b:7661, c TOKEN"), "kos join a,b:7661,c TOKEN");
@@ -213,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn as_installed_it_says_nothing_and_has_an_example_of_each_key() {
+    fn packaged_file_sets_nothing_and_has_example_of_each_key() {
         assert_eq!(settings(INSTALLED.as_bytes()), Ok(Settings::new()));
         let is_example = |line: &&str| line.starts_with('#') && !line.starts_with("# ");
         let examples: Vec<&str> = INSTALLED.lines().filter(is_example).map(|line| &line[1..]).collect();
@@ -228,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_meant_is_taken() {
+    fn spelling_variants_are_accepted() {
         let text = "\u{feff}State = \"/a b\"\r\nTIER_RAM = 4096\r\n# comment\r\nAgents=\"2\"\r\n";
         let pair = |key: &str, value: &str| (key.to_owned(), vec![value.to_owned()]);
         let expected = vec![pair("state", "/a b"), pair("tier-ram", "4096"), pair("agents", "2")];
@@ -238,8 +241,8 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_line_and_what_to_write() {
-        for (text, said) in [
+    fn errors_give_line_number_and_example() {
+        for (text, message) in [
             ("mount = \"/a\"\n\nagent = 4", "3: unknown key \"agent\"; keys: nodes, agents, mount, state"),
             ("\n[up]\nagents = 4", "2: unknown key \"up\"; keys: "),
             ("\u{feff}\r\nmount = /a\r\n", "write it as mount = \"/kos\""),
@@ -260,7 +263,7 @@ mod tests {
             ("no line", "1: "),
         ] {
             let refusal = refusal(text);
-            assert!(refusal.contains(said), "{text:?}: {refusal}");
+            assert!(refusal.contains(message), "{text:?}: {refusal}");
         }
         let (line, why) = settings(b"# a\n# \xe4\n").expect_err("no UTF-8");
         assert!(line == 2 && why.contains("UTF-8"), "{line}: {why}");

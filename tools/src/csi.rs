@@ -8,11 +8,11 @@ use std::process::Command;
 const PROGRAM: &str = "kos-csi";
 
 pub(crate) fn run(args: &Csi) -> Outcome {
-    let program = up::program()?.with_file_name(PROGRAM);
+    let program = up::daemon_binary()?.with_file_name(PROGRAM);
     let mut command = Command::new(&program);
     command.arg("--mount").arg(args.place.dir()?);
     if let Some(endpoint) = &args.endpoint {
         command.arg("--endpoint").arg(endpoint);
     }
-    Err(Failure::at("start", &program, &command.exec()))
+    Err(Failure::io("start", &program, &command.exec()))
 }

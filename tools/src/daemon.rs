@@ -2,8 +2,8 @@
 //! `/proc`, because PIDs are reused.
 
 use crate::cli::{Failure, Outcome};
+use crate::data_dir::DataDir;
 use crate::gpu_memory;
-use crate::state::State;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::Deserialize;
@@ -24,15 +24,15 @@ pub(crate) const STORE: &str = "--store";
 /// The flag that runs `fabricd` as the tool that copies files out of data directories.
 pub(crate) const RESCUE: &str = "--rescue";
 /// The time allowed for agents to exit. An agent normally needs about a second to stop its tasks.
-const AGENTS_LIMIT: Duration = Duration::from_secs(15);
+const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after `SIGTERM` an agent is sent `SIGINT`. A 0.1.0 agent that the daemon has rejected ignores
 /// `SIGTERM`. Its tasks have already ended, and `SIGINT` stops it.
-const DEAF: Duration = Duration::from_secs(5);
+const SIGINT_DELAY: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 
 /// The contents of `run.json`, which the daemon writes once its mount responds and removes on a clean exit.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(crate) struct Run {
+pub(crate) struct RunFile {
     pub(crate) pid: i32,
     /// The PID of the supervisor that restarts the daemon, if there is one.
     #[serde(default)]
@@ -43,78 +43,79 @@ pub(crate) struct Run {
     pub(crate) mount: PathBuf,
 }
 
-impl Run {
+impl RunFile {
     pub(crate) fn parse(json: &[u8]) -> io::Result<Self> {
         Ok(serde_json::from_slice(json)?)
     }
 
     /// Returns whether the daemon that wrote this file is still running.
-    pub(crate) fn serves(&self, state: &State) -> bool {
-        is_one(self.pid, state, Trust::Written, Role::Daemon)
+    pub(crate) fn is_live(&self, data_dir: &DataDir) -> bool {
+        has_role(self.pid, data_dir, PidSource::Recorded, ProcessRole::DaemonProcess)
     }
 }
 
 /// The running daemon of a data directory.
 #[derive(Debug)]
-pub(crate) struct Daemon {
+pub(crate) struct DaemonProcess {
     /// The daemon's PID, or the supervisor's PID while the daemon is being restarted.
     pub(crate) pid: i32,
     /// The contents of `run.json`. `None` until the daemon's mount responds.
-    pub(crate) run: Option<Run>,
+    pub(crate) run: Option<RunFile>,
     pub(crate) supervisor: Option<i32>,
 }
 
-impl Daemon {
+impl DaemonProcess {
     /// Finds the daemon that uses the given data directory.
-    pub(crate) fn find(state: &State) -> Outcome<Option<Self>> {
-        Self::look(state).map_err(|error| lost(state, &error))
+    pub(crate) fn find(data_dir: &DataDir) -> Outcome<Option<Self>> {
+        Self::search(data_dir).map_err(|error| search_failure(data_dir, &error))
     }
 
     /// Finds the daemon through `run.json`, or failing that by scanning `/proc`.
-    fn look(state: &State) -> io::Result<Option<Self>> {
-        let run = state.run()?;
-        if let Some(run) = run.filter(|run| run.serves(state)) {
-            let supervisor =
-                run.supervisor.filter(|pid| is_one(*pid, state, Trust::Written, Role::Supervisor));
+    fn search(data_dir: &DataDir) -> io::Result<Option<Self>> {
+        let run = data_dir.run_file()?;
+        if let Some(run) = run.filter(|run| run.is_live(data_dir)) {
+            let supervisor = run
+                .supervisor
+                .filter(|pid| has_role(*pid, data_dir, PidSource::Recorded, ProcessRole::Supervisor));
             return Ok(Some(Self { pid: run.pid, run: Some(run), supervisor }));
         }
         let (mut daemon, mut supervisor) = (None, None);
-        for (pid, role) in of_state(state)? {
+        for (pid, role) in scan_processes(data_dir)? {
             match role {
-                Role::Daemon => daemon = daemon.or(Some(pid)),
-                Role::Supervisor => supervisor = supervisor.or(Some(pid)),
-                Role::Agent | Role::Store | Role::GpuMemory => {}
+                ProcessRole::DaemonProcess => daemon = daemon.or(Some(pid)),
+                ProcessRole::Supervisor => supervisor = supervisor.or(Some(pid)),
+                ProcessRole::Agent | ProcessRole::Store | ProcessRole::GpuMemory => {}
             }
         }
         Ok(daemon.or(supervisor).map(|pid| Self { pid, run: None, supervisor }))
     }
 
     /// Finds the cluster storage node (`fabricd --store`) that uses the given data directory.
-    pub(crate) fn find_store(state: &State) -> Outcome<Option<Self>> {
-        let all = of_state(state).map_err(|error| lost(state, &error))?;
-        let found = all.into_iter().find(|(_, role)| *role == Role::Store);
+    pub(crate) fn find_store(data_dir: &DataDir) -> Outcome<Option<Self>> {
+        let all = scan_processes(data_dir).map_err(|error| search_failure(data_dir, &error))?;
+        let found = all.into_iter().find(|(_, role)| *role == ProcessRole::Store);
         Ok(found.map(|(pid, _)| Self { pid, run: None, supervisor: None }))
     }
 
     /// Returns whether the daemon or its supervisor is still running.
-    pub(crate) fn lives(&self, state: &State) -> bool {
-        self.processes().any(|pid| role(pid, state, Trust::Written).is_some())
+    pub(crate) fn is_running(&self, data_dir: &DataDir) -> bool {
+        self.processes().any(|pid| role(pid, data_dir, PidSource::Recorded).is_some())
     }
 
     /// Returns whether `run` was written by this daemon, or by a successor under the same supervisor.
-    pub(crate) fn wrote(&self, run: &Run) -> bool {
+    pub(crate) fn wrote(&self, run: &RunFile) -> bool {
         run.pid == self.pid || (run.supervisor.is_some() && run.supervisor == self.supervisor)
     }
 
     /// Asks the daemon to flush, unmount and exit.
-    pub(crate) fn terminate(&self, state: &State) -> io::Result<()> {
+    pub(crate) fn terminate(&self, data_dir: &DataDir) -> io::Result<()> {
         // Signal the supervisor first, so that it also stops the replacement if the daemon crashes now.
-        let mut told = Ok(());
+        let mut result = Ok(());
         for pid in self.processes() {
-            let one = signal(pid, state, Signal::TERM);
-            told = told.and(one);
+            let one = signal(pid, data_dir, Signal::TERM);
+            result = result.and(one);
         }
-        told
+        result
     }
 
     fn processes(&self) -> impl Iterator<Item = i32> {
@@ -122,45 +123,45 @@ impl Daemon {
     }
 }
 
-fn lost(state: &State, error: &io::Error) -> Failure {
-    Failure::at("find the daemon of", &state.path, error)
+fn search_failure(data_dir: &DataDir, error: &io::Error) -> Failure {
+    Failure::io("find the daemon of", &data_dir.path, error)
 }
 
 /// Scans `/proc` for all `fabricd` processes that use the data directory.
-fn of_state(state: &State) -> io::Result<Vec<(i32, Role)>> {
+fn scan_processes(data_dir: &DataDir) -> io::Result<Vec<(i32, ProcessRole)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let pid = entry?.file_name().to_str().and_then(|name| name.parse().ok());
-        found.extend(pid.and_then(|pid| Some((pid, role(pid, state, Trust::Seen)?))));
+        found.extend(pid.and_then(|pid| Some((pid, role(pid, data_dir, PidSource::Scanned)?))));
     }
     Ok(found)
 }
 
 /// Returns the PIDs of the data directory's agents.
-pub(crate) fn agents(state: &State) -> io::Result<Vec<i32>> {
-    let all = of_state(state)?.into_iter();
-    Ok(all.filter(|(_, role)| *role == Role::Agent).map(|(pid, _)| pid).collect())
+pub(crate) fn agents(data_dir: &DataDir) -> io::Result<Vec<i32>> {
+    let all = scan_processes(data_dir)?.into_iter();
+    Ok(all.filter(|(_, role)| *role == ProcessRole::Agent).map(|(pid, _)| pid).collect())
 }
 
 /// Returns the PIDs of the process that holds the node's GPU memory and of the parent that starts it.
-pub(crate) fn gpu_memory(state: &State) -> io::Result<Vec<i32>> {
-    let all = of_state(state)?.into_iter();
-    Ok(all.filter(|(_, role)| *role == Role::GpuMemory).map(|(pid, _)| pid).collect())
+pub(crate) fn gpu_memory(data_dir: &DataDir) -> io::Result<Vec<i32>> {
+    let all = scan_processes(data_dir)?.into_iter();
+    Ok(all.filter(|(_, role)| *role == ProcessRole::GpuMemory).map(|(pid, _)| pid).collect())
 }
 
 /// Stops the data directory's agents and their tasks. Returns the number of agents.
-pub(crate) fn end_agents(state: &State) -> io::Result<usize> {
-    let all = agents(state)?;
+pub(crate) fn stop_agents(data_dir: &DataDir) -> io::Result<usize> {
+    let all = agents(data_dir)?;
     let start = Instant::now();
-    let mut signals = [(Duration::ZERO, Signal::TERM), (DEAF, Signal::INT)].into_iter().peekable();
-    while all.iter().any(|&pid| is_one(pid, state, Trust::Seen, Role::Agent)) {
+    let mut signals = [(Duration::ZERO, Signal::TERM), (SIGINT_DELAY, Signal::INT)].into_iter().peekable();
+    while all.iter().any(|&pid| has_role(pid, data_dir, PidSource::Scanned, ProcessRole::Agent)) {
         let waited = start.elapsed();
-        if waited > AGENTS_LIMIT {
-            let pids: Vec<_> = agents(state)?.iter().map(ToString::to_string).collect();
+        if waited > AGENT_STOP_TIMEOUT {
+            let pids: Vec<_> = agents(data_dir)?.iter().map(ToString::to_string).collect();
             return Err(io::Error::other(format!("the agents did not exit (pid {})", pids.join(", "))));
         }
         if let Some((_, how)) = signals.next_if(|(at, _)| waited >= *at) {
-            all.iter().try_for_each(|&pid| signal(pid, state, how))?;
+            all.iter().try_for_each(|&pid| signal(pid, data_dir, how))?;
         }
         std::thread::sleep(POLL);
     }
@@ -168,13 +169,13 @@ pub(crate) fn end_agents(state: &State) -> io::Result<usize> {
 }
 
 /// Returns whether `program` is the executable of process `pid`.
-pub(crate) fn is_of(pid: i32, program: &Path) -> bool {
+pub(crate) fn runs_executable(pid: i32, program: &Path) -> bool {
     let executed = std::fs::read_link(format!("/proc/{pid}/exe"));
     executed.is_ok_and(|executed| program.canonicalize().is_ok_and(|program| program == executed))
 }
 
 /// Sends a signal to `pid`, but only if that process belongs to the data directory.
-pub(crate) fn signal(pid: i32, state: &State, signal: Signal) -> io::Result<()> {
+pub(crate) fn signal(pid: i32, data_dir: &DataDir, signal: Signal) -> io::Result<()> {
     let Some(raw) = Pid::from_raw(pid) else { return Ok(()) };
     // Open the pidfd before checking the process, so that the signal cannot reach another process that reuses
     // the PID.
@@ -183,7 +184,7 @@ pub(crate) fn signal(pid: i32, state: &State, signal: Signal) -> io::Result<()> 
         Err(Errno::SRCH) => return Ok(()),
         other => other?,
     };
-    if role(pid, state, Trust::Written).is_some() {
+    if role(pid, data_dir, PidSource::Recorded).is_some() {
         pidfd_send_signal(handle, signal)?;
     }
     Ok(())
@@ -191,17 +192,17 @@ pub(crate) fn signal(pid: i32, state: &State, signal: Signal) -> io::Result<()> 
 
 /// The source of a PID, which determines how strictly the process is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trust {
+pub(crate) enum PidSource {
     /// The PID comes from the data directory's `run.json`.
-    Written,
+    Recorded,
     /// The PID was found by scanning `/proc`.
-    Seen,
+    Scanned,
 }
 
 /// The role of a `fabricd` process, according to its command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Role {
-    Daemon,
+enum ProcessRole {
+    DaemonProcess,
     /// Starts and restarts the daemon, and serves no requests itself.
     Supervisor,
     /// Runs jobs for the daemon, and survives its absence for a while.
@@ -214,73 +215,73 @@ enum Role {
 }
 
 /// Returns the value of option `name` on a process's command line.
-pub(crate) fn option(pid: i32, name: &str) -> Option<String> {
+pub(crate) fn option_value(pid: i32, name: &str) -> Option<String> {
     let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let mut words = cmdline.split(|byte| *byte == 0).skip_while(|word| *word != name.as_bytes()).skip(1);
     String::from_utf8(words.next()?.to_vec()).ok()
 }
 
-fn is_one(pid: i32, state: &State, trust: Trust, wanted: Role) -> bool {
-    role(pid, state, trust) == Some(wanted)
+fn has_role(pid: i32, data_dir: &DataDir, source: PidSource, wanted: ProcessRole) -> bool {
+    role(pid, data_dir, source) == Some(wanted)
 }
 
 /// Returns a process's role, or `None` if it is not a `fabricd` process of this data directory.
-fn role(pid: i32, state: &State, trust: Trust) -> Option<Role> {
+fn role(pid: i32, data_dir: &DataDir, source: PidSource) -> Option<ProcessRole> {
     if pid <= 0 {
         return None;
     }
     // A zombie has an empty command line, so it gets no role.
     let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let (role, states) = states_of(&cmdline)?;
-    states.into_iter().any(|given| names_state(pid, given, state, trust)).then_some(role)
+    let (role, data_dirs) = parse_cmdline(&cmdline)?;
+    data_dirs.into_iter().any(|given| is_data_dir(pid, given, data_dir, source)).then_some(role)
 }
 
 /// Extracts the role and data directories from a `fabricd` command line. Returns `None` for other programs.
 /// An agent's data directory is derived from its socket path.
-fn states_of(cmdline: &[u8]) -> Option<(Role, Vec<&Path>)> {
+fn parse_cmdline(cmdline: &[u8]) -> Option<(ProcessRole, Vec<&Path>)> {
     let mut words = cmdline.split(|byte| *byte == 0).map(OsStr::from_bytes);
     let program = words.next().map(Path::new).and_then(Path::file_name);
-    let (mut role, mut states) = (Role::Daemon, Vec::new());
+    let (mut role, mut data_dirs) = (ProcessRole::DaemonProcess, Vec::new());
     if program != Some(OsStr::new(PROGRAM)) {
         return None;
     }
     while let Some(word) = words.next() {
         if word == "--state" {
-            states.extend(words.next().map(Path::new));
+            data_dirs.extend(words.next().map(Path::new));
         } else if let Some(path) = word.as_bytes().strip_prefix(b"--state=") {
-            states.push(Path::new(OsStr::from_bytes(path)));
+            data_dirs.push(Path::new(OsStr::from_bytes(path)));
         } else if word == SUPERVISE {
-            role = Role::Supervisor;
+            role = ProcessRole::Supervisor;
         } else if word == AGENT {
-            role = Role::Agent;
+            role = ProcessRole::Agent;
         } else if word == STORE {
-            role = Role::Store;
+            role = ProcessRole::Store;
         } else if word == gpu_memory::MODE {
-            role = Role::GpuMemory;
+            role = ProcessRole::GpuMemory;
         } else if word == "--socket" {
-            states.extend(words.next().and_then(|socket| Path::new(socket).parent()));
+            data_dirs.extend(words.next().and_then(|socket| Path::new(socket).parent()));
         }
     }
-    Some((role, states))
+    Some((role, data_dirs))
 }
 
 /// Returns whether `given`, a path on the command line of process `pid`, is the data directory. The path is
 /// resolved against that process's root or working directory, and compared by inode.
-pub(crate) fn names_state(pid: i32, given: &Path, state: &State, trust: Trust) -> bool {
+pub(crate) fn is_data_dir(pid: i32, given: &Path, data_dir: &DataDir, source: PidSource) -> bool {
     let from = if given.is_absolute() { "root" } else { "cwd" };
     let seen =
         Path::new("/proc").join(pid.to_string()).join(from).join(given.strip_prefix("/").unwrap_or(given));
-    match (std::fs::metadata(seen), std::fs::metadata(&state.path)) {
+    match (std::fs::metadata(seen), std::fs::metadata(&data_dir.path)) {
         (Ok(theirs), Ok(ours)) if (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()) => true,
         // Fall back to comparing names: the process may have changed its working directory, or its `/proc`
         // entry may be inaccessible.
-        _ => trust == Trust::Written && may_mean(given, &state.path),
+        _ => source == PidSource::Recorded && may_refer_to(given, &data_dir.path),
     }
 }
 
-fn may_mean(given: &Path, state: &Path) -> bool {
+fn may_refer_to(given: &Path, data_dir: &Path) -> bool {
     let given: PathBuf = given.components().filter(|part| *part != Component::CurDir).collect();
-    given == state || (given.is_relative() && state.ends_with(given))
+    given == data_dir || (given.is_relative() && data_dir.ends_with(given))
 }
 
 #[cfg(test)]
@@ -289,63 +290,63 @@ mod tests {
 
     #[test]
     fn run_json_is_read_and_its_damage_is_an_error() {
-        let run = Run::parse(br#"{"pid":7,"mount":"/kos","started":1,"more":[]}"#).ok();
-        assert_eq!(run, Some(Run { pid: 7, supervisor: None, outlives: None, mount: "/kos".into() }));
-        let run = Run::parse(br#"{"pid":7,"supervisor":6,"mount":"/kos","started":1}"#).ok();
-        assert_eq!(run, Some(Run { pid: 7, supervisor: Some(6), outlives: None, mount: "/kos".into() }));
+        let run = RunFile::parse(br#"{"pid":7,"mount":"/kos","started":1,"more":[]}"#).ok();
+        assert_eq!(run, Some(RunFile { pid: 7, supervisor: None, outlives: None, mount: "/kos".into() }));
+        let run = RunFile::parse(br#"{"pid":7,"supervisor":6,"mount":"/kos","started":1}"#).ok();
+        assert_eq!(run, Some(RunFile { pid: 7, supervisor: Some(6), outlives: None, mount: "/kos".into() }));
         for damaged in
             [&b""[..], b"{", b"{\"pid\":7}", b"[]", b"{\"pid\":\"7\",\"mount\":\"/kos\"}", b"\0\0\0\0"]
         {
-            assert!(Run::parse(damaged).is_err());
+            assert!(RunFile::parse(damaged).is_err());
         }
     }
 
     #[test]
-    fn only_a_daemons_command_line_names_states() {
-        let states: Vec<&Path> = vec![Path::new("/a"), Path::new("/b c")];
+    fn data_dirs_are_parsed_only_from_fabricd_command_lines() {
+        let data_dirs: Vec<&Path> = vec![Path::new("/a"), Path::new("/b c")];
         let daemon = b"/opt/bin/fabricd\0--state\0/a\0--mount\0/kos\0--state=/b c\0";
-        assert_eq!(states_of(daemon), Some((Role::Daemon, states.clone())));
+        assert_eq!(parse_cmdline(daemon), Some((ProcessRole::DaemonProcess, data_dirs.clone())));
         let daemon = b"fabricd\0--supervised\0--state\0/a\0--state\0/b c\0";
-        assert_eq!(states_of(daemon), Some((Role::Daemon, states.clone())));
+        assert_eq!(parse_cmdline(daemon), Some((ProcessRole::DaemonProcess, data_dirs.clone())));
         let supervisor = b"fabricd\0--supervise\0--state\0/a\0--state\0/b c\0";
-        assert_eq!(states_of(supervisor), Some((Role::Supervisor, states)));
+        assert_eq!(parse_cmdline(supervisor), Some((ProcessRole::Supervisor, data_dirs)));
         let agent = b"fabricd\0--agent\0n-1\0--socket\0/a/kos.sock\0--mount\0/kos\0";
-        assert_eq!(states_of(agent), Some((Role::Agent, vec![Path::new("/a")])));
+        assert_eq!(parse_cmdline(agent), Some((ProcessRole::Agent, vec![Path::new("/a")])));
         let store = b"fabricd\0--store\0--state\0/a\0--listen\0[::1]:1\0";
-        assert_eq!(states_of(store), Some((Role::Store, vec![Path::new("/a")])));
+        assert_eq!(parse_cmdline(store), Some((ProcessRole::Store, vec![Path::new("/a")])));
         let holder = b"fabricd\0gpu-memory\0--state\0/a\0--tier-gpu\09\0";
-        assert_eq!(states_of(holder), Some((Role::GpuMemory, vec![Path::new("/a")])));
+        assert_eq!(parse_cmdline(holder), Some((ProcessRole::GpuMemory, vec![Path::new("/a")])));
         let none = b"fabricd\0--state\0--supervise\0";
-        assert_eq!(states_of(none), Some((Role::Daemon, vec![Path::new("--supervise")])));
-        assert_eq!(states_of(b"vim\0--state\0/a\0"), None);
-        assert_eq!(states_of(b""), None);
-        assert_eq!(states_of(b"fabricd\0--state"), Some((Role::Daemon, Vec::new())));
+        assert_eq!(parse_cmdline(none), Some((ProcessRole::DaemonProcess, vec![Path::new("--supervise")])));
+        assert_eq!(parse_cmdline(b"vim\0--state\0/a\0"), None);
+        assert_eq!(parse_cmdline(b""), None);
+        assert_eq!(parse_cmdline(b"fabricd\0--state"), Some((ProcessRole::DaemonProcess, Vec::new())));
     }
 
     #[test]
-    fn a_process_is_of_the_program_that_it_executes() {
+    fn process_executable_is_recognized() {
         let own = std::process::id().cast_signed();
         let program = std::env::current_exe().ok();
-        assert!(program.is_some_and(|program| is_of(own, &program)));
-        assert!(!is_of(own, Path::new("/bin/sh")));
+        assert!(program.is_some_and(|program| runs_executable(own, &program)));
+        assert!(!runs_executable(own, Path::new("/bin/sh")));
     }
 
     #[test]
-    fn a_path_as_given_may_mean_the_state() {
-        let state = Path::new("/srv/kos/one");
-        assert!(may_mean(Path::new("/srv/kos/one"), state));
-        assert!(may_mean(Path::new("./one"), state));
-        assert!(!may_mean(Path::new("/srv/kos"), state));
-        assert!(!may_mean(Path::new("two"), state));
+    fn relative_path_matches_data_dir_by_suffix() {
+        let data_dir = Path::new("/srv/kos/one");
+        assert!(may_refer_to(Path::new("/srv/kos/one"), data_dir));
+        assert!(may_refer_to(Path::new("./one"), data_dir));
+        assert!(!may_refer_to(Path::new("/srv/kos"), data_dir));
+        assert!(!may_refer_to(Path::new("two"), data_dir));
     }
 
     #[test]
-    fn a_process_that_is_no_daemon_serves_nothing() {
-        let state = State::at(Path::new("/")).ok();
+    fn unrelated_process_has_no_role() {
+        let data_dir = DataDir::resolve(Path::new("/")).ok();
         let own = i32::try_from(std::process::id()).ok();
-        let (Some(state), Some(own)) = (state, own) else { panic!("no state or pid") };
-        assert_eq!(role(own, &state, Trust::Written), None);
-        assert_eq!(role(0, &state, Trust::Written), None);
-        assert_eq!(role(-1, &state, Trust::Written), None);
+        let (Some(data_dir), Some(own)) = (data_dir, own) else { panic!("no state or pid") };
+        assert_eq!(role(own, &data_dir, PidSource::Recorded), None);
+        assert_eq!(role(0, &data_dir, PidSource::Recorded), None);
+        assert_eq!(role(-1, &data_dir, PidSource::Recorded), None);
     }
 }

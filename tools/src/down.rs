@@ -5,28 +5,28 @@
 
 mod risks;
 
-use crate::cli::{self, Exit, Failure, Outcome, say};
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
 use crate::console;
-use crate::daemon::{self, Daemon};
+use crate::daemon::{self, DaemonProcess};
+use crate::data_dir::{DataDir, DataDirCondition, LOST_FOUND, MARKER};
 use crate::flush;
 use crate::gpu_memory;
-use crate::ground;
-use crate::join::Joined;
+use crate::join::LocalMembership;
+use crate::mount_point;
 use crate::mounts;
 use crate::nodes;
-use crate::notify::Patience;
-use crate::state::{Condition, LOST_FOUND, MARKER, State};
+use crate::notify::ProgressDeadline;
 use crate::status;
-use crate::up::PROBE_LIMIT;
+use crate::up::PROBE_TIMEOUT;
 use kos_fuse::probe;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time allowed for all mounts to flush. It exceeds the 10 s after which the daemon evicts an
 /// unresponsive mount.
-const FLUSH_LIMIT: Duration = Duration::from_secs(12);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(12);
 const PROGRESS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 /// The maximum number of stacked dead mounts that are removed from one directory.
@@ -34,36 +34,36 @@ const STACKED_MAX: usize = 16;
 
 pub(crate) fn run(args: &cli::Down) -> Outcome {
     let place = args.at.place()?;
-    let node = State::of_node(&place)?;
-    if node.condition()? != Condition::Ours {
-        return nothing_there(&node, args.wipe);
+    let node = DataDir::primary(&place)?;
+    if node.condition()? != DataDirCondition::Initialized {
+        return not_a_data_dir(&node, args.wipe);
     }
     if args.wipe && !cli::confirms(&format!("delete all data in {}?", node.path.display())) {
         return Err(Failure::new("nothing was done"));
     }
     let lock = node.lock()?;
-    if node.condition()? != Condition::Ours {
-        return nothing_there(&node, args.wipe);
+    if node.condition()? != DataDirCondition::Initialized {
+        return not_a_data_dir(&node, args.wipe);
     }
-    let daemon = Daemon::find(&node)?;
+    let daemon = DaemonProcess::find(&node)?;
     // Stop the GPU memory process and the console first, because they may be reading from the mount.
-    let held = gpu_memory::stop(&node)?;
+    let had_gpu_memory = gpu_memory::stop(&node)?;
     console::stop(&node);
-    let did_something = if let Some(joined) = Joined::of(&node)? {
+    let did_something = if let Some(joined) = LocalMembership::load(&node)? {
         // Without a leader there is no status, and nothing left to warn of.
-        if let Some(cluster) = status::if_prompt(joined.mount()) {
-            risks::warnings(&cluster, &kos_rpc::own_host()).into_iter().for_each(cli::complain);
+        if let Some(cluster) = status::try_read_cluster(joined.mount()) {
+            risks::warnings(&cluster, &kos_rpc::local_hostname()).into_iter().for_each(cli::print_error);
         }
         joined.down(&node)?
     } else {
-        end_node(&node, daemon.as_ref(), args.wipe)?
+        stop_node(&node, daemon.as_ref(), args.wipe)?
     };
-    ground::give_back(&node).map_err(|error| Failure::at("clean up in", &node.path, &error))?;
+    mount_point::restore(&node).map_err(|error| Failure::io("clean up in", &node.path, &error))?;
     if args.wipe {
-        wipe_all(&node, &State::all(&place)?)?;
+        wipe_all(&node, &DataDir::all(&place)?)?;
     }
     drop(lock);
-    if did_something || held || args.wipe {
+    if did_something || had_gpu_memory || args.wipe {
         return Ok(Exit::Done);
     }
     Err(Failure::not_running(format!(
@@ -74,88 +74,88 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
 
 /// Stops a node, its mount and the other nodes on this machine. Returns whether there was anything to stop or
 /// clean up.
-fn end_node(node: &State, daemon: Option<&Daemon>, wipes: bool) -> Outcome<bool> {
+fn stop_node(node: &DataDir, daemon: Option<&DaemonProcess>, wipes: bool) -> Outcome<bool> {
     let did_something = match daemon {
         Some(daemon) => {
             if !wipes {
-                flush_others(node, daemon);
+                flush_all_mounts(node, daemon);
             }
             stop(node, daemon)?;
             let stays =
                 if wipes { String::new() } else { format!("; the data stays in {}", node.path.display()) };
-            say(format_args!("stopped (pid {}){stays}", daemon.pid));
-            name_other_mounts(node, wipes);
+            print_line(format_args!("stopped (pid {}){stays}", daemon.pid));
+            report_other_mounts(node, wipes);
             true
         }
         None => clean_leftovers(node, None)?,
     };
     // Stop the other nodes last, after the leader has flushed its data to them.
-    let others = nodes::stop(nodes::here(node)?)?;
+    let others = nodes::stop(nodes::local(node)?)?;
     if others > 0 {
-        say(format_args!("stopped {others} more nodes"));
+        print_line(format_args!("stopped {others} more nodes"));
     }
     Ok(others > 0 || did_something)
 }
 
 /// Flushes all mounts and warns about unresponsive ones. The daemon flushes them once more when it exits.
-fn flush_others(node: &State, daemon: &Daemon) {
+fn flush_all_mounts(node: &DataDir, daemon: &DaemonProcess) {
     let Some(run) = &daemon.run else { return };
-    match flush::all_mounts(node, run, FLUSH_LIMIT) {
-        Ok(flushed) => flushed.name_silent(),
-        Err(failure) => cli::complain(failure.line),
+    match flush::all_mounts(node, run, FLUSH_TIMEOUT) {
+        Ok(flushed) => flushed.warn_unresponsive(),
+        Err(failure) => cli::print_error(failure.message),
     }
 }
 
 /// Lists the node's other local mounts, which stay mounted. Their requests wait for the daemon to return, and
 /// fail with `EIO` after a timeout.
-fn name_other_mounts(node: &State, wipes: bool) {
+fn report_other_mounts(node: &DataDir, wipes: bool) {
     let how = if wipes { "its data was deleted" } else { "access waits until you run `kos up`" };
     let socket = node.path.join("kos.sock");
     // Ignore an unreadable mount table, because this output is only informational.
-    for mount in mounts::table().unwrap_or_default().into_iter().filter(mounts::Mount::is_kosfs) {
+    for mount in mounts::table().unwrap_or_default().into_iter().filter(mounts::MountEntry::is_kosfs) {
         let source = mounts::socket_of(&mount.source);
         if source.is_some_and(|path| path == socket) {
-            say(format_args!(
+            print_line(format_args!(
                 "{} is still mounted from this node: {how}; to unmount it, run: umount {}",
                 mount.point.display(),
-                cli::shell_word(mount.point.as_os_str())
+                cli::shell_quote(mount.point.as_os_str())
             ));
         }
     }
 }
 
-fn nothing_there(node: &State, wipe: bool) -> Outcome {
+fn not_a_data_dir(node: &DataDir, wipe: bool) -> Outcome {
     let line = format!(
         "not running: {} is not a kosfs data directory; select the node with --state DIR",
         node.path.display()
     );
     if wipe {
-        say(line);
+        print_line(line);
         return Ok(Exit::Done);
     }
     Err(Failure::not_running(line))
 }
 
-fn stop(node: &State, daemon: &Daemon) -> Outcome<()> {
+fn stop(node: &DataDir, daemon: &DaemonProcess) -> Outcome<()> {
     let pid = daemon.pid;
     match daemon.terminate(node) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return Err(Failure::new(format!(
                 "no permission to stop fabricd (pid {pid}); run: {}",
-                cli::sudo_line()
+                cli::sudo_command()
             )));
         }
         // Ignore the error if the daemon has exited in the meantime.
-        Err(error) if daemon.lives(node) => {
+        Err(error) if daemon.is_running(node) => {
             return Err(Failure::new(format!("cannot stop fabricd (pid {pid}): {error}")));
         }
         _ => {}
     }
-    await_end(node, daemon)?;
+    await_exit(node, daemon)?;
     // The daemon stops its agents, but an agent that was still starting may have missed the request.
-    daemon::end_agents(node).map_err(|error| Failure::at("stop the agents of", &node.path, &error))?;
+    daemon::stop_agents(node).map_err(|error| Failure::io("stop the agents of", &node.path, &error))?;
     // The daemon removes `run.json` on a clean exit.
-    let unclean = node.run().ok().flatten().is_some_and(|run| daemon.wrote(&run));
+    let unclean = node.run_file().ok().flatten().is_some_and(|run| daemon.wrote(&run));
     clean_leftovers(node, daemon.run.as_ref().map(|run| run.mount.as_path()))?;
     if unclean {
         return Err(Failure::new(format!(
@@ -167,13 +167,13 @@ fn stop(node: &State, daemon: &Daemon) -> Outcome<()> {
     Ok(())
 }
 
-fn await_end(node: &State, daemon: &Daemon) -> Outcome<()> {
+fn await_exit(node: &DataDir, daemon: &DaemonProcess) -> Outcome<()> {
     let start = Instant::now();
-    let mut patience = Patience::new(STOP_LIMIT);
-    let mut told = Duration::ZERO;
-    while daemon.lives(node) {
+    let mut deadline = ProgressDeadline::new(STOP_TIMEOUT);
+    let mut last_report = Duration::ZERO;
+    while daemon.is_running(node) {
         let waited = start.elapsed();
-        if patience.is_over(|| Some(daemon.pid)) {
+        if deadline.has_expired(|| Some(daemon.pid)) {
             let (pid, limit, log) = (daemon.pid, waited.as_secs(), node.log_file());
             return Err(Failure::new(format!(
                 "fabricd (pid {pid}) is still flushing data after {limit} s; run `kos down` again to keep \
@@ -181,9 +181,9 @@ fn await_end(node: &State, daemon: &Daemon) -> Outcome<()> {
                 log.display()
             )));
         }
-        if waited >= told + PROGRESS {
-            told = waited;
-            say(format_args!(
+        if waited >= last_report + PROGRESS {
+            last_report = waited;
+            print_line(format_args!(
                 "waiting for fabricd (pid {}) to flush and unmount ({} s)",
                 daemon.pid,
                 waited.as_secs()
@@ -196,16 +196,16 @@ fn await_end(node: &State, daemon: &Daemon) -> Outcome<()> {
 
 /// Removes what a stopped daemon left behind: agents, dead mounts (at its mount point and at `also`),
 /// `run.json`, and the mount point if `kos up` created it. Returns whether there was anything to clean up.
-pub(crate) fn clean_leftovers(node: &State, also: Option<&Path>) -> Outcome<bool> {
-    let failed = |error: io::Error| Failure::at("clean up after the last run in", &node.path, &error);
-    let agents = daemon::end_agents(node).map_err(failed)?;
+pub(crate) fn clean_leftovers(node: &DataDir, also: Option<&Path>) -> Outcome<bool> {
+    let failed = |error: io::Error| Failure::io("clean up after the last run in", &node.path, &error);
+    let agents = daemon::stop_agents(node).map_err(failed)?;
     let mut any = agents > 0;
     if any {
         let what = if agents == 1 { "an agent".to_owned() } else { format!("{agents} agents") };
-        say(format_args!("stopped {what} that the previous daemon left running"));
+        print_line(format_args!("stopped {what} that the previous daemon left running"));
     }
-    if let Some(run) = node.run().map_err(failed)? {
-        say(format_args!(
+    if let Some(run) = node.run_file().map_err(failed)? {
+        print_line(format_args!(
             "the last daemon (pid {}) ended without a clean stop; cleaning up after it",
             run.pid
         ));
@@ -213,89 +213,93 @@ pub(crate) fn clean_leftovers(node: &State, also: Option<&Path>) -> Outcome<bool
         any = true;
     }
     // Remove `run.json` even if it could not be parsed.
-    node.forget_run().map_err(failed)?;
+    node.remove_run_file().map_err(failed)?;
     if let Some(dir) = also {
         any |= unmount_dead(dir)?;
     }
-    any |= ground::remove_made(node).map_err(failed)?;
+    any |= mount_point::remove_created(node).map_err(failed)?;
     Ok(any)
 }
 
 fn unmount_dead(dir: &Path) -> Outcome<bool> {
-    let failed = |error: io::Error| Failure::at("unmount the dead mount at", dir, &error);
+    let failed = |error: io::Error| Failure::io("unmount the dead mount at", dir, &error);
     let dir = mounts::resolve(dir).map_err(failed)?;
     for nth in 0..STACKED_MAX {
-        let Some(mount) = mounts::at(&dir).map_err(failed)?.filter(mounts::Mount::is_kosfs) else {
+        let Some(mount) = mounts::at(&dir).map_err(failed)?.filter(mounts::MountEntry::is_kosfs) else {
             return Ok(nth > 0);
         };
-        if !probe::statfs(&dir, PROBE_LIMIT).map_err(failed)?.is_dead() {
+        if !probe::statfs(&dir, PROBE_TIMEOUT).map_err(failed)?.is_dead() {
             return Ok(nth > 0);
         }
         mounts::detach(&mount).map_err(failed)?;
-        say(format_args!("unmounted the dead kosfs mount at {}", dir.display()));
+        print_line(format_args!("unmounted the dead kosfs mount at {}", dir.display()));
     }
     Err(failed(io::Error::other("too many mounts are stacked on this directory")))
 }
 
 /// Empties all directories of a stopped node. Everything is checked before anything is deleted.
-fn wipe_all(node: &State, given: &[State]) -> Outcome<()> {
-    let failed = |error: io::Error| Failure::at("wipe", &node.path, &error);
-    let mut states = vec![node.clone()];
-    for path in node.members()? {
-        states.push(State::at(&path).map_err(failed)?);
+fn wipe_all(node: &DataDir, given: &[DataDir]) -> Outcome<()> {
+    let failed = |error: io::Error| Failure::io("wipe", &node.path, &error);
+    let mut data_dirs = vec![node.clone()];
+    for path in node.disk_paths()? {
+        data_dirs.push(DataDir::resolve(&path).map_err(failed)?);
     }
-    states.extend_from_slice(given);
-    states.sort_by(|one, other| one.path.cmp(&other.path));
-    states.dedup_by(|one, other| one.path == other.path);
+    data_dirs.extend_from_slice(given);
+    data_dirs.sort_by(|one, other| one.path.cmp(&other.path));
+    data_dirs.dedup_by(|one, other| one.path == other.path);
     let mut ours = Vec::new();
-    for state in states {
-        if state.condition()? != Condition::Ours {
+    for data_dir in data_dirs {
+        if data_dir.condition()? != DataDirCondition::Initialized {
             continue;
         }
         // The directory may have been emptied and reused for another node.
-        let has_own_node = state.path != node.path && !state.members()?.is_empty();
-        if has_own_node && !given.iter().any(|given| given.path == state.path) {
-            say(format_args!("did not wipe {}: it now belongs to another node", state.path.display()));
+        let has_own_node = data_dir.path != node.path && !data_dir.disk_paths()?.is_empty();
+        if has_own_node && !given.iter().any(|given| given.path == data_dir.path) {
+            print_line(format_args!(
+                "did not wipe {}: it now belongs to another node",
+                data_dir.path.display()
+            ));
             continue;
         }
-        if has_own_node || state.belongs_to()?.is_some_and(|first| first != node.path) {
+        if has_own_node || data_dir.belongs_to()?.is_some_and(|first| first != node.path) {
             return Err(Failure::new(format!(
                 "{} belongs to another node; nothing was wiped",
-                state.path.display()
+                data_dir.path.display()
             )));
         }
-        for other in nodes::local_dirs(&state)? {
-            give_memory_back(&other)?;
+        for other in nodes::local_dirs(&data_dir)? {
+            unmount_memory_tier(&other)?;
         }
-        give_memory_back(&state)?;
-        refuse_mounts_inside(&state)?;
-        ours.push(state);
+        unmount_memory_tier(&data_dir)?;
+        refuse_mounts_inside(&data_dir)?;
+        ours.push(data_dir);
     }
     // Wipe the first data directory last. It lists the others, so an interrupted wipe can be repeated.
-    ours.sort_by_key(|state| state.path == node.path);
-    for state in ours {
-        wipe(&state.path).map_err(|error| Failure::at("wipe", &state.path, &error))?;
-        say(format_args!("wiped {}", state.path.display()));
+    ours.sort_by_key(|data_dir| data_dir.path == node.path);
+    for data_dir in ours {
+        wipe(&data_dir.path).map_err(|error| Failure::io("wipe", &data_dir.path, &error))?;
+        print_line(format_args!("wiped {}", data_dir.path.display()));
     }
     Ok(())
 }
 
 /// Unmounts the memory tier that a killed daemon left behind.
-pub(crate) fn give_memory_back(state: &State) -> Outcome<()> {
-    if crate::memory_tier::is_mounted(state)? {
-        let ram = state.path.join("ram");
+pub(crate) fn unmount_memory_tier(data_dir: &DataDir) -> Outcome<()> {
+    if crate::memory_tier::is_mounted(data_dir)? {
+        let ram = data_dir.path.join("ram");
         // Unmount lazily, because programs may still be reading cached sealed files. That memory is freed
         // when they close the files.
         rustix::mount::unmount(&ram, rustix::mount::UnmountFlags::DETACH)
-            .map_err(|errno| Failure::at("unmount", &ram, &errno.into()))?;
+            .map_err(|errno| Failure::io("unmount", &ram, &errno.into()))?;
     }
     Ok(())
 }
 
-fn refuse_mounts_inside(state: &State) -> Outcome<()> {
+fn refuse_mounts_inside(data_dir: &DataDir) -> Outcome<()> {
     let table =
         mounts::table().map_err(|error| Failure::new(format!("cannot read the table of mounts: {error}")))?;
-    let inside = table.iter().find(|mount| mount.point.starts_with(&state.path) && mount.point != state.path);
+    let inside =
+        table.iter().find(|mount| mount.point.starts_with(&data_dir.path) && mount.point != data_dir.path);
     inside.map_or(Ok(()), |mount| {
         let point = mount.point.display();
         Err(Failure::new(format!(

@@ -1,8 +1,8 @@
 //! `kos drain` and `kos undrain`: write to a node's `ctl` file, and wait until the node holds no data and runs no jobs.
 
-use crate::cli::{Exit, Failure, Outcome, say};
+use crate::cli::{Exit, Failure, Outcome, print_line};
 use crate::files::cluster_status;
-use crate::jobs::Place;
+use crate::jobs::MountSelector;
 use crate::progress::{Progress, Unit};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -31,7 +31,7 @@ pub(crate) struct Target {
     #[arg(value_name = "NODE")]
     node: String,
     #[command(flatten)]
-    place: Place,
+    place: MountSelector,
 }
 
 /// A storage node and its directory under `nodes/`.
@@ -47,18 +47,18 @@ pub(crate) fn drain(args: &Drain) -> Outcome {
     node.send("drain")?;
     let name = node.name();
     if args.no_wait {
-        say(format_args!("{name} is draining; run `kos drain {name}` to wait until it is empty"));
+        print_line(format_args!("{name} is draining; run `kos drain {name}` to wait until it is empty"));
         return Ok(Exit::Done);
     }
     await_drained(&mount, &node, args.timeout.map(Duration::from_secs))?;
-    say(format_args!("{name} is drained: it holds no data and runs no jobs, so you can stop it"));
+    print_line(format_args!("{name} is drained: it holds no data and runs no jobs, so you can stop it"));
     Ok(Exit::Done)
 }
 
 pub(crate) fn undrain(args: &Target) -> Outcome {
     let node = Node::find(&args.place.dir()?, &args.node)?;
     node.send("undrain")?;
-    say(format_args!("{} accepts data and jobs again", node.name()));
+    print_line(format_args!("{} accepts data and jobs again", node.name()));
     Ok(Exit::Done)
 }
 
@@ -86,7 +86,7 @@ fn await_drained(mount: &Path, node: &Node, timeout: Option<Duration>) -> Outcom
         }
         if is_empty && !std::mem::replace(&mut reported_jobs, true) {
             progress.clear();
-            say(format_args!("{name} holds no data; waiting for its jobs to finish (see `kos ps`)"));
+            print_line(format_args!("{name} holds no data; waiting for its jobs to finish (see `kos ps`)"));
         }
         let count = |key: &str| cluster[key].as_u64().unwrap_or(0);
         let stripes = count("under_spread_stripes") + count("under_replicated_stripes");
@@ -118,7 +118,7 @@ impl Node {
         let parent = mount.join("nodes");
         let failed = |error: std::io::Error| match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotConnected => Failure::not_mounted(mount),
-            _ => Failure::at("list", &parent, &error),
+            _ => Failure::io("list", &parent, &error),
         };
         let mut nodes = Vec::new();
         for entry in fs::read_dir(&parent).map_err(failed)? {
@@ -147,7 +147,7 @@ impl Node {
                 "cannot {command} {}: no other machine can take over its metadata; add one with `kos init`",
                 self.name()
             )),
-            _ => Failure::at(command, Path::new(&self.name()), &error),
+            _ => Failure::io(command, Path::new(&self.name()), &error),
         })
     }
 
@@ -165,7 +165,7 @@ impl Node {
 
 fn read_status(dir: &Path) -> Outcome<String> {
     let path = dir.join("status");
-    fs::read_to_string(&path).map_err(|error| Failure::at("read", &path, &error))
+    fs::read_to_string(&path).map_err(|error| Failure::io("read", &path, &error))
 }
 
 /// Returns the value of a `key value` line.

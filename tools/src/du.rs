@@ -1,6 +1,6 @@
 //! `kos du`: the space that directories use. The daemon counts it for directories with a quota; others are walked.
 
-use crate::cli::{Exit, Outcome, complain, say};
+use crate::cli::{Exit, Outcome, print_error, print_line};
 use crate::files::{locate, walk};
 use crate::jobs::table;
 use crate::progress::{Progress, Unit, size};
@@ -36,7 +36,7 @@ pub(crate) fn run(args: &Du) -> Outcome {
         match measure(path) {
             Ok(usage) => measured.push((path.to_string_lossy().into_owned(), usage)),
             Err(failure) => {
-                complain(failure.line);
+                print_error(failure.message);
                 exit = Exit::Failed;
             }
         }
@@ -45,12 +45,12 @@ pub(crate) fn run(args: &Du) -> Outcome {
         let objects = measured.iter().map(|(path, usage)| {
             json!({ "path": path, "bytes": usage.bytes, "inodes": usage.inodes, "walked": usage.was_walked })
         });
-        say(format_args!("{:#}", objects.collect::<Value>()));
+        print_line(format_args!("{:#}", objects.collect::<Value>()));
     } else if !measured.is_empty() {
         let rows =
             measured.into_iter().map(|(path, usage)| [size(usage.bytes), usage.inodes.to_string(), path]);
         let head = ["USED", "INODES", "PATH"].map(str::to_owned);
-        say(table::text(&iter::once(head).chain(rows).collect::<Vec<_>>(), None));
+        print_line(table::render(&iter::once(head).chain(rows).collect::<Vec<_>>(), None));
     }
     Ok(exit)
 }

@@ -2,19 +2,20 @@
 
 use kos_types::FailureTimeout;
 
-use crate::cli::{Failure, Outcome, say};
-use crate::daemon::Daemon;
-use crate::join::Joined;
-use crate::state::State;
+use crate::cli::{Failure, Outcome, print_line};
+use crate::daemon::DaemonProcess;
+use crate::data_dir::DataDir;
+use crate::join::LocalMembership;
 
 /// Stores the setting if one was given.
-pub(crate) fn put(state: &State, timeout: Option<FailureTimeout>) -> Outcome<()> {
-    let is_stored =
-        |timeout: &FailureTimeout| FailureTimeout::read(&state.path).is_ok_and(|stored| stored == *timeout);
+pub(crate) fn store(data_dir: &DataDir, timeout: Option<FailureTimeout>) -> Outcome<()> {
+    let is_stored = |timeout: &FailureTimeout| {
+        FailureTimeout::read(&data_dir.path).is_ok_and(|stored| stored == *timeout)
+    };
     let Some(timeout) = timeout.filter(|timeout| !is_stored(timeout)) else { return Ok(()) };
-    timeout.write(&state.path).map_err(|error| Failure::at("write to", &state.path, &error))?;
-    if Joined::of(state)?.is_some() && Daemon::find_store(state)?.is_some() {
-        say("the new failure timeout applies after a restart: run `kos down`, then `kos up`");
+    timeout.write(&data_dir.path).map_err(|error| Failure::io("write to", &data_dir.path, &error))?;
+    if LocalMembership::load(data_dir)?.is_some() && DaemonProcess::find_store(data_dir)?.is_some() {
+        print_line("the new failure timeout applies after a restart: run `kos down`, then `kos up`");
     }
     Ok(())
 }

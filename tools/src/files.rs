@@ -2,7 +2,7 @@
 
 use crate::cli::{Failure, Outcome};
 use crate::mounts;
-use crate::past::is_gone;
+use crate::snapshot_paths::is_missing;
 use rustix::fs::{getxattr, listxattr};
 use rustix::io::Errno;
 use serde_json::Value;
@@ -22,8 +22,8 @@ pub(crate) struct Located {
 
 /// Finds the kosfs mount of a path. Any other filesystem would silently store kosfs attributes, so it is refused.
 pub(crate) fn locate(given: &Path) -> Outcome<Located> {
-    let path = given.canonicalize().map_err(|error| Failure::at("access", given, &error))?;
-    let table = mounts::table().map_err(|error| Failure::at("find the mount of", given, &error))?;
+    let path = given.canonicalize().map_err(|error| Failure::io("access", given, &error))?;
+    let table = mounts::table().map_err(|error| Failure::io("find the mount of", given, &error))?;
     let around = table.into_iter().filter(|mount| path.starts_with(&mount.point));
     match around.max_by_key(|mount| mount.point.as_os_str().len()) {
         Some(mount) if mount.is_kosfs() => Ok(Located { path, mount: mount.point }),
@@ -40,7 +40,7 @@ pub(crate) fn attribute(path: &Path, name: &str) -> Outcome<Option<String>> {
     match getxattr(path, name, &mut value[..]) {
         Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into_owned())),
         Err(Errno::NODATA) => Ok(None),
-        Err(error) => Err(Failure::at(&format!("read {name} of"), path, &error.into())),
+        Err(error) => Err(Failure::io(&format!("read {name} of"), path, &error.into())),
     }
 }
 
@@ -48,33 +48,33 @@ pub(crate) fn attribute(path: &Path, name: &str) -> Outcome<Option<String>> {
 pub(crate) fn has_own_attribute(path: &Path, name: &str) -> Outcome<bool> {
     let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
     let len = listxattr(path, &mut names[..])
-        .map_err(|error| Failure::at("list the attributes of", path, &error.into()))?;
+        .map_err(|error| Failure::io("list the attributes of", path, &error.into()))?;
     Ok(names[..len].split(|&byte| byte == 0).any(|own| own == name.as_bytes()))
 }
 
 /// Reads the cluster's status from a mount.
 pub(crate) fn cluster_status(mount: &Path) -> Outcome<Value> {
     let path = mount.join("sys/status");
-    let text = fs::read(&path).map_err(|error| Failure::at("read", &path, &error))?;
-    serde_json::from_slice(&text).map_err(|error| Failure::at("parse", &path, &error.into()))
+    let text = fs::read(&path).map_err(|error| Failure::io("read", &path, &error))?;
+    serde_json::from_slice(&text).map_err(|error| Failure::io("parse", &path, &error.into()))
 }
 
 /// Visits `top` and everything below it. Skips other filesystems and entries that are deleted during the walk, and
 /// follows no symbolic links below `top`.
 pub(crate) fn walk(top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> Outcome<()>) -> Outcome<()> {
-    let root = fs::metadata(top).map_err(|error| Failure::at("access", top, &error))?;
+    let root = fs::metadata(top).map_err(|error| Failure::io("access", top, &error))?;
     visit(top, &root)?;
     let mut dirs: Vec<PathBuf> = root.is_dir().then(|| top.to_owned()).into_iter().collect();
     while let Some(dir) = dirs.pop() {
         let entries = match fs::read_dir(&dir) {
-            Err(error) if is_gone(&error) => continue,
-            entries => entries.map_err(|error| Failure::at("list", &dir, &error))?,
+            Err(error) if is_missing(&error) => continue,
+            entries => entries.map_err(|error| Failure::io("list", &dir, &error))?,
         };
         for entry in entries {
-            let path = entry.map_err(|error| Failure::at("list", &dir, &error))?.path();
+            let path = entry.map_err(|error| Failure::io("list", &dir, &error))?.path();
             let metadata = match fs::symlink_metadata(&path) {
-                Err(error) if is_gone(&error) => continue,
-                metadata => metadata.map_err(|error| Failure::at("access", &path, &error))?,
+                Err(error) if is_missing(&error) => continue,
+                metadata => metadata.map_err(|error| Failure::io("access", &path, &error))?,
             };
             if metadata.dev() == root.dev() {
                 visit(&path, &metadata)?;

@@ -1,14 +1,14 @@
 //! `kos forget`: permanently removes a machine from the cluster, for example after it was decommissioned or
 //! compromised.
 
-use crate::cli::{self, Exit, Failure, Outcome, say};
-use crate::join::Joined;
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
+use crate::data_dir::DataDir;
+use crate::join::LocalMembership;
 use crate::nodes;
 use crate::recover;
-use crate::state::State;
 use crate::status;
-use crate::upgrade::{self, Without};
-use kos_rpc::{Cluster, Leaver, Member, forget};
+use crate::upgrade::{self, SkipUnresponsive};
+use kos_rpc::{MemberEntry, MemberList, RevocationTarget, revoke_machine};
 use kos_types::NodeId;
 use serde_json::Value;
 use std::io::IsTerminal as _;
@@ -18,59 +18,61 @@ const NEW_KEY: &str = "the cluster has a new signing key; any machine that has n
      join again with a new token";
 
 pub(crate) fn run(args: &cli::Forget) -> Outcome {
-    let node = State::of_node(&args.place)?;
-    let first = match Joined::of(&node)? {
-        Some(joined) if recover::keeps_record(&node) => return ask_leader(args, &node, &joined),
-        Some(joined) => return joined.refuse(&node, "forget"),
+    let node = DataDir::primary(&args.place)?;
+    let leader_dir = match LocalMembership::load(&node)? {
+        Some(joined) if recover::uses_raft(&node) => return forget_via_leader(args, &node, &joined),
+        Some(joined) => return joined.refuse_leader_only(&node, "forget"),
         None => node,
     };
-    let cluster = nodes::cluster(&first)?;
+    let cluster = nodes::cluster(&leader_dir)?;
     let Some(listen) = cluster.listen else {
-        let dir = first.path.display();
+        let dir = leader_dir.path.display();
         return Err(Failure::new(format!("no other machine belongs to the cluster of {dir}")));
     };
-    let status = Value::Object(status::written(&first).unwrap_or_default());
+    let status = Value::Object(status::read_local(&leader_dir).unwrap_or_default());
     let leaver = find(&args.machine, &nodes_on(&status, &args.machine), &cluster)?;
     // Node 1 needs no check: a former leader's data is no longer used, and the current leader is not removed.
-    if leaver != Leaver::Node(NodeId::FIRST) {
+    if leaver != RevocationTarget::Node(NodeId::FIRST) {
         refuse_loss(&status, leaver, args.accept_loss)?;
     }
-    let _lock = first.lock()?;
-    tell(args, &listen.to_string(), &first, leaver)?;
-    if let Leaver::Node(_) = leaver {
+    let _lock = leader_dir.lock()?;
+    send_request(args, &listen.to_string(), &leader_dir, leaver)?;
+    if let RevocationTarget::Node(_) = leaver {
         // Restart the daemon, so that it uses the new node list and a new key that no other machine knows.
-        upgrade::replace(&first, Without::Anybody).map_err(|mut failure| {
-            failure.line.push_str(
+        upgrade::replace(&leader_dir, SkipUnresponsive::All).map_err(|mut failure| {
+            failure.message.push_str(
                 "; until the daemon is replaced, this machine uses a key that the removed machine may know",
             );
             failure
         })?;
-        say(NEW_KEY);
+        print_line(NEW_KEY);
     }
     Ok(Exit::Done)
 }
 
 /// Removes a machine from a Raft cluster by sending the request to the leader. Works on any member.
-fn ask_leader(args: &cli::Forget, state: &State, joined: &Joined) -> Outcome {
-    let status = Value::Object(status::of_cluster(joined.mount())?);
+fn forget_via_leader(args: &cli::Forget, state: &DataDir, joined: &LocalMembership) -> Outcome {
+    let status = Value::Object(status::read_cluster(joined.mount())?);
     let member = |node: &Value| {
         let id = node["id"].as_u64()?.try_into().ok()?;
-        let state = (id == joined.number()).then(|| state.path.clone());
-        Some(Member { id, addr: node["addr"].as_str()?.parse().ok()?, state })
+        let state = (id == joined.node_id()).then(|| state.path.clone());
+        Some(MemberEntry { id, addr: node["addr"].as_str()?.parse().ok()?, state })
     };
-    let cluster = Cluster { members: nodes(&status).filter_map(member).collect(), ..Cluster::default() };
+    let cluster =
+        MemberList { members: nodes(&status).filter_map(member).collect(), ..MemberList::default() };
     let leaver = find(&args.machine, &nodes_on(&status, &args.machine), &cluster)?;
     refuse_loss(&status, leaver, args.accept_loss)?;
-    tell(args, joined.host(), state, leaver)?;
-    if let Leaver::Node(_) = leaver {
-        say(NEW_KEY);
+    send_request(args, joined.host(), state, leaver)?;
+    if let RevocationTarget::Node(_) = leaver {
+        print_line(NEW_KEY);
     }
     Ok(Exit::Done)
 }
 
-fn tell(args: &cli::Forget, host: &str, state: &State, leaver: Leaver) -> Outcome<()> {
-    forget(host, &state.path, leaver).map_err(|error| Failure::new(format!("{}: {error}", args.machine)))?;
-    say(format_args!("{} was removed from the cluster and can no longer connect", args.machine));
+fn send_request(args: &cli::Forget, host: &str, state: &DataDir, leaver: RevocationTarget) -> Outcome<()> {
+    revoke_machine(host, &state.path, leaver)
+        .map_err(|error| Failure::new(format!("{}: {error}", args.machine)))?;
+    print_line(format_args!("{} was removed from the cluster and can no longer connect", args.machine));
     Ok(())
 }
 
@@ -97,62 +99,63 @@ fn loss_without(status: &Value, id: NodeId) -> Option<String> {
 
 /// Resolves the user's argument (`3`, `node-3`, an address or a host name) to the machine to remove. `named`
 /// lists the nodes whose host name equals the argument.
-fn find(said: &str, named: &[u16], cluster: &Cluster) -> Outcome<Leaver> {
-    let number = said.strip_prefix("node-").unwrap_or(said).parse().ok();
-    let is_here = |id: &u16| cluster.members.iter().all(|member| member.id != *id || member.state.is_some());
+fn find(argument: &str, named: &[u16], cluster: &MemberList) -> Outcome<RevocationTarget> {
+    let number = argument.strip_prefix("node-").unwrap_or(argument).parse().ok();
+    let is_local = |id: &u16| cluster.members.iter().all(|member| member.id != *id || member.state.is_some());
     let number = match named {
         _ if number.is_some() => number,
         [] => None,
-        all if all.iter().all(is_here) => {
+        all if all.iter().all(is_local) => {
             return Err(Failure::new(format!(
-                "{said} is this machine, which cannot remove itself from the cluster"
+                "{argument} is this machine, which cannot remove itself from the cluster"
             )));
         }
         [one] => Some(*one),
         several => {
             let names: Vec<_> = several.iter().map(|id| NodeId(*id).name()).collect();
             return Err(Failure::new(format!(
-                "several nodes have the host name {said}; specify {}",
+                "several nodes have the host name {argument}; specify {}",
                 names.join(" or ")
             )));
         }
     };
-    let at = || said.parse().ok().or_else(|| Some((said, 0).to_socket_addrs().ok()?.next()?.ip()));
+    let at = || argument.parse().ok().or_else(|| Some((argument, 0).to_socket_addrs().ok()?.next()?.ip()));
     if number.is_none()
         && let Some(at) = at()
     {
-        let far = cluster.members.iter().filter(|member| member.state.is_none());
-        let node = far.clone().find(|member| same(member.addr.ip(), at));
-        return Ok(
-            node.map_or_else(|| Leaver::Mounts(at.to_canonical()), |node| Leaver::Node(NodeId(node.id)))
-        );
+        let remote = cluster.members.iter().filter(|member| member.state.is_none());
+        let node = remote.clone().find(|member| is_same_ip(member.addr.ip(), at));
+        return Ok(node.map_or_else(
+            || RevocationTarget::Mounts(at.to_canonical()),
+            |node| RevocationTarget::Node(NodeId(node.id)),
+        ));
     }
     let number = number.ok_or_else(|| {
         Failure::new(format!(
-            "unknown machine {said:?}; give a node name such as node-3 or an address, as shown by `kos status`"
+            "unknown machine {argument:?}; give a node name such as node-3 or an address, as shown by `kos status`"
         ))
     })?;
     match cluster.members.iter().find(|member| member.id == number) {
-        Some(here) if here.state.is_some() => Err(Failure::new(format!(
+        Some(local) if local.state.is_some() => Err(Failure::new(format!(
             "node {number} is on this machine, which cannot remove itself from the cluster"
         ))),
-        _ => Ok(Leaver::Node(NodeId(number))),
+        _ => Ok(RevocationTarget::Node(NodeId(number))),
     }
 }
 
 /// Compares addresses in canonical form, because a dual-stack socket reports IPv4 peers as IPv4-mapped IPv6
 /// addresses.
-fn same(one: IpAddr, other: IpAddr) -> bool {
+fn is_same_ip(one: IpAddr, other: IpAddr) -> bool {
     one.to_canonical() == other.to_canonical()
 }
 
 /// Refuses to remove a node that may hold the only copy of some data, unless the user accepts the loss.
-fn refuse_loss(status: &Value, leaver: Leaver, accepts: bool) -> Outcome<()> {
-    let Leaver::Node(id) = leaver else { return Ok(()) };
+fn refuse_loss(status: &Value, leaver: RevocationTarget, accepts: bool) -> Outcome<()> {
+    let RevocationTarget::Node(id) = leaver else { return Ok(()) };
     let Some(loss) = loss_without(status, id).filter(|_| !accepts) else { return Ok(()) };
-    cli::complain(&loss);
-    let may_answer = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-    if may_answer && cli::confirms(&format!("forget node {} anyway?", id.0)) {
+    cli::print_error(&loss);
+    let is_interactive = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    if is_interactive && cli::confirms(&format!("forget node {} anyway?", id.0)) {
         return Ok(());
     }
     Err(Failure::new(format!(
@@ -168,22 +171,22 @@ mod tests {
 
     #[test]
     fn a_machine_is_found_by_its_node_and_by_its_address() {
-        let member = |id: u16, addr: &str, state: Option<&str>| Member {
+        let member = |id: u16, addr: &str, state: Option<&str>| MemberEntry {
             id,
             addr: addr.parse().expect("an address"),
             state: state.map(Into::into),
         };
         let members = vec![member(2, "127.0.0.1:4002", Some("/s")), member(3, "10.0.0.3:7660", None)];
-        let cluster = Cluster { members, ..Cluster::default() };
-        let named = |said, on: &[u16]| find(said, on, &cluster).map_err(|failure| failure.line);
-        let find = |said| named(said, &[]);
-        for said in ["3", "node-3", "10.0.0.3", "::ffff:10.0.0.3"] {
-            assert_eq!(find(said), Ok(Leaver::Node(NodeId(3))), "{said}");
+        let cluster = MemberList { members, ..MemberList::default() };
+        let named = |argument, on: &[u16]| find(argument, on, &cluster).map_err(|failure| failure.message);
+        let find = |argument| named(argument, &[]);
+        for argument in ["3", "node-3", "10.0.0.3", "::ffff:10.0.0.3"] {
+            assert_eq!(find(argument), Ok(RevocationTarget::Node(NodeId(3))), "{argument}");
         }
-        assert_eq!(find("10.0.0.9"), Ok(Leaver::Mounts([10, 0, 0, 9].into())));
+        assert_eq!(find("10.0.0.9"), Ok(RevocationTarget::Mounts([10, 0, 0, 9].into())));
         assert!(find("node-2").is_err_and(|line| line.contains("on this machine")));
         assert!(find("").is_err());
-        assert_eq!(named("box", &[3]), Ok(Leaver::Node(NodeId(3))));
+        assert_eq!(named("box", &[3]), Ok(RevocationTarget::Node(NodeId(3))));
         assert!(named("box", &[1, 2]).is_err_and(|line| line.contains("is this machine")));
         assert!(named("box", &[1, 3]).is_err_and(|line| line.contains("specify node-1 or node-3")));
     }

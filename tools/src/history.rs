@@ -1,8 +1,8 @@
 //! `kos history`: lists the versions of a file in snapshots.
 
-use crate::cli::{self, Exit, Failure, Outcome, say, shell_word};
+use crate::cli::{self, Exit, Failure, Outcome, print_line, shell_quote};
 use crate::jobs::table;
-use crate::past::{Past, is_gone};
+use crate::snapshot_paths::{VersionedPath, is_missing};
 use kos_types::{Ino, utc};
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt as _;
@@ -11,31 +11,31 @@ use std::path::Path;
 const HEAD: [&str; 4] = ["SNAPSHOT", "TAKEN", "CHANGED", "SIZE"];
 
 pub(crate) fn run(args: &cli::History) -> Outcome {
-    let past = Past::of(&args.path)?;
-    let now = look(&past.path)?;
+    let past = VersionedPath::resolve(&args.path)?;
+    let now = stat_if_exists(&past.path)?;
     let mut rows = vec![HEAD.map(str::to_owned)];
     rows.extend(now.as_ref().map(|found| row("-".to_owned(), "now".to_owned(), found)));
     let mut newer = now;
     for snapshot in past.snapshots()? {
-        let found = look(&past.in_snapshot(&snapshot.name))?;
+        let found = stat_if_exists(&past.in_snapshot(&snapshot.name))?;
         if let Some(found) =
             found.as_ref().filter(|found| !newer.as_ref().is_some_and(|newer| is_same(newer, found)))
         {
-            rows.push(row(shell_word(&snapshot.name), time(snapshot.taken.0), found));
+            rows.push(row(shell_quote(&snapshot.name), time(snapshot.taken.0), found));
         }
         newer = found;
     }
     if rows.len() == 1 {
         return Err(past.in_no_snapshot());
     }
-    say(table::text(&rows, None));
+    print_line(table::render(&rows, None));
     Ok(Exit::Done)
 }
 
-fn look(path: &Path) -> Outcome<Option<Metadata>> {
+fn stat_if_exists(path: &Path) -> Outcome<Option<Metadata>> {
     match fs::symlink_metadata(path) {
-        Err(error) if is_gone(&error) => Ok(None),
-        found => found.map(Some).map_err(|error| Failure::at("access", path, &error)),
+        Err(error) if is_missing(&error) => Ok(None),
+        found => found.map(Some).map_err(|error| Failure::io("access", path, &error)),
     }
 }
 

@@ -1,11 +1,11 @@
 //! `kos info`: the policies, redundancy and cached copies of a file or directory, from its extended attributes.
 
-use crate::cli::{Exit, Failure, Outcome, say};
+use crate::cli::{Exit, Failure, Outcome, print_line};
 use crate::files::{Located, attribute, has_own_attribute, locate};
 use crate::jobs::table;
-use crate::near::Copies;
 use crate::policy::{POLICIES, Policy};
 use crate::progress::size;
+use crate::sealed_cache::CacheLocations;
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,7 @@ pub(crate) struct Info {
 pub(crate) fn run(args: &Info) -> Outcome {
     let found = locate(&args.path)?;
     let path = found.path.as_path();
-    let metadata = path.metadata().map_err(|error| Failure::at("access", path, &error))?;
+    let metadata = path.metadata().map_err(|error| Failure::io("access", path, &error))?;
     let mut policies = Map::new();
     for policy in POLICIES {
         policies.insert(policy.key.to_owned(), effective(&found, policy)?);
@@ -36,16 +36,16 @@ pub(crate) fn run(args: &Info) -> Outcome {
         )));
     }
     let is_sealed = metadata.is_file() && policies["seal"]["value"] == "1";
-    let copies = is_sealed.then(|| Copies::of(path)).transpose()?;
+    let copies = is_sealed.then(|| CacheLocations::read(path)).transpose()?;
     if args.json {
         let cached: Map<String, Value> = copies
             .iter()
-            .flat_map(|copies| &copies.all)
+            .flat_map(|copies| &copies.nodes)
             .map(|(node, bytes)| (node.clone(), json!(bytes)))
             .collect();
         let info = json!({ "path": path.to_string_lossy(), "directory": metadata.is_dir(), "size": metadata.len(),
             "sealed": is_sealed, "policies": policies, "cached_bytes": cached });
-        say(format_args!("{info:#}"));
+        print_line(format_args!("{info:#}"));
         return Ok(Exit::Done);
     }
     let value = |key: &str| policies[key]["value"].as_str().unwrap_or("-");
@@ -61,7 +61,7 @@ pub(crate) fn run(args: &Info) -> Outcome {
     for Policy { key, .. } in POLICIES {
         rows.push([key, value(key), policies[key]["set_on"].as_str().unwrap_or("-")].map(str::to_owned));
     }
-    say(format_args!("{}\n\n{}", table::text(&facts, None), table::text(&rows, None)));
+    print_line(format_args!("{}\n\n{}", table::render(&facts, None), table::render(&rows, None)));
     Ok(Exit::Done)
 }
 

@@ -11,33 +11,31 @@ mod config;
 mod console;
 mod csi;
 mod daemon;
+mod data_dir;
 mod disk;
-mod disks;
 mod doctor;
 mod down;
 mod drain;
 mod du;
 mod failure_timeout;
 mod files;
-mod finish;
+mod finalize;
 mod flush;
 mod forget;
-mod go_on;
+mod fstab;
 mod gpu_memory;
-mod ground;
 mod history;
 mod info;
 mod init;
 mod jobs;
 mod join;
 mod memory_tier;
+mod mount_point;
 mod mount_servers;
 mod mounts;
-mod near;
 mod netns;
 mod nodes;
 mod notify;
-mod past;
 mod policy;
 mod progress;
 mod quota;
@@ -48,12 +46,14 @@ mod rescue;
 mod restore;
 mod sched;
 mod seal;
+mod sealed_cache;
 mod serve;
 mod slurm;
 mod snap;
-mod state;
+mod snapshot_paths;
 mod status;
 mod sync;
+mod take_over;
 mod units;
 mod up;
 mod upgrade;
@@ -71,7 +71,7 @@ pub fn command() -> clap::Command {
 /// Parses the command line, runs the command and exits.
 pub fn main() -> ! {
     let exit = config::parse().and_then(run).unwrap_or_else(|failure| {
-        cli::complain(&failure.line);
+        cli::print_error(&failure.message);
         failure.exit
     });
     // Flush stdout and ignore errors, as a normal exit would.
@@ -95,7 +95,7 @@ fn run(args: Args) -> Outcome {
         Command::Upgrade(args) => upgrade::run(&args),
         Command::Seal(args) => seal::run(&args, true),
         Command::Unseal(args) => seal::run(&args, false),
-        Command::Near(args) => near::run(&args),
+        Command::Near(args) => sealed_cache::run(&args),
         Command::Warm(args) => warm::run(&args),
         Command::Set(args) => policy::run(&args),
         Command::Info(args) => info::run(&args),
@@ -118,10 +118,10 @@ fn run(args: Args) -> Outcome {
         Command::Slurm(args) => slurm::install(&args),
         Command::SlurmCall(call) => slurm::run(&call),
         Command::Probe(args) => {
-            cli::say(kos_fuse::probe::answer(&args.dir, args.fsync));
+            cli::print_line(kos_fuse::probe::outcome(&args.dir, args.fsync));
             Ok(cli::Exit::Done)
         }
-        Command::GoOn(args) => go_on::run(&args),
+        Command::GoOn(args) => take_over::run(&args),
         Command::Units(args) => units::run(&args),
     }
 }

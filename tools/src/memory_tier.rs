@@ -4,50 +4,50 @@ use std::path::Path;
 
 use rustix::mount::{MountFlags, mount_remount};
 
-use crate::cli::{self, Failure, Outcome, say};
-use crate::daemon::Daemon;
+use crate::cli::{self, Failure, Outcome, print_line};
+use crate::daemon::DaemonProcess;
+use crate::data_dir::DataDir;
 use crate::mounts;
-use crate::state::State;
 
 /// The file in the data directory that stores the last `--tier-ram` value, in bytes.
 const REMEMBERED: &str = "tier-ram";
 /// The source that the mount table shows for a memory tier.
 const SOURCE: &str = "kosfs-ram";
 
-/// Returns the size of each node's tier on a machine that runs the node in `state` and the nodes in `others`. A size that is
+/// Returns the size of each node's tier on a machine that runs the node in `data_dir` and the nodes in `others`. A size that is
 /// `given` is remembered, and applied to running nodes. Without one, the size is the remembered one or a quarter of the available
 /// memory.
-pub(crate) fn size(state: &State, others: &[State], given: Option<u64>) -> Outcome<u64> {
+pub(crate) fn size(data_dir: &DataDir, others: &[DataDir], given: Option<u64>) -> Outcome<u64> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let limit = group_limit().unwrap_or(u64::MAX);
+    let limit = cgroup_limit().unwrap_or(u64::MAX);
     let nodes = 1 + others.len() as u64;
     let Some(bytes) = given else {
         let default = || memory(&meminfo, "MemAvailable:").map(|bytes| bytes.min(limit) / 4);
         let unknown = || Failure::new("cannot determine the available memory; give --tier-ram SIZE");
-        return Ok(remembered(state)?.or_else(default).ok_or_else(unknown)? / nodes);
+        return Ok(remembered(data_dir)?.or_else(default).ok_or_else(unknown)? / nodes);
     };
-    if let Some(remark) = odd_size(bytes, memory(&meminfo, "MemTotal:").map(|total| total.min(limit))) {
-        cli::complain(remark);
+    if let Some(warning) = size_warning(bytes, memory(&meminfo, "MemTotal:").map(|total| total.min(limit))) {
+        cli::print_error(warning);
     }
-    if remembered(state).ok().flatten() != Some(bytes) {
-        let written = state.write(REMEMBERED, format!("{bytes}\n").as_bytes());
-        written.map_err(|error| Failure::at("write to", &state.path, &error))?;
+    if remembered(data_dir).ok().flatten() != Some(bytes) {
+        let written = data_dir.write(REMEMBERED, format!("{bytes}\n").as_bytes());
+        written.map_err(|error| Failure::io("write to", &data_dir.path, &error))?;
     }
     if rustix::process::geteuid().is_root() {
-        std::iter::once(state).chain(others).try_for_each(|node| resize(node, bytes / nodes))?;
+        std::iter::once(data_dir).chain(others).try_for_each(|node| resize(node, bytes / nodes))?;
     } else if bytes > 0 {
-        cli::complain(
+        cli::print_error(
             "--tier-ram: only a node that runs as root has a memory tier; all data is stored on disk",
         );
     }
     Ok(bytes / nodes)
 }
 
-fn remembered(state: &State) -> Outcome<Option<u64>> {
-    let path = state.path.join(REMEMBERED);
+fn remembered(data_dir: &DataDir) -> Outcome<Option<u64>> {
+    let path = data_dir.path.join(REMEMBERED);
     let text = match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        text => text.map_err(|error| Failure::at("read", &path, &error))?,
+        text => text.map_err(|error| Failure::io("read", &path, &error))?,
     };
     let damaged =
         |_| Failure::new(format!("{} does not contain a size; give --tier-ram SIZE", path.display()));
@@ -55,24 +55,27 @@ fn remembered(state: &State) -> Outcome<Option<u64>> {
 }
 
 /// Whether the node's memory tier is mounted. It stays mounted when the daemon is killed.
-pub(crate) fn is_mounted(state: &State) -> Outcome<bool> {
+pub(crate) fn is_mounted(data_dir: &DataDir) -> Outcome<bool> {
     let table =
         mounts::table().map_err(|error| Failure::new(format!("cannot read the table of mounts: {error}")))?;
-    let dir = state.path.join("ram");
+    let dir = data_dir.path.join("ram");
     Ok(table.iter().any(|mount| mount.point == dir && mount.source == SOURCE))
 }
 
 /// Resizes a node's tier, or says why the new size has to wait for a restart.
-fn resize(state: &State, bytes: u64) -> Outcome<()> {
-    let later = |why: &str| say(format_args!("{why}; the new size applies after `kos down` and `kos up`"));
-    if !is_mounted(state)? {
-        if bytes > 0 && (Daemon::find(state)?.is_some() || Daemon::find_store(state)?.is_some()) {
+fn resize(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
+    let later =
+        |why: &str| print_line(format_args!("{why}; the new size applies after `kos down` and `kos up`"));
+    if !is_mounted(data_dir)? {
+        if bytes > 0
+            && (DaemonProcess::find(data_dir)?.is_some() || DaemonProcess::find_store(data_dir)?.is_some())
+        {
             later("the node was started without a memory tier");
         }
         return Ok(());
     }
-    let dir = state.path.join("ram");
-    let tier = rustix::fs::statvfs(&dir).map_err(|errno| Failure::at("access", &dir, &errno.into()))?;
+    let dir = data_dir.path.join("ram");
+    let tier = rustix::fs::statvfs(&dir).map_err(|errno| Failure::io("access", &dir, &errno.into()))?;
     let (blocks, used) = (bytes.div_ceil(tier.f_frsize), tier.f_blocks - tier.f_bfree);
     let mib = |blocks: u64| (blocks * tier.f_frsize) >> 20;
     if blocks == tier.f_blocks {
@@ -97,13 +100,17 @@ fn resize(state: &State, bytes: u64) -> Outcome<()> {
     // Some kernels refuse the remount unless it repeats `noswap`.
     remount("")
         .or_else(|_| remount(",noswap"))
-        .map_err(|errno| Failure::at("resize", &dir, &errno.into()))?;
-    say(format_args!("resized the memory tier from {} MiB to {} MiB", mib(tier.f_blocks), mib(blocks)));
+        .map_err(|errno| Failure::io("resize", &dir, &errno.into()))?;
+    print_line(format_args!(
+        "resized the memory tier from {} MiB to {} MiB",
+        mib(tier.f_blocks),
+        mib(blocks)
+    ));
     Ok(())
 }
 
 /// Returns the lowest memory limit of this process's cgroup and its ancestors, such as a container's limit.
-fn group_limit() -> Option<u64> {
+fn cgroup_limit() -> Option<u64> {
     const GROUPS: &str = "/sys/fs/cgroup";
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     let own = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
@@ -113,7 +120,7 @@ fn group_limit() -> Option<u64> {
     above.filter_map(limit).min()
 }
 
-fn odd_size(bytes: u64, total: Option<u64>) -> Option<String> {
+fn size_warning(bytes: u64, total: Option<u64>) -> Option<String> {
     match total {
         _ if (1..1 << 20).contains(&bytes) => Some(format!(
             "--tier-ram: {bytes} bytes is too small to hold data; for {bytes} MiB, write {bytes}M"
@@ -148,13 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn sizes_that_nobody_means_are_remarked() {
-        let said = |bytes| odd_size(bytes, Some(8 << 30)).unwrap_or_default();
-        assert_eq!(said(512), "--tier-ram: 512 bytes is too small to hold data; for 512 MiB, write 512M");
+    fn implausible_sizes_cause_warning() {
+        let warning = |bytes| size_warning(bytes, Some(8 << 30)).unwrap_or_default();
+        assert_eq!(warning(512), "--tier-ram: 512 bytes is too small to hold data; for 512 MiB, write 512M");
         assert_eq!(
-            said(100 << 30),
+            warning(100 << 30),
             "--tier-ram: 102400 MiB is more than the 8192 MiB of RAM in this machine"
         );
-        assert_eq!([0, 1 << 20, 8 << 30].map(said), [""; 3]);
+        assert_eq!([0, 1 << 20, 8 << 30].map(warning), [""; 3]);
     }
 }

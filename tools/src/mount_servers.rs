@@ -1,9 +1,9 @@
 //! Finds the `mount.kosfs` processes of a data directory by their command lines, and stops or upgrades them.
 
-use crate::daemon::{Trust, names_state};
-use crate::state::State;
+use crate::daemon::{PidSource, is_data_dir};
+use crate::data_dir::DataDir;
 use kos_fuse::supervisor::{NEXT_MOUNT, TAKE_OVER};
-use kos_types::gone;
+use kos_types::ignore_not_found;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -16,14 +16,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// The data directory of a mount that has no `state=` option.
-const STATE: &str = "/var/lib/kosfs";
+const DEFAULT_DATA_DIR: &str = "/var/lib/kosfs";
 /// The time allowed for an upgrade. It covers the mount's own handoff timeout and the startup of the new
 /// binary.
-const UPGRADE_LIMIT: Duration = Duration::from_secs(60);
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Waits for the process behind a pidfd to exit. Returns false on a timeout.
-pub(crate) fn ends_within(process: &OwnedFd, limit: Duration) -> io::Result<bool> {
+pub(crate) fn exits_within(process: &OwnedFd, limit: Duration) -> io::Result<bool> {
     let limit = Timespec::try_from(limit).map_err(io::Error::other)?;
     Ok(retry_on_intr(|| poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&limit)))? > 0)
 }
@@ -37,7 +37,7 @@ pub(crate) struct MountServer {
 
 /// Extracts the mount point and data directory from the command line of a mount process. Returns `None` for
 /// other processes.
-fn served(cmdline: &[u8]) -> Option<(&Path, &Path)> {
+fn parse_cmdline(cmdline: &[u8]) -> Option<(&Path, &Path)> {
     let path = |bytes| Path::new(OsStr::from_bytes(bytes));
     let words: Vec<&[u8]> = cmdline.split(|byte| *byte == 0).collect();
     let [program, mode, source, dir, options @ ..] = &words[..] else { return None };
@@ -46,8 +46,8 @@ fn served(cmdline: &[u8]) -> Option<(&Path, &Path)> {
         .iter()
         .flat_map(|word| word.split(|byte| *byte == b','))
         .find_map(|one| one.strip_prefix(b"state="));
-    let beside = || source.windows(9).position(|name| name == b"/kos.sock").map(|at| &source[..at]);
-    serves.then(|| (path(dir), named.or_else(beside).map_or_else(|| Path::new(STATE), path)))
+    let socket_dir = || source.windows(9).position(|name| name == b"/kos.sock").map(|at| &source[..at]);
+    serves.then(|| (path(dir), named.or_else(socket_dir).map_or_else(|| Path::new(DEFAULT_DATA_DIR), path)))
 }
 
 fn cmdline(pid: i32) -> Vec<u8> {
@@ -59,18 +59,20 @@ fn pids() -> io::Result<impl Iterator<Item = i32>> {
 }
 
 /// Returns the data directory of the `mount.kosfs` process that serves `dir`.
-pub(crate) fn state_of_mount(dir: &Path) -> Option<PathBuf> {
-    let state = |pid| served(&cmdline(pid)).filter(|(at, _)| *at == dir).map(|(_, state)| state.to_owned());
-    pids().ok()?.find_map(state)
+pub(crate) fn data_dir_of_mount(dir: &Path) -> Option<PathBuf> {
+    let data_dir = |pid| {
+        parse_cmdline(&cmdline(pid)).filter(|(at, _)| *at == dir).map(|(_, data_dir)| data_dir.to_owned())
+    };
+    pids().ok()?.find_map(data_dir)
 }
 
 impl MountServer {
     /// Returns all mount processes that use the data directory.
-    pub(crate) fn all(state: &State) -> io::Result<Vec<Self>> {
+    pub(crate) fn all(data_dir: &DataDir) -> io::Result<Vec<Self>> {
         let dir = |pid| {
             let words = cmdline(pid);
-            let (dir, given) = served(&words)?;
-            names_state(pid, given, state, Trust::Seen).then(|| dir.to_owned())
+            let (dir, given) = parse_cmdline(&words)?;
+            is_data_dir(pid, given, data_dir, PidSource::Scanned).then(|| dir.to_owned())
         };
         let server = |pid| {
             dir(pid)?;
@@ -90,18 +92,18 @@ impl MountServer {
     }
 
     /// Asks the process to flush and unmount.
-    pub(crate) fn end(&self) -> io::Result<()> {
+    pub(crate) fn terminate(&self) -> io::Result<()> {
         self.signal(Signal::TERM)
     }
 
     /// Waits up to `limit` for the process to exit.
-    pub(crate) fn await_end(&self, limit: Duration) -> io::Result<()> {
-        ends_within(&self.handle, limit).map(drop)
+    pub(crate) fn await_exit(&self, limit: Duration) -> io::Result<()> {
+        exits_within(&self.handle, limit).map(drop)
     }
 
     /// Returns whether the process handles `SIGUSR1`, which requests an upgrade. The signal would kill an
     /// older version.
-    fn can_be_asked(&self) -> bool {
+    fn supports_upgrade(&self) -> bool {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let caught = status
             .lines()
@@ -109,20 +111,20 @@ impl MountServer {
         caught.is_some_and(|caught| caught >> (Signal::USR1.as_raw() - 1) & 1 == 1)
     }
 
-    fn answer(&self, state: &State) -> PathBuf {
-        state.path.join(format!("{NEXT_MOUNT}.{}", self.pid))
+    fn result_path(&self, data_dir: &DataDir) -> PathBuf {
+        data_dir.path.join(format!("{NEXT_MOUNT}.{}", self.pid))
     }
 
     /// Waits for the result of the upgrade. Returns the reason for a failure, or `None` on success.
-    fn await_answer(&self, state: &State, until: Instant) -> io::Result<Option<String>> {
+    fn await_result(&self, data_dir: &DataDir, until: Instant) -> io::Result<Option<String>> {
         loop {
-            match fs::read_to_string(self.answer(state)) {
+            match fs::read_to_string(self.result_path(data_dir)) {
                 Ok(why) => {
-                    return fs::remove_file(self.answer(state))
+                    return fs::remove_file(self.result_path(data_dir))
                         .map(|()| Some(why).filter(|why| !why.is_empty()));
                 }
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                Err(_) if ends_within(&self.handle, POLL)? => {
+                Err(_) if exits_within(&self.handle, POLL)? => {
                     return Ok(Some("the mount process has exited".to_owned()));
                 }
                 Err(_) if Instant::now() > until => {
@@ -136,20 +138,21 @@ impl MountServer {
 
 /// Makes all mount processes of the data directory execute `program`. Returns each mount point, with the
 /// reason if its upgrade failed.
-pub(crate) fn upgrade(state: &State, program: &Path) -> io::Result<Vec<(PathBuf, Option<String>)>> {
-    let (asked, earlier): (Vec<_>, Vec<_>) =
-        MountServer::all(state)?.into_iter().partition(MountServer::can_be_asked);
-    state.write(NEXT_MOUNT, program.as_os_str().as_bytes())?;
-    for server in &asked {
-        gone(fs::remove_file(server.answer(state))).and_then(|()| server.signal(Signal::USR1))?;
+pub(crate) fn upgrade(data_dir: &DataDir, program: &Path) -> io::Result<Vec<(PathBuf, Option<String>)>> {
+    let (upgradable, too_old): (Vec<_>, Vec<_>) =
+        MountServer::all(data_dir)?.into_iter().partition(MountServer::supports_upgrade);
+    data_dir.write(NEXT_MOUNT, program.as_os_str().as_bytes())?;
+    for server in &upgradable {
+        ignore_not_found(fs::remove_file(server.result_path(data_dir)))
+            .and_then(|()| server.signal(Signal::USR1))?;
     }
-    let until = Instant::now() + UPGRADE_LIMIT;
-    let answer = |server: MountServer| server.await_answer(state, until).map(|why| (server.dir, why));
+    let until = Instant::now() + UPGRADE_TIMEOUT;
+    let result = |server: MountServer| server.await_result(data_dir, until).map(|why| (server.dir, why));
     let stays = |server: MountServer| {
         Ok((server.dir, Some("the mount process is too old to be replaced while it runs".to_owned())))
     };
-    let answers = asked.into_iter().map(answer).chain(earlier.into_iter().map(stays)).collect();
-    state.remove(NEXT_MOUNT).and(answers)
+    let results = upgradable.into_iter().map(result).chain(too_old.into_iter().map(stays)).collect();
+    data_dir.remove(NEXT_MOUNT).and(results)
 }
 
 #[cfg(test)]
@@ -157,19 +160,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_line_says_which_mount_it_serves() {
+    fn mount_and_data_dir_are_parsed_from_command_line() {
         for (line, found) in [
             ("mount.kosfs --serve a:7660 /kos -o state=/s", Some(("/kos", "/s"))),
             ("mount.kosfs --take-over a:7660 /kos -o state=/s", Some(("/kos", "/s"))),
             ("mount.kosfs --serve a,b:/mem /data -o rw,state=/s,_netdev", Some(("/data", "/s"))),
-            ("mount.kosfs --serve a,b:/mem /data -o rw", Some(("/data", STATE))),
+            ("mount.kosfs --serve a,b:/mem /data -o rw", Some(("/data", DEFAULT_DATA_DIR))),
             ("mount.kosfs --serve /s/kos.sock:/mem /data", Some(("/data", "/s"))),
             ("mount.kosfs a:7660 /kos -o state=/s", None),
             ("mount.kosfs --watch", None),
             ("less --serve a:7660 /kos", None),
         ] {
-            let found = found.map(|(dir, state)| (Path::new(dir), Path::new(state)));
-            assert_eq!(served(line.replace(' ', "\0").as_bytes()), found, "{line}");
+            let found = found.map(|(dir, data_dir)| (Path::new(dir), Path::new(data_dir)));
+            assert_eq!(parse_cmdline(line.replace(' ', "\0").as_bytes()), found, "{line}");
         }
     }
 }

@@ -13,7 +13,7 @@ const FSTYPES: [&str; 2] = ["fuse.kosfs", "fuseblk.kosfs"];
 const SYMLINKS_MAX: usize = 40;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mount {
+pub(crate) struct MountEntry {
     id: u64,
     parent: u64,
     pub(crate) point: PathBuf,
@@ -21,7 +21,7 @@ pub(crate) struct Mount {
     pub(crate) source: String,
 }
 
-impl Mount {
+impl MountEntry {
     pub(crate) fn is_kosfs(&self) -> bool {
         FSTYPES.contains(&&*self.fstype)
     }
@@ -29,21 +29,21 @@ impl Mount {
 
 /// Returns the mounts of this process's namespace, except those hidden by a mount on a parent directory.
 /// Mounts stacked on the same point are all included.
-pub(crate) fn table() -> io::Result<Vec<Mount>> {
+pub(crate) fn table() -> io::Result<Vec<MountEntry>> {
     Ok(reachable(parse(&std::fs::read("/proc/self/mountinfo")?)))
 }
 
 /// Removes the mounts that are hidden by a mount on a parent directory, along with their submounts.
-fn reachable(mut table: Vec<Mount>) -> Vec<Mount> {
+fn reachable(mut table: Vec<MountEntry>) -> Vec<MountEntry> {
     let points: HashSet<(u64, &Path)> = table.iter().map(|mount| (mount.parent, &*mount.point)).collect();
-    let is_covered = |mount: &&Mount| {
+    let is_covered = |mount: &&MountEntry| {
         // A mount on top of `/` hides nothing, because path lookup starts underneath it.
         let mut above = mount.point.ancestors().skip(1).filter(|dir| dir.parent().is_some());
         above.any(|dir| points.contains(&(mount.parent, dir)))
     };
     let mut hidden: HashSet<u64> = table.iter().filter(is_covered).map(|mount| mount.id).collect();
     loop {
-        let on_hidden = |mount: &&Mount| hidden.contains(&mount.parent) && !hidden.contains(&mount.id);
+        let on_hidden = |mount: &&MountEntry| hidden.contains(&mount.parent) && !hidden.contains(&mount.id);
         let more: Vec<u64> = table.iter().filter(on_hidden).map(|mount| mount.id).collect();
         if more.is_empty() {
             break;
@@ -55,27 +55,27 @@ fn reachable(mut table: Vec<Mount>) -> Vec<Mount> {
 }
 
 /// Returns the topmost mount at `dir`, if `dir` is a mount point.
-pub(crate) fn at(dir: &Path) -> io::Result<Option<Mount>> {
+pub(crate) fn at(dir: &Path) -> io::Result<Option<MountEntry>> {
     Ok(topmost(&table()?, dir).cloned())
 }
 
-fn topmost<'a>(table: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
+fn topmost<'a>(table: &'a [MountEntry], dir: &Path) -> Option<&'a MountEntry> {
     let here = || table.iter().filter(|mount| mount.point == dir);
     here().find(|mount| !here().any(|other| other.parent == mount.id && other.id != mount.id))
 }
 
-fn parse(mountinfo: &[u8]) -> Vec<Mount> {
+fn parse(mountinfo: &[u8]) -> Vec<MountEntry> {
     mountinfo.split(|byte| *byte == b'\n').filter_map(parse_line).collect()
 }
 
 /// Parses a mountinfo line: `id parent major:minor root point options [optional…] - fstype source
 /// super-options`.
-fn parse_line(line: &[u8]) -> Option<Mount> {
+fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let dash = 6 + words.get(6..)?.iter().position(|word| *word == b"-")?;
     let number = |at: usize| std::str::from_utf8(words.get(at)?).ok()?.parse().ok();
     let text = |at: usize| words.get(at).map(|word| String::from_utf8_lossy(&unescape(word)).into_owned());
-    Some(Mount {
+    Some(MountEntry {
         id: number(0)?,
         parent: number(1)?,
         point: PathBuf::from(OsString::from_vec(unescape(words.get(4)?))),
@@ -125,7 +125,7 @@ pub(crate) fn resolve(dir: &Path) -> io::Result<PathBuf> {
     let table = table()?;
     let mut path = std::path::absolute(dir)?;
     for _hop in 0..SYMLINKS_MAX {
-        path = settle_parent(&path)?;
+        path = canonicalize_parent(&path)?;
         if table.iter().any(|mount| mount.point == path) {
             return Ok(path);
         }
@@ -137,7 +137,7 @@ pub(crate) fn resolve(dir: &Path) -> io::Result<PathBuf> {
 
 /// Canonicalizes the parent directory but not the last component. If the parent does not exist, the path is
 /// returned unchanged.
-fn settle_parent(path: &Path) -> io::Result<PathBuf> {
+fn canonicalize_parent(path: &Path) -> io::Result<PathBuf> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         // "/" or a path that ends in ".."
         return path.canonicalize();
@@ -150,7 +150,7 @@ fn settle_parent(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Lazily unmounts a kosfs mount. Panics for any other filesystem.
-pub(crate) fn detach(mount: &Mount) -> io::Result<()> {
+pub(crate) fn detach(mount: &MountEntry) -> io::Result<()> {
     assert!(mount.is_kosfs(), "refusing to unmount a filesystem that is not kosfs");
     kos_fuse::detach_dead(&mount.point)
 }
@@ -189,7 +189,7 @@ nonsense
     }
 
     #[test]
-    fn the_upper_of_two_stacked_mounts_is_the_one_met() {
+    fn topmost_stacked_mount_is_returned() {
         let table = parse(TABLE);
         assert_eq!(topmost(&table, Path::new("/kos")).map(|mount| mount.fstype.as_str()), Some("tmpfs"));
         assert_eq!(topmost(&table, Path::new("/")).map(|mount| mount.id), Some(22));
@@ -197,7 +197,7 @@ nonsense
     }
 
     #[test]
-    fn what_another_mount_covers_is_not_there() {
+    fn hidden_mounts_are_omitted() {
         let table = parse(
             b"22 1 8:1 / / rw - ext4 /dev/sda1 rw\n\
               30 22 0:45 / /var/lib/kosfs/ram rw - tmpfs kosfs-ram rw\n\

@@ -4,7 +4,7 @@
 //! the same name, and the host's end has the address 247.A.B.1.
 
 use crate::cli::{self, Failure, Outcome};
-use kos_rpc::Member;
+use kos_rpc::MemberEntry;
 use rustix::rand::{GetRandomFlags, getrandom};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
@@ -14,10 +14,10 @@ use std::path::Path;
 use std::process::Command;
 
 /// The first octet of addresses in these namespaces. It is in a reserved range, so no real machine uses it.
-const FIRST: u8 = 247;
+const FIRST_OCTET: u8 = 247;
 /// Where `ip` keeps namespaces.
 const DIR: &str = "/run/netns";
-const MAKE: &str = r#"
+const CREATE: &str = r#"
 command -v ip >/dev/null || { echo "the ip command is missing; install iproute2" >&2; exit 1; }
 if ip link show "$1" >/dev/null 2>&1; then exit; fi
 taken=$(ip route show root 247.0.0.0/8 match "$3")
@@ -40,14 +40,14 @@ ip link del "$1" 2>/dev/null || true
 
 /// Returns the host's address on the veth links, if the local nodes already use namespaces or `wanted`
 /// requests them.
-pub(crate) fn network(members: &[Member], wanted: bool) -> Outcome<Option<Ipv4Addr>> {
+pub(crate) fn network(members: &[MemberEntry], wanted: bool) -> Outcome<Option<Ipv4Addr>> {
     // Either all local nodes have namespaces or none does, so checking one is enough.
-    let here = members.iter().find(|member| member.state.is_some());
-    let known = here.and_then(|member| space(member.addr)).map(|(_, own)| own);
+    let local = members.iter().find(|member| member.state.is_some());
+    let known = local.and_then(|member| namespace_of(member.addr)).map(|(_, own)| own);
     if known.is_some() || !wanted {
         return Ok(known);
     }
-    if here.is_some() {
+    if local.is_some() {
         return Err(Failure::new(
             "the existing nodes were created without network namespaces, which cannot be added later; omit --netns",
         ));
@@ -55,48 +55,48 @@ pub(crate) fn network(members: &[Member], wanted: bool) -> Outcome<Option<Ipv4Ad
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new(format!(
             "only root can create network namespaces; run: {}",
-            cli::sudo_line()
+            cli::sudo_command()
         )));
     }
     let mut bytes = [0; 2];
     getrandom(&mut bytes, GetRandomFlags::empty())
         .map_err(|errno| Failure::new(format!("cannot get random numbers: {errno}")))?;
-    let own = Ipv4Addr::new(FIRST, bytes[0], bytes[1], 1);
+    let own = Ipv4Addr::new(FIRST_OCTET, bytes[0], bytes[1], 1);
     // Test that namespaces can be created before nodes permanently depend on them. The test uses node ID 0,
     // which no cluster has.
-    let tried = SocketAddr::from((node(own, 0), 0));
-    inside(tried, || Ok(()))?;
+    let tried = SocketAddr::from((node_address(own, 0), 0));
+    run_inside(tried, || Ok(()))?;
     remove(tried)?;
     Ok(Some(own))
 }
 
 /// Returns the address of node `id` in `network`. IDs of 255 and above share one address, and therefore one
 /// namespace.
-pub(crate) fn node(network: Ipv4Addr, id: u16) -> Ipv4Addr {
+pub(crate) fn node_address(network: Ipv4Addr, id: u16) -> Ipv4Addr {
     let [first, a, b, _] = network.octets();
     Ipv4Addr::new(first, a, b, u8::try_from(id).unwrap_or(u8::MAX))
 }
 
 /// Returns the name of the namespace for a node's address, and the host's address on its link. Returns `None`
 /// if the node has no namespace.
-fn space(addr: SocketAddr) -> Option<(String, Ipv4Addr)> {
+fn namespace_of(addr: SocketAddr) -> Option<(String, Ipv4Addr)> {
     let IpAddr::V4(ip) = addr.ip() else { return None };
     let [first, a, b, node] = ip.octets();
-    (first == FIRST).then(|| (format!("kos-{a}-{b}-{node}"), Ipv4Addr::new(first, a, b, 1)))
+    (first == FIRST_OCTET).then(|| (format!("kos-{a}-{b}-{node}"), Ipv4Addr::new(first, a, b, 1)))
 }
 
 /// Runs `act` in the network namespace of the node at `addr`, if the node uses one. Creates the namespace if
 /// it is missing.
-pub(crate) fn inside<T: Send>(addr: SocketAddr, act: impl FnOnce() -> Outcome<T> + Send) -> Outcome<T> {
-    let Some((name, own)) = space(addr) else { return act() };
-    run(MAKE, "make", &[&name, &own.to_string(), &addr.ip().to_string()])?;
+pub(crate) fn run_inside<T: Send>(addr: SocketAddr, act: impl FnOnce() -> Outcome<T> + Send) -> Outcome<T> {
+    let Some((name, own)) = namespace_of(addr) else { return act() };
+    run(CREATE, "make", &[&name, &own.to_string(), &addr.ip().to_string()])?;
     let path = Path::new(DIR).join(name);
     // Use a separate thread, because entering a namespace affects only the calling thread and its children.
     let moved = || {
-        let entered = File::open(&path).and_then(|space| {
-            Ok(move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network))?)
+        let entered = File::open(&path).and_then(|namespace| {
+            Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
         });
-        entered.map_err(|error| Failure::at("enter", &path, &error)).and_then(|()| act())
+        entered.map_err(|error| Failure::io("enter", &path, &error)).and_then(|()| act())
     };
     let done = std::thread::scope(|scope| scope.spawn(moved).join());
     done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -104,7 +104,7 @@ pub(crate) fn inside<T: Send>(addr: SocketAddr, act: impl FnOnce() -> Outcome<T>
 
 /// Removes the namespace and veth link of the node at `addr`, if they exist.
 pub(crate) fn remove(addr: SocketAddr) -> Outcome<()> {
-    space(addr).map_or(Ok(()), |(name, _)| run(REMOVE, "remove", &[&name]))
+    namespace_of(addr).map_or(Ok(()), |(name, _)| run(REMOVE, "remove", &[&name]))
 }
 
 fn run(script: &str, doing: &str, args: &[&str]) -> Outcome<()> {
@@ -122,18 +122,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_tell_who_has_a_namespace() {
-        let member = |addr: &str, state: Option<&str>| Member {
+    fn address_determines_namespace() {
+        let member = |addr: &str, state: Option<&str>| MemberEntry {
             id: 2,
             addr: addr.parse().expect("an address"),
             state: state.map(Into::into),
         };
         let (own, plain) = (member("247.1.2.3:4", Some("/a")), member("127.0.0.1:4", Some("/b")));
-        assert_eq!(space(own.addr), Some(("kos-1-2-3".to_owned(), Ipv4Addr::new(247, 1, 2, 1))));
-        assert_eq!(space(plain.addr), None);
+        assert_eq!(namespace_of(own.addr), Some(("kos-1-2-3".to_owned(), Ipv4Addr::new(247, 1, 2, 1))));
+        assert_eq!(namespace_of(plain.addr), None);
         let known = Some(Ipv4Addr::new(247, 1, 2, 1));
-        assert_eq!(known.map(|own| node(own, 300)), Some(Ipv4Addr::new(247, 1, 2, 255)));
-        let network = |members: &[Member], wanted| network(members, wanted).map_err(|failure| failure.line);
+        assert_eq!(known.map(|own| node_address(own, 300)), Some(Ipv4Addr::new(247, 1, 2, 255)));
+        let network =
+            |members: &[MemberEntry], wanted| network(members, wanted).map_err(|failure| failure.message);
         assert_eq!(network(&[member("10.0.0.1:4", None), own], false), Ok(known));
         assert_eq!(network(&[], false), Ok(None));
         assert!(network(&[plain], true).is_err_and(|line| line.contains("omit --netns")));

@@ -2,7 +2,7 @@
 //! or stop.
 
 use crate::cli;
-use crate::state::State;
+use crate::data_dir::DataDir;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::linux::net::SocketAddrExt;
@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 /// The environment variable that names systemd's notification socket. It is not passed on to the daemon or to
 /// jobs.
 pub(crate) const SOCKET: &str = "NOTIFY_SOCKET";
-const SEND_LIMIT: Duration = Duration::from_secs(5);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks of the daemon's disk I/O counters.
-const LOOK: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum disk I/O, in bytes, that counts as progress. Smaller amounts may be just log output.
-const MOVED_MIN: u64 = 1 << 20;
+const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
 /// Returns the notification socket's name if this process runs under a service manager.
 pub(crate) fn socket() -> Option<OsString> {
@@ -26,19 +26,19 @@ pub(crate) fn socket() -> Option<OsString> {
 
 /// Tells systemd that the node is ready. The main PID is the supervisor's, or the daemon's if there is no
 /// supervisor.
-pub(crate) fn ready(node: &State) -> io::Result<()> {
+pub(crate) fn ready(node: &DataDir) -> io::Result<()> {
     if socket().is_none() {
         return Ok(());
     }
-    let run = node.run()?.ok_or(io::ErrorKind::NotFound)?;
-    tell(&format!("MAINPID={}\nREADY=1", run.supervisor.unwrap_or(run.pid)))
+    let run = node.run_file()?.ok_or(io::ErrorKind::NotFound)?;
+    send(&format!("MAINPID={}\nREADY=1", run.supervisor.unwrap_or(run.pid)))
 }
 
-pub(crate) fn tell(news: &str) -> io::Result<()> {
+pub(crate) fn send(message: &str) -> io::Result<()> {
     let Some(name) = socket() else { return Ok(()) };
     let socket = UnixDatagram::unbound()?;
-    socket.set_write_timeout(Some(SEND_LIMIT))?;
-    socket.send_to_addr(news.as_bytes(), &address(&name)?)?;
+    socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+    socket.send_to_addr(message.as_bytes(), &address(&name)?)?;
     Ok(())
 }
 
@@ -46,43 +46,43 @@ pub(crate) fn tell(news: &str) -> io::Result<()> {
 /// disk I/O, because systemd would kill the daemon on a timeout. An interactive user can simply repeat the
 /// command.
 #[derive(Debug)]
-pub(crate) struct Patience {
+pub(crate) struct ProgressDeadline {
     limit: Duration,
     /// When progress was last observed.
-    since: Instant,
+    last_progress: Instant,
     bytes: u64,
-    looked: Instant,
+    last_check: Instant,
 }
 
-impl Patience {
+impl ProgressDeadline {
     pub(crate) fn new(limit: Duration) -> Self {
         let now = Instant::now();
-        Self { limit, since: now, bytes: 0, looked: now }
+        Self { limit, last_progress: now, bytes: 0, last_check: now }
     }
 
     /// Returns whether the timeout has expired. `process` returns the PID whose disk I/O counts as progress.
-    pub(crate) fn is_over(&mut self, process: impl FnOnce() -> Option<i32>) -> bool {
-        if socket().is_some() && self.looked.elapsed() > LOOK {
-            self.looked = Instant::now();
+    pub(crate) fn has_expired(&mut self, process: impl FnOnce() -> Option<i32>) -> bool {
+        if socket().is_some() && self.last_check.elapsed() > CHECK_INTERVAL {
+            self.last_check = Instant::now();
             let io = process().map(|pid| std::fs::read_to_string(format!("/proc/{pid}/io")));
-            self.see(moved(&io.and_then(Result::ok).unwrap_or_default()));
-            let left = self.limit.saturating_sub(self.since.elapsed()) + LOOK;
-            if let Err(error) = tell(&format!("EXTEND_TIMEOUT_USEC={}", left.as_micros())) {
-                cli::complain(format_args!("cannot ask the service manager for more time: {error}"));
+            self.record_io(disk_io_bytes(&io.and_then(Result::ok).unwrap_or_default()));
+            let left = self.limit.saturating_sub(self.last_progress.elapsed()) + CHECK_INTERVAL;
+            if let Err(error) = send(&format!("EXTEND_TIMEOUT_USEC={}", left.as_micros())) {
+                cli::print_error(format_args!("cannot ask the service manager for more time: {error}"));
             }
         }
-        self.since.elapsed() > self.limit
+        self.last_progress.elapsed() > self.limit
     }
 
-    fn see(&mut self, bytes: u64) {
-        if bytes.abs_diff(self.bytes) >= MOVED_MIN {
-            (self.since, self.bytes) = (Instant::now(), bytes);
+    fn record_io(&mut self, bytes: u64) {
+        if bytes.abs_diff(self.bytes) >= PROGRESS_BYTES_MIN {
+            (self.last_progress, self.bytes) = (Instant::now(), bytes);
         }
     }
 }
 
 /// Returns the bytes that a process has read from and written to disk, given the text of `/proc/PID/io`.
-fn moved(io: &str) -> u64 {
+fn disk_io_bytes(io: &str) -> u64 {
     let bytes = |line: &str| {
         let (name, count) = line.split_once(": ")?;
         ["read_bytes", "write_bytes"].contains(&name).then(|| count.parse::<u64>().ok())?
@@ -103,20 +103,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_from_and_to_disks_are_what_moves() {
+    fn only_disk_io_is_counted() {
         let io = "rchar: 1\nwchar: 2\nsyscr: 4\nsyscw: 8\nread_bytes: 4096\nwrite_bytes: 8192\ncancelled_write_bytes: 16\n";
-        assert_eq!((moved(io), moved("")), (12288, 0));
+        assert_eq!((disk_io_bytes(io), disk_io_bytes("")), (12288, 0));
     }
 
     #[test]
-    fn a_few_lines_of_a_log_are_no_move() {
-        let mut patience = Patience::new(Duration::from_secs(60));
-        let begun = patience.since;
-        for bytes in [4096, 8192, MOVED_MIN - 1] {
-            patience.see(bytes);
-            assert_eq!(patience.since, begun);
+    fn log_output_does_not_count_as_progress() {
+        let mut deadline = ProgressDeadline::new(Duration::from_secs(60));
+        let begun = deadline.last_progress;
+        for bytes in [4096, 8192, PROGRESS_BYTES_MIN - 1] {
+            deadline.record_io(bytes);
+            assert_eq!(deadline.last_progress, begun);
         }
-        patience.see(MOVED_MIN);
-        assert!(patience.since > begun && patience.bytes == MOVED_MIN);
+        deadline.record_io(PROGRESS_BYTES_MIN);
+        assert!(deadline.last_progress > begun && deadline.bytes == PROGRESS_BYTES_MIN);
     }
 }

@@ -1,6 +1,6 @@
 //! `kos set`: sets the storage policies of a file or directory, which are its `user.kos.*` attributes.
 
-use crate::cli::{Exit, Failure, Outcome, complain};
+use crate::cli::{Exit, Failure, Outcome, print_error};
 use crate::files::{attribute, has_own_attribute, locate};
 use kos_types::{Geometry, NodeId};
 use rustix::fs::{XattrFlags, removexattr, setxattr};
@@ -69,7 +69,7 @@ pub(crate) fn run(args: &Set) -> Outcome {
     for (applied, setting) in args.settings.iter().enumerate() {
         if let Err(failure) = setting.apply(&path) {
             for unrestored in previous[..applied].iter().rev().filter_map(|old| old.apply(&path).err()) {
-                complain(format_args!("while restoring the previous policy: {}", unrestored.line));
+                print_error(format_args!("while restoring the previous policy: {}", unrestored.message));
             }
             return Err(failure);
         }
@@ -95,7 +95,7 @@ impl Setting {
             }
             Errno::PERM if matches!(key, "pin" | "type") => refused("only root can change this policy"),
             Errno::ROFS => refused("the path is read-only; snapshots cannot be changed"),
-            _ => Failure::at(&action, path, &error.into()),
+            _ => Failure::io(&action, path, &error.into()),
         })
     }
 }
@@ -121,5 +121,5 @@ fn is_erasure_code(value: &str) -> bool {
 }
 
 fn is_node_list(value: &str) -> bool {
-    ["all", "readers"].contains(&value) || value.split(',').all(|name| NodeId::of_name(name).is_some())
+    ["all", "readers"].contains(&value) || value.split(',').all(|name| NodeId::from_name(name).is_some())
 }

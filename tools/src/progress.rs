@@ -1,8 +1,8 @@
 //! The progress bar of commands that can take long. It is written to stderr.
 
-use crate::cli::complain;
-use crate::jobs::columns;
-use kos_view::status::span;
+use crate::cli::print_error;
+use crate::jobs::terminal_width;
+use kos_view::status::format_span;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
@@ -32,7 +32,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(label: impl Into<String>, unit: Unit) -> Self {
-        let columns = columns(&io::stderr());
+        let columns = terminal_width(&io::stderr());
         let next_update = if columns.is_some() { DELAY } else { LOG_INTERVAL };
         Self { label: label.into(), unit, columns, start: Instant::now(), next_update, is_drawn: false }
     }
@@ -50,7 +50,7 @@ impl Progress {
                 draw(&line.chars().take(columns - 1).collect::<String>());
                 self.is_drawn = true;
             }
-            None => complain(line),
+            None => print_error(line),
         }
     }
 
@@ -76,11 +76,11 @@ fn describe(unit: Unit, done: u64, total: u64, elapsed: Duration) -> String {
     let seconds = elapsed.as_secs_f64().max(0.001);
     let rate = amount((done as f64 / seconds) as u64);
     match (done, total) {
-        (0, 0) => format!("{} elapsed", span(elapsed.as_secs())),
+        (0, 0) => format!("{} elapsed", format_span(elapsed.as_secs())),
         (_, 0) => format!("{}, {rate}/s", amount(done)),
         (0, _) => format!("{} {} of {}", bar(0, total), amount(0), amount(total)),
         _ => {
-            let left = span((total.saturating_sub(done) as f64 * seconds / done as f64).ceil() as u64);
+            let left = format_span((total.saturating_sub(done) as f64 * seconds / done as f64).ceil() as u64);
             format!("{} {} of {}, {rate}/s, {left} left", bar(done, total), amount(done), amount(total))
         }
     }

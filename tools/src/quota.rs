@@ -1,9 +1,9 @@
 //! `kos quota`: lists the accounts in `sys/usage`, and sets their limits through `trusted.kos.quota` attributes.
 
-use crate::cli::{Exit, Failure, Outcome, parse_size, say, sudo_line};
+use crate::cli::{Exit, Failure, Outcome, parse_size, print_line, sudo_command};
 use crate::files::{attribute, locate};
 use crate::jobs::ps::{uid_of, users};
-use crate::jobs::{Place, table};
+use crate::jobs::{MountSelector, table};
 use crate::progress::size;
 use rustix::fs::{XattrFlags, removexattr, setxattr};
 use rustix::io::Errno;
@@ -36,7 +36,7 @@ pub(crate) struct Quota {
     #[arg(long, conflicts_with_all = ["bytes", "inodes", "remove"])]
     json: bool,
     #[command(flatten)]
-    place: Place,
+    place: MountSelector,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub(crate) fn run(args: &Quota) -> Outcome {
     let mut accounts = accounts(&mount)?;
     accounts.retain(|account| owner.as_ref().is_none_or(|owner| *owner == account.owner));
     if args.json {
-        say(format_args!("{:#}", accounts.iter().map(Account::json).collect::<Value>()));
+        print_line(format_args!("{:#}", accounts.iter().map(Account::json).collect::<Value>()));
         return Ok(Exit::Done);
     }
     let users = users();
@@ -90,7 +90,7 @@ pub(crate) fn run(args: &Quota) -> Outcome {
         ]
     };
     let head = ["ACCOUNT", "USED", "LIMIT", "INODES", "INODE LIMIT"].map(str::to_owned);
-    say(table::text(&iter::once(head).chain(accounts.iter().map(row)).collect::<Vec<_>>(), None));
+    print_line(table::render(&iter::once(head).chain(accounts.iter().map(row)).collect::<Vec<_>>(), None));
     Ok(Exit::Done)
 }
 
@@ -116,7 +116,7 @@ fn change(mount: &Path, owner: &Owner, args: &Quota) -> Outcome<()> {
         setxattr(&path, name.as_str(), limits.join(" ").as_bytes(), XattrFlags::empty())
     };
     changed.map_err(|error| match error {
-        Errno::PERM => refused(&format!("only root can change quotas; try: {}", sudo_line())),
+        Errno::PERM => refused(&format!("only root can change quotas; try: {}", sudo_command())),
         Errno::INVAL if *owner == Owner::User(0) => refused("root cannot have a quota"),
         Errno::INVAL => refused("the daemon rejected it; sys/events under the mount has the reason"),
         _ => refused(&std::io::Error::from(error).to_string()),
@@ -128,7 +128,7 @@ pub(crate) fn accounts(mount: &Path) -> Outcome<Vec<Account>> {
     let path = mount.join("sys/usage");
     let text = fs::read_to_string(&path).map_err(|error| match error.kind() {
         ErrorKind::NotFound | ErrorKind::NotConnected => Failure::not_mounted(mount),
-        _ => Failure::at("read", &path, &error),
+        _ => Failure::io("read", &path, &error),
     })?;
     Ok(text.lines().filter_map(|line| Account::parse(line, mount)).collect())
 }

@@ -6,85 +6,94 @@
 mod survey;
 
 use crate::backup;
-use crate::cli::{self, Exit, Failure, Outcome, say};
-use crate::join::Joined;
-use crate::state::{Condition, State};
-use kos_rpc::site::{COPY, SITE};
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
+use crate::data_dir::{DataDir, DataDirCondition};
+use crate::join::LocalMembership;
+use kos_rpc::cluster_files::{CLUSTER_FILES, REPLICA_DIR};
 use kos_rpc::{Address, Identity};
-use kos_types::state_files::{LEADS, RECORD, WANTED};
+use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER, RAFT_STATE_FILE};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
 /// The number of attempts to reach the leader, so that one lost packet does not make it appear dead.
 const TRIES: usize = 3;
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
 pub(crate) fn run(args: &cli::Recover) -> Outcome {
-    let state = State::of_node(&args.place)?;
-    let joined = if state.condition()? == Condition::Ours { Joined::of(&state)? } else { None };
-    let joined = joined.filter(Joined::keeps_data).ok_or_else(|| {
+    let data_dir = DataDir::primary(&args.place)?;
+    let joined = if data_dir.condition()? == DataDirCondition::Initialized {
+        LocalMembership::load(&data_dir)?
+    } else {
+        None
+    };
+    let joined = joined.filter(LocalMembership::stores_data).ok_or_else(|| {
         let what = "does not store data for a cluster of several machines, so there is nothing to recover";
-        Failure::new(format!("{} {what}", state.path.display()))
+        Failure::new(format!("{} {what}", data_dir.path.display()))
     })?;
-    let _lock = state.lock()?;
-    refuse_living(&state, joined.host())?;
-    let copy = State::at(&state.path.join(COPY)).map_err(|error| Failure::at("find", &state.path, &error))?;
-    let replicas = if keeps_record(&state) { survey::run(&state) } else { Ok(Vec::new()) };
+    let _lock = data_dir.lock()?;
+    refuse_if_leader_alive(&data_dir, joined.host())?;
+    let replica_dir = DataDir::resolve(&data_dir.path.join(REPLICA_DIR))
+        .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
+    let replicas = if uses_raft(&data_dir) { survey::run(&data_dir) } else { Ok(Vec::new()) };
     if args.from_backup {
         // Continue if the survey fails, because a backup is also the remedy for an unreadable local cluster
         // state.
-        let replicas = replicas.inspect_err(|failure| cli::complain(&failure.line)).unwrap_or_default();
+        let replicas = replicas.inspect_err(|failure| cli::print_error(&failure.message)).unwrap_or_default();
         if let Some(other) = replicas.iter().find(|replica| replica.is_newest && !replica.is_own) {
             let advice = "has a metadata replica; run kos recover without --from-backup";
             return Err(Failure::new(format!("{} {advice}", other.name())));
         }
-        replicas.iter().for_each(|replica| say(replica.describe()));
-        backup::confirm(&state)?;
-        joined.stop_node(&state)?;
-        backup::go_back(&state)?;
+        replicas.iter().for_each(|replica| print_line(replica.describe()));
+        backup::confirm(&data_dir)?;
+        joined.stop_node(&data_dir)?;
+        backup::restore(&data_dir)?;
     } else {
         let replicas = replicas?;
         if !replicas.iter().any(|replica| replica.is_newest && !replica.is_own) {
-            if let Some(backup) = backup::left(&state) {
+            if let Some(backup) = backup::describe_fallback(&data_dir) {
                 return Err(Failure::new(backup::advice_to_recover(&backup)));
             }
-            look_at_copy(&state, &copy)?;
+            check_replica_complete(&data_dir, &replica_dir)?;
         }
-        if keeps_record(&state) {
+        if uses_raft(&data_dir) {
             confirm(&replicas)?;
         }
     }
-    joined.stop_node(&state)?;
-    let requested = if keeps_record(&state) {
-        copy.write(WANTED, b"").map_err(|error| Failure::at("write to", &copy.path, &error))
+    joined.stop_node(&data_dir)?;
+    let requested = if uses_raft(&data_dir) {
+        replica_dir
+            .write(FORCE_TAKEOVER_MARKER, b"")
+            .map_err(|error| Failure::io("write to", &replica_dir.path, &error))
     } else {
         crate::join::migrate(
-            &state,
+            &data_dir,
             Some(if args.from_backup { "--accept-loss" } else { "--without-quorum" }),
         )
     };
-    joined.start_node(&state)?;
+    joined.start_node(&data_dir)?;
     requested?;
-    await_start(&state, "this machine did not become the leader", || Ok(copy.path.join(LEADS).exists()))?;
-    say("this machine is now the leader; the other machines that store data reconnect automatically");
+    await_start(&data_dir, "this machine did not become the leader", || {
+        Ok(replica_dir.path.join(LEADER_MARKER).exists())
+    })?;
+    print_line("this machine is now the leader; the other machines that store data reconnect automatically");
     Ok(Exit::Done)
 }
 
 /// Says from which replica the cluster continues. At a terminal, asks before giving up replicas that do not answer.
-fn confirm(replicas: &[survey::Replica]) -> Outcome<()> {
-    replicas.iter().for_each(|replica| say(replica.describe()));
+fn confirm(replicas: &[survey::SurveyedReplica]) -> Outcome<()> {
+    replicas.iter().for_each(|replica| print_line(replica.describe()));
     let newest = replicas.iter().find(|replica| replica.is_newest);
     let newest = newest.ok_or_else(|| Failure::new("no reachable machine has a usable metadata replica"))?;
-    say(format_args!("the newest reachable replica is on {}", newest.name()));
-    let silent: Vec<_> =
-        replicas.iter().filter(|replica| !replica.answers).map(survey::Replica::name).collect();
-    if silent.is_empty() {
+    print_line(format_args!("the newest reachable replica is on {}", newest.name()));
+    let unreachable: Vec<_> =
+        replicas.iter().filter(|replica| !replica.answers).map(survey::SurveyedReplica::name).collect();
+    if unreachable.is_empty() {
         return Ok(());
     }
-    say(format_args!(
+    print_line(format_args!(
         "changes that exist only on {} will be missing; if such a machine returns, they are set aside for a week",
-        silent.join(", ")
+        unreachable.join(", ")
     ));
     if cli::confirms("continue without these machines?") {
         Ok(())
@@ -94,23 +103,24 @@ fn confirm(replicas: &[survey::Replica]) -> Outcome<()> {
 }
 
 /// Returns the leader's data directory if this cluster member is currently the leader.
-pub(crate) fn first_here(state: &State) -> Outcome<Option<State>> {
-    let copy = State::at(&state.path.join(COPY)).map_err(|error| Failure::at("find", &state.path, &error))?;
-    Ok(Some(copy).filter(|copy| copy.path.join(LEADS).exists()))
+pub(crate) fn local_leader_dir(data_dir: &DataDir) -> Outcome<Option<DataDir>> {
+    let replica_dir = DataDir::resolve(&data_dir.path.join(REPLICA_DIR))
+        .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
+    Ok(Some(replica_dir).filter(|replica_dir| replica_dir.path.join(LEADER_MARKER).exists()))
 }
 
 /// Returns whether this machine belongs to a Raft cluster, as opposed to a cluster that uses the older
 /// protocol.
-pub(crate) fn keeps_record(state: &State) -> bool {
-    state.path.join(COPY).join(RECORD).exists()
+pub(crate) fn uses_raft(data_dir: &DataDir) -> bool {
+    data_dir.path.join(REPLICA_DIR).join(RAFT_STATE_FILE).exists()
 }
 
 /// Polls until the condition holds. On a timeout, fails with the message `missing` and the end of the log.
-fn await_start(state: &State, missing: &str, has_begun: impl Fn() -> Outcome<bool>) -> Outcome<()> {
-    let began = Instant::now();
-    while !has_begun()? {
-        if began.elapsed() > START_LIMIT {
-            let (log, tail) = (state.log_file(), state.log_tail(0));
+fn await_start(data_dir: &DataDir, missing: &str, has_started: impl Fn() -> Outcome<bool>) -> Outcome<()> {
+    let started = Instant::now();
+    while !has_started()? {
+        if started.elapsed() > START_TIMEOUT {
+            let (log, tail) = (data_dir.log_file(), data_dir.log_tail(0));
             return Err(Failure::new(format!("{missing}; the log {} ends with:{tail}", log.display())));
         }
         std::thread::sleep(POLL);
@@ -119,10 +129,10 @@ fn await_start(state: &State, missing: &str, has_begun: impl Fn() -> Outcome<boo
 }
 
 /// Fails if the current leader responds, because two leaders would make diverging changes.
-fn refuse_living(state: &State, host: &str) -> Outcome<()> {
-    let first = Identity::of(&state.path).and_then(|identity| Address::machine(host, identity));
-    let first = first.map_err(|error| Failure::new(error.to_string()))?;
-    if (0..TRIES).any(|_| first.answers()) {
+fn refuse_if_leader_alive(data_dir: &DataDir, host: &str) -> Outcome<()> {
+    let leader = Identity::load(&data_dir.path).and_then(|identity| Address::cluster(host, identity));
+    let leader = leader.map_err(|error| Failure::new(error.to_string()))?;
+    if (0..TRIES).any(|_| leader.is_reachable()) {
         return Err(Failure::new(format!(
             "the leader is responding ({host}), so there is nothing to recover"
         )));
@@ -130,15 +140,17 @@ fn refuse_living(state: &State, host: &str) -> Outcome<()> {
     Ok(())
 }
 
-fn look_at_copy(state: &State, copy: &State) -> Outcome<()> {
-    if keeps_record(state) && copy.path.join(SITE).exists() {
+fn check_replica_complete(data_dir: &DataDir, replica_dir: &DataDir) -> Outcome<()> {
+    if uses_raft(data_dir) && replica_dir.path.join(CLUSTER_FILES).exists() {
         return Ok(());
     }
-    let epochs = std::fs::read(copy.path.join("meta/KOSFS-EPOCHS")).ok();
+    let epochs = std::fs::read(replica_dir.path.join("meta/KOSFS-EPOCHS")).ok();
     let epochs = epochs.and_then(|text| serde_json::from_slice::<Value>(&text).ok());
-    if epochs.is_some_and(|epochs| epochs["unfinished"] == false) && copy.path.join(SITE).exists() {
+    if epochs.is_some_and(|epochs| epochs["unfinished"] == false)
+        && replica_dir.path.join(CLUSTER_FILES).exists()
+    {
         return Ok(());
     }
     let what = "has no complete metadata replica; run `kos recover` on another machine that stores data";
-    Err(Failure::new(format!("{} {what}", state.path.display())))
+    Err(Failure::new(format!("{} {what}", data_dir.path.display())))
 }

@@ -1,11 +1,11 @@
 //! `kos restore`: restores a file or directory from a snapshot. The restored files share their data with the
 //! snapshot, and an existing version is kept under another name.
 
-use crate::cli::{self, Exit, Failure, Outcome, say, shell_word};
+use crate::cli::{self, Exit, Failure, Outcome, print_line, shell_quote};
 use crate::files::walk;
-use crate::past::{Past, is_gone};
 use crate::progress::{Progress, Unit};
 use crate::seal;
+use crate::snapshot_paths::{VersionedPath, is_missing};
 use rustix::fs::{CWD, RenameFlags, getxattr, renameat_with};
 use rustix::io::Errno;
 use std::fs;
@@ -19,46 +19,46 @@ const REPLACED: &str = "before-restore";
 const NAMES_MAX: u32 = 1000;
 
 pub(crate) fn run(args: &cli::Restore) -> Outcome {
-    let past = Past::of(&args.path)?;
+    let past = VersionedPath::resolve(&args.path)?;
     let snapshot = args.from.clone().map_or_else(|| past.newest(), Ok)?;
     let from = past.in_snapshot(&snapshot);
     if let Err(error) = fs::symlink_metadata(&from) {
-        let advice = format!("kos history {}", shell_word(past.path.as_os_str()));
-        return Err(match is_gone(&error) {
+        let advice = format!("kos history {}", shell_quote(past.path.as_os_str()));
+        return Err(match is_missing(&error) {
             true => Failure::new(format!(
                 "cannot restore from {}: it does not exist; run `{advice}` to see which snapshots contain the path",
                 from.display()
             )),
-            false => Failure::at("access", &from, &error),
+            false => Failure::io("access", &from, &error),
         });
     }
-    if past.below.as_os_str().is_empty() && args.to.is_none() {
-        return all(&from, &past.path);
+    if past.relative.as_os_str().is_empty() && args.to.is_none() {
+        return restore_missing(&from, &past.path);
     }
     let to = args.to.as_ref().unwrap_or(&past.path);
-    let to = std::path::absolute(to).map_err(|error| Failure::at("restore to", to, &error))?;
-    if let Some(before) = one(&from, &to)? {
-        say(format_args!("renamed the current version to {}", before.display()));
+    let to = std::path::absolute(to).map_err(|error| Failure::io("restore to", to, &error))?;
+    if let Some(before) = restore_path(&from, &to)? {
+        print_line(format_args!("renamed the current version to {}", before.display()));
     }
-    say(format_args!("restored {} from the snapshot {}", to.display(), snapshot.to_string_lossy()));
+    print_line(format_args!("restored {} from the snapshot {}", to.display(), snapshot.to_string_lossy()));
     Ok(Exit::Done)
 }
 
 /// Restores the top-level entries of `from` that are missing in `to`. Existing entries are not changed.
-fn all(from: &Path, to: &Path) -> Outcome {
-    let failed = |error| Failure::at("read", from, &error);
-    let (mut back, mut left) = (0, 0);
+fn restore_missing(from: &Path, to: &Path) -> Outcome {
+    let failed = |error| Failure::io("read", from, &error);
+    let (mut restored, mut left) = (0, 0);
     for entry in fs::read_dir(from).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         if fs::symlink_metadata(to.join(&name)).is_ok() {
             left += 1;
         } else {
-            one(&from.join(&name), &to.join(&name))?;
-            back += 1;
+            restore_path(&from.join(&name), &to.join(&name))?;
+            restored += 1;
         }
     }
-    say(format_args!(
-        "{back} files and directories restored to {} from {}; {left} already existed and were not changed",
+    print_line(format_args!(
+        "{restored} files and directories restored to {} from {}; {left} already existed and were not changed",
         to.display(),
         from.display()
     ));
@@ -66,20 +66,20 @@ fn all(from: &Path, to: &Path) -> Outcome {
 }
 
 /// Restores one file or directory. Returns the new path of the version that it replaced, if any.
-fn one(from: &Path, to: &Path) -> Outcome<Option<PathBuf>> {
+fn restore_path(from: &Path, to: &Path) -> Outcome<Option<PathBuf>> {
     let part = to.with_file_name(format!(".kos-restore-{}", std::process::id()));
-    let put = copy(from, &part).and_then(|()| put(&part, to));
+    let put = copy(from, &part).and_then(|()| move_into_place(&part, to));
     put.map_err(|error| {
         // Remove the partial copy. Ignore a failure to do so, because the original error matters more.
         let is_dir = fs::symlink_metadata(&part).is_ok_and(|found| found.is_dir());
         drop(if is_dir { fs::remove_dir_all(&part) } else { fs::remove_file(&part) });
         match to.parent() {
-            Some(dir) if is_gone(&error) && !dir.exists() => Failure::new(format!(
+            Some(dir) if is_missing(&error) && !dir.exists() => Failure::new(format!(
                 "cannot restore {}: the directory {} does not exist; restore or create it first",
                 to.display(),
                 dir.display()
             )),
-            _ => Failure::at("restore", to, &error),
+            _ => Failure::io("restore", to, &error),
         }
     })
 }
@@ -104,7 +104,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     if !child.wait()?.success() {
         return Err(io::Error::other("cp failed; see its messages above"));
     }
-    seal_as(from, to)
+    copy_seals(from, to)
 }
 
 /// Counts the files and directories in a tree for the progress bar. Returns 0 if the number is unknown.
@@ -123,7 +123,7 @@ fn count(top: &Path) -> u64 {
 }
 
 /// Seals each file under `to` whose original under `from` is sealed, because copying does not preserve seals.
-fn seal_as(from: &Path, to: &Path) -> io::Result<()> {
+fn copy_seals(from: &Path, to: &Path) -> io::Result<()> {
     let mut left = vec![(from.to_owned(), to.to_owned())];
     while let Some((from, to)) = left.pop() {
         let kind = fs::symlink_metadata(&from)?.file_type();
@@ -133,9 +133,9 @@ fn seal_as(from: &Path, to: &Path) -> io::Result<()> {
                 left.push((from.join(&name), to.join(&name)));
             }
         } else if kind.is_file() {
-            let mut said = [0_u8; 16];
-            let len = getxattr(&from, seal::SEAL, &mut said)?;
-            if said[..len] == *b"1" {
+            let mut value = [0_u8; 16];
+            let len = getxattr(&from, seal::SEAL, &mut value)?;
+            if value[..len] == *b"1" {
                 seal::seal(&to)?;
             }
         }
@@ -145,7 +145,7 @@ fn seal_as(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Renames `part` to `to`. An existing `to` is swapped out atomically, so that the path always exists, and
 /// its new name is returned.
-fn put(part: &Path, to: &Path) -> io::Result<Option<PathBuf>> {
+fn move_into_place(part: &Path, to: &Path) -> io::Result<Option<PathBuf>> {
     match renameat_with(CWD, part, CWD, to, RenameFlags::NOREPLACE) {
         Err(Errno::EXIST) => renameat_with(CWD, part, CWD, to, RenameFlags::EXCHANGE)?,
         done => return Ok(done.map(|()| None)?),

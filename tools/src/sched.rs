@@ -7,9 +7,9 @@ mod chart;
 mod table;
 mod workload;
 
-use crate::cli::{Compare, Exit, Failure, Outcome, say};
-use kos_core::job::sched::Policy;
-use kos_core::job::sched::sim::{Report, Sim};
+use crate::cli::{Compare, Exit, Failure, Outcome, print_line};
+use kos_core::job::sched::SchedulingPolicy;
+use kos_core::job::sched::sim::{Sim, SimReport};
 use kos_types::utf8_text;
 use workload::Workload;
 
@@ -27,28 +27,28 @@ const POLICIES: [(&str, &str); 8] = [
 ];
 
 pub(crate) fn compare(args: &Compare) -> Outcome {
-    let bytes = std::fs::read(&args.workload).map_err(|e| Failure::at("read", &args.workload, &e))?;
+    let bytes = std::fs::read(&args.workload).map_err(|e| Failure::io("read", &args.workload, &e))?;
     let at_line = |why| Failure::new(format!("{}: {why}", args.workload.display()));
     let text = utf8_text(&bytes).map_err(|(line, why)| at_line(format!("line {line}: {why}")))?;
     let workload = Workload::parse(&text, args.nodes, args.cpus).map_err(at_line)?;
     let runs = run(&workload).map_err(Failure::new)?;
-    say(table(&runs).trim_end());
+    print_line(table(&runs).trim_end());
     if let Some(path) = &args.svg {
-        std::fs::write(path, chart::draw(&workload, &runs)).map_err(|e| Failure::at("write", path, &e))?;
+        std::fs::write(path, chart::draw(&workload, &runs)).map_err(|e| Failure::io("write", path, &e))?;
     }
     Ok(Exit::Done)
 }
 
 /// The simulation of one policy, and its results.
-struct Run<'a> {
+struct PolicyRun<'a> {
     name: &'static str,
     sim: Sim<'a>,
-    report: Report,
+    report: SimReport,
 }
 
-fn run(workload: &Workload) -> Result<Vec<Run<'_>>, String> {
+fn run(workload: &Workload) -> Result<Vec<PolicyRun<'_>>, String> {
     let one = |(name, text)| {
-        let policy = Policy::parse(text).map_err(|why| format!("{name}: {why}"))?;
+        let policy = SchedulingPolicy::parse(text).map_err(|why| format!("{name}: {why}"))?;
         let mut sim = Sim::new(&workload.loads, workload.nodes.clone());
         if !sim.run(&policy) {
             return Err(format!(
@@ -57,17 +57,17 @@ fn run(workload: &Workload) -> Result<Vec<Run<'_>>, String> {
             ));
         }
         let report = sim.report();
-        Ok(Run { name, sim, report })
+        Ok(PolicyRun { name, sim, report })
     };
     POLICIES.into_iter().map(one).collect()
 }
 
-fn table(runs: &[Run<'_>]) -> String {
+fn table(runs: &[PolicyRun<'_>]) -> String {
     let mut table = format!(
         "{:<15}{:>8}{:>8}{:>10}{:>11}{:>10}{:>9}{:>7}{:>10}\n",
         "seconds", "wait", "p95", "response", "turnaround", "tasks/h", "switches", "used", "makespan"
     );
-    for Run { name, report, .. } in runs {
+    for PolicyRun { name, report, .. } in runs {
         let secs = |ms: u64| format!("{}.{}", ms / 1000, ms % 1000 / 100);
         table += &format!(
             "{name:<15}{:>8}{:>8}{:>10}{:>11}{:>10}{:>9}{:>6}%{:>10}\n",
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_example_comes_out_as_its_table_says() {
+    fn example_workload_matches_expected_table() {
         let workload = include_str!("../../examples/scheduling/workload.csv");
         let workload = Workload::parse(workload, 2, 4).expect("good");
         let runs = run(&workload).expect("all run");

@@ -1,7 +1,7 @@
 //! `kos seal` and `kos unseal`: set or remove the `user.kos.seal` attribute of files. A failure is reported,
 //! and the remaining paths are still processed.
 
-use crate::cli::{self, Exit, Outcome, complain, say};
+use crate::cli::{self, Exit, Outcome, print_error, print_line};
 use crate::progress::{Progress, Unit};
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 pub(crate) const SEAL: &str = "user.kos.seal";
 
-struct Job {
+struct SealWalker {
     seals: bool,
     recursive: bool,
     done: u64,
@@ -21,22 +21,22 @@ struct Job {
 
 pub(crate) fn run(args: &cli::Seal, seals: bool) -> Outcome {
     let progress = Progress::new(if seals { "sealing" } else { "unsealing" }, Unit::Items("files"));
-    let mut job = Job { seals, recursive: args.recursive, done: 0, failed: 0, progress };
+    let mut walker = SealWalker { seals, recursive: args.recursive, done: 0, failed: 0, progress };
     for path in &args.paths {
-        job.path(path);
+        walker.path(path);
     }
-    job.progress.clear();
+    walker.progress.clear();
     if args.recursive {
         let word = if seals { "sealed" } else { "unsealed" };
-        say(format_args!("{word}: {} files", job.done));
+        print_line(format_args!("{word}: {} files", walker.done));
     }
-    Ok(if job.failed == 0 { Exit::Done } else { Exit::Failed })
+    Ok(if walker.failed == 0 { Exit::Done } else { Exit::Failed })
 }
 
-impl Job {
+impl SealWalker {
     fn path(&mut self, path: &Path) {
         match fs::metadata(path) {
-            Ok(kind) if kind.is_dir() && self.recursive => self.below(path),
+            Ok(kind) if kind.is_dir() && self.recursive => self.walk(path),
             Ok(kind) if kind.is_dir() => self.fail(path, "is a directory; add -r to include the files in it"),
             Ok(_) => self.change(path),
             Err(e) => self.fail(path, &e.to_string()),
@@ -44,7 +44,7 @@ impl Job {
     }
 
     /// Processes all files under `top` recursively, skipping symbolic links.
-    fn below(&mut self, top: &Path) {
+    fn walk(&mut self, top: &Path) {
         let mut dirs = vec![top.to_path_buf()];
         while let Some(dir) = dirs.pop() {
             let entries = fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
@@ -67,7 +67,7 @@ impl Job {
     fn change(&mut self, path: &Path) {
         match self.file(path) {
             Ok(()) => self.done += 1,
-            Err(e) => self.fail(path, &why(&e)),
+            Err(e) => self.fail(path, &explain(&e)),
         }
         self.progress.update(self.done, 0);
     }
@@ -88,7 +88,7 @@ impl Job {
     fn fail(&mut self, path: &Path, why: &str) {
         self.failed += 1;
         self.progress.clear();
-        complain(format_args!("{}: {why}", path.display()));
+        print_error(format_args!("{}: {why}", path.display()));
     }
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn seal(path: &Path) -> io::Result<()> {
 }
 
 /// Converts an error from sealing or unsealing to a message for the user.
-fn why(e: &io::Error) -> String {
+fn explain(e: &io::Error) -> String {
     match e.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::NODATA | Errno::OPNOTSUPP) => {
             "is not on kosfs; use a path under a kosfs mount, such as /kos/mem".to_owned()

@@ -10,7 +10,7 @@ use std::process::Command;
 pub(crate) fn run(args: &Serve) -> Outcome {
     let mut command = console::command(&args.place.dir()?, None)?;
     command.args(args.web.iter().map(|web| format!("--web={web}")));
-    go_on(command)
+    exec(command)
 }
 
 pub(crate) fn login(args: &Login) -> Outcome {
@@ -18,23 +18,23 @@ pub(crate) fn login(args: &Login) -> Outcome {
     let mut command = console::command(&mount, None)?;
     command.args(["login", "--days", &args.days.to_string()]).args(args.list.then_some("--list"));
     command.args(args.token.iter().map(|name| format!("--token={name}")));
-    command.args(console::of_mount(&mount).map(|address| format!("--address={address}")));
-    go_on(command)
+    command.args(console::address_for_mount(&mount).map(|address| format!("--address={address}")));
+    exec(command)
 }
 
 pub(crate) fn logout(args: &Logout) -> Outcome {
     let mut command = console::command(&args.place.dir()?, None)?;
     command.args(["logout", "--"]).args(&args.token);
-    go_on(command)
+    exec(command)
 }
 
-pub(crate) fn top(place: &jobs::Place) -> Outcome {
+pub(crate) fn top(place: &jobs::MountSelector) -> Outcome {
     let mut command = console::command(&place.dir()?, None)?;
     command.arg("top");
-    go_on(command)
+    exec(command)
 }
 
-fn go_on(mut command: Command) -> Outcome {
+fn exec(mut command: Command) -> Outcome {
     let error = command.exec();
-    Err(Failure::at("start", Path::new(command.get_program()), &error))
+    Err(Failure::io("start", Path::new(command.get_program()), &error))
 }

@@ -7,16 +7,16 @@
 pub(crate) mod reading;
 
 use self::reading::read_within;
-use crate::cli::{self, Exit, Failure, Outcome, say};
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
 use crate::console;
-use crate::daemon::Daemon;
-use crate::join::{Joined, Standing};
+use crate::daemon::DaemonProcess;
+use crate::data_dir::{DataDir, DataDirCondition};
+use crate::join::{LocalMembership, MemberHealth};
 use crate::mounts;
 use crate::recover;
-use crate::state::{Condition, State};
-use kos_fuse::probe::{self, Answer};
+use kos_fuse::probe::{self, ProbeOutcome};
 use kos_kernels::gpu_memory::{self, socket};
-use kos_rpc::Token;
+use kos_rpc::JoinToken;
 use serde_json::{Map, Value, json};
 use std::io;
 use std::path::Path;
@@ -24,56 +24,57 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The daemon updates its status every second, so it is considered hung if the status is older than this.
 const AGE_MAX: Duration = Duration::from_secs(10);
-const PROBE_LIMIT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the leader may take to send the cluster's status; longer than a failover.
-const READ_LIMIT: Duration = Duration::from_secs(15);
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// The cluster's status file, relative to the mount point.
 const STATUS: &str = "sys/status";
 
 pub(crate) fn run(args: &cli::Status) -> Outcome {
     let report = match report(args) {
         // Without access to the data directory, use the world-readable status file on the mount.
-        Err(failure) if failure.denied => {
-            with_console(of_mount(&args.at.mount()).ok_or(failure)?, console::of_mount(&args.at.mount()))
-        }
+        Err(failure) if failure.denied => with_console(
+            mount_report(&args.at.mount()).ok_or(failure)?,
+            console::address_for_mount(&args.at.mount()),
+        ),
         known => known?,
     };
     let body = Value::Object(report.body);
     if args.json {
-        say(format_args!("{body:#}"));
+        print_line(format_args!("{body:#}"));
     } else {
-        say(as_text(&body, &report.remarks));
+        print_line(as_text(&body, &report.remarks));
     }
     Ok(exit_of(&body))
 }
 
-fn report(args: &cli::Status) -> Outcome<Report> {
-    let node = State::of_node(&args.at.place()?)?;
-    let failed = |error: io::Error| Failure::at("read the status in", &node.path, &error);
+fn report(args: &cli::Status) -> Outcome<StatusReport> {
+    let node = DataDir::primary(&args.at.place()?)?;
+    let failed = |error: io::Error| Failure::io("read the status in", &node.path, &error);
     let daemon = match node.condition()? {
-        Condition::Ours => Daemon::find(&node)?,
-        Condition::Missing | Condition::Empty => None,
+        DataDirCondition::Initialized => DaemonProcess::find(&node)?,
+        DataDirCondition::Missing | DataDirCondition::Empty => None,
     };
-    let mut report = match (Joined::of(&node)?, &daemon) {
-        (Some(joined), _) => of_joined(&node, &joined)?,
-        (None, Some(daemon)) => of_living(&node, daemon).map_err(failed)?,
-        (None, None) => of_stopped(&node).map_err(failed)?,
+    let mut report = match (LocalMembership::load(&node)?, &daemon) {
+        (Some(joined), _) => member_report(&node, &joined)?,
+        (None, Some(daemon)) => running_report(&node, daemon).map_err(failed)?,
+        (None, None) => stopped_report(&node).map_err(failed)?,
     };
     add_gpus(&mut report, &node);
-    Ok(with_console(report, console::of_node(&node)))
+    Ok(with_console(report, console::address_for_node(&node)))
 }
 
-fn with_console(mut report: Report, address: Option<String>) -> Report {
+fn with_console(mut report: StatusReport, address: Option<String>) -> StatusReport {
     report.body.extend(address.map(|address| ("web".to_owned(), address.into())));
     report
 }
 
 /// Adds this machine's GPU memory usage to the report, if the node has a GPU memory tier.
-fn add_gpus(report: &mut Report, node: &State) {
+fn add_gpus(report: &mut StatusReport, node: &DataDir) {
     let Some(socket) = socket(&node.path).ok().filter(|socket| socket.exists()) else { return };
-    match gpu_memory::status(&socket, PROBE_LIMIT) {
+    match gpu_memory::status(&socket, PROBE_TIMEOUT) {
         Ok(gpus) => {
-            let one = |gpu: gpu_memory::Status| {
+            let one = |gpu: gpu_memory::GpuMemoryStatus| {
                 json!({ "gpu": gpu.minor, "bytes_total": gpu.bytes_total, "bytes_used": gpu.bytes_used,
                     "files": gpu.files.len(), "drained": gpu.is_drained })
             };
@@ -89,48 +90,48 @@ fn add_gpus(report: &mut Report, node: &State) {
 }
 
 /// Builds a report from the mount's status file alone. Returns `None` if the mount does not respond.
-fn of_mount(mount: &Path) -> Option<Report> {
+fn mount_report(mount: &Path) -> Option<StatusReport> {
     let dir = mounts::resolve(mount).ok()?;
-    mounts::at(&dir).ok()?.filter(mounts::Mount::is_kosfs)?;
-    if probe::statfs(&dir, PROBE_LIMIT).ok()? != Answer::Fuse {
+    mounts::at(&dir).ok()?.filter(mounts::MountEntry::is_kosfs)?;
+    if probe::statfs(&dir, PROBE_TIMEOUT).ok()? != ProbeOutcome::Fuse {
         return None;
     }
-    let body = merged(&read_within(&dir.join(STATUS), READ_LIMIT).ok()??)?;
+    let body = parse_with_defaults(&read_within(&dir.join(STATUS), READ_TIMEOUT).ok()??)?;
     let remarks = remarks_in(&body);
-    Some(Report { body, remarks })
+    Some(StatusReport { body, remarks })
 }
 
 /// Reads the leader's status through a mount. Fails if the mount does not respond.
-pub(crate) fn of_cluster(mount: &Path) -> Outcome<Map<String, Value>> {
-    let silent = || {
+pub(crate) fn read_cluster(mount: &Path) -> Outcome<Map<String, Value>> {
+    let unresponsive = || {
         Failure::new(format!(
             "cannot read the cluster's status from the mount {}; see kos status",
             mount.display()
         ))
     };
-    of_mount(mount).map(|report| report.body).ok_or_else(silent)
+    mount_report(mount).map(|report| report.body).ok_or_else(unresponsive)
 }
 
 /// The cluster's status, if the mount delivers it without delay.
-pub(crate) fn if_prompt(mount: &Path) -> Option<Map<String, Value>> {
-    merged(&read_within(&mount.join(STATUS), PROBE_LIMIT).ok()??)
+pub(crate) fn try_read_cluster(mount: &Path) -> Option<Map<String, Value>> {
+    parse_with_defaults(&read_within(&mount.join(STATUS), PROBE_TIMEOUT).ok()??)
 }
 
 /// Returns the status that the daemon last wrote to its data directory, if it is readable.
-pub(crate) fn written(node: &State) -> Option<Map<String, Value>> {
-    merged(&std::fs::read(node.status_file()).ok()?)
+pub(crate) fn read_local(node: &DataDir) -> Option<Map<String, Value>> {
+    parse_with_defaults(&std::fs::read(node.status_file()).ok()?)
 }
 
 /// Returns the name of the worker that runs inside the daemon process `pid`. Only older versions have such a
 /// worker.
-pub(crate) fn own_worker(node: &State, pid: i32) -> Option<String> {
-    let body = written(node)?;
+pub(crate) fn in_process_worker(node: &DataDir, pid: i32) -> Option<String> {
+    let body = read_local(node)?;
     let own = body["workers"].as_array()?.iter().find(|worker| worker["pid"] == pid)?;
     own["name"].as_str().map(str::to_owned)
 }
 
 #[derive(Debug)]
-struct Report {
+struct StatusReport {
     body: Map<String, Value>,
     remarks: Vec<String>,
 }
@@ -144,7 +145,7 @@ fn exit_of(body: &Value) -> Exit {
 }
 
 /// Returns a status with a default value for every field that the JSON output guarantees.
-fn blank(health: &str) -> Map<String, Value> {
+fn defaults(health: &str) -> Map<String, Value> {
     let body = json!({
         "health": health,
         "mounts": [],
@@ -166,23 +167,23 @@ fn blank(health: &str) -> Map<String, Value> {
 
 /// Parses the daemon's status and fills in defaults for missing fields. Returns `None` if it is not a JSON
 /// object.
-fn merged(written: &[u8]) -> Option<Map<String, Value>> {
+fn parse_with_defaults(written: &[u8]) -> Option<Map<String, Value>> {
     let Ok(Value::Object(fields)) = serde_json::from_slice(written) else { return None };
-    let mut body = blank("degraded");
+    let mut body = defaults("degraded");
     body.extend(fields);
     Some(body)
 }
 
-fn of_living(node: &State, daemon: &Daemon) -> io::Result<Report> {
+fn running_report(node: &DataDir, daemon: &DaemonProcess) -> io::Result<StatusReport> {
     let mut remarks = Vec::new();
     let path = node.status_file();
     let written = match std::fs::read(&path) {
-        Ok(bytes) => merged(&bytes),
+        Ok(bytes) => parse_with_defaults(&bytes),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(error),
     };
     let known = written.is_some();
-    let mut body = written.unwrap_or_else(|| blank("degraded"));
+    let mut body = written.unwrap_or_else(|| defaults("degraded"));
     body.insert("supervisor_pid".to_owned(), daemon.supervisor.into());
     if !known || daemon.run.is_none() {
         remarks.push(format!(
@@ -199,33 +200,33 @@ fn of_living(node: &State, daemon: &Daemon) -> io::Result<Report> {
     if let Some(run) = &daemon.run {
         let dir = mounts::resolve(&run.mount)?;
         let mounted = mounts::at(&dir)?.is_some_and(|mount| mount.is_kosfs());
-        if !mounted || probe::statfs(&dir, PROBE_LIMIT)? != Answer::Fuse {
+        if !mounted || probe::statfs(&dir, PROBE_TIMEOUT)? != ProbeOutcome::Fuse {
             let state = if mounted { "hung" } else { "unmounted" };
             remarks.push(format!("{} does not answer; try: kos down, then kos up", dir.display()));
             mark_mount(&mut body, &run.mount.to_string_lossy(), state);
         }
     }
-    let told = remarks_in(&body);
+    let reported = remarks_in(&body);
     if !remarks.is_empty() {
         body.insert("health".to_owned(), "degraded".into());
     }
-    remarks.extend(told);
-    remarks.extend(Token::remarks(&node.path)?);
+    remarks.extend(reported);
+    remarks.extend(JoinToken::describe_active(&node.path)?);
     if !remarks.is_empty() {
         body.insert("remarks".to_owned(), remarks.clone().into());
     }
-    Ok(Report { body, remarks })
+    Ok(StatusReport { body, remarks })
 }
 
 /// Returns the notes for the user that a status contains.
 fn remarks_in(body: &Map<String, Value>) -> Vec<String> {
-    let told = body.get("remarks").and_then(Value::as_array);
-    told.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+    let reported = body.get("remarks").and_then(Value::as_array);
+    reported.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 /// Returns the notes for the user from the status file in a data directory.
-pub(crate) fn remarks(node: &State) -> Vec<String> {
-    written(node).map_or_else(Vec::new, |body| remarks_in(&body))
+pub(crate) fn remarks(node: &DataDir) -> Vec<String> {
+    read_local(node).map_or_else(Vec::new, |body| remarks_in(&body))
 }
 
 fn mark_mount(body: &mut Map<String, Value>, dir: &str, state: &str) {
@@ -236,13 +237,16 @@ fn mark_mount(body: &mut Map<String, Value>, dir: &str, state: &str) {
 }
 
 /// Builds the report for a cluster member by combining its own health with the cluster's.
-fn of_joined(state: &State, joined: &Joined) -> Outcome<Report> {
-    let Standing { mut health, mut mounted, mut remarks } = joined.status(state)?;
-    let mut body = blank(health);
+fn member_report(state: &DataDir, joined: &LocalMembership) -> Outcome<StatusReport> {
+    let MemberHealth { mut health, mut mounted, mut remarks } = joined.status(state)?;
+    let mut body = defaults(health);
     // On a guest machine the status file does not exist, which gives `Ok(None)`.
-    let read =
-        if mounted == Some(true) { read_within(&joined.mount().join(STATUS), READ_LIMIT) } else { Ok(None) };
-    match read.map(|bytes| bytes.map(|bytes| merged(&bytes))) {
+    let read = if mounted == Some(true) {
+        read_within(&joined.mount().join(STATUS), READ_TIMEOUT)
+    } else {
+        Ok(None)
+    };
+    match read.map(|bytes| bytes.map(|bytes| parse_with_defaults(&bytes))) {
         Ok(Some(Some(cluster))) => {
             if cluster["health"] != "ok" {
                 health = "degraded";
@@ -261,25 +265,27 @@ fn of_joined(state: &State, joined: &Joined) -> Outcome<Report> {
         }
         Ok(None) => {}
     }
-    let how = |answers| if answers { "mounted" } else { "hung" };
-    let mount = |answers| json!({ "dir": joined.mount(), "source": joined.host(), "pid": null, "state": how(answers) });
+    let how = |responds| if responds { "mounted" } else { "hung" };
+    let mount = |responds| json!({ "dir": joined.mount(), "source": joined.host(), "pid": null, "state": how(responds) });
     body.insert("health".to_owned(), health.into());
     body.insert("mounts".to_owned(), mounted.map(mount).into_iter().collect());
     body.insert("mount_source".to_owned(), Value::Null);
     // Show this machine's disks rather than the leader's.
-    let own = recover::keeps_record(state).then(|| written(state)?.remove("disks")).flatten();
+    let own = recover::uses_raft(state).then(|| read_local(state)?.remove("disks")).flatten();
     body.extend(own.map(|disks| ("disks".to_owned(), disks)));
     body.insert("remarks".to_owned(), remarks.clone().into());
-    Ok(Report { body, remarks })
+    Ok(StatusReport { body, remarks })
 }
 
-fn of_stopped(node: &State) -> io::Result<Report> {
-    let mut body = blank("down");
+fn stopped_report(node: &DataDir) -> io::Result<StatusReport> {
+    let mut body = defaults("down");
     let mut remarks = vec![format!("no daemon uses {}; to start one, run: kos up", node.path.display())];
-    if let Some(run) = node.run()? {
+    if let Some(run) = node.run_file()? {
         let dir = mounts::resolve(&run.mount)?;
-        let mount = mounts::at(&dir)?.filter(mounts::Mount::is_kosfs);
-        if let Some(mount) = mount.filter(|_| probe::statfs(&dir, PROBE_LIMIT).is_ok_and(Answer::is_dead)) {
+        let mount = mounts::at(&dir)?.filter(mounts::MountEntry::is_kosfs);
+        if let Some(mount) =
+            mount.filter(|_| probe::statfs(&dir, PROBE_TIMEOUT).is_ok_and(ProbeOutcome::is_dead))
+        {
             let dead = json!({ "dir": dir.to_string_lossy(), "source": mount.source, "pid": null, "state": "stale" });
             body.insert("mounts".to_owned(), json!([dead]));
             remarks.push(
@@ -288,31 +294,32 @@ fn of_stopped(node: &State) -> io::Result<Report> {
         }
     }
     body.insert("remarks".to_owned(), remarks.clone().into());
-    Ok(Report { body, remarks })
+    Ok(StatusReport { body, remarks })
 }
 
 fn as_text(body: &Value, remarks: &[String]) -> String {
-    let mut lines = vec![format!("health   {}", word(&body["health"]))];
+    let mut lines = vec![format!("health   {}", display_value(&body["health"]))];
     for mount in body["mounts"].as_array().into_iter().flatten() {
-        let [dir, source, pid, state] = ["dir", "source", "pid", "state"].map(|key| word(&mount[key]));
+        let [dir, source, pid, state] =
+            ["dir", "source", "pid", "state"].map(|key| display_value(&mount[key]));
         let served = mount["host"].as_str().map_or_else(|| format!("pid {pid}"), |host| format!("on {host}"));
         lines.push(format!("mount    {dir}  {state}  (source {source}, {served})"));
     }
     for node in body["nodes"].as_array().into_iter().flatten() {
-        let [id, pid, state] = ["id", "pid", "state"].map(|key| word(&node[key]));
+        let [id, pid, state] = ["id", "pid", "state"].map(|key| display_value(&node[key]));
         let known =
             |key: &str| node[key].as_str().filter(|text| !text.is_empty()).map(|text| format!("{text}, "));
         let rack = node["rack"].as_str().map(|rack| format!("rack {rack}, "));
         let at: String = [known("host"), rack, known("addr")].into_iter().flatten().collect();
-        let away = node["away"]["since"].as_u64().map(|since| {
+        let downtime = node["away"]["since"].as_u64().map(|since| {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
             format!(
                 "  for {}: {}",
-                kos_view::status::span(now.saturating_sub(since)),
-                word(&node["away"]["why"])
+                kos_view::status::format_span(now.saturating_sub(since)),
+                display_value(&node["away"]["why"])
             )
         });
-        lines.push(format!("node     {id}  {state}  ({at}pid {pid}){}", away.unwrap_or_default()));
+        lines.push(format!("node     {id}  {state}  ({at}pid {pid}){}", downtime.unwrap_or_default()));
     }
     if let Some(count) = body["nodes_may_fail"].as_u64() {
         let which = if body["leader_may_fail"] == true {
@@ -322,14 +329,16 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
         };
         lines.push(format!("spare    {count} {which} can fail without data loss"));
     }
-    let copies = body["nodes"].as_array().into_iter().flatten().filter(|node| node["copy"].is_string());
-    let copies: Vec<_> = copies.map(|node| format!("{} {}", node["id"], word(&node["copy"]))).collect();
-    if !copies.is_empty() {
-        lines.push(format!("copies   metadata replicas on node {}", copies.join(", ")));
+    let replica_nodes =
+        body["nodes"].as_array().into_iter().flatten().filter(|node| node["copy"].is_string());
+    let replica_nodes: Vec<_> =
+        replica_nodes.map(|node| format!("{} {}", node["id"], display_value(&node["copy"]))).collect();
+    if !replica_nodes.is_empty() {
+        lines.push(format!("copies   metadata replicas on node {}", replica_nodes.join(", ")));
     }
     for worker in body["workers"].as_array().into_iter().flatten() {
         let [name, pid, state, busy, slots] =
-            ["name", "pid", "state", "busy", "slots"].map(|key| word(&worker[key]));
+            ["name", "pid", "state", "busy", "slots"].map(|key| display_value(&worker[key]));
         lines.push(format!("worker   {name}  {state}  ({busy} of {slots} slots busy, pid {pid})"));
     }
     if let Some(space) = body["usage"].as_object() {
@@ -347,13 +356,13 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
         let [used, total] =
             ["bytes_used", "bytes_total"].map(|key| gpu[key].as_u64().unwrap_or_default() >> 20);
         let drained = if gpu["drained"] == true { "; drained, accepts no new files" } else { "" };
-        let [number, files] = ["gpu", "files"].map(|key| word(&gpu[key]));
+        let [number, files] = ["gpu", "files"].map(|key| display_value(&gpu[key]));
         lines.push(format!("gpu      {number}  {used} of {total} MiB used by {files} files{drained}"));
     }
     if body["health"] != "down" {
         let [leader, pid, replicas, spread] =
             ["leader", "leader_pid", "under_replicated_stripes", "under_spread_stripes"]
-                .map(|key| word(&body[key]));
+                .map(|key| display_value(&body[key]));
         lines.push(format!("leader   {leader}  (pid {pid})"));
         lines.push(format!("stripes  {replicas} under-replicated, {spread} under-spread"));
     }
@@ -363,7 +372,7 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
 }
 
 /// Formats a JSON value for display, with `-` for null.
-fn word(value: &Value) -> String {
+fn display_value(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
@@ -388,18 +397,18 @@ mod tests {
     ];
 
     #[test]
-    fn every_promised_field_is_there_whatever_was_written() {
+    fn guaranteed_fields_are_always_present() {
         for written in [&br#"{"health":"ok","nodes_up":1}"#[..], b"{}"] {
-            let Some(body) = merged(written) else { panic!("not read") };
+            let Some(body) = parse_with_defaults(written) else { panic!("not read") };
             assert!(PROMISED.iter().all(|key| body.contains_key(*key)));
         }
-        assert!(merged(b"{\"health\":").is_none());
-        assert!(merged(b"[]").is_none());
+        assert!(parse_with_defaults(b"{\"health\":").is_none());
+        assert!(parse_with_defaults(b"[]").is_none());
     }
 
     #[test]
-    fn the_daemons_words_win_and_more_fields_pass_through() {
-        let Some(body) = merged(br#"{"health":"ok","nodes_up":1,"usage":{"bytes":7}}"#) else {
+    fn daemon_fields_override_defaults_and_pass_through() {
+        let Some(body) = parse_with_defaults(br#"{"health":"ok","nodes_up":1,"usage":{"bytes":7}}"#) else {
             panic!("not read")
         };
         assert_eq!(
@@ -421,7 +430,7 @@ mod tests {
     #[test]
     fn a_hung_mount_is_marked_by_its_directory() {
         let written = br#"{"mounts":[{"dir":"/kos","state":"up"},{"dir":"/two","state":"up"}]}"#;
-        let Some(mut body) = merged(written) else { panic!("not read") };
+        let Some(mut body) = parse_with_defaults(written) else { panic!("not read") };
         mark_mount(&mut body, "/kos", "hung");
         assert_eq!(
             (&body["mounts"][0]["state"], &body["mounts"][1]["state"]),

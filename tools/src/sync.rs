@@ -1,18 +1,18 @@
 //! `kos sync`: calls fsync on the mount's root directory, which returns once all earlier writes are durable.
 
-use crate::cli::{self, Exit, Failure, Outcome, say};
-use crate::daemon::Daemon;
-use crate::join::Joined;
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
+use crate::daemon::DaemonProcess;
+use crate::data_dir::{DataDir, DataDirCondition};
+use crate::join::LocalMembership;
 use crate::mounts;
-use crate::state::{Condition, State};
-use kos_fuse::probe::{self, Answer};
+use kos_fuse::probe::{self, ProbeOutcome};
 use kos_types::Losses;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The sync timeout. It is long because a machine with much RAM can have much data to write to a slow disk.
-const LIMIT: Duration = Duration::from_secs(300);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 const PROGRESS: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(args: &cli::Sync) -> Outcome {
@@ -23,15 +23,15 @@ pub(crate) fn run(args: &cli::Sync) -> Outcome {
     }
 }
 
-fn mount_of(args: &cli::Sync) -> Outcome<(State, PathBuf)> {
-    let node = State::of_node(&args.at.place()?)?;
-    if let Some(joined) = Joined::of(&node)? {
+fn mount_of(args: &cli::Sync) -> Outcome<(DataDir, PathBuf)> {
+    let node = DataDir::primary(&args.at.place()?)?;
+    if let Some(joined) = LocalMembership::load(&node)? {
         let mount = joined.mount().to_owned();
         return Ok((node, mount));
     }
     let daemon = match node.condition()? {
-        Condition::Ours => Daemon::find(&node)?,
-        Condition::Missing | Condition::Empty => None,
+        DataDirCondition::Initialized => DaemonProcess::find(&node)?,
+        DataDirCondition::Missing | DataDirCondition::Empty => None,
     };
     let Some(run) = daemon.and_then(|daemon| daemon.run) else {
         let dir = node.path.display();
@@ -61,8 +61,8 @@ fn discarded_writes(mount: &Path) -> String {
     lines.join("\n")
 }
 
-fn sync(mount: &Path, node: Option<&State>) -> Outcome {
-    let failed = |error: io::Error| Failure::at("sync", mount, &error);
+fn sync(mount: &Path, node: Option<&DataDir>) -> Outcome {
+    let failed = |error: io::Error| Failure::io("sync", mount, &error);
     let dir = mounts::resolve(mount).map_err(failed)?;
     let shown = dir.display();
     if !mounts::at(&dir).map_err(failed)?.is_some_and(|mount| mount.is_kosfs()) {
@@ -70,26 +70,28 @@ fn sync(mount: &Path, node: Option<&State>) -> Outcome {
             "{shown} is not mounted, though its daemon runs; try: kos down, then kos up"
         )));
     }
-    let mut told = Duration::ZERO;
-    let answer = probe::fsync(&dir, LIMIT, |waited| {
-        if waited >= told + PROGRESS {
-            told = waited;
-            say(format_args!("flushing {shown} ({} s)", waited.as_secs()));
+    let mut last_report = Duration::ZERO;
+    let answer = probe::fsync(&dir, SYNC_TIMEOUT, |waited| {
+        if waited >= last_report + PROGRESS {
+            last_report = waited;
+            print_line(format_args!("flushing {shown} ({} s)", waited.as_secs()));
         }
     });
     match answer.map_err(failed)? {
-        Answer::Fuse => {
-            say(format_args!("all data written to {shown} is flushed and synced"));
+        ProbeOutcome::Fuse => {
+            print_line(format_args!("all data written to {shown} is flushed and synced"));
             Ok(Exit::Done)
         }
-        Answer::Other => Err(Failure::new(format!("{shown} was unmounted during the sync; see kos status"))),
-        Answer::Error(errno) => {
+        ProbeOutcome::Other => {
+            Err(Failure::new(format!("{shown} was unmounted during the sync; see kos status")))
+        }
+        ProbeOutcome::Error(errno) => {
             let log = node.map_or_else(String::new, |node| format!("; see {}", node.log_file().display()));
             let lost = discarded_writes(&dir);
             Err(Failure::new(format!("not all data of {shown} could be synced: {errno}{log}{lost}")))
         }
-        Answer::Silence => {
-            let limit = LIMIT.as_secs();
+        ProbeOutcome::TimedOut => {
+            let limit = SYNC_TIMEOUT.as_secs();
             Err(Failure::new(format!(
                 "{shown} did not finish syncing within {limit} s; see kos status, and try again"
             )))

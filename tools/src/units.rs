@@ -12,23 +12,23 @@ const DROP_IN: &str = "kosfs.service.d/disks.conf";
 
 pub(crate) fn run(args: &cli::Units) -> Outcome {
     let file = args.dir.join(DROP_IN);
-    let mut states = args.place.states.clone();
+    let mut data_dirs = args.place.states.clone();
     // Include the disks added with `kos disk add`. If the first data directory is not mounted yet, only the
     // disks in the configuration file are known.
-    let known = states.first().and_then(|first| Disks::read(first).ok()?);
+    let known = data_dirs.first().and_then(|first| Disks::read(first).ok()?);
     let known = known.iter().flat_map(Disks::dirs).filter(|dir| !args.place.states.contains(dir));
-    states.extend(known);
-    let text = drop_in(&states, args.mount.as_deref());
+    data_dirs.extend(known);
+    let text = drop_in(&data_dirs, args.mount.as_deref());
     let dir = file.parent().unwrap_or(&args.dir);
     let written = std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&file, text));
-    written.map(|()| Exit::Done).map_err(|error| Failure::at("write", &file, &error))
+    written.map(|()| Exit::Done).map_err(|error| Failure::io("write", &file, &error))
 }
 
-fn drop_in(states: &[PathBuf], mount: Option<&Path>) -> String {
+fn drop_in(data_dirs: &[PathBuf], mount: Option<&Path>) -> String {
     let mut text = "[Unit]\n".to_owned();
     // Use `Wants` instead of `Requires`, because a node can start with one of its disks missing.
     let below = mount.and_then(Path::parent);
-    for dir in states.iter().map(PathBuf::as_path).chain(below) {
+    for dir in data_dirs.iter().map(PathBuf::as_path).chain(below) {
         for point in dir.ancestors().filter(|dir| dir.parent().is_some()) {
             let unit = unit(point);
             // Writing to a string does not fail.
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_service_is_between_disks_and_mount() {
+    fn service_is_ordered_after_mount_units() {
         let text = drop_in(&["/data/a".into(), "/b".into()], Some(Path::new("/srv/kos")));
         let wanted = |unit: &str| format!("Wants={unit}.mount\nAfter={unit}.mount\n");
         let disks = ["data-a", "data", "b", "srv"].map(wanted).concat();

@@ -1,19 +1,19 @@
 //! `kos upgrade`: asks the supervisor to replace the daemon with the installed binary without unmounting,
 //! then waits and reports the result. The supervisor decides what happens if the new binary fails.
 
-use crate::cli::{self, Exit, Failure, Outcome, say};
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
 use crate::console;
-use crate::daemon::{self, Daemon, Run};
-use crate::finish;
-use crate::flush::{self, Flushed};
+use crate::daemon::{self, DaemonProcess, RunFile};
+use crate::data_dir::{DataDir, DataDirCondition};
+use crate::finalize;
+use crate::flush::{self, FlushReport};
 use crate::jobs;
-use crate::join::Joined;
+use crate::join::LocalMembership;
 use crate::nodes;
 use crate::recover;
-use crate::state::{Condition, State};
 use crate::status;
-use crate::up::{answers, program};
-use kos_rpc::Member;
+use crate::up::{daemon_binary, responsive_mount};
+use kos_rpc::MemberEntry;
 use kos_types::NodeId;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -24,32 +24,34 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// How long to wait for the new daemon. This exceeds the time that the old daemon may take to hand over.
-const LIMIT: Duration = Duration::from_secs(60);
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time allowed for all mounts to flush, even to a slow disk.
-const FLUSH_LIMIT: Duration = Duration::from_secs(120);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for `fabricd --version`.
-const VERSION_LIMIT: Duration = Duration::from_secs(10);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 
 pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
-    let node = State::of_node(&args.at.place()?)?;
-    if node.condition()? != Condition::Ours {
+    let node = DataDir::primary(&args.at.place()?)?;
+    if node.condition()? != DataDirCondition::Initialized {
         return Err(not_running(&node));
     }
     if args.finish {
-        return finish::run(&node);
+        return finalize::run(&node);
     }
-    if args.staged && !Joined::of(&node)?.map_or(Ok(false), |joined| joined.await_staged_upgrade(&node))? {
+    if args.staged
+        && !LocalMembership::load(&node)?.map_or(Ok(false), |joined| joined.await_staged_upgrade(&node))?
+    {
         return Ok(Exit::Done);
     }
     let lock = node.lock()?;
-    if let Some(joined) = Joined::of(&node)? {
-        match recover::first_here(&node)? {
+    if let Some(joined) = LocalMembership::load(&node)? {
+        match recover::local_leader_dir(&node)? {
             // No flush is needed: another machine becomes the leader, and the mounts send their buffered
             // writes there.
-            Some(first) => refuse_unknown(&first, &args.without)?,
-            None if args.without.is_empty() || recover::keeps_record(&node) => {}
+            Some(leader_dir) => refuse_unknown(&leader_dir, &args.without)?,
+            None if args.without.is_empty() || recover::uses_raft(&node) => {}
             None => {
                 return Err(Failure::new(
                     "--without applies only on the leader, because no other machine waits for mounts \
@@ -57,37 +59,38 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
                 ));
             }
         }
-        return joined.upgrade(&node).inspect(|_| console::renew(&node));
+        return joined.upgrade(&node).inspect(|_| console::upgrade(&node));
     }
-    allow_restarts(&node)?;
+    confirm_job_restarts(&node)?;
     // The conversion to a cluster member takes the lock itself.
     let _lock = (!nodes::cluster(&node)?.spans_machines()).then_some(lock);
-    let (old, new, version) = replace(&node, Without::These(&args.without))?;
-    say(format_args!("upgraded: pid {old} → pid {new}, version {version}"));
-    if Joined::of(&node)?.is_some() {
-        say(
+    let (old, new, version) = replace(&node, SkipUnresponsive::Listed(&args.without))?;
+    print_line(format_args!("upgraded: pid {old} → pid {new}, version {version}"));
+    if LocalMembership::load(&node)?.is_some() {
+        print_line(
             "the cluster now replicates with Raft; upgrade the other machines, then run `kos upgrade --finish`",
         );
     }
-    let others = nodes::upgrade(nodes::here(&node)?)?;
+    let others = nodes::upgrade(nodes::local(&node)?)?;
     if others > 0 {
-        say(format_args!("upgraded {others} more nodes"));
+        print_line(format_args!("upgraded {others} more nodes"));
     }
-    console::renew(&node);
+    console::upgrade(&node);
     Ok(Exit::Done)
 }
 
 /// Warns, and asks for confirmation on a terminal, if the upgrade will restart jobs. This affects jobs that
 /// an older daemon runs itself instead of through an agent.
-fn allow_restarts(node: &State) -> Outcome<()> {
+fn confirm_job_restarts(node: &DataDir) -> Outcome<()> {
     // A hung daemon is replaced without checking its jobs.
-    let Some(run) = node.run().ok().flatten() else { return Ok(()) };
-    let Ok(Some(mount)) = answers(node, &run) else { return Ok(()) };
-    let count = status::own_worker(node, run.pid).map_or(0, |worker| jobs::running_on(&mount, &worker));
+    let Some(run) = node.run_file().ok().flatten() else { return Ok(()) };
+    let Ok(Some(mount)) = responsive_mount(node, &run) else { return Ok(()) };
+    let count =
+        status::in_process_worker(node, run.pid).map_or(0, |worker| jobs::running_on(&mount, &worker));
     if count == 0 {
         return Ok(());
     }
-    cli::complain(format_args!(
+    cli::print_error(format_args!(
         "this upgrade restarts {count} running jobs from the beginning; later upgrades will not interrupt jobs"
     ));
     if cli::confirms("upgrade now?") {
@@ -97,7 +100,7 @@ fn allow_restarts(node: &State) -> Outcome<()> {
     }
 }
 
-pub(crate) fn not_running(node: &State) -> Failure {
+pub(crate) fn not_running(node: &DataDir) -> Failure {
     let dir = node.path.display();
     Failure::not_running(format!(
         "not running: there is nothing to upgrade in {dir}; to start kosfs, run: kos up"
@@ -106,19 +109,20 @@ pub(crate) fn not_running(node: &State) -> Failure {
 
 /// The machines whose unresponsive mounts do not block the replacement of the daemon.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Without<'a> {
+pub(crate) enum SkipUnresponsive<'a> {
     /// Only the listed machines.
-    These(&'a [String]),
+    Listed(&'a [String]),
     /// All machines, because the replacement is urgent.
-    Anybody,
+    All,
 }
 
 /// Fails unless each `--without` value is a known node or an IP address.
-fn refuse_unknown(node: &State, without: &[String]) -> Outcome<()> {
+fn refuse_unknown(node: &DataDir, without: &[String]) -> Outcome<()> {
     let members = nodes::cluster(node)?.members;
     for name in without.iter().filter(|name| name.parse::<IpAddr>().is_err()) {
-        let is_it = |member: &Member| *name == NodeId(member.id).name() || *name == member.id.to_string();
-        if !members.iter().any(is_it) {
+        let is_match =
+            |member: &MemberEntry| *name == NodeId(member.id).name() || *name == member.id.to_string();
+        if !members.iter().any(is_match) {
             return Err(Failure::new(format!(
                 "--without {name}: there is no such node; give a node that `kos status` lists, or a \
                  machine's IP address"
@@ -129,21 +133,22 @@ fn refuse_unknown(node: &State, without: &[String]) -> Outcome<()> {
 }
 
 /// Flushes all mounts. Fails if a mount does not respond, unless `without` covers its machine.
-fn flush_all(node: &State, run: &Run, without: Without<'_>) -> Outcome<Flushed> {
-    let Without::These(without) = without else {
-        let flushed = flush::all_mounts(node, run, FLUSH_LIMIT)?;
-        flushed.name_silent();
+fn flush_all(node: &DataDir, run: &RunFile, without: SkipUnresponsive<'_>) -> Outcome<FlushReport> {
+    let SkipUnresponsive::Listed(without) = without else {
+        let flushed = flush::all_mounts(node, run, FLUSH_TIMEOUT)?;
+        flushed.warn_unresponsive();
         return Ok(flushed);
     };
     refuse_unknown(node, without)?;
-    let mut flushed = flush::all_mounts(node, run, FLUSH_LIMIT)?;
-    flushed.silent.retain(|mount| !without.iter().any(|name| mount.is_of(name)));
-    if flushed.silent.is_empty() {
+    let mut flushed = flush::all_mounts(node, run, FLUSH_TIMEOUT)?;
+    flushed.unresponsive.retain(|mount| !without.iter().any(|name| mount.is_on(name)));
+    if flushed.unresponsive.is_empty() {
         return Ok(flushed);
     }
-    let silent = flushed.silent;
-    let mounts: Vec<_> = silent.iter().map(ToString::to_string).collect();
-    let options: BTreeSet<_> = silent.iter().map(|mount| format!(" --without {}", mount.name())).collect();
+    let unresponsive = flushed.unresponsive;
+    let mounts: Vec<_> = unresponsive.iter().map(ToString::to_string).collect();
+    let options: BTreeSet<_> =
+        unresponsive.iter().map(|mount| format!(" --without {}", mount.name())).collect();
     Err(Failure::new(format!(
         "no answer from {}, and nothing was changed; to upgrade anyway and risk losing recent writes on \
          those mounts, run: kos upgrade{}",
@@ -154,28 +159,28 @@ fn flush_all(node: &State, run: &Run, without: Without<'_>) -> Outcome<Flushed> 
 
 /// Replaces the daemon with the installed binary while keeping its mount. Returns the old PID, the new PID
 /// and the new version.
-pub(crate) fn replace(node: &State, without: Without<'_>) -> Outcome<(i32, i32, String)> {
-    let failed = |error: io::Error| Failure::at("replace the daemon of", &node.path, &error);
-    let daemon = Daemon::find(node)?.ok_or_else(|| not_running(node))?;
+pub(crate) fn replace(node: &DataDir, without: SkipUnresponsive<'_>) -> Outcome<(i32, i32, String)> {
+    let failed = |error: io::Error| Failure::io("replace the daemon of", &node.path, &error);
+    let daemon = DaemonProcess::find(node)?.ok_or_else(|| not_running(node))?;
     let (run, supervisor) = supervised(&daemon)?;
-    let program = program()?;
+    let program = daemon_binary()?;
     let version = version_of(&program)?;
     let flushed = flush_all(node, run, without)?;
     let log_end = node.log_end();
-    node.name_upgrade(&program).map_err(failed)?;
-    flushed.again().map_err(failed)?;
+    node.set_upgrade_binary(&program).map_err(failed)?;
+    flushed.flush_again().map_err(failed)?;
     daemon::signal(supervisor, node, Signal::HUP)
-        .map_err(|error| Failure::at("signal the supervisor of", &node.path, &error))?;
+        .map_err(|error| Failure::io("signal the supervisor of", &node.path, &error))?;
     let (old, log) = (run.pid, node.log_file());
-    let Some(new) = await_next(node, &daemon, run).map_err(failed)? else {
-        let (limit, tail) = (LIMIT.as_secs(), node.log_tail(log_end));
+    let Some(new) = await_new_daemon(node, &daemon, run).map_err(failed)? else {
+        let (limit, tail) = (REPLACE_TIMEOUT.as_secs(), node.log_tail(log_end));
         return Err(Failure::new(format!(
             "fabricd (pid {old}) was not replaced by a working daemon within {limit} s; see kos status; \
              the log {} ends with:{tail}",
             log.display()
         )));
     };
-    if !daemon::is_of(new, &program) {
+    if !daemon::runs_executable(new, &program) {
         let tail = node.log_tail(log_end);
         return Err(Failure::new(format!(
             "the new version failed to start, so fabricd (pid {new}) runs the previous version; the log \
@@ -187,7 +192,7 @@ pub(crate) fn replace(node: &State, without: Without<'_>) -> Outcome<(i32, i32, 
 }
 
 /// Checks that the daemon can be replaced while mounted. Returns its `run.json` and its supervisor's PID.
-fn supervised(daemon: &Daemon) -> Outcome<(&Run, i32)> {
+fn supervised(daemon: &DaemonProcess) -> Outcome<(&RunFile, i32)> {
     let pid = daemon.pid;
     let Some(run) = &daemon.run else {
         return Err(Failure::new(format!(
@@ -209,49 +214,49 @@ fn supervised(daemon: &Daemon) -> Outcome<(&Run, i32)> {
 
 /// Returns the version that a `fabricd` binary reports, which also proves that the binary runs.
 fn version_of(program: &Path) -> Outcome<String> {
-    let failed = |error: io::Error| Failure::at("run", program, &error);
+    let failed = |error: io::Error| Failure::io("run", program, &error);
     let mut command = Command::new(program);
     command.arg("--version").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().map_err(failed)?;
     let start = Instant::now();
     while child.try_wait().map_err(failed)?.is_none() {
-        if start.elapsed() > VERSION_LIMIT {
+        if start.elapsed() > VERSION_TIMEOUT {
             child.kill().map_err(failed)?;
             return Err(failed(io::ErrorKind::TimedOut.into()));
         }
         std::thread::sleep(POLL);
     }
-    let mut said = String::new();
+    let mut output = String::new();
     if let Some(stdout) = &mut child.stdout {
-        stdout.read_to_string(&mut said).map_err(failed)?;
+        stdout.read_to_string(&mut output).map_err(failed)?;
     }
-    let version = said.trim().strip_prefix("fabricd ").map(str::to_owned);
+    let version = output.trim().strip_prefix("fabricd ").map(str::to_owned);
     version.ok_or_else(|| Failure::new(format!("{} did not report its version", program.display())))
 }
 
 /// Waits until the new daemon's mount responds, and returns its PID. Returns `None` on a timeout or if the
 /// supervisor exits.
-fn await_next(node: &State, daemon: &Daemon, old: &Run) -> io::Result<Option<i32>> {
+fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io::Result<Option<i32>> {
     let start = Instant::now();
-    let mut told = PROGRESS;
-    while start.elapsed() < LIMIT && daemon.lives(node) {
-        let next = node.run()?.filter(|run| run.pid != old.pid && daemon.wrote(run));
+    let mut next_report = PROGRESS;
+    while start.elapsed() < REPLACE_TIMEOUT && daemon.is_running(node) {
+        let next = node.run_file()?.filter(|run| run.pid != old.pid && daemon.wrote(run));
         if let Some(run) = next
-            && answers(node, &run)?.is_some()
+            && responsive_mount(node, &run)?.is_some()
         {
             return Ok(Some(run.pid));
         }
         // The leader of a legacy cluster continues as a cluster member.
-        if let Ok(Some(joined)) = Joined::of(node)
-            && matches!(joined.mounted(), Ok(Some(true)))
-            && let Ok(Some(member)) = Daemon::find_store(node)
+        if let Ok(Some(joined)) = LocalMembership::load(node)
+            && matches!(joined.mount_responds(), Ok(Some(true)))
+            && let Ok(Some(member)) = DaemonProcess::find_store(node)
         {
             return Ok(Some(member.pid));
         }
         let waited = start.elapsed();
-        if waited >= told {
-            told = waited + PROGRESS;
-            say(format_args!("waiting for the new fabricd to answer ({} s)", waited.as_secs()));
+        if waited >= next_report {
+            next_report = waited + PROGRESS;
+            print_line(format_args!("waiting for the new fabricd to answer ({} s)", waited.as_secs()));
         }
         std::thread::sleep(POLL);
     }
@@ -264,9 +269,9 @@ mod tests {
 
     #[test]
     fn only_a_supervised_daemon_that_serves_is_replaced() {
-        let run = |outlives| Some(Run { pid: 7, supervisor: Some(6), outlives, mount: "/kos".into() });
-        let line = |daemon: &Daemon| supervised(daemon).map(drop).map_err(|failure| failure.line);
-        let mut daemon = Daemon { pid: 7, run: run(None), supervisor: Some(6) };
+        let run = |outlives| Some(RunFile { pid: 7, supervisor: Some(6), outlives, mount: "/kos".into() });
+        let line = |daemon: &DaemonProcess| supervised(daemon).map(drop).map_err(|failure| failure.message);
+        let mut daemon = DaemonProcess { pid: 7, run: run(None), supervisor: Some(6) };
         assert_eq!(line(&daemon), Ok(()));
         daemon.run = run(Some(false));
         assert!(line(&daemon).is_err_and(|line| line.contains("session=dev")));
@@ -277,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_no_version_is_refused() {
+    fn binary_without_version_is_refused() {
         assert!(version_of(Path::new("/bin/true")).is_err());
         assert!(version_of(Path::new("/no/such/program")).is_err());
     }

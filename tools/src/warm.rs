@@ -1,10 +1,10 @@
 //! `kos warm`: makes nodes cache sealed files in RAM, and waits until the cached copies are complete.
 
-use crate::cli::{Exit, Failure, Outcome, complain, say, shell_word};
+use crate::cli::{Exit, Failure, Outcome, print_error, print_line, shell_quote};
 use crate::files::{attribute, cluster_status, locate, walk};
-use crate::near::Copies;
 use crate::progress::{Progress, Unit, size};
 use crate::seal::SEAL;
+use crate::sealed_cache::CacheLocations;
 use rustix::fs::{XattrFlags, setxattr};
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ pub(crate) fn run(args: &Warm) -> Outcome {
         for path in &args.paths {
             nodes.extend(nodes_up(&locate(path)?.mount)?);
             setxattr(path, "user.kos.near", b"all", XattrFlags::empty())
-                .map_err(|error| Failure::at("set near=all on", path, &error.into()))?;
+                .map_err(|error| Failure::io("set near=all on", path, &error.into()))?;
         }
         nodes.sort();
         nodes.dedup();
@@ -57,15 +57,15 @@ pub(crate) fn run(args: &Warm) -> Outcome {
     let mut progress = Progress::new("reading small files", Unit::Items("files"));
     for (done, file) in (1..).zip(&small) {
         let read = File::open(&file.path).and_then(|mut opened| io::copy(&mut opened, &mut io::sink()));
-        read.map_err(|error| Failure::at("read", &file.path, &error))?;
+        read.map_err(|error| Failure::io("read", &file.path, &error))?;
         progress.update(done, small.len() as u64);
     }
     drop(progress);
     let place = if args.all { nodes.join(", ") } else { "this machine".to_owned() };
     let bytes = size(large.iter().map(|file| file.size).sum());
-    say(format_args!("files cached on {place}: {} ({bytes})", large.len()));
+    print_line(format_args!("files cached on {place}: {} ({bytes})", large.len()));
     if !small.is_empty() {
-        say(format_args!("files under 64 KiB read into this machine's page cache: {}", small.len()));
+        print_line(format_args!("files under 64 KiB read into this machine's page cache: {}", small.len()));
     }
     Ok(Exit::Done)
 }
@@ -90,7 +90,7 @@ pub(crate) fn find_sealed(top: &Path, files: &mut Vec<SealedFile>) -> Outcome<()
         Ok(())
     })?;
     drop(progress);
-    let (shown, word) = (top.display(), shell_word(top.as_os_str()));
+    let (shown, word) = (top.display(), shell_quote(top.as_os_str()));
     if files.len() == known {
         return Err(Failure::new(match top.is_dir() {
             true => format!("{shown} contains no sealed files; run `kos seal -r {word}` first"),
@@ -98,7 +98,7 @@ pub(crate) fn find_sealed(top: &Path, files: &mut Vec<SealedFile>) -> Outcome<()
         }));
     }
     if unsealed > 0 {
-        complain(format_args!(
+        print_error(format_args!(
             "{shown}: skipped {unsealed} unsealed files; run `kos seal -r {word}` to include them"
         ));
     }
@@ -116,15 +116,15 @@ pub(crate) fn cache(files: &[SealedFile], nodes: &[String]) -> Outcome<()> {
         active.extend(waiting.by_ref().take(WINDOW - active.len()));
         let (mut partial, mut incomplete) = (0, Vec::new());
         for file in active {
-            let copies = Copies::of(&file.path)?;
+            let copies = CacheLocations::read(&file.path)?;
             let cached = cached_bytes(file, &copies, nodes)?;
             if cached >= file.size * copies_wanted {
                 finished += cached;
                 continue;
             }
-            if copies.own.is_some() && copies.here() == 0 {
+            if copies.local_node.is_some() && copies.local_bytes() == 0 {
                 // A node starts to cache a sealed file when the file is opened repeatedly.
-                File::open(&file.path).map_err(|error| Failure::at("open", &file.path, &error))?;
+                File::open(&file.path).map_err(|error| Failure::io("open", &file.path, &error))?;
             }
             partial += cached;
             incomplete.push(file);
@@ -144,20 +144,20 @@ pub(crate) fn cache(files: &[SealedFile], nodes: &[String]) -> Outcome<()> {
         }
     }
     for file in files {
-        if cached_bytes(file, &Copies::of(&file.path)?, nodes)? < file.size * copies_wanted {
+        if cached_bytes(file, &CacheLocations::read(&file.path)?, nodes)? < file.size * copies_wanted {
             return Err(not_cached(file, "it was evicted while other files were cached"));
         }
     }
     Ok(())
 }
 
-fn cached_bytes(file: &SealedFile, copies: &Copies, nodes: &[String]) -> Outcome<u64> {
+fn cached_bytes(file: &SealedFile, copies: &CacheLocations, nodes: &[String]) -> Outcome<u64> {
     if !nodes.is_empty() {
-        let wanted = copies.all.iter().filter(|(node, _)| nodes.contains(node));
+        let wanted = copies.nodes.iter().filter(|(node, _)| nodes.contains(node));
         return Ok(wanted.map(|&(_, bytes)| bytes.min(file.size)).sum());
     }
-    match copies.own {
-        Some(_) => Ok(copies.here().min(file.size)),
+    match copies.local_node {
+        Some(_) => Ok(copies.local_bytes().min(file.size)),
         None => Err(Failure::new(format!(
             "cannot cache {} here: this machine only mounts the cluster; run the command on a storage node",
             file.path.display()

@@ -1,12 +1,12 @@
 //! API response bodies for jobs, nodes, devices and the export of the whole cluster state.
 
-use crate::answer::{Answer, Made, Refusal};
-use crate::cluster::{Cluster, Lines, Machine};
+use crate::cluster::{ClusterStatus, KeyValues, MachineResources};
 use crate::events::{self, Event};
 use crate::job::address_of;
-use crate::jobs::{Table, Wanted, find, now};
-use crate::source::{Source, bytes};
-use kos_view::status::Status;
+use crate::jobs::{JobFilter, JobListing, find, now};
+use crate::response::{HttpError, HttpResponse, HttpResult};
+use crate::source::{MountAccess, bytes};
+use kos_view::status::StatusFields;
 use kos_view::users;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -22,26 +22,26 @@ const EVENTS_MAX: usize = 100;
 type Fields = Map<String, Value>;
 
 /// Returns the cluster status in the format of `kos status --json`.
-pub(super) fn status(source: &Source) -> io::Result<Fields> {
+pub(super) fn status(source: &MountAccess) -> io::Result<Fields> {
     Ok(serde_json::from_str(&source.read("sys/status")?)?)
 }
 
-fn known(row: Status) -> Fields {
+fn non_null_fields(row: StatusFields) -> Fields {
     row.0.into_iter().filter(|(_, value)| !value.is_null()).collect()
 }
 
-pub(super) fn table(source: &Source, file: &str) -> Vec<Fields> {
-    source.rows(file).into_iter().map(known).collect()
+pub(super) fn table(source: &MountAccess, file: &str) -> Vec<Fields> {
+    source.rows(file).into_iter().map(non_null_fields).collect()
 }
 
 /// Converts `key value` lines to JSON fields. Numeric values become JSON numbers.
-fn fields(lines: &Lines) -> Fields {
+fn fields(lines: &KeyValues) -> Fields {
     let value = |text: &str| serde_json::from_str(text).map_or_else(|_text| text.into(), Value::Number);
-    lines.all().keys().filter_map(|key| Some((key.clone(), value(lines.word(key)?)))).collect()
+    lines.all().keys().filter_map(|key| Some((key.clone(), value(lines.get(key)?)))).collect()
 }
 
-fn with_user(mut job: Status, users: &HashMap<String, String>) -> Fields {
-    let user = users.get(&job.word("uid")).cloned();
+fn with_user(mut job: StatusFields, users: &HashMap<String, String>) -> Fields {
+    let user = users.get(&job.display("uid")).cloned();
     job.0.insert("user".to_owned(), user.into());
     job.0
 }
@@ -57,8 +57,8 @@ pub(crate) struct Jobs {
 }
 
 impl Jobs {
-    pub(super) fn of(source: &Source, wanted: &Wanted) -> io::Result<Self> {
-        let (found, users) = (find(source, wanted)?, users());
+    pub(super) fn of(source: &MountAccess, filter: &JobFilter) -> io::Result<Self> {
+        let (found, users) = (find(source, filter)?, users());
         Ok(Self {
             jobs: found.jobs.into_iter().map(|job| with_user(job, &users)).collect(),
             next: found.next,
@@ -85,30 +85,30 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    pub(super) fn of(source: &Source, id: u64) -> Made<Self> {
+    pub(super) fn of(source: &MountAccess, id: u64) -> HttpResult<Self> {
         let text = |file: &str| {
-            let text = source.start_of(&format!("jobs/{id}/{file}"), TEXT_BYTES_MAX);
-            text.map_err(|why| Refusal::at(&format!("job {id}"), why))
+            let text = source.read_head(&format!("jobs/{id}/{file}"), TEXT_BYTES_MAX);
+            text.map_err(|why| HttpError::for_object(&format!("job {id}"), why))
         };
         Ok(Self {
-            status: with_user(Status::parse(&text("status")?), &users()),
+            status: with_user(StatusFields::parse(&text("status")?), &users()),
             why: text("why")?.trim_end().to_owned(),
             nodes: text("nodes")?.lines().map(str::to_owned).collect(),
-            metrics: known(Status::parse(&text("metrics")?)),
+            metrics: non_null_fields(StatusFields::parse(&text("metrics")?)),
             address: address_of(source, id),
         })
     }
 }
 
-pub(super) fn output(source: &Source, id: u64, file: &str, from: u64) -> Made {
+pub(super) fn output(source: &MountAccess, id: u64, file: &str, from: u64) -> HttpResult {
     if !["stdout", "stderr"].contains(&file) {
-        return Err(Refusal::missing("Unknown output stream. Use stdout or stderr."));
+        return Err(HttpError::not_found("Unknown output stream. Use stdout or stderr."));
     }
-    let at = |why| Refusal::at(&format!("job {id}"), why);
+    let at = |why| HttpError::for_object(&format!("job {id}"), why);
     let mut file = source.open(&format!("jobs/{id}/{file}")).map_err(at)?;
     let end = file.seek(SeekFrom::End(0))?;
     file.seek(SeekFrom::Start(from.min(end)))?;
-    Ok(Answer::new("application/octet-stream", bytes(&file, OUTPUT_BYTES_MAX)?))
+    Ok(HttpResponse::new("application/octet-stream", bytes(&file, OUTPUT_BYTES_MAX)?))
 }
 
 /// A node. Values that its machine does not report are omitted.
@@ -144,9 +144,9 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(super) fn all(source: &Source) -> io::Result<Vec<Self>> {
-        let cluster = Cluster::of(source)?;
-        let node = |(node, machine): (&crate::cluster::Node, Machine)| {
+    pub(super) fn all(source: &MountAccess) -> io::Result<Vec<Self>> {
+        let cluster = ClusterStatus::of(source)?;
+        let node = |(node, machine): (&crate::cluster::NodeSummary, MachineResources)| {
             let ((load, cores), (busy, slots)) = (machine.load.unzip(), cluster.slots(node).unzip());
             let (memory_bytes_used, memory_bytes_total) = machine.memory.unzip();
             let (tier_bytes_used, tier_bytes_total) = machine.tier.unzip();
@@ -167,7 +167,7 @@ impl Node {
                 gpus: machine.gpus.iter().map(fields).collect(),
             }
         };
-        Ok(Machine::all(source, &cluster.nodes).into_iter().map(node).collect())
+        Ok(MachineResources::all(source, &cluster.nodes).into_iter().map(node).collect())
     }
 }
 
@@ -183,11 +183,13 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    pub(super) fn all(source: &Source) -> io::Result<Vec<Self>> {
+    pub(super) fn all(source: &MountAccess) -> io::Result<Vec<Self>> {
         let mut all = Vec::new();
-        for node in Cluster::of(source)?.nodes.iter().filter(|node| node.answers()).map(|node| node.name()) {
+        for node in
+            ClusterStatus::of(source)?.nodes.iter().filter(|node| node.is_reachable()).map(|node| node.name())
+        {
             for (kind, file) in [("cpu", "cpu"), ("memory", "memory"), ("disk", "disks"), ("gpu", "gpus")] {
-                for lines in Lines::all_of(&source.machine(&node, file)) {
+                for lines in KeyValues::parse_paragraphs(&source.read_node_file(&node, file)) {
                     let mut fields = fields(&lines);
                     // Drop keys that occur on several lines, because only one of their values was parsed, and
                     // keys that clash with the fields of `Device`.
@@ -221,7 +223,7 @@ pub(crate) struct Export {
 }
 
 impl Export {
-    pub(super) fn of(source: &Source) -> io::Result<Self> {
+    pub(super) fn of(source: &MountAccess) -> io::Result<Self> {
         let tables = [
             "sched/usage",
             "sched/running",
@@ -232,14 +234,17 @@ impl Export {
             "sys/copies",
         ];
         let mut files = Fields::new();
-        for file in tables.into_iter().filter(|file| source.newer(file).is_some()) {
+        for file in tables.into_iter().filter(|file| source.read_optional(file).is_some()) {
             files.insert(file.to_owned(), table(source, file).into());
         }
         for file in ["sched/counts", "sched/metrics"] {
-            files
-                .extend(source.newer(file).map(|text| (file.to_owned(), known(Status::parse(&text)).into())));
+            files.extend(
+                source
+                    .read_optional(file)
+                    .map(|text| (file.to_owned(), non_null_fields(StatusFields::parse(&text)).into())),
+            );
         }
-        let (Table { jobs, is_cut }, users) = (Table::of(source)?, users());
+        let (JobListing { jobs, is_truncated: is_cut }, users) = (JobListing::of(source)?, users());
         let next = jobs.last().filter(|_| is_cut).map(|job| job.count("id"));
         let mut events = events::all(source)?;
         events.drain(..events.len().saturating_sub(EVENTS_MAX));

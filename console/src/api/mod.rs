@@ -1,6 +1,6 @@
 //! The request and response bodies of the HTTP API.
 //!
-//! `Data` lists the read-only queries. Each query is answered from files under the mount, with the
+//! `ApiQuery` lists the read-only queries. Each query is answered from files under the mount, with the
 //! credentials of the calling thread. `data` covers jobs, nodes and devices, `regions` lists directories,
 //! `metrics` produces the Prometheus output, and `submission` parses job submissions. The names and doc
 //! comments of types that derive utoipa traits are published in the OpenAPI description.
@@ -11,21 +11,21 @@ mod regions;
 mod submission;
 
 pub(crate) use data::{Device, Export, Job, Jobs, Node};
-pub(crate) use regions::{Place, Regions};
+pub(crate) use regions::{ListingParams, Regions};
 pub(crate) use submission::Submission;
 
-use crate::answer::{Answer, Made};
-use crate::events::{self, News};
-use crate::jobs::Wanted;
-use crate::source::Source;
+use crate::events::{self, EventBatch};
+use crate::jobs::JobFilter;
+use crate::response::{HttpResponse, HttpResult};
+use crate::source::MountAccess;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 /// A read-only API query.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Data {
+pub(crate) enum ApiQuery {
     Status,
-    Jobs(Wanted),
+    Jobs(JobFilter),
     Job(u64),
     Output {
         id: u64,
@@ -34,7 +34,7 @@ pub(crate) enum Data {
     },
     Nodes,
     Devices,
-    Regions(Place),
+    Regions(ListingParams),
     History,
     Export,
     /// The events after the given event ID, or the latest events if there is no ID.
@@ -42,22 +42,24 @@ pub(crate) enum Data {
     Metrics,
 }
 
-impl Data {
-    pub(crate) fn answer(&self, source: &Source) -> Made {
+impl ApiQuery {
+    pub(crate) fn respond(&self, source: &MountAccess) -> HttpResult {
         // Fail early if kosfs is not mounted, so that a missing mount is not reported as an empty result.
         source.dir("jobs")?;
         Ok(match self {
-            Self::Status => Answer::json(&data::status(source)?)?,
-            Self::Jobs(wanted) => Answer::json(&Jobs::of(source, wanted)?)?,
-            Self::Job(id) => Answer::json(&Job::of(source, *id)?)?,
+            Self::Status => HttpResponse::json(&data::status(source)?)?,
+            Self::Jobs(filter) => HttpResponse::json(&Jobs::of(source, filter)?)?,
+            Self::Job(id) => HttpResponse::json(&Job::of(source, *id)?)?,
             Self::Output { id, file, from } => data::output(source, *id, file, *from)?,
-            Self::Nodes => Answer::json(&Node::all(source)?)?,
-            Self::Devices => Answer::json(&Device::all(source)?)?,
-            Self::Regions(place) => Answer::json(&Regions::of(source, place)?)?,
-            Self::History => Answer::json(&data::table(source, "sys/history"))?,
-            Self::Export => Answer::json(&Export::of(source)?)?,
-            Self::Events(after) => Answer::json(&News::of(&events::all(source)?, *after)?)?,
-            Self::Metrics => Answer::new("text/plain; version=0.0.4; charset=utf-8", metrics::text(source)?),
+            Self::Nodes => HttpResponse::json(&Node::all(source)?)?,
+            Self::Devices => HttpResponse::json(&Device::all(source)?)?,
+            Self::Regions(params) => HttpResponse::json(&Regions::of(source, params)?)?,
+            Self::History => HttpResponse::json(&data::table(source, "sys/history"))?,
+            Self::Export => HttpResponse::json(&Export::of(source)?)?,
+            Self::Events(after) => HttpResponse::json(&EventBatch::of(&events::all(source)?, *after)?)?,
+            Self::Metrics => {
+                HttpResponse::new("text/plain; version=0.0.4; charset=utf-8", metrics::text(source)?)
+            }
         })
     }
 }
@@ -71,7 +73,7 @@ pub(crate) struct Done {
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct Closed {
+pub(crate) struct PrivacyParams {
     /// Make the job private, so that only its owner and root can see it.
     #[serde(default)]
     pub(crate) closed: bool,
@@ -79,7 +81,7 @@ pub(crate) struct Closed {
 
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct Offset {
+pub(crate) struct OffsetParams {
     /// The byte offset at which to start reading.
     #[serde(default)]
     pub(crate) from: u64,

@@ -1,7 +1,7 @@
 //! `/api/regions`: lists the files in a directory under `mem/`, with their storage policies.
 
-use crate::answer::{Made, Refusal};
-use crate::source::{Folder, Source};
+use crate::response::{HttpError, HttpResult};
+use crate::source::{MountAccess, MountDirectory};
 use rustix::fs::{FileType, lgetxattr};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -14,14 +14,14 @@ use utoipa::{IntoParams, ToSchema};
 
 const NAMES_MAX: usize = 200;
 /// The extended attributes that a listing reports, without their `user.kos.` prefix.
-const POLICY: [&str; 7] = ["durability", "ec", "pin", "seal", "type", "consistency", "copies"];
+const POLICY_XATTRS: [&str; 7] = ["durability", "ec", "pin", "seal", "type", "consistency", "copies"];
 /// The buffer size for an attribute value. It is large because `user.kos.copies` has one line per machine.
 const VALUE_BYTES_MAX: usize = 8 << 10;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, IntoParams)]
 #[serde(default)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct Place {
+pub(crate) struct ListingParams {
     /// A directory relative to `/kos/mem`, such as `models/llama`. Symbolic links are not followed.
     dir: String,
     /// Return only names that sort after this name.
@@ -50,18 +50,18 @@ pub(crate) struct Region {
 }
 
 impl Regions {
-    pub(super) fn of(source: &Source, place: &Place) -> Made<Self> {
-        if place.dir.split('/').any(|part| part == "..") || place.dir.contains('\0') {
-            return Err(Refusal::bad(
+    pub(super) fn of(source: &MountAccess, params: &ListingParams) -> HttpResult<Self> {
+        if params.dir.split('/').any(|part| part == "..") || params.dir.contains('\0') {
+            return Err(HttpError::bad_request(
                 "The parameter dir must be a path relative to /kos/mem, without `..` or NUL bytes.",
             ));
         }
-        let path = format!("mem/{}", place.dir);
+        let path = format!("mem/{}", params.dir);
         let dir = source.dir(&path).map_err(|why| match Errno::from_io_error(&why) {
-            Some(Errno::LOOP | Errno::NOTDIR | Errno::NAMETOOLONG) => {
-                Refusal::bad(format!("{path} is not a directory, or its path contains a symbolic link."))
-            }
-            _ => Refusal::at(&format!("directory {path}"), why),
+            Some(Errno::LOOP | Errno::NOTDIR | Errno::NAMETOOLONG) => HttpError::bad_request(format!(
+                "{path} is not a directory, or its path contains a symbolic link."
+            )),
+            _ => HttpError::for_object(&format!("directory {path}"), why),
         })?;
         // The heap retains only the names that sort first, so memory use is bounded however large the
         // directory is.
@@ -69,7 +69,7 @@ impl Regions {
         for name in dir.names()? {
             let name = name?;
             let shown = name.to_string_lossy().into_owned();
-            if shown > place.after {
+            if shown > params.after {
                 first.push((shown, name));
             }
             if first.len() > NAMES_MAX + 1 {
@@ -82,13 +82,13 @@ impl Regions {
         let regions = names.iter().filter_map(|(_, name)| Region::of(&dir, name).transpose());
         let regions = regions
             .collect::<io::Result<_>>()
-            .map_err(|why| Refusal::at(&format!("directory {path}"), why))?;
+            .map_err(|why| HttpError::for_object(&format!("directory {path}"), why))?;
         Ok(Self { regions, next })
     }
 }
 
 impl Region {
-    fn of(dir: &Folder, name: &OsStr) -> io::Result<Option<Self>> {
+    fn of(dir: &MountDirectory, name: &OsStr) -> io::Result<Option<Self>> {
         let Some(found) = dir.stat(name)? else { return Ok(None) };
         let kind = match FileType::from_raw_mode(found.st_mode) {
             FileType::RegularFile => "file",
@@ -112,7 +112,7 @@ impl Region {
             bytes: found.st_size.unsigned_abs(),
             uid: found.st_uid,
             modified: found.st_mtime,
-            policy: POLICY.into_iter().filter_map(attribute).collect(),
+            policy: POLICY_XATTRS.into_iter().filter_map(attribute).collect(),
         }))
     }
 }

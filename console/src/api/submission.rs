@@ -1,8 +1,8 @@
 //! Job submissions in JSON. The node parses and validates JSON job specifications itself, so this module only
 //! translates a few key names.
 
-use crate::answer::{Made, Refusal};
-use crate::change::Change;
+use crate::job_action::JobAction;
+use crate::response::{HttpError, HttpResult};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
@@ -37,9 +37,9 @@ pub(crate) struct Submission {
 }
 
 impl Submission {
-    pub(crate) fn change(json: &[u8]) -> Made<Change> {
+    pub(crate) fn change(json: &[u8]) -> HttpResult<JobAction> {
         let job: Self = serde_json::from_slice(json).map_err(|why| {
-            Refusal::bad(format!("The request body is not a valid JSON job description: {why}."))
+            HttpError::bad_request(format!("The request body is not a valid JSON job description: {why}."))
         })?;
         let own = [
             ("command", job.command),
@@ -51,11 +51,15 @@ impl Submission {
         let mut spec = job.others;
         for (key, value) in own.chain(job.requirements) {
             if spec.contains_key(&key) {
-                return Err(Refusal::bad(format!("The key {key} is set twice. Set it only once.")));
+                return Err(HttpError::bad_request(format!("The key {key} is set twice. Set it only once.")));
             }
             spec.insert(key, value);
         }
         let text = format!("{:#}\n", Value::Object(spec)).into_bytes();
-        Ok(Change::Drop { name: job.name.unwrap_or_else(|| "job".to_owned()), text, closed: job.closed })
+        Ok(JobAction::Submit {
+            name: job.name.unwrap_or_else(|| "job".to_owned()),
+            text,
+            is_private: job.closed,
+        })
     }
 }

@@ -1,16 +1,16 @@
 //! The page of one job: its output, failed tasks, requested and used resources, and result files.
 
 use super::jobs::{bar, seconds_left, sign};
-use super::{Frame, short};
+use super::{PageFrame, truncated};
 use crate::amount::{Bar, count, counted, size};
-use crate::answer::{Made, Refusal};
-use crate::cluster::Cluster;
-use crate::figures::number;
-use crate::job::{Job, Task};
+use crate::cluster::ClusterStatus;
+use crate::job::{JobDetails, TaskRow};
 use crate::jobs::{since, time};
-use crate::source::Source;
+use crate::metrics::number;
+use crate::response::{HttpError, HttpResult};
+use crate::source::MountAccess;
 use askama::Template;
-use kos_view::status::{Status, span};
+use kos_view::status::{StatusFields, format_span};
 use kos_view::users;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -19,12 +19,12 @@ use std::time::SystemTime;
 const NAME_MAX: usize = 120;
 /// The maximum number of nodes listed. It also bounds each node's list of ranks and the number of explanation
 /// lines.
-const PLACES_MAX: usize = 16;
+const LISTED_NODES_MAX: usize = 16;
 
 #[derive(Debug, Template)]
 #[template(path = "job.html")]
-pub(crate) struct One {
-    pub(crate) frame: Frame,
+pub(crate) struct JobPage {
+    pub(crate) frame: PageFrame,
     pub(crate) id: u64,
     pub(crate) name: String,
     pub(crate) sign: &'static str,
@@ -32,7 +32,7 @@ pub(crate) struct One {
     pub(crate) life: String,
     pub(crate) why: Vec<String>,
     /// The actions that apply to the job in its current state.
-    pub(crate) commands: Vec<Action>,
+    pub(crate) commands: Vec<OfferedAction>,
     /// Explains why the user gets no buttons for the actions. Empty if the user may control the job.
     pub(crate) may_not: String,
     /// The address at which the job accepts connections, if it is a service.
@@ -44,15 +44,15 @@ pub(crate) struct One {
     pub(crate) spec: String,
     /// The progress bar and task counts of a job that has several tasks.
     pub(crate) tasks: Option<(Bar, String)>,
-    pub(crate) troubled: Vec<Task>,
-    pub(crate) used: Vec<Used>,
+    pub(crate) troubled: Vec<TaskRow>,
+    pub(crate) used: Vec<UsageRow>,
     pub(crate) results: Vec<(String, String)>,
     pub(crate) results_count: String,
 }
 
 /// An action that the job's page offers, such as cancelling the job.
 #[derive(Debug)]
-pub(crate) struct Action {
+pub(crate) struct OfferedAction {
     pub(crate) what: &'static str,
     /// The equivalent shell command.
     pub(crate) line: String,
@@ -64,28 +64,29 @@ pub(crate) struct Action {
 
 /// One row of a job's resource usage, compared with the requested amount if that is known.
 #[derive(Debug)]
-pub(crate) struct Used {
+pub(crate) struct UsageRow {
     pub(crate) name: &'static str,
     pub(crate) text: String,
     pub(crate) bar: Option<Bar>,
 }
 
-impl One {
-    pub(crate) fn of(source: &Source, id: u64) -> Made<Self> {
-        let cluster = Cluster::of(source)?;
-        let job = Job::of(source, id).map_err(|why| Refusal::at(&format!("job {id}"), why))?;
-        let (status, state) = (&job.status, job.status.word("state"));
-        let (name, (sign, class)) = (short(&status.word("name"), NAME_MAX), sign(&state));
+impl JobPage {
+    pub(crate) fn of(source: &MountAccess, id: u64) -> HttpResult<Self> {
+        let cluster = ClusterStatus::of(source)?;
+        let job =
+            JobDetails::of(source, id).map_err(|why| HttpError::for_object(&format!("job {id}"), why))?;
+        let (status, state) = (&job.status, job.status.display("state"));
+        let (name, (sign, class)) = (truncated(&status.display("name"), NAME_MAX), sign(&state));
         let (tasks, results) = (status.count("tasks"), &job.results);
         // Read the current usage only if tasks are running, because the node scans all jobs to report it.
         let now = if status.count("tasks_running") > 0 {
-            used_now(source, id, job.address.is_some())
+            current_usage(source, id, job.address.is_some())
         } else {
             Vec::new()
         };
-        let more = if results.is_more { "more than " } else { "" };
+        let more = if results.is_truncated { "more than " } else { "" };
         Ok(Self {
-            frame: Frame::new(source, &cluster, "/jobs", format!("{name} {id}")),
+            frame: PageFrame::new(source, &cluster, "/jobs", format!("{name} {id}")),
             life: life(&job, &state),
             why: restarts(&job).into_iter().chain(why(&job, &state)).collect(),
             commands: commands(status, &state, source),
@@ -96,7 +97,7 @@ impl One {
             results: results
                 .files
                 .iter()
-                .map(|(name, bytes)| (short(name, NAME_MAX), size(*bytes)))
+                .map(|(name, bytes)| (truncated(name, NAME_MAX), size(*bytes)))
                 .collect(),
             results_count: format!("{more}{}", counted(results.count as u64, "file")),
             id,
@@ -109,7 +110,7 @@ impl One {
             troubled: job
                 .tasks
                 .into_iter()
-                .map(|task| Task { reason: short(&task.reason, 200), ..task })
+                .map(|task| TaskRow { reason: truncated(&task.reason, 200), ..task })
                 .collect(),
             address: job.address,
         })
@@ -117,16 +118,16 @@ impl One {
 }
 
 /// Returns the lines that explain why the job is waiting or failed, and which of its settings kosfs ignores.
-fn why(job: &Job, state: &str) -> Vec<String> {
+fn why(job: &JobDetails, state: &str) -> Vec<String> {
     // Once the job has started, the first line of its `why` file only repeats the page's summary line.
-    let has_begun = ["running", "done", "failed", "cancelled", "lost"].contains(&state);
-    let reason = Some(job.status.word("reason")).filter(|reason| reason != "-");
-    let lines = job.why.iter().skip(usize::from(has_begun)).take(PLACES_MAX);
-    reason.iter().chain(lines).map(|line| short(line, 400)).collect()
+    let has_started = ["running", "done", "failed", "cancelled", "lost"].contains(&state);
+    let reason = Some(job.status.display("reason")).filter(|reason| reason != "-");
+    let lines = job.why.iter().skip(usize::from(has_started)).take(LISTED_NODES_MAX);
+    reason.iter().chain(lines).map(|line| truncated(line, 400)).collect()
 }
 
 /// A sentence that reports the restarts of the job or of its tasks, if there were any.
-fn restarts(job: &Job) -> Option<String> {
+fn restarts(job: &JobDetails) -> Option<String> {
     // The status has the attempt number of the task that started last.
     let attempt = job.status.count("attempt");
     if job.status.count("tasks") <= 1 {
@@ -143,17 +144,18 @@ fn restarts(job: &Job) -> Option<String> {
 
 /// Returns the job's summary line, such as `failed with exit status 1 on node-2 after 14m00s, 3h02m ago,
 /// submitted by bob`.
-fn life(job: &Job, state: &str) -> String {
+fn life(job: &JobDetails, state: &str) -> String {
     let status = &job.status;
-    let uid = status.word("uid");
+    let uid = status.display("uid");
     let user = users().remove(&uid).unwrap_or(uid);
-    let ran = span(status.seconds(SystemTime::now()));
+    let ran = format_span(status.seconds(SystemTime::now()));
     let at = match (state, &job.nodes[..]) {
         (_, []) => String::new(),
         (_, [one]) => format!(" on {one}"),
         (_, [one, others @ ..]) => format!(" on {one} and {}", counted(others.len() as u64, "other node")),
     };
-    let ago = |key| time(status, key).map(|at| format!(", {} ago", span(since(at)))).unwrap_or_default();
+    let ago =
+        |key| time(status, key).map(|at| format!(", {} ago", format_span(since(at)))).unwrap_or_default();
     match state {
         "running" => format!("running{at} for {ran}, submitted by {user}"),
         "done" | "failed" | "cancelled" | "lost" => {
@@ -167,12 +169,12 @@ fn life(job: &Job, state: &str) -> String {
 
 /// Returns the actions that apply in `state`. The ownership check here only selects which buttons to show;
 /// file permissions are enforced when a button is pressed.
-fn commands(status: &Status, state: &str, source: &Source) -> Vec<Action> {
+fn commands(status: &StatusFields, state: &str, source: &MountAccess) -> Vec<OfferedAction> {
     let (id, uid) = (status.count("id"), source.uid.map(u64::from));
     let is_own = uid == Some(status.count("uid"));
     let action = |what, line: String, word, key, question: String| {
         let may = is_own || (uid == Some(0) && word != "again");
-        Action { what, line, button: may.then_some((word, key)), question }
+        OfferedAction { what, line, button: may.then_some((word, key)), question }
     };
     let by_kos = |what, word, key, question| action(what, format!("kos {word} {id}"), word, key, question);
     let cancel = by_kos("Cancel", "cancel", 'x', cancel_question(status));
@@ -190,7 +192,7 @@ fn commands(status: &Status, state: &str, source: &Source) -> Vec<Action> {
     }
 }
 
-fn cancel_question(status: &Status) -> String {
+fn cancel_question(status: &StatusFields) -> String {
     let [id, all, running, done, failed] =
         ["id", "tasks", "tasks_running", "tasks_done", "tasks_failed"].map(|key| status.count(key));
     if all < 2 {
@@ -203,7 +205,7 @@ fn cancel_question(status: &Status) -> String {
     )
 }
 
-fn may_not(status: &Status, source: &Source) -> String {
+fn may_not(status: &StatusFields, source: &MountAccess) -> String {
     match source.uid.map(u64::from) {
         None => "To control this job from the console, log in with `kos login`.".to_owned(),
         Some(uid) if uid == 0 || uid == status.count("uid") => String::new(),
@@ -211,89 +213,90 @@ fn may_not(status: &Status, source: &Source) -> String {
     }
 }
 
-fn places(job: &Job) -> Option<(&'static str, Vec<(String, String)>)> {
+fn places(job: &JobDetails) -> Option<(&'static str, Vec<(String, String)>)> {
     let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    job.places.iter().for_each(|(task, node)| nodes.entry(node).or_default().push(task));
+    job.placements.iter().for_each(|(task, node)| nodes.entry(node).or_default().push(task));
     let (heading, noun) =
         if job.address.is_some() { ("Running replicas", "replica") } else { ("Running ranks", "rank") };
     let line = |(node, tasks): (&&str, &Vec<&str>)| {
-        let numbers = short(&tasks.join(", #"), 4 * PLACES_MAX);
+        let numbers = truncated(&tasks.join(", #"), 4 * LISTED_NODES_MAX);
         ((*node).to_owned(), format!("{} (#{numbers})", counted(tasks.len() as u64, noun)))
     };
-    let mut lines: Vec<_> = nodes.iter().take(PLACES_MAX).map(line).collect();
-    if nodes.len() > PLACES_MAX {
-        lines.push((counted((nodes.len() - PLACES_MAX) as u64, "other node"), "not shown".to_owned()));
+    let mut lines: Vec<_> = nodes.iter().take(LISTED_NODES_MAX).map(line).collect();
+    if nodes.len() > LISTED_NODES_MAX {
+        lines.push((counted((nodes.len() - LISTED_NODES_MAX) as u64, "other node"), "not shown".to_owned()));
     }
     (!lines.is_empty()).then_some((heading, lines))
 }
 
 /// Returns the current total resource usage of the job's running tasks, omitting values that are not
 /// measured.
-fn used_now(source: &Source, id: u64, is_service: bool) -> Vec<Used> {
+fn current_usage(source: &MountAccess, id: u64, is_service: bool) -> Vec<UsageRow> {
     let mut places = source.rows("sched/running");
-    places.retain(|place| place.count("id") == id);
-    let sum = |key| places.iter().filter_map(|place| number(place, key)).reduce(|one, other| one + other);
-    let cores = sum("cores_used").zip(sum("cores_asked")).map(|(used, asked)| Used {
+    places.retain(|placement| placement.count("id") == id);
+    let sum =
+        |key| places.iter().filter_map(|placement| number(placement, key)).reduce(|one, other| one + other);
+    let cores = sum("cores_used").zip(sum("cores_asked")).map(|(used, requested)| UsageRow {
         name: "Current cores",
         // A service reserves no cores, so there is no requested amount to show.
-        text: if asked > 0.0 { format!("{used:.1} of {asked}") } else { format!("{used:.1}") },
-        bar: (asked > 0.0).then(|| Bar::new(&[("", (used * 100.0) as u64)], (asked * 100.0) as u64)),
+        text: if requested > 0.0 { format!("{used:.1} of {requested}") } else { format!("{used:.1}") },
+        bar: (requested > 0.0).then(|| Bar::new(&[("", (used * 100.0) as u64)], (requested * 100.0) as u64)),
     });
     let memory = sum("memory_bytes").map(|used| used as u64).map(|used| {
-        let asked = sum("memory_bytes_asked").map(|asked| asked as u64);
-        let of = asked.map(|asked| format!(" of {}", size(asked))).unwrap_or_default();
-        Used {
+        let requested = sum("memory_bytes_asked").map(|requested| requested as u64);
+        let of = requested.map(|requested| format!(" of {}", size(requested))).unwrap_or_default();
+        UsageRow {
             name: "Current memory",
             text: size(used) + &of,
-            bar: asked.map(|asked| Bar::used(used, asked)),
+            bar: requested.map(|requested| Bar::used(used, requested)),
         }
     });
     // A service runs until it is cancelled, so the scheduler's estimate does not apply.
-    let left = seconds_left(&places).filter(|_| !is_service).map(|left| Used {
+    let left = seconds_left(&places).filter(|_| !is_service).map(|left| UsageRow {
         name: "Time left",
-        text: format!("about {}", span(left)),
+        text: format!("about {}", format_span(left)),
         bar: None,
     });
     [cores, memory, left].into_iter().flatten().collect()
 }
 
-fn tasks_text(status: &Status) -> String {
+fn tasks_text(status: &StatusFields) -> String {
     let [all, done, running, failed] =
         ["tasks", "tasks_done", "tasks_running", "tasks_failed"].map(|key| count(status.count(key)));
     // The scheduler counts the tasks that a cancellation stopped together with the failed tasks.
-    let unfinished = if status.word("state") == "cancelled" { "cancelled or failed" } else { "failed" };
+    let unfinished = if status.display("state") == "cancelled" { "cancelled or failed" } else { "failed" };
     format!("{done} of {all} done, {running} running, {failed} {unfinished}")
 }
 
 /// Returns the job's recorded usage and requested resources. No usage is recorded until the first task has
 /// ended.
-fn used(job: &Job) -> Vec<Used> {
-    let (known, asked) = (&job.metrics, job.asked.as_ref());
-    let memory = known.count("memory_bytes");
+fn used(job: &JobDetails) -> Vec<UsageRow> {
+    let (metrics, requested) = (&job.metrics, job.parsed_spec.as_ref());
+    let memory = metrics.count("memory_bytes");
     let mut used = Vec::new();
-    let mut add = |name, text: String, bar| used.push(Used { name, text, bar });
+    let mut add = |name, text: String, bar| used.push(UsageRow { name, text, bar });
     if memory > 0 {
-        match asked.and_then(|asked| asked.mem_bytes) {
-            Some(most) => add(
+        match requested.and_then(|requested| requested.mem_bytes) {
+            Some(limit) => add(
                 "Peak memory",
-                format!("{} of {}", size(memory), size(most)),
-                Some(Bar::used(memory, most)),
+                format!("{} of {}", size(memory), size(limit)),
+                Some(Bar::used(memory, limit)),
             ),
             None => add("Peak memory", size(memory), None),
         }
-        add("CPU time", format!("{} s", known.word("cpu_seconds")), None);
-        let [read, written] = ["read_bytes", "written_bytes"].map(|key| size(known.count(key)));
+        add("CPU time", format!("{} s", metrics.display("cpu_seconds")), None);
+        let [read, written] = ["read_bytes", "written_bytes"].map(|key| size(metrics.count(key)));
         add("I/O", format!("{read} read, {written} written"), None);
     }
-    let [waited, ran] = ["wait_seconds", "run_seconds"].map(|key| known.word(key));
+    let [waited, ran] = ["wait_seconds", "run_seconds"].map(|key| metrics.display(key));
     if waited != "-" {
         let ran = if ran == "-" { String::new() } else { format!(", ran for {ran} s") };
         add("Time", format!("queued for {waited} s{ran}"), None);
     }
-    if let Some(asked) = asked {
-        let cores = asked.cpus.map(|cpus| counted(cpus.into(), "core"));
-        let gpus = (asked.gpus > 0).then(|| counted(asked.gpus.into(), "GPU"));
-        let time = asked.time_secs.map(|secs| format!("time limit {}", span(secs)));
+    if let Some(requested) = requested {
+        let cores = requested.cpus.map(|cpus| counted(cpus.into(), "core"));
+        let gpus = (requested.gpus > 0).then(|| counted(requested.gpus.into(), "GPU"));
+        let time = requested.time_secs.map(|secs| format!("time limit {}", format_span(secs)));
         let words: Vec<_> = [cores, gpus, time].into_iter().flatten().collect();
         if !words.is_empty() {
             add("Requested per task", words.join(", "), None);

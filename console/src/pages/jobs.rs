@@ -1,15 +1,15 @@
 //! The job list page, which shows each job's state, its progress and its reason for waiting.
 
-use super::{Frame, short};
+use super::{PageFrame, truncated};
 use crate::amount::{Bar, count, counted};
-use crate::cluster::Cluster;
-use crate::figures::whole;
+use crate::cluster::ClusterStatus;
 use crate::job::address_of;
-use crate::jobs::{CLOSED, Counts, GROUPS, Wanted, find, will_never_run};
-use crate::source::Source;
+use crate::jobs::{GROUPS, JobCounts, JobFilter, PRIVATE, find, is_unschedulable};
+use crate::metrics::integer;
+use crate::source::MountAccess;
 use askama::Template;
 use askama::filters::urlencode;
-use kos_view::status::{Status, span};
+use kos_view::status::{StatusFields, format_span};
 use kos_view::users;
 use std::collections::HashMap;
 use std::io;
@@ -20,16 +20,16 @@ const WHY_MAX: usize = 160;
 
 #[derive(Debug, Template)]
 #[template(path = "jobs.html")]
-pub(crate) struct Jobs {
-    pub(crate) frame: Frame,
+pub(crate) struct JobsPage {
+    pub(crate) frame: PageFrame,
     pub(crate) sentence: String,
     /// The number of queued jobs that no current node can run.
     pub(crate) never: u64,
     /// A sentence that summarizes what the queued jobs are waiting for.
     pub(crate) reasons: String,
-    pub(crate) wanted: Wanted,
-    pub(crate) chips: Vec<Chip>,
-    pub(crate) rows: Vec<Row>,
+    pub(crate) wanted: JobFilter,
+    pub(crate) chips: Vec<FilterChip>,
+    pub(crate) rows: Vec<JobRow>,
     /// The ID of the job after which the next page starts.
     pub(crate) after: Option<u64>,
     /// The URL of the next page.
@@ -37,7 +37,7 @@ pub(crate) struct Jobs {
 }
 
 #[derive(Debug)]
-pub(crate) struct Chip {
+pub(crate) struct FilterChip {
     pub(crate) href: String,
     pub(crate) word: &'static str,
     pub(crate) number: String,
@@ -46,7 +46,7 @@ pub(crate) struct Chip {
 
 /// One row of a job list, formatted for display.
 #[derive(Debug)]
-pub(crate) struct Row {
+pub(crate) struct JobRow {
     pub(crate) id: u64,
     pub(crate) name: String,
     pub(crate) user: String,
@@ -60,15 +60,15 @@ pub(crate) struct Row {
     pub(crate) why: String,
 }
 
-impl Row {
-    pub(super) fn new(job: &Status, users: &HashMap<String, String>) -> Self {
-        let (uid, state) = (job.word("uid"), job.word("state"));
+impl JobRow {
+    pub(super) fn new(job: &StatusFields, users: &HashMap<String, String>) -> Self {
+        let (uid, state) = (job.display("uid"), job.display("state"));
         let (sign, class) = sign(&state);
         let tasks = job.count("tasks");
         let is_array = tasks > 1;
         Self {
             id: job.count("id"),
-            name: short(&job.word("name"), NAME_MAX),
+            name: truncated(&job.display("name"), NAME_MAX),
             user: users.get(&uid).cloned().unwrap_or(uid),
             sign,
             class,
@@ -78,17 +78,17 @@ impl Row {
             } else {
                 String::new()
             },
-            time: span(job.seconds(SystemTime::now())),
-            never: will_never_run(job),
-            why: short(&joined([why(job, &state), restart_note(job)]), WHY_MAX),
+            time: format_span(job.seconds(SystemTime::now())),
+            never: is_unschedulable(job),
+            why: truncated(&joined([why(job, &state), restart_note(job)]), WHY_MAX),
             state,
         }
     }
 }
 
 /// Returns a progress bar of the job's finished, running and failed tasks.
-pub(super) fn bar(job: &Status) -> Bar {
-    let unfinished = if job.word("state") == "cancelled" { "rest" } else { "act" };
+pub(super) fn bar(job: &StatusFields) -> Bar {
+    let unfinished = if job.display("state") == "cancelled" { "rest" } else { "act" };
     let parts = [("", "tasks_done"), ("rest", "tasks_running"), (unfinished, "tasks_failed")];
     Bar::new(&parts.map(|(class, key)| (class, job.count(key))), job.count("tasks"))
 }
@@ -106,8 +106,8 @@ pub(super) fn sign(state: &str) -> (&'static str, &'static str) {
 }
 
 /// Returns the details column of a job: why it is waiting, where it is running, or why it failed.
-fn why(job: &Status, state: &str) -> String {
-    let known = |key: &str| Some(job.word(key)).filter(|word| word != "-");
+fn why(job: &StatusFields, state: &str) -> String {
+    let known = |key: &str| Some(job.display(key)).filter(|word| word != "-");
     let (running, failed) = (job.count("tasks_running"), job.count("tasks_failed"));
     match state {
         "running" if job.count("tasks") > 1 => {
@@ -126,7 +126,7 @@ fn why(job: &Status, state: &str) -> String {
 }
 
 /// A note for a job that is past its first attempt; empty otherwise.
-fn restart_note(job: &Status) -> String {
+fn restart_note(job: &StatusFields) -> String {
     match job.count("attempt") {
         0 | 1 => String::new(),
         attempt => format!("restarted (attempt {attempt})"),
@@ -139,12 +139,12 @@ fn joined(parts: [String; 2]) -> String {
 }
 
 /// The longest remaining time in these rows of `sched/running`. An estimate of zero means that the job has outrun it.
-pub(super) fn seconds_left<'a>(rows: impl IntoIterator<Item = &'a Status>) -> Option<u64> {
-    rows.into_iter().filter_map(|row| whole(row, "seconds_left")).max().filter(|&left| left > 0)
+pub(super) fn seconds_left<'a>(rows: impl IntoIterator<Item = &'a StatusFields>) -> Option<u64> {
+    rows.into_iter().filter_map(|row| integer(row, "seconds_left")).max().filter(|&left| left > 0)
 }
 
 /// Returns the URL of the job list with the same user and name filters, but with the given state and page.
-fn href(wanted: &Wanted, state: &str, after: Option<u64>) -> String {
+fn href(wanted: &JobFilter, state: &str, after: Option<u64>) -> String {
     let text = |word: &str| {
         let Ok(word) = urlencode(word);
         word.0.to_string()
@@ -156,12 +156,12 @@ fn href(wanted: &Wanted, state: &str, after: Option<u64>) -> String {
     if words.is_empty() { "/jobs".to_owned() } else { format!("/jobs?{}", words.join("&")) }
 }
 
-impl Jobs {
-    pub(crate) fn of(source: &Source, wanted: Wanted) -> io::Result<Self> {
-        let (cluster, counts) = (Cluster::of(source)?, Counts::of(source)?);
+impl JobsPage {
+    pub(crate) fn of(source: &MountAccess, wanted: JobFilter) -> io::Result<Self> {
+        let (cluster, counts) = (ClusterStatus::of(source)?, JobCounts::of(source)?);
         let (found, users) = (find(source, &wanted.by_group())?, users());
-        let more = if counts.is_cut { "+" } else { "" };
-        let chip = |view: &'static str, word, number: Option<u64>| Chip {
+        let more = if counts.is_truncated { "+" } else { "" };
+        let chip = |view: &'static str, word, number: Option<u64>| FilterChip {
             href: href(&wanted, view, None),
             word,
             number: number.map(|number| count(number) + more).unwrap_or_default(),
@@ -169,18 +169,18 @@ impl Jobs {
         };
         let views = GROUPS.iter().zip(["Running", "Queued", "Failed", "Cancelled", "Done"]).zip(counts.views);
         let views = views.map(|(((view, _), word), number)| chip(view, word, Some(number)));
-        let closed = source.uid.map(|_| chip(CLOSED, "Private", None));
-        let mut rows: Vec<_> = found.jobs.iter().map(|job| Row::new(job, &users)).collect();
-        add_news(source, &mut rows);
+        let private = source.uid.map(|_| chip(PRIVATE, "Private", None));
+        let mut rows: Vec<_> = found.jobs.iter().map(|job| JobRow::new(job, &users)).collect();
+        add_running_details(source, &mut rows);
         Ok(Self {
-            frame: Frame::new(source, &cluster, "/jobs", "Jobs"),
+            frame: PageFrame::new(source, &cluster, "/jobs", "Jobs"),
             sentence: sentence(counts.views[0], counts.views[1]),
-            never: counts.never(),
+            never: counts.unschedulable(),
             reasons: reasons(&counts),
             chips: [chip("", "All", Some(counts.views.iter().sum()))]
                 .into_iter()
                 .chain(views)
-                .chain(closed)
+                .chain(private)
                 .collect(),
             rows,
             after: found.next,
@@ -192,21 +192,21 @@ impl Jobs {
 
 /// Adds details to the rows of running jobs: the address of a service, or the estimated time left of any
 /// other job.
-fn add_news(source: &Source, rows: &mut [Row]) {
+fn add_running_details(source: &MountAccess, rows: &mut [JobRow]) {
     let mut running = rows.iter_mut().filter(|row| row.state == "running").peekable();
-    let places = if running.peek().is_some() { source.rows("sched/running") } else { Vec::new() };
+    let placements = if running.peek().is_some() { source.rows("sched/running") } else { Vec::new() };
     for row in running {
-        let own = places.iter().filter(|place| place.count("id") == row.id);
+        let own = placements.iter().filter(|placement| placement.count("id") == row.id);
         if let Some(address) = address_of(source, row.id) {
             (row.why, row.bar, row.far) = (format!("service at {address}; {}", row.why), None, String::new());
         } else if let Some(left) = seconds_left(own) {
-            row.why += &format!("; about {} left", span(left));
+            row.why += &format!("; about {} left", format_span(left));
         }
     }
 }
 
 /// Returns a sentence such as `Queued jobs are waiting for: free resources (2), quota (1).`
-fn reasons(counts: &Counts) -> String {
+fn reasons(counts: &JobCounts) -> String {
     let words = [
         ("room", "free resources"),
         ("turn", "their turn"),
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sentence_is_one() {
+    fn summary_counts_running_and_queued_jobs() {
         assert_eq!(sentence(0, 0), "No jobs are running or queued.");
         assert_eq!(sentence(1, 0), "1 job running, 0 queued.");
         assert_eq!(sentence(0, 2), "0 jobs running, 2 queued.");
@@ -248,9 +248,9 @@ mod tests {
     }
 
     #[test]
-    fn addresses_hold_any_words() {
-        let wanted = Wanted { user: "a&b".into(), name: "x y#".into(), ..Wanted::default() };
+    fn href_escapes_filter_values() {
+        let wanted = JobFilter { user: "a&b".into(), name: "x y#".into(), ..JobFilter::default() };
         assert_eq!(href(&wanted, "done", Some(7)), "/jobs?state=done&user=a%26b&name=x%20y%23&after=7");
-        assert_eq!(href(&Wanted::default(), "", None), "/jobs");
+        assert_eq!(href(&JobFilter::default(), "", None), "/jobs");
     }
 }

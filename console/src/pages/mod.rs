@@ -12,11 +12,11 @@ pub(crate) mod sched;
 pub(crate) mod storage;
 
 use crate::amount::Bar;
-use crate::answer::{Answer, Made, Refusal};
-use crate::cluster::{Cluster, Sentence};
-use crate::figures::Metrics;
-use crate::jobs::Wanted;
-use crate::source::Source;
+use crate::cluster::{ClusterStatus, HealthSummary};
+use crate::jobs::JobFilter;
+use crate::metrics::MetricSamples;
+use crate::response::{HttpError, HttpResponse, HttpResult};
+use crate::source::MountAccess;
 use askama::Template;
 use axum::http::StatusCode;
 use kos_view::users;
@@ -35,54 +35,59 @@ pub(crate) const PAGES: [(&str, &str); 5] = [
 ];
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Page {
+pub(crate) enum PageRequest {
     Overview,
     Storage,
-    Jobs(Wanted),
+    Jobs(JobFilter),
     Job(u64),
     /// The node list, starting at the given offset.
     Nodes(usize),
     Sched,
 }
 
-impl Page {
-    pub(crate) fn answer(&self, source: &Source) -> Made {
+impl PageRequest {
+    pub(crate) fn respond(&self, source: &MountAccess) -> HttpResult {
         let html = match self {
-            Self::Overview => overview::Overview::of(source)?.render(),
-            Self::Storage => storage::Storage::of(source)?.render(),
-            Self::Jobs(wanted) => match wanted.name.trim().parse::<u64>() {
+            Self::Overview => overview::OverviewPage::of(source)?.render(),
+            Self::Storage => storage::StoragePage::of(source)?.render(),
+            Self::Jobs(filter) => match filter.name.trim().parse::<u64>() {
                 // A search for the ID of an existing job redirects to that job's page.
                 Ok(id) if source.dir("jobs")?.stat(id.to_string())?.is_some() => {
-                    return Ok(Answer::see(format!("/jobs/{id}")));
+                    return Ok(HttpResponse::redirect(format!("/jobs/{id}")));
                 }
-                _ => jobs::Jobs::of(source, wanted.clone())?.render(),
+                _ => jobs::JobsPage::of(source, filter.clone())?.render(),
             },
-            Self::Job(id) => job::One::of(source, *id)?.render(),
-            Self::Nodes(from) => nodes::Nodes::of(source, *from)?.render(),
-            Self::Sched => sched::Sched::of(source)?.render(),
+            Self::Job(id) => job::JobPage::of(source, *id)?.render(),
+            Self::Nodes(from) => nodes::NodesPage::of(source, *from)?.render(),
+            Self::Sched => sched::SchedPage::of(source)?.render(),
         };
-        Ok(Answer::new(HTML, html.map_err(io::Error::other)?))
+        Ok(HttpResponse::new(HTML, html.map_err(io::Error::other)?))
     }
 }
 
 /// The title and header data that all pages share.
 #[derive(Debug)]
-pub(crate) struct Frame {
+pub(crate) struct PageFrame {
     pub(crate) title: String,
     /// The URL path of the active entry in the navigation bar.
     pub(crate) at: &'static str,
     /// The mount point of kosfs.
     pub(crate) mount: String,
-    pub(crate) how: Sentence,
+    pub(crate) how: HealthSummary,
     /// The name of the logged-in user, if any.
     pub(crate) user: Option<String>,
 }
 
-impl Frame {
-    fn new(source: &Source, cluster: &Cluster, at: &'static str, title: impl Into<String>) -> Self {
+impl PageFrame {
+    fn new(
+        source: &MountAccess,
+        cluster: &ClusterStatus,
+        at: &'static str,
+        title: impl Into<String>,
+    ) -> Self {
         let mount = source.mount.display().to_string();
         let user = source.uid.map(|uid| uid.to_string()).map(|uid| users().remove(&uid).unwrap_or(uid));
-        Self { title: title.into(), at, mount, how: cluster.sentence(), user }
+        Self { title: title.into(), at, mount, how: cluster.health_summary(), user }
     }
 
     const fn pages(&self) -> [(&'static str, &'static str); 5] {
@@ -93,23 +98,25 @@ impl Frame {
 /// The error page shown when a request fails.
 #[derive(Debug, Template)]
 #[template(path = "trouble.html")]
-struct Trouble<'a> {
-    why: &'a Refusal,
+struct ErrorPage<'a> {
+    why: &'a HttpError,
     /// Whether the error may be temporary, in which case the browser reloads the page automatically.
     may_pass: bool,
 }
 
-pub(crate) fn trouble(why: &Refusal) -> Answer {
-    match (Trouble { why, may_pass: why.status == StatusCode::SERVICE_UNAVAILABLE }).render() {
-        Ok(page) => Answer::new(HTML, page).with(why.status),
-        Err(e) => Answer::new("text/plain", format!("{e}\n")).with(StatusCode::INTERNAL_SERVER_ERROR),
+pub(crate) fn error_page(why: &HttpError) -> HttpResponse {
+    match (ErrorPage { why, may_pass: why.status == StatusCode::SERVICE_UNAVAILABLE }).render() {
+        Ok(page) => HttpResponse::new(HTML, page).with_status(why.status),
+        Err(e) => {
+            HttpResponse::new("text/plain", format!("{e}\n")).with_status(StatusCode::INTERNAL_SERVER_ERROR)
+        }
     }
 }
 
 /// Returns the leader's remarks from `sys/status`, truncated to fit on a page.
-fn remarks(cluster: &Cluster) -> Vec<String> {
+fn remarks(cluster: &ClusterStatus) -> Vec<String> {
     let mut remarks: Vec<_> =
-        cluster.remarks.iter().take(REMARKS_MAX).map(|remark| short(remark, 400)).collect();
+        cluster.remarks.iter().take(REMARKS_MAX).map(|remark| truncated(remark, 400)).collect();
     if cluster.remarks.len() > REMARKS_MAX {
         remarks.push(format!("Run `kos status` to see {} more.", cluster.remarks.len() - REMARKS_MAX));
     }
@@ -117,12 +124,12 @@ fn remarks(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Returns a description and a progress bar if a rebuild is running.
-fn rebuild(metrics: &Metrics) -> Option<(String, Bar)> {
+fn rebuild(metrics: &MetricSamples) -> Option<(String, Bar)> {
     metrics.rebuild().map(|(text, done, all)| (text, Bar::new(&[("", done)], all)))
 }
 
 /// Truncates untrusted text to `max` characters, and replaces control characters so that it fits on one line.
-fn short(text: &str, max: usize) -> String {
+fn truncated(text: &str, max: usize) -> String {
     let text = text.replace(char::is_control, " ");
     match text.char_indices().nth(max) {
         None => text,

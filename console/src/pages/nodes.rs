@@ -1,16 +1,18 @@
 //! The nodes page, which shows each node's load, memory, running jobs and GPUs.
 
-use super::{Frame, short};
+use super::{PageFrame, truncated};
 use crate::amount::{Bar, count, size};
-use crate::cluster::{Cluster, Lines, Machine, Usage, is_on, runs};
+use crate::cluster::{
+    ByteUsage, ClusterStatus, KeyValues, MachineResources, running_jobs_by_worker, worker_is_on_node,
+};
 use crate::jobs::running;
-use crate::source::Source;
+use crate::source::MountAccess;
 use askama::Template;
 use std::collections::BTreeMap;
 use std::io;
 
 /// The maximum number of job names listed per node.
-const NAMED_MAX: usize = 3;
+const JOBS_PER_NODE_MAX: usize = 3;
 /// The number of nodes per page.
 const NODES_MAX: usize = 32;
 const GPUS_MAX: usize = 48;
@@ -19,18 +21,18 @@ const JOBS_MAX: usize = 1000;
 
 #[derive(Debug, Template)]
 #[template(path = "nodes.html")]
-pub(crate) struct Nodes {
-    pub(crate) frame: Frame,
+pub(crate) struct NodesPage {
+    pub(crate) frame: PageFrame,
     pub(crate) sentence: String,
-    pub(crate) nodes: Vec<Node>,
+    pub(crate) nodes: Vec<NodeRow>,
     /// The offset in the node list at which the next page starts.
     pub(crate) next: Option<usize>,
-    pub(crate) gpus: Vec<Gpu>,
+    pub(crate) gpus: Vec<GpuRow>,
     pub(crate) gpus_more: usize,
 }
 
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct NodeRow {
     pub(crate) name: String,
     /// The node's host name, rack, role (leader or metadata replica) and any abnormal state.
     pub(crate) more_of_it: String,
@@ -46,7 +48,7 @@ pub(crate) struct Node {
 }
 
 #[derive(Debug)]
-pub(crate) struct Gpu {
+pub(crate) struct GpuRow {
     pub(crate) node: String,
     pub(crate) number: String,
     pub(crate) model: String,
@@ -56,22 +58,24 @@ pub(crate) struct Gpu {
     pub(crate) free: Option<u64>,
 }
 
-fn of(usage: Usage) -> Option<(Bar, String)> {
+fn of(usage: ByteUsage) -> Option<(Bar, String)> {
     usage.map(|(used, total)| (Bar::used(used, total), format!("{} of {}", size(used), size(total))))
 }
 
-impl Nodes {
-    pub(crate) fn of(source: &Source, from: usize) -> io::Result<Self> {
-        let mut cluster = Cluster::of(source)?;
-        cluster.nodes.sort_by_key(crate::cluster::Node::answers);
-        let running = runs(source, &running(source, JOBS_MAX)?);
+impl NodesPage {
+    pub(crate) fn of(source: &MountAccess, from: usize) -> io::Result<Self> {
+        let mut cluster = ClusterStatus::of(source)?;
+        cluster.nodes.sort_by_key(crate::cluster::NodeSummary::is_reachable);
+        let running = running_jobs_by_worker(source, &running(source, JOBS_MAX)?);
         let rest = cluster.nodes.get(from..).unwrap_or_default();
         let (mut nodes, mut gpus) = (Vec::new(), Vec::new());
-        for (node, machine) in Machine::all(source, &rest[..rest.len().min(NODES_MAX)]) {
+        for (node, machine) in MachineResources::all(source, &rest[..rest.len().min(NODES_MAX)]) {
             let name = node.name();
             let mut own: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
-            for (job, &(tasks, id)) in
-                running.iter().filter(|(worker, _)| is_on(worker, &name)).flat_map(|(_, jobs)| jobs)
+            for (job, &(tasks, id)) in running
+                .iter()
+                .filter(|(worker, _)| worker_is_on_node(worker, &name))
+                .flat_map(|(_, jobs)| jobs)
             {
                 own.entry(job).or_insert((0, id)).0 += tasks;
             }
@@ -79,16 +83,16 @@ impl Nodes {
                 .iter()
                 .map(|(job, &(tasks, id))| {
                     let times = if tasks > 1 { format!(" ×{tasks}") } else { String::new() };
-                    (short(job, 24) + &times, id)
+                    (truncated(job, 24) + &times, id)
                 })
                 .collect();
-            let more = jobs.len().saturating_sub(NAMED_MAX);
-            jobs.truncate(NAMED_MAX);
+            let more = jobs.len().saturating_sub(JOBS_PER_NODE_MAX);
+            jobs.truncate(JOBS_PER_NODE_MAX);
             gpus.extend(machine.gpus.iter().map(|lines| gpu(&name, lines)));
-            nodes.push(Node {
-                more_of_it: more_of(node, &cluster),
+            nodes.push(NodeRow {
+                more_of_it: node_details(node, &cluster),
                 state: node.state.clone(),
-                answers: node.answers(),
+                answers: node.is_reachable(),
                 load: machine.load.map(|(load, cores)| {
                     (Bar::new(&[("", load.round() as u64)], cores), format!("{load:.1} / {cores}"))
                 }),
@@ -110,7 +114,7 @@ impl Nodes {
             gpus.truncate(GPUS_MAX);
         }
         Ok(Self {
-            frame: Frame::new(source, &cluster, "/nodes", "Nodes"),
+            frame: PageFrame::new(source, &cluster, "/nodes", "Nodes"),
             sentence: sentence(&cluster),
             nodes,
             next: (rest.len() > NODES_MAX).then(|| from + NODES_MAX),
@@ -120,7 +124,7 @@ impl Nodes {
     }
 }
 
-fn more_of(node: &crate::cluster::Node, cluster: &Cluster) -> String {
+fn node_details(node: &crate::cluster::NodeSummary, cluster: &ClusterStatus) -> String {
     let leads = node.id == cluster.leader && cluster.nodes.len() > 1;
     let words = [
         Some(node.host.clone()).filter(|host| *host != node.name() && !host.is_empty()),
@@ -135,11 +139,11 @@ fn more_of(node: &crate::cluster::Node, cluster: &Cluster) -> String {
     words.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-fn sentence(cluster: &Cluster) -> String {
-    let answer = cluster.nodes.iter().filter(|node| node.answers()).count();
+fn sentence(cluster: &ClusterStatus) -> String {
+    let reachable = cluster.nodes.iter().filter(|node| node.is_reachable()).count();
     let slots = cluster.workers.iter().map(|worker| (worker.busy, worker.slots));
     let (busy, slots) = slots.fold((0, 0), |(busy, slots), (b, s)| (busy + b, slots + s));
-    let nodes = match (answer, cluster.nodes.len()) {
+    let nodes = match (reachable, cluster.nodes.len()) {
         (1, 1) => "The node is up".to_owned(),
         (some, all) if some == all => format!("All {} nodes are up", count(all as u64)),
         (some, all) => format!("{some} of {all} nodes are up"),
@@ -148,13 +152,13 @@ fn sentence(cluster: &Cluster) -> String {
     format!("{nodes}. Running tasks: {}. Task slots: {}.", count(busy), count(slots))
 }
 
-fn gpu(node: &str, lines: &Lines) -> Gpu {
-    let word = |key, unit| lines.word(key).map(|word| format!("{word} {unit}")).unwrap_or_default();
+fn gpu(node: &str, lines: &KeyValues) -> GpuRow {
+    let word = |key, unit| lines.get(key).map(|word| format!("{word} {unit}")).unwrap_or_default();
     let total = lines.number("bytes_total").filter(|&bytes| bytes > 0);
-    Gpu {
+    GpuRow {
         node: node.to_owned(),
-        number: lines.word("gpu").unwrap_or_default().to_owned(),
-        model: lines.word("model").unwrap_or_default().to_owned(),
+        number: lines.get("gpu").unwrap_or_default().to_owned(),
+        model: lines.get("model").unwrap_or_default().to_owned(),
         memory: of(lines.number("bytes_used").zip(total)),
         free: total.zip(lines.number("bytes_used")).map(|(total, used)| total.saturating_sub(used)),
         busy: word("busy_percent", "%"),

@@ -1,16 +1,16 @@
 //! The overview page: cluster health, free capacity, charts of the last hour, waiting jobs and recent events.
 
-use super::jobs::Row;
-use super::{Frame, rebuild, remarks, short};
+use super::jobs::JobRow;
+use super::{PageFrame, rebuild, remarks, truncated};
 use crate::amount::{Bar, count, counted, size};
-use crate::cluster::{Cluster, Lines, Machine};
+use crate::cluster::{ClusterStatus, KeyValues, MachineResources};
 use crate::events;
-use crate::figures::{Chart, Metrics, whole};
 use crate::job::address_of;
-use crate::jobs::{Counts, running, since, waiting};
-use crate::source::Source;
+use crate::jobs::{JobCounts, running, since, waiting};
+use crate::metrics::{Chart, MetricSamples, integer};
+use crate::source::MountAccess;
 use askama::Template;
-use kos_view::status::{Status, span};
+use kos_view::status::{StatusFields, format_span};
 use kos_view::users;
 use std::fmt::Write as _;
 use std::io;
@@ -18,7 +18,7 @@ use std::io;
 const EVENTS_MAX: usize = 8;
 const WAITING_MAX: usize = 8;
 /// The number of running jobs, oldest first, that are checked for being a service.
-const ASKED_MAX: usize = 64;
+const SERVICE_CANDIDATES_MAX: usize = 64;
 const SERVICES_MAX: usize = 8;
 /// The number of points in the SVG chart that is shown without JavaScript.
 const STEPS: usize = 120;
@@ -27,22 +27,22 @@ const NODES_MAX: usize = 64;
 
 #[derive(Debug, Template)]
 #[template(path = "overview.html")]
-pub(crate) struct Overview {
-    pub(crate) frame: Frame,
+pub(crate) struct OverviewPage {
+    pub(crate) frame: PageFrame,
     pub(crate) remarks: Vec<String>,
     pub(crate) rebuild: Option<(String, Bar)>,
-    pub(crate) amounts: Vec<Amount>,
+    pub(crate) amounts: Vec<CapacityGauge>,
     pub(crate) charts: Vec<Chart>,
-    pub(crate) services: Vec<Service>,
-    pub(crate) counts: Vec<Count>,
-    pub(crate) waiting: Vec<Row>,
-    pub(crate) nodes: Vec<Cell>,
-    pub(crate) events: Vec<Event>,
+    pub(crate) services: Vec<ServiceRow>,
+    pub(crate) counts: Vec<JobGroupCount>,
+    pub(crate) waiting: Vec<JobRow>,
+    pub(crate) nodes: Vec<NodeCell>,
+    pub(crate) events: Vec<EventRow>,
 }
 
 /// The free and total capacity of a resource: the memory tier, GPU memory or disks.
 #[derive(Debug)]
-pub(crate) struct Amount {
+pub(crate) struct CapacityGauge {
     pub(crate) name: &'static str,
     pub(crate) file: &'static str,
     pub(crate) free: String,
@@ -51,7 +51,7 @@ pub(crate) struct Amount {
     pub(crate) more: String,
 }
 
-impl Amount {
+impl CapacityGauge {
     fn new(name: &'static str, file: &'static str, (used, total): (u64, u64), more: String) -> Self {
         let free = size(total.saturating_sub(used));
         Self { name, file, free, total: size(total), bar: Bar::used(used, total), more }
@@ -59,7 +59,7 @@ impl Amount {
 }
 
 #[derive(Debug)]
-pub(crate) struct Count {
+pub(crate) struct JobGroupCount {
     pub(crate) view: &'static str,
     pub(crate) class: &'static str,
     pub(crate) sign: &'static str,
@@ -68,7 +68,7 @@ pub(crate) struct Count {
 }
 
 #[derive(Debug)]
-pub(crate) struct Service {
+pub(crate) struct ServiceRow {
     pub(crate) id: u64,
     pub(crate) name: String,
     pub(crate) address: String,
@@ -77,7 +77,7 @@ pub(crate) struct Service {
 }
 
 #[derive(Debug)]
-pub(crate) struct Cell {
+pub(crate) struct NodeCell {
     pub(crate) name: String,
     pub(crate) answers: bool,
     pub(crate) load: String,
@@ -85,20 +85,20 @@ pub(crate) struct Cell {
 }
 
 #[derive(Debug)]
-pub(crate) struct Event {
+pub(crate) struct EventRow {
     pub(crate) time: String,
     pub(crate) ago: String,
     pub(crate) kind: String,
     pub(crate) text: String,
 }
 
-impl Overview {
-    pub(crate) fn of(source: &Source) -> io::Result<Self> {
-        let (cluster, users) = (Cluster::of(source)?, users());
-        let machines = Machine::all(source, &cluster.nodes);
-        let cells = machines.iter().map(|(node, machine)| Cell {
+impl OverviewPage {
+    pub(crate) fn of(source: &MountAccess) -> io::Result<Self> {
+        let (cluster, users) = (ClusterStatus::of(source)?, users());
+        let machines = MachineResources::all(source, &cluster.nodes);
+        let cells = machines.iter().map(|(node, machine)| NodeCell {
             name: node.name(),
-            answers: node.answers(),
+            answers: node.is_reachable(),
             load: machine.load.map(|(load, cores)| format!("{load:.0} / {cores}")).unwrap_or_default(),
             bar: machine.load.map(|(load, cores)| Bar::new(&[("", load.round() as u64)], cores)),
         });
@@ -106,17 +106,17 @@ impl Overview {
         nodes.sort_by_key(|cell| cell.answers);
         nodes.truncate(NODES_MAX);
         Ok(Self {
-            frame: Frame::new(source, &cluster, "/", "Overview"),
-            rebuild: rebuild(&Metrics::of(source)),
+            frame: PageFrame::new(source, &cluster, "/", "Overview"),
+            rebuild: rebuild(&MetricSamples::of(source)),
             amounts: amounts(
-                &Lines::of(&source.read("sys/usage")?),
+                &KeyValues::parse(&source.read("sys/usage")?),
                 source.rows("sys/memory").last(),
                 machines.iter().map(|(_, machine)| machine),
             ),
             charts: Chart::all(source),
             services: services(source)?,
-            counts: counts(&Counts::of(source)?),
-            waiting: waiting(source, WAITING_MAX)?.iter().map(|job| Row::new(job, &users)).collect(),
+            counts: counts(&JobCounts::of(source)?),
+            waiting: waiting(source, WAITING_MAX)?.iter().map(|job| JobRow::new(job, &users)).collect(),
             nodes,
             events: last_events(source)?,
             remarks: remarks(&cluster),
@@ -139,34 +139,34 @@ fn path(chart: &Chart) -> String {
     path
 }
 
-fn services(source: &Source) -> io::Result<Vec<Service>> {
-    let service = |job: &Status| {
+fn services(source: &MountAccess) -> io::Result<Vec<ServiceRow>> {
+    let service = |job: &StatusFields| {
         let id = job.count("id");
         let address = address_of(source, id)?;
         let why = source.read(&format!("jobs/{id}/why")).ok()?;
-        Some(Service {
+        Some(ServiceRow {
             id,
-            name: short(&job.word("name"), 40),
+            name: truncated(&job.display("name"), 40),
             address,
-            how: short(why.lines().nth(1).unwrap_or_default(), 80),
+            how: truncated(why.lines().nth(1).unwrap_or_default(), 80),
         })
     };
-    Ok(running(source, ASKED_MAX)?.iter().filter_map(service).take(SERVICES_MAX).collect())
+    Ok(running(source, SERVICE_CANDIDATES_MAX)?.iter().filter_map(service).take(SERVICES_MAX).collect())
 }
 
 /// Describes the pinned and spilled bytes of the memory tier, given the totals row of `sys/memory`.
-fn states(all: Option<&Status>) -> String {
+fn states(all: Option<&StatusFields>) -> String {
     let state = |(key, word)| {
-        whole(all?, key).filter(|&bytes| bytes > 0).map(|bytes| format!("; {} {word}", size(bytes)))
+        integer(all?, key).filter(|&bytes| bytes > 0).map(|bytes| format!("; {} {word}", size(bytes)))
     };
     [("pinned", "pinned"), ("spilled", "spilled to disk")].into_iter().filter_map(state).collect()
 }
 
 fn amounts<'a>(
-    usage: &Lines,
-    all: Option<&Status>,
-    machines: impl Iterator<Item = &'a Machine>,
-) -> Vec<Amount> {
+    usage: &KeyValues,
+    all: Option<&StatusFields>,
+    machines: impl Iterator<Item = &'a MachineResources>,
+) -> Vec<CapacityGauge> {
     let pair = |used: &str, total: &str| usage.number(used).zip(usage.number(total).filter(|&all| all > 0));
     let gpus: Vec<_> = machines.flat_map(|machine| &machine.gpus).collect();
     let sum = |key| gpus.iter().map(|gpu| gpu.number(key)).sum::<Option<u64>>();
@@ -175,16 +175,16 @@ fn amounts<'a>(
     let gpu = sum("bytes_used").zip(sum("bytes_total").filter(|&all| all > 0));
     [
         memory.map(|of| {
-            Amount::new(
+            CapacityGauge::new(
                 "Memory tier",
                 "sys/usage",
                 of,
                 format!("{} used by files{}", size(of.0), states(all)),
             )
         }),
-        gpu.map(|of| Amount::new("GPU memory", "nodes/*/gpus", of, counted(gpus.len() as u64, "GPU"))),
+        gpu.map(|of| CapacityGauge::new("GPU memory", "nodes/*/gpus", of, counted(gpus.len() as u64, "GPU"))),
         disks.map(|of| {
-            Amount::new("Disks", "sys/usage", of, format!("{} used, excluding parity", size(of.0)))
+            CapacityGauge::new("Disks", "sys/usage", of, format!("{} used, excluding parity", size(of.0)))
         }),
     ]
     .into_iter()
@@ -193,7 +193,7 @@ fn amounts<'a>(
 }
 
 /// Returns the job counts in the same groups that the job list page uses.
-fn counts(all: &Counts) -> Vec<Count> {
+fn counts(all: &JobCounts) -> Vec<JobGroupCount> {
     let words = [
         ("running", "on", "●", "running"),
         ("queued", "", "○", "queued"),
@@ -201,19 +201,19 @@ fn counts(all: &Counts) -> Vec<Count> {
         ("cancelled", "", "–", "cancelled"),
         ("done", "", "✓", "done"),
     ];
-    let more = if all.is_cut { "+" } else { "" };
+    let more = if all.is_truncated { "+" } else { "" };
     let count = |((view, class, sign, word), number)| {
         let class = if number == 0 { "" } else { class };
-        Count { view, class, sign, number: count(number) + more, word }
+        JobGroupCount { view, class, sign, number: count(number) + more, word }
     };
     words.into_iter().zip(all.views).map(count).collect()
 }
 
 /// Returns the latest events, newest first.
-fn last_events(source: &Source) -> io::Result<Vec<Event>> {
-    let event = |event: events::Event| Event {
-        ago: span(since(event.seconds())),
-        text: short(&event.text, 240),
+fn last_events(source: &MountAccess) -> io::Result<Vec<EventRow>> {
+    let event = |event: events::Event| EventRow {
+        ago: format_span(since(event.seconds())),
+        text: truncated(&event.text, 240),
         time: event.time,
         kind: event.kind,
     };

@@ -1,20 +1,20 @@
 //! The scheduling page: queue times, waiting jobs and resource usage per user.
 
-use super::Frame;
-use super::jobs::Row;
+use super::PageFrame;
+use super::jobs::JobRow;
 use crate::amount::{Bar, count, counted};
-use crate::cluster::Cluster;
-use crate::jobs::{waiting, waits};
-use crate::source::Source;
+use crate::cluster::ClusterStatus;
+use crate::jobs::{queue_times, waiting};
+use crate::source::MountAccess;
 use askama::Template;
-use kos_view::status::{Status, span};
+use kos_view::status::{StatusFields, format_span};
 use kos_view::users;
 use std::io;
 
 const WAITING_MAX: usize = 20;
 const USERS_MAX: usize = 20;
 /// The buckets of the queue time histogram: an upper bound in seconds, and a label.
-const STEPS: [(u64, &str); 6] = [
+const BUCKETS: [(u64, &str); 6] = [
     (1, "up to 1 s"),
     (10, "1 to 10 s"),
     (60, "10 to 60 s"),
@@ -25,36 +25,36 @@ const STEPS: [(u64, &str); 6] = [
 
 #[derive(Debug, Template)]
 #[template(path = "sched.html")]
-pub(crate) struct Sched {
-    pub(crate) frame: Frame,
+pub(crate) struct SchedPage {
+    pub(crate) frame: PageFrame,
     pub(crate) sentence: String,
     pub(crate) more: String,
-    pub(crate) steps: Vec<Step>,
-    pub(crate) waiting: Vec<Row>,
+    pub(crate) steps: Vec<QueueTimeBucket>,
+    pub(crate) waiting: Vec<JobRow>,
     pub(crate) figures: Vec<(&'static str, String)>,
     pub(crate) month: String,
     pub(crate) usage: Vec<[String; 5]>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Step {
+pub(crate) struct QueueTimeBucket {
     pub(crate) word: &'static str,
     pub(crate) number: String,
     pub(crate) bar: Bar,
 }
 
-impl Sched {
-    pub(crate) fn of(source: &Source) -> io::Result<Self> {
-        let cluster = Cluster::of(source)?;
-        let (metrics, users) = (Status::parse(&source.read("sched/metrics")?), users());
-        let waits = waits(source)?;
-        let policy = metrics.word("policy");
-        let sentence = match (part(&waits, 50), part(&waits, 95)) {
-            (Some(half), Some(most)) if within(half) == within(most) => {
-                format!("95% of jobs started within {}.", within(most))
+impl SchedPage {
+    pub(crate) fn of(source: &MountAccess) -> io::Result<Self> {
+        let cluster = ClusterStatus::of(source)?;
+        let (metrics, users) = (StatusFields::parse(&source.read("sched/metrics")?), users());
+        let waits = queue_times(source)?;
+        let policy = metrics.display("policy");
+        let sentence = match (percentile(&waits, 50), percentile(&waits, 95)) {
+            (Some(median), Some(p95)) if within(median) == within(p95) => {
+                format!("95% of jobs started within {}.", within(p95))
             }
-            (Some(half), Some(most)) => {
-                format!("50% of jobs started within {}, and 95% within {}.", within(half), within(most))
+            (Some(median), Some(p95)) => {
+                format!("50% of jobs started within {}, and 95% within {}.", within(median), within(p95))
             }
             _ => "No job has started yet.".to_owned(),
         };
@@ -62,22 +62,23 @@ impl Sched {
             0 => String::new(),
             some => format!("Based on the latest {}. ", counted(some as u64, "started job")),
         };
-        let accounts: Vec<_> = Status::rows(&source.read("sched/usage")?).collect();
-        let month = accounts.first().map(|account| account.word("month")).unwrap_or_default();
-        let usage =
-            accounts.iter().filter(|account| account.word("month") == month).take(USERS_MAX).map(|account| {
-                let uid = account.word("uid");
+        let accounts: Vec<_> = StatusFields::rows(&source.read("sched/usage")?).collect();
+        let month = accounts.first().map(|account| account.display("month")).unwrap_or_default();
+        let usage = accounts.iter().filter(|account| account.display("month") == month).take(USERS_MAX).map(
+            |account| {
+                let uid = account.display("uid");
                 let user = users.get(&uid).cloned().unwrap_or(uid);
                 let [tasks, cores, gpus, gib] =
-                    ["tasks", "core_hours", "gpu_hours", "gib_hours"].map(|key| account.word(key));
+                    ["tasks", "core_hours", "gpu_hours", "gib_hours"].map(|key| account.display(key));
                 [user, tasks, cores, gpus, gib]
-            });
+            },
+        );
         Ok(Self {
-            frame: Frame::new(source, &cluster, "/sched", "Scheduling"),
+            frame: PageFrame::new(source, &cluster, "/sched", "Scheduling"),
             sentence,
             more: format!("{of}The scheduling policy is {policy}."),
             steps: steps(&waits),
-            waiting: waiting(source, WAITING_MAX)?.iter().map(|job| Row::new(job, &users)).collect(),
+            waiting: waiting(source, WAITING_MAX)?.iter().map(|job| JobRow::new(job, &users)).collect(),
             figures: figures(&metrics),
             usage: usage.collect(),
             month,
@@ -86,36 +87,36 @@ impl Sched {
 }
 
 /// Returns the given percentile of sorted values, or `None` if there are no values.
-fn part(sorted: &[u64], percent: usize) -> Option<u64> {
+fn percentile(sorted: &[u64], percent: usize) -> Option<u64> {
     sorted.get((sorted.len() * percent).div_ceil(100).checked_sub(1)?).copied()
 }
 
 /// Formats a queue time as at least one second, which is the resolution of job timestamps.
 fn within(seconds: u64) -> String {
-    span(seconds.max(1))
+    format_span(seconds.max(1))
 }
 
-fn steps(waits: &[u64]) -> Vec<Step> {
+fn steps(waits: &[u64]) -> Vec<QueueTimeBucket> {
     let mut before = 0;
     let step = |(limit, word)| {
         let until = waits.partition_point(|&wait| wait <= limit);
         let number = (until - before) as u64;
         before = until;
-        Step { word, number: count(number), bar: Bar::new(&[("", number)], waits.len() as u64) }
+        QueueTimeBucket { word, number: count(number), bar: Bar::new(&[("", number)], waits.len() as u64) }
     };
-    if waits.is_empty() { Vec::new() } else { STEPS.into_iter().map(step).collect() }
+    if waits.is_empty() { Vec::new() } else { BUCKETS.into_iter().map(step).collect() }
 }
 
 /// Returns the scheduler's statistics since the daemon started. The list is empty until a job has ended.
-fn figures(metrics: &Status) -> Vec<(&'static str, String)> {
+fn figures(metrics: &StatusFields) -> Vec<(&'static str, String)> {
     if metrics.count("jobs_ended") == 0 {
         return Vec::new();
     }
     let share = metrics.0.get("utilisation").and_then(serde_json::Value::as_f64);
     let mut figures = vec![
         ("Finished jobs", count(metrics.count("jobs_ended"))),
-        ("Mean queue time", format!("{} s", metrics.word("wait_seconds"))),
-        ("Mean turnaround time", format!("{} s", metrics.word("turnaround_seconds"))),
+        ("Mean queue time", format!("{} s", metrics.display("wait_seconds"))),
+        ("Mean turnaround time", format!("{} s", metrics.display("turnaround_seconds"))),
         ("Preemptions", count(metrics.count("context_switches"))),
     ];
     figures.extend(share.map(|share| ("Core utilization", format!("{:.0}%", share * 100.0))));
@@ -127,10 +128,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_of_those_that_there_are() {
+    fn percentiles_and_buckets_match_samples() {
         let waits: Vec<u64> = (1..=100).collect();
         assert_eq!(
-            (part(&waits, 50), part(&waits, 95), part(&[7], 50), part(&[], 50)),
+            (percentile(&waits, 50), percentile(&waits, 95), percentile(&[7], 50), percentile(&[], 50)),
             (Some(50), Some(95), Some(7), None)
         );
         let numbers: Vec<_> = steps(&waits).into_iter().map(|step| step.number).collect();

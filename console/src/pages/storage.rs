@@ -1,13 +1,13 @@
 //! The storage page: redundancy, memory tier usage, disks, snapshots, latencies and quotas.
 
-use super::{Frame, rebuild, remarks, short};
+use super::{PageFrame, rebuild, remarks, truncated};
 use crate::amount::{Bar, count, duration, size};
-use crate::cluster::{Cluster, Lines};
-use crate::figures::{Call, Metrics, number, whole};
+use crate::cluster::{ClusterStatus, KeyValues};
 use crate::jobs::since;
-use crate::source::Source;
+use crate::metrics::{CallLatency, MetricSamples, integer, number};
+use crate::source::MountAccess;
 use askama::Template;
-use kos_view::status::{Status, span};
+use kos_view::status::{StatusFields, format_span};
 use kos_view::users;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -19,11 +19,11 @@ const ROWS_MAX: usize = 12;
 
 #[derive(Debug, Template)]
 #[template(path = "storage.html")]
-pub(crate) struct Storage {
-    pub(crate) frame: Frame,
+pub(crate) struct StoragePage {
+    pub(crate) frame: PageFrame,
     pub(crate) remarks: Vec<String>,
-    pub(crate) shares: Vec<Full>,
-    pub(crate) disks: Vec<Disk>,
+    pub(crate) shares: Vec<LimitedUsage>,
+    pub(crate) disks: Vec<DiskRow>,
     pub(crate) disks_more: usize,
     /// One row per stripe condition: a description, the number of stripes, and whether to highlight the row
     /// as a problem.
@@ -35,22 +35,22 @@ pub(crate) struct Storage {
     pub(crate) held: Vec<[String; 3]>,
     /// One row per node: its name, and the number and total size of the sealed files that it caches.
     pub(crate) copies: Vec<[String; 3]>,
-    pub(crate) calls: Vec<Call>,
+    pub(crate) calls: Vec<CallLatency>,
     /// One row per slow call: duration, operation, host, user and age.
     pub(crate) slow: Vec<[String; 5]>,
-    pub(crate) quotas: Vec<Full>,
+    pub(crate) quotas: Vec<LimitedUsage>,
     pub(crate) quotas_more: usize,
 }
 
 /// The used bytes and optional limit of a quota, or of a share of the memory tier.
 #[derive(Debug)]
-pub(crate) struct Full {
+pub(crate) struct LimitedUsage {
     pub(crate) name: String,
     pub(crate) used: u64,
     pub(crate) most: Option<u64>,
 }
 
-impl Full {
+impl LimitedUsage {
     pub(crate) fn bar(&self) -> Option<Bar> {
         self.most.map(|most| Bar::used(self.used, most))
     }
@@ -69,7 +69,7 @@ impl Full {
 
 /// One row of the disk table, which describes one data directory of a node.
 #[derive(Debug, Default)]
-pub(crate) struct Disk {
+pub(crate) struct DiskRow {
     pub(crate) node: String,
     pub(crate) dir: String,
     pub(crate) device: String,
@@ -82,7 +82,7 @@ pub(crate) struct Disk {
     pub(crate) thousandths: u64,
 }
 
-impl Disk {
+impl DiskRow {
     fn times(&self) -> [String; 3] {
         self.seconds.map(|seconds| seconds.map(duration).unwrap_or_default())
     }
@@ -92,23 +92,23 @@ impl Disk {
     }
 }
 
-impl Storage {
-    pub(crate) fn of(source: &Source) -> io::Result<Self> {
-        let cluster = Cluster::of(source)?;
-        let names = cluster.nodes.iter().filter(|node| node.answers()).map(|node| node.name());
+impl StoragePage {
+    pub(crate) fn of(source: &MountAccess) -> io::Result<Self> {
+        let cluster = ClusterStatus::of(source)?;
+        let names = cluster.nodes.iter().filter(|node| node.is_reachable()).map(|node| node.name());
         let names: Vec<_> = names.collect();
         let mut disks: Vec<_> =
-            names.iter().flat_map(|name| disks(name, &source.machine(name, "disks"))).collect();
+            names.iter().flat_map(|name| disks(name, &source.read_node_file(name, "disks"))).collect();
         disks.sort_by_key(|disk| (disk.failed.is_empty(), std::cmp::Reverse(disk.thousandths)));
-        let (metrics, users) = (Metrics::of(source), users());
+        let (metrics, users) = (MetricSamples::of(source), users());
         let mut quotas = quotas(&source.read("sys/usage")?, &users);
         let [disks_more, quotas_more] =
             [disks.len().saturating_sub(DISKS_MAX), quotas.len().saturating_sub(QUOTAS_MAX)];
         disks.truncate(DISKS_MAX);
         quotas.truncate(QUOTAS_MAX);
         Ok(Self {
-            frame: Frame::new(source, &cluster, "/storage", "Storage"),
-            shares: shares(names.iter().map(|name| source.machine(name, "memory"))),
+            frame: PageFrame::new(source, &cluster, "/storage", "Storage"),
+            shares: shares(names.iter().map(|name| source.read_node_file(name, "memory"))),
             disks,
             disks_more,
             stripes: stripes(&cluster, &metrics),
@@ -125,13 +125,13 @@ impl Storage {
     }
 }
 
-fn stripes(cluster: &Cluster, metrics: &Metrics) -> Vec<(String, String, bool)> {
+fn stripes(cluster: &ClusterStatus, metrics: &MetricSamples) -> Vec<(String, String, bool)> {
     let stripe = |what: &str, number: u64| (what.to_owned(), count(number), number > 0);
     let mut all = vec![
         stripe("unreadable", cluster.lost_stripes),
         stripe("missing shards, waiting for a rebuild", cluster.under_replicated_stripes),
     ];
-    for (spare, number) in metrics.by_spare() {
+    for (spare, number) in metrics.stripes_by_spare_shards() {
         let margin = match &*spare {
             "0" => "no redundancy left".to_owned(),
             "1" => "can lose 1 more shard".to_owned(),
@@ -143,42 +143,45 @@ fn stripes(cluster: &Cluster, metrics: &Metrics) -> Vec<(String, String, bool)> 
     all
 }
 
-fn bytes(row: &Status, key: &str) -> String {
-    whole(row, key).map(size).unwrap_or_default()
+fn bytes(row: &StatusFields, key: &str) -> String {
+    integer(row, key).map(size).unwrap_or_default()
 }
 
 /// The memory types that hold any data, followed by the row of totals, which is the last row of `sys/memory`.
-fn types_in_use(rows: &[Status]) -> Vec<(String, [String; 6])> {
+fn types_in_use(rows: &[StatusFields]) -> Vec<(String, [String; 6])> {
     let Some((totals, types)) = rows.split_last() else { return Vec::new() };
-    let is_used = |row: &&Status| {
+    let is_used = |row: &&StatusFields| {
         ["used", "pinned", "dirty", "shared", "spilled", "stored"].iter().any(|key| row.count(key) > 0)
     };
-    types.iter().filter(is_used).take(ROWS_MAX - 1).chain([totals]).map(of_type).collect()
+    types.iter().filter(is_used).take(ROWS_MAX - 1).chain([totals]).map(memory_type_row).collect()
 }
 
-fn of_type(row: &Status) -> (String, [String; 6]) {
+fn memory_type_row(row: &StatusFields) -> (String, [String; 6]) {
     (
-        short(&row.word("type"), 40),
+        truncated(&row.display("type"), 40),
         ["free", "used", "pinned", "dirty", "shared", "spilled"].map(|key| bytes(row, key)),
     )
 }
 
 /// Builds the snapshot table from `sys/held`: the total, which is the file's last row, followed by the newest
 /// snapshots.
-fn held(rows: &[Status]) -> Vec<[String; 3]> {
-    let row = |(nth, row): (usize, &Status)| {
-        let name =
-            if nth == 0 { format!("total ({})", rows.len() - 1) } else { short(&row.word("name"), 60) };
+fn held(rows: &[StatusFields]) -> Vec<[String; 3]> {
+    let row = |(nth, row): (usize, &StatusFields)| {
+        let name = if nth == 0 {
+            format!("total ({})", rows.len() - 1)
+        } else {
+            truncated(&row.display("name"), 60)
+        };
         [name, bytes(row, "bytes"), bytes(row, "bytes_alone")]
     };
     rows.iter().rev().take(if rows.len() > 1 { ROWS_MAX } else { 0 }).enumerate().map(row).collect()
 }
 
 /// Sums the cached sealed files per node, and returns the nodes that cache the most bytes.
-fn copies(rows: &[Status]) -> Vec<[String; 3]> {
+fn copies(rows: &[StatusFields]) -> Vec<[String; 3]> {
     let mut nodes: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for row in rows {
-        let sum = nodes.entry(row.word("node")).or_default();
+        let sum = nodes.entry(row.display("node")).or_default();
         *sum = (sum.0 + row.count("bytes"), sum.1 + 1);
     }
     let mut nodes: Vec<_> = nodes.into_iter().collect();
@@ -186,15 +189,21 @@ fn copies(rows: &[Status]) -> Vec<[String; 3]> {
     nodes.into_iter().take(ROWS_MAX).map(|(node, (bytes, files))| [node, count(files), size(bytes)]).collect()
 }
 
-fn slow(call: &Status, users: &HashMap<String, String>) -> [String; 5] {
-    let (uid, took) = (call.word("uid"), number(call, "seconds").map(duration).unwrap_or_default());
-    let ago = format!("{} ago", span(since(call.count("time"))));
-    [took, call.word("call"), short(&call.word("host"), 40), users.get(&uid).cloned().unwrap_or(uid), ago]
+fn slow(call: &StatusFields, users: &HashMap<String, String>) -> [String; 5] {
+    let (uid, took) = (call.display("uid"), number(call, "seconds").map(duration).unwrap_or_default());
+    let ago = format!("{} ago", format_span(since(call.count("time"))));
+    [
+        took,
+        call.display("call"),
+        truncated(&call.display("host"), 40),
+        users.get(&uid).cloned().unwrap_or(uid),
+        ago,
+    ]
 }
 
 /// Sums each share of the memory tier over all nodes, fullest first. The input lines have the form `share
 /// NAME bytes_used N bytes_total N`.
-fn shares(memories: impl Iterator<Item = std::sync::Arc<str>>) -> Vec<Full> {
+fn shares(memories: impl Iterator<Item = std::sync::Arc<str>>) -> Vec<LimitedUsage> {
     let mut all: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for text in memories {
         for line in text.lines() {
@@ -208,7 +217,7 @@ fn shares(memories: impl Iterator<Item = std::sync::Arc<str>>) -> Vec<Full> {
             *sum = (sum.0 + used, sum.1 + most);
         }
     }
-    let share = |(name, (used, most))| Full { name, used, most: Some(most) };
+    let share = |(name, (used, most))| LimitedUsage { name, used, most: Some(most) };
     let mut shares: Vec<_> = all.into_iter().map(share).filter(|share| share.used > 0).collect();
     shares.sort_by_key(|share| std::cmp::Reverse(share.thousandths()));
     shares
@@ -216,14 +225,14 @@ fn shares(memories: impl Iterator<Item = std::sync::Arc<str>>) -> Vec<Full> {
 
 /// Parses a node's `disks` file, which has one paragraph per shard directory. Shard directories in the same
 /// data directory are merged into one row.
-fn disks(node: &str, text: &str) -> Vec<Disk> {
-    let mut found: Vec<Disk> = Vec::new();
-    for place in Lines::all_of(text) {
-        let word = |key| place.word(key).unwrap_or_default().to_owned();
-        let (dir, shards) = (state_of(&word("dir")), place.number("bytes_shards").unwrap_or_default());
+fn disks(node: &str, text: &str) -> Vec<DiskRow> {
+    let mut found: Vec<DiskRow> = Vec::new();
+    for shard_dir in KeyValues::parse_paragraphs(text) {
+        let word = |key| shard_dir.get(key).unwrap_or_default().to_owned();
+        let (dir, shards) = (data_dir_of(&word("dir")), shard_dir.number("bytes_shards").unwrap_or_default());
         let failed = Some(word("failed")).filter(|why| why != "no").unwrap_or_default();
         let seconds = ["read", "write", "sync"]
-            .map(|call| place.word(&format!("{call}_p99_seconds"))?.parse::<f64>().ok());
+            .map(|call| shard_dir.get(&format!("{call}_p99_seconds"))?.parse::<f64>().ok());
         if let Some(known) = found.iter_mut().find(|disk| disk.dir == dir) {
             known.shards += shards;
             for (known, more) in known.seconds.iter_mut().zip(seconds) {
@@ -234,10 +243,12 @@ fn disks(node: &str, text: &str) -> Vec<Disk> {
             }
             continue;
         }
-        let total = place.number("bytes_total");
-        let usage =
-            place.number("bytes_free").zip(total).map(|(free, total)| (total.saturating_sub(free), total));
-        found.push(Disk {
+        let total = shard_dir.number("bytes_total");
+        let usage = shard_dir
+            .number("bytes_free")
+            .zip(total)
+            .map(|(free, total)| (total.saturating_sub(free), total));
+        found.push(DiskRow {
             node: node.to_owned(),
             dir,
             device: word("device"),
@@ -253,14 +264,14 @@ fn disks(node: &str, text: &str) -> Vec<Disk> {
 }
 
 /// Returns the data directory that contains a shard directory.
-fn state_of(place: &str) -> String {
-    let above = place.rsplit_once("/shards/").filter(|(_, number)| number.parse::<u32>().is_ok());
-    above.map_or(place, |(state, _)| state).to_owned()
+fn data_dir_of(shard_dir: &str) -> String {
+    let above = shard_dir.rsplit_once("/shards/").filter(|(_, number)| number.parse::<u32>().is_ok());
+    above.map_or(shard_dir, |(state, _)| state).to_owned()
 }
 
 /// Parses the usage of users and directory trees from `sys/usage`, fullest quota first. The lines have the
 /// form `user N bytes N inodes N` or `tree PATH …`, and include `bytes_max N` if there is a limit.
-fn quotas(text: &str, users: &HashMap<String, String>) -> Vec<Full> {
+fn quotas(text: &str, users: &HashMap<String, String>) -> Vec<LimitedUsage> {
     let quota = |line: &str| {
         let (kind, rest) = line.split_once(' ').filter(|(kind, _)| ["user", "tree"].contains(kind))?;
         // Split at the last occurrence, because a path may itself contain the word `bytes`.
@@ -268,7 +279,7 @@ fn quotas(text: &str, users: &HashMap<String, String>) -> Vec<Full> {
         let words: Vec<_> = numbers.split(' ').collect();
         let most = words.windows(2).find(|pair| pair[0] == "bytes_max").and_then(|pair| pair[1].parse().ok());
         let name = if kind == "user" { users.get(name).map_or(name, String::as_str) } else { name };
-        Some(Full { name: short(name, 80), used: words.first()?.parse().ok()?, most })
+        Some(LimitedUsage { name: truncated(name, 80), used: words.first()?.parse().ok()?, most })
     };
     let mut quotas: Vec<_> = text.lines().filter_map(quota).collect();
     quotas.sort_by_key(|quota| std::cmp::Reverse((quota.thousandths(), quota.used)));
@@ -283,18 +294,18 @@ mod tests {
     fn quotas_are_read_with_any_path() {
         let text = "bytes_total 9\nuser 0 bytes 5 inodes 1\ntree /mem/a bytes b bytes 90 inodes 2 bytes_max 100 inodes_max 5\n";
         let quotas = quotas(text, &HashMap::from([("0".to_owned(), "root".to_owned())]));
-        let said: Vec<_> = quotas.iter().map(|quota| (&*quota.name, quota.text())).collect();
-        assert_eq!(said, [("/mem/a bytes b", "90 B of 100 B".to_owned()), ("root", "5 B".to_owned())]);
+        let rows: Vec<_> = quotas.iter().map(|quota| (&*quota.name, quota.text())).collect();
+        assert_eq!(rows, [("/mem/a bytes b", "90 B of 100 B".to_owned()), ("root", "5 B".to_owned())]);
     }
 
     #[test]
-    fn places_of_one_directory_are_one_disk() {
-        let place = |number, failed| {
+    fn shard_dirs_of_one_data_dir_merge_into_one_disk() {
+        let shard_dir = |number, failed| {
             format!(
                 "place {number}\ndir /a/shards/{number}\ndevice /dev/x\nbytes_total 10\nbytes_free 4\nbytes_shards 3\nfailed {failed}\n\n"
             )
         };
-        let found = disks("n", &(place(0, "no") + &place(1, "an error")));
+        let found = disks("n", &(shard_dir(0, "no") + &shard_dir(1, "an error")));
         let [disk] = &found[..] else { panic!("{found:?}") };
         assert_eq!((&*disk.dir, disk.shards, &*disk.failed), ("/a", 6, "an error"));
     }

@@ -1,165 +1,177 @@
 //! The UI state of `kos top` and its handling of key presses. This module performs no I/O.
 
-use super::text::Row;
-use super::views::{Sheet, View};
-use crate::answer::Made;
-use crate::change::Change;
-use crate::jobs::{CLOSED, Wanted};
+use super::text::TextRow;
+use super::views::{TopView, ViewContent};
+use crate::job_action::JobAction;
+use crate::jobs::{JobFilter, PRIVATE};
+use crate::response::HttpResult;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 /// The job state filters through which the Tab key cycles.
-const STATES: [&str; 7] = ["", "running", "queued", "failed", "cancelled", "done", CLOSED];
+const STATES: [&str; 7] = ["", "running", "queued", "failed", "cancelled", "done", PRIVATE];
 const TYPED_MAX: usize = 60;
 
 #[derive(Debug, Default)]
-pub(super) struct State {
-    pub(super) view: View,
+pub(super) struct TopState {
+    pub(super) view: TopView,
     /// The view to which Esc returns from a job's page.
-    before: View,
+    previous_view: TopView,
     /// The contents of the current view, or `None` while they are loading.
-    pub(super) sheet: Option<Sheet>,
+    pub(super) content: Option<ViewContent>,
     /// The ID of the selected job. A row index would not work, because lists change between refreshes.
-    pub(super) marked: Option<u64>,
+    pub(super) selected: Option<u64>,
     /// The number of rows scrolled beyond the selected job, or from the top if no job is selected.
     pub(super) scrolled: usize,
-    pub(super) prompt: Prompt,
+    pub(super) prompt: Footer,
     /// A job action that is waiting to be sent to the reader thread.
-    pub(super) change: Option<Change>,
+    pub(super) pending_action: Option<JobAction>,
     /// An action key that was pressed in a list. It takes effect once the selected job's page has loaded.
-    pressed: Option<char>,
-    pub(super) is_held: bool,
+    pending_key: Option<char>,
+    pub(super) is_paused: bool,
 }
 
 /// The contents of the footer: key hints, help, a search field, a confirmation prompt or a message.
 #[derive(Debug, Default)]
-pub(super) enum Prompt {
+pub(super) enum Footer {
     #[default]
     Keys,
     Help,
     Find(String),
-    Sure {
-        change: Change,
+    Confirm {
+        pending_action: JobAction,
         line: String,
         question: String,
     },
-    Said(Row),
+    Message(TextRow),
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum KeyOutcome {
     Stay,
     Quit,
 }
 
-impl State {
+impl TopState {
     /// Applies a response from the reader thread. Returns false if the current view is no longer the view
     /// that was loaded.
-    pub(super) fn take(&mut self, changed: Option<Made<u64>>, view: &View, sheet: Made<Sheet>) -> bool {
+    pub(super) fn apply_response(
+        &mut self,
+        changed: Option<HttpResult<u64>>,
+        view: &TopView,
+        content: HttpResult<ViewContent>,
+    ) -> bool {
         match changed {
             Some(Err(why)) => {
-                self.prompt = Prompt::Said(Row::of(format!("✕ {} {}", why.text, why.more), "act"))
+                self.prompt = Footer::Message(TextRow::of(format!("✕ {} {}", why.text, why.more), "act"))
             }
-            Some(Ok(id)) if self.view == *view && sheet.is_err() && *view == View::Job(id) => {
-                self.go(self.before.clone())
+            Some(Ok(id)) if self.view == *view && content.is_err() && *view == TopView::Job(id) => {
+                self.navigate(self.previous_view.clone())
             }
-            Some(Ok(id)) if self.view == *view && *view != View::Job(id) => self.go(View::Job(id)),
+            Some(Ok(id)) if self.view == *view && *view != TopView::Job(id) => {
+                self.navigate(TopView::Job(id))
+            }
             _ => {}
         }
         if self.view != *view {
             return false;
         }
-        let trouble = |why: crate::answer::Refusal| {
-            let rows =
-                vec![Row::of("▲ ", "look").and(why.text, "head"), Row::of(format!("  {}", why.more), "")];
-            Sheet { rows, ..Sheet::default() }
+        let error_content = |why: crate::response::HttpError| {
+            let rows = vec![
+                TextRow::of("▲ ", "look").and(why.text, "head"),
+                TextRow::of(format!("  {}", why.more), ""),
+            ];
+            ViewContent { rows, ..ViewContent::default() }
         };
-        let sheet = sheet.unwrap_or_else(trouble);
-        self.marked = self.marked.filter(|&id| sheet.rows.iter().any(|row| row.job == Some(id)));
-        self.sheet = Some(sheet);
-        if let Some(key) = self.pressed.take() {
-            self.act(key);
+        let content = content.unwrap_or_else(error_content);
+        self.selected = self.selected.filter(|&id| content.rows.iter().any(|row| row.job == Some(id)));
+        self.content = Some(content);
+        if let Some(key) = self.pending_key.take() {
+            self.trigger_action(key);
         }
         true
     }
 
-    fn go(&mut self, view: View) {
-        if !matches!(self.view, View::Job(_)) {
-            self.before = self.view.clone();
+    fn navigate(&mut self, view: TopView) {
+        if !matches!(self.view, TopView::Job(_)) {
+            self.previous_view = self.view.clone();
         }
-        (self.view, self.sheet, self.scrolled, self.pressed) = (view, None, 0, None);
+        (self.view, self.content, self.scrolled, self.pending_key) = (view, None, 0, None);
     }
 
-    fn wanted(&self) -> Wanted {
-        if let View::Jobs(wanted) = &self.view {
-            Wanted { after: None, ..wanted.clone() }
+    fn filter(&self) -> JobFilter {
+        if let TopView::Jobs(filter) = &self.view {
+            JobFilter { after: None, ..filter.clone() }
         } else {
-            Wanted::default()
+            JobFilter::default()
         }
     }
 
-    pub(super) fn press(&mut self, key: KeyEvent) -> Step {
+    pub(super) fn press(&mut self, key: KeyEvent) -> KeyOutcome {
         if key.modifiers.contains(KeyModifiers::CONTROL) {
-            return if key.code == KeyCode::Char('c') { Step::Quit } else { Step::Stay };
+            return if key.code == KeyCode::Char('c') { KeyOutcome::Quit } else { KeyOutcome::Stay };
         }
         match (std::mem::take(&mut self.prompt), key.code) {
-            (Prompt::Find(typed), code) => self.type_in(typed, code),
-            (Prompt::Sure { change, .. }, KeyCode::Char('y')) => self.change = Some(change),
-            (Prompt::Sure { .. } | Prompt::Help, _) => {}
-            (_, KeyCode::Char('q')) => return Step::Quit,
-            (_, code) => self.obey(code),
+            (Footer::Find(typed), code) => self.edit_search(typed, code),
+            (Footer::Confirm { pending_action: change, .. }, KeyCode::Char('y')) => {
+                self.pending_action = Some(change)
+            }
+            (Footer::Confirm { .. } | Footer::Help, _) => {}
+            (_, KeyCode::Char('q')) => return KeyOutcome::Quit,
+            (_, code) => self.handle_command_key(code),
         }
-        Step::Stay
+        KeyOutcome::Stay
     }
 
-    fn type_in(&mut self, mut typed: String, code: KeyCode) {
+    fn edit_search(&mut self, mut typed: String, code: KeyCode) {
         match code {
             KeyCode::Esc => return,
             KeyCode::Enter => {
-                let view = typed
-                    .parse()
-                    .map_or_else(|_name| View::Jobs(Wanted { name: typed, ..self.wanted() }), View::Job);
-                return self.go(view);
+                let view = typed.parse().map_or_else(
+                    |_name| TopView::Jobs(JobFilter { name: typed, ..self.filter() }),
+                    TopView::Job,
+                );
+                return self.navigate(view);
             }
             KeyCode::Backspace => drop(typed.pop()),
             KeyCode::Char(c) if typed.len() < TYPED_MAX => typed.push(c),
             _ => {}
         }
-        self.prompt = Prompt::Find(typed);
+        self.prompt = Footer::Find(typed);
     }
 
-    fn obey(&mut self, code: KeyCode) {
+    fn handle_command_key(&mut self, code: KeyCode) {
         match code {
-            KeyCode::Char('1') => self.go(View::Overview),
-            KeyCode::Char('2') => self.go(View::Storage),
-            KeyCode::Char('3') => self.go(View::Jobs(Wanted::default())),
-            KeyCode::Char('4') => self.go(View::Nodes(0)),
-            KeyCode::Char('5') => self.go(View::Sched),
-            KeyCode::Char('j') | KeyCode::Down => self.step(true),
-            KeyCode::Char('k') | KeyCode::Up => self.step(false),
-            KeyCode::Enter => self.marked.into_iter().for_each(|id| self.go(View::Job(id))),
-            KeyCode::Esc if matches!(self.view, View::Job(_)) => self.go(self.before.clone()),
+            KeyCode::Char('1') => self.navigate(TopView::Overview),
+            KeyCode::Char('2') => self.navigate(TopView::Storage),
+            KeyCode::Char('3') => self.navigate(TopView::Jobs(JobFilter::default())),
+            KeyCode::Char('4') => self.navigate(TopView::Nodes(0)),
+            KeyCode::Char('5') => self.navigate(TopView::Sched),
+            KeyCode::Char('j') | KeyCode::Down => self.move_selection(true),
+            KeyCode::Char('k') | KeyCode::Up => self.move_selection(false),
+            KeyCode::Enter => self.selected.into_iter().for_each(|id| self.navigate(TopView::Job(id))),
+            KeyCode::Esc if matches!(self.view, TopView::Job(_)) => self.navigate(self.previous_view.clone()),
             KeyCode::Tab => {
-                let now = STATES.iter().position(|state| *state == self.wanted().state).unwrap_or_default();
-                self.go(View::Jobs(Wanted {
+                let now = STATES.iter().position(|state| *state == self.filter().state).unwrap_or_default();
+                self.navigate(TopView::Jobs(JobFilter {
                     state: STATES[(now + 1) % STATES.len()].to_owned(),
-                    ..self.wanted()
+                    ..self.filter()
                 }));
             }
             KeyCode::Char('n') => self
-                .sheet
+                .content
                 .as_ref()
-                .and_then(|sheet| sheet.next.clone())
+                .and_then(|content| content.next.clone())
                 .into_iter()
-                .for_each(|next| self.go(next)),
-            KeyCode::Char('/' | ':' | 'f') => self.prompt = Prompt::Find(String::new()),
-            KeyCode::Char('?') => self.prompt = Prompt::Help,
-            KeyCode::Char(' ') => self.is_held = !self.is_held,
-            KeyCode::Char(key @ ('a' | 's' | 'x' | 'd')) => match (&self.view, self.marked) {
-                (View::Job(_), _) => self.act(key),
+                .for_each(|next| self.navigate(next)),
+            KeyCode::Char('/' | ':' | 'f') => self.prompt = Footer::Find(String::new()),
+            KeyCode::Char('?') => self.prompt = Footer::Help,
+            KeyCode::Char(' ') => self.is_paused = !self.is_paused,
+            KeyCode::Char(key @ ('a' | 's' | 'x' | 'd')) => match (&self.view, self.selected) {
+                (TopView::Job(_), _) => self.trigger_action(key),
                 // Open the job's page first, so that the user sees which job the action affects.
                 (_, Some(id)) => {
-                    self.go(View::Job(id));
-                    self.pressed = Some(key);
+                    self.navigate(TopView::Job(id));
+                    self.pending_key = Some(key);
                 }
                 _ => {}
             },
@@ -168,39 +180,42 @@ impl State {
     }
 
     /// Moves the selection by one job. Scrolls by one row instead if no further job follows.
-    fn step(&mut self, is_down: bool) {
-        let Some(Sheet { rows, .. }) = &self.sheet else { return };
+    fn move_selection(&mut self, is_down: bool) {
+        let Some(ViewContent { rows, .. }) = &self.content else { return };
         let jobs: Vec<_> = rows.iter().filter_map(|row| row.job).collect();
-        let at = jobs.iter().position(|&id| Some(id) == self.marked);
+        let at = jobs.iter().position(|&id| Some(id) == self.selected);
         if is_down {
             match jobs.get(at.map_or(0, |at| at + 1)) {
-                Some(&id) => self.marked = Some(id),
+                Some(&id) => self.selected = Some(id),
                 None => self.scrolled = (self.scrolled + 1).min(rows.len().saturating_sub(1)),
             }
         } else if self.scrolled > 0 {
             self.scrolled -= 1;
         } else {
-            self.marked = at.and_then(|at| at.checked_sub(1)).map(|at| jobs[at]);
+            self.selected = at.and_then(|at| at.checked_sub(1)).map(|at| jobs[at]);
         }
     }
 
-    fn act(&mut self, key: char) {
-        let (View::Job(id), Some(sheet)) = (&self.view, &self.sheet) else { return };
-        let action = sheet.actions.iter().find_map(|action| {
+    fn trigger_action(&mut self, key: char) {
+        let (TopView::Job(id), Some(content)) = (&self.view, &self.content) else { return };
+        let action = content.actions.iter().find_map(|action| {
             let (word, _) = action.button.filter(|&(_, own)| own == key)?;
-            Some((Change::named(word, *id)?, action))
+            Some((JobAction::from_verb(word, *id)?, action))
         });
         match action {
             None => {
-                self.prompt = Prompt::Said(Row::of(
+                self.prompt = Footer::Message(TextRow::of(
                     "Not available: the job belongs to another user, or its state does not allow this action.",
                     "look",
                 ))
             }
-            Some((change, action)) if action.question.is_empty() => self.change = Some(change),
+            Some((change, action)) if action.question.is_empty() => self.pending_action = Some(change),
             Some((change, action)) => {
-                self.prompt =
-                    Prompt::Sure { change, line: action.line.clone(), question: action.question.clone() };
+                self.prompt = Footer::Confirm {
+                    pending_action: change,
+                    line: action.line.clone(),
+                    question: action.question.clone(),
+                };
             }
         }
     }

@@ -5,7 +5,7 @@ use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 
 /// The ASCII replacements for symbols, used if the locale is not UTF-8.
-const PLAIN: [(&str, char); 11] = [
+const ASCII_FALLBACKS: [(&str, char); 11] = [
     ("▲", '!'),
     ("✕■", 'X'),
     ("█▇▆", '#'),
@@ -21,19 +21,19 @@ const PLAIN: [(&str, char); 11] = [
 
 /// One line of output, made of text spans that are styled with the CSS class names of the web pages.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Row {
-    pieces: Vec<(String, &'static str)>,
+pub(super) struct TextRow {
+    spans: Vec<(String, &'static str)>,
     /// The ID of the job that this row describes, if any.
     pub(super) job: Option<u64>,
 }
 
-impl Row {
+impl TextRow {
     pub(super) fn of(text: impl Into<String>, class: &'static str) -> Self {
         Self::default().and(text, class)
     }
 
     pub(super) fn and(mut self, text: impl Into<String>, class: &'static str) -> Self {
-        self.pieces.push((text.into(), class));
+        self.spans.push((text.into(), class));
         self
     }
 
@@ -63,31 +63,31 @@ impl Row {
 
 /// Whether the terminal supports colours and non-ASCII symbols.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Look {
+pub(super) struct TerminalTheme {
     has_colours: bool,
-    has_signs: bool,
+    has_unicode: bool,
 }
 
-impl Look {
-    pub(super) fn of_environment() -> Self {
+impl TerminalTheme {
+    pub(super) fn from_env() -> Self {
         let set = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let locale = ["LC_ALL", "LC_CTYPE", "LANG"].into_iter().find_map(set).unwrap_or_default();
-        Self { has_colours: set("NO_COLOR").is_none(), has_signs: locale.to_lowercase().contains("utf") }
+        Self { has_colours: set("NO_COLOR").is_none(), has_unicode: locale.to_lowercase().contains("utf") }
     }
 
     /// Renders a row. All output passes through this method, which replaces control characters so that other
     /// users' text cannot send commands to the terminal.
-    pub(super) fn line(self, row: &Row) -> Line<'static> {
+    pub(super) fn line(self, row: &TextRow) -> Line<'static> {
         let shown = |c: char| match c {
             '\t' => ' ',
             _ if c.is_control() => '?',
-            _ if c.is_ascii() || self.has_signs => c,
-            _ => PLAIN.iter().find(|(signs, _)| signs.contains(c)).map_or('?', |(_, plain)| *plain),
+            _ if c.is_ascii() || self.has_unicode => c,
+            _ => ASCII_FALLBACKS.iter().find(|(signs, _)| signs.contains(c)).map_or('?', |(_, plain)| *plain),
         };
         let span = |(text, class): &(String, &str)| {
             Span::styled(text.chars().map(shown).collect::<String>(), self.style(class))
         };
-        row.pieces.iter().map(span).collect()
+        row.spans.iter().map(span).collect()
     }
 
     fn style(self, class: &str) -> Style {

@@ -1,31 +1,31 @@
 //! Converts the console's pages to rows of text for `kos top`.
 
-use super::text::Row;
+use super::text::TextRow;
 use crate::amount::Bar;
-use crate::answer::Made;
-use crate::figures::Chart;
-use crate::jobs::Wanted;
-use crate::pages::Frame;
-use crate::pages::job::{Action, One};
-use crate::pages::jobs::{self, Jobs};
-use crate::pages::nodes::Nodes;
-use crate::pages::overview::Overview;
-use crate::pages::sched::Sched;
-use crate::pages::storage::Storage;
-use crate::source::Source;
+use crate::jobs::JobFilter;
+use crate::metrics::Chart;
+use crate::pages::PageFrame;
+use crate::pages::job::{JobPage, OfferedAction};
+use crate::pages::jobs::{self, JobsPage};
+use crate::pages::nodes::NodesPage;
+use crate::pages::overview::OverviewPage;
+use crate::pages::sched::SchedPage;
+use crate::pages::storage::StoragePage;
+use crate::response::HttpResult;
+use crate::source::MountAccess;
 
 /// Charts are omitted in terminals with fewer columns than this.
 const CHART_COLUMNS_MIN: usize = 80;
 const HEIGHTS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 /// The number of trailing lines shown from each of a job's stdout and stderr.
-const PRINTED_MAX: usize = 12;
+const OUTPUT_LINES_MAX: usize = 12;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) enum View {
+pub(super) enum TopView {
     #[default]
     Overview,
     Storage,
-    Jobs(Wanted),
+    Jobs(JobFilter),
     Nodes(usize),
     Sched,
     Job(u64),
@@ -33,74 +33,82 @@ pub(super) enum View {
 
 /// The loaded contents of a view.
 #[derive(Debug, Default)]
-pub(super) struct Sheet {
+pub(super) struct ViewContent {
     /// The cluster's health and the user name, for the header.
-    pub(super) how: Row,
-    pub(super) rows: Vec<Row>,
+    pub(super) health: TextRow,
+    pub(super) rows: Vec<TextRow>,
     /// The available actions, if the view shows a single job.
-    pub(super) actions: Vec<Action>,
+    pub(super) actions: Vec<OfferedAction>,
     /// The view of the next page, if the list continues.
-    pub(super) next: Option<View>,
+    pub(super) next: Option<TopView>,
 }
 
-impl View {
-    pub(super) fn sheet(&self, source: &Source, columns: usize) -> Made<Sheet> {
+impl TopView {
+    pub(super) fn load(&self, source: &MountAccess, columns: usize) -> HttpResult<ViewContent> {
         Ok(match self {
-            Self::Overview => overview(&Overview::of(source)?, columns),
-            Self::Storage => storage(&Storage::of(source)?),
-            Self::Jobs(wanted) => jobs(&Jobs::of(source, wanted.clone())?),
-            Self::Nodes(from) => nodes(&Nodes::of(source, *from)?),
-            Self::Sched => sched(&Sched::of(source)?),
-            Self::Job(id) => job(One::of(source, *id)?),
+            Self::Overview => overview(&OverviewPage::of(source)?, columns),
+            Self::Storage => storage(&StoragePage::of(source)?),
+            Self::Jobs(wanted) => jobs(&JobsPage::of(source, wanted.clone())?),
+            Self::Nodes(from) => nodes(&NodesPage::of(source, *from)?),
+            Self::Sched => sched(&SchedPage::of(source)?),
+            Self::Job(id) => job(JobPage::of(source, *id)?),
         })
     }
 }
 
-impl Sheet {
-    fn new(frame: &Frame, first: Row) -> Self {
-        let how = Row::of(format!("{} {}", frame.how.sign, frame.how.word), frame.how.class);
+impl ViewContent {
+    fn new(frame: &PageFrame, first: TextRow) -> Self {
+        let health = TextRow::of(format!("{} {}", frame.how.sign, frame.how.word), frame.how.class);
         Self {
-            how: how.and(format!("  {}", frame.user.as_deref().unwrap_or_default()), "soft"),
+            health: health.and(format!("  {}", frame.user.as_deref().unwrap_or_default()), "soft"),
             rows: vec![first],
             ..Self::default()
         }
     }
 
     /// Starts a view with the cluster's health summary, remarks and rebuild progress.
-    fn of_health(frame: &Frame, remarks: &[String], rebuild: Option<&(String, Bar)>) -> Self {
-        let how = &frame.how;
-        let mut sheet = Self::new(frame, Row::of(format!("{} ", how.sign), how.class).and(&how.text, "head"));
-        sheet.say([&how.more].into_iter().chain(remarks));
-        sheet.rows.extend(rebuild.map(|(text, bar)| Row::of(format!("  {text}  "), "").bar(Some(bar), 30)));
-        sheet
+    fn with_health(frame: &PageFrame, remarks: &[String], rebuild: Option<&(String, Bar)>) -> Self {
+        let health = &frame.how;
+        let mut content = Self::new(
+            frame,
+            TextRow::of(format!("{} ", health.sign), health.class).and(&health.text, "head"),
+        );
+        content.add_lines([&health.more].into_iter().chain(remarks));
+        content
+            .rows
+            .extend(rebuild.map(|(text, bar)| TextRow::of(format!("  {text}  "), "").bar(Some(bar), 30)));
+        content
     }
 
-    fn say<'a>(&mut self, lines: impl IntoIterator<Item = &'a String>) {
+    fn add_lines<'a>(&mut self, lines: impl IntoIterator<Item = &'a String>) {
         self.rows.extend(
-            lines.into_iter().filter(|line| !line.is_empty()).map(|line| Row::of(format!("  {line}"), "")),
+            lines
+                .into_iter()
+                .filter(|line| !line.is_empty())
+                .map(|line| TextRow::of(format!("  {line}"), "")),
         );
     }
 
     /// Appends a section with a heading, unless the section has no rows.
-    fn part(&mut self, head: &str, rows: impl IntoIterator<Item = Row>) {
+    fn add_section(&mut self, head: &str, rows: impl IntoIterator<Item = TextRow>) {
         let mut rows = rows.into_iter().peekable();
         if rows.peek().is_some() {
-            self.rows.push(Row::default());
-            self.rows.extend((!head.is_empty()).then(|| Row::of(head, "head")).into_iter().chain(rows));
+            self.rows.push(TextRow::default());
+            self.rows.extend((!head.is_empty()).then(|| TextRow::of(head, "head")).into_iter().chain(rows));
         }
     }
 }
 
-fn cells<S: AsRef<str>>(texts: impl IntoIterator<Item = S>, width: usize) -> Row {
-    texts.into_iter().fold(Row::default(), |row, text| row.cell(text.as_ref(), width, ""))
+fn cells<S: AsRef<str>>(texts: impl IntoIterator<Item = S>, width: usize) -> TextRow {
+    texts.into_iter().fold(TextRow::default(), |row, text| row.cell(text.as_ref(), width, ""))
 }
 
-fn full(row: Row, of: Option<&(Bar, String)>, width: usize) -> Row {
+fn usage_cells(row: TextRow, of: Option<&(Bar, String)>, width: usize) -> TextRow {
     row.bar(of.map(|(bar, _)| bar), 6).cell(of.map_or("", |(_, text)| text), width, "")
 }
 
-fn of_job(job: &jobs::Row) -> Row {
-    let row = Row::of(format!("{} ", job.sign), job.class)
+fn job_row(job: &jobs::JobRow) -> TextRow {
+    let row = TextRow::of(format!("{} ", job.sign), job.class)
         .cell(&job.id.to_string(), 6, "")
         .cell(&job.name, 16, "head");
     let mut row = row.cell(&job.user, 8, "").cell(&job.time, 6, "");
@@ -112,162 +120,175 @@ fn of_job(job: &jobs::Row) -> Row {
     row
 }
 
-fn chart(chart: &Chart, columns: usize) -> Row {
+fn chart(chart: &Chart, columns: usize) -> TextRow {
     let height = |value: Option<f64>| value.map_or(' ', |value| HEIGHTS[(value * 7.0).round() as usize]);
     let line: String = chart.steps(columns - 54).into_iter().map(height).collect();
-    Row::default()
+    TextRow::default()
         .cell(chart.name, 22, "")
         .cell(&chart.now, 11, "head")
         .and(line, "on")
         .and(format!("  {}", chart.top_text), "soft")
 }
 
-fn overview(page: &Overview, columns: usize) -> Sheet {
-    let mut sheet = Sheet::of_health(&page.frame, &page.remarks, page.rebuild.as_ref());
+fn overview(page: &OverviewPage, columns: usize) -> ViewContent {
+    let mut content = ViewContent::with_health(&page.frame, &page.remarks, page.rebuild.as_ref());
     let amounts = page.amounts.iter().map(|one| {
-        Row::default()
+        TextRow::default()
             .cell(one.name, 11, "")
             .bar(Some(&one.bar), 30)
             .and(format!("{} free of {}", one.free, one.total), "")
     });
-    sheet.part("", amounts);
-    sheet.part(
+    content.add_section("", amounts);
+    content.add_section(
         &format!("Last {} minutes", page.charts.first().map_or(0, Chart::minutes)),
         page.charts.iter().filter(|_| columns >= CHART_COLUMNS_MIN).map(|one| chart(one, columns)),
     );
-    let counts = page.counts.iter().fold(Row::of("Jobs", "head"), |row, one| {
+    let counts = page.counts.iter().fold(TextRow::of("Jobs", "head"), |row, one| {
         row.and(format!("   {} ", one.sign), one.class).and(format!("{} {}", one.number, one.word), "")
     });
-    sheet.part("", [counts].into_iter().chain(page.waiting.iter().map(of_job)));
+    content.add_section("", [counts].into_iter().chain(page.waiting.iter().map(job_row)));
     let services = page.services.iter().map(|one| {
         let mut row = cells([&one.name, &one.address], 16).and(&one.how, "");
         row.job = Some(one.id);
         row
     });
-    sheet.part("Services", services);
-    sheet.part(
+    content.add_section("Services", services);
+    content.add_section(
         "",
         page.events.iter().map(|one| {
-            Row::default().cell(&one.ago, 6, "soft").cell(&one.kind, 10, "soft").and(&one.text, "")
+            TextRow::default().cell(&one.ago, 6, "soft").cell(&one.kind, 10, "soft").and(&one.text, "")
         }),
     );
-    sheet
+    content
 }
 
-fn storage(page: &Storage) -> Sheet {
-    let mut sheet = Sheet::of_health(&page.frame, &page.remarks, page.rebuild.as_ref());
+fn storage(page: &StoragePage) -> ViewContent {
+    let mut content = ViewContent::with_health(&page.frame, &page.remarks, page.rebuild.as_ref());
     let disks = page.disks.iter().map(|disk| {
-        let row = full(
-            Row::default().cell(&disk.node, 12, "head").cell(&disk.dir, 24, ""),
+        let row = usage_cells(
+            TextRow::default().cell(&disk.node, 12, "head").cell(&disk.dir, 24, ""),
             disk.space.as_ref(),
             20,
         );
         row.and(if disk.failed.is_empty() { String::new() } else { format!("✕ {}", disk.failed) }, "act")
     });
-    sheet.part("Disks", disks);
+    content.add_section("Disks", disks);
     let stripes = page.stripes.iter().map(|(what, number, is_bad)| {
-        Row::default().cell(number, 10, if *is_bad { "look" } else { "" }).and(what, "")
+        TextRow::default().cell(number, 10, if *is_bad { "look" } else { "" }).and(what, "")
     });
-    sheet.part("Stripes", stripes);
+    content.add_section("Stripes", stripes);
     for (head, all) in [("Memory tier by share", &page.shares), ("Usage and quotas", &page.quotas)] {
-        sheet.part(
+        content.add_section(
             head,
             all.iter().map(|one| cells([&one.name], 24).bar(one.bar().as_ref(), 20).and(one.text(), "")),
         );
     }
     let types = page.types.iter().map(|(name, states)| cells([name].into_iter().chain(states), 10));
-    sheet.part("Memory type Free        Used        Pinned      Dirty       Cached      Spilled", types);
+    content.add_section(
+        "Memory type Free        Used        Pinned      Dirty       Cached      Spilled",
+        types,
+    );
     let calls = page.calls.iter().map(|one| cells([&one.name, &one.number, &one.half, &one.most], 12));
-    sheet.part("Call          Count         Median        p99", calls);
-    sheet.part("Slowest calls", page.slow.iter().map(|one| cells(one, 12)));
-    sheet.part(
+    content.add_section("Call          Count         Median        p99", calls);
+    content.add_section("Slowest calls", page.slow.iter().map(|one| cells(one, 12)));
+    content.add_section(
         "Snapshot                Retained                Freed if deleted",
         page.held.iter().map(|one| cells(one, 22)),
     );
-    sheet.part("Cached copies Files         Size", page.copies.iter().map(|one| cells(one, 12)));
-    sheet
+    content.add_section("Cached copies Files         Size", page.copies.iter().map(|one| cells(one, 12)));
+    content
 }
 
-fn jobs(page: &Jobs) -> Sheet {
-    let mut sheet = Sheet::new(&page.frame, Row::of(&page.sentence, "head"));
-    sheet.say([&page.reasons]);
-    let chips = page.chips.iter().fold(Row::default(), |row, chip| {
+fn jobs(page: &JobsPage) -> ViewContent {
+    let mut content = ViewContent::new(&page.frame, TextRow::of(&page.sentence, "head"));
+    content.add_lines([&page.reasons]);
+    let chips = page.chips.iter().fold(TextRow::default(), |row, chip| {
         row.and(format!("{} {}", chip.word, chip.number).trim_end(), if chip.is_on { "here" } else { "" })
             .and("   ", "")
     });
     let filter =
         if page.wanted.name.is_empty() { String::new() } else { format!("name: {}", page.wanted.name) };
-    sheet.part("", [chips.and(filter, "head")]);
-    sheet.part("  Job     Name              User      Time    Details", page.rows.iter().map(of_job));
-    sheet.part("", page.rows.is_empty().then(|| Row::of("No matching jobs.", "")));
-    sheet.next = page.after.map(|after| View::Jobs(Wanted { after: Some(after), ..page.wanted.clone() }));
-    sheet
+    content.add_section("", [chips.and(filter, "head")]);
+    content
+        .add_section("  Job     Name              User      Time    Details", page.rows.iter().map(job_row));
+    content.add_section("", page.rows.is_empty().then(|| TextRow::of("No matching jobs.", "")));
+    content.next =
+        page.after.map(|after| TopView::Jobs(JobFilter { after: Some(after), ..page.wanted.clone() }));
+    content
 }
 
-fn nodes(page: &Nodes) -> Sheet {
-    let mut sheet = Sheet::new(&page.frame, Row::of(&page.sentence, "head"));
+fn nodes(page: &NodesPage) -> ViewContent {
+    let mut content = ViewContent::new(&page.frame, TextRow::of(&page.sentence, "head"));
     let nodes = page.nodes.iter().map(|node| {
-        let row = if node.answers { Row::of("● ", "on") } else { Row::of("▲ ", "look") }
+        let row = if node.answers { TextRow::of("● ", "on") } else { TextRow::of("▲ ", "look") }
             .cell(&node.name, 10, "head");
-        let row = full(full(row, node.load.as_ref(), 10), node.memory.as_ref(), 20).cell(&node.busy, 8, "");
+        let row = usage_cells(usage_cells(row, node.load.as_ref(), 10), node.memory.as_ref(), 20)
+            .cell(&node.busy, 8, "");
         let runs: Vec<_> = node.runs.iter().map(|(name, _)| name.as_str()).collect();
         row.and(runs.join(", "), "").and(format!(" {}", node.more_of_it), "soft")
     });
-    sheet.part(
+    content.add_section(
         "  Node        Load / cores        System memory                 Tasks     Running jobs",
         nodes,
     );
     let gpus = page.gpus.iter().map(|gpu| {
-        full(cells([&gpu.node, &gpu.number], 10).cell(&gpu.model, 20, ""), gpu.memory.as_ref(), 20)
+        usage_cells(cells([&gpu.node, &gpu.number], 10).cell(&gpu.model, 20, ""), gpu.memory.as_ref(), 20)
             .cell(&gpu.busy, 5, "")
             .and(&gpu.heat, "")
     });
-    sheet.part("GPUs", gpus);
-    sheet.next = page.next.map(View::Nodes);
-    sheet
+    content.add_section("GPUs", gpus);
+    content.next = page.next.map(TopView::Nodes);
+    content
 }
 
-fn sched(page: &Sched) -> Sheet {
-    let mut sheet = Sheet::new(&page.frame, Row::of(&page.sentence, "head"));
-    sheet.say([&page.more]);
-    sheet.part(
+fn sched(page: &SchedPage) -> ViewContent {
+    let mut content = ViewContent::new(&page.frame, TextRow::of(&page.sentence, "head"));
+    content.add_lines([&page.more]);
+    content.add_section(
         "Jobs by queue time",
         page.steps.iter().map(|step| cells([step.word, &step.number], 12).bar(Some(&step.bar), 30)),
     );
-    sheet.part("Queued jobs", page.waiting.iter().map(of_job));
-    sheet.part("Statistics", page.figures.iter().map(|(name, value)| cells([name], 24).and(value, "")));
-    sheet.part(
+    content.add_section("Queued jobs", page.waiting.iter().map(job_row));
+    content
+        .add_section("Statistics", page.figures.iter().map(|(name, value)| cells([name], 24).and(value, "")));
+    content.add_section(
         "User          Tasks         Core hours    GPU hours     GiB hours",
         page.usage.iter().map(|one| cells(one, 12)),
     );
-    sheet
+    content
 }
 
-fn job(page: One) -> Sheet {
-    let mut sheet =
-        Sheet::new(&page.frame, Row::of(&page.name, "head").and(format!("  (job {})", page.id), "soft"));
-    sheet.rows.push(Row::of(format!("{} ", page.sign), page.class).and(&page.life, ""));
-    sheet.say(page.why.iter().chain(
+fn job(page: JobPage) -> ViewContent {
+    let mut content = ViewContent::new(
+        &page.frame,
+        TextRow::of(&page.name, "head").and(format!("  (job {})", page.id), "soft"),
+    );
+    content.rows.push(TextRow::of(format!("{} ", page.sign), page.class).and(&page.life, ""));
+    content.add_lines(page.why.iter().chain(
         &page.address.as_ref().map(|address| format!("The service accepts connections at {address}.")),
     ));
     let troubled = page.troubled.iter().map(|task| {
-        Row::of(format!("Task #{}: {} on {} {}", task.index, task.state, task.node, task.reason), "")
+        TextRow::of(format!("Task #{}: {} on {} {}", task.index, task.state, task.node, task.reason), "")
     });
-    sheet.part(
+    content.add_section(
         "",
-        page.tasks.iter().map(|(bar, text)| Row::default().bar(Some(bar), 30).and(text, "")).chain(troubled),
+        page.tasks
+            .iter()
+            .map(|(bar, text)| TextRow::default().bar(Some(bar), 30).and(text, ""))
+            .chain(troubled),
     );
     if let Some((head, nodes)) = &page.places {
-        sheet.part(head, nodes.iter().map(|(node, numbers)| cells([node], 14).and(numbers, "")));
+        content.add_section(head, nodes.iter().map(|(node, numbers)| cells([node], 14).and(numbers, "")));
     }
     for (head, text) in [("Standard error", &page.stderr), ("Standard output", &page.stdout)] {
-        let lines = text.lines().skip(text.lines().count().saturating_sub(PRINTED_MAX));
-        sheet.part(head, lines.map(|line| Row::of(line, "")));
+        let lines = text.lines().skip(text.lines().count().saturating_sub(OUTPUT_LINES_MAX));
+        content.add_section(head, lines.map(|line| TextRow::of(line, "")));
     }
-    sheet.part("Resource usage", page.used.iter().map(|one| cells([one.name], 18).and(&one.text, "")));
-    sheet.part(
+    content
+        .add_section("Resource usage", page.used.iter().map(|one| cells([one.name], 18).and(&one.text, "")));
+    content.add_section(
         "Result files",
-        page.results.iter().map(|(name, size)| Row::of(format!("{name}  "), "").and(size, "soft")),
+        page.results.iter().map(|(name, size)| TextRow::of(format!("{name}  "), "").and(size, "soft")),
     );
-    Sheet { actions: page.commands, ..sheet }
+    ViewContent { actions: page.commands, ..content }
 }

@@ -9,26 +9,26 @@ use std::time::Duration;
 use kos_tests::{repository, wait_for};
 use serde_json::{Value, json};
 
-use crate::node::{Node, by, curl};
+use crate::node::{ConsoleNode, curl, curl_as};
 
 #[test]
 fn jobs_are_submitted_followed_and_removed() {
-    let node = Node::start();
+    let node = ConsoleNode::start();
     let token = node.token("ann");
-    let submit = |job: Value| by(&token, &["-d", &job.to_string()], "/api/jobs");
-    let made = submit(json!({
+    let submit = |job: Value| curl_as(&token, &["-d", &job.to_string()], "/api/jobs");
+    let created = submit(json!({
         "name": "sum", "command": "echo $KOS_CPUS $WORD; exit 3", "env": { "WORD": "<é>" }, "kind": "DATA_PROCESSING", "priority": 7,
         "requirements": { "cpus": 1, "mem": "64M" },
     }));
-    assert!(made.is(201).head.contains("location: /api/jobs/1"));
+    assert!(created.assert_status(201).head.contains("location: /api/jobs/1"));
     node.await_state(1, "failed");
-    let job = curl(&[], "/api/jobs/1").is(200).json();
+    let job = curl(&[], "/api/jobs/1").assert_status(200).json();
     assert_eq!(json!([job["name"], job["exit"], job["user"]]), json!(["sum", 3, "ann"]));
     let spec: Value = serde_json::from_str(&node.sh("ann", "cat jobs/1/spec")).expect("json");
     assert_eq!(json!([spec["type"], spec["priority"], spec["mem"]]), json!(["DATA_PROCESSING", 7, "64M"]));
     assert_eq!(curl(&[], "/api/jobs/1/stdout").body, "1 <é>\n");
     assert_eq!(curl(&[], "/api/jobs/1/stdout?from=2").body, "<é>\n");
-    assert_eq!(curl(&[], "/api/jobs/1/stdout?from=18446744073709551615").is(200).body, "");
+    assert_eq!(curl(&[], "/api/jobs/1/stdout?from=18446744073709551615").assert_status(200).body, "");
 
     for (job, why) in [
         (json!({ "command": "true", "colour": "red" }), "colour"),
@@ -39,44 +39,44 @@ fn jobs_are_submitted_followed_and_removed() {
         (json!({ "command": "true", "name": "x.tmp" }), "unfinished"),
         (json!("true"), "not a valid JSON job description"),
     ] {
-        submit(job).is(400).says(why);
+        submit(job).assert_status(400).assert_contains(why);
     }
-    submit(json!({ "command": "true", "name": "running" })).is(409);
+    submit(json!({ "command": "true", "name": "running" })).assert_status(409);
     let file = node.path("file");
     let upload = |text: &[u8]| {
         fs::write(&file, text).expect("writes");
-        by(&token, &["-T", file.to_str().expect("a path")], "/api/jobs/x")
+        curl_as(&token, &["-T", file.to_str().expect("a path")], "/api/jobs/x")
     };
-    upload(b"").is(400);
-    upload(&vec![b'#'; (1 << 20) + 1]).is(413);
-    assert_eq!(upload(b"#!/bin/sh\nexec sleep 600\n").is(201).json()["id"], 2);
+    upload(b"").assert_status(400);
+    upload(&vec![b'#'; (1 << 20) + 1]).assert_status(413);
+    assert_eq!(upload(b"#!/bin/sh\nexec sleep 600\n").assert_status(201).json()["id"], 2);
 
-    let tell = |word: &str| by(&token, &["-X", "POST"], &format!("/api/jobs/2/{word}"));
+    let send_command = |word: &str| curl_as(&token, &["-X", "POST"], &format!("/api/jobs/2/{word}"));
     node.await_state(2, "running");
-    by(&token, &["-X", "DELETE"], "/api/jobs/2").is(409);
+    curl_as(&token, &["-X", "DELETE"], "/api/jobs/2").assert_status(409);
     for (word, state) in [("suspend", "suspended"), ("resume", "running"), ("cancel", "cancelled")] {
-        tell(word).is(200);
+        send_command(word).assert_status(200);
         node.await_state(2, state);
     }
-    tell("cancel").is(409).says("has ended");
-    tell("dance").is(404);
-    by(&token, &["-X", "DELETE"], "/api/jobs/2").is(200);
+    send_command("cancel").assert_status(409).assert_contains("has ended");
+    send_command("dance").assert_status(404);
+    curl_as(&token, &["-X", "DELETE"], "/api/jobs/2").assert_status(200);
     for path in ["/api/jobs/2", "/api/jobs/x", "/api/jobs/1/wait", "/api/none"] {
-        assert!(curl(&[], path).is(404).json()["error"].is_string());
+        assert!(curl(&[], path).assert_status(404).json()["error"].is_string());
     }
-    assert!(curl(&[], "/api/jobs?after=x").is(400).json()["error"].is_string());
+    assert!(curl(&[], "/api/jobs?after=x").assert_status(400).json()["error"].is_string());
 }
 
 #[test]
-fn all_that_is_described_answers() {
-    let node = Node::start();
+fn every_openapi_route_responds() {
+    let node = ConsoleNode::start();
     let token = node.token("root");
     node.await_state(node.job("root", "one", "echo hi"), "done");
     node.sh(
         "root",
         "mkdir mem/d; cd mem/d; seq -w 250 | xargs touch; echo abc > 001; setfattr -n user.kos.seal -v 1 001",
     );
-    let description = curl(&[], "/api/openapi.json").is(200);
+    let description = curl(&[], "/api/openapi.json").assert_status(200);
     let described = description.json();
     for name in
         description.body.split("\"#/components/schemas/").skip(1).filter_map(|rest| rest.split('"').next())
@@ -86,14 +86,14 @@ fn all_that_is_described_answers() {
     let paths = described["paths"].as_object().expect("paths");
     assert_eq!(paths.len(), 12);
     for path in paths.keys().filter(|path| *path != "/api/events") {
-        by(&token, &[], &path.replace("{job}", "1").replace("{word}", "stdout")).is(200);
+        curl_as(&token, &[], &path.replace("{job}", "1").replace("{word}", "stdout")).assert_status(200);
     }
-    by(
+    curl_as(
         &token,
         &["-d", &described["components"]["schemas"]["Submission"]["example"].to_string()],
         "/api/jobs",
     )
-    .is(201);
+    .assert_status(201);
 
     let first = curl(&[], "/api/regions?dir=d").json();
     let one = &first["regions"][0];
@@ -121,8 +121,8 @@ fn all_that_is_described_answers() {
 }
 
 #[test]
-fn events_come_as_they_happen_and_once() {
-    let node = Node::start();
+fn event_stream_delivers_new_events_once() {
+    let node = ConsoleNode::start();
     let follow = |head: &str| {
         let mut stream = TcpStream::connect("127.0.0.1:7670").expect("connects");
         stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a deadline");
@@ -141,9 +141,9 @@ fn events_come_as_they_happen_and_once() {
 
 #[test]
 fn every_metric_family_has_a_help_line_and_is_in_the_manual() {
-    let node = Node::start();
+    let node = ConsoleNode::start();
     node.sh("root", "echo words > mem/a");
-    let metrics = curl(&[], "/metrics").is(200).body;
+    let metrics = curl(&[], "/metrics").assert_status(200).body;
     let manual = fs::read_to_string(repository().join("docs/reference/metrics.md")).expect("the manual");
     let samples = metrics.lines().filter(|line| !line.starts_with('#'));
     let names: BTreeSet<_> = samples.filter_map(|line| line.split([' ', '{']).next()).collect();
@@ -158,18 +158,18 @@ fn every_metric_family_has_a_help_line_and_is_in_the_manual() {
 }
 
 #[test]
-fn the_board_and_the_alerts_ask_for_metrics_that_there_are() {
-    let node = Node::start();
+fn dashboard_and_alerts_use_existing_metrics() {
+    let node = ConsoleNode::start();
     node.sh("root", "head -c 1M /dev/urandom > mem/a; dd if=mem/a of=/dev/null iflag=direct bs=1M");
-    let [board, alerts] = ["grafana.json", "alerts.yml"].map(|name| {
+    let [dashboard, alerts] = ["grafana.json", "alerts.yml"].map(|name| {
         fs::read_to_string(repository().join("examples/monitoring").join(name)).expect("an example")
     });
-    serde_json::from_str::<Value>(&board).expect("json");
-    let both = board + &alerts;
+    serde_json::from_str::<Value>(&dashboard).expect("json");
+    let both = dashboard + &alerts;
     let words = both.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let asked: BTreeSet<_> = words.filter(|word| word.starts_with("kos_")).collect();
-    assert!(asked.len() > 10, "{asked:?}");
-    for name in asked {
+    let referenced: BTreeSet<_> = words.filter(|word| word.starts_with("kos_")).collect();
+    assert!(referenced.len() > 10, "{referenced:?}");
+    for name in referenced {
         wait_for(name, || {
             curl(&[], "/metrics").body.lines().any(|line| line.split([' ', '{']).next() == Some(name))
         });

@@ -2,82 +2,84 @@
 
 use std::process::Command;
 
-use kos_tests::send;
+use kos_tests::send_signal;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::chromium::Chromium;
-use crate::node::{ADDRESS, Node, expect, run};
+use crate::node::{ADDRESS, ConsoleNode, expect, run};
 
-const NASTY: &str = "<img src=x onerror=alert(1)>";
+const XSS_PAYLOAD: &str = "<img src=x onerror=alert(1)>";
 
 #[test]
 fn jobs_are_handled_by_clicks_by_keys_and_without_scripts() {
-    let node = Node::start();
+    let node = ConsoleNode::start();
     let mut browser = Chromium::start(&node.path("profile"));
     browser.open(ADDRESS);
-    browser.shows("all data is intact");
-    browser.look("first-hour");
+    browser.wait_for_text("all data is intact");
+    browser.check_layout("first-hour");
 
-    let hers = node.job("ann", NASTY, "echo '<script>alert(2)</script>'; until [ -e \"$KOS_MOUNT/mem/go\" ]; do sleep 0.1; done; echo resumed; exec sleep 600");
-    let his = node.job("bob", "giant", "#KOS --cpus=4000\ntrue");
+    let anns_job = node.job("ann", XSS_PAYLOAD, "echo '<script>alert(2)</script>'; until [ -e \"$KOS_MOUNT/mem/go\" ]; do sleep 0.1; done; echo resumed; exec sleep 600");
+    let bobs_job = node.job("bob", "giant", "#KOS --cpus=4000\ntrue");
     // The page must update itself without a reload.
-    browser.shows("cannot run:");
-    browser.open(&format!("{ADDRESS}/jobs/{hers}"));
-    browser.shows("log in with `kos login`");
-    browser.look("no-rights");
+    browser.wait_for_text("cannot run:");
+    browser.open(&format!("{ADDRESS}/jobs/{anns_job}"));
+    browser.wait_for_text("log in with `kos login`");
+    browser.check_layout("no-rights");
 
     browser.open(node.kos("ann", &["login"]).trim_end());
     browser.click("Jobs");
-    browser.click(NASTY);
-    browser.shows("<script>alert(2)</script>\n");
+    browser.click(XSS_PAYLOAD);
+    browser.wait_for_text("<script>alert(2)</script>\n");
     node.sh("ann", "touch mem/go");
-    browser.until("stdout.innerText.includes('resumed')");
+    browser.wait_until("stdout.innerText.includes('resumed')");
     browser.click("Suspend");
-    node.await_state(hers, "suspended");
+    node.await_state(anns_job, "suspended");
     browser.click("Resume");
-    node.await_state(hers, "running");
-    browser.shows("Suspend");
-    browser.look("job");
+    node.await_state(anns_job, "running");
+    browser.wait_for_text("Suspend");
+    browser.check_layout("job");
 
     // The following steps use only the keyboard.
     browser.press("3");
-    browser.until("location.pathname == '/jobs'");
+    browser.wait_until("location.pathname == '/jobs'");
     browser.press("j\n");
-    browser.until(&format!("location.pathname == '/jobs/{his}' && !document.querySelector('main button')"));
-    browser.shows("Only the job's owner and root can control this job.");
+    browser.wait_until(&format!(
+        "location.pathname == '/jobs/{bobs_job}' && !document.querySelector('main button')"
+    ));
+    browser.wait_for_text("Only the job's owner and root can control this job.");
     browser.press("/");
-    browser.until("document.activeElement.name == 'name'");
-    browser.press(&format!("{hers}\n"));
-    browser.until(&format!("location.pathname == '/jobs/{hers}'"));
-    browser.shows("Cancel");
+    browser.wait_until("document.activeElement.name == 'name'");
+    browser.press(&format!("{anns_job}\n"));
+    browser.wait_until(&format!("location.pathname == '/jobs/{anns_job}'"));
+    browser.wait_for_text("Cancel");
     browser.press("x");
-    browser.shows("Run again");
-    assert_eq!(node.state_of(hers), "cancelled");
+    browser.wait_for_text("Run again");
+    assert_eq!(node.state_of(anns_job), "cancelled");
     assert_eq!(
-        browser.questions.pop_front(),
-        Some(format!("Cancel job {hers}? Its output and results are kept."))
+        browser.dialogs.pop_front(),
+        Some(format!("Cancel job {anns_job}? Its output and results are kept."))
     );
     browser.press("a");
-    browser.until(&format!("location.pathname == '/jobs/{}'", his + 1));
+    browser.wait_until(&format!("location.pathname == '/jobs/{}'", bobs_job + 1));
     browser.press("t?");
-    browser.until("getComputedStyle(document.body).backgroundColor == 'rgb(17, 21, 22)' && document.querySelector('#keys').open");
-    browser.look("keys");
+    browser.wait_until("getComputedStyle(document.body).backgroundColor == 'rgb(17, 21, 22)' && document.querySelector('#keys').open");
+    browser.check_layout("keys");
 
     browser.call("Emulation.setScriptExecutionDisabled", json!({ "value": true }));
-    let here = browser.value("location.origin");
-    browser.open(&format!("{}/jobs/{hers}", here.as_str().expect("an origin")));
+    let origin = browser.evaluate("location.origin");
+    browser.open(&format!("{}/jobs/{anns_job}", origin.as_str().expect("an origin")));
     browser.click("Remove");
-    browser.until("location.pathname == '/jobs'");
-    assert!(!node.path(&format!("kos/jobs/{hers}")).exists());
+    browser.wait_until("location.pathname == '/jobs'");
+    assert!(!node.path(&format!("kos/jobs/{anns_job}")).exists());
     browser.click("Log out");
-    browser.shows("Log in");
-    assert_eq!((&browser.faults, browser.questions.len()), (&Vec::new(), 0));
+    browser.wait_for_text("Log in");
+    assert_eq!((&browser.faults, browser.dialogs.len()), (&Vec::new(), 0));
 }
 
 #[test]
-fn pages_fit_each_screen_and_tell_what_is_wrong() {
-    let node = Node::unstarted();
+fn pages_fit_all_screens_and_report_failures() {
+    let node = ConsoleNode::unstarted();
     expect(
         Command::new("sh")
             .args(["-ec", "mkdir state; mount -t tmpfs -o size=1G none state"])
@@ -94,45 +96,46 @@ fn pages_fit_each_screen_and_tell_what_is_wrong() {
     );
     let mut browser = Chromium::start(&node.path("profile"));
     browser.open(&format!("{ADDRESS}/jobs/{ranks}"));
-    browser.shows("Running ranks");
-    browser.shows("Current memory");
-    browser.look("ranks");
+    browser.wait_for_text("Running ranks");
+    browser.wait_for_text("Current memory");
+    browser.check_layout("ranks");
     browser.open(&format!("{ADDRESS}/jobs/{service}"));
-    browser.shows("2 of 2 replicas are healthy");
-    browser.shows(node.sh("ann", &format!("cat jobs/{service}/address")).trim_end());
-    browser.look("service");
+    browser.wait_for_text("2 of 2 replicas are healthy");
+    browser.wait_for_text(node.sh("ann", &format!("cat jobs/{service}/address")).trim_end());
+    browser.check_layout("service");
     browser.open(ADDRESS);
-    browser.shows("2 of 2 replicas are healthy");
-    browser.until("document.querySelectorAll('.plot canvas').length >= 3");
+    browser.wait_for_text("2 of 2 replicas are healthy");
+    browser.wait_until("document.querySelectorAll('.plot canvas').length >= 3");
 
     for (width, colours) in [(1280, "light"), (390, "dark")] {
         browser.screen(width, colours);
         for page in ["", "storage", "jobs", "nodes", "sched"] {
             browser.open(&format!("{ADDRESS}/{page}"));
-            browser.until("document.querySelector('#how').innerText.includes('healthy')");
-            browser.look(&format!("{colours}-{page}"));
+            browser.wait_until("document.querySelector('#how').innerText.includes('healthy')");
+            browser.check_layout(&format!("{colours}-{page}"));
         }
     }
 
     browser.screen(1280, "dark");
     browser.open(ADDRESS);
     let status: Value = serde_json::from_str(&node.kos("root", &["status", "--json"])).expect("json");
-    send(status["nodes"][2]["pid"].as_u64().expect("a pid") as u32, Signal::KILL);
-    browser.shows("node-3 is unreachable. No data loss has been detected.");
-    browser.look("node-lost");
+    send_signal(status["nodes"][2]["pid"].as_u64().expect("a pid") as u32, Signal::KILL);
+    browser.wait_for_text("node-3 is unreachable. No data loss has been detected.");
+    browser.check_layout("node-lost");
 
     node.kos("root", &["up"]);
     // Fill the disk completely.
     run(Command::new("sh").args(["-c", "cat /dev/zero > state/filler"]).current_dir(node.dir.path()));
     browser.open(&format!("{ADDRESS}/storage"));
-    browser.until("document.querySelector('.say.bad, .say.worse') && document.querySelector('.bar .look')");
-    browser.shows("full");
-    browser.look("disk-full");
+    browser
+        .wait_until("document.querySelector('.say.bad, .say.worse') && document.querySelector('.bar .look')");
+    browser.wait_for_text("full");
+    browser.check_layout("disk-full");
     std::fs::remove_file(node.path("state/filler")).expect("removes");
 
     node.kos("root", &["down", "--wipe"]);
     expect(Command::new("umount").arg("-l").arg(node.path("state")));
-    browser.until("!document.querySelector('#late').hidden");
-    browser.shows("updated ");
-    assert_eq!((&browser.faults, browser.questions.len()), (&Vec::new(), 0));
+    browser.wait_until("!document.querySelector('#late').hidden");
+    browser.wait_for_text("updated ");
+    assert_eq!((&browser.faults, browser.dialogs.len()), (&Vec::new(), 0));
 }

@@ -21,7 +21,7 @@ pub(crate) struct Chromium {
     session: Value,
     count: u64,
     /// The messages of the JavaScript dialogs that pages opened. Every dialog is accepted automatically.
-    pub(crate) questions: VecDeque<String>,
+    pub(crate) dialogs: VecDeque<String>,
     /// JavaScript exceptions and Content Security Policy violations.
     pub(crate) faults: Vec<String>,
 }
@@ -36,18 +36,20 @@ impl Chromium {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut child = command.spawn().expect("chromium");
-        let ((tell, messages), said) = (channel(), BufReader::new(child.stdout.take().expect("the output")));
+        let ((sender, messages), output) =
+            (channel(), BufReader::new(child.stdout.take().expect("the output")));
         std::thread::spawn(move || {
-            said.split(0)
+            output
+                .split(0)
                 .map_while(Result::ok)
-                .try_for_each(|bytes| tell.send(serde_json::from_slice(&bytes).expect("json")))
+                .try_for_each(|bytes| sender.send(serde_json::from_slice(&bytes).expect("json")))
         });
         let mut browser = Self {
             child,
             messages,
             session: Value::Null,
             count: 0,
-            questions: VecDeque::new(),
+            dialogs: VecDeque::new(),
             faults: Vec::new(),
         };
         let target = browser.call("Target.createTarget", json!({ "url": "about:blank" }))["targetId"].take();
@@ -85,7 +87,7 @@ impl Chromium {
             match message["method"].as_str() {
                 None if message["id"] == id => return message,
                 Some("Page.javascriptDialogOpening") => {
-                    self.questions.push_back(told["message"].as_str().unwrap_or_default().to_owned());
+                    self.dialogs.push_back(told["message"].as_str().unwrap_or_default().to_owned());
                     self.send("Page.handleJavaScriptDialog", json!({ "accept": true }));
                 }
                 Some("Runtime.exceptionThrown") => self.faults.push(told.to_string()),
@@ -98,30 +100,30 @@ impl Chromium {
     }
 
     pub(crate) fn call(&mut self, method: &str, params: Value) -> Value {
-        let mut answer = self.try_call(method, params);
-        assert!(answer["error"].is_null(), "{method}: {answer}");
-        answer["result"].take()
+        let mut response = self.try_call(method, params);
+        assert!(response["error"].is_null(), "{method}: {response}");
+        response["result"].take()
     }
 
     /// Evaluates a JavaScript expression. Returns null while the browser is navigating between pages.
-    pub(crate) fn value(&mut self, script: &str) -> Value {
+    pub(crate) fn evaluate(&mut self, script: &str) -> Value {
         self.try_call("Runtime.evaluate", json!({ "expression": script, "returnByValue": true }))["result"]["result"]["value"].take()
     }
 
-    pub(crate) fn until(&mut self, script: &str) {
+    pub(crate) fn wait_until(&mut self, script: &str) {
         wait_for(script, || {
-            self.value(&format!("document.readyState == 'complete' && !!({script})")) == true
+            self.evaluate(&format!("document.readyState == 'complete' && !!({script})")) == true
         });
     }
 
-    pub(crate) fn shows(&mut self, words: &str) {
-        self.until(&format!("document.body.innerText.includes({})", json!(words)));
+    pub(crate) fn wait_for_text(&mut self, words: &str) {
+        self.wait_until(&format!("document.body.innerText.includes({})", json!(words)));
     }
 
     pub(crate) fn open(&mut self, address: &str) {
-        self.value("window.isOld = true");
+        self.evaluate("window.isOld = true");
         self.call("Page.navigate", json!({ "url": address }));
-        self.until("!window.isOld");
+        self.wait_until("!window.isOld");
     }
 
     pub(crate) fn screen(&mut self, width: u32, colours: &str) {
@@ -139,10 +141,10 @@ impl Chromium {
             "[...document.querySelectorAll('a, button')].find(one => one.innerText.startsWith({}))",
             json!(words)
         );
-        self.until(&it);
+        self.wait_until(&it);
         let middle =
             format!("(box => [box.x + box.width / 2, box.y + box.height / 2])({it}.getBoundingClientRect())");
-        let at = self.value(&middle);
+        let at = self.evaluate(&middle);
         for kind in ["mousePressed", "mouseReleased"] {
             self.call(
                 "Input.dispatchMouseEvent",
@@ -167,8 +169,8 @@ impl Chromium {
     }
 
     /// Checks that the page does not overflow horizontally, and saves a screenshot if `KOS_PICTURES` is set.
-    pub(crate) fn look(&mut self, name: &str) {
-        self.until("document.documentElement.scrollWidth <= innerWidth");
+    pub(crate) fn check_layout(&mut self, name: &str) {
+        self.wait_until("document.documentElement.scrollWidth <= innerWidth");
         let Some(dir) = std::env::var_os("KOS_PICTURES") else { return };
         let picture = self.call("Page.captureScreenshot", json!({ "captureBeyondViewport": true }));
         let file = std::fs::File::create(Path::new(&dir).join(format!("{name}.png"))).expect("a file");

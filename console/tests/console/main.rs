@@ -4,12 +4,12 @@
 //! and `chromium` drives the browser; the other modules contain the tests.
 
 mod api;
-mod bounds;
 mod browser;
 mod chromium;
 mod keys;
-mod life;
+mod lifecycle;
 mod node;
+mod page_size;
 mod pages;
 mod prometheus;
 mod summaries;

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 /// The console's default URL. Tests do not compete for the port, because each has its own network namespace.
 pub(crate) const ADDRESS: &str = "http://127.0.0.1:7670";
 /// A local address outside the loopback range, so that requests appear to come from another machine.
-pub(crate) const OUTSIDE: &str = "10.77.0.1";
+pub(crate) const EXTERNAL_IP: &str = "10.77.0.1";
 const USERS: &str = "root:x:0:0::/:/bin/sh\nann:x:1001:1001::/:/bin/sh\nbob:x:1002:1002::/:/bin/sh\nnobody:x:65534:65534::/:/bin/sh\n";
 const GROUPS: &str = "root:x:0:\nann:x:1001:\nbob:x:1002:\nlab:x:2000:ann\n";
 
@@ -22,7 +22,7 @@ pub(crate) fn isolate() {
     #[expect(unsafe_code, reason = "unshare is unsafe with CLONE_FILES")]
     // SAFETY: the flags do not include `CLONE_FILES`, so all threads still share the descriptor table.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET | UnshareFlags::NEWNS) }.expect("namespaces");
-    let script = format!("mount --make-rprivate /; ip link set lo up; ip addr add {OUTSIDE}/32 dev lo");
+    let script = format!("mount --make-rprivate /; ip link set lo up; ip addr add {EXTERNAL_IP}/32 dev lo");
     expect(Command::new("sh").args(["-ec", &script]));
 }
 
@@ -39,11 +39,11 @@ pub(crate) fn expect(command: &mut Command) -> String {
     out
 }
 
-pub(crate) struct Node {
+pub(crate) struct ConsoleNode {
     pub(crate) dir: TempDir,
 }
 
-impl Node {
+impl ConsoleNode {
     pub(crate) fn unstarted() -> Self {
         isolate();
         let dir = tempfile::Builder::new().prefix("kos-web").tempdir().expect("temporary directory");
@@ -77,7 +77,7 @@ impl Node {
             .env("KOS_CONFIG", "/dev/null");
         match program {
             "kos" if user == "root" => command.arg(binary("kos")),
-            "kos" => command.arg(self.programs().join("kos")),
+            "kos" => command.arg(self.bin_dir().join("kos")),
             _ => command.arg(program),
         };
         command.current_dir(self.dir.path());
@@ -86,7 +86,7 @@ impl Node {
 
     /// Returns a directory from which non-root users can execute the kosfs binaries, creating it on first
     /// use.
-    pub(crate) fn programs(&self) -> PathBuf {
+    pub(crate) fn bin_dir(&self) -> PathBuf {
         let dir = self.path("bin");
         if fs::create_dir(&dir).is_ok() {
             for name in ["kos", "kos-serve", "fabricd"] {
@@ -120,7 +120,7 @@ impl Node {
 
     pub(crate) fn state_of(&self, id: u64) -> String {
         let status = fs::read_to_string(self.path(&format!("kos/jobs/{id}/status"))).unwrap_or_default();
-        kos_view::status::Status::parse(&status).word("state")
+        kos_view::status::StatusFields::parse(&status).display("state")
     }
 
     pub(crate) fn await_state(&self, id: u64, state: &str) {
@@ -128,7 +128,7 @@ impl Node {
     }
 
     /// Returns the process IDs of this node's console.
-    pub(crate) fn processes(&self) -> Vec<u32> {
+    pub(crate) fn console_pids(&self) -> Vec<u32> {
         let pids = fs::read_dir("/proc")
             .expect("/proc")
             .flatten()
@@ -143,7 +143,7 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for ConsoleNode {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", fs::read_to_string(self.path("state/log/console.log")).unwrap_or_default());
@@ -155,33 +155,33 @@ impl Drop for Node {
 }
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct CurlResponse {
     /// The HTTP status, or 0 if there was no response.
     pub(crate) status: u16,
     pub(crate) head: String,
     pub(crate) body: String,
 }
 
-impl Answer {
+impl CurlResponse {
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {self:?}"))
     }
 
     #[track_caller]
-    pub(crate) fn is(self, status: u16) -> Self {
+    pub(crate) fn assert_status(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{self:?}");
         self
     }
 
     #[track_caller]
-    pub(crate) fn says(self, words: &str) -> Self {
+    pub(crate) fn assert_contains(self, words: &str) -> Self {
         assert!(self.body.contains(words), "{words}: {self:?}");
         self
     }
 }
 
 /// Sends a request with curl. `address` is either a full URL or a path on the default console.
-pub(crate) fn curl(words: &[&str], address: &str) -> Answer {
+pub(crate) fn curl(words: &[&str], address: &str) -> CurlResponse {
     let address = if address.starts_with('/') { format!("{ADDRESS}{address}") } else { address.to_owned() };
     let mut command = Command::new("curl");
     let (_, out, _) = run(command
@@ -191,10 +191,10 @@ pub(crate) fn curl(words: &[&str], address: &str) -> Answer {
     let out = out.strip_prefix("HTTP/1.1 100 Continue\r\n\r\n").unwrap_or(&out);
     let (head, body) = out.split_once("\r\n\r\n").unwrap_or_default();
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or_default();
-    Answer { status, head: head.to_owned(), body: body.to_owned() }
+    CurlResponse { status, head: head.to_owned(), body: body.to_owned() }
 }
 
 /// Sends a request with curl, authenticated with an API token.
-pub(crate) fn by(token: &str, words: &[&str], address: &str) -> Answer {
+pub(crate) fn curl_as(token: &str, words: &[&str], address: &str) -> CurlResponse {
     curl(&[&["-H", &format!("Authorization: Bearer {token}")], words].concat(), address)
 }

@@ -29,7 +29,7 @@ impl Drop for Console {
     }
 }
 
-struct Answer {
+struct RawHttpResponse {
     status: u16,
     head: String,
     body: String,
@@ -50,37 +50,37 @@ impl Console {
         Self { node, addr: addr.to_owned(), server }
     }
 
-    fn ask(&self, request: &str) -> Answer {
+    fn request(&self, request: &str) -> RawHttpResponse {
         let mut stream = TcpStream::connect(&self.addr).expect("connects");
         stream.set_read_timeout(Some(DEADLINE)).expect("a deadline");
         stream.write_all(request.as_bytes()).expect("asks");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("an answer in UTF-8");
-        let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).expect("an answer in UTF-8");
+        let (head, body) = response.split_once("\r\n\r\n").expect("a head");
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
-        Answer { status, head: head.to_lowercase(), body: body.to_owned() }
+        RawHttpResponse { status, head: head.to_lowercase(), body: body.to_owned() }
     }
 
-    fn get(&self, path: &str) -> Answer {
-        self.ask(&format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", self.addr))
+    fn get(&self, path: &str) -> RawHttpResponse {
+        self.request(&format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", self.addr))
     }
 
     /// Fetches a page, and asserts that the request succeeds and that the page is within the size limit.
     fn page(&self, path: &str) -> String {
-        let Answer { status, body, .. } = self.get(path);
+        let RawHttpResponse { status, body, .. } = self.get(path);
         assert_eq!(status, 200, "{path}: {body}");
         assert!(body.len() < PAGE_BYTES_MAX, "{path} has {} bytes", body.len());
         body
     }
 
     fn json(&self, path: &str) -> Value {
-        let Answer { status, head, body } = self.get(path);
+        let RawHttpResponse { status, head, body } = self.get(path);
         assert!(status == 200 && head.contains("content-type: application/json"), "{path}: {head}\n{body}");
         serde_json::from_str(&body).expect("json")
     }
 
     /// Submits a job file and returns the job ID.
-    fn drop_job(&self, name: &str, text: &str) -> u64 {
+    fn submit_job(&self, name: &str, text: &str) -> u64 {
         fs::write(self.node.mount().join("jobs").join(name), text).expect("drops");
         let job = fs::read_link(self.node.mount().join("jobs/by-name").join(name)).expect("job accepted");
         job.file_name().and_then(|id| id.to_str()?.parse().ok()).expect("a number")
@@ -92,16 +92,16 @@ impl Console {
 }
 
 #[test]
-fn pages_show_what_everybody_may_read_and_keep_text_as_it_is() {
+fn pages_show_only_public_data_and_escape_text() {
     let console = Console::start();
     let nasty = "<script>alert(1)<b title=\"x\">&'";
-    let failed = console.drop_job(
+    let failed = console.submit_job(
         nasty,
         "#!/bin/sh\nprintf '\\033[31m<img src=x onerror=y>\\033[0m & so on\\n'; echo '</pre><i>' >&2; exit 7\n",
     );
-    let array = console.drop_job("sweep", "#!/bin/sh\n#KOS --array=0-2\n[ \"$KOS_TASK\" != 1 ]\n");
-    let never = console.drop_job("giant", "#!/bin/sh\n#KOS --cpus=4000\ntrue\n");
-    let result = console.drop_job("result", "#!/bin/sh\necho words > \"$KOS_RESULT/<u>.txt\"\n");
+    let array = console.submit_job("sweep", "#!/bin/sh\n#KOS --array=0-2\n[ \"$KOS_TASK\" != 1 ]\n");
+    let never = console.submit_job("giant", "#!/bin/sh\n#KOS --cpus=4000\ntrue\n");
+    let result = console.submit_job("result", "#!/bin/sh\necho words > \"$KOS_RESULT/<u>.txt\"\n");
     let private = console.node.mount().join("mem/private");
     fs::write(&private, "#!/bin/sh\necho secret words\n").expect("writes");
     fs::set_permissions(&private, Permissions::from_mode(0o700)).expect("chmod");
@@ -158,10 +158,11 @@ fn pages_show_what_everybody_may_read_and_keep_text_as_it_is() {
 }
 
 #[test]
-fn only_this_machines_names_are_answered_and_nothing_is_changed() {
+fn foreign_hosts_and_anonymous_changes_are_rejected() {
     let mut console = Console::start();
-    let ask =
-        |line: &str, more: &str| console.ask(&format!("{line} HTTP/1.1\r\nConnection: close\r\n{more}\r\n"));
+    let request = |line: &str, more: &str| {
+        console.request(&format!("{line} HTTP/1.1\r\nConnection: close\r\n{more}\r\n"))
+    };
     for more in [
         "",
         "Host: evil.example\r\n",
@@ -170,18 +171,21 @@ fn only_this_machines_names_are_answered_and_nothing_is_changed() {
         "Host: localhost\r\nOrigin: null\r\n",
     ] {
         for path in PAGES.into_iter().chain(["/api/jobs", "/metrics", "/console.js"]) {
-            let answer = ask(&format!("GET {path}"), more);
+            let response = request(&format!("GET {path}"), more);
             assert!(
-                (400..=403).contains(&answer.status) && answer.body.len() < 300,
+                (400..=403).contains(&response.status) && response.body.len() < 300,
                 "{path} {more}: {}",
-                answer.body
+                response.body
             );
         }
     }
-    let answer = ask("GET /", "Host: localhost\r\nOrigin: http://localhost\r\n");
-    assert!(answer.status == 200 && answer.head.contains("content-security-policy: default-src 'none'"));
+    let response = request("GET /", "Host: localhost\r\nOrigin: http://localhost\r\n");
+    assert!(response.status == 200 && response.head.contains("content-security-policy: default-src 'none'"));
     for method in ["POST", "PUT", "DELETE"] {
-        assert_eq!(ask(&format!("{method} /jobs"), "Host: localhost\r\nContent-Length: 0\r\n").status, 405);
+        assert_eq!(
+            request(&format!("{method} /jobs"), "Host: localhost\r\nContent-Length: 0\r\n").status,
+            405
+        );
     }
     let status = fs::read_to_string(format!("/proc/{}/status", console.server.id())).expect("status");
     assert!(
@@ -191,7 +195,7 @@ fn only_this_machines_names_are_answered_and_nothing_is_changed() {
 
     // Submit more than one page of jobs, with names that grow the most under HTML escaping.
     for n in 0..60 {
-        console.drop_job(&format!("{n}{}", "<&".repeat(100)), "#!/bin/sh\n#KOS --cpus=4000\ntrue\n");
+        console.submit_job(&format!("{n}{}", "<&".repeat(100)), "#!/bin/sh\n#KOS --cpus=4000\ntrue\n");
     }
     // Poll, because the console may briefly serve a cached job list.
     wait_for("all jobs", || console.page("/jobs").contains("running, 60 queued"));

@@ -6,14 +6,14 @@ use std::process::{Command, Stdio};
 use kos_tests::{repository, wait_for};
 use serde_json::{Value, json};
 
-use crate::node::{Node, curl, expect};
+use crate::node::{ConsoleNode, curl, expect};
 
 const API: &str = "http://127.0.0.1:9090/api/v1";
 
 /// Calls the Prometheus API and returns the response's `data` field, or null if Prometheus is not up yet.
-fn ask(path: &str, query: &str) -> Value {
-    let said = curl(&["--get", "--data-urlencode", &format!("query={query}")], &format!("{API}/{path}"));
-    serde_json::from_str::<Value>(&said.body).map(|said| said["data"].clone()).unwrap_or_default()
+fn call_api(path: &str, query: &str) -> Value {
+    let response = curl(&["--get", "--data-urlencode", &format!("query={query}")], &format!("{API}/{path}"));
+    serde_json::from_str::<Value>(&response.body).map(|response| response["data"].clone()).unwrap_or_default()
 }
 
 fn list(value: &Value) -> Vec<Value> {
@@ -23,7 +23,7 @@ fn list(value: &Value) -> Vec<Value> {
 #[test]
 #[ignore = "Debian's prometheus brings a service of its own: make soak"]
 fn prometheus_has_values_for_each_panel_and_raises_alerts() {
-    let (node, examples) = (Node::start(), repository().join("examples/monitoring"));
+    let (node, examples) = (ConsoleNode::start(), repository().join("examples/monitoring"));
     node.kos("root", &["submit", "--cpus=4000", "--", "true"]);
     let config = json!({
         "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
@@ -39,23 +39,24 @@ fn prometheus_has_values_for_each_panel_and_raises_alerts() {
     let prometheus = prometheus.arg("--storage.tsdb.path").arg(node.path("series")).stderr(Stdio::null());
     let mut prometheus = prometheus.spawn().expect("prometheus");
 
-    let board = fs::read_to_string(examples.join("grafana.json")).expect("the board");
-    let board: Value = serde_json::from_str(&board).expect("json");
-    let targets: Vec<_> = list(&board["panels"]).iter().flat_map(|panel| list(&panel["targets"])).collect();
+    let dashboard = fs::read_to_string(examples.join("grafana.json")).expect("the board");
+    let dashboard: Value = serde_json::from_str(&dashboard).expect("json");
+    let targets: Vec<_> =
+        list(&dashboard["panels"]).iter().flat_map(|panel| list(&panel["targets"])).collect();
     assert!(targets.len() > 10, "{targets:?}");
     for target in targets {
         let query = target["expr"].as_str().expect("a query").replace("$__rate_interval", "1m");
         wait_for(&query, || {
             node.sh("root", "head -c 1M /dev/urandom > mem/a; dd if=mem/a of=/dev/null iflag=direct bs=1M");
-            list(&ask("query", &query)["result"]).iter().any(|series| series["value"][1] != "NaN")
+            list(&call_api("query", &query)["result"]).iter().any(|series| series["value"][1] != "NaN")
         });
     }
     let raised = || {
-        let alerts = list(&ask("alerts", "")["alerts"]);
+        let alerts = list(&call_api("alerts", "")["alerts"]);
         alerts.iter().map(|alert| alert["labels"]["alertname"].clone()).collect::<Vec<_>>()
     };
     wait_for("the KosfsJobsNeverRun alert", || raised().contains(&json!("KosfsJobsNeverRun")));
-    let rules = list(&ask("rules", "")["groups"][0]["rules"]);
+    let rules = list(&call_api("rules", "")["groups"][0]["rules"]);
     assert!(rules.len() > 5 && rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");
     node.kos("root", &["up", "--web", "off"]);
     wait_for("the KosfsSilent alert", || raised().contains(&json!("KosfsSilent")));

@@ -6,18 +6,18 @@ use std::process::{Child, Command};
 use kos_tests::wait_for;
 use serde_json::{Value, json};
 
-use crate::node::{Node, curl, run};
+use crate::node::{ConsoleNode, curl, run};
 
 /// A console that reads plain files instead of a mount.
 struct Staged {
     server: Child,
-    _node: Node,
+    _node: ConsoleNode,
 }
 
 impl Staged {
     /// Serves the files of a healthy, idle cluster, with these fields of `sys/status` and these files replaced or added.
     fn serve(status: &Value, files: &[(&str, &str)]) -> Self {
-        let node = Node::unstarted();
+        let node = ConsoleNode::unstarted();
         let mut fields = json!({
             "health": "ok", "leader": 1, "under_replicated_stripes": 0, "under_spread_stripes": 0, "workers": [],
             "nodes": [{ "id": 1, "addr": "127.0.0.1:7660", "host": "a", "state": "up" }],
@@ -54,7 +54,7 @@ impl Drop for Staged {
 }
 
 fn page(path: &str) -> String {
-    curl(&[], path).is(200).body
+    curl(&[], path).assert_status(200).body
 }
 
 #[test]
@@ -65,9 +65,9 @@ fn stripes_without_redundancy_are_not_called_lost() {
     });
     let _console = Staged::serve(&status, &[("sys/metrics", "kos_stripes_by_spare{shards=\"0\"} 146\n")]);
     let storage = curl(&[], "/storage")
-        .says("node-3 is unreachable. No data loss has been detected.")
-        .says("Some data has no redundancy left.")
-        .says("<b>146</b></td><td>missing shards but still readable: no redundancy left");
+        .assert_contains("node-3 is unreachable. No data loss has been detected.")
+        .assert_contains("Some data has no redundancy left.")
+        .assert_contains("<b>146</b></td><td>missing shards but still readable: no redundancy left");
     assert!(!storage.body.contains("lost"), "{storage:?}");
 }
 
@@ -76,14 +76,17 @@ fn unused_memory_types_and_shares_are_hidden() {
     let types = "type\tused\tshared\n\"idle-type\"\t0\t0\n\"busy-type\"\t\"\"\t4096\n\"all\"\t0\t4096\n";
     let shares = "share idle-share bytes_used 0 bytes_total 9\nshare busy-share bytes_used 1 bytes_total 9\n";
     let _console = Staged::serve(&json!({}), &[("sys/memory", types), ("nodes/node-1/memory", shares)]);
-    let storage = curl(&[], "/storage").says("busy-type").says("busy-share").says("<code>all</code>");
+    let storage = curl(&[], "/storage")
+        .assert_contains("busy-type")
+        .assert_contains("busy-share")
+        .assert_contains("<code>all</code>");
     assert!(!storage.body.contains("idle-"), "{storage:?}");
 }
 
 #[test]
 fn empty_history_is_explained() {
     let _console = Staged::serve(&json!({}), &[("sys/history", "time\tcores\n")]);
-    curl(&[], "/").is(200).says("There are no samples yet.");
+    curl(&[], "/").assert_status(200).assert_contains("There are no samples yet.");
 }
 
 #[test]
@@ -101,9 +104,9 @@ fn service_page_counts_replicas_and_has_no_time_left() {
         ],
     );
     let service = curl(&[], "/jobs/1")
-        .says("<dt>n1</dt><dd>2 replicas (#0, #1)</dd>")
-        .says("<dt>n2</dt><dd>1 replica (#2)</dd>")
-        .says("Restarted tasks include #2 (attempt 3).");
+        .assert_contains("<dt>n1</dt><dd>2 replicas (#0, #1)</dd>")
+        .assert_contains("<dt>n2</dt><dd>1 replica (#2)</dd>")
+        .assert_contains("Restarted tasks include #2 (attempt 3).");
     assert!(!service.body.contains("Time left"), "{service:?}");
 }
 
@@ -126,7 +129,7 @@ fn time_left_is_hidden_once_a_job_has_outrun_its_estimate() {
 
 #[test]
 fn cancelled_jobs_are_not_counted_as_failed_and_restarts_are_reported() {
-    let node = Node::start();
+    let node = ConsoleNode::start();
     let failed = node.job("ann", "broken", "exit 1");
     let retried = node.job("ann", "flaky", "#KOS --retries=1\n[ \"$KOS_ATTEMPT\" = 2 ]");
     let cancelled = node.job("ann", "unwanted", "#KOS --cpus=4000\ntrue");

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::node::{Node, expect, run};
+use crate::node::{ConsoleNode, expect, run};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-struct Terminal<'a>(&'a Node);
+struct Terminal<'a>(&'a ConsoleNode);
 
 impl Terminal<'_> {
     fn tmux(&self, words: &[&str]) -> String {
@@ -26,7 +26,7 @@ impl Terminal<'_> {
 
     /// Waits until the screen contains the given text, and returns the screen's contents.
     #[track_caller]
-    fn shows(&self, words: &str) -> String {
+    fn wait_for_text(&self, words: &str) -> String {
         let began = Instant::now();
         loop {
             let screen = self.tmux(&["capture-pane", "-p"]);
@@ -47,47 +47,47 @@ impl Drop for Terminal<'_> {
 }
 
 #[test]
-fn it_shows_and_cancels_by_keys_and_gives_the_terminal_back() {
-    let node = Node::start();
+fn top_cancels_job_by_keyboard_and_restores_terminal() {
+    let node = ConsoleNode::start();
     let long = node.job("ann", "long\u{1b}[2J", "printf '\\033]0;title\\007first line\\n'; exec sleep 600");
     let giant = node.job("bob", "giant", "#KOS --cpus=4000\ntrue");
     node.await_state(long, "running");
     let terminal = Terminal(&node);
     let line = format!(
         "setpriv --reuid ann --regid ann --init-groups {}/kos top; echo ended $?; exec sleep 600",
-        node.programs().display()
+        node.bin_dir().display()
     );
     terminal.tmux(&["new-session", "-d", "-x", "100", "-y", "30", &line]);
-    assert!(terminal.shows("✕ cannot run: no node is large enough").contains("✓ The node is up"));
-    terminal.shows("Busy cores");
+    assert!(terminal.wait_for_text("✕ cannot run: no node is large enough").contains("✓ The node is up"));
+    terminal.wait_for_text("Busy cores");
     for (key, words) in
         [("2", "Stripes"), ("4", "Running tasks: 1"), ("5", "The scheduling policy is"), ("3", "long?[2J")]
     {
         terminal.press(key);
-        terminal.shows(words);
+        terminal.wait_for_text(words);
     }
 
     terminal.press("j x");
-    terminal.shows("belongs to another user");
+    terminal.wait_for_text("belongs to another user");
     terminal.press("/ l o n Enter");
-    assert!(!terminal.shows("name: lon").contains("giant"));
+    assert!(!terminal.wait_for_text("name: lon").contains("giant"));
     terminal.press("j x");
-    assert!(terminal.shows(&format!("$ kos cancel {long}")).contains("first line"));
+    assert!(terminal.wait_for_text(&format!("$ kos cancel {long}")).contains("first line"));
     terminal.press("n");
-    terminal.shows("x cancel");
+    terminal.wait_for_text("x cancel");
     assert_eq!(node.state_of(long), "running");
     terminal.press("x y");
-    terminal.shows("a run again");
+    terminal.wait_for_text("a run again");
     assert_eq!([long, giant].map(|id| node.state_of(id)), ["cancelled", "ready"]);
     terminal.press("d y");
-    terminal.shows("No matching jobs");
+    terminal.wait_for_text("No matching jobs");
 
     terminal.press("1");
     terminal.tmux(&["resize-window", "-x", "8", "-y", "2"]);
-    terminal.shows(" j k mo\n");
+    terminal.wait_for_text(" j k mo\n");
     terminal.tmux(&["resize-window", "-x", "60", "-y", "12"]);
-    terminal.shows("1 Over  2 Stor");
-    assert!(!terminal.shows("The node is up").contains("minutes"));
+    terminal.wait_for_text("1 Over  2 Stor");
+    assert!(!terminal.wait_for_text("The node is up").contains("minutes"));
 
     let piped = expect(node.command("bob", "kos").arg("top").env("LC_ALL", "C"));
     assert!(
@@ -95,8 +95,8 @@ fn it_shows_and_cancels_by_keys_and_gives_the_terminal_back() {
         "{piped}"
     );
     node.kos("root", &["down"]);
-    terminal.shows("kosfs is not running");
+    terminal.wait_for_text("kosfs is not running");
     assert_eq!(run(node.command("bob", "kos").arg("top")).0, Some(1));
     terminal.press("q");
-    assert!(!terminal.shows("ended 0").contains("Over"));
+    assert!(!terminal.wait_for_text("ended 0").contains("Over"));
 }

@@ -23,7 +23,7 @@ const MASK: u16 = 0x10;
 const OTHER: u16 = 0x20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Entry {
+struct AclEntry {
     tag: u16,
     perm: u16,
     id: u32,
@@ -31,27 +31,27 @@ struct Entry {
 
 /// An access control list that has passed validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Acl(Vec<Entry>);
+pub(crate) struct Acl(Vec<AclEntry>);
 
-fn bad() -> Error {
+fn invalid_acl() -> Error {
     Error::new(Kind::Invalid, "the access control list is not valid")
 }
 
 impl Acl {
     /// Parses and validates an attribute value, like Linux's `posix_acl_from_xattr` and `posix_acl_valid`.
     pub(crate) fn decode(value: &[u8]) -> Result<Self> {
-        let (version, rest) = value.split_first_chunk().ok_or_else(bad)?;
+        let (version, rest) = value.split_first_chunk().ok_or_else(invalid_acl)?;
         let (entries, tail) = rest.as_chunks::<ENTRY_BYTES>();
         if u32::from_le_bytes(*version) != VERSION || !tail.is_empty() {
-            return Err(bad());
+            return Err(invalid_acl());
         }
-        let entry = |e: &[u8; ENTRY_BYTES]| Entry {
+        let entry = |e: &[u8; ENTRY_BYTES]| AclEntry {
             tag: u16::from_le_bytes([e[0], e[1]]),
             perm: u16::from_le_bytes([e[2], e[3]]),
             id: u32::from_le_bytes([e[4], e[5], e[6], e[7]]),
         };
         let acl = Self(entries.iter().map(entry).collect());
-        if acl.is_valid() { Ok(acl) } else { Err(bad()) }
+        if acl.is_valid() { Ok(acl) } else { Err(invalid_acl()) }
     }
 
     fn is_valid(&self) -> bool {
@@ -85,7 +85,7 @@ impl Acl {
 
     /// Returns the three permissions that correspond to mode bits, each with its bit offset in the mode: the
     /// owner, the mask (or the group if there is no mask), and others.
-    fn shown(&mut self) -> [(u32, Option<&mut u16>); 3] {
+    fn mode_entries(&mut self) -> [(u32, Option<&mut u16>); 3] {
         let group = if self.0.iter().any(|e| e.tag == MASK) { MASK } else { GROUP_OBJ };
         let (mut user, mut middle, mut other) = (None, None, None);
         for e in &mut self.0 {
@@ -101,7 +101,7 @@ impl Acl {
 
     /// Returns the mode's permission bits for this ACL, like Linux's `posix_acl_equiv_mode`.
     pub(crate) fn mode(&mut self) -> u32 {
-        self.shown()
+        self.mode_entries()
             .into_iter()
             .fold(0, |mode, (shift, perm)| mode | u32::from(perm.map_or(0, |p| *p)) << shift)
     }
@@ -113,7 +113,7 @@ impl Acl {
 
     /// Updates the ACL for a `chmod`, like Linux's `__posix_acl_chmod_masq`.
     pub(crate) fn chmod(&mut self, mode: u32) {
-        for (shift, perm) in self.shown() {
+        for (shift, perm) in self.mode_entries() {
             if let Some(perm) = perm {
                 *perm = (mode >> shift & 7) as u16;
             }
@@ -123,7 +123,7 @@ impl Acl {
     /// Turns a directory's default ACL into a new inode's access ACL by restricting it to the requested
     /// `mode`, like Linux's `posix_acl_create_masq`. Returns the new inode's permission bits.
     pub(crate) fn create(&mut self, mode: u32) -> u32 {
-        for (shift, perm) in self.shown() {
+        for (shift, perm) in self.mode_entries() {
             if let Some(perm) = perm {
                 *perm &= (mode >> shift & 7) as u16;
             }
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     fn acl(entries: &[(u16, u16, u32)]) -> Acl {
-        Acl(entries.iter().map(|&(tag, perm, id)| Entry { tag, perm, id }).collect())
+        Acl(entries.iter().map(|&(tag, perm, id)| AclEntry { tag, perm, id }).collect())
     }
 
     fn extended() -> Acl {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_entry_has_no_more_than_was_asked_for() {
+    fn inherited_acl_is_restricted_by_requested_mode() {
         let mut list = extended();
         assert_eq!(list.create(0o640), 0o640);
         assert_eq!(perm(&list, MASK), Some(4));

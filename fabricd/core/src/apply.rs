@@ -5,11 +5,12 @@ use alloc::vec::Vec;
 
 use kos_types::{Attr, Command, Cred, Error, FileKind, Ino, JOBS, Kind, Op, ROOT, Reply, Result, Seq, Time};
 
-use crate::extents::Puts;
-use crate::record::{Inode, State, Usage};
-use crate::txn::{Effect, Txn};
+use crate::extents::CommitParts;
+use crate::record::{Inode, QuotaUsage, StateRecord};
+use crate::txn::{CommandEffect, Txn};
 use crate::{
-    Changes, Overlay, Tables, automatic, extents, fences, history, job, keys, namespace, quota, session,
+    Changes, MetadataRead, Overlay, auto_snapshots, extents, fences, history, job, keys, namespace, quota,
+    session,
 };
 
 /// The result of applying a command.
@@ -20,7 +21,7 @@ pub struct Applied {
     /// The metadata changes, which must be written atomically.
     pub changes: Changes,
     /// Side effects that the daemon carries out after it has written the changes.
-    pub effects: Vec<Effect>,
+    pub effects: Vec<CommandEffect>,
 }
 
 /// Computes the result of running `command` on `tables`, without modifying them.
@@ -28,9 +29,9 @@ pub struct Applied {
 /// # Errors
 /// The operation's own error, or `Io` if the metadata cannot be read. After an error there is nothing to
 /// write.
-pub fn apply<T: Tables>(tables: &T, command: &Command) -> Result<Applied> {
+pub fn apply<T: MetadataRead>(tables: &T, command: &Command) -> Result<Applied> {
     let mut state = match tables.get(keys::STATE)? {
-        Some(bytes) => State::decode(&bytes)?,
+        Some(bytes) => StateRecord::decode(&bytes)?,
         None => return Err(Error::new(Kind::Io, "apply: tables not initialised")),
     };
     state.seq.0 += 1;
@@ -38,32 +39,38 @@ pub fn apply<T: Tables>(tables: &T, command: &Command) -> Result<Applied> {
         tables: Overlay::new(tables),
         state,
         now: command.now,
-        placed: &command.placed,
+        placed: &command.placements,
         effects: Vec::new(),
         moved: BTreeMap::new(),
-        unlimited: false,
+        ignores_quotas: false,
     };
     if let Some(reply) = session::admit(&mut txn, &command.origin)? {
         return Ok(Applied { reply, changes: Changes::new(), effects: Vec::new() });
     }
-    if command.op.touches().inodes.iter().flatten().any(|ino| ino.view() != 0) {
+    if command.op.effects().inodes.iter().flatten().any(|ino| ino.view() != 0) {
         return Err(Error::new(Kind::ReadOnly, "snapshots are read-only"));
     }
     let reply = run(&mut txn, &command.op)?;
     fences::record_change(&mut txn, &command.op);
-    quota::settle(&mut txn)?;
-    session::keep(&mut txn, &command.origin, &reply)?;
-    history::keep(&mut txn)?;
+    quota::charge_changes(&mut txn)?;
+    session::store_reply(&mut txn, &command.origin, &reply)?;
+    history::preserve_old_records(&mut txn)?;
     let state = txn.state.encode();
     txn.tables.put(keys::STATE.to_vec(), state);
     Ok(Applied { reply, changes: txn.tables.into_changes(), effects: txn.effects })
 }
 
-fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
+fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
     match op {
         Op::Create { parent, name, kind, mode, umask, cred, rdev, target } => {
-            let new =
-                namespace::New { kind: *kind, mode: *mode, umask: *umask, cred: *cred, rdev: *rdev, target };
+            let new = namespace::NewInode {
+                kind: *kind,
+                mode: *mode,
+                umask: *umask,
+                cred: *cred,
+                rdev: *rdev,
+                target,
+            };
             namespace::create(txn, *parent, name, new).map(Reply::Attr)
         }
         Op::CreateUnnamed { parent, mode, umask, cred } => {
@@ -81,9 +88,9 @@ fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
             namespace::set_xattr(txn, *ino, name, value, *mode).map(|()| Reply::Done)
         }
         Op::RemoveXattr { ino, name } => namespace::remove_xattr(txn, *ino, name).map(|()| Reply::Done),
-        Op::Commit { ino, stripes, holes, extents, inline, size_min, mtime, promised } => {
-            txn.unlimited = *promised;
-            let puts = Puts { stripes, holes, extents, inline };
+        Op::Commit { ino, stripes, holes, extents, inline, size_min, mtime, may_exceed_quota: promised } => {
+            txn.ignores_quotas = *promised;
+            let puts = CommitParts { stripes, holes, extents, inline };
             extents::commit(txn, *ino, &puts, (*size_min, *mtime)).map(Reply::Attr)
         }
         Op::Compact { ino, stripe, extents } => {
@@ -101,14 +108,14 @@ fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         Op::Fence { .. } => Err(Error::new(Kind::Unsupported, "this operation no longer exists")),
         Op::TakeSnapshot { name } => history::take(txn, name).map(Reply::Snapshot),
         Op::DropSnapshot { name } => history::discard(txn, name).map(|()| Reply::Done),
-        Op::TakeDueSnapshot => automatic::take(txn),
-        Op::ScheduleSnapshots { rules } => automatic::set_rules(txn, rules).map(|()| Reply::Done),
+        Op::TakeDueSnapshot => auto_snapshots::take_due(txn),
+        Op::ScheduleSnapshots { rules } => auto_snapshots::set_rules(txn, rules).map(|()| Reply::Done),
         Op::Prune { from, max } => history::prune(txn, from, *max).map(Reply::Pruned),
         Op::OpenBatch => {
             txn.state.batch += 1;
             Ok(Reply::Batch(txn.state.batch))
         }
-        Op::Collected { stripes } => extents::collected(txn, stripes).map(|()| Reply::Done),
+        Op::Collected { stripes } => extents::forget_collected(txn, stripes).map(|()| Reply::Done),
         Op::Move { shards } => extents::move_shards(txn, shards).map(|()| Reply::Done),
         Op::Job(op) => job::run(txn, op),
     }
@@ -128,8 +135,8 @@ pub fn initialise_for(now: Time, owner: Cred) -> Changes {
     let mode = if owner.uid == 0 { 0o1777 } else { 0o755 };
     let attr = Attr::new(ROOT, FileKind::Dir, mode, owner, now);
     let root = Inode { birth: Seq(0), attr, tree: Ino(0), target: Vec::new() };
-    let usage = Usage { inodes: 1, ..Usage::default() };
-    let state = State { inodes: 1, is_whole: Some(true), ..State::default() };
+    let usage = QuotaUsage { inodes: 1, ..QuotaUsage::default() };
+    let state = StateRecord { inodes: 1, is_clean: Some(true), ..StateRecord::default() };
     Changes::from([
         (keys::STATE.to_vec(), Some(state.encode())),
         (keys::inode(ROOT), Some(root.encode())),

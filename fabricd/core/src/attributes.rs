@@ -5,7 +5,7 @@ use alloc::format;
 use kos_types::xattr::{self, COMPRESS, CONSISTENCY, DURABILITY, EC, NEAR, PIN, SEAL, SEALED, TIER, TYPE};
 use kos_types::{Class, Compress, Consistency, Error, FileKind, Geometry, Kind, NodeId, Pin, Result};
 
-use crate::policy::NearAt;
+use crate::policy::CachePlacement;
 
 /// The value of [`SEAL`] on a directory whose files are sealed when they are closed.
 pub(crate) const ON_CLOSE: &[u8] = b"on-close";
@@ -81,7 +81,7 @@ pub(crate) fn on_gpu(value: &[u8]) -> Result<bool> {
 }
 
 /// Parses `user.kos.near`, which selects the nodes that cache sealed files.
-pub(crate) fn near_at(value: &[u8]) -> Result<NearAt> {
+pub(crate) fn cache_placement(value: &[u8]) -> Result<CachePlacement> {
     let wrong = || {
         Error::new(
             Kind::Invalid,
@@ -93,9 +93,9 @@ pub(crate) fn near_at(value: &[u8]) -> Result<NearAt> {
         number.filter(|&number| number > 0).map(NodeId).ok_or_else(wrong)
     };
     match core::str::from_utf8(value).map_err(|_| wrong())?.trim() {
-        "readers" => Ok(NearAt::Readers),
-        "all" => Ok(NearAt::All),
-        nodes => nodes.split(',').map(node).collect::<Result<_>>().map(NearAt::Nodes),
+        "readers" => Ok(CachePlacement::Readers),
+        "all" => Ok(CachePlacement::All),
+        nodes => nodes.split(',').map(node).collect::<Result<_>>().map(CachePlacement::Nodes),
     }
 }
 
@@ -111,7 +111,7 @@ pub(crate) fn check(name: &[u8], value: &[u8]) -> Result<()> {
         COMPRESS => compress(value).map(drop),
         PIN => pin(value).map(drop),
         CONSISTENCY => consistency(value).map(drop),
-        NEAR => near_at(value).map(drop),
+        NEAR => cache_placement(value).map(drop),
         TIER => on_gpu(value).map(drop),
         SEAL | TYPE => Ok(()),
         _ if xattr::is_policy(name) => Err(Error::new(

@@ -5,17 +5,18 @@ use alloc::vec::Vec;
 
 use kos_types::limits::{FILE_BYTES_MAX, INLINE_BYTES_MAX, INLINE_COMMIT_MAX, STRIPE_BYTES_MAX};
 use kos_types::{
-    Attr, Error, ExtentPut, FileKind, Ino, Kind, NodeId, Placement, Policy, Result, Staged, StripeId, Time,
+    Attr, Error, ExtentPut, FileKind, Ino, Kind, NodeId, Placement, Policy, Result, StagedExtent, StripeId,
+    Time,
 };
 
-use crate::record::{ExtentRecord, Inode, Place, Stripe};
-use crate::txn::{Effect, Txn};
-use crate::{AsOf, Tables, keys, read};
+use crate::record::{ExtentLocation, ExtentRecord, Inode, Stripe};
+use crate::txn::{CommandEffect, Txn};
+use crate::{MetadataRead, SnapshotView, keys, read};
 
 /// The number of extents fetched per scan, which bounds the memory needed for a large file.
-const SCAN: usize = 1024;
+const SCAN_BATCH: usize = 1024;
 
-fn file<T: Tables>(txn: &Txn<'_, T>, ino: Ino) -> Result<Inode> {
+fn writable_file<T: MetadataRead>(txn: &Txn<'_, T>, ino: Ino) -> Result<Inode> {
     let inode = txn.inode(ino)?;
     check_kind(&inode)?;
     check_seal(&inode)?;
@@ -41,7 +42,7 @@ fn check_kind(inode: &Inode) -> Result<()> {
 
 /// Returns true if stripes with IDs from `batch` may still be committed. The previous batch stays open for
 /// writes that were in flight when it ran out.
-const fn is_open<T>(txn: &Txn<'_, T>, batch: u64) -> bool {
+const fn is_batch_open<T>(txn: &Txn<'_, T>, batch: u64) -> bool {
     batch <= txn.state.batch && batch + 1 >= txn.state.batch
 }
 
@@ -54,29 +55,29 @@ fn end_of(off: u64, len: u64) -> Result<u64> {
 
 /// The parts of a commit, which are applied in the order of these fields.
 #[derive(Default)]
-pub(crate) struct Puts<'a> {
+pub(crate) struct CommitParts<'a> {
     pub(crate) stripes: &'a [(StripeId, Policy, u64)],
     pub(crate) holes: &'a [(u64, u64)],
     pub(crate) extents: &'a [ExtentPut],
     pub(crate) inline: &'a [(u64, Vec<u8>)],
 }
 
-pub(crate) fn commit<T: Tables>(
+pub(crate) fn commit<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     ino: Ino,
-    &Puts { stripes, holes, extents, inline }: &Puts<'_>,
+    &CommitParts { stripes, holes, extents, inline }: &CommitParts<'_>,
     (size_min, mtime): (u64, Option<Time>),
 ) -> Result<Attr> {
-    let mut inode = file(txn, ino)?;
+    let mut inode = writable_file(txn, ino)?;
     if size_min > FILE_BYTES_MAX {
         return Err(Error::new(Kind::TooLarge, "commit: invalid file size"));
     }
     for &stripe in stripes {
-        introduce(txn, stripe)?;
+        register_stripe(txn, stripe)?;
     }
     for &(off, len) in holes {
         let end = end_of(off, len)?;
-        inode.attr.bytes -= cut(txn, ino, off, end)?;
+        inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
     }
     for put in extents {
         end_of(put.off, put.len)?;
@@ -84,8 +85,8 @@ pub(crate) fn commit<T: Tables>(
         if put.len == 0 || put.at.checked_add(put.len).is_none_or(|e| e > stripe.len) {
             return Err(Error::new(Kind::Invalid, "commit: extent outside its stripe"));
         }
-        let place = Place::Stripe(put.stripe, put.at);
-        place_at(txn, &mut inode, put.off, &ExtentRecord { birth: txn.seq(), len: put.len, place })?;
+        let location = ExtentLocation::Stripe(put.stripe, put.at);
+        insert_extent(txn, &mut inode, put.off, &ExtentRecord { birth: txn.seq(), len: put.len, location })?;
     }
     if inline.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > INLINE_COMMIT_MAX {
         return Err(Error::new(Kind::Invalid, "commit: too many inline bytes"));
@@ -113,7 +114,7 @@ pub(crate) fn commit<T: Tables>(
 }
 
 /// Inserts an extent at `off`, replacing whatever the file has in that range.
-fn place_at<T: Tables>(
+fn insert_extent<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     inode: &mut Inode,
     off: u64,
@@ -122,7 +123,7 @@ fn place_at<T: Tables>(
     let (ino, end) = (inode.attr.ino, off + record.len);
     // Add the new reference first. Otherwise removing the old extents could free the same stripe.
     add_ref(txn, record)?;
-    inode.attr.bytes -= cut(txn, ino, off, end)?;
+    inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
     txn.tables.put(keys::extent(ino, off), record.encode());
     inode.attr.bytes += record.len;
     // Grow the file to cover the extent. Data mapped beyond the end would reappear if the file were extended.
@@ -130,17 +131,26 @@ fn place_at<T: Tables>(
     Ok(())
 }
 
-fn put_inline<T: Tables>(txn: &mut Txn<'_, T>, inode: &mut Inode, off: u64, bytes: &[u8]) -> Result<()> {
+fn put_inline<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    inode: &mut Inode,
+    off: u64,
+    bytes: &[u8],
+) -> Result<()> {
     if bytes.is_empty() {
         return Err(Error::new(Kind::Invalid, "commit: no inline bytes"));
     }
     let (ino, end) = (inode.attr.ino, end_of(off, bytes.len() as u64)?);
-    inode.attr.bytes -= cut(txn, ino, off, end)?;
+    inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
     // Extents are never empty, so a write of the maximum inline size cannot be merged with its predecessor.
     let may_join = bytes.len() < INLINE_BYTES_MAX;
     let before = if may_join { inline_before(&txn.tables, ino, off)? } else { None };
     let mut put = |off: u64, bytes: Vec<u8>| {
-        let record = ExtentRecord { birth: txn.seq(), len: bytes.len() as u64, place: Place::Inline(bytes) };
+        let record = ExtentRecord {
+            birth: txn.seq(),
+            len: bytes.len() as u64,
+            location: ExtentLocation::Inline(bytes),
+        };
         txn.tables.put(keys::extent(ino, off), record.encode());
     };
     match before {
@@ -158,7 +168,7 @@ fn put_inline<T: Tables>(txn: &mut Txn<'_, T>, inode: &mut Inode, off: u64, byte
 }
 
 /// Returns the offset and data of the inline extent that ends exactly at `off`, if there is one.
-fn inline_before<T: Tables>(tables: &T, ino: Ino, off: u64) -> Result<Option<(u64, Vec<u8>)>> {
+fn inline_before<T: MetadataRead>(tables: &T, ino: Ino, off: u64) -> Result<Option<(u64, Vec<u8>)>> {
     let Some(last) = off.checked_sub(1) else { return Ok(None) };
     let first = off.saturating_sub(INLINE_BYTES_MAX as u64);
     let Some((key, value)) = tables.last(&keys::extent(ino, first), &keys::extent(ino, last))? else {
@@ -166,15 +176,20 @@ fn inline_before<T: Tables>(tables: &T, ino: Ino, off: u64) -> Result<Option<(u6
     };
     let start = keys::field(&key, 9);
     Ok(match ExtentRecord::decode(&value)? {
-        ExtentRecord { len, place: Place::Inline(bytes), .. } if start + len == off => Some((start, bytes)),
+        ExtentRecord { len, location: ExtentLocation::Inline(bytes), .. } if start + len == off => {
+            Some((start, bytes))
+        }
         _ => None,
     })
 }
 
 /// Creates the record of a newly written stripe, with no references yet.
-fn introduce<T: Tables>(txn: &mut Txn<'_, T>, (id, policy, len): (StripeId, Policy, u64)) -> Result<()> {
+fn register_stripe<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    (id, policy, len): (StripeId, Policy, u64),
+) -> Result<()> {
     // Uncommitted stripes of a closed batch are garbage: their bytes may be gone.
-    if !is_open(txn, id.batch()) {
+    if !is_batch_open(txn, id.batch()) {
         return Err(Error::new(Kind::Stale, "commit: the stripe belongs to a closed batch"));
     }
     if !(1..=STRIPE_BYTES_MAX as u64).contains(&len) {
@@ -192,14 +207,14 @@ fn introduce<T: Tables>(txn: &mut Txn<'_, T>, (id, policy, len): (StripeId, Poli
 
 /// Replaces contiguous `extents` with one extent in a new stripe. Needs no lease: it fails with `Busy` if a
 /// writer has changed any of the extents since they were read.
-pub(crate) fn compact<T: Tables>(
+pub(crate) fn compact<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     ino: Ino,
     (id, policy, len): (StripeId, Policy, u64),
     extents: &[ExtentPut],
 ) -> Result<()> {
     check_kind(&txn.inode(ino)?)?;
-    introduce(txn, (id, policy, len))?;
+    register_stripe(txn, (id, policy, len))?;
     let off = extents.first().map_or(0, |first| first.off);
     let mut end = off;
     for expected in extents {
@@ -209,7 +224,8 @@ pub(crate) fn compact<T: Tables>(
         let found = txn.tables.get(&keys::extent(ino, expected.off))?;
         let found = found.map(|bytes| ExtentRecord::decode(&bytes)).transpose()?;
         let same = |found: ExtentRecord| {
-            found.len == expected.len && found.place == Place::Stripe(expected.stripe, expected.at)
+            found.len == expected.len
+                && found.location == ExtentLocation::Stripe(expected.stripe, expected.at)
         };
         if !found.is_some_and(same) {
             return Err(Error::new(Kind::Busy, "compact: an extent has changed"));
@@ -219,23 +235,23 @@ pub(crate) fn compact<T: Tables>(
     if end - off != len {
         return Err(Error::new(Kind::Invalid, "compact: the extents and the stripe differ in length"));
     }
-    let record = ExtentRecord { birth: txn.seq(), len, place: Place::Stripe(id, 0) };
+    let record = ExtentRecord { birth: txn.seq(), len, location: ExtentLocation::Stripe(id, 0) };
     add_ref(txn, &record)?;
-    cut(txn, ino, off, end)?;
+    unmap_range(txn, ino, off, end)?;
     txn.tables.put(keys::extent(ino, off), record.encode());
     Ok(())
 }
 
 /// Replaces inline extents with references to `stripe`, into which their data was copied. Extents that have
 /// changed since they were read are skipped.
-pub(crate) fn destage<T: Tables>(
+pub(crate) fn destage<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     stripe: (StripeId, Policy, u64),
-    extents: &[Staged],
+    extents: &[StagedExtent],
 ) -> Result<()> {
-    introduce(txn, stripe)?;
+    register_stripe(txn, stripe)?;
     let (id, _, len) = stripe;
-    let mut moved: Vec<Staged> = Vec::new();
+    let mut moved: Vec<StagedExtent> = Vec::new();
     for staged in extents {
         if staged.at.checked_add(staged.len).is_none_or(|end| end > len) {
             return Err(Error::new(Kind::Invalid, "destage: extent outside its stripe"));
@@ -243,7 +259,8 @@ pub(crate) fn destage<T: Tables>(
         let key = keys::extent(staged.ino, staged.off);
         let found = txn.tables.get(&key)?.map(|bytes| ExtentRecord::decode(&bytes)).transpose()?;
         let is_same = |found: ExtentRecord| {
-            (found.birth, found.len) == (staged.birth, staged.len) && matches!(found.place, Place::Inline(_))
+            (found.birth, found.len) == (staged.birth, staged.len)
+                && matches!(found.location, ExtentLocation::Inline(_))
         };
         if !found.is_some_and(is_same) {
             continue;
@@ -263,35 +280,41 @@ pub(crate) fn destage<T: Tables>(
     if moved.is_empty() {
         return Err(Error::new(Kind::Busy, "destage: all extents have changed in the meantime"));
     }
-    for Staged { ino, off, len, at, .. } in moved {
-        let record = ExtentRecord { birth: txn.seq(), len, place: Place::Stripe(id, at) };
+    for StagedExtent { ino, off, len, at, .. } in moved {
+        let record = ExtentRecord { birth: txn.seq(), len, location: ExtentLocation::Stripe(id, at) };
         add_ref(txn, &record)?;
         txn.tables.put(keys::extent(ino, off), record.encode());
     }
     Ok(())
 }
 
-pub(crate) fn punch<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, off: u64, len: u64) -> Result<Attr> {
-    let mut inode = file(txn, ino)?;
+pub(crate) fn punch<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, off: u64, len: u64) -> Result<Attr> {
+    let mut inode = writable_file(txn, ino)?;
     let end = end_of(off, len)?;
-    inode.attr.bytes -= cut(txn, ino, off, end)?;
+    inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
     inode.attr.mtime = txn.now;
     inode.attr.ctime = txn.now;
     Ok(txn.put_inode(inode))
 }
 
-pub(crate) fn clone<T: Tables>(
+pub(crate) fn clone<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     (from, from_off): (Ino, u64),
     (to, to_off): (Ino, u64),
     len: u64,
 ) -> Result<Attr> {
-    let seen = |txn: &Txn<'_, T>, next, end| {
-        read::overlapping(&AsOf::seen_by(&txn.tables, from)?, from.in_view(0), next, end, SCAN)
+    let source_extents = |txn: &Txn<'_, T>, next, end| {
+        read::overlapping(
+            &SnapshotView::for_inode(&txn.tables, from)?,
+            from.in_view(0),
+            next,
+            end,
+            SCAN_BATCH,
+        )
     };
-    let source = read::inode(&AsOf::seen_by(&txn.tables, from)?, from.in_view(0))?;
+    let source = read::inode(&SnapshotView::for_inode(&txn.tables, from)?, from.in_view(0))?;
     check_kind(&source)?;
-    let mut inode = file(txn, to)?;
+    let mut inode = writable_file(txn, to)?;
     let from_end = end_of(from_off, len)?;
     let to_end = end_of(to_off, len)?;
     if from_end > source.attr.size {
@@ -304,16 +327,16 @@ pub(crate) fn clone<T: Tables>(
         // Like a zero-length write, this changes neither the size nor the timestamps.
         return Ok(inode.attr);
     }
-    inode.attr.bytes -= cut(txn, to, to_off, to_end)?;
+    inode.attr.bytes -= unmap_range(txn, to, to_off, to_end)?;
     let mut next = from_off;
     loop {
-        let found = seen(txn, next, from_end)?;
+        let found = source_extents(txn, next, from_end)?;
         let Some((off, last)) = found.last() else { break };
         next = off + last.len;
         for (off, record) in found {
             let start = off.max(from_off);
             let len = (off + record.len).min(from_end) - start;
-            let record = record.part(txn.seq(), start - off, len);
+            let record = record.slice(txn.seq(), start - off, len);
             add_ref(txn, &record)?;
             txn.tables.put(keys::extent(to, to_off + (start - from_off)), record.encode());
             inode.attr.bytes += len;
@@ -327,31 +350,36 @@ pub(crate) fn clone<T: Tables>(
 
 /// Unmaps `off..end` of a file, splitting extents that cross either boundary. Returns the number of bytes
 /// that were mapped in the range.
-pub(crate) fn cut<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, off: u64, end: u64) -> Result<u64> {
-    let mut gone = 0;
+pub(crate) fn unmap_range<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    ino: Ino,
+    off: u64,
+    end: u64,
+) -> Result<u64> {
+    let mut unmapped = 0;
     let mut found = overlapping(txn, ino, off, end)?;
     // Resume each scan after the extents already removed. Searching from `off` again would take quadratic
     // time.
     while let Some(next) = found.last().map(|(start, last)| start + last.len) {
-        let is_end = found.len() < SCAN;
+        let is_end = found.len() < SCAN_BATCH;
         for (start, record) in found {
             let stop = start + record.len;
-            gone += stop.min(end) - start.max(off);
+            unmapped += stop.min(end) - start.max(off);
             let (keeps_left, keeps_right) = (start < off, stop > end);
             if keeps_left {
-                let left = record.part(txn.seq(), 0, off - start);
+                let left = record.slice(txn.seq(), 0, off - start);
                 txn.tables.put(keys::extent(ino, start), left.encode());
             } else {
                 txn.tables.delete(keys::extent(ino, start));
             }
             if keeps_right {
-                let right = record.part(txn.seq(), end - start, stop - end);
+                let right = record.slice(txn.seq(), end - start, stop - end);
                 txn.tables.put(keys::extent(ino, end), right.encode());
             }
             // Each remaining part needs one stripe reference. If a snapshot sees the old extent, that extent
             // moves to the history and keeps its own reference.
             let parts = u8::from(keeps_left) + u8::from(keeps_right);
-            match (parts, txn.is_held(record.birth)) {
+            match (parts, txn.is_in_snapshot(record.birth)) {
                 (2, false) | (1, true) => add_ref(txn, &record)?,
                 (2, true) => {
                     add_ref(txn, &record)?;
@@ -364,32 +392,32 @@ pub(crate) fn cut<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, off: u64, end: u64)
         if is_end {
             break;
         }
-        found = read::starting(&txn.tables, ino, next, end, SCAN)?;
+        found = read::starting(&txn.tables, ino, next, end, SCAN_BATCH)?;
     }
-    Ok(gone)
+    Ok(unmapped)
 }
 
-/// Returns up to [`SCAN`] extents that overlap `off..end`, in order.
-fn overlapping<T: Tables>(
+/// Returns up to [`SCAN_BATCH`] extents that overlap `off..end`, in order.
+fn overlapping<T: MetadataRead>(
     txn: &Txn<'_, T>,
     ino: Ino,
     off: u64,
     end: u64,
 ) -> Result<Vec<(u64, ExtentRecord)>> {
-    read::overlapping(&txn.tables, ino, off, end, SCAN)
+    read::overlapping(&txn.tables, ino, off, end, SCAN_BATCH)
 }
 
-fn stripe<T: Tables>(txn: &Txn<'_, T>, id: StripeId) -> Result<Stripe> {
+fn stripe<T: MetadataRead>(txn: &Txn<'_, T>, id: StripeId) -> Result<Stripe> {
     read::stripe(&txn.tables, id)?.ok_or_else(|| Error::new(Kind::Stale, "the stripe no longer exists"))
 }
 
-fn put_stripe<T: Tables>(txn: &mut Txn<'_, T>, id: StripeId, stripe: Stripe) {
+fn put_stripe<T: MetadataRead>(txn: &mut Txn<'_, T>, id: StripeId, stripe: Stripe) {
     txn.tables.put(keys::stripe(id), stripe.encode());
 }
 
 /// Increments the reference count of the extent's stripe. Does nothing for an inline extent.
-fn add_ref<T: Tables>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -> Result<()> {
-    let Place::Stripe(id, _) = extent.place else { return Ok(()) };
+fn add_ref<T: MetadataRead>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -> Result<()> {
+    let ExtentLocation::Stripe(id, _) = extent.location else { return Ok(()) };
     let mut record = stripe(txn, id)?;
     record.refs = record
         .refs
@@ -401,8 +429,8 @@ fn add_ref<T: Tables>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -> Result<()>
 
 /// Decrements the reference count of the extent's stripe, and queues the stripe for garbage collection when
 /// the count reaches zero.
-pub(crate) fn drop_ref<T: Tables>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -> Result<()> {
-    let Place::Stripe(id, _) = extent.place else { return Ok(()) };
+pub(crate) fn drop_ref<T: MetadataRead>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -> Result<()> {
+    let ExtentLocation::Stripe(id, _) = extent.location else { return Ok(()) };
     let mut record = stripe(txn, id)?;
     record.refs -= 1;
     if record.refs > 0 {
@@ -413,15 +441,18 @@ pub(crate) fn drop_ref<T: Tables>(txn: &mut Txn<'_, T>, extent: &ExtentRecord) -
     // A clock before 1970 counts as 1970.
     let since = u64::try_from(txn.now.secs).unwrap_or(0);
     txn.tables.put(keys::garbage(since, id), record.encode());
-    if is_open(txn, id.batch()) {
+    if is_batch_open(txn, id.batch()) {
         txn.tables.put(keys::tombstone(id), Vec::new());
     }
-    txn.effects.push(Effect::Free(id));
+    txn.effects.push(CommandEffect::Free(id));
     Ok(())
 }
 
 /// Records the new node of each moved shard. Stripes that no longer exist are skipped.
-pub(crate) fn move_shards<T: Tables>(txn: &mut Txn<'_, T>, shards: &[(StripeId, u8, NodeId)]) -> Result<()> {
+pub(crate) fn move_shards<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    shards: &[(StripeId, u8, NodeId)],
+) -> Result<()> {
     for &(id, shard, node) in shards {
         let Some(mut record) = read::stripe(&txn.tables, id)? else { continue };
         if usize::from(shard) >= record.policy.geometry.n() {
@@ -436,13 +467,16 @@ pub(crate) fn move_shards<T: Tables>(txn: &mut Txn<'_, T>, shards: &[(StripeId, 
 
 /// Deletes the garbage records of stripes whose shards have been freed, and a bounded number of tombstones of
 /// closed batches.
-pub(crate) fn collected<T: Tables>(txn: &mut Txn<'_, T>, stripes: &[(u64, StripeId)]) -> Result<()> {
+pub(crate) fn forget_collected<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    stripes: &[(u64, StripeId)],
+) -> Result<()> {
     for &(since, id) in stripes {
         txn.tables.delete(keys::garbage(since, id));
     }
     let open = StripeId::in_batch(txn.state.batch.saturating_sub(1), 0);
     let Some(open) = open else { return Ok(()) };
-    for (key, _) in txn.tables.scan(&keys::tombstone(StripeId(0)), &keys::tombstone(open), SCAN)? {
+    for (key, _) in txn.tables.scan(&keys::tombstone(StripeId(0)), &keys::tombstone(open), SCAN_BATCH)? {
         txn.tables.delete(key);
     }
     Ok(())

@@ -9,9 +9,9 @@
 
 use kos_types::{Ino, Op, Result, Seq, SessionId};
 
-use crate::record::{Reader, Tracking};
+use crate::record::{RecordReader, TrackingPeriod};
 use crate::txn::Txn;
-use crate::{Tables, keys, read};
+use crate::{MetadataRead, keys, read};
 
 /// Seconds for which a fenced session can reclaim its buffered writes and locks.
 pub const RECLAIM_SECS: u32 = 3600;
@@ -31,14 +31,14 @@ const fn contents_changed_by(op: &Op) -> Option<Ino> {
 
 /// Stores the fence record of a session that is fenced for the first time, and starts or extends the tracking
 /// period.
-pub(crate) fn record_fence<T: Tables>(txn: &mut Txn<'_, T>, session: SessionId) -> Result<()> {
+pub(crate) fn record_fence<T: MetadataRead>(txn: &mut Txn<'_, T>, session: SessionId) -> Result<()> {
     let (first, end) = (keys::fence(SessionId(0)), keys::fence(SessionId(u64::MAX)));
     for (key, value) in txn.tables.scan(&first, &end, REMOVED_MAX)? {
-        if Tracking::read(&mut Reader(&value))?.until <= txn.now.secs {
+        if TrackingPeriod::read(&mut RecordReader(&value))?.until <= txn.now.secs {
             txn.tables.delete(key);
         }
     }
-    let fence = Tracking { since: txn.seq(), until: txn.now.secs.saturating_add(RECLAIM_SECS.into()) };
+    let fence = TrackingPeriod { since: txn.seq(), until: txn.now.secs.saturating_add(RECLAIM_SECS.into()) };
     txn.tables.put(keys::fence(session), fence.encode().to_vec());
     let period = txn.state.tracking.get_or_insert(fence);
     period.until = period.until.max(fence.until);
@@ -46,7 +46,7 @@ pub(crate) fn record_fence<T: Tables>(txn: &mut Txn<'_, T>, session: SessionId) 
 }
 
 /// Stores the content version of the file that a successful operation changed, and ends the tracking period when it is over.
-pub(crate) fn record_change<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) {
+pub(crate) fn record_change<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) {
     let now = txn.now.secs;
     txn.state.tracking.take_if(|period| period.until <= now);
     if let Some(ino) = contents_changed_by(op).filter(|_| txn.state.tracking.is_some()) {
@@ -59,11 +59,11 @@ pub(crate) fn record_change<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) {
 ///
 /// # Errors
 /// `Io` when the tables cannot be read.
-pub fn is_unchanged_since<T: Tables>(tables: &T, fenced: SessionId, ino: Ino) -> Result<bool> {
+pub fn is_unchanged_since<T: MetadataRead>(tables: &T, fenced: SessionId, ino: Ino) -> Result<bool> {
     let Some(fence) = tables.get(&keys::fence(fenced))? else { return Ok(false) };
-    let fenced_at = Tracking::read(&mut Reader(&fence))?.since;
+    let fenced_at = TrackingPeriod::read(&mut RecordReader(&fence))?.since;
     let version = tables.get(&keys::content_version(ino))?;
-    let version = version.map_or(Ok(0), |bytes| Reader(&bytes).u64()).map(Seq)?;
+    let version = version.map_or(Ok(0), |bytes| RecordReader(&bytes).u64()).map(Seq)?;
     // Read the tracking period last: if it ended before the content version was read, that version may be
     // missing a change.
     let is_tracked = read::state(tables)?.tracking.is_some_and(|period| period.since <= fenced_at);

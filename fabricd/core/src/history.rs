@@ -10,20 +10,20 @@ use kos_types::{Error, Kind, Result, Seq, Snapshot, VIEWS};
 
 use crate::record::{ExtentRecord, SnapshotRecord, birth};
 use crate::txn::Txn;
-use crate::{Tables, extents, keys};
+use crate::{MetadataRead, extents, keys};
 
 /// Copies the records that this command overwrites or deletes to the history table, if a snapshot sees them.
-pub(crate) fn keep<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
+pub(crate) fn preserve_old_records<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     let Some(newest) = txn.state.snapshot else { return Ok(()) };
-    let mut kept = Vec::new();
+    let mut preserved = Vec::new();
     for (key, _) in txn.tables.changed().filter(|(key, _)| keys::is_versioned(key)) {
         if let Some(old) = txn.tables.before(key)?
             && birth(&old)? <= newest
         {
-            kept.push((keys::history(key, txn.seq()), old));
+            preserved.push((keys::history(key, txn.seq()), old));
         }
     }
-    for (key, old) in kept {
+    for (key, old) in preserved {
         txn.tables.put(key, old);
     }
     Ok(())
@@ -33,7 +33,7 @@ pub(crate) fn keep<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn snapshots<T: Tables>(tables: &T) -> Result<Vec<Snapshot>> {
+pub fn snapshots<T: MetadataRead>(tables: &T) -> Result<Vec<Snapshot>> {
     let mut all = records(tables)?;
     all.sort_unstable_by_key(|(_, record)| record.seq);
     let shown =
@@ -41,12 +41,12 @@ pub fn snapshots<T: Tables>(tables: &T) -> Result<Vec<Snapshot>> {
     Ok(all.into_iter().map(shown).collect())
 }
 
-pub(crate) fn records<T: Tables>(tables: &T) -> Result<Vec<(u64, SnapshotRecord)>> {
+pub(crate) fn records<T: MetadataRead>(tables: &T) -> Result<Vec<(u64, SnapshotRecord)>> {
     let found = tables.scan(&keys::snapshot(0), &keys::snapshot(VIEWS), VIEWS as usize)?;
     found.iter().map(|(key, value)| Ok((keys::field(key, 1), SnapshotRecord::decode(value)?))).collect()
 }
 
-pub(crate) fn take<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<Snapshot> {
+pub(crate) fn take<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<Snapshot> {
     crate::namespace::check_name(name)?;
     let all = records(&txn.tables)?;
     if all.iter().any(|(_, record)| record.name == name) {
@@ -67,7 +67,7 @@ pub(crate) fn take<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<Snaps
     Ok(Snapshot { name: record.name, view, taken: record.taken })
 }
 
-pub(crate) fn discard<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<()> {
+pub(crate) fn discard<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<()> {
     let mut all = records(&txn.tables)?;
     let found = all.iter().position(|(_, record)| record.name == name);
     let found = found.ok_or_else(|| Error::new(Kind::NotFound, "snapshot"))?;
@@ -79,13 +79,13 @@ pub(crate) fn discard<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<()
 
 /// Examines up to `max` history records from key `from`, and deletes the ones that no snapshot sees. Returns
 /// the key at which to continue, or `None` at the end.
-pub(crate) fn prune<T: Tables>(txn: &mut Txn<'_, T>, from: &[u8], max: u32) -> Result<Option<Vec<u8>>> {
-    let held: Vec<Seq> = records(&txn.tables)?.into_iter().map(|(_, record)| record.seq).collect();
+pub(crate) fn prune<T: MetadataRead>(txn: &mut Txn<'_, T>, from: &[u8], max: u32) -> Result<Option<Vec<u8>>> {
+    let snapshot_seqs: Vec<Seq> = records(&txn.tables)?.into_iter().map(|(_, record)| record.seq).collect();
     let from = if from.is_empty() { keys::HISTORY } else { from };
     if !from.starts_with(keys::HISTORY) {
         return Err(Error::new(Kind::Invalid, "prune: the start key is not a history key"));
     }
-    let page = txn.tables.scan(from, &keys::end_of(keys::HISTORY), max as usize)?;
+    let page = txn.tables.scan(from, &keys::prefix_end(keys::HISTORY), max as usize)?;
     let next = page.last().filter(|_| page.len() == max as usize).map(|(key, _)| {
         let mut next = key.clone();
         next.push(0);
@@ -93,10 +93,10 @@ pub(crate) fn prune<T: Tables>(txn: &mut Txn<'_, T>, from: &[u8], max: u32) -> R
     });
     for (key, value) in page {
         let (birth, death) = (birth(&value)?, keys::death(&key));
-        if held.iter().any(|&seq| birth <= seq && seq < death) {
+        if snapshot_seqs.iter().any(|&seq| birth <= seq && seq < death) {
             continue;
         }
-        if keys::is_extent(keys::of_history(&key)) {
+        if keys::is_extent(keys::original_key(&key)) {
             extents::drop_ref(txn, &ExtentRecord::decode(&value)?)?;
         }
         txn.tables.delete(key);

@@ -24,7 +24,7 @@ fn key(table: u8, fields: &[u64], tail: &[u8]) -> Vec<u8> {
 
 /// Returns the exclusive upper bound for scanning all keys that start with `prefix`.
 #[must_use]
-pub fn end_of(prefix: &[u8]) -> Vec<u8> {
+pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut out = prefix.to_vec();
     while let Some(byte) = out.pop() {
         if byte != 0xff {
@@ -79,7 +79,7 @@ pub fn extent(ino: Ino, off: u64) -> Vec<u8> {
 
 /// Returns the inode number in an inode or extent key, and `None` for all other keys.
 #[must_use]
-pub fn mapped(key: &[u8]) -> Option<Ino> {
+pub fn file_of(key: &[u8]) -> Option<Ino> {
     matches!(key.first(), Some(b'I' | b'E')).then(|| Ino(field(key, 1)))
 }
 
@@ -161,7 +161,7 @@ pub fn history(of: &[u8], death: Seq) -> Vec<u8> {
 
 /// Extracts the original key from a history key.
 #[must_use]
-pub fn of_history(key: &[u8]) -> &[u8] {
+pub fn original_key(key: &[u8]) -> &[u8] {
     key.get(1..key.len().saturating_sub(8)).unwrap_or_default()
 }
 
@@ -179,7 +179,7 @@ pub fn session(id: SessionId) -> Vec<u8> {
 
 /// `K|session|seq`: the key of the stored reply to a session's command, which makes retries idempotent.
 #[must_use]
-pub fn answer(id: SessionId, seq: u64) -> Vec<u8> {
+pub fn reply(id: SessionId, seq: u64) -> Vec<u8> {
     key(b'K', &[id.0, seq], &[])
 }
 
@@ -257,12 +257,12 @@ pub const QUOTAS: &[u8] = b"Yq";
 pub const SHARES: &[u8] = b"Ys";
 
 /// The key prefix of all job accounting records.
-pub const USED: &[u8] = b"Yu";
+pub const JOB_USAGE: &[u8] = b"Yu";
 
 /// `Yu|month|user|group`: the key of a user's job resource usage in a month, such as `2026-12`.
 #[must_use]
-pub fn used(month: &str, uid: u32, gid: u32) -> Vec<u8> {
-    [USED, month.as_bytes(), &uid.to_be_bytes(), &gid.to_be_bytes()].concat()
+pub fn job_usage(month: &str, uid: u32, gid: u32) -> Vec<u8> {
+    [JOB_USAGE, month.as_bytes(), &uid.to_be_bytes(), &gid.to_be_bytes()].concat()
 }
 
 /// `Yn|job`: the key of the resources that each of a job's tasks requests.
@@ -285,7 +285,7 @@ pub const SNAPSHOT_RULES: &[u8] = b"Yv";
 
 /// The key of the list of automatic snapshots, stored as their sequence numbers in eight little-endian bytes
 /// each.
-pub const AUTOMATIC: &[u8] = b"Yw";
+pub const AUTO_SNAPSHOTS: &[u8] = b"Yw";
 
 /// `Z|is_group|id|job`: an entry in the index of queued jobs. Each job is indexed under both its user and its
 /// group.

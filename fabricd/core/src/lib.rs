@@ -1,6 +1,6 @@
 //! The core logic of kosfs, without any I/O.
 //!
-//! The filesystem's metadata is a deterministic state machine over an ordered key-value store (`Tables`).
+//! The filesystem's metadata is a deterministic state machine over an ordered key-value store (`MetadataRead`).
 //! `apply` turns one command into a reply and a set of changes, which the caller writes atomically. The crate
 //! is `no_std` and has no clock, threads, sockets, files or randomness, so the same code runs in the daemon
 //! and in simulations.
@@ -11,44 +11,44 @@
 //! - `job` has the job lifecycle and the scheduler.
 //! - `lease` keeps the caches of mounts coherent.
 //! - `cluster` has the rules for replication and failover.
-//! - `near` decides which nodes cache sealed files.
+//! - `sealed_cache` decides which nodes cache sealed files.
 #![no_std]
 extern crate alloc;
 
 mod acl;
 mod apply;
-mod as_of;
 mod attributes;
-pub mod automatic;
+pub mod auto_snapshots;
 pub mod cluster;
 mod extents;
 pub mod fences;
-mod held;
 mod history;
+pub mod id_counters;
 pub mod job;
 pub mod keys;
 pub mod lease;
+mod metadata_store;
 mod namespace;
-pub mod near;
-pub mod numbers;
 pub mod policy;
 pub mod quota;
+mod quotas;
 pub mod read;
 pub mod record;
 pub mod rights;
+pub mod sealed_cache;
 mod session;
 pub mod settings;
-mod site;
-mod tables;
+mod snapshot_usage;
+mod snapshot_view;
 mod txn;
 mod units;
 mod usage;
 
 pub use apply::{Applied, apply, initialise, initialise_for};
-pub use as_of::AsOf;
-pub use held::{HeldBy, held_by_snapshots};
 pub use history::snapshots;
+pub use metadata_store::{Changes, InMemoryMetadata, MetadataRead, Overlay, Pair};
+pub use quotas::shares;
 pub use session::outcome_of_fenced;
-pub use site::shares;
-pub use tables::{Changes, MemTables, Overlay, Pair, Tables};
-pub use txn::Effect;
+pub use snapshot_usage::{SnapshotUsage, usage_by_snapshot};
+pub use snapshot_view::SnapshotView;
+pub use txn::CommandEffect;

@@ -8,9 +8,9 @@ use kos_types::{
     Sharing,
 };
 
-use crate::attributes::{ON_CLOSE, class, compress, consistency, geometry, near_at, on_gpu, pin};
-use crate::site::{self, Preset};
-use crate::{Tables, read};
+use crate::attributes::{ON_CLOSE, cache_placement, class, compress, consistency, geometry, on_gpu, pin};
+use crate::quotas::{self, MemoryPreset};
+use crate::{MetadataRead, read};
 
 pub use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, NEAR, PIN, SEAL, SEALED, TIER, TYPE};
 
@@ -21,9 +21,9 @@ pub const DEPTH_MAX: usize = 4096;
 ///
 /// # Errors
 /// `Invalid` if there is no such type.
-pub(crate) fn preset<T: Tables>(tables: &T, name: &[u8]) -> Result<Preset> {
+pub(crate) fn preset<T: MetadataRead>(tables: &T, name: &[u8]) -> Result<MemoryPreset> {
     let known =
-        core::str::from_utf8(name).ok().map(|name| Ok(site::quotas(tables)?.memory(name))).transpose()?;
+        core::str::from_utf8(name).ok().map(|name| Ok(quotas::quotas(tables)?.memory(name))).transpose()?;
     known.flatten().ok_or_else(|| {
         Error::new(
             Kind::Invalid,
@@ -32,10 +32,10 @@ pub(crate) fn preset<T: Tables>(tables: &T, name: &[u8]) -> Result<Preset> {
     })
 }
 
-/// The policy settings from an inode's attributes. Unset fields are `None`, and [`Said::or`] fills them in
+/// The policy settings from an inode's attributes. Unset fields are `None`, and [`PolicySettings::or`] fills them in
 /// from a parent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Said {
+pub struct PolicySettings {
     class: Option<Class>,
     geometry: Option<Geometry>,
     compress: Option<Compress>,
@@ -46,25 +46,25 @@ pub struct Said {
     consistency: Option<Consistency>,
 }
 
-impl Said {
+impl PolicySettings {
     /// Reads the settings of `ino` itself, without inheritance.
     ///
     /// # Errors
     /// `Io` if the metadata cannot be read.
-    pub fn of<T: Tables>(tables: &T, ino: Ino) -> Result<Self> {
-        let said = |name| read::own_xattr(tables, ino, name);
+    pub fn of<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Self> {
+        let setting = |name| read::own_xattr(tables, ino, name);
         // A type that was since removed from `sched/quotas` sets no defaults.
-        let preset = said(TYPE)?.and_then(|v| preset(tables, &v).ok()).unwrap_or_default();
+        let preset = setting(TYPE)?.and_then(|v| preset(tables, &v).ok()).unwrap_or_default();
         Ok(Self {
-            class: said(DURABILITY)?.map(|v| class(&v)).transpose()?.or(preset.class),
-            geometry: said(EC)?.map(|v| geometry(&v)).transpose()?,
-            compress: said(COMPRESS)?.map(|v| compress(&v)).transpose()?,
-            pin: said(PIN)?.map(|v| pin(&v)).transpose()?.or(preset.pin),
-            share: preset.share.map(|name| site::share_number(tables, &name)).transpose()?,
+            class: setting(DURABILITY)?.map(|v| class(&v)).transpose()?.or(preset.class),
+            geometry: setting(EC)?.map(|v| geometry(&v)).transpose()?,
+            compress: setting(COMPRESS)?.map(|v| compress(&v)).transpose()?,
+            pin: setting(PIN)?.map(|v| pin(&v)).transpose()?.or(preset.pin),
+            share: preset.share.map(|name| quotas::share_number(tables, &name)).transpose()?,
             // Any value other than `on-close`, such as 0, overrides an inherited `on-close`.
-            seal_on_close: said(SEAL)?.map(|v| v == ON_CLOSE),
-            on_gpu: said(TIER)?.map(|v| on_gpu(&v)).transpose()?,
-            consistency: said(CONSISTENCY)?.map(|v| consistency(&v)).transpose()?,
+            seal_on_close: setting(SEAL)?.map(|v| v == ON_CLOSE),
+            on_gpu: setting(TIER)?.map(|v| on_gpu(&v)).transpose()?,
+            consistency: setting(CONSISTENCY)?.map(|v| consistency(&v)).transpose()?,
         })
     }
 
@@ -85,7 +85,7 @@ impl Said {
 
     /// Returns true if every field is set, so that nothing is left to inherit.
     #[must_use]
-    pub const fn is_all(&self) -> bool {
+    pub const fn is_complete(&self) -> bool {
         self.class.is_some()
             && self.geometry.is_some()
             && self.compress.is_some()
@@ -136,24 +136,24 @@ impl Said {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn said<T: Tables>(tables: &T, ino: Ino) -> Result<Said> {
-    let (mut said, mut at) = (Said::of(tables, ino)?, ino);
+pub fn effective_settings<T: MetadataRead>(tables: &T, ino: Ino) -> Result<PolicySettings> {
+    let (mut setting, mut at) = (PolicySettings::of(tables, ino)?, ino);
     for _ in 0..DEPTH_MAX {
-        if at == ROOT || said.is_all() {
+        if at == ROOT || setting.is_complete() {
             break;
         }
-        let Some(up) = above(tables, at)? else { break };
+        let Some(up) = inherits_from(tables, at)? else { break };
         at = up;
-        said = said.or(Said::of(tables, at)?);
+        setting = setting.or(PolicySettings::of(tables, at)?);
     }
-    Ok(said)
+    Ok(setting)
 }
 
 /// Returns the directory from which `ino` inherits: a directory that links to it or, for an unnamed file, the
 /// directory in which it was created.
-fn above<T: Tables>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
+fn inherits_from<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     match read::any_parent(tables, ino)? {
-        None => read::made_in(tables, ino),
+        None => read::tmpfile_dir(tables, ino),
         found => Ok(found),
     }
 }
@@ -162,14 +162,14 @@ fn above<T: Tables>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
 /// data directory.
 ///
 /// # Errors
-/// As for [`said`].
-pub fn of<T: Tables>(tables: &T, ino: Ino) -> Result<Policy> {
-    said(tables, ino)?.policy(Geometry::DEFAULT)
+/// As for [`effective_settings`].
+pub fn of<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Policy> {
+    effective_settings(tables, ino)?.policy(Geometry::DEFAULT)
 }
 
 /// The nodes that should cache a sealed file, as set by `user.kos.near`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum NearAt {
+pub enum CachePlacement {
     /// The nodes on whose machines the file is opened repeatedly.
     #[default]
     Readers,
@@ -179,10 +179,10 @@ pub enum NearAt {
     Nodes(Vec<NodeId>),
 }
 
-impl NearAt {
+impl CachePlacement {
     /// Returns true if `node` should cache the file even if its machine does not read it.
     #[must_use]
-    pub fn has(&self, node: NodeId) -> bool {
+    pub fn includes(&self, node: NodeId) -> bool {
         match self {
             Self::Readers => false,
             Self::All => true,
@@ -195,24 +195,24 @@ impl NearAt {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn near<T: Tables>(tables: &T, ino: Ino) -> Result<NearAt> {
+pub fn cache_placement_of<T: MetadataRead>(tables: &T, ino: Ino) -> Result<CachePlacement> {
     let mut at = ino;
     for _ in 0..DEPTH_MAX {
-        if let Some(said) = read::own_xattr(tables, at, NEAR)? {
-            return near_at(&said);
+        if let Some(setting) = read::own_xattr(tables, at, NEAR)? {
+            return cache_placement(&setting);
         }
-        match above(tables, at)? {
+        match inherits_from(tables, at)? {
             Some(up) if at != ROOT => at = up,
             _ => break,
         }
     }
-    Ok(NearAt::Readers)
+    Ok(CachePlacement::Readers)
 }
 
 /// Returns the effective settings of `ino` for sealing, GPU memory and consistency.
 ///
 /// # Errors
-/// As for [`said`].
-pub fn sharing<T: Tables>(tables: &T, ino: Ino) -> Result<Sharing> {
-    Ok(said(tables, ino)?.sharing())
+/// As for [`effective_settings`].
+pub fn sharing<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Sharing> {
+    Ok(effective_settings(tables, ino)?.sharing())
 }

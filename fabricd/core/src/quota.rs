@@ -12,9 +12,9 @@ use kos_types::{Error, FileKind, Ino, Kind, ROOT, Result, limits};
 use crate::record::Inode;
 use crate::txn::Txn;
 use crate::units::{digits, with_unit};
-pub use crate::usage::{Account, Usage, accounts, all_trees, tightest, usage, users};
+pub use crate::usage::{Account, QuotaUsage, accounts, all_trees, tightest, usage, users};
 use crate::usage::{Charge, NESTED_MAX, trees};
-use crate::{Tables, keys, read};
+use crate::{MetadataRead, keys, read};
 
 /// The attribute that sets a directory's quota, with a value such as `bytes=10G inodes=1000`.
 pub const QUOTA: &[u8] = b"trusted.kos.quota";
@@ -56,7 +56,7 @@ pub fn parse(value: &[u8]) -> Result<(u64, u64)> {
 
 /// Sets the quota for attribute `name`, or removes it if `value` is `None`. Returns false if `name` is not a
 /// quota attribute.
-pub(crate) fn set<T: Tables>(
+pub(crate) fn set<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     ino: Ino,
     name: &[u8],
@@ -87,7 +87,7 @@ pub(crate) fn set<T: Tables>(
     }
     let (bytes_max, inodes_max) = limit(value)?;
     // A quota may be set below the current usage.
-    txn.unlimited = true;
+    txn.ignores_quotas = true;
     let dir = read::dir(&txn.tables, ino)?;
     if dir.tree != ino {
         let around = dir.tree;
@@ -96,7 +96,7 @@ pub(crate) fn set<T: Tables>(
         if nested.len() + 1 >= NESTED_MAX {
             return Err(Error::new(Kind::Invalid, "quota: too many parent directories already have a quota"));
         }
-        put(txn, Account::Tree(ino), &Usage { parent: around, ..Usage::default() });
+        put(txn, Account::Tree(ino), &QuotaUsage { parent: around, ..QuotaUsage::default() });
         retag(txn, ino, around, ino)?;
     }
     let mut record = usage(&txn.tables, Account::Tree(ino))?.unwrap_or_default();
@@ -105,7 +105,7 @@ pub(crate) fn set<T: Tables>(
     Ok(true)
 }
 
-fn put<T: Tables>(txn: &mut Txn<'_, T>, account: Account, usage: &Usage) {
+fn put<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, usage: &QuotaUsage) {
     if matches!(account, Account::User(_)) && usage.inodes == 0 && !usage.is_limited() {
         txn.tables.delete(account.key());
     } else {
@@ -115,7 +115,7 @@ fn put<T: Tables>(txn: &mut Txn<'_, T>, account: Account, usage: &Usage) {
 
 /// Moves `top` and its descendants from quota tree `from` to quota tree `to`. Nested quota trees stay intact
 /// and become children of `to`.
-fn retag<T: Tables>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Result<()> {
+fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Result<()> {
     let mut left = WALK_MAX;
     let mut found = vec![top];
     // For each hard-linked file, the number of its links that the walk has not found yet.
@@ -165,7 +165,7 @@ fn retag<T: Tables>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Resul
 }
 
 /// Makes the quota tree `dir` a child of quota tree `to`, and transfers its usage.
-fn reparent<T: Tables>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<()> {
+fn reparent<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<()> {
     let mut moved = usage(&txn.tables, Account::Tree(dir))?.unwrap_or_default();
     let (mut out, mut into) = (Vec::new(), Vec::new());
     trees(&txn.tables, moved.parent, &mut out)?;
@@ -183,7 +183,7 @@ fn reparent<T: Tables>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<()> {
 }
 
 /// Moves an inode that is being renamed into `parent` to that directory's quota tree.
-pub(crate) fn enter<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> Result<()> {
+pub(crate) fn move_into<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> Result<()> {
     let (inode, to) = (txn.inode(ino)?, txn.inode(parent)?.tree);
     let is_tree = inode.tree == ino;
     let from = match usage(&txn.tables, Account::Tree(ino))? {
@@ -212,7 +212,7 @@ pub(crate) fn enter<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> R
 }
 
 /// Charges the command's inode changes to their users and quota trees. Fails if that exceeds a quota.
-pub(crate) fn settle<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
+pub(crate) fn charge_changes<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     let mut charges: BTreeMap<Account, Charge> = core::mem::take(&mut txn.moved);
     let changed: Vec<(Ino, Option<Inode>)> = txn
         .tables
@@ -251,7 +251,7 @@ pub(crate) fn settle<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
     Ok(())
 }
 
-fn charge_one<T: Tables>(txn: &mut Txn<'_, T>, account: Account, charge: Charge) -> Result<()> {
+fn charge_one<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, charge: Charge) -> Result<()> {
     if charge.bytes == 0 && charge.inodes == 0 {
         return Ok(());
     }
@@ -262,7 +262,7 @@ fn charge_one<T: Tables>(txn: &mut Txn<'_, T>, account: Account, charge: Charge)
     let is_root = account == Account::User(0);
     let over = charge.bytes > 0 && record.bytes > record.bytes_max
         || charge.inodes > 0 && record.inodes > record.inodes_max;
-    if over && !is_root && !txn.unlimited {
+    if over && !is_root && !txn.ignores_quotas {
         return Err(Error::new(Kind::QuotaExceeded, format!("the quota of {account:?} is exceeded")));
     }
     if record.inodes == 0 && matches!(account, Account::Tree(_)) {

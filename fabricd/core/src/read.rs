@@ -8,11 +8,11 @@ use kos_types::{
     StripeId, limits,
 };
 
-use crate::record::{Dentry, ExtentRecord, Inode, Place, Session, State, Stripe, birth};
-use crate::{Tables, keys};
+use crate::record::{Dentry, ExtentLocation, ExtentRecord, Inode, SessionRecord, StateRecord, Stripe, birth};
+use crate::{MetadataRead, keys};
 
 /// The number of records fetched per scan by the queries that return a whole table.
-const SCAN: usize = 1024;
+const SCAN_BATCH: usize = 1024;
 /// The maximum number of path components followed, so that a directory cycle cannot cause an endless loop.
 const PATH_NAMES_MAX: usize = 4096;
 
@@ -20,18 +20,18 @@ const PATH_NAMES_MAX: usize = 4096;
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read or was never initialised.
-pub fn state<T: Tables>(tables: &T) -> Result<State> {
+pub fn state<T: MetadataRead>(tables: &T) -> Result<StateRecord> {
     let bytes = tables
         .get(keys::STATE)?
         .ok_or_else(|| Error::new(Kind::Io, "the metadata has no filesystem state record"))?;
-    State::decode(&bytes)
+    StateRecord::decode(&bytes)
 }
 
 /// Returns the record of inode `ino`.
 ///
 /// # Errors
 /// `Stale` if the inode no longer exists.
-pub fn inode<T: Tables>(tables: &T, ino: Ino) -> Result<Inode> {
+pub fn inode<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Inode> {
     match tables.get(&keys::inode(ino))? {
         Some(bytes) => Inode::decode(ino, &bytes),
         None => Err(Error::new(Kind::Stale, "the inode no longer exists")),
@@ -42,7 +42,7 @@ pub fn inode<T: Tables>(tables: &T, ino: Ino) -> Result<Inode> {
 ///
 /// # Errors
 /// `Stale` if the inode no longer exists, or `NotDir` if it is not a directory.
-pub fn dir<T: Tables>(tables: &T, ino: Ino) -> Result<Inode> {
+pub fn dir<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Inode> {
     let inode = inode(tables, ino)?;
     if inode.attr.kind != FileKind::Dir {
         return Err(Error::new(Kind::NotDir, "not a directory"));
@@ -54,7 +54,7 @@ pub fn dir<T: Tables>(tables: &T, ino: Ino) -> Result<Inode> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn dentry<T: Tables>(tables: &T, parent: Ino, name: &[u8]) -> Result<Option<Dentry>> {
+pub fn dentry<T: MetadataRead>(tables: &T, parent: Ino, name: &[u8]) -> Result<Option<Dentry>> {
     tables.get(&keys::dentry(parent, name))?.map(|bytes| Dentry::decode(&bytes)).transpose()
 }
 
@@ -62,7 +62,7 @@ pub fn dentry<T: Tables>(tables: &T, parent: Ino, name: &[u8]) -> Result<Option<
 ///
 /// # Errors
 /// `NotFound`, `NotDir`, `NameTooLong`, or `Stale` if `parent` no longer exists.
-pub fn lookup<T: Tables>(tables: &T, parent: Ino, name: &[u8]) -> Result<Attr> {
+pub fn lookup<T: MetadataRead>(tables: &T, parent: Ino, name: &[u8]) -> Result<Attr> {
     if name.len() > limits::NAME_BYTES_MAX {
         return Err(Error::new(Kind::NameTooLong, "lookup"));
     }
@@ -79,9 +79,9 @@ pub fn lookup<T: Tables>(tables: &T, parent: Ino, name: &[u8]) -> Result<Attr> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn any_parent<T: Tables>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
+pub fn any_parent<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     let prefix = keys::back_links(ino);
-    let found = tables.scan(&prefix, &keys::end_of(&prefix), 1)?;
+    let found = tables.scan(&prefix, &keys::prefix_end(&prefix), 1)?;
     Ok(found.first().map(|(key, _)| Ino(keys::field(key, prefix.len()))))
 }
 
@@ -90,7 +90,7 @@ pub fn any_parent<T: Tables>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn made_in<T: Tables>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
+pub fn tmpfile_dir<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     let dir = tables.get(&keys::orphan(ino))?.filter(|dir| !dir.is_empty());
     Ok(dir.map(|dir| Ino(keys::field(&dir, 0))))
 }
@@ -100,16 +100,16 @@ pub fn made_in<T: Tables>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn is_below<T: Tables>(tables: &T, ino: Ino, dir: Ino) -> Result<bool> {
+pub fn is_below<T: MetadataRead>(tables: &T, ino: Ino, dir: Ino) -> Result<bool> {
     if ino == dir {
         return Ok(true);
     }
     let prefix = keys::back_links(ino);
-    let names = tables.scan(&prefix, &keys::end_of(&prefix), PATH_NAMES_MAX)?;
+    let names = tables.scan(&prefix, &keys::prefix_end(&prefix), PATH_NAMES_MAX)?;
     let mut parents: Vec<Ino> = names.iter().map(|(key, _)| Ino(keys::field(key, prefix.len()))).collect();
     parents.dedup();
     if parents.is_empty() {
-        parents.extend(made_in(tables, ino)?);
+        parents.extend(tmpfile_dir(tables, ino)?);
     }
     for parent in parents {
         let mut at = Some(parent);
@@ -128,11 +128,11 @@ pub fn is_below<T: Tables>(tables: &T, ino: Ino, dir: Ino) -> Result<bool> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn path<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
+pub fn path<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
     let (mut names, mut at) = (Vec::new(), ino);
     while at != ROOT && names.len() < PATH_NAMES_MAX {
         let prefix = keys::back_links(at);
-        let found = tables.scan(&prefix, &keys::end_of(&prefix), 1)?;
+        let found = tables.scan(&prefix, &keys::prefix_end(&prefix), 1)?;
         let Some((key, _)) = found.first() else {
             names.push(b"?".to_vec());
             break;
@@ -152,7 +152,7 @@ pub fn path<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
 ///
 /// # Errors
 /// `Stale` if the inode no longer exists.
-pub fn parent<T: Tables>(tables: &T, ino: Ino) -> Result<Ino> {
+pub fn parent<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Ino> {
     inode(tables, ino)?;
     Ok(any_parent(tables, ino)?.unwrap_or(ino))
 }
@@ -161,14 +161,14 @@ pub fn parent<T: Tables>(tables: &T, ino: Ino) -> Result<Ino> {
 ///
 /// # Errors
 /// `Stale` if the inode no longer exists, or `NotDir` if it is not a directory.
-pub fn list<T: Tables>(tables: &T, ino: Ino, after: u64, max: usize) -> Result<Vec<Dirent>> {
+pub fn list<T: MetadataRead>(tables: &T, ino: Ino, after: u64, max: usize) -> Result<Vec<Dirent>> {
     dir(tables, ino)?;
     let Some(from) = after.checked_add(1) else { return Ok(Vec::new()) };
     let max = max.min(limits::LIST_ENTRIES_MAX);
-    let to = keys::end_of(&keys::listings(ino));
+    let to = keys::prefix_end(&keys::listings(ino));
     let mut out = Vec::new();
     for (key, value) in tables.scan(&keys::listing(ino, from), &to, max)? {
-        let (target, name) = listed(&value)?;
+        let (target, name) = decode_listing(&value)?;
         // Reads run concurrently with commits, so the inode may have been deleted since the scan.
         if let Some(bytes) = tables.get(&keys::inode(target))? {
             let attr = Inode::decode(target, &bytes)?.attr;
@@ -179,9 +179,9 @@ pub fn list<T: Tables>(tables: &T, ino: Ino, after: u64, max: usize) -> Result<V
 }
 
 /// Decodes the inode number and name in a listing record.
-fn listed(value: &[u8]) -> Result<(Ino, &[u8])> {
+fn decode_listing(value: &[u8]) -> Result<(Ino, &[u8])> {
     let short = || Error::new(Kind::Io, "listing record: too short");
-    let (ino, name) = unborn(value)?.split_first_chunk().ok_or_else(short)?;
+    let (ino, name) = payload(value)?.split_first_chunk().ok_or_else(short)?;
     Ok((Ino(u64::from_le_bytes(*ino)), name))
 }
 
@@ -189,16 +189,16 @@ fn listed(value: &[u8]) -> Result<(Ino, &[u8])> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn is_empty_dir<T: Tables>(tables: &T, ino: Ino) -> Result<bool> {
+pub fn is_empty_dir<T: MetadataRead>(tables: &T, ino: Ino) -> Result<bool> {
     let prefix = keys::listings(ino);
-    Ok(tables.scan(&prefix, &keys::end_of(&prefix), 1)?.is_empty())
+    Ok(tables.scan(&prefix, &keys::prefix_end(&prefix), 1)?.is_empty())
 }
 
 /// Returns the target of a symbolic link.
 ///
 /// # Errors
 /// `Invalid` if the inode is not a symbolic link, or `Stale` if it no longer exists.
-pub fn readlink<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
+pub fn readlink<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
     let inode = inode(tables, ino)?;
     if inode.attr.kind != FileKind::Symlink {
         return Err(Error::new(Kind::Invalid, "readlink: not a symbolic link"));
@@ -207,7 +207,7 @@ pub fn readlink<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
 }
 
 /// Strips the leading sequence number from a versioned record.
-fn unborn(value: &[u8]) -> Result<&[u8]> {
+fn payload(value: &[u8]) -> Result<&[u8]> {
     value.get(8..).ok_or_else(|| Error::new(Kind::Io, "a metadata record has no creation version"))
 }
 
@@ -215,16 +215,16 @@ fn unborn(value: &[u8]) -> Result<&[u8]> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn own_xattr<T: Tables>(tables: &T, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>> {
+pub fn own_xattr<T: MetadataRead>(tables: &T, ino: Ino, name: &[u8]) -> Result<Option<Vec<u8>>> {
     let found = tables.get(&keys::xattr(ino, name))?;
-    found.map(|value| Ok(unborn(&value)?.to_vec())).transpose()
+    found.map(|value| Ok(payload(&value)?.to_vec())).transpose()
 }
 
 /// Returns the identity of a file's current seal, or `None` if the file is not sealed.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn seal<T: Tables>(tables: &T, attr: &Attr) -> Result<Option<Seal>> {
+pub fn seal<T: MetadataRead>(tables: &T, attr: &Attr) -> Result<Option<Seal>> {
     if !attr.sealed {
         return Ok(None);
     }
@@ -236,7 +236,7 @@ pub fn seal<T: Tables>(tables: &T, attr: &Attr) -> Result<Option<Seal>> {
 ///
 /// # Errors
 /// `NoAttr` if the attribute is not set, or `Stale` if the inode no longer exists.
-pub fn xattr<T: Tables>(tables: &T, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
+pub fn xattr<T: MetadataRead>(tables: &T, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
     match own_xattr(tables, ino, name)? {
         Some(value) => Ok(value),
         None => {
@@ -250,10 +250,10 @@ pub fn xattr<T: Tables>(tables: &T, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
 ///
 /// # Errors
 /// `Stale` if the inode no longer exists.
-pub fn xattrs<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<Vec<u8>>> {
+pub fn xattrs<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Vec<Vec<u8>>> {
     inode(tables, ino)?;
     let prefix = keys::xattrs(ino);
-    let found = tables.scan(&prefix, &keys::end_of(&prefix), usize::MAX)?;
+    let found = tables.scan(&prefix, &keys::prefix_end(&prefix), usize::MAX)?;
     Ok(found.into_iter().map(|(key, _)| key[prefix.len()..].to_vec()).collect())
 }
 
@@ -261,7 +261,7 @@ pub fn xattrs<T: Tables>(tables: &T, ino: Ino) -> Result<Vec<Vec<u8>>> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn stripe<T: Tables>(tables: &T, id: StripeId) -> Result<Option<Stripe>> {
+pub fn stripe<T: MetadataRead>(tables: &T, id: StripeId) -> Result<Option<Stripe>> {
     tables.get(&keys::stripe(id))?.map(|bytes| Stripe::decode(&bytes)).transpose()
 }
 
@@ -269,7 +269,7 @@ pub fn stripe<T: Tables>(tables: &T, id: StripeId) -> Result<Option<Stripe>> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn overlapping<T: Tables>(
+pub fn overlapping<T: MetadataRead>(
     tables: &T,
     ino: Ino,
     off: u64,
@@ -281,7 +281,7 @@ pub fn overlapping<T: Tables>(
     }
     // Usually at most one extent overlaps. Handle that case without a scan, which would double the cost.
     let covers = |(start, record): &(u64, ExtentRecord)| *start <= off && off < start + record.len;
-    let first = || Ok(last(tables, ino, off, off)?.filter(covers).map(|(start, _)| start));
+    let first = || Ok(last_extent(tables, ino, off, off)?.filter(covers).map(|(start, _)| start));
     let mut from = if let Some(value) = tables.get(&keys::extent(ino, off))? {
         let record = ExtentRecord::decode(&value)?;
         if off + record.len >= end {
@@ -289,7 +289,7 @@ pub fn overlapping<T: Tables>(
         }
         Some(off)
     } else {
-        match last(tables, ino, off, end - 1)? {
+        match last_extent(tables, ino, off, end - 1)? {
             Some((start, _)) if start >= off => first()?,
             found => return Ok(found.into_iter().filter(covers).collect()),
         }
@@ -307,7 +307,12 @@ pub fn overlapping<T: Tables>(
 
 /// Returns the last extent that starts at or before `upto`, with its offset. Ignores extents that start too
 /// early to reach `off`.
-fn last<T: Tables>(tables: &T, ino: Ino, off: u64, upto: u64) -> Result<Option<(u64, ExtentRecord)>> {
+fn last_extent<T: MetadataRead>(
+    tables: &T,
+    ino: Ino,
+    off: u64,
+    upto: u64,
+) -> Result<Option<(u64, ExtentRecord)>> {
     // No extent is longer than a stripe, which bounds how far back to search.
     let first = off.saturating_sub(limits::STRIPE_BYTES_MAX as u64);
     let found = tables.last(&keys::extent(ino, first), &keys::extent(ino, upto))?;
@@ -318,7 +323,7 @@ fn last<T: Tables>(tables: &T, ino: Ino, off: u64, upto: u64) -> Result<Option<(
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn starting<T: Tables>(
+pub fn starting<T: MetadataRead>(
     tables: &T,
     ino: Ino,
     from: u64,
@@ -337,7 +342,7 @@ pub fn starting<T: Tables>(
 ///
 /// # Errors
 /// `Stale` if the inode no longer exists.
-pub fn extents<T: Tables>(tables: &T, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {
+pub fn extents<T: MetadataRead>(tables: &T, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {
     let size = inode(tables, ino)?.attr.size;
     let end = off.saturating_add(len).min(size);
     let mut map = ExtentMap { size, extents: Vec::new() };
@@ -352,13 +357,13 @@ pub fn extents<T: Tables>(tables: &T, ino: Ino, off: u64, len: u64) -> Result<Ex
         if from > at {
             map.extents.push(Extent { off: at, len: from - at, source: Source::Hole });
         }
-        if inline >= limits::INLINE_ANSWER_MAX - limits::INLINE_BYTES_MAX {
+        if inline >= limits::INLINE_RESPONSE_MAX - limits::INLINE_BYTES_MAX {
             complete = false;
             break;
         }
-        let source = match record.part(record.birth, from - start, to - from).place {
-            Place::Stripe(id, at) => Source::Stripe(id, at),
-            Place::Inline(bytes) => {
+        let source = match record.slice(record.birth, from - start, to - from).location {
+            ExtentLocation::Stripe(id, at) => Source::Stripe(id, at),
+            ExtentLocation::Inline(bytes) => {
                 inline += bytes.len();
                 Source::Inline(bytes)
             }
@@ -376,11 +381,11 @@ pub fn extents<T: Tables>(tables: &T, ino: Ino, off: u64, len: u64) -> Result<Ex
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn orphans<T: Tables>(tables: &T) -> Result<Vec<Ino>> {
+pub fn orphans<T: MetadataRead>(tables: &T) -> Result<Vec<Ino>> {
     let mut out = Vec::new();
     let mut from = keys::orphan(Ino(0));
     loop {
-        let found = tables.scan(&from, &keys::end_of(b"O"), SCAN)?;
+        let found = tables.scan(&from, &keys::prefix_end(b"O"), SCAN_BATCH)?;
         let Some((last, _)) = found.last() else { return Ok(out) };
         from = last.clone();
         from.push(0);
@@ -392,16 +397,16 @@ pub fn orphans<T: Tables>(tables: &T) -> Result<Vec<Ino>> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn sessions<T: Tables>(tables: &T) -> Result<Vec<(SessionId, u64, bool)>> {
+pub fn sessions<T: MetadataRead>(tables: &T) -> Result<Vec<(SessionId, u64, bool)>> {
     let mut out = Vec::new();
     let mut from = keys::session(SessionId(0));
     loop {
-        let found = tables.scan(&from, &keys::end_of(b"C"), SCAN)?;
+        let found = tables.scan(&from, &keys::prefix_end(b"C"), SCAN_BATCH)?;
         let Some((last, _)) = found.last() else { return Ok(out) };
         from = last.clone();
         from.push(0);
         for (key, value) in &found {
-            let session = Session::decode(value)?;
+            let session = SessionRecord::decode(value)?;
             out.push((SessionId(keys::field(key, 1)), session.epoch, session.ended));
         }
     }
@@ -412,7 +417,7 @@ pub fn sessions<T: Tables>(tables: &T) -> Result<Vec<(SessionId, u64, bool)>> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn garbage<T: Tables>(
+pub fn garbage<T: MetadataRead>(
     tables: &T,
     (from, before): (u64, u64),
     max: usize,

@@ -10,7 +10,7 @@ use kos_types::{
 };
 
 /// Reads fields off the front of a record.
-pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
+pub(crate) struct RecordReader<'a>(pub(crate) &'a [u8]);
 
 /// Returns the sequence number of the command that wrote a versioned record.
 pub(crate) fn birth(value: &[u8]) -> Result<Seq> {
@@ -20,7 +20,7 @@ pub(crate) fn birth(value: &[u8]) -> Result<Seq> {
     }
 }
 
-impl<'a> Reader<'a> {
+impl<'a> RecordReader<'a> {
     pub(crate) fn take(&mut self, n: usize) -> Result<&'a [u8]> {
         let Some((head, rest)) = self.0.split_at_checked(n) else {
             return Err(Error::new(Kind::Io, "record: too short"));
@@ -87,11 +87,11 @@ pub(crate) fn put_time(out: &mut Vec<u8>, time: Time) {
 const FORMAT: u64 = 0x6b6f_7300_0000_0005;
 /// The format marker used once shards are stored on other nodes. Versions that support only a single node
 /// reject it.
-const FORMAT_OF_CLUSTER: u64 = FORMAT + 1;
+const CLUSTER_FORMAT: u64 = FORMAT + 1;
 
 /// The state machine's global counters, which every command updates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct State {
+pub struct StateRecord {
     /// Sequence number of the last commit.
     pub seq: Seq,
     /// The newest batch from which stripe IDs are allocated.
@@ -109,21 +109,21 @@ pub struct State {
     pub is_cluster: bool,
     /// True after a clean shutdown, when no allocated ID can be missing from the counters. `None` if an older
     /// version wrote the record.
-    pub is_whole: Option<bool>,
-    /// The period in which content versions are stored: see [`crate::fences`]. It is stored only together with `is_whole`.
-    pub tracking: Option<Tracking>,
+    pub is_clean: Option<bool>,
+    /// The period in which content versions are stored: see [`crate::fences`]. It is stored only together with `is_clean`.
+    pub tracking: Option<TrackingPeriod>,
 }
 
 /// A period during which changes to file contents are tracked for fenced sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tracking {
+pub struct TrackingPeriod {
     /// The first command of the period.
     pub since: Seq,
     /// The end of the period, in seconds since 1970.
     pub until: i64,
 }
 
-impl Tracking {
+impl TrackingPeriod {
     pub(crate) fn encode(self) -> [u8; 16] {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&self.since.0.to_le_bytes());
@@ -131,23 +131,23 @@ impl Tracking {
         bytes
     }
 
-    pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self> {
+    pub(crate) fn read(r: &mut RecordReader<'_>) -> Result<Self> {
         Ok(Self { since: Seq(r.u64()?), until: i64::from_le_bytes(r.array()?) })
     }
 }
 
-impl State {
+impl StateRecord {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // Sequence numbers start at 1, so 0 can mean that there is no snapshot.
         let snapshot = self.snapshot.map_or(0, |seq| seq.0);
-        let format = if self.is_cluster { FORMAT_OF_CLUSTER } else { FORMAT };
+        let format = if self.is_cluster { CLUSTER_FORMAT } else { FORMAT };
         let fields = [format, self.seq.0, self.batch, self.inodes, snapshot, self.view, self.session];
-        let tracking = self.is_whole.and(self.tracking).into_iter().flat_map(Tracking::encode);
+        let tracking = self.is_clean.and(self.tracking).into_iter().flat_map(TrackingPeriod::encode);
         fields
             .iter()
             .flat_map(|v| v.to_le_bytes())
-            .chain(self.is_whole.map(u8::from))
+            .chain(self.is_clean.map(u8::from))
             .chain(tracking)
             .collect()
     }
@@ -157,9 +157,9 @@ impl State {
     /// # Errors
     /// `Io` if the record is malformed, or `Unsupported` if it has another format version.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let mut r = Reader(bytes);
+        let mut r = RecordReader(bytes);
         let format = r.u64()?;
-        if format != FORMAT && format != FORMAT_OF_CLUSTER {
+        if format != FORMAT && format != CLUSTER_FORMAT {
             let what = "the data directory was written by another version of kosfs; use that version, \
                  or delete all data with `kos down --wipe`";
             return Err(Error::new(Kind::Unsupported, what));
@@ -167,11 +167,11 @@ impl State {
         let (seq, batch, inodes) = (Seq(r.u64()?), r.u64()?, r.u64()?);
         let snapshot = Some(Seq(r.u64()?)).filter(|seq| seq.0 > 0);
         let (view, session) = (r.u64()?, r.u64()?);
-        let is_cluster = format == FORMAT_OF_CLUSTER;
+        let is_cluster = format == CLUSTER_FORMAT;
         // The remaining fields are optional: older versions neither write nor read them.
-        let is_whole = if r.0.is_empty() { None } else { Some(r.u8()? != 0) };
-        let tracking = if r.0.is_empty() { None } else { Some(Tracking::read(&mut r)?) };
-        Ok(Self { seq, batch, inodes, snapshot, view, session, is_cluster, is_whole, tracking })
+        let is_clean = if r.0.is_empty() { None } else { Some(r.u8()? != 0) };
+        let tracking = if r.0.is_empty() { None } else { Some(TrackingPeriod::read(&mut r)?) };
+        Ok(Self { seq, batch, inodes, snapshot, view, session, is_cluster, is_clean, tracking })
     }
 }
 
@@ -233,7 +233,7 @@ impl Inode {
     /// # Errors
     /// `Io` if the record is malformed.
     pub fn decode(ino: Ino, bytes: &[u8]) -> Result<Self> {
-        let mut r = Reader(bytes);
+        let mut r = RecordReader(bytes);
         let birth = Seq(r.u64()?);
         let attr = r.attr(ino)?;
         Ok(Self { birth, attr, tree: Ino(r.u64()?), target: r.0.to_vec() })
@@ -262,14 +262,14 @@ impl Dentry {
     /// # Errors
     /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let mut r = Reader(bytes);
+        let mut r = RecordReader(bytes);
         Ok(Self { birth: Seq(r.u64()?), ino: Ino(r.u64()?), cookie: r.u64()? })
     }
 }
 
 /// Where an extent's data is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum ExtentLocation {
     /// In a stripe, starting at this offset within the stripe's file data.
     Stripe(StripeId, u64),
     /// In the extent record itself.
@@ -284,32 +284,34 @@ pub struct ExtentRecord {
     /// The extent's length in bytes.
     pub len: u64,
     /// Where the extent's data is stored.
-    pub place: Place,
+    pub location: ExtentLocation,
 }
 
 impl ExtentRecord {
     /// Returns the sub-extent of `len` bytes that starts `skip` bytes into this extent, with `birth` as its
     /// sequence number.
     #[must_use]
-    pub fn part(&self, birth: Seq, skip: u64, len: u64) -> Self {
-        let place = match &self.place {
-            Place::Stripe(id, at) => Place::Stripe(*id, at + skip),
+    pub fn slice(&self, birth: Seq, skip: u64, len: u64) -> Self {
+        let location = match &self.location {
+            ExtentLocation::Stripe(id, at) => ExtentLocation::Stripe(*id, at + skip),
             // The casts and slicing are safe: inline extents are small, and callers pass a range within the
             // extent.
-            Place::Inline(bytes) => Place::Inline(bytes[skip as usize..(skip + len) as usize].to_vec()),
+            ExtentLocation::Inline(bytes) => {
+                ExtentLocation::Inline(bytes[skip as usize..(skip + len) as usize].to_vec())
+            }
         };
-        Self { birth, len, place }
+        Self { birth, len, location }
     }
 
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.birth.0.to_le_bytes().to_vec();
-        match &self.place {
-            Place::Stripe(id, at) => {
+        match &self.location {
+            ExtentLocation::Stripe(id, at) => {
                 out.push(0);
                 [self.len, id.0, *at].iter().for_each(|v| out.extend_from_slice(&v.to_le_bytes()));
             }
-            Place::Inline(bytes) => {
+            ExtentLocation::Inline(bytes) => {
                 out.push(1);
                 out.extend_from_slice(bytes);
             }
@@ -322,12 +324,16 @@ impl ExtentRecord {
     /// # Errors
     /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let mut r = Reader(bytes);
+        let mut r = RecordReader(bytes);
         let birth = Seq(r.u64()?);
         match r.u8()? {
-            0 => Ok(Self { birth, len: r.u64()?, place: Place::Stripe(StripeId(r.u64()?), r.u64()?) }),
+            0 => Ok(Self {
+                birth,
+                len: r.u64()?,
+                location: ExtentLocation::Stripe(StripeId(r.u64()?), r.u64()?),
+            }),
             1 if (1..=INLINE_BYTES_MAX).contains(&r.0.len()) => {
-                Ok(Self { birth, len: r.0.len() as u64, place: Place::Inline(r.0.to_vec()) })
+                Ok(Self { birth, len: r.0.len() as u64, location: ExtentLocation::Inline(r.0.to_vec()) })
             }
             _ => Err(Error::new(Kind::Io, "extent record: unknown form")),
         }
@@ -392,11 +398,11 @@ impl Stripe {
     /// # Errors
     /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let mut r = Reader(bytes);
+        let mut r = RecordReader(bytes);
         let (birth, refs, len) = (Seq(r.u64()?), r.u32()?, r.u64()?);
-        let kept = r.u8()?;
-        let pin = if kept & PINNED == 0 { Pin::None } else { Pin::Ram };
-        let class = match kept & !PINNED {
+        let class_byte = r.u8()?;
+        let pin = if class_byte & PINNED == 0 { Pin::None } else { Pin::Ram };
+        let class = match class_byte & !PINNED {
             0 => Class::Disk,
             1 => Class::Memory,
             2 => Class::Scratch,
@@ -446,14 +452,14 @@ impl SnapshotRecord {
     /// # Errors
     /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let mut r = Reader(bytes);
+        let mut r = RecordReader(bytes);
         Ok(Self { seq: Seq(r.u64()?), taken: r.time()?, name: r.0.to_vec() })
     }
 }
 
 /// The stored record of a mount's session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Session {
+pub struct SessionRecord {
     /// The fencing epoch. Fencing raises it, and commands with another epoch are rejected.
     pub epoch: u64,
     /// The command number up to which the client has received all replies.
@@ -462,7 +468,7 @@ pub struct Session {
     pub ended: bool,
 }
 
-impl Session {
+impl SessionRecord {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let fields = [self.epoch, self.answered, u64::from(self.ended)];
@@ -474,14 +480,14 @@ impl Session {
     /// # Errors
     /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let mut r = Reader(bytes);
+        let mut r = RecordReader(bytes);
         Ok(Self { epoch: r.u64()?, answered: r.u64()?, ended: r.u64()? != 0 })
     }
 }
 
 /// The storage usage and quota of a user or a directory tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Usage {
+pub struct QuotaUsage {
     /// For a directory tree, the nearest enclosing directory with a quota, or 0 if there is none.
     pub parent: Ino,
     /// The bytes of file data. Data that cloned files share is counted once for each file.
@@ -494,13 +500,13 @@ pub struct Usage {
     pub inodes_max: u64,
 }
 
-impl Default for Usage {
+impl Default for QuotaUsage {
     fn default() -> Self {
         Self { parent: Ino(0), bytes: 0, inodes: 0, bytes_max: u64::MAX, inodes_max: u64::MAX }
     }
 }
 
-impl Usage {
+impl QuotaUsage {
     /// Returns true if a byte or inode quota is set.
     #[must_use]
     pub const fn is_limited(&self) -> bool {
@@ -518,7 +524,7 @@ impl Usage {
     /// # Errors
     /// `Io` if the record is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let mut r = Reader(bytes);
+        let mut r = RecordReader(bytes);
         let (parent, bytes, inodes) = (Ino(r.u64()?), r.u64()?, r.u64()?);
         Ok(Self { parent, bytes, inodes, bytes_max: r.u64()?, inodes_max: r.u64()? })
     }

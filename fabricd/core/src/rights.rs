@@ -5,14 +5,14 @@ use kos_types::Attr;
 
 /// The kind of access that an operation needs to an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need {
+pub enum RequiredAccess {
     /// Read a file's data or a directory's entries. Execute permission is enough, because running a program
     /// requires reading it.
     Read,
     /// Change a file's data or a directory's entries.
     Write,
     /// Look up names in a directory.
-    Enter,
+    Search,
     /// Change the inode's attributes, which requires ownership.
     Own,
 }
@@ -20,23 +20,23 @@ pub enum Need {
 /// Returns true if some non-root user has this access, or could gain it by changing the mode of an inode that
 /// they own.
 #[must_use]
-pub const fn anyone_may(attr: &Attr, need: Need) -> bool {
+pub const fn non_root_may(attr: &Attr, need: RequiredAccess) -> bool {
     let of_group = if attr.gid == 0 { 0 } else { attr.mode >> 3 };
     let bits = (attr.mode | of_group) & 7;
     attr.uid != 0
         || match need {
-            Need::Read => bits & 5 != 0,
-            Need::Write => bits & 2 != 0,
-            Need::Enter => bits & 1 != 0,
-            Need::Own => false,
+            RequiredAccess::Read => bits & 5 != 0,
+            RequiredAccess::Write => bits & 2 != 0,
+            RequiredAccess::Search => bits & 1 != 0,
+            RequiredAccess::Own => false,
         }
 }
 
 /// Returns true if some non-root user may remove the entry for `named` from `dir`.
 #[must_use]
-pub const fn anyone_may_remove(dir: &Attr, named: &Attr) -> bool {
+pub const fn non_root_may_remove(dir: &Attr, named: &Attr) -> bool {
     const STICKY: u32 = 0o1000;
-    anyone_may(dir, Need::Write) && (dir.mode & STICKY == 0 || dir.uid != 0 || named.uid != 0)
+    non_root_may(dir, RequiredAccess::Write) && (dir.mode & STICKY == 0 || dir.uid != 0 || named.uid != 0)
 }
 
 #[cfg(test)]
@@ -66,8 +66,8 @@ mod tests {
     }
 
     #[test]
-    fn roots_files_are_as_closed_as_their_bits_say() {
-        let all = [Need::Read, Need::Write, Need::Enter, Need::Own];
+    fn access_to_root_owned_files_follows_mode_bits() {
+        let all = [RequiredAccess::Read, RequiredAccess::Write, RequiredAccess::Search, RequiredAccess::Own];
         for (attr, may) in [
             (of(0, 0, 0o770), [false; 4]),
             (of(0, 0, 0o755), [true, false, true, false]),
@@ -75,15 +75,15 @@ mod tests {
             (of(0, 5, 0o002), [false, true, false, false]),
             (of(7, 0, 0), [true; 4]),
         ] {
-            assert_eq!(all.map(|need| anyone_may(&attr, need)), may, "{attr:?}");
+            assert_eq!(all.map(|need| non_root_may(&attr, need)), may, "{attr:?}");
         }
     }
 
     #[test]
-    fn what_root_has_in_a_sticky_directory_stays() {
+    fn root_owned_entry_in_sticky_directory_cannot_be_removed() {
         let tmp = of(0, 0, 0o1777);
-        assert!(anyone_may_remove(&tmp, &of(7, 7, 0)) && !anyone_may_remove(&tmp, &of(0, 0, 0o666)));
-        assert!(anyone_may_remove(&of(0, 0, 0o777), &of(0, 0, 0)));
-        assert!(!anyone_may_remove(&of(0, 0, 0o755), &of(7, 7, 0)));
+        assert!(non_root_may_remove(&tmp, &of(7, 7, 0)) && !non_root_may_remove(&tmp, &of(0, 0, 0o666)));
+        assert!(non_root_may_remove(&of(0, 0, 0o777), &of(0, 0, 0)));
+        assert!(!non_root_may_remove(&of(0, 0, 0o755), &of(7, 7, 0)));
     }
 }

@@ -4,26 +4,27 @@
 use alloc::vec::Vec;
 
 use kos_types::{
-    Attr, Error, Ino, JobId, Kind, Once, Op, Origin, Reply, Result, Seq, SessionId, Snapshot, limits,
+    Attr, Error, IdempotencyKey, Ino, JobId, Kind, Op, Origin, Reply, Result, Seq, SessionId, Snapshot,
+    limits,
 };
 
-use crate::record::{Reader, Session};
+use crate::record::{RecordReader, SessionRecord};
 use crate::txn::Txn;
-use crate::{Tables, fences, job, keys, record};
+use crate::{MetadataRead, fences, job, keys, record};
 
 /// The maximum number of stored replies that one command deletes, which keeps commands short.
-const DROP: usize = 64;
+const DELETE_BATCH: usize = 64;
 
 /// Checks a command's origin before the command runs. Returns the stored reply if it was already applied, and
 /// fails if its session is fenced.
-pub(crate) fn admit<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin) -> Result<Option<Reply>> {
+pub(crate) fn admit<T: MetadataRead>(txn: &mut Txn<'_, T>, origin: &Origin) -> Result<Option<Reply>> {
     if origin.session == SessionId::default() {
-        return origin.once.map_or(Ok(None), |once| answered(txn, once));
+        return origin.idempotency_key.map_or(Ok(None), |once| stored_reply(txn, once));
     }
     // Look for a stored reply first: an applied command must report success even if its session has since
     // ended.
     if origin.seq > 0
-        && let Some(bytes) = txn.tables.get(&keys::answer(origin.session, origin.seq))?
+        && let Some(bytes) = txn.tables.get(&keys::reply(origin.session, origin.seq))?
     {
         return decode_reply(&bytes).map(Some);
     }
@@ -38,7 +39,7 @@ pub(crate) fn admit<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin) -> Result<
                 "session: a command that was already answered was sent again",
             ));
         }
-        if origin.seq.saturating_sub(origin.answered) > limits::ANSWERS_MAX {
+        if origin.seq.saturating_sub(origin.answered) > limits::STORED_REPLIES_MAX {
             return Err(Error::new(Kind::Busy, "session: too many answers are outstanding"));
         }
     }
@@ -46,21 +47,25 @@ pub(crate) fn admit<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin) -> Result<
 }
 
 /// Stores the reply of an applied command, and deletes the replies that the client has confirmed receiving.
-pub(crate) fn keep<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin, reply: &Reply) -> Result<()> {
-    if let Some(once) = origin.once {
-        let kept = [name(once).as_slice(), &encode_reply(reply)].concat();
-        txn.tables.put(once_key(once), kept);
+pub(crate) fn store_reply<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    origin: &Origin,
+    reply: &Reply,
+) -> Result<()> {
+    if let Some(once) = origin.idempotency_key {
+        let stored = [request_tag(once).as_slice(), &encode_reply(reply)].concat();
+        txn.tables.put(once_key(once), stored);
     }
     if origin.session == SessionId::default() || origin.seq == 0 {
         return Ok(());
     }
-    txn.tables.put(keys::answer(origin.session, origin.seq), encode_reply(reply));
+    txn.tables.put(keys::reply(origin.session, origin.seq), encode_reply(reply));
     let Some(mut session) = get(txn, origin.session)? else { return Ok(()) };
     if origin.answered > session.answered {
         // Start after the replies that were already deleted, so that the scan does not have to skip their
         // tombstones.
         let from = session.answered.saturating_add(1);
-        session.answered = drop_answers(txn, origin.session, from, origin.answered, DROP)?;
+        session.answered = delete_replies(txn, origin.session, from, origin.answered, DELETE_BATCH)?;
         txn.tables.put(keys::session(origin.session), session.encode());
     }
     Ok(())
@@ -70,30 +75,31 @@ pub(crate) fn keep<T: Tables>(txn: &mut Txn<'_, T>, origin: &Origin, reply: &Rep
 ///
 /// # Errors
 /// `Io` if the outcome is unknown, because the session is still alive or has been forgotten.
-pub fn outcome_of_fenced<T: Tables>(
+pub fn outcome_of_fenced<T: MetadataRead>(
     tables: &T,
     (id, epoch): (SessionId, u64),
     seq: u64,
 ) -> Result<Option<Reply>> {
     let is_final = || -> Result<bool> {
-        let session = tables.get(&keys::session(id))?.map(|bytes| Session::decode(&bytes)).transpose()?;
+        let session =
+            tables.get(&keys::session(id))?.map(|bytes| SessionRecord::decode(&bytes)).transpose()?;
         Ok(session.is_some_and(|session| (session.ended || session.epoch != epoch) && session.answered < seq))
     };
     // Check the session both before and after reading the reply: the command can be applied until the fence,
     // and its reply is deleted together with the session.
-    let (was_final, answer) = (is_final()?, tables.get(&keys::answer(id, seq))?);
-    match answer {
+    let (was_final, reply) = (is_final()?, tables.get(&keys::reply(id, seq))?);
+    match reply {
         Some(bytes) => decode_reply(&bytes).map(Some),
         None if was_final && is_final()? => Ok(None),
         None => Err(Error::new(Kind::Io, "the outcome of the command is unknown")),
     }
 }
 
-fn once_key(once: Once) -> Vec<u8> {
-    keys::answer(SessionId::default(), once.slot.into())
+fn once_key(once: IdempotencyKey) -> Vec<u8> {
+    keys::reply(SessionId::default(), once.slot.into())
 }
 
-fn name(once: Once) -> [u8; 16] {
+fn request_tag(once: IdempotencyKey) -> [u8; 16] {
     let mut name = [0; 16];
     name[..8].copy_from_slice(&once.mount.to_le_bytes());
     name[8..].copy_from_slice(&once.request.to_le_bytes());
@@ -101,28 +107,28 @@ fn name(once: Once) -> [u8; 16] {
 }
 
 /// Returns the stored reply if this request from the daemon's own mount was already applied.
-fn answered<T: Tables>(txn: &Txn<'_, T>, once: Once) -> Result<Option<Reply>> {
-    let kept = txn.tables.get(&once_key(once))?;
-    let of_it = kept.as_deref().and_then(|kept| kept.strip_prefix(&name(once)));
-    of_it.map(decode_reply).transpose()
+fn stored_reply<T: MetadataRead>(txn: &Txn<'_, T>, once: IdempotencyKey) -> Result<Option<Reply>> {
+    let stored = txn.tables.get(&once_key(once))?;
+    let matching = stored.as_deref().and_then(|stored| stored.strip_prefix(&request_tag(once)));
+    matching.map(decode_reply).transpose()
 }
 
-fn get<T: Tables>(txn: &Txn<'_, T>, id: SessionId) -> Result<Option<Session>> {
-    txn.tables.get(&keys::session(id))?.map(|bytes| Session::decode(&bytes)).transpose()
+fn get<T: MetadataRead>(txn: &Txn<'_, T>, id: SessionId) -> Result<Option<SessionRecord>> {
+    txn.tables.get(&keys::session(id))?.map(|bytes| SessionRecord::decode(&bytes)).transpose()
 }
 
-pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
+pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
     let known =
         |txn: &Txn<'_, T>, id| get(txn, id)?.ok_or_else(|| Error::new(Kind::NotFound, "session: unknown"));
     match *op {
         Op::EndSession { session: id } => {
-            let session = Session { ended: true, ..known(txn, id)? };
+            let session = SessionRecord { ended: true, ..known(txn, id)? };
             txn.tables.put(keys::session(id), session.encode());
             Ok(Reply::Done)
         }
         // The default session ID stands for the daemon's own mount, which has been unmounted.
         Op::ForgetSession { session: id } if id == SessionId::default() => {
-            drop_answers(txn, id, 0, u64::MAX, usize::MAX)?;
+            delete_replies(txn, id, 0, u64::MAX, usize::MAX)?;
             Ok(Reply::Done)
         }
         Op::ForgetSession { session: id } => {
@@ -130,7 +136,7 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
                 if !session.ended {
                     return Err(Error::new(Kind::Busy, "session: still active"));
                 }
-                drop_answers(txn, id, 0, u64::MAX, usize::MAX)?;
+                delete_replies(txn, id, 0, u64::MAX, usize::MAX)?;
                 txn.tables.delete(keys::session(id));
             }
             Ok(Reply::Done)
@@ -149,7 +155,7 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         _ => {
             txn.state.session += 1;
             let id = SessionId(txn.state.session);
-            let session = Session { epoch: 1, answered: 0, ended: false };
+            let session = SessionRecord { epoch: 1, answered: 0, ended: false };
             txn.tables.put(keys::session(id), session.encode());
             Ok(Reply::Session(id, session.epoch))
         }
@@ -158,15 +164,15 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
 
 /// Deletes up to `max` stored replies numbered `from..=upto`. Returns the number up to which all are now
 /// deleted.
-fn drop_answers<T: Tables>(
+fn delete_replies<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     id: SessionId,
     from: u64,
     upto: u64,
     max: usize,
 ) -> Result<u64> {
-    let end = keys::answer(id, upto.saturating_add(1));
-    let found = txn.tables.scan(&keys::answer(id, from), &end, max)?;
+    let end = keys::reply(id, upto.saturating_add(1));
+    let found = txn.tables.scan(&keys::reply(id, from), &end, max)?;
     let last = found.last().filter(|_| found.len() == max).map_or(upto, |(key, _)| keys::field(key, 9));
     for (key, _) in found {
         txn.tables.delete(key);
@@ -179,7 +185,7 @@ fn put_attr(out: &mut Vec<u8>, attr: &Attr) {
     record::put_attr(out, attr);
 }
 
-fn attr(r: &mut Reader<'_>) -> Result<Attr> {
+fn attr(r: &mut RecordReader<'_>) -> Result<Attr> {
     let ino = Ino(r.u64()?);
     r.attr(ino)
 }
@@ -232,7 +238,7 @@ fn encode_reply(reply: &Reply) -> Vec<u8> {
 }
 
 fn decode_reply(bytes: &[u8]) -> Result<Reply> {
-    let mut r = Reader(bytes);
+    let mut r = RecordReader(bytes);
     Ok(match r.u8()? {
         0 => Reply::Done,
         1 => Reply::Attr(attr(&mut r)?),

@@ -5,8 +5,8 @@ use alloc::format;
 use kos_types::Result;
 use toml::de::DeTable;
 
-use crate::job::sched::{NEEDS_END, NEEDS_RESOURCES, Policy, Quotas};
-use crate::{Tables, automatic, keys};
+use crate::job::sched::{NEEDS_END, NEEDS_RESOURCES, Quotas, SchedulingPolicy};
+use crate::{MetadataRead, auto_snapshots, keys};
 
 /// Substrings that identify errors which later lines of the file could still resolve.
 const INCOMPLETE: [&str; 3] = [NEEDS_RESOURCES, NEEDS_END, "in [shares]"];
@@ -15,7 +15,7 @@ const INCOMPLETE: [&str; 3] = [NEEDS_RESOURCES, NEEDS_END, "in [shares]"];
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn policy_text<T: Tables>(tables: &T) -> Result<alloc::string::String> {
+pub fn policy_text<T: MetadataRead>(tables: &T) -> Result<alloc::string::String> {
     Ok(alloc::string::String::from_utf8_lossy(&tables.get(keys::POLICY)?.unwrap_or_default()).into_owned())
 }
 
@@ -24,7 +24,7 @@ pub fn policy_text<T: Tables>(tables: &T) -> Result<alloc::string::String> {
 /// # Errors
 /// `Invalid`, with the invalid line.
 pub fn check_policy(start: &str) -> Result<()> {
-    check_toml(start, |text| Policy::parse(text).map(drop))
+    check_toml(start, |text| SchedulingPolicy::parse(text).map(drop))
 }
 
 /// Validates a partly written `sched/quotas`. `numbered` replaces user and group names with their IDs.
@@ -42,7 +42,7 @@ pub fn check_quotas(start: &str, numbered: impl Fn(&str) -> alloc::string::Strin
 pub fn check_snapshots(start: &str) -> Result<()> {
     let (lines, rest) = split_last_line(start);
     let may_continue = ["hourly ", "daily ", "weekly "].iter().any(|word| word.starts_with(rest));
-    automatic::check_rules(if may_continue { lines } else { start })
+    auto_snapshots::check_rules(if may_continue { lines } else { start })
 }
 
 /// Splits `text` into its complete lines and the unterminated rest.

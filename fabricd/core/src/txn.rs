@@ -5,13 +5,13 @@ use alloc::vec::Vec;
 
 use kos_types::{Attr, Error, FileKind, Ino, Kind, Placement, Result, Seq, StripeId, Time};
 
-use crate::record::{Inode, State};
+use crate::record::{Inode, StateRecord};
 use crate::usage::{Account, Charge};
-use crate::{Overlay, Tables, keys, read};
+use crate::{MetadataRead, Overlay, keys, read};
 
 /// A side effect that the daemon carries out after a command's changes are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
+pub enum CommandEffect {
     /// The stripe has lost its last reference. Free its shards after the grace period.
     Free(StripeId),
 }
@@ -19,18 +19,18 @@ pub enum Effect {
 /// A command in progress: an overlay with its changes so far, and its context.
 pub(crate) struct Txn<'a, T> {
     pub(crate) tables: Overlay<'a, T>,
-    pub(crate) state: State,
+    pub(crate) state: StateRecord,
     pub(crate) now: Time,
     /// The shard placement of each new stripe in the command.
     pub(crate) placed: &'a [(StripeId, Placement)],
-    pub(crate) effects: Vec<Effect>,
+    pub(crate) effects: Vec<CommandEffect>,
     /// Pending usage changes from moving whole quota trees.
     pub(crate) moved: BTreeMap<Account, Charge>,
     /// True if this command's usage is charged but may exceed quotas.
-    pub(crate) unlimited: bool,
+    pub(crate) ignores_quotas: bool,
 }
 
-impl<T: Tables> Txn<'_, T> {
+impl<T: MetadataRead> Txn<'_, T> {
     pub(crate) const fn seq(&self) -> Seq {
         self.state.seq
     }
@@ -67,7 +67,7 @@ impl<T: Tables> Txn<'_, T> {
 impl<T> Txn<'_, T> {
     /// Returns true if a snapshot sees a live record written at sequence number `birth`. When overwritten,
     /// such a record moves to the history and keeps its stripe reference.
-    pub(crate) fn is_held(&self, birth: Seq) -> bool {
+    pub(crate) fn is_in_snapshot(&self, birth: Seq) -> bool {
         self.state.snapshot.is_some_and(|newest| birth <= newest)
     }
 }

@@ -6,8 +6,8 @@ use alloc::vec::Vec;
 use kos_types::{Ino, Result};
 
 use crate::record::Inode;
-pub use crate::record::Usage;
-use crate::{Tables, keys, read};
+pub use crate::record::QuotaUsage;
+use crate::{MetadataRead, keys, read};
 
 /// The maximum nesting depth of directories that have a quota.
 pub(crate) const NESTED_MAX: usize = 16;
@@ -34,15 +34,15 @@ impl Account {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn usage<T: Tables>(tables: &T, account: Account) -> Result<Option<Usage>> {
-    tables.get(&account.key())?.map(|bytes| Usage::decode(&bytes)).transpose()
+pub fn usage<T: MetadataRead>(tables: &T, account: Account) -> Result<Option<QuotaUsage>> {
+    tables.get(&account.key())?.map(|bytes| QuotaUsage::decode(&bytes)).transpose()
 }
 
 /// Returns the accounts that an inode is charged to: its owner and all enclosing directory quotas.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn accounts<T: Tables>(tables: &T, inode: &Inode) -> Result<Vec<Account>> {
+pub fn accounts<T: MetadataRead>(tables: &T, inode: &Inode) -> Result<Vec<Account>> {
     let mut out = vec![Account::User(inode.attr.uid)];
     trees(tables, inode.tree, &mut out)?;
     Ok(out)
@@ -54,7 +54,7 @@ pub fn accounts<T: Tables>(tables: &T, inode: &Inode) -> Result<Vec<Account>> {
 ///
 /// # Errors
 /// `Io`, or `Stale` if the inode no longer exists.
-pub fn tightest<T: Tables>(
+pub fn tightest<T: MetadataRead>(
     tables: &T,
     ino: Ino,
     growth: impl Fn(Account) -> u64,
@@ -63,9 +63,11 @@ pub fn tightest<T: Tables>(
     trees(tables, read::inode(tables, ino)?.tree, &mut around)?;
     for tree in around {
         let found = usage(tables, tree)?;
-        limits.extend(found.map(|found| Usage { bytes: found.bytes.saturating_add(growth(tree)), ..found }));
+        limits.extend(
+            found.map(|found| QuotaUsage { bytes: found.bytes.saturating_add(growth(tree)), ..found }),
+        );
     }
-    let least = |of: fn(&Usage) -> (u64, u64)| {
+    let least = |of: fn(&QuotaUsage) -> (u64, u64)| {
         limits.iter().map(of).min_by_key(|&(used, max)| max.saturating_sub(used))
     };
     let bytes = least(|usage| (usage.bytes, usage.bytes_max));
@@ -75,7 +77,7 @@ pub fn tightest<T: Tables>(
 
 /// Appends the account of the quota directory `tree` to `out`, followed by the accounts of all enclosing
 /// quotas.
-pub(crate) fn trees<T: Tables>(tables: &T, mut tree: Ino, out: &mut Vec<Account>) -> Result<()> {
+pub(crate) fn trees<T: MetadataRead>(tables: &T, mut tree: Ino, out: &mut Vec<Account>) -> Result<()> {
     for _ in 0..NESTED_MAX {
         if tree == Ino(0) {
             break;
@@ -90,19 +92,19 @@ pub(crate) fn trees<T: Tables>(tables: &T, mut tree: Ino, out: &mut Vec<Account>
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn users<T: Tables>(tables: &T, max: usize) -> Result<Vec<(u32, Usage)>> {
-    let found = tables.scan(&keys::user(0), &keys::end_of(b"Q"), max)?;
+pub fn users<T: MetadataRead>(tables: &T, max: usize) -> Result<Vec<(u32, QuotaUsage)>> {
+    let found = tables.scan(&keys::user(0), &keys::prefix_end(b"Q"), max)?;
     // The cast is safe because the key was built from a `u32`.
-    found.iter().map(|(key, value)| Ok((keys::field(key, 1) as u32, Usage::decode(value)?))).collect()
+    found.iter().map(|(key, value)| Ok((keys::field(key, 1) as u32, QuotaUsage::decode(value)?))).collect()
 }
 
 /// Returns the usage of up to `max` directories that have a quota.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn all_trees<T: Tables>(tables: &T, max: usize) -> Result<Vec<(Ino, Usage)>> {
-    let found = tables.scan(&keys::tree(Ino(0)), &keys::end_of(b"U"), max)?;
-    found.iter().map(|(key, value)| Ok((Ino(keys::field(key, 1)), Usage::decode(value)?))).collect()
+pub fn all_trees<T: MetadataRead>(tables: &T, max: usize) -> Result<Vec<(Ino, QuotaUsage)>> {
+    let found = tables.scan(&keys::tree(Ino(0)), &keys::prefix_end(b"U"), max)?;
+    found.iter().map(|(key, value)| Ok((Ino(keys::field(key, 1)), QuotaUsage::decode(value)?))).collect()
 }
 
 /// A change of an account's usage.

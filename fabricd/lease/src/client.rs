@@ -10,27 +10,27 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use kos_core::lease::{Client, Input, Output};
+use kos_core::lease::{LeaseInput, LeaseOutput, MountLeaseState};
 use kos_types::lease::{
-    Cache, Epoch, GrantId, Held, Holdings, Holds, Lane, Leases, Mode, RequestId, Run, Span, ToClient,
-    ToLeader, Want,
+    Epoch, GrantId, HeldPages, Lane, LeaseCallback, LeaseGuard, LeaseHandoff, LeaseSpec, LeasedCache, Leases,
+    Mode, RequestId, Span, ToClient, ToLeader,
 };
 use kos_types::{Error, Ino, Kind, Result, SessionId, caller, lock};
 
-use crate::{IDLE, now, rest};
+use crate::{SLEEP_MAX, now, sleep_time};
 
 /// The number of threads that run parked requests once their leases are granted. A few suffice, because the
 /// requests no longer wait for leases.
-const RUNNERS: usize = 4;
+const REQUEST_THREADS: usize = 4;
 /// The number of threads that handle recalls. There are several so that one slow flush does not delay other
 /// recalls.
-const RETURNERS: usize = 4;
+const RECALL_THREADS: usize = 4;
 /// The delay between attempts to open a session.
-const PAUSE: Duration = Duration::from_millis(100);
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A newly opened session with the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Opened {
+pub struct OpenedSession {
     pub session: SessionId,
     pub epoch: Epoch,
     /// The term of the currently connected leader.
@@ -38,7 +38,7 @@ pub struct Opened {
 }
 
 /// The connection to the leader.
-pub trait Link: Send + Sync + 'static {
+pub trait LeaseClientTransport: Send + Sync + 'static {
     /// Sends a message over the current connection, or drops it if there is none. Must preserve message order
     /// and must not block.
     fn send(&self, epoch: Epoch, message: ToLeader);
@@ -47,49 +47,49 @@ pub trait Link: Send + Sync + 'static {
     ///
     /// # Errors
     /// If the leader is unreachable. The caller retries.
-    fn open(&self) -> Result<Opened>;
+    fn open(&self) -> Result<OpenedSession>;
 
-    /// Publishes the session's expiry time to the connection's metadata cache; see [`Cache::valid_until`].
+    /// Publishes the session's expiry time to the connection's metadata cache; see [`LeasedCache::valid_until`].
     /// For a new session, this is called after the `Hello` message is sent.
     fn valid_until(&self, _micros: u64) {}
 }
 
 /// A flush or invalidation that is queued for the recall threads.
-enum Return {
+enum RecallTask {
     Flush(GrantId, Ino, Lane, Span),
     Invalidate(GrantId, Ino, Lane, Span, Mode),
     FlushAll(GrantId),
 }
 
 /// A session state change that is queued for the session thread.
-enum Turn {
+enum SessionTask {
     Freeze,
     Abandon,
     Open,
 }
 
 /// A request that waits for its leases.
-struct Parked {
-    run: Run,
+struct ParkedCallback {
+    run: LeaseCallback,
     /// The ID of the application thread that made the request; see [`caller::current`].
     caller: u32,
     since: Instant,
 }
 
-impl Parked {
-    fn run(self, held: Result<Box<dyn Held>>) {
+impl ParkedCallback {
+    fn run(self, held: Result<Box<dyn LeaseGuard>>) {
         caller::set(self.caller);
         (self.run)(held);
     }
 }
 
-struct State {
-    client: Client,
+struct LeaseClientState {
+    client: MountLeaseState,
     requests: u64,
-    parked: HashMap<RequestId, Parked>,
-    ready: VecDeque<(Parked, std::result::Result<Granted, Kind>)>,
-    returns: VecDeque<Return>,
-    turns: VecDeque<Turn>,
+    parked: HashMap<RequestId, ParkedCallback>,
+    ready: VecDeque<(ParkedCallback, std::result::Result<GrantedRequest, Kind>)>,
+    recall_tasks: VecDeque<RecallTask>,
+    session_tasks: VecDeque<SessionTask>,
     /// When the timer thread wakes next.
     timer_at: u64,
     /// The session expiry time that was last published to the cache.
@@ -97,20 +97,20 @@ struct State {
     stopping: bool,
 }
 
-struct Shared {
-    state: Mutex<State>,
+struct LeaseClientShared {
+    state: Mutex<LeaseClientState>,
     timer: Condvar,
     ready: Condvar,
-    returns: Condvar,
-    turns: Condvar,
+    recall_tasks: Condvar,
+    session_tasks: Condvar,
     stops: Condvar,
-    cache: Arc<dyn Cache>,
-    link: Arc<dyn Link>,
+    cache: Arc<dyn LeasedCache>,
+    link: Arc<dyn LeaseClientTransport>,
 }
 
 /// Acquires and returns the leases of one mount, and keeps the mount's session alive.
 pub struct LeaseClient {
-    shared: Arc<Shared>,
+    shared: Arc<LeaseClientShared>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -122,20 +122,20 @@ impl fmt::Debug for LeaseClient {
 
 /// A request whose leases have been granted.
 #[derive(Debug, Clone, Copy)]
-struct Granted {
+struct GrantedRequest {
     request: RequestId,
     admitted: Option<Ino>,
 }
 
 /// The guard that keeps a running request's leases in use until it is dropped.
-struct Use {
-    shared: Arc<Shared>,
+struct RequestLeaseGuard {
+    shared: Arc<LeaseClientShared>,
     /// The running request, or `None` after it has ended.
     request: Option<RequestId>,
     admitted: Option<Ino>,
 }
 
-impl Held for Use {
+impl LeaseGuard for RequestLeaseGuard {
     fn admitted(&self) -> Option<Ino> {
         self.admitted
     }
@@ -145,51 +145,53 @@ impl Held for Use {
     }
 }
 
-impl Use {
+impl RequestLeaseGuard {
     fn finish(&mut self) -> bool {
         let Some(request) = self.request.take() else { return true };
         let mut state = lock(&self.shared.state);
-        let outputs = state.client.step(now(), Input::End { request });
-        let lost = outputs.contains(&Output::Lost { request });
-        self.shared.obey(&mut state, outputs);
+        let outputs = state.client.step(now(), LeaseInput::End { request });
+        let lost = outputs.contains(&LeaseOutput::Lost { request });
+        self.shared.apply_outputs(&mut state, outputs);
         !lost
     }
 }
 
-impl Drop for Use {
+impl Drop for RequestLeaseGuard {
     fn drop(&mut self) {
         self.finish();
     }
 }
 
 impl Leases for LeaseClient {
-    fn when(&self, wants: &[Want], holds: Holds, patience: Duration, run: Run) {
+    fn with_leases(&self, wants: &[LeaseSpec], holds: HeldPages, timeout: Duration, run: LeaseCallback) {
         let mut state = lock(&self.shared.state);
         state.requests += 1;
         let request = RequestId(state.requests);
         let at = now();
-        let deadline = at.saturating_add(u64::try_from(patience.as_micros()).unwrap_or(u64::MAX));
-        let begin = Input::Begin { request, wants: wants.to_vec(), deadline, holds };
+        let deadline = at.saturating_add(u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX));
+        let begin = LeaseInput::Begin { request, wants: wants.to_vec(), deadline, holds };
         let outputs = state.client.step(at, begin);
-        if outputs.contains(&Output::Ready { request }) {
-            self.shared.obey(&mut state, outputs);
+        if outputs.contains(&LeaseOutput::Ready { request }) {
+            self.shared.apply_outputs(&mut state, outputs);
             drop(state);
-            return run(Ok(self.shared.held(Granted { request, admitted: None })));
+            return run(Ok(self.shared.guard(GrantedRequest { request, admitted: None })));
         }
-        state.parked.insert(request, Parked { run, caller: caller::current(), since: Instant::now() });
-        self.shared.obey(&mut state, outputs);
+        state
+            .parked
+            .insert(request, ParkedCallback { run, caller: caller::current(), since: Instant::now() });
+        self.shared.apply_outputs(&mut state, outputs);
     }
 
     fn admit(&self, recalls: &[GrantId], ino: Ino, span: Span) -> usize {
         let mut state = lock(&self.shared.state);
-        let outputs = state.client.step(now(), Input::Admit { recalls: recalls.to_vec(), ino, span });
-        let admitted = outputs.iter().filter(|output| matches!(output, Output::Admitted { .. })).count();
-        self.shared.obey(&mut state, outputs);
+        let outputs = state.client.step(now(), LeaseInput::Admit { recalls: recalls.to_vec(), ino, span });
+        let admitted = outputs.iter().filter(|output| matches!(output, LeaseOutput::Admitted { .. })).count();
+        self.shared.apply_outputs(&mut state, outputs);
         admitted
     }
 
     fn pages_held(&self, ino: Ino) -> Vec<Span> {
-        lock(&self.shared.state).client.pages_held(ino)
+        lock(&self.shared.state).client.locked_pages(ino)
     }
 }
 
@@ -199,35 +201,47 @@ impl LeaseClient {
     ///
     /// # Errors
     /// `Io` if a thread cannot be started.
-    pub fn start(client: Client, cache: Arc<dyn Cache>, link: Arc<dyn Link>) -> Result<Self> {
-        let state = State {
+    pub fn start(
+        client: MountLeaseState,
+        cache: Arc<dyn LeasedCache>,
+        link: Arc<dyn LeaseClientTransport>,
+    ) -> Result<Self> {
+        let state = LeaseClientState {
             client,
             // Start request IDs at the current time in microseconds. A mount makes fewer than one request per
             // microsecond, so the IDs cannot collide with those of its previous process.
             requests: now(),
             parked: HashMap::new(),
             ready: VecDeque::new(),
-            returns: VecDeque::new(),
-            turns: VecDeque::new(),
+            recall_tasks: VecDeque::new(),
+            session_tasks: VecDeque::new(),
             timer_at: 0,
             valid_until: 0,
             stopping: false,
         };
         let [timer, ready, returns, turns, stops] = [(); 5].map(|()| Condvar::new());
-        let shared =
-            Arc::new(Shared { state: Mutex::new(state), timer, ready, returns, turns, stops, cache, link });
+        let shared = Arc::new(LeaseClientShared {
+            state: Mutex::new(state),
+            timer,
+            ready,
+            recall_tasks: returns,
+            session_tasks: turns,
+            stops,
+            cache,
+            link,
+        });
         let mut client = Self { shared, threads: Vec::new() };
-        client.spawn(1, "lease-timer", Shared::keep_time)?;
-        client.spawn(1, "lease-killed", Shared::end_killed_requests)?;
-        client.spawn(RUNNERS, "lease-run", Shared::run_ready)?;
-        client.spawn(RETURNERS, "lease-return", Shared::give_back)?;
+        client.spawn(1, "lease-timer", LeaseClientShared::run_timer)?;
+        client.spawn(1, "lease-killed", LeaseClientShared::end_killed_requests)?;
+        client.spawn(REQUEST_THREADS, "lease-run", LeaseClientShared::run_ready)?;
+        client.spawn(RECALL_THREADS, "lease-return", LeaseClientShared::run_recall_tasks)?;
         // The session needs its own thread, because all other threads may be blocked on requests that wait
         // for a session.
-        client.spawn(1, "lease-session", Shared::keep_session)?;
+        client.spawn(1, "lease-session", LeaseClientShared::run_session_tasks)?;
         Ok(client)
     }
 
-    fn spawn(&mut self, count: usize, name: &str, run: fn(&Arc<Shared>)) -> Result<()> {
+    fn spawn(&mut self, count: usize, name: &str, run: fn(&Arc<LeaseClientShared>)) -> Result<()> {
         for _ in 0..count {
             let shared = Arc::clone(&self.shared);
             let thread = thread::Builder::new().name(name.into()).spawn(move || run(&shared));
@@ -239,33 +253,33 @@ impl LeaseClient {
     /// Handles a message received from the leader over the current connection.
     pub fn receive(&self, epoch: Epoch, mut message: ToClient) {
         if let ToClient::Recall { ino, lane: Lane::Data, span, .. } = &mut message
-            && self.shared.cache.is_undivided(*ino)
+            && self.shared.cache.needs_whole_file_lease(*ino)
         {
             // Return the leases on the whole file. The leader believes that the mount still holds the other
             // ranges, which is safe: a later recall of them is acknowledged immediately.
             *span = Span::ALL;
         }
-        self.shared.step(Input::Message { epoch, message });
+        self.shared.step(LeaseInput::Message { epoch, message });
     }
 
     /// Reports a new connection to the leader of `term`.
     pub fn connected(&self, term: u64) {
-        self.shared.step(Input::Connected { term });
+        self.shared.step(LeaseInput::Connected { term });
     }
 
     /// Reports that the leader has replaced the current session with a new session.
-    pub fn replaced(&self) {
-        self.shared.step(Input::Replaced);
+    pub fn session_replaced(&self) {
+        self.shared.step(LeaseInput::Replaced);
     }
 
     /// Reports that the connection to the leader was lost.
     pub fn disconnected(&self) {
-        self.shared.step(Input::Disconnected);
+        self.shared.step(LeaseInput::Disconnected);
     }
 
     /// Calls `act` with the session's leases, and blocks all lease changes until it returns. Returns `None`
     /// without calling `act` if the session may have expired.
-    pub fn while_still<R>(&self, act: impl FnOnce(Holdings) -> R) -> Option<R> {
+    pub fn with_handoff<R>(&self, act: impl FnOnce(LeaseHandoff) -> R) -> Option<R> {
         let state = lock(&self.shared.state);
         state.client.holdings().map(act)
     }
@@ -274,58 +288,60 @@ impl LeaseClient {
     /// for one lease period.
     pub fn leaderless(&self) {
         let at = now();
-        self.shared.step(Input::Leaderless { at });
+        self.shared.step(LeaseInput::Leaderless { at });
     }
 }
 
-impl Shared {
-    fn held(self: &Arc<Self>, granted: Granted) -> Box<dyn Held> {
-        let Granted { request, admitted } = granted;
-        Box::new(Use { shared: Arc::clone(self), request: Some(request), admitted })
+impl LeaseClientShared {
+    fn guard(self: &Arc<Self>, granted: GrantedRequest) -> Box<dyn LeaseGuard> {
+        let GrantedRequest { request, admitted } = granted;
+        Box::new(RequestLeaseGuard { shared: Arc::clone(self), request: Some(request), admitted })
     }
 
-    fn step(&self, input: Input) {
+    fn step(&self, input: LeaseInput) {
         let mut state = lock(&self.state);
         let outputs = state.client.step(now(), input);
-        self.obey(&mut state, outputs);
+        self.apply_outputs(&mut state, outputs);
     }
 
-    fn obey(&self, state: &mut State, outputs: Vec<Output>) {
+    fn apply_outputs(&self, state: &mut LeaseClientState, outputs: Vec<LeaseOutput>) {
         for output in outputs {
             let (request, outcome) = match output {
-                Output::Send { epoch, message } => {
+                LeaseOutput::Send { epoch, message } => {
                     self.link.send(epoch, message);
                     continue;
                 }
-                Output::Ready { request } => (request, Ok(Granted { request, admitted: None })),
-                Output::Admitted { request, ino } => (request, Ok(Granted { request, admitted: Some(ino) })),
-                Output::TimedOut { request } if !state.client.is_connected() => (request, Err(Kind::Io)),
-                Output::TimedOut { request } => (request, Err(Kind::TimedOut)),
-                Output::Busy { request } => (request, Err(Kind::Busy)),
-                // `Use::finish` reports the lost leases to the request.
-                Output::Lost { .. } => continue,
-                Output::Flush { recall, ino, lane, span } => {
-                    self.returns(state, Return::Flush(recall, ino, lane, span));
+                LeaseOutput::Ready { request } => (request, Ok(GrantedRequest { request, admitted: None })),
+                LeaseOutput::Admitted { request, ino } => {
+                    (request, Ok(GrantedRequest { request, admitted: Some(ino) }))
+                }
+                LeaseOutput::TimedOut { request } if !state.client.is_connected() => (request, Err(Kind::Io)),
+                LeaseOutput::TimedOut { request } => (request, Err(Kind::TimedOut)),
+                LeaseOutput::Busy { request } => (request, Err(Kind::Busy)),
+                // `RequestLeaseGuard::finish` reports the lost leases to the request.
+                LeaseOutput::Lost { .. } => continue,
+                LeaseOutput::Flush { recall, ino, lane, span } => {
+                    self.recall_tasks(state, RecallTask::Flush(recall, ino, lane, span));
                     continue;
                 }
-                Output::Invalidate { recall, ino, lane, span, mode } => {
-                    self.returns(state, Return::Invalidate(recall, ino, lane, span, mode));
+                LeaseOutput::Invalidate { recall, ino, lane, span, mode } => {
+                    self.recall_tasks(state, RecallTask::Invalidate(recall, ino, lane, span, mode));
                     continue;
                 }
-                Output::FlushAll { id } => {
-                    self.returns(state, Return::FlushAll(id));
+                LeaseOutput::FlushAll { id } => {
+                    self.recall_tasks(state, RecallTask::FlushAll(id));
                     continue;
                 }
-                Output::Freeze => {
-                    self.turns(state, Turn::Freeze);
+                LeaseOutput::Freeze => {
+                    self.session_tasks(state, SessionTask::Freeze);
                     continue;
                 }
-                Output::Abandon => {
-                    self.turns(state, Turn::Abandon);
+                LeaseOutput::Abandon => {
+                    self.session_tasks(state, SessionTask::Abandon);
                     continue;
                 }
-                Output::Open => {
-                    self.turns(state, Turn::Open);
+                LeaseOutput::Open => {
+                    self.session_tasks(state, SessionTask::Open);
                     continue;
                 }
             };
@@ -346,25 +362,25 @@ impl Shared {
         }
     }
 
-    fn returns(&self, state: &mut State, next: Return) {
-        state.returns.push_back(next);
-        self.returns.notify_one();
+    fn recall_tasks(&self, state: &mut LeaseClientState, next: RecallTask) {
+        state.recall_tasks.push_back(next);
+        self.recall_tasks.notify_one();
     }
 
-    fn turns(&self, state: &mut State, next: Turn) {
-        state.turns.push_back(next);
-        self.turns.notify_one();
+    fn session_tasks(&self, state: &mut LeaseClientState, next: SessionTask) {
+        state.session_tasks.push_back(next);
+        self.session_tasks.notify_one();
     }
 
-    fn keep_time(self: &Arc<Self>) {
+    fn run_timer(self: &Arc<Self>) {
         kos_types::raise_thread_priority();
         let mut state = lock(&self.state);
         while !state.stopping {
-            let outputs = state.client.step(now(), Input::Tick);
-            self.obey(&mut state, outputs);
-            let rest = rest(now(), state.client.next_deadline());
-            state.timer_at = now() + rest.as_micros() as u64;
-            state = wait_for(&self.timer, state, rest);
+            let outputs = state.client.step(now(), LeaseInput::Tick);
+            self.apply_outputs(&mut state, outputs);
+            let delay = sleep_time(now(), state.client.next_deadline());
+            state.timer_at = now() + delay.as_micros() as u64;
+            state = wait_for(&self.timer, state, delay);
         }
     }
 
@@ -372,24 +388,24 @@ impl Shared {
     fn end_killed_requests(self: &Arc<Self>) {
         let mut state = lock(&self.state);
         while !state.stopping {
-            let is_late = |parked: &Parked| {
+            let is_late = |parked: &ParkedCallback| {
                 !state.client.is_connected() && parked.since.elapsed() > caller::KILLED_WAIT
             };
             let late = state.parked.iter().filter(|(_, parked)| is_late(parked));
             let late: Vec<_> = late.map(|(&request, parked)| (request, parked.caller)).collect();
             drop(state);
             for (request, _) in late.into_iter().filter(|(_, thread)| caller::is_killed(*thread)) {
-                self.step(Input::GiveUp { request });
+                self.step(LeaseInput::Interrupt { request });
             }
             state = lock(&self.state);
             if !state.stopping {
-                state = wait_for(&self.stops, state, IDLE);
+                state = wait_for(&self.stops, state, SLEEP_MAX);
             }
         }
     }
 
     /// Fails all requests that have not started running.
-    fn give_up(&self) {
+    fn fail_waiting_requests(&self) {
         let (parked, ready) = {
             let mut state = lock(&self.state);
             (std::mem::take(&mut state.parked), std::mem::take(&mut state.ready))
@@ -400,13 +416,13 @@ impl Shared {
     }
 
     /// Blocks until `take` yields a work item. Returns `None` when the client is stopping.
-    fn next<T>(&self, wake: &Condvar, take: impl Fn(&mut State) -> Option<T>) -> Option<T> {
+    fn next<T>(&self, wake: &Condvar, take: impl Fn(&mut LeaseClientState) -> Option<T>) -> Option<T> {
         let mut state = lock(&self.state);
         while !state.stopping {
             if let Some(next) = take(&mut state) {
                 return Some(next);
             }
-            state = wait_for(wake, state, IDLE);
+            state = wait_for(wake, state, SLEEP_MAX);
         }
         None
     }
@@ -415,60 +431,60 @@ impl Shared {
         while let Some((request, outcome)) = self.next(&self.ready, |state| state.ready.pop_front()) {
             request.run(
                 outcome
-                    .map(|granted| self.held(granted))
+                    .map(|granted| self.guard(granted))
                     .map_err(|kind| Error::new(kind, "leases: not granted in time")),
             );
         }
     }
 
-    fn give_back(self: &Arc<Self>) {
-        while let Some(next) = self.next(&self.returns, |state| state.returns.pop_front()) {
+    fn run_recall_tasks(self: &Arc<Self>) {
+        while let Some(next) = self.next(&self.recall_tasks, |state| state.recall_tasks.pop_front()) {
             match next {
-                Return::Flush(recall, ino, lane, span) => {
+                RecallTask::Flush(recall, ino, lane, span) => {
                     self.cache.flush(ino, lane, span);
-                    self.step(Input::Flushed { recall });
+                    self.step(LeaseInput::Flushed { recall });
                 }
-                Return::FlushAll(id) => {
+                RecallTask::FlushAll(id) => {
                     self.cache.flush_all();
-                    self.step(Input::FlushedAll { id });
+                    self.step(LeaseInput::FlushedAll { id });
                 }
-                Return::Invalidate(recall, ino, lane, span, mode) => {
+                RecallTask::Invalidate(recall, ino, lane, span, mode) => {
                     self.cache.invalidate(recall, ino, lane, span, mode);
-                    self.step(Input::Invalidated { recall });
+                    self.step(LeaseInput::Invalidated { recall });
                 }
             }
         }
     }
 
-    fn keep_session(self: &Arc<Self>) {
-        while let Some(next) = self.next(&self.turns, |state| state.turns.pop_front()) {
-            self.take_turn(&next);
+    fn run_session_tasks(self: &Arc<Self>) {
+        while let Some(next) = self.next(&self.session_tasks, |state| state.session_tasks.pop_front()) {
+            self.run_session_task(&next);
         }
     }
 
-    fn take_turn(&self, next: &Turn) {
+    fn run_session_task(&self, next: &SessionTask) {
         match next {
-            Turn::Freeze => {
+            SessionTask::Freeze => {
                 kos_types::log!(
                     "kos-lease: the session was not renewed in time: requests wait for an answer"
                 );
                 self.cache.freeze();
             }
-            Turn::Abandon => {
+            SessionTask::Abandon => {
                 kos_types::log!("kos-lease: the session was lost");
                 self.cache.abandon();
-                self.step(Input::Abandoned);
+                self.step(LeaseInput::Abandoned);
             }
-            Turn::Open => {
+            SessionTask::Open => {
                 let sent = now();
                 match self.link.open().and_then(|opened| self.cache.resume().map(|()| opened)) {
-                    Ok(Opened { session, epoch, term }) => {
-                        self.step(Input::Opened { session, epoch, term, sent });
+                    Ok(OpenedSession { session, epoch, term }) => {
+                        self.step(LeaseInput::Opened { session, epoch, term, sent });
                     }
                     Err(e) => {
                         kos_types::log!("kos-lease: cannot open a session: {e}; retrying");
-                        thread::sleep(PAUSE);
-                        self.turns(&mut lock(&self.state), Turn::Open);
+                        thread::sleep(OPEN_RETRY_DELAY);
+                        self.session_tasks(&mut lock(&self.state), SessionTask::Open);
                     }
                 }
             }
@@ -476,7 +492,11 @@ impl Shared {
     }
 }
 
-fn wait_for<'a>(wake: &Condvar, state: MutexGuard<'a, State>, time: Duration) -> MutexGuard<'a, State> {
+fn wait_for<'a>(
+    wake: &Condvar,
+    state: MutexGuard<'a, LeaseClientState>,
+    time: Duration,
+) -> MutexGuard<'a, LeaseClientState> {
     wake.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
 }
 
@@ -486,15 +506,15 @@ impl Drop for LeaseClient {
         for wake in [
             &self.shared.timer,
             &self.shared.ready,
-            &self.shared.returns,
-            &self.shared.turns,
+            &self.shared.recall_tasks,
+            &self.shared.session_tasks,
             &self.shared.stops,
         ] {
             wake.notify_all();
         }
         // Fail waiting requests before joining the threads. Their leases will never be granted, and a recall
         // thread may be blocked on their pages.
-        self.shared.give_up();
+        self.shared.fail_waiting_requests();
         let own = thread::current().id();
         // The last reference may be dropped on one of these threads, which cannot join itself.
         for thread in self.threads.drain(..).filter(|other| other.thread().id() != own) {
@@ -502,6 +522,6 @@ impl Drop for LeaseClient {
                 kos_types::log!("kos-lease: a thread panicked");
             }
         }
-        self.shared.give_up();
+        self.shared.fail_waiting_requests();
     }
 }

@@ -7,26 +7,26 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use kos_core::lease::{Action, Event, Limits, Site, Table};
+use kos_core::lease::{LeaseAction, LeaseEvent, LeaseLimits, LeaseTable, Locality};
 use kos_types::lease::{Epoch, RequestId, ToClient, ToLeader};
 use kos_types::{Error, Ino, Kind, Result, SessionId, lock};
 
-use crate::{IDLE, now, rest};
+use crate::{SLEEP_MAX, now, sleep_time};
 
 /// The delay before retrying a failed write to the session store.
-const PAUSE: Duration = Duration::from_millis(100);
+const STORE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How often `recall_all` checks whether its recalls have completed.
-const LOOK: Duration = Duration::from_millis(1);
+const RECALL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How often a change that waits for recalls checks whether it should give up.
-const WANTED: Duration = Duration::from_millis(20);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A callback that sends a message to one session. It must preserve message order and must not block.
-pub type Outbox = Box<dyn FnMut(Epoch, ToClient) + Send>;
+pub type SessionOutbox = Box<dyn FnMut(Epoch, ToClient) + Send>;
 
 /// The durable store of sessions, which survives a failover.
-pub trait Log: Send + Sync + 'static {
+pub trait SessionStore: Send + Sync + 'static {
     /// Increments a session's epoch, and returns the new epoch.
     ///
     /// # Errors
@@ -47,54 +47,54 @@ pub trait Log: Send + Sync + 'static {
 }
 
 /// A microsecond clock that advances only while this process is running and is certain to be the leader.
-struct Clock {
+struct LeaseClock {
     time: u64,
     /// The system clock at the last update.
     seen: u64,
 }
 
-impl Clock {
+impl LeaseClock {
     const fn new(seen: u64) -> Self {
         Self { time: seen, seen }
     }
 
     /// Advances the clock, given the current system time `seen`. Updates normally occur at least once per
-    /// [`IDLE`]. A longer gap means that the process was paused and could not receive renewals, so the excess
+    /// [`SLEEP_MAX`]. A longer gap means that the process was paused and could not receive renewals, so the excess
     /// is not counted.
-    fn look(&mut self, seen: u64, leads: bool) -> u64 {
+    fn advance(&mut self, seen: u64, leads: bool) -> u64 {
         if leads {
-            self.time += (seen - self.seen).min(IDLE.as_micros() as u64);
+            self.time += (seen - self.seen).min(SLEEP_MAX.as_micros() as u64);
         }
         self.seen = seen;
         self.time
     }
 }
 
-struct State {
-    table: Table,
-    outboxes: BTreeMap<SessionId, Outbox>,
+struct LeaseServerState {
+    table: LeaseTable,
+    outboxes: BTreeMap<SessionId, SessionOutbox>,
     /// Fence and close actions that still have to be written to the session store.
-    duties: VecDeque<Action>,
+    pending_writes: VecDeque<LeaseAction>,
     /// When the background thread wakes next.
     timer_at: u64,
     /// The number of metadata changes that are waiting for read leases to be returned.
-    changes: usize,
+    waiting_changes: usize,
     is_replaced: bool,
     stopping: bool,
 }
 
-struct Shared {
-    state: Mutex<State>,
+struct LeaseServerShared {
+    state: Mutex<LeaseServerState>,
     wake: Condvar,
     /// Wakes the waiting metadata changes after each update of the lease table.
     stepped: Condvar,
-    log: Arc<dyn Log>,
-    clock: Mutex<Clock>,
+    log: Arc<dyn SessionStore>,
+    clock: Mutex<LeaseClock>,
 }
 
 /// Grants and recalls leases during one leader term. Dropping it stops the server.
 pub struct LeaseServer {
-    shared: Arc<Shared>,
+    shared: Arc<LeaseServerShared>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -106,19 +106,19 @@ impl fmt::Debug for LeaseServer {
 
 /// A guard that is held while inodes are modified. No session can hold a read lease on the inodes until the
 /// guard is dropped.
-pub struct Change {
-    shared: Arc<Shared>,
+pub struct ChangeGuard {
+    shared: Arc<LeaseServerShared>,
     inodes: Vec<Ino>,
     has_waited: bool,
 }
 
-impl fmt::Debug for Change {
+impl fmt::Debug for ChangeGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Change").field("inodes", &self.inodes).finish_non_exhaustive()
     }
 }
 
-impl Change {
+impl ChangeGuard {
     /// Whether acquiring this guard had to wait for a session to give up its read leases.
     #[must_use]
     pub const fn has_waited(&self) -> bool {
@@ -126,41 +126,42 @@ impl Change {
     }
 }
 
-impl Drop for Change {
+impl Drop for ChangeGuard {
     fn drop(&mut self) {
-        self.shared.step(&mut lock(&self.shared.state), Event::Changed(std::mem::take(&mut self.inodes)));
+        self.shared
+            .step(&mut lock(&self.shared.state), LeaseEvent::EndChange(std::mem::take(&mut self.inodes)));
     }
 }
 
 impl LeaseServer {
     /// Starts the lease server for `term`, which no earlier leader may have used. `logged` lists the sessions
-    /// in the session store; see [`Table::new`].
+    /// in the session store; see [`LeaseTable::new`].
     ///
     /// # Errors
     /// `Io` if the thread cannot be started.
     pub fn start(
         term: u64,
-        limits: Limits,
+        limits: LeaseLimits,
         logged: impl IntoIterator<Item = (SessionId, Epoch)>,
-        log: Arc<dyn Log>,
+        log: Arc<dyn SessionStore>,
     ) -> Result<Self> {
         let seen = now();
-        let table = Table::new(seen, term, limits, logged);
-        let state = State {
+        let table = LeaseTable::new(seen, term, limits, logged);
+        let state = LeaseServerState {
             table,
             outboxes: BTreeMap::new(),
-            duties: VecDeque::new(),
+            pending_writes: VecDeque::new(),
             timer_at: 0,
-            changes: 0,
+            waiting_changes: 0,
             is_replaced: false,
             stopping: false,
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LeaseServerShared {
             state: Mutex::new(state),
             wake: Condvar::new(),
             stepped: Condvar::new(),
             log,
-            clock: Mutex::new(Clock::new(seen)),
+            clock: Mutex::new(LeaseClock::new(seen)),
         });
         let own = Arc::clone(&shared);
         let thread = thread::Builder::new()
@@ -172,23 +173,23 @@ impl LeaseServer {
 
     /// Reports that the leader now accepts connections, so that the previous leader's sessions can reconnect.
     pub fn listening(&self) {
-        self.shared.step(&mut lock(&self.shared.state), Event::Listening);
+        self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Listening);
     }
 
     /// Sets whether the in-process mount still has buffered writes from its previous process. Other sessions
     /// are granted no leases until those writes are committed.
-    pub fn resumes(&self, resumes: bool) {
-        self.shared.step(&mut lock(&self.shared.state), Event::Resumes(resumes));
+    pub fn set_resuming(&self, resumes: bool) {
+        self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Resuming(resumes));
     }
 
     /// Registers a session that was just created in the session store.
     pub fn opened(&self, session: SessionId, epoch: Epoch) {
-        self.shared.step(&mut lock(&self.shared.state), Event::Opened { session, epoch });
+        self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Opened { session, epoch });
     }
 
     /// Registers the session of the mount in this process. The session ends with the process.
-    pub fn resides(&self, session: SessionId, epoch: Epoch) {
-        self.shared.step(&mut lock(&self.shared.state), Event::Resides { session, epoch });
+    pub fn register_in_process(&self, session: SessionId, epoch: Epoch) {
+        self.shared.step(&mut lock(&self.shared.state), LeaseEvent::OpenedInProcess { session, epoch });
     }
 
     /// Returns the time, on the clock of [`now`], before which no other machine can become the leader.
@@ -200,7 +201,7 @@ impl LeaseServer {
     /// Whether any session exists other than the in-process mount's, including disconnected sessions that may
     /// reconnect.
     #[must_use]
-    pub fn has_others(&self) -> bool {
+    pub fn has_other_sessions(&self) -> bool {
         lock(&self.shared.state).table.has_others()
     }
 
@@ -211,8 +212,8 @@ impl LeaseServer {
     /// # Errors
     /// `TimedOut` if a session has neither responded nor been fenced by the deadline, or if another leader
     /// has taken over.
-    pub fn recall_all(&self, retire: bool, patience: Duration) -> Result<()> {
-        let until = Instant::now() + patience;
+    pub fn recall_all(&self, retire: bool, timeout: Duration) -> Result<()> {
+        let until = Instant::now() + timeout;
         let mut since = None;
         loop {
             {
@@ -222,11 +223,11 @@ impl LeaseServer {
                 }
                 // A retiring leader does not wait for sessions to reconnect. They keep their buffered writes
                 // for the next leader.
-                if since.is_none() && (retire || !state.table.is_learning()) {
-                    self.shared.step(&mut state, Event::RecallAll { retire });
-                    since = Some(state.table.recalled(None).1);
+                if since.is_none() && (retire || !state.table.is_recovering()) {
+                    self.shared.step(&mut state, LeaseEvent::RecallAll { retire });
+                    since = Some(state.table.poll_recalls(None).1);
                 }
-                if since.is_some() && state.table.recalled(since).0 {
+                if since.is_some() && state.table.poll_recalls(since).0 {
                     return Ok(());
                 }
             }
@@ -236,33 +237,38 @@ impl LeaseServer {
                     "leases: timed out waiting for a mount to return its leases",
                 ));
             }
-            thread::sleep(LOOK);
+            thread::sleep(RECALL_POLL_INTERVAL);
         }
     }
 
     /// Reports that another leader has taken over, which makes [`Self::recall_all`] fail instead of waiting.
-    pub fn give_up(&self) {
+    pub fn mark_superseded(&self) {
         lock(&self.shared.state).is_replaced = true;
     }
 
     /// Recalls all read leases on `inodes`, and waits until they are returned or their sessions have expired.
     ///
     /// # Errors
-    /// `TimedOut` after `patience`, or as soon as `goes_on` returns false.
-    pub fn change(&self, inodes: Vec<Ino>, patience: Duration, goes_on: &dyn Fn() -> bool) -> Result<Change> {
-        let until = Instant::now() + patience;
-        let mut change = Change { shared: Arc::clone(&self.shared), inodes, has_waited: false };
+    /// `TimedOut` after `timeout`, or as soon as `should_continue` returns false.
+    pub fn begin_change(
+        &self,
+        inodes: Vec<Ino>,
+        timeout: Duration,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<ChangeGuard> {
+        let until = Instant::now() + timeout;
+        let mut change = ChangeGuard { shared: Arc::clone(&self.shared), inodes, has_waited: false };
         let mut state = lock(&self.shared.state);
-        self.shared.step(&mut state, Event::Change(change.inodes.clone()));
+        self.shared.step(&mut state, LeaseEvent::BeginChange(change.inodes.clone()));
         while !state.table.may_change(&change.inodes) {
             change.has_waited = true;
-            state.changes += 1;
-            let waits = |state: &mut State| !state.table.may_change(&change.inodes);
-            let waited = self.shared.stepped.wait_timeout_while(state, WANTED, waits);
+            state.waiting_changes += 1;
+            let waits = |state: &mut LeaseServerState| !state.table.may_change(&change.inodes);
+            let waited = self.shared.stepped.wait_timeout_while(state, CANCEL_POLL_INTERVAL, waits);
             let (mut woken, waited) = waited.unwrap_or_else(PoisonError::into_inner);
-            woken.changes -= 1;
+            woken.waiting_changes -= 1;
             drop(woken);
-            if waited.timed_out() && (Instant::now() > until || !goes_on()) {
+            if waited.timed_out() && (Instant::now() > until || !should_continue()) {
                 return Err(Error::new(
                     Kind::TimedOut,
                     "leases: timed out waiting for a mount to drop its cached entries",
@@ -282,78 +288,80 @@ impl LeaseServer {
     }
 
     /// Stops granting leases to mounts in other processes. Their requests wait for the next leader.
-    pub fn hold(&self) {
-        self.shared.step(&mut lock(&self.shared.state), Event::Hold);
+    pub fn stop_granting(&self) {
+        self.shared.step(&mut lock(&self.shared.state), LeaseEvent::StopGranting);
     }
 
     /// Registers a session's new connection. Messages still in flight on the previous connection are lost.
-    pub fn connected(&self, session: SessionId, outbox: Outbox, site: Site) {
+    pub fn connected(&self, session: SessionId, outbox: SessionOutbox, locality: Locality) {
         let mut state = lock(&self.shared.state);
         state.outboxes.insert(session, outbox);
-        self.shared.step(&mut state, Event::Connected { session, site });
+        self.shared.step(&mut state, LeaseEvent::Connected { session, locality });
     }
 
     /// Records that a session's mount supports [`ToClient::Flush`].
-    pub fn flushes(&self, session: SessionId) {
-        self.shared.step(&mut lock(&self.shared.state), Event::Flushes(session));
+    pub fn enable_flush(&self, session: SessionId) {
+        self.shared.step(&mut lock(&self.shared.state), LeaseEvent::SupportsFlush(session));
     }
 
     /// Returns the sessions of mounts on the leader's machine, which expire before another machine can become
     /// the leader.
     #[must_use]
-    pub fn beside(&self) -> Vec<SessionId> {
-        lock(&self.shared.state).table.beside(self.shared.now())
+    pub fn colocated_sessions(&self) -> Vec<SessionId> {
+        lock(&self.shared.state).table.colocated_sessions(self.shared.now())
     }
 
     /// Reports that these sessions were on the previous leader's machine, and that the machine is down.
-    pub fn are_silent(&self, sessions: Vec<SessionId>) {
-        self.shared.step(&mut lock(&self.shared.state), Event::Silent(sessions));
+    pub fn mark_unreachable(&self, sessions: Vec<SessionId>) {
+        self.shared.step(&mut lock(&self.shared.state), LeaseEvent::MachineDown(sessions));
     }
 
     /// Handles a message received over a session's current connection.
     pub fn receive(&self, session: SessionId, epoch: Epoch, message: ToLeader) {
-        self.shared.step(&mut lock(&self.shared.state), Event::Message { session, epoch, message });
+        self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Message { session, epoch, message });
     }
 
     /// Removes a session that has returned its leases and was ended in the session store.
     pub fn closed(&self, session: SessionId) {
         let mut state = lock(&self.shared.state);
         state.outboxes.remove(&session);
-        self.shared.step(&mut state, Event::Closed { session });
+        self.shared.step(&mut state, LeaseEvent::Closed { session });
     }
 }
 
-impl Shared {
+impl LeaseServerShared {
     fn now(&self) -> u64 {
-        self.now_for().0
+        self.now_and_leadership_left().0
     }
 
     /// Returns the lease clock's current time, and the time for which no other machine can become the leader,
     /// both in microseconds.
-    fn now_for(&self) -> (u64, u64) {
+    fn now_and_leadership_left(&self) -> (u64, u64) {
         let leads_for = self.log.leads_for();
-        let time = lock(&self.clock).look(now(), !leads_for.is_zero());
+        let time = lock(&self.clock).advance(now(), !leads_for.is_zero());
         (time, u64::try_from(leads_for.as_micros()).unwrap_or(u64::MAX))
     }
 
-    fn step(&self, state: &mut State, event: Event) {
-        let (now, leads_for) = self.now_for();
-        state.table.leads_for(leads_for);
+    fn step(&self, state: &mut LeaseServerState, event: LeaseEvent) {
+        let (now, leads_for) = self.now_and_leadership_left();
+        state.table.set_leader_lease(leads_for);
         for action in state.table.step(now, event) {
             match action {
-                Action::Send { session, epoch, message } => {
+                LeaseAction::Send { session, epoch, message } => {
                     if let Some(outbox) = state.outboxes.get_mut(&session) {
                         outbox(epoch, message);
                     }
                 }
-                Action::Fence { .. } | Action::Close { .. } => state.duties.push_back(action),
+                LeaseAction::Fence { .. } | LeaseAction::Close { .. } => {
+                    state.pending_writes.push_back(action)
+                }
             }
         }
-        if state.changes > 0 {
+        if state.waiting_changes > 0 {
             self.stepped.notify_all();
         }
         let early = state.table.next_deadline().is_some_and(|due| due < state.timer_at);
-        if early || !state.duties.is_empty() {
+        if early || !state.pending_writes.is_empty() {
             self.wake.notify_one();
         }
     }
@@ -361,43 +369,47 @@ impl Shared {
     fn run(&self) {
         let mut state = lock(&self.state);
         while !state.stopping {
-            if let Some(duty) = state.duties.pop_front() {
+            if let Some(action) = state.pending_writes.pop_front() {
                 drop(state);
-                let done = self.write(&duty);
+                let done = self.write(&action);
                 state = lock(&self.state);
                 match done {
                     Ok(Some(event)) => self.step(&mut state, event),
                     Ok(None) => {}
                     Err(e) => {
                         kos_types::log!("kos-lease: {e}; retrying");
-                        state.duties.push_front(duty);
-                        state = self.wait(state, PAUSE);
+                        state.pending_writes.push_front(action);
+                        state = self.wait(state, STORE_RETRY_DELAY);
                     }
                 }
                 continue;
             }
-            self.step(&mut state, Event::Tick);
-            if state.duties.is_empty() {
+            self.step(&mut state, LeaseEvent::Tick);
+            if state.pending_writes.is_empty() {
                 let now = self.now();
-                let rest = rest(now, state.table.next_deadline());
-                state.timer_at = now + rest.as_micros() as u64;
-                state = self.wait(state, rest);
+                let delay = sleep_time(now, state.table.next_deadline());
+                state.timer_at = now + delay.as_micros() as u64;
+                state = self.wait(state, delay);
             }
         }
     }
 
-    fn wait<'a>(&self, state: MutexGuard<'a, State>, time: Duration) -> MutexGuard<'a, State> {
+    fn wait<'a>(
+        &self,
+        state: MutexGuard<'a, LeaseServerState>,
+        time: Duration,
+    ) -> MutexGuard<'a, LeaseServerState> {
         self.wake.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    fn write(&self, duty: &Action) -> Result<Option<Event>> {
-        match *duty {
-            Action::Fence { session, .. } => {
+    fn write(&self, action: &LeaseAction) -> Result<Option<LeaseEvent>> {
+        match *action {
+            LeaseAction::Fence { session, .. } => {
                 let epoch = self.log.fence(session)?;
-                Ok(Some(Event::Fenced { session, epoch }))
+                Ok(Some(LeaseEvent::Fenced { session, epoch }))
             }
-            Action::Close { session, .. } => self.log.close(session).map(|()| None),
-            Action::Send { .. } => Ok(None),
+            LeaseAction::Close { session, .. } => self.log.close(session).map(|()| None),
+            LeaseAction::Send { .. } => Ok(None),
         }
     }
 }
@@ -418,13 +430,13 @@ mod tests {
 
     /// A paused leader cannot receive renewals, so the pause must not make sessions expire.
     #[test]
-    fn time_in_which_a_leader_stood_still_is_not_that_of_its_sessions() {
-        let mut clock = Clock::new(0);
-        let mut look = |tenths: u64, leads| clock.look(tenths * 100_000, leads) / 100_000;
-        assert_eq!(look(9, true), 9);
-        assert_eq!(look(49, true), 19, "a pause counts as at most one second");
-        assert_eq!(look(50, true), 20);
-        assert_eq!(look(55, false), 20, "the clock stops while leadership is uncertain");
-        assert_eq!(look(60, true), 25);
+    fn leader_pause_does_not_age_sessions() {
+        let mut clock = LeaseClock::new(0);
+        let mut advance = |tenths: u64, leads| clock.advance(tenths * 100_000, leads) / 100_000;
+        assert_eq!(advance(9, true), 9);
+        assert_eq!(advance(49, true), 19, "a pause counts as at most one second");
+        assert_eq!(advance(50, true), 20);
+        assert_eq!(advance(55, false), 20, "the clock stops while leadership is uncertain");
+        assert_eq!(advance(60, true), 25);
     }
 }

@@ -8,29 +8,31 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_core::lease::{Client, Limits, Site};
-use kos_lease::{LeaseClient, LeaseServer, Link, Log, Opened};
+use kos_core::lease::{LeaseLimits, Locality, MountLeaseState};
+use kos_lease::{LeaseClient, LeaseClientTransport, LeaseServer, OpenedSession, SessionStore};
 use kos_types::lease::{
-    Cache, Epoch, GrantId, Held, Holds, Lane, Leases, Mode, Span, TREE, ToClient, ToLeader, Want,
+    Epoch, GrantId, HeldPages, Lane, LeaseGuard, LeaseSpec, LeasedCache, Leases, Mode, Span, TREE, ToClient,
+    ToLeader,
 };
 use kos_types::{Ino, Result, SessionId};
 
 /// Shorter timeouts than in production, so that a disconnected session expires quickly.
-const SHORT: Limits = Limits { ttl: 1_000_000, margin: 200_000, renew: 200_000, ..Limits::DEFAULT };
+const SHORT: LeaseLimits =
+    LeaseLimits { ttl: 1_000_000, margin: 200_000, renew: 200_000, ..LeaseLimits::DEFAULT };
 /// A timeout far longer than any operation in these tests should take.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const COUNTERS: u64 = 3;
 
 /// A fake backend that stores the sessions and the committed counter values.
 #[derive(Default)]
-struct Fabric {
+struct FakeBackend {
     epochs: Mutex<BTreeMap<SessionId, Epoch>>,
     values: Mutex<HashMap<Ino, u64>>,
     fences: AtomicU64,
-    is_unsure: AtomicBool,
+    lacks_quorum: AtomicBool,
 }
 
-impl Log for Fabric {
+impl SessionStore for FakeBackend {
     fn fence(&self, session: SessionId) -> Result<Epoch> {
         self.fences.fetch_add(1, Ordering::SeqCst);
         let mut epochs = self.epochs.lock().expect("epochs");
@@ -44,7 +46,7 @@ impl Log for Fabric {
     }
 
     fn leads_for(&self) -> Duration {
-        if self.is_unsure.load(Ordering::SeqCst) { Duration::ZERO } else { Duration::MAX }
+        if self.lacks_quorum.load(Ordering::SeqCst) { Duration::ZERO } else { Duration::MAX }
     }
 }
 
@@ -57,12 +59,12 @@ struct Cached {
 }
 
 struct Mount {
-    fabric: Arc<Fabric>,
+    fabric: Arc<FakeBackend>,
     server: Arc<LeaseServer>,
     client: OnceLock<Arc<LeaseClient>>,
     cells: Mutex<HashMap<Ino, Cached>>,
     /// Simulates a network partition: no messages are sent or received.
-    cut: AtomicBool,
+    is_partitioned: AtomicBool,
     up: Mutex<Sender<(SessionId, Epoch, ToLeader)>>,
     session: Mutex<Option<SessionId>>,
     discarded: AtomicU64,
@@ -73,17 +75,17 @@ struct Mount {
 }
 
 /// Adapts a simulated mount to the cache and transport traits of the lease client.
-struct Side(Arc<Mount>);
+struct MountAdapter(Arc<Mount>);
 
 impl Mount {
-    fn start(fabric: &Arc<Fabric>, server: &Arc<LeaseServer>, limits: Limits) -> Arc<Self> {
+    fn start(fabric: &Arc<FakeBackend>, server: &Arc<LeaseServer>, limits: LeaseLimits) -> Arc<Self> {
         let (up, arrived) = mpsc::channel();
         let mount = Arc::new(Self {
             fabric: Arc::clone(fabric),
             server: Arc::clone(server),
             client: OnceLock::new(),
             cells: Mutex::default(),
-            cut: AtomicBool::new(false),
+            is_partitioned: AtomicBool::new(false),
             up: Mutex::new(up),
             session: Mutex::default(),
             discarded: AtomicU64::new(0),
@@ -96,9 +98,11 @@ impl Mount {
                 server.receive(session, epoch, message);
             }
         });
-        let side = Arc::new(Side(Arc::clone(&mount)));
-        let (cache, link): (Arc<dyn Cache>, Arc<dyn Link>) = (Arc::clone(&side) as _, side);
-        let client = Arc::new(LeaseClient::start(Client::new(limits), cache, link).expect("threads"));
+        let side = Arc::new(MountAdapter(Arc::clone(&mount)));
+        let (cache, link): (Arc<dyn LeasedCache>, Arc<dyn LeaseClientTransport>) =
+            (Arc::clone(&side) as _, side);
+        let client =
+            Arc::new(LeaseClient::start(MountLeaseState::new(limits), cache, link).expect("threads"));
         assert!(mount.client.set(client).is_ok());
         mount
     }
@@ -115,7 +119,7 @@ impl Mount {
 
     /// Runs `work` under a lease on a counter, and waits for the result. Returns `None` if the lease was lost
     /// meanwhile.
-    fn under<R: Send + 'static>(
+    fn with_lease<R: Send + 'static>(
         self: &Arc<Self>,
         ino: Ino,
         mode: Mode,
@@ -123,14 +127,19 @@ impl Mount {
     ) -> Option<R> {
         let (done, result) = mpsc::channel();
         let own = Arc::clone(self);
-        let run = move |held: Result<Box<dyn Held>>| {
+        let run = move |held: Result<Box<dyn LeaseGuard>>| {
             let held = held.expect("granted in time");
             assert_eq!(held.admitted().is_some(), own.stuck.load(Ordering::SeqCst));
             let result = work(&own);
             done.send(held.end().then_some(result)).expect("the caller is waiting");
         };
-        self.client().when(&[Want::attr(ino, mode)], Holds::Pages(Span::ALL), PATIENCE, Box::new(run));
-        result.recv_timeout(2 * PATIENCE).expect("it ends")
+        self.client().with_leases(
+            &[LeaseSpec::attr(ino, mode)],
+            HeldPages::Pages(Span::ALL),
+            TIMEOUT,
+            Box::new(run),
+        );
+        result.recv_timeout(2 * TIMEOUT).expect("it ends")
     }
 
     fn read(&self, ino: Ino) -> u64 {
@@ -157,7 +166,7 @@ impl Mount {
         // Read the session before the value, so that a lost session's value is never committed in the next
         // session.
         let Some(session) = *self.session.lock().expect("session") else { return };
-        while self.cut.load(Ordering::SeqCst) {
+        while self.is_partitioned.load(Ordering::SeqCst) {
             thread::sleep(Duration::from_millis(5));
         }
         let (epochs, mut cells) =
@@ -173,7 +182,7 @@ impl Mount {
     /// Ends the simulated partition and reconnects.
     fn heal(self: &Arc<Self>) {
         self.client().disconnected();
-        self.cut.store(false, Ordering::SeqCst);
+        self.is_partitioned.store(false, Ordering::SeqCst);
         let session = *self.session.lock().expect("session");
         if let Some(session) = session {
             self.connect(session);
@@ -186,7 +195,8 @@ impl Mount {
         let own = Arc::downgrade(self);
         thread::spawn(move || {
             for (epoch, message) in arrives {
-                let Some(mount) = own.upgrade().filter(|mount| !mount.cut.load(Ordering::SeqCst)) else {
+                let Some(mount) = own.upgrade().filter(|mount| !mount.is_partitioned.load(Ordering::SeqCst))
+                else {
                     // Like a TCP connection, deliver nothing after a lost message.
                     return;
                 };
@@ -199,13 +209,13 @@ impl Mount {
                 // Messages sent on a closed connection are dropped.
                 let _ = down.send((epoch, message));
             }),
-            Site::Here,
+            Locality::Standalone,
         );
     }
 }
 
-impl Cache for Side {
-    fn is_undivided(&self, _ino: Ino) -> bool {
+impl LeasedCache for MountAdapter {
+    fn needs_whole_file_lease(&self, _ino: Ino) -> bool {
         false
     }
 
@@ -237,16 +247,16 @@ impl Cache for Side {
     }
 }
 
-impl Link for Side {
+impl LeaseClientTransport for MountAdapter {
     fn send(&self, epoch: Epoch, message: ToLeader) {
         let session = *self.0.session.lock().expect("session");
-        if let Some(session) = session.filter(|_| !self.0.cut.load(Ordering::SeqCst)) {
+        if let Some(session) = session.filter(|_| !self.0.is_partitioned.load(Ordering::SeqCst)) {
             self.0.up.lock().expect("up").send((session, epoch, message)).expect("the leader listens");
         }
     }
 
-    fn open(&self) -> Result<Opened> {
-        while self.0.cut.load(Ordering::SeqCst) {
+    fn open(&self) -> Result<OpenedSession> {
+        while self.0.is_partitioned.load(Ordering::SeqCst) {
             thread::sleep(Duration::from_millis(5));
         }
         if let Some(old) = self.0.session.lock().expect("session").take() {
@@ -261,13 +271,14 @@ impl Link for Side {
         self.0.server.opened(session, Epoch(1));
         self.0.connect(session);
         *self.0.session.lock().expect("session") = Some(session);
-        Ok(Opened { session, epoch: Epoch(1), term: 1 })
+        Ok(OpenedSession { session, epoch: Epoch(1), term: 1 })
     }
 }
 
-fn cluster(mounts: usize, limits: Limits) -> (Arc<Fabric>, Vec<Arc<Mount>>) {
-    let fabric = Arc::new(Fabric::default());
-    let server = LeaseServer::start(1, limits, None, Arc::clone(&fabric) as Arc<dyn Log>).expect("a thread");
+fn cluster(mounts: usize, limits: LeaseLimits) -> (Arc<FakeBackend>, Vec<Arc<Mount>>) {
+    let fabric = Arc::new(FakeBackend::default());
+    let server =
+        LeaseServer::start(1, limits, None, Arc::clone(&fabric) as Arc<dyn SessionStore>).expect("a thread");
     let server = Arc::new(server);
     let mounts = (0..mounts).map(|_| Mount::start(&fabric, &server, limits)).collect();
     (fabric, mounts)
@@ -275,10 +286,10 @@ fn cluster(mounts: usize, limits: Limits) -> (Arc<Fabric>, Vec<Arc<Mount>>) {
 
 /// Forces all increments to be committed by reading every counter on every mount. Returns the sum of the
 /// counters.
-fn settled(fabric: &Fabric, mounts: &[Arc<Mount>]) -> u64 {
+fn committed_sum(fabric: &FakeBackend, mounts: &[Arc<Mount>]) -> u64 {
     for mount in mounts {
         for ino in (1..=COUNTERS).map(Ino) {
-            let read = mount.under(ino, Mode::Shared, move |mount| mount.read(ino));
+            let read = mount.with_lease(ino, Mode::Shared, move |mount| mount.read(ino));
             assert!(read.is_some(), "a session was lost");
         }
     }
@@ -286,9 +297,9 @@ fn settled(fabric: &Fabric, mounts: &[Arc<Mount>]) -> u64 {
 }
 
 #[test]
-fn counters_that_many_mounts_cache_lose_nothing_and_are_never_old() {
+fn shared_counters_lose_no_updates_and_are_never_stale() {
     const EACH: u64 = 300;
-    let (fabric, mounts) = cluster(3, Limits::DEFAULT);
+    let (fabric, mounts) = cluster(3, LeaseLimits::DEFAULT);
     let seen: Arc<Vec<AtomicU64>> = Arc::new((0..=COUNTERS).map(|_| AtomicU64::new(0)).collect());
     thread::scope(|scope| {
         for (nth, mount) in mounts.iter().enumerate() {
@@ -300,9 +311,10 @@ fn counters_that_many_mounts_cache_lose_nothing_and_are_never_old() {
                         let seen = &seen[ino.0 as usize];
                         let before = seen.load(Ordering::SeqCst);
                         let found = if step % 3 == 0 {
-                            mount.under(ino, Mode::Shared, move |mount| mount.read(ino)).expect("kept")
+                            mount.with_lease(ino, Mode::Shared, move |mount| mount.read(ino)).expect("kept")
                         } else {
-                            mount.under(ino, Mode::Exclusive, move |mount| mount.add(ino)).expect("kept") - 1
+                            mount.with_lease(ino, Mode::Exclusive, move |mount| mount.add(ino)).expect("kept")
+                                - 1
                         };
                         assert!(found >= before, "counter {ino:?} was {before} and is {found}");
                         seen.fetch_max(found, Ordering::SeqCst);
@@ -311,58 +323,58 @@ fn counters_that_many_mounts_cache_lose_nothing_and_are_never_old() {
             }
         }
     });
-    assert_eq!(settled(&fabric, &mounts), 3 * 2 * EACH * 2 / 3);
+    assert_eq!(committed_sum(&fabric, &mounts), 3 * 2 * EACH * 2 / 3);
     assert_eq!(fabric.fences.load(Ordering::SeqCst), 0);
 }
 
 #[test]
-fn a_mount_that_is_cut_off_is_fenced_and_comes_back() {
+fn partitioned_mount_is_fenced_and_recovers() {
     let (fabric, mounts) = cluster(2, SHORT);
     let mut added = 0;
     let mut add = |mount: &Arc<Mount>, times: u64| {
         for _ in 0..times {
             // On a busy machine a session may expire even without a partition. The increment is then
             // discarded.
-            mount.under(Ino(1), Mode::Exclusive, |mount| mount.add(Ino(1)));
+            mount.with_lease(Ino(1), Mode::Exclusive, |mount| mount.add(Ino(1)));
             added += 1;
         }
     };
     add(&mounts[1], 3);
     add(&mounts[0], 5);
     // Partition mount 0 while it has uncommitted increments.
-    mounts[0].cut.store(true, Ordering::SeqCst);
+    mounts[0].is_partitioned.store(true, Ordering::SeqCst);
     add(&mounts[1], 10);
     assert!(fabric.fences.load(Ordering::SeqCst) > 0);
     mounts[0].heal();
     add(&mounts[0], 10);
-    let settled = settled(&fabric, &mounts);
+    let settled = committed_sum(&fabric, &mounts);
     let discarded: u64 = mounts.iter().map(|mount| mount.discarded.load(Ordering::SeqCst)).sum();
     assert!(discarded >= 5);
     assert_eq!(settled, added - discarded);
 }
 
 #[test]
-fn what_is_let_in_during_a_recall_is_seen_by_who_recalled() {
+fn write_admitted_during_recall_is_visible_to_next_holder() {
     const INO: Ino = Ino(1);
-    let (_fabric, mounts) = cluster(2, Limits::DEFAULT);
+    let (_fabric, mounts) = cluster(2, LeaseLimits::DEFAULT);
     let add = |mount: &Mount| mount.add(INO);
     // The first mount to connect may hold a lease on the whole filesystem. Trigger that recall now, so that
     // it does not interfere below.
-    assert_eq!(mounts[1].under(Ino(2), Mode::Exclusive, |mount| mount.add(Ino(2))), Some(1));
-    assert_eq!(mounts[0].under(INO, Mode::Exclusive, add), Some(1));
+    assert_eq!(mounts[1].with_lease(Ino(2), Mode::Exclusive, |mount| mount.add(Ino(2))), Some(1));
+    assert_eq!(mounts[0].with_lease(INO, Mode::Exclusive, add), Some(1));
     mounts[0].stuck.store(true, Ordering::SeqCst);
     thread::scope(|scope| {
-        let recaller = scope.spawn(|| mounts[1].under(INO, Mode::Exclusive, add));
+        let recaller = scope.spawn(|| mounts[1].with_lease(INO, Mode::Exclusive, add));
         // Wait until the recall has flushed mount 0's increment. The invalidation that follows stays blocked.
         let committed = || mounts[0].dirty(INO).is_none();
         while !committed() {
             thread::sleep(Duration::from_millis(1));
         }
-        let late = scope.spawn(|| mounts[0].under(INO, Mode::Exclusive, add));
+        let late = scope.spawn(|| mounts[0].with_lease(INO, Mode::Exclusive, add));
         let start = Instant::now();
         let recall = || *mounts[0].recall.lock().expect("recall");
         while mounts[0].client().admit(&Vec::from_iter(recall()), INO, Span::ALL) == 0 {
-            assert!(start.elapsed() < PATIENCE, "no request was admitted");
+            assert!(start.elapsed() < TIMEOUT, "no request was admitted");
             thread::sleep(Duration::from_millis(1));
         }
         assert_eq!(late.join().expect("no panic"), Some(2));
@@ -373,62 +385,62 @@ fn what_is_let_in_during_a_recall_is_seen_by_who_recalled() {
 }
 
 #[test]
-fn a_recall_of_all_commits_what_each_has_buffered() {
-    let (fabric, mounts) = cluster(3, Limits::DEFAULT);
+fn recall_all_commits_buffered_writes() {
+    let (fabric, mounts) = cluster(3, LeaseLimits::DEFAULT);
     for (mount, ino) in mounts.iter().zip([1, 2, 3].map(Ino)) {
-        assert_eq!(mount.under(ino, Mode::Exclusive, move |mount| mount.add(ino)), Some(1));
+        assert_eq!(mount.with_lease(ino, Mode::Exclusive, move |mount| mount.add(ino)), Some(1));
     }
-    mounts[0].server.recall_all(false, PATIENCE).expect("the mounts respond");
+    mounts[0].server.recall_all(false, TIMEOUT).expect("the mounts respond");
     assert_eq!(fabric.values.lock().expect("values").values().sum::<u64>(), 3);
     // The mounts can still acquire leases after the recall.
-    assert_eq!(mounts[0].under(Ino(1), Mode::Exclusive, |mount| mount.add(Ino(1))), Some(2));
-    mounts[1].server.recall_all(true, PATIENCE).expect("the mounts respond");
+    assert_eq!(mounts[0].with_lease(Ino(1), Mode::Exclusive, |mount| mount.add(Ino(1))), Some(2));
+    mounts[1].server.recall_all(true, TIMEOUT).expect("the mounts respond");
     assert_eq!(fabric.values.lock().expect("values").values().sum::<u64>(), 4);
 }
 
 /// A new leader does not know which writes the previous leader's sessions have buffered.
 #[test]
-fn a_recall_of_all_waits_for_sessions_that_have_not_come_back() {
-    let fabric = Arc::new(Fabric::default());
+fn recall_all_waits_for_sessions_to_reconnect() {
+    let fabric = Arc::new(FakeBackend::default());
     fabric.epochs.lock().expect("epochs").insert(SessionId(7), Epoch(1));
-    let log = Arc::clone(&fabric) as Arc<dyn Log>;
+    let log = Arc::clone(&fabric) as Arc<dyn SessionStore>;
     let server = Arc::new(LeaseServer::start(2, SHORT, [(SessionId(7), Epoch(1))], log).expect("a thread"));
-    let (said, heard) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     server.connected(
         SessionId(7),
-        Box::new(move |_, message| said.send(message).expect("the test listens")),
-        Site::Here,
+        Box::new(move |_, message| sender.send(message).expect("the test listens")),
+        Locality::Standalone,
     );
-    let say = |message| server.receive(SessionId(7), Epoch(1), message);
+    let send = |message| server.receive(SessionId(7), Epoch(1), message);
     thread::scope(|scope| {
-        let all = scope.spawn(|| server.recall_all(false, PATIENCE));
+        let all = scope.spawn(|| server.recall_all(false, TIMEOUT));
         thread::sleep(Duration::from_millis(50));
         assert!(!all.is_finished(), "the session may have buffered writes");
-        say(ToLeader::Hello { sent: 0, held: vec![Want::attr(Ino(1), Mode::Exclusive)] });
-        let recall = heard.iter().find_map(|message| match message {
+        send(ToLeader::Hello { sent: 0, held: vec![LeaseSpec::attr(Ino(1), Mode::Exclusive)] });
+        let recall = receiver.iter().find_map(|message| match message {
             ToClient::Recall { id, .. } => Some(id),
             _ => None,
         });
         assert!(!all.is_finished());
-        say(ToLeader::Ack { recall: recall.expect("a recall"), seq: 0 });
+        send(ToLeader::Ack { recall: recall.expect("a recall"), seq: 0 });
         all.join().expect("no panic").expect("over");
     });
     // A session that never reconnects is fenced.
-    let log = Arc::clone(&fabric) as Arc<dyn Log>;
+    let log = Arc::clone(&fabric) as Arc<dyn SessionStore>;
     let server = LeaseServer::start(3, SHORT, [(SessionId(7), Epoch(1))], log).expect("a thread");
-    server.recall_all(false, PATIENCE).expect("over");
+    server.recall_all(false, TIMEOUT).expect("over");
     assert!(fabric.fences.load(Ordering::SeqCst) > 0);
 }
 
 /// Waiting for recalls would delay the old leader's machine in becoming a follower of the new leader.
 #[test]
-fn a_leader_that_was_replaced_waits_for_nobody() {
-    let fabric = Arc::new(Fabric::default());
-    fabric.is_unsure.store(true, Ordering::SeqCst);
+fn recall_all_on_superseded_leader_fails_without_waiting() {
+    let fabric = Arc::new(FakeBackend::default());
+    fabric.lacks_quorum.store(true, Ordering::SeqCst);
     let server = LeaseServer::start(1, SHORT, [(SessionId(7), Epoch(1))], fabric).expect("a thread");
     thread::scope(|scope| {
-        let all = scope.spawn(|| server.recall_all(false, PATIENCE));
-        server.give_up();
+        let all = scope.spawn(|| server.recall_all(false, TIMEOUT));
+        server.mark_superseded();
         let refused = all.join().expect("no panic").expect_err("no session has responded");
         assert!(refused.to_string().contains("another machine leads"), "{refused}");
     });
@@ -436,17 +448,17 @@ fn a_leader_that_was_replaced_waits_for_nobody() {
 
 /// A partitioned leader must not expire sessions, because their mounts may be unable to reach it.
 #[test]
-fn a_leader_that_is_cut_off_fences_nobody() {
-    let fabric = Arc::new(Fabric::default());
+fn partitioned_leader_fences_no_sessions() {
+    let fabric = Arc::new(FakeBackend::default());
     let session = (SessionId(1), Epoch(1));
     fabric.epochs.lock().expect("epochs").insert(session.0, session.1);
-    fabric.is_unsure.store(true, Ordering::SeqCst);
-    let log: Arc<dyn Log> = Arc::clone(&fabric) as _;
+    fabric.lacks_quorum.store(true, Ordering::SeqCst);
+    let log: Arc<dyn SessionStore> = Arc::clone(&fabric) as _;
     let server = LeaseServer::start(1, SHORT, [session], log).expect("starts");
     thread::sleep(Duration::from_secs(2));
     assert_eq!(fabric.fences.load(Ordering::SeqCst), 0);
-    fabric.is_unsure.store(false, Ordering::SeqCst);
-    let until = Instant::now() + PATIENCE;
+    fabric.lacks_quorum.store(false, Ordering::SeqCst);
+    let until = Instant::now() + TIMEOUT;
     while fabric.fences.load(Ordering::SeqCst) == 0 {
         assert!(Instant::now() < until, "the expired session was not fenced");
         thread::sleep(Duration::from_millis(10));

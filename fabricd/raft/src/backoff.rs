@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// After its first vote a machine starts no election for this long. It is below the shortest election timeout, so a failover on
 /// fast disks is not delayed.
-const ELECTION_FIRST: u64 = 500_000;
+const INITIAL_ELECTION_DELAY: u64 = 500_000;
 /// The maximum number of times that the election delay doubles, which caps it at 8 s.
 const ELECTION_DOUBLINGS: u32 = 4;
 /// An election counts as successful if no further term starts within this time after the election delay has
@@ -27,7 +27,7 @@ impl ElectionBackoff {
             let has_failed = now < self.until + STABLE;
             self.doublings = if has_failed { ELECTION_DOUBLINGS.min(self.doublings + 1) } else { 0 };
         }
-        self.until = now + (ELECTION_FIRST << self.doublings);
+        self.until = now + (INITIAL_ELECTION_DELAY << self.doublings);
     }
 
     pub(crate) const fn allows_election(&self, now: u64) -> bool {
@@ -38,15 +38,15 @@ impl ElectionBackoff {
 /// An adaptive timeout for calls to one machine. It is short while the machine responds quickly, so that a
 /// lost request is soon retried.
 #[derive(Debug)]
-pub(crate) struct CallLimit {
-    least: Duration,
-    most: Duration,
+pub(crate) struct AdaptiveTimeout {
+    min: Duration,
+    max: Duration,
     current: Duration,
 }
 
-impl CallLimit {
+impl AdaptiveTimeout {
     pub(crate) const fn new(least: Duration, most: Duration) -> Self {
-        Self { least, most, current: least }
+        Self { min: least, max: most, current: least }
     }
 
     pub(crate) const fn get(&self) -> Duration {
@@ -54,8 +54,8 @@ impl CallLimit {
     }
 
     /// Adapts the timeout to the duration of a finished call, whether the call succeeded or not.
-    pub(crate) fn ended(&mut self, after: Duration) {
-        self.current = (2 * after).max(self.current * 3 / 4).clamp(self.least, self.most);
+    pub(crate) fn observe(&mut self, after: Duration) {
+        self.current = (2 * after).max(self.current * 3 / 4).clamp(self.min, self.max);
     }
 }
 
@@ -84,21 +84,21 @@ mod tests {
         let mut backoff = ElectionBackoff::default();
         backoff.voted(0, 7);
         backoff.voted(100, 7);
-        assert!(backoff.allows_election(100 + ELECTION_FIRST));
+        assert!(backoff.allows_election(100 + INITIAL_ELECTION_DELAY));
     }
 
     #[test]
     fn the_call_limit_follows_the_latency() {
         let ms = Duration::from_millis;
-        let mut limit = CallLimit::new(ms(100), ms(1000));
+        let mut limit = AdaptiveTimeout::new(ms(100), ms(1000));
         let timeouts = [(); 5].map(|()| {
-            limit.ended(limit.get());
+            limit.observe(limit.get());
             limit.get().as_millis()
         });
         assert_eq!(timeouts, [200, 400, 800, 1000, 1000]);
-        (0..10).for_each(|_| limit.ended(ms(300)));
+        (0..10).for_each(|_| limit.observe(ms(300)));
         assert_eq!(limit.get(), ms(600));
-        (0..10).for_each(|_| limit.ended(ms(1)));
+        (0..10).for_each(|_| limit.observe(ms(1)));
         assert_eq!(limit.get(), ms(100));
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, Instant, OptionalSend, TokioRuntime};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::network::DISK_LIMIT;
+use crate::network::DISK_TIMEOUT;
 
 /// Returns the microseconds since boot, including time spent suspended.
 #[must_use]
@@ -20,15 +20,15 @@ pub fn now() -> u64 {
 
 /// An instant on the boot clock that [`now`] reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Moment(pub(crate) Duration);
+pub(crate) struct BootInstant(pub(crate) Duration);
 
-impl Instant for Moment {
+impl Instant for BootInstant {
     fn now() -> Self {
         Self(Duration::from_micros(now()))
     }
 }
 
-impl Add<Duration> for Moment {
+impl Add<Duration> for BootInstant {
     type Output = Self;
 
     fn add(self, time: Duration) -> Self {
@@ -36,13 +36,13 @@ impl Add<Duration> for Moment {
     }
 }
 
-impl AddAssign<Duration> for Moment {
+impl AddAssign<Duration> for BootInstant {
     fn add_assign(&mut self, time: Duration) {
         self.0 += time;
     }
 }
 
-impl Sub<Duration> for Moment {
+impl Sub<Duration> for BootInstant {
     type Output = Self;
 
     fn sub(self, time: Duration) -> Self {
@@ -50,13 +50,13 @@ impl Sub<Duration> for Moment {
     }
 }
 
-impl SubAssign<Duration> for Moment {
+impl SubAssign<Duration> for BootInstant {
     fn sub_assign(&mut self, time: Duration) {
         *self = *self - time;
     }
 }
 
-impl Sub for Moment {
+impl Sub for BootInstant {
     type Output = Duration;
 
     fn sub(self, before: Self) -> Duration {
@@ -66,13 +66,13 @@ impl Sub for Moment {
 
 /// Tokio's runtime, adapted so that openraft uses the boot clock.
 #[derive(Debug)]
-pub(crate) struct Runtime(TokioRuntime);
+pub(crate) struct BootClockRuntime(TokioRuntime);
 
-impl AsyncRuntime for Runtime {
+impl AsyncRuntime for BootClockRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
-    type Instant = Moment;
+    type Instant = BootInstant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
@@ -93,18 +93,21 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::sleep(time)
     }
 
-    fn sleep_until(moment: Moment) -> Self::Sleep {
-        TokioRuntime::sleep(moment - Moment::now())
+    fn sleep_until(moment: BootInstant) -> Self::Sleep {
+        TokioRuntime::sleep(moment - BootInstant::now())
     }
 
     /// openraft uses this timeout to abandon calls to peers, too early for slow machines. It is extended
     /// here, and [`crate::network`] applies its own timeouts instead.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(time: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(time.max(DISK_LIMIT), future)
+        TokioRuntime::timeout(time.max(DISK_TIMEOUT), future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(moment: Moment, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(moment - Moment::now(), future)
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        moment: BootInstant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout(moment - BootInstant::now(), future)
     }
 
     fn is_panic(error: &Self::JoinError) -> bool {

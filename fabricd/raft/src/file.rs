@@ -11,8 +11,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use kos_types::gone;
-use kos_types::state_files::RECORD;
+use kos_types::ignore_not_found;
+use kos_types::state_files::RAFT_STATE_FILE;
 
 use crate::checksum::{self, Checksum};
 
@@ -26,16 +26,17 @@ fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// The contents of `raft.json` and of its draft, as found on disk.
-struct Found {
+struct StoredFiles {
     current: Option<Vec<u8>>,
     /// The draft, if it is complete and supersedes `current`.
     draft: Option<Vec<u8>>,
 }
 
-impl Found {
+impl StoredFiles {
     fn in_dir(dir: &Path) -> io::Result<Self> {
         // The draft is read first, because a writer may rename it between the two reads.
-        let (draft, current) = (read_if_exists(&dir.join(DRAFT))?, read_if_exists(&dir.join(RECORD))?);
+        let (draft, current) =
+            (read_if_exists(&dir.join(DRAFT))?, read_if_exists(&dir.join(RAFT_STATE_FILE))?);
         let draft = draft.filter(|draft| is_verified(draft) && current.as_deref().is_some_and(is_verified));
         Ok(Self { current, draft })
     }
@@ -47,17 +48,17 @@ fn is_verified(file: &[u8]) -> bool {
 
 /// Returns the newest stored state. Another process may be writing.
 pub(crate) fn read(dir: &Path) -> io::Result<Option<Vec<u8>>> {
-    Found::in_dir(dir).map(|found| found.draft.or(found.current))
+    StoredFiles::in_dir(dir).map(|found| found.draft.or(found.current))
 }
 
 /// Writes `raft.json`. There must be only one writer for each directory.
-pub(crate) struct Writer {
+pub(crate) struct StateFileWriter {
     dir: PathBuf,
     /// The last write succeeded, so no draft is left and `raft.json` has a checksum.
     is_clean: bool,
 }
 
-impl Writer {
+impl StateFileWriter {
     pub(crate) fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), is_clean: false }
     }
@@ -75,7 +76,7 @@ impl Writer {
             draft.sync_all()?;
             name.join().expect("a sync does not panic")
         })?;
-        fs::rename(path, self.dir.join(RECORD))?;
+        fs::rename(path, self.dir.join(RAFT_STATE_FILE))?;
         if !is_draft_read {
             dir.sync_all()?;
         }
@@ -86,11 +87,11 @@ impl Writer {
     /// Renames a valid leftover draft to `raft.json`, or deletes an invalid one. Returns whether readers
     /// would accept the next draft, which requires that `raft.json` has a checksum.
     fn resolve_draft(&self, dir: &File) -> io::Result<bool> {
-        let (found, path) = (Found::in_dir(&self.dir)?, self.dir.join(DRAFT));
+        let (found, path) = (StoredFiles::in_dir(&self.dir)?, self.dir.join(DRAFT));
         if path.exists() {
             match found.draft {
-                Some(_) => fs::rename(path, self.dir.join(RECORD))?,
-                None => gone(fs::remove_file(path))?,
+                Some(_) => fs::rename(path, self.dir.join(RAFT_STATE_FILE))?,
+                None => ignore_not_found(fs::remove_file(path))?,
             }
             dir.sync_all()?;
         }
@@ -114,12 +115,12 @@ mod tests {
     fn a_power_cut_before_the_rename_is_durable_loses_no_complete_write() {
         for len in 0..=stored(2).len() {
             let dir = tempfile::tempdir().expect("a directory");
-            Writer::new(dir.path()).write(state(1)).expect("writes");
+            StateFileWriter::new(dir.path()).write(state(1)).expect("writes");
             fs::write(dir.path().join(DRAFT), &stored(2)[..len]).expect("a draft");
             let newest = if len == stored(2).len() { 2 } else { 1 };
             assert_eq!(read(dir.path()).expect("reads"), Some(stored(newest)), "{len} bytes");
-            Writer::new(dir.path()).write(state(3)).expect("writes");
-            assert_eq!(fs::read(dir.path().join(RECORD)).expect("reads"), stored(3));
+            StateFileWriter::new(dir.path()).write(state(3)).expect("writes");
+            assert_eq!(fs::read(dir.path().join(RAFT_STATE_FILE)).expect("reads"), stored(3));
             assert!(!dir.path().join(DRAFT).exists());
         }
     }
@@ -129,7 +130,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         fs::write(dir.path().join(DRAFT), stored(1)).expect("a draft");
         assert_eq!(read(dir.path()).expect("reads"), None);
-        fs::write(dir.path().join(RECORD), state(2)).expect("writes");
+        fs::write(dir.path().join(RAFT_STATE_FILE), state(2)).expect("writes");
         assert_eq!(read(dir.path()).expect("reads"), Some(state(2)));
     }
 }

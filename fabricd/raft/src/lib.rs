@@ -1,7 +1,7 @@
-//! Replicates the cluster state ([`Record`]) with Raft, using the openraft library, and elects the leader.
+//! Replicates the cluster state ([`Applied`]) with Raft, using the openraft library, and elects the leader.
 //!
-//! `Raft` is one machine's Raft node, with a blocking API. It reaches its peers through `Links`, and emits
-//! `News` when an entry is applied, when the leadership changes, and when a quorum acknowledges the leader.
+//! `Raft` is one machine's Raft node, with a blocking API. It reaches its peers through `RaftTransport`, and emits
+//! `RaftEvent` when an entry is applied, when the leadership changes, and when a quorum acknowledges the leader.
 //! Other crates decide what to do about these events.
 //!
 //! The whole Raft state is one small file, `raft.json`. Votes and entries are on disk before they are
@@ -24,36 +24,36 @@ mod storage_tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kos_core::cluster::{Entry, Record};
+use kos_core::cluster::{ClusterEntry, ClusterState};
 use kos_types::{NodeId, Result};
 
 pub use clock::now;
-pub use log::{forget, is_there};
-pub use position::Position;
+pub use log::{has_raft_state, reset_raft_state};
+pub use position::RaftPosition;
 pub use raft::Raft;
-pub use state::kept;
+pub use state::read_cluster_state;
 
 /// The transport for Raft messages. It is called from many threads, and may block.
-pub trait Links: Send + Sync + 'static {
-    /// Delivers `message` to `Raft::hear` on `node`, and returns the response.
+pub trait RaftTransport: Send + Sync + 'static {
+    /// Delivers `message` to `Raft::handle_message` on `node`, and returns the response.
     ///
     /// # Errors
     /// `TimedOut` if the machine does not respond within `limit`.
-    fn ask(&self, node: NodeId, message: Vec<u8>, limit: Duration) -> Result<Vec<u8>>;
+    fn call(&self, node: NodeId, message: Vec<u8>, limit: Duration) -> Result<Vec<u8>>;
 }
 
 /// An event that the Raft node reports to its owner, in order of occurrence.
 #[derive(Debug, Clone)]
-pub enum News {
+pub enum RaftEvent {
     /// A committed entry was applied or rejected, and this is the resulting cluster state. The entry is
     /// `None` if the state came whole, from a snapshot or the bootstrap.
-    Record(Option<Entry>, Arc<Record>),
+    Applied(Option<ClusterEntry>, Arc<ClusterState>),
     /// This machine was elected in the given Raft term. It may not have applied all committed entries yet.
     Elected(u64),
     /// This machine is no longer the leader.
     Deposed,
     /// A quorum has acknowledged a message that this leader sent at the given time, on the clock of [`now`].
-    Heard(u64),
+    QuorumAck(u64),
     /// Raft has failed for the given reason, and cannot continue until the process restarts.
     Failed(String),
 }

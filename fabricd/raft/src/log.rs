@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use kos_types::lock;
-use kos_types::state_files::RECORD;
+use kos_types::state_files::RAFT_STATE_FILE;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use serde::{Deserialize, Serialize};
@@ -20,12 +20,12 @@ use tokio::task::spawn_blocking;
 use crate::backoff::ElectionBackoff;
 use crate::checksum::{self, Checksum};
 use crate::clock::now;
-use crate::file::{self, Writer};
+use crate::file::{self, StateFileWriter};
 use crate::messages::{LogEntry, LogId, SnapshotMeta, Types, Vote};
 
 /// The contents of `raft.json`.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Kept {
+pub(crate) struct PersistentState {
     vote: Option<Vote>,
     #[serde(default)]
     committed: Option<LogId>,
@@ -39,7 +39,7 @@ pub(crate) struct Kept {
     pub(crate) record: Option<(SnapshotMeta, String)>,
 }
 
-impl Kept {
+impl PersistentState {
     fn last(&self) -> Option<LogId> {
         self.entries.last_key_value().map(|(_, entry)| entry.log_id).or(self.purged)
     }
@@ -47,19 +47,19 @@ impl Kept {
 
 /// The Raft log store: the persistent state in memory, and the writer that saves it to `raft.json`.
 #[derive(Clone)]
-pub(crate) struct Log {
-    kept: Arc<Mutex<Kept>>,
+pub(crate) struct RaftLog {
+    state: Arc<Mutex<PersistentState>>,
     /// Counts modifications of `kept`. Incremented only while `kept` is locked.
     changes: Arc<AtomicU64>,
     /// The file writer (`None` once the log is closed), and the value of `changes` at the last write. Must be
     /// locked before `kept`.
-    writer: Arc<Mutex<(Option<Writer>, u64)>>,
+    writer: Arc<Mutex<(Option<StateFileWriter>, u64)>>,
     /// The vote and the last entry on disk.
     durable: Arc<Mutex<(Option<Vote>, Option<LogId>)>>,
     pub(crate) backoff: Arc<Mutex<ElectionBackoff>>,
 }
 
-fn parse(bytes: &[u8]) -> Result<Kept, String> {
+fn parse(bytes: &[u8]) -> Result<PersistentState, String> {
     if checksum::check(bytes) == Checksum::Differs {
         return Err("its checksum does not match".to_owned());
     }
@@ -69,23 +69,23 @@ fn parse(bytes: &[u8]) -> Result<Kept, String> {
 /// Builds the error for a damaged `raft.json`. Starting with an empty state instead would be unsafe, because
 /// a machine that forgets its vote could vote twice in one term.
 fn damaged(dir: &Path, why: &str) -> io::Error {
-    let path = dir.join(RECORD);
+    let path = dir.join(RAFT_STATE_FILE);
     let advice = "remove this machine with `kos forget` on another machine, then join it again";
     io::Error::new(ErrorKind::InvalidData, format!("{} is damaged ({why}): {advice}", path.display()))
 }
 
-impl Log {
+impl RaftLog {
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
-        let kept = file::read(dir)?.map(|bytes| parse(&bytes).map_err(|why| damaged(dir, &why)));
-        Ok(Self::with(dir, kept.transpose()?.unwrap_or_default()))
+        let state = file::read(dir)?.map(|bytes| parse(&bytes).map_err(|why| damaged(dir, &why)));
+        Ok(Self::with(dir, state.transpose()?.unwrap_or_default()))
     }
 
-    fn with(dir: &Path, kept: Kept) -> Self {
+    fn with(dir: &Path, state: PersistentState) -> Self {
         Self {
-            kept: Arc::new(Mutex::new(kept)),
+            state: Arc::new(Mutex::new(state)),
             changes: Arc::new(AtomicU64::new(1)),
-            writer: Arc::new(Mutex::new((Some(Writer::new(dir)), 0))),
+            writer: Arc::new(Mutex::new((Some(StateFileWriter::new(dir)), 0))),
             // Nothing counts as durable yet, because the state may have been read from a draft that a killed
             // process never synced.
             durable: Arc::default(),
@@ -93,10 +93,10 @@ impl Log {
         }
     }
 
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Kept) -> T) -> T {
-        let mut kept = lock(&self.kept);
+    pub(crate) fn modify<T>(&self, change: impl FnOnce(&mut PersistentState) -> T) -> T {
+        let mut state = lock(&self.state);
         self.changes.fetch_add(1, Ordering::Relaxed);
-        change(&mut kept)
+        change(&mut state)
     }
 
     /// All earlier changes are on disk when this returns. Callers that wait at the same time share one write.
@@ -107,8 +107,8 @@ impl Log {
             return Ok(());
         }
         let (text, changes, durable) = {
-            let kept = lock(&self.kept);
-            (serde_json::to_vec(&*kept)?, self.changes.load(Ordering::Relaxed), (kept.vote, kept.last()))
+            let state = lock(&self.state);
+            (serde_json::to_vec(&*state)?, self.changes.load(Ordering::Relaxed), (state.vote, state.last()))
         };
         writer.as_mut().ok_or_else(|| io::Error::other("the Raft log is closed"))?.write(text)?;
         (*written, *lock(&self.durable)) = (changes, durable);
@@ -126,31 +126,31 @@ impl Log {
     /// Whether this vote, and the log up to this entry, are on disk.
     pub(crate) fn is_durable(&self, vote: Vote, entry: Option<LogId>) -> bool {
         let (durable_vote, durable_entry) = *lock(&self.durable);
-        let kept = lock(&self.kept);
-        let is_logged = |id: LogId| kept.entries.get(&id.index).is_some_and(|entry| entry.log_id == id);
+        let state = lock(&self.state);
+        let is_logged = |id: LogId| state.entries.get(&id.index).is_some_and(|entry| entry.log_id == id);
         durable_vote == Some(vote) && entry <= durable_entry && entry.is_none_or(is_logged)
     }
 
     /// Runs `write` on a blocking thread, so that a slow disk does not stall the async runtime.
     async fn save(&self) -> io::Result<()> {
-        let own = self.clone();
-        spawn_blocking(move || own.write()).await.map_err(io::Error::other)?
+        let log = self.clone();
+        spawn_blocking(move || log.write()).await.map_err(io::Error::other)?
     }
 
     /// Raises the awaited term to `term`, and calls `act` with whether the log has reached the awaited term. The log does not
     /// change during the call.
     pub(crate) fn check_term(&self, term: u64, act: impl FnOnce(bool)) {
-        let mut kept = lock(&self.kept);
-        kept.awaited_term = kept.awaited_term.max(term);
-        act(kept.last().map_or(0, |last| last.leader_id.term) >= kept.awaited_term);
+        let mut state = lock(&self.state);
+        state.awaited_term = state.awaited_term.max(term);
+        act(state.last().map_or(0, |last| last.leader_id.term) >= state.awaited_term);
     }
 
     /// Saves the state in the background. If the process dies first, the entries are simply applied again at
     /// the next start.
-    pub(crate) fn save_soon(&self) {
-        let own = self.clone();
+    pub(crate) fn save_in_background(&self) {
+        let log = self.clone();
         spawn_blocking(move || {
-            if let Err(e) = own.write() {
+            if let Err(e) = log.write() {
                 kos_types::log!(
                     "kos-raft: cannot save the cluster state: {e}; it is rebuilt from the Raft log at the next start"
                 );
@@ -161,8 +161,8 @@ impl Log {
 
 /// Whether `dir` contains Raft state, even an empty state that is waiting for a leader.
 #[must_use]
-pub fn is_there(dir: &Path) -> bool {
-    dir.join(RECORD).exists()
+pub fn has_raft_state(dir: &Path) -> bool {
+    dir.join(RAFT_STATE_FILE).exists()
 }
 
 /// Resets the Raft state in `dir`, so that the machine starts without a cluster and waits for a leader to
@@ -170,30 +170,30 @@ pub fn is_there(dir: &Path) -> bool {
 ///
 /// # Errors
 /// `Io`.
-pub fn forget(dir: &Path) -> io::Result<()> {
+pub fn reset_raft_state(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
-    Log::with(dir, Kept::default()).write()
+    RaftLog::with(dir, PersistentState::default()).write()
 }
 
-impl RaftLogReader<Types> for Log {
+impl RaftLogReader<Types> for RaftLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> io::Result<Vec<LogEntry>> {
-        Ok(lock(&self.kept).entries.range(range).map(|(_, entry)| entry.clone()).collect())
+        Ok(lock(&self.state).entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(lock(&self.kept).vote)
+        Ok(lock(&self.state).vote)
     }
 }
 
-impl RaftLogStorage<Types> for Log {
+impl RaftLogStorage<Types> for RaftLog {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let kept = lock(&self.kept);
-        Ok(LogState { last_purged_log_id: kept.purged, last_log_id: kept.last() })
+        let state = lock(&self.state);
+        Ok(LogState { last_purged_log_id: state.purged, last_log_id: state.last() })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -201,7 +201,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.change(|kept| kept.vote = Some(*vote));
+        self.modify(|state| state.vote = Some(*vote));
         self.save().await?;
         lock(&self.backoff).voted(now(), vote.leader_id.term);
         Ok(())
@@ -209,12 +209,12 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // The commit index is only saved with the next write. If it is lost, the leader sends it again.
-        self.change(|kept| kept.committed = committed);
+        self.modify(|state| state.committed = committed);
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(lock(&self.kept).committed)
+        Ok(lock(&self.state).committed)
     }
 
     async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
@@ -222,22 +222,24 @@ impl RaftLogStorage<Types> for Log {
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.change(|kept| kept.entries.extend(entries.into_iter().map(|entry| (entry.log_id.index, entry))));
-        let own = self.clone();
-        spawn_blocking(move || flushed.io_completed(own.write()));
+        self.modify(|state| {
+            state.entries.extend(entries.into_iter().map(|entry| (entry.log_id.index, entry)))
+        });
+        let log = self.clone();
+        spawn_blocking(move || flushed.io_completed(log.write()));
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let next = last.map_or(0, |last| last.index + 1);
-        self.change(|kept| drop(kept.entries.split_off(&next)));
+        self.modify(|state| drop(state.entries.split_off(&next)));
         self.save().await
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        self.change(|kept| {
-            kept.entries = kept.entries.split_off(&(upto.index + 1));
-            kept.purged = Some(upto);
+        self.modify(|state| {
+            state.entries = state.entries.split_off(&(upto.index + 1));
+            state.purged = Some(upto);
         });
         self.save().await
     }

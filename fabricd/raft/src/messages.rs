@@ -2,25 +2,25 @@
 
 use std::fmt;
 
-use kos_core::cluster::{Entry, Record};
+use kos_core::cluster::{ClusterEntry, ClusterState};
 use kos_types::{Error, Kind, NodeId, Result};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::Runtime;
+use crate::clock::BootClockRuntime;
 
 /// The payload of a Raft log entry. The content is opaque text, so an older version can store any entry, and
 /// stops only when it has to apply one that it cannot parse.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Change {
+pub(crate) enum RaftCommand {
     /// The complete initial state of a new cluster.
     Begin(String),
     Entry(String),
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for RaftCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Begin(text) | Self::Entry(text) => text.fmt(f),
@@ -28,29 +28,29 @@ impl fmt::Display for Change {
     }
 }
 
-impl Change {
-    pub(crate) fn begin(record: &Record) -> Result<Self> {
+impl RaftCommand {
+    pub(crate) fn bootstrap(record: &ClusterState) -> Result<Self> {
         record.to_text().map(Self::Begin)
     }
 
-    pub(crate) fn entry(entry: &Entry) -> Result<Self> {
+    pub(crate) fn entry(entry: &ClusterEntry) -> Result<Self> {
         entry.to_text().map(Self::Entry)
     }
 }
 
 /// The result of applying an entry: the node ID of the machine that it admitted, if any, or the reason why it
 /// was rejected.
-pub(crate) type Outcome = std::result::Result<Option<NodeId>, (Kind, String)>;
+pub(crate) type ApplyOutcome = std::result::Result<Option<NodeId>, (Kind, String)>;
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft. `leader_id_std` allows at most one leader per term.
     pub(crate) Types:
-        D = Change,
-        R = Outcome,
+        D = RaftCommand,
+        R = ApplyOutcome,
         NodeId = u64,
         Node = openraft::EmptyNode,
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
-        AsyncRuntime = Runtime,
+        AsyncRuntime = BootClockRuntime,
 );
 
 pub(crate) type LogId = openraft::alias::LogIdOf<Types>;
@@ -63,7 +63,7 @@ pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, String>;
 /// A request from one Raft node to another.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Message {
+pub(crate) enum RaftMessage {
     Append(AppendEntriesRequest<Types>),
     Vote(VoteRequest<Types>),
     PreVote(VoteRequest<Types>),
@@ -74,7 +74,7 @@ pub(crate) enum Message {
     },
     Transfer(TransferLeaderRequest<Types>),
     /// A proposal that a follower forwards to the leader.
-    Propose(Change),
+    Propose(RaftCommand),
     /// Tells the receiver, which has just become the only voter, to start an election.
     Elect,
 }
@@ -82,8 +82,8 @@ pub(crate) enum Message {
 /// The response to a proposal.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Proposed {
-    Done(Outcome),
+pub(crate) enum ProposalResponse {
+    Done(ApplyOutcome),
     /// The receiver is not the leader or did not commit in time, so the caller should retry.
     Elsewhere,
 }

@@ -5,7 +5,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use kos_core::cluster::{HEARTBEAT, SILENCE};
+use kos_core::cluster::{ELECTION_HOLDOFF, HEARTBEAT};
 use kos_types::{NodeId, lock};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -17,53 +17,55 @@ use openraft::{EmptyNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 
-use crate::Links;
-use crate::backoff::{CallLimit, ElectionBackoff};
+use crate::RaftTransport;
+use crate::backoff::{AdaptiveTimeout, ElectionBackoff};
 use crate::clock::now;
-use crate::messages::{Message, Snapshot, Types, Vote, decode, encode};
+use crate::messages::{RaftMessage, Snapshot, Types, Vote, decode, encode};
 
 /// The timeout for calls that wait for the peer's disk. It can be long, because a late vote still counts
 /// unless its election was abandoned.
-pub(crate) const DISK_LIMIT: Duration = Duration::from_secs(8);
+pub(crate) const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Clone)]
 pub(crate) struct Network {
-    pub(crate) links: Arc<dyn Links>,
+    pub(crate) transport: Arc<dyn RaftTransport>,
     pub(crate) backoff: Arc<Mutex<ElectionBackoff>>,
 }
 
 /// The client through which openraft calls one peer.
-pub(crate) struct Way {
+pub(crate) struct PeerClient {
     network: Network,
     node: NodeId,
-    append_limit: CallLimit,
+    append_timeout: AdaptiveTimeout,
 }
 
 impl RaftNetworkFactory<Types> for Network {
-    type Network = Way;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, node: u64, _about: &EmptyNode) -> Way {
-        let append_limit = CallLimit::new(Duration::from_micros(HEARTBEAT), Duration::from_micros(SILENCE));
+    async fn new_client(&mut self, node: u64, _about: &EmptyNode) -> PeerClient {
+        let append_timeout =
+            AdaptiveTimeout::new(Duration::from_micros(HEARTBEAT), Duration::from_micros(ELECTION_HOLDOFF));
         // The cast is lossless, because Raft IDs are made from 16-bit node IDs.
-        Way { network: self.clone(), node: NodeId(node as u16), append_limit }
+        PeerClient { network: self.clone(), node: NodeId(node as u16), append_timeout }
     }
 }
 
-impl Way {
-    async fn ask<T: DeserializeOwned>(
+impl PeerClient {
+    async fn call<T: DeserializeOwned>(
         &self,
-        message: &Message,
+        message: &RaftMessage,
         limit: Duration,
     ) -> Result<T, RPCError<Types>> {
         let failed = |e: &dyn ToString| RPCError::Unreachable(Unreachable::from_string(e.to_string()));
         let bytes = encode(message).map_err(|e| failed(&e))?;
-        let (links, node) = (Arc::clone(&self.network.links), self.node);
-        let asked = spawn_blocking(move || links.ask(node, bytes, limit)).await.map_err(|e| failed(&e))?;
-        asked.and_then(|answer| decode(&answer)).map_err(|e| failed(&e))
+        let (transport, node) = (Arc::clone(&self.network.transport), self.node);
+        let result =
+            spawn_blocking(move || transport.call(node, bytes, limit)).await.map_err(|e| failed(&e))?;
+        result.and_then(|answer| decode(&answer)).map_err(|e| failed(&e))
     }
 }
 
-impl RaftNetworkV2<Types> for Way {
+impl RaftNetworkV2<Types> for PeerClient {
     type SnapshotData = String;
 
     async fn append_entries(
@@ -72,8 +74,8 @@ impl RaftNetworkV2<Types> for Way {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let began = Instant::now();
-        let answer = self.ask(&Message::Append(request), self.append_limit.get()).await;
-        self.append_limit.ended(began.elapsed());
+        let answer = self.call(&RaftMessage::Append(request), self.append_timeout.get()).await;
+        self.append_timeout.observe(began.elapsed());
         answer
     }
 
@@ -82,7 +84,7 @@ impl RaftNetworkV2<Types> for Way {
         request: VoteRequest<Types>,
         _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask(&Message::Vote(request), DISK_LIMIT).await
+        self.call(&RaftMessage::Vote(request), DISK_TIMEOUT).await
     }
 
     async fn pre_vote(
@@ -96,7 +98,7 @@ impl RaftNetworkV2<Types> for Way {
                 "the last election may still succeed",
             )));
         }
-        self.ask(&Message::PreVote(request), option.hard_ttl()).await
+        self.call(&RaftMessage::PreVote(request), option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -106,7 +108,7 @@ impl RaftNetworkV2<Types> for Way {
         _cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        Ok(self.ask(&Message::Snapshot { vote, meta, record }, DISK_LIMIT).await?)
+        Ok(self.call(&RaftMessage::Snapshot { vote, meta, record }, DISK_TIMEOUT).await?)
     }
 
     async fn transfer_leader(
@@ -114,6 +116,6 @@ impl RaftNetworkV2<Types> for Way {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        self.ask(&Message::Transfer(request), option.hard_ttl()).await
+        self.call(&RaftMessage::Transfer(request), option.hard_ttl()).await
     }
 }

@@ -7,11 +7,11 @@ use kos_types::{Error, NodeId, Result};
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
-use crate::log::Log;
+use crate::log::RaftLog;
 
 /// The extent of a stored Raft log, and the voters that it names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Position {
+pub struct RaftPosition {
     /// The index of the last entry, committed or not.
     pub last: u64,
     /// The index of the last entry that is known to be committed.
@@ -20,24 +20,24 @@ pub struct Position {
     pub voters: BTreeSet<NodeId>,
 }
 
-impl Position {
+impl RaftPosition {
     /// Reads the log in `dir`.
     ///
     /// # Errors
     /// `Io` if the log cannot be read.
     pub fn read(dir: &Path) -> Result<Self> {
-        let log = Log::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
-        Ok(log.change(|kept| {
-            let meta = kept.record.as_ref().map(|(meta, _)| meta);
+        let log = RaftLog::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
+        Ok(log.modify(|state| {
+            let meta = state.record.as_ref().map(|(meta, _)| meta);
             let applied = meta.and_then(|meta| meta.last_log_id).map_or(0, |id| id.index);
-            let logged = kept.entries.values().rev().find_map(|entry| match &entry.payload {
+            let logged = state.entries.values().rev().find_map(|entry| match &entry.payload {
                 EntryPayload::Membership(members) => Some(members),
                 _ => None,
             });
             let members = logged.or_else(|| meta.map(|meta| meta.last_membership.membership()));
             let voters = members.into_iter().flat_map(|members| members.voter_ids());
             Self {
-                last: kept.entries.last_key_value().map_or(0, |(index, _)| *index).max(applied),
+                last: state.entries.last_key_value().map_or(0, |(index, _)| *index).max(applied),
                 applied,
                 voters: voters.map(|node| NodeId(node as u16)).collect(),
             }

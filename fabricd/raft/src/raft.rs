@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_core::cluster::{Entry, HEARTBEAT, Record, SILENCE};
+use kos_core::cluster::{ClusterEntry, ClusterState, ELECTION_HOLDOFF, HEARTBEAT};
 use kos_types::{Error, FailureTimeout, Kind, NodeId, Result, lock};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
@@ -21,50 +21,50 @@ use serde::Serialize;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
-use crate::News;
+use crate::RaftEvent;
 use crate::clock::now;
-use crate::log::Log;
-use crate::messages::{Change, Message, Proposed, Snapshot, Types, decode, encode};
-use crate::network::{DISK_LIMIT, Network};
-use crate::state::{Shared, State, read};
+use crate::log::RaftLog;
+use crate::messages::{ProposalResponse, RaftCommand, RaftMessage, Snapshot, Types, decode, encode};
+use crate::network::{DISK_TIMEOUT, Network};
+use crate::state::{ClusterStateMachine, SharedClusterState, read};
 
-/// The minimum election timeout in milliseconds. The maximum is [`SILENCE`].
-const ELECTION_MIN: u64 = 600;
+/// The minimum election timeout in milliseconds. The maximum is [`ELECTION_HOLDOFF`].
+const ELECTION_TIMEOUT_MIN_MS: u64 = 600;
 /// openraft's quorum-loss probe interval in milliseconds. It lets followers replace a leader whose messages
 /// arrive, but which receives no responses.
-const PROBE: u64 = 2000;
+const QUORUM_LOSS_PROBE_MS: u64 = 2000;
 /// The number of log entries retained after a snapshot, so that lagging followers can catch up from the log.
-const ENTRIES_KEPT: u64 = 1000;
+const ENTRIES_RETAINED: u64 = 1000;
 /// The timeout for a forwarded proposal or a membership change.
-const ANSWER_LIMIT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay before retrying a proposal that reached no leader.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A short wait, used when a newly elected leader retries a proposal and when a follower awaits openraft's
 /// reply to a heartbeat.
-const SOON: Duration = Duration::from_millis(5);
+const SHORT_WAIT: Duration = Duration::from_millis(5);
 
-pub(crate) type Core = openraft::Raft<Types, State>;
+pub(crate) type Core = openraft::Raft<Types, ClusterStateMachine>;
 
 /// A running Raft node. Dropping it stops the node without notifying its peers, which find out through their
 /// timeouts.
 pub struct Raft {
-    own: NodeId,
+    node_id: NodeId,
     runtime: Option<Runtime>,
     core: Arc<Mutex<Core>>,
-    log: Log,
-    record: Shared,
+    log: RaftLog,
+    cluster_state: SharedClusterState,
     network: Network,
-    news: Sender<News>,
+    events: Sender<RaftEvent>,
     /// The node refuses to vote until this time (microseconds of [`now`]), because it may have renewed a
     /// leader's lease just before it restarted.
-    silent_until: u64,
+    no_vote_until: u64,
     /// True while a membership change is in progress.
-    is_changing: Arc<AtomicBool>,
+    is_changing_membership: Arc<AtomicBool>,
 }
 
 impl fmt::Debug for Raft {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Raft").field("own", &self.own).finish_non_exhaustive()
+        f.debug_struct("Raft").field("own", &self.node_id).finish_non_exhaustive()
     }
 }
 
@@ -77,13 +77,13 @@ fn config() -> Result<Config> {
     let config = Config {
         cluster_name: "kosfs".to_owned(),
         heartbeat_interval: HEARTBEAT / 1000,
-        election_timeout_min: detection.scale(ELECTION_MIN),
-        election_timeout_max: detection.scale(SILENCE / 1000),
+        election_timeout_min: detection.scale(ELECTION_TIMEOUT_MIN_MS),
+        election_timeout_max: detection.scale(ELECTION_HOLDOFF / 1000),
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
-        quorum_loss_probe_interval: Some(detection.scale(PROBE)),
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_KEPT / 2),
-        max_in_snapshot_log_to_keep: ENTRIES_KEPT,
+        quorum_loss_probe_interval: Some(detection.scale(QUORUM_LOSS_PROBE_MS)),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_RETAINED / 2),
+        max_in_snapshot_log_to_keep: ENTRIES_RETAINED,
         enable_elect: false,
         // A follower may be restored from an older disk image.
         allow_log_reversion: Some(true),
@@ -94,23 +94,42 @@ fn config() -> Result<Config> {
 
 impl Raft {
     /// Starts Raft from the state in `dir`. Without stored state, the node waits for a leader to contact it.
-    /// Events are sent to `news`.
+    /// Events are sent to `events`.
     ///
     /// # Errors
     /// `Io`, or `Unsupported` if the cluster state was written by a later version.
-    pub fn start(dir: &Path, own: NodeId, links: Arc<dyn crate::Links>, news: Sender<News>) -> Result<Self> {
-        let log = Log::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
-        let record = Shared::default();
+    pub fn start(
+        dir: &Path,
+        node_id: NodeId,
+        transport: Arc<dyn crate::RaftTransport>,
+        events: Sender<RaftEvent>,
+    ) -> Result<Self> {
+        let log = RaftLog::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
+        let record = SharedClusterState::default();
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(1).thread_name("raft").on_thread_start(kos_types::raise_thread_priority);
         let runtime = builder.enable_time().build();
         let runtime = runtime.map_err(|e| Error::io("open the Raft state", &e))?;
-        let network = Network { links, backoff: Arc::clone(&log.backoff) };
-        let core =
-            runtime.block_on(open(own, network.clone(), (log.clone(), Arc::clone(&record)), news.clone()))?;
-        let silent_until = now() + SILENCE;
+        let network = Network { transport, backoff: Arc::clone(&log.backoff) };
+        let core = runtime.block_on(open(
+            node_id,
+            network.clone(),
+            (log.clone(), Arc::clone(&record)),
+            events.clone(),
+        ))?;
+        let no_vote_until = now() + ELECTION_HOLDOFF;
         let (core, is_changing) = (Arc::new(Mutex::new(core)), Arc::default());
-        Ok(Self { own, runtime: Some(runtime), core, log, record, network, news, silent_until, is_changing })
+        Ok(Self {
+            node_id,
+            runtime: Some(runtime),
+            core,
+            log,
+            cluster_state: record,
+            network,
+            events,
+            no_vote_until,
+            is_changing_membership: is_changing,
+        })
     }
 
     fn core(&self) -> Core {
@@ -123,22 +142,22 @@ impl Raft {
 
     /// Returns the latest cluster state that this machine has applied, if any.
     #[must_use]
-    pub fn record(&self) -> Option<Arc<Record>> {
-        read(&self.record).clone()
+    pub fn cluster_state(&self) -> Option<Arc<ClusterState>> {
+        read(&self.cluster_state).clone()
     }
 
     /// Bootstraps a cluster with the given initial state and this machine as the only voter.
     ///
     /// # Errors
     /// `Exists` if this node already belongs to a cluster, or `Io`.
-    pub fn begin(&self, record: &Record) -> Result<()> {
-        let (core, change) = (self.core(), Change::begin(record)?);
+    pub fn bootstrap(&self, record: &ClusterState) -> Result<()> {
+        let (core, change) = (self.core(), RaftCommand::bootstrap(record)?);
         let begin = async {
-            let members = BTreeMap::from([(u64::from(self.own.0), EmptyNode {})]);
+            let members = BTreeMap::from([(u64::from(self.node_id.0), EmptyNode {})]);
             core.initialize(members).await.map_err(|e| Error::new(Kind::Exists, e.to_string()))
         };
         self.runtime().block_on(begin)?;
-        self.have_changed(change, ANSWER_LIMIT).map(drop)
+        self.propose_to_leader(change, REQUEST_TIMEOUT).map(drop)
     }
 
     /// Proposes `entry` through the current leader and waits for the commit. If the entry admits a machine,
@@ -146,48 +165,55 @@ impl Raft {
     ///
     /// # Errors
     /// The reason why the entry was rejected, or `TimedOut`, in which case the entry may still be committed.
-    pub fn propose(&self, entry: &Entry, limit: Duration) -> Result<Option<NodeId>> {
-        self.have_changed(Change::entry(entry)?, limit)
+    pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<Option<NodeId>> {
+        self.propose_to_leader(RaftCommand::entry(entry)?, limit)
     }
 
-    fn have_changed(&self, change: Change, limit: Duration) -> Result<Option<NodeId>> {
+    fn propose_to_leader(&self, change: RaftCommand, limit: Duration) -> Result<Option<NodeId>> {
         let until = Instant::now() + limit;
         loop {
             let left = until.saturating_duration_since(Instant::now());
             let leader = self.runtime().block_on(self.core().current_leader());
             let proposed = match leader {
-                Some(leader) if leader == u64::from(self.own.0) => self.change(change.clone(), left),
-                Some(leader) => {
-                    let message = encode(&Message::Propose(change.clone()))?;
-                    // A failed call is retried, which is safe because applying an entry twice is harmless.
-                    let asked =
-                        self.network.links.ask(NodeId(leader as u16), message, left.min(ANSWER_LIMIT));
-                    asked.and_then(|answer| decode(&answer)).unwrap_or(Proposed::Elsewhere)
+                Some(leader) if leader == u64::from(self.node_id.0) => {
+                    self.commit_locally(change.clone(), left)
                 }
-                None => Proposed::Elsewhere,
+                Some(leader) => {
+                    let message = encode(&RaftMessage::Propose(change.clone()))?;
+                    // A failed call is retried, which is safe because applying an entry twice is harmless.
+                    let result = self.network.transport.call(
+                        NodeId(leader as u16),
+                        message,
+                        left.min(REQUEST_TIMEOUT),
+                    );
+                    result.and_then(|response| decode(&response)).unwrap_or(ProposalResponse::Elsewhere)
+                }
+                None => ProposalResponse::Elsewhere,
             };
             match proposed {
-                Proposed::Done(outcome) => return outcome.map_err(|(kind, why)| Error::new(kind, why)),
-                Proposed::Elsewhere if left.is_zero() => {
+                ProposalResponse::Done(outcome) => {
+                    return outcome.map_err(|(kind, why)| Error::new(kind, why));
+                }
+                ProposalResponse::Elsewhere if left.is_zero() => {
                     return Err(Error::new(
                         Kind::TimedOut,
                         "cannot change the cluster state: no quorum of machines answers",
                     ));
                 }
-                Proposed::Elsewhere => thread::sleep(PAUSE),
+                ProposalResponse::Elsewhere => thread::sleep(RETRY_DELAY),
             }
         }
     }
 
-    fn change(&self, change: Change, limit: Duration) -> Proposed {
+    fn commit_locally(&self, change: RaftCommand, limit: Duration) -> ProposalResponse {
         let core = self.core();
         let write = async { timeout(limit, core.client_write(change)).await };
         match self.runtime().block_on(write) {
-            Ok(Ok(written)) => Proposed::Done(written.data),
+            Ok(Ok(written)) => ProposalResponse::Done(written.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) | Err(_) => {
-                Proposed::Elsewhere
+                ProposalResponse::Elsewhere
             }
-            Ok(Err(e)) => Proposed::Done(Err((Kind::Io, e.to_string()))),
+            Ok(Err(e)) => ProposalResponse::Done(Err((Kind::Io, e.to_string()))),
         }
     }
 
@@ -196,16 +222,16 @@ impl Raft {
     ///
     /// # Errors
     /// If the entry cannot be serialized, which is not expected to happen.
-    pub fn propose_here(&self, entry: &Entry) -> Result<()> {
-        let (core, change) = (self.core(), Change::entry(entry)?);
-        let term = self.elected();
+    pub fn propose_in_background(&self, entry: &ClusterEntry) -> Result<()> {
+        let (core, change) = (self.core(), RaftCommand::entry(entry)?);
+        let term = self.leader_term();
         self.runtime().spawn(async move {
             // A new leader rejects proposals until a quorum has acknowledged it, so retry while the term
             // lasts. A loss of leadership is reported as an event.
-            while term.is_some() && leads(&core.metrics().borrow_watched()) == term {
+            while term.is_some() && leader_term(&core.metrics().borrow_watched()) == term {
                 match core.client_write(change.clone()).await {
                     Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                        tokio::time::sleep(SOON).await;
+                        tokio::time::sleep(SHORT_WAIT).await;
                     }
                     _ => return,
                 }
@@ -216,7 +242,7 @@ impl Raft {
 
     /// Starts the next membership change towards having `voters` vote and the rest of `all` as learners. Call
     /// it repeatedly on the leader. It also completes a change that a previous leader left unfinished.
-    pub fn have_vote(&self, voters: &BTreeSet<NodeId>, all: &BTreeSet<NodeId>) {
+    pub fn reconcile_membership(&self, voters: &BTreeSet<NodeId>, all: &BTreeSet<NodeId>) {
         let numbers = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| u64::from(node.0)).collect();
         let (voters, all): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(voters), numbers(all));
         let core = self.core();
@@ -232,13 +258,13 @@ impl Raft {
         } else {
             return;
         };
-        if self.is_changing.swap(true, Ordering::SeqCst) {
+        if self.is_changing_membership.swap(true, Ordering::SeqCst) {
             return;
         }
-        let is_changing = Arc::clone(&self.is_changing);
+        let is_changing = Arc::clone(&self.is_changing_membership);
         self.runtime().spawn(async move {
             // A failure is ignored, because the next periodic call tries again.
-            _ = timeout(ANSWER_LIMIT, core.change_membership(change, true)).await;
+            _ = timeout(REQUEST_TIMEOUT, core.change_membership(change, true)).await;
             is_changing.store(false, Ordering::SeqCst);
         });
     }
@@ -261,8 +287,8 @@ impl Raft {
 
     /// Whether this machine is the only voter, also counting any membership change in progress.
     #[must_use]
-    pub fn votes_alone(&self) -> bool {
-        votes_alone(&self.core(), self.own)
+    pub fn is_sole_voter(&self) -> bool {
+        is_sole_voter(&self.core(), self.node_id)
     }
 
     /// The newest term that this machine knows of.
@@ -273,21 +299,21 @@ impl Raft {
 
     /// Returns the current Raft term if this machine is its leader.
     #[must_use]
-    pub fn elected(&self) -> Option<u64> {
-        leads(&self.core().metrics().borrow_watched())
+    pub fn leader_term(&self) -> Option<u64> {
+        leader_term(&self.core().metrics().borrow_watched())
     }
 
     /// On the leader, returns the time of each machine's last acknowledged heartbeat, on the clock of
     /// [`now`].
     #[must_use]
-    pub fn heard(&self) -> BTreeMap<NodeId, u64> {
+    pub fn last_heartbeats(&self) -> BTreeMap<NodeId, u64> {
         let metrics = self.core().metrics().borrow_watched().clone();
-        let heard = metrics.heartbeat.unwrap_or_default().into_iter();
-        heard.filter_map(|(node, at)| Some((NodeId(node as u16), at?.0.as_micros() as u64))).collect()
+        let last_acked = metrics.heartbeat.unwrap_or_default().into_iter();
+        last_acked.filter_map(|(node, at)| Some((NodeId(node as u16), at?.0.as_micros() as u64))).collect()
     }
 
     /// Sends a heartbeat immediately, so that a quorum confirms this machine's leadership.
-    pub fn confirm(&self) {
+    pub fn send_heartbeat(&self) {
         let core = self.core();
         self.runtime().spawn(async move {
             // This fails only if Raft has stopped, which is reported as an event.
@@ -297,83 +323,84 @@ impl Raft {
 
     /// Restarts openraft to end the current term. This machine then leads a new term, unless another machine
     /// is elected first.
-    fn begin_anew(&self) {
-        let (own, network, news) = (self.own, self.network.clone(), self.news.clone());
-        let (kept, core) = ((self.log.clone(), Arc::clone(&self.record)), Arc::clone(&self.core));
+    fn restart(&self) {
+        let (node_id, network, events) = (self.node_id, self.network.clone(), self.events.clone());
+        let (storage, core) = ((self.log.clone(), Arc::clone(&self.cluster_state)), Arc::clone(&self.core));
         self.runtime().spawn(async move {
             let before = lock(&core).clone();
             // An error means that openraft had already failed, which was reported as an event.
             _ = before.shutdown().await;
-            match open(own, network, kept, news.clone()).await {
+            match open(node_id, network, storage, events.clone()).await {
                 Ok(next) => *lock(&core) = next,
-                Err(e) => _ = news.send(News::Failed(e.to_string())),
+                Err(e) => _ = events.send(RaftEvent::Failed(e.to_string())),
             }
         });
     }
 
     /// Starts transferring the leadership to `to` in the background. If `to` is this machine, forces a new
     /// term instead.
-    pub fn hand_over(&self, to: NodeId) {
-        if to == self.own {
-            return self.begin_anew();
+    pub fn transfer_leadership(&self, to: NodeId) {
+        if to == self.node_id {
+            return self.restart();
         }
         let (core, network, node) = (self.core(), self.network.clone(), u64::from(to.0));
         let votes_alone = members(&core).0.len() < 2;
-        let go = async move {
+        let transfer = async move {
             if !votes_alone {
                 return core.trigger().transfer_leader(node).await.map_err(failed);
             }
             let next = BTreeSet::from([node]);
-            let have_vote = async {
+            let move_vote = async {
                 // Retry, because another membership change may be in progress.
                 while members(&core).0 != next {
                     _ = core.change_membership(next.clone(), true).await;
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             };
-            timeout(ANSWER_LIMIT, have_vote).await.map_err(failed)?;
-            let message = encode(&Message::Elect)?;
-            let asked = tokio::task::spawn_blocking(move || network.links.ask(to, message, ANSWER_LIMIT));
-            asked.await.map_err(failed)?.map(drop)
+            timeout(REQUEST_TIMEOUT, move_vote).await.map_err(failed)?;
+            let message = encode(&RaftMessage::Elect)?;
+            let result =
+                tokio::task::spawn_blocking(move || network.transport.call(to, message, REQUEST_TIMEOUT));
+            result.await.map_err(failed)?.map(drop)
         };
         self.runtime().spawn(async move {
-            if let Err(e) = go.await {
+            if let Err(e) = transfer.await {
                 kos_types::log!("kos-raft: cannot transfer the leadership to {}: {e}", to.name());
             }
         });
     }
 
-    /// Handles a message that a peer sent through [`crate::Links`], and returns the encoded response.
+    /// Handles a message that a peer sent through [`crate::RaftTransport`], and returns the encoded response.
     ///
     /// # Errors
     /// `Busy` for a vote request just after startup, `Invalid` for a message that cannot be decoded, or `Io`.
-    pub fn hear(&self, message: &[u8]) -> Result<Vec<u8>> {
+    pub fn handle_message(&self, message: &[u8]) -> Result<Vec<u8>> {
         // This thread handles heartbeats, so it must not be starved on a busy machine.
         kos_types::raise_thread_priority();
-        let (core, message) = (self.core(), decode::<Message>(message)?);
-        let is_vote = matches!(message, Message::Vote(_) | Message::PreVote(_));
-        if is_vote && now() < self.silent_until {
+        let (core, message) = (self.core(), decode::<RaftMessage>(message)?);
+        let is_vote = matches!(message, RaftMessage::Vote(_) | RaftMessage::PreVote(_));
+        if is_vote && now() < self.no_vote_until {
             return Err(Error::new(Kind::Busy, "this node has just started and does not vote yet"));
         }
-        crate::replay::guard(&core, &self.log, self.own, &message);
-        if let Message::Propose(change) = message {
-            return encode(&self.change(change, ANSWER_LIMIT));
+        crate::replay::guard(&core, &self.log, self.node_id, &message);
+        if let RaftMessage::Propose(change) = message {
+            return encode(&self.commit_locally(change, REQUEST_TIMEOUT));
         }
-        let answer = async {
+        let response = async {
             match message {
-                Message::Append(request) => append(&core, &self.log, request).await,
-                Message::Vote(request) => said(core.vote(request).await),
-                Message::PreVote(request) => said(core.pre_vote(request).await),
-                Message::Snapshot { vote, meta, record } => {
+                RaftMessage::Append(request) => append(&core, &self.log, request).await,
+                RaftMessage::Vote(request) => encode_response(core.vote(request).await),
+                RaftMessage::PreVote(request) => encode_response(core.pre_vote(request).await),
+                RaftMessage::Snapshot { vote, meta, record } => {
                     let snapshot = Snapshot { meta, snapshot: record };
-                    said(core.install_full_snapshot(vote, snapshot).await)
+                    encode_response(core.install_full_snapshot(vote, snapshot).await)
                 }
-                Message::Transfer(request) => said(core.handle_transfer_leader(request).await),
-                Message::Elect => said(core.trigger().elect(false).await),
-                Message::Propose(_) => Err(failed("a proposal")),
+                RaftMessage::Transfer(request) => encode_response(core.handle_transfer_leader(request).await),
+                RaftMessage::Elect => encode_response(core.trigger().elect(false).await),
+                RaftMessage::Propose(_) => Err(failed("a proposal")),
             }
         };
-        self.runtime().block_on(async { timeout(DISK_LIMIT, answer).await }).map_err(failed)?
+        self.runtime().block_on(async { timeout(DISK_TIMEOUT, response).await }).map_err(failed)?
     }
 }
 
@@ -389,19 +416,19 @@ impl Drop for Raft {
     }
 }
 
-fn said<T: Serialize, E: fmt::Display>(answer: std::result::Result<T, E>) -> Result<Vec<u8>> {
-    answer.map_err(failed).and_then(|answer| encode(&answer))
+fn encode_response<T: Serialize, E: fmt::Display>(response: std::result::Result<T, E>) -> Result<Vec<u8>> {
+    response.map_err(failed).and_then(|response| encode(&response))
 }
 
 /// Appends a leader's entries. openraft answers only once all earlier entries are on disk. A heartbeat that depends on none of
 /// them is answered as soon as it has reset the election timer, so that a slow disk does not cost the leader its lease.
-async fn append(core: &Core, log: &Log, request: AppendEntriesRequest<Types>) -> Result<Vec<u8>> {
+async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>) -> Result<Vec<u8>> {
     let vote = request.vote;
     let needs_no_write = request.entries.is_empty() && log.is_durable(vote, request.prev_log_id);
-    let mut answer = pin!(core.append_entries(request));
+    let mut response = pin!(core.append_entries(request));
     if needs_no_write {
-        if let Ok(answer) = timeout(SOON, &mut answer).await {
-            return said(answer);
+        if let Ok(response) = timeout(SHORT_WAIT, &mut response).await {
+            return encode_response(response);
         }
         // openraft handles requests in order, and rejects a heartbeat only for a higher vote. An unchanged
         // vote therefore proves that the heartbeat was accepted.
@@ -409,26 +436,27 @@ async fn append(core: &Core, log: &Log, request: AppendEntriesRequest<Types>) ->
             return encode(&AppendEntriesResponse::<Types>::Success);
         }
     }
-    said(answer.await)
+    encode_response(response.await)
 }
 
 /// Starts openraft from the persistent state, along with the tasks that report events and enable elections.
 async fn open(
-    own: NodeId,
+    node_id: NodeId,
     network: Network,
-    (log, record): (Log, Shared),
-    news: Sender<News>,
+    (log, record): (RaftLog, SharedClusterState),
+    events: Sender<RaftEvent>,
 ) -> Result<Core> {
-    let state = State::open(log.clone(), record, news.clone())?;
-    let core =
-        Core::new(own.0.into(), Arc::new(config()?), network, log.clone(), state).await.map_err(failed)?;
-    tokio::spawn(tell(core.clone(), news));
-    tokio::spawn(wake(core.clone(), own, log));
+    let state = ClusterStateMachine::open(log.clone(), record, events.clone())?;
+    let core = Core::new(node_id.0.into(), Arc::new(config()?), network, log.clone(), state)
+        .await
+        .map_err(failed)?;
+    tokio::spawn(report_events(core.clone(), events));
+    tokio::spawn(enable_elections(core.clone(), node_id, log));
     Ok(core)
 }
 
 /// Returns the current term if `metrics` show this node as its elected leader.
-fn leads(metrics: &RaftMetrics<Types>) -> Option<u64> {
+fn leader_term(metrics: &RaftMetrics<Types>) -> Option<u64> {
     (metrics.state.is_leader() && metrics.vote.is_committed()).then_some(metrics.current_term)
 }
 
@@ -446,40 +474,40 @@ fn voter_sets(core: &Core) -> Vec<BTreeSet<u64>> {
 
 /// Enables elections once any leader lease that this node renewed before its restart has expired. A sole
 /// voter elects itself immediately.
-async fn wake(core: Core, own: NodeId, log: Log) {
-    if votes_alone(&core, own) {
+async fn enable_elections(core: Core, node_id: NodeId, log: RaftLog) {
+    if is_sole_voter(&core, node_id) {
         // If the node has just learned of other voters, they refuse this election, which is harmless.
         _ = core.trigger().elect(false).await;
     } else {
-        tokio::time::sleep(Duration::from_micros(SILENCE)).await;
+        tokio::time::sleep(Duration::from_micros(ELECTION_HOLDOFF)).await;
     }
     crate::replay::allow_elections(&core, &log).await;
 }
 
-fn votes_alone(core: &Core, own: NodeId) -> bool {
-    members(core).0 == BTreeSet::from([u64::from(own.0)])
+fn is_sole_voter(core: &Core, node_id: NodeId) -> bool {
+    members(core).0 == BTreeSet::from([u64::from(node_id.0)])
 }
 
 /// Watches openraft's metrics, and reports leadership changes, quorum acknowledgements and failure as events.
-async fn tell(core: Core, news: Sender<News>) {
+async fn report_events(core: Core, events: Sender<RaftEvent>) {
     let mut metrics = core.metrics();
-    let (mut leads, mut heard) = (None, None);
+    let (mut leads, mut last_acked) = (None, None);
     loop {
         let (term, acked) = {
             let now = metrics.borrow_watched();
-            (self::leads(&now), now.last_quorum_acked.map(|at| at.0.as_micros() as u64))
+            (leader_term(&now), now.last_quorum_acked.map(|at| at.0.as_micros() as u64))
         };
-        let mut said = Vec::new();
+        let mut pending = Vec::new();
         if term != leads {
             leads = term;
-            said.push(term.map_or(News::Deposed, News::Elected));
+            pending.push(term.map_or(RaftEvent::Deposed, RaftEvent::Elected));
         }
-        if acked != heard {
-            heard = acked;
-            said.extend(acked.map(News::Heard));
+        if acked != last_acked {
+            last_acked = acked;
+            pending.extend(acked.map(RaftEvent::QuorumAck));
         }
-        for one in said {
-            if news.send(one).is_err() {
+        for one in pending {
+            if events.send(one).is_err() {
                 return;
             }
         }
@@ -487,9 +515,9 @@ async fn tell(core: Core, news: Sender<News>) {
             let how = metrics.borrow_watched().running_state.clone();
             // After a panic `running_state` is still `Ok`, so anything but `Stopped` is a failure. The
             // receiver may already be gone during shutdown.
-            _ = news.send(match how {
-                Err(Fatal::Stopped) => News::Deposed,
-                other => News::Failed(format!("{other:?}")),
+            _ = events.send(match how {
+                Err(Fatal::Stopped) => RaftEvent::Deposed,
+                other => RaftEvent::Failed(format!("{other:?}")),
             });
             return;
         }

@@ -8,22 +8,22 @@ use kos_types::NodeId;
 use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
-use crate::log::Log;
-use crate::messages::Message;
+use crate::log::RaftLog;
+use crate::messages::RaftMessage;
 use crate::raft::Core;
 
 /// Suspends elections if `message` makes this machine the only voter. Call this before Raft handles the message.
-pub(crate) fn guard(core: &Core, log: &Log, own: NodeId, message: &Message) {
+pub(crate) fn guard(core: &Core, log: &RaftLog, own: NodeId, message: &RaftMessage) {
     let alone = [u64::from(own.0)];
     let (vote, is_only_voter) = match message {
-        Message::Append(request) => {
+        RaftMessage::Append(request) => {
             let is_only_voter = request.entries.iter().any(|entry| match &entry.payload {
                 EntryPayload::Membership(members) => members.voter_ids().eq(alone),
                 _ => false,
             });
             (&request.vote, is_only_voter)
         }
-        Message::Snapshot { vote, meta, .. } => (vote, meta.last_membership.voter_ids().eq(alone)),
+        RaftMessage::Snapshot { vote, meta, .. } => (vote, meta.last_membership.voter_ids().eq(alone)),
         _ => return,
     };
     if is_only_voter {
@@ -36,7 +36,7 @@ pub(crate) fn guard(core: &Core, log: &Log, own: NodeId, message: &Message) {
 }
 
 /// Allows elections whenever [`guard`] does not suspend them. Returns when Raft stops.
-pub(crate) async fn allow_elections(core: &Core, log: &Log) {
+pub(crate) async fn allow_elections(core: &Core, log: &RaftLog) {
     let mut metrics = core.metrics();
     loop {
         log.check_term(0, |is_reached| core.runtime_config().elect(is_reached));

@@ -6,30 +6,30 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use futures_util::{Stream, StreamExt as _};
-use kos_core::cluster::{Entry, Record};
+use kos_core::cluster::{ClusterEntry, ClusterState};
 use kos_types::{Error, Kind, NodeId, Result};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
-use crate::News;
-use crate::log::Log;
-use crate::messages::{Change, LogId, Membership, Outcome, Snapshot, SnapshotMeta, Types};
+use crate::RaftEvent;
+use crate::log::RaftLog;
+use crate::messages::{ApplyOutcome, LogId, Membership, RaftCommand, Snapshot, SnapshotMeta, Types};
 
 /// The latest applied cluster state, shared with the other threads of the process.
-pub(crate) type Shared = Arc<RwLock<Option<Arc<Record>>>>;
+pub(crate) type SharedClusterState = Arc<RwLock<Option<Arc<ClusterState>>>>;
 
 #[derive(Clone)]
-pub(crate) struct State {
-    log: Log,
+pub(crate) struct ClusterStateMachine {
+    log: RaftLog,
     applied: Option<LogId>,
     membership: Membership,
-    record: Shared,
-    news: Sender<News>,
+    cluster_state: SharedClusterState,
+    events: Sender<RaftEvent>,
 }
 
 /// Locks the cluster state for reading. It is `None` until the cluster's first entry has been applied.
-pub(crate) fn read(record: &Shared) -> RwLockReadGuard<'_, Option<Arc<Record>>> {
-    record.read().expect("nothing panics under this lock")
+pub(crate) fn read(cluster_state: &SharedClusterState) -> RwLockReadGuard<'_, Option<Arc<ClusterState>>> {
+    cluster_state.read().expect("nothing panics under this lock")
 }
 
 fn failed(e: Error) -> io::Error {
@@ -41,93 +41,102 @@ fn failed(e: Error) -> io::Error {
 ///
 /// # Errors
 /// `Io`, or `Unsupported` if the state was written by a later version.
-pub fn kept(dir: &Path) -> Result<Option<Record>> {
-    let log = Log::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
-    let (kept, entries) = log.change(|kept| (kept.record.clone(), kept.entries.clone()));
-    let last = kept.as_ref().and_then(|(meta, _)| meta.last_log_id).map(|last| last.index);
-    let text = kept.map(|(_, text)| text).filter(|text| !text.is_empty());
-    let mut record = text.map(|text| Record::of_text(&text)).transpose()?;
+pub fn read_cluster_state(dir: &Path) -> Result<Option<ClusterState>> {
+    let log = RaftLog::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
+    let (stored, entries) = log.modify(|stored| (stored.record.clone(), stored.entries.clone()));
+    let last = stored.as_ref().and_then(|(meta, _)| meta.last_log_id).map(|last| last.index);
+    let text = stored.map(|(_, text)| text).filter(|text| !text.is_empty());
+    let mut cluster_state = text.map(|text| ClusterState::from_text(&text)).transpose()?;
     for entry in entries.into_values().filter(|entry| Some(entry.log_id.index) > last) {
         let EntryPayload::Normal(change) = entry.payload else { continue };
         match change {
-            Change::Begin(text) => record = Some(Record::of_text(&text)?),
+            RaftCommand::Begin(text) => cluster_state = Some(ClusterState::from_text(&text)?),
             // The outcome is ignored, because a rejected entry leaves the state unchanged.
-            Change::Entry(text) => {
-                record.as_mut().map(|record| Ok(record.apply(Entry::of_text(&text)?))).transpose()?;
+            RaftCommand::Entry(text) => {
+                cluster_state
+                    .as_mut()
+                    .map(|cluster_state| Ok(cluster_state.apply(ClusterEntry::from_text(&text)?)))
+                    .transpose()?;
             }
         }
     }
-    Ok(record)
+    Ok(cluster_state)
 }
 
-impl State {
-    pub(crate) fn open(log: Log, record: Shared, news: Sender<News>) -> Result<Self> {
-        let mut state = Self { log, applied: None, membership: Membership::default(), record, news };
-        if let Some((meta, text)) = state.log.change(|kept| kept.record.clone()) {
-            state.learn(&meta, &text)?;
+impl ClusterStateMachine {
+    pub(crate) fn open(
+        log: RaftLog,
+        cluster_state: SharedClusterState,
+        events: Sender<RaftEvent>,
+    ) -> Result<Self> {
+        let mut state = Self { log, applied: None, membership: Membership::default(), cluster_state, events };
+        if let Some((meta, text)) = state.log.modify(|stored| stored.record.clone()) {
+            state.load_snapshot(&meta, &text)?;
         }
         Ok(state)
     }
 
-    fn learn(&mut self, meta: &SnapshotMeta, text: &str) -> Result<()> {
+    fn load_snapshot(&mut self, meta: &SnapshotMeta, text: &str) -> Result<()> {
         (self.applied, self.membership) = (meta.last_log_id, meta.last_membership.clone());
         // A snapshot from before the cluster's first entry has no cluster state.
         if !text.is_empty() {
-            self.show(None, Record::of_text(text)?);
+            self.publish(None, ClusterState::from_text(text)?);
         }
         Ok(())
     }
 
-    fn show(&self, entry: Option<Entry>, record: Record) {
-        let record = Arc::new(record);
-        *self.record.write().expect("nothing panics under this lock") = Some(Arc::clone(&record));
+    fn publish(&self, entry: Option<ClusterEntry>, cluster_state: ClusterState) {
+        let cluster_state = Arc::new(cluster_state);
+        *self.cluster_state.write().expect("nothing panics under this lock") =
+            Some(Arc::clone(&cluster_state));
         // The receiver may already be gone during shutdown.
-        _ = self.news.send(News::Record(entry, record));
+        _ = self.events.send(RaftEvent::Applied(entry, cluster_state));
     }
 
-    /// Applies one committed entry. A rejected entry is a normal `Outcome`. An error means that this machine
+    /// Applies one committed entry. A rejected entry is a normal `ApplyOutcome`. An error means that this machine
     /// cannot read the entry, and must stop rather than skip it.
-    fn change(&self, change: &Change) -> Result<Outcome> {
+    fn apply_command(&self, change: &RaftCommand) -> Result<ApplyOutcome> {
         let entry = match change {
-            Change::Begin(text) => {
-                self.show(None, Record::of_text(text)?);
+            RaftCommand::Begin(text) => {
+                self.publish(None, ClusterState::from_text(text)?);
                 return Ok(Ok(None));
             }
-            Change::Entry(text) => Entry::of_text(text)?,
+            RaftCommand::Entry(text) => ClusterEntry::from_text(text)?,
         };
-        let before = read(&self.record).clone();
-        let mut record = before.map(|before| (*before).clone()).ok_or_else(|| {
+        let before = read(&self.cluster_state).clone();
+        let mut cluster_state = before.map(|before| (*before).clone()).ok_or_else(|| {
             Error::new(Kind::Invalid, "the Raft log has an entry before the creation of the cluster")
         })?;
-        let outcome = record.apply(entry.clone());
-        self.show(Some(entry), record);
+        let outcome = cluster_state.apply(entry.clone());
+        self.publish(Some(entry), cluster_state);
         Ok(outcome.map_err(|e| (e.kind(), e.step().to_owned())))
     }
 
-    fn keep(&self) -> Result<()> {
-        let text =
-            read(&self.record).as_ref().map_or_else(|| Ok(String::new()), |record| record.to_text())?;
+    fn save_snapshot(&self) -> Result<()> {
+        let text = read(&self.cluster_state)
+            .as_ref()
+            .map_or_else(|| Ok(String::new()), |cluster_state| cluster_state.to_text())?;
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
-        self.log.change(|kept| kept.record = Some((meta, text)));
-        self.log.save_soon();
+        self.log.modify(|stored| stored.record = Some((meta, text)));
+        self.log.save_in_background();
         Ok(())
     }
 }
 
-impl RaftSnapshotBuilder<Types> for State {
+impl RaftSnapshotBuilder<Types> for ClusterStateMachine {
     type SnapshotData = String;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let kept = self.log.change(|kept| kept.record.clone());
+        let stored = self.log.modify(|stored| stored.record.clone());
         // Before the first entry the snapshot is empty.
         let empty =
             || (SnapshotMeta { last_log_id: None, last_membership: Membership::default() }, String::new());
-        let (meta, snapshot) = kept.unwrap_or_else(empty);
+        let (meta, snapshot) = stored.unwrap_or_else(empty);
         Ok(Snapshot { meta, snapshot })
     }
 }
 
-impl RaftStateMachine<Types> for State {
+impl RaftStateMachine<Types> for ClusterStateMachine {
     type SnapshotData = String;
     type SnapshotBuilder = Self;
 
@@ -141,9 +150,9 @@ impl RaftStateMachine<Types> for State {
     {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let outcome: Outcome = match &entry.payload {
+            let outcome: ApplyOutcome = match &entry.payload {
                 EntryPayload::Blank => Ok(None::<NodeId>),
-                EntryPayload::Normal(change) => self.change(change).map_err(failed)?,
+                EntryPayload::Normal(change) => self.apply_command(change).map_err(failed)?,
                 EntryPayload::Membership(members) => {
                     self.membership = Membership::new(Some(entry.log_id), members.clone());
                     Ok(None)
@@ -154,7 +163,7 @@ impl RaftStateMachine<Types> for State {
                 responder.send(outcome);
             }
         }
-        self.keep().map_err(failed)
+        self.save_snapshot().map_err(failed)
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
@@ -162,11 +171,11 @@ impl RaftStateMachine<Types> for State {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: String) -> io::Result<()> {
-        self.learn(meta, &snapshot).and_then(|()| self.keep()).map_err(failed)
+        self.load_snapshot(meta, &snapshot).and_then(|()| self.save_snapshot()).map_err(failed)
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let kept = self.log.change(|kept| kept.record.clone());
-        Ok(kept.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
+        let stored = self.log.modify(|stored| stored.record.clone());
+        Ok(stored.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }

@@ -5,23 +5,25 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::channel;
 
-use kos_types::state_files::RECORD;
+use kos_types::state_files::RAFT_STATE_FILE;
 use openraft::storage::RaftLogStorage as _;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftLogReader as _, StorageError};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::log::{Kept, Log};
+use crate::log::{PersistentState, RaftLog};
 use crate::messages::{Types, Vote};
-use crate::state::{Shared, State};
+use crate::state::{ClusterStateMachine, SharedClusterState};
 
 /// Builds each store in a new subdirectory.
 struct Stores<'a>(&'a Path, AtomicU32);
 
-impl StoreBuilder<Types, Log, State> for Stores<'_> {
-    async fn build(&self) -> Result<((), Log, State), StorageError<Types>> {
-        let log = Log::open(&self.0.join(self.1.fetch_add(1, Ordering::Relaxed).to_string())).expect("a log");
-        let state = State::open(log.clone(), Shared::default(), channel().0).expect("a state machine");
+impl StoreBuilder<Types, RaftLog, ClusterStateMachine> for Stores<'_> {
+    async fn build(&self) -> Result<((), RaftLog, ClusterStateMachine), StorageError<Types>> {
+        let log =
+            RaftLog::open(&self.0.join(self.1.fetch_add(1, Ordering::Relaxed).to_string())).expect("a log");
+        let state = ClusterStateMachine::open(log.clone(), SharedClusterState::default(), channel().0)
+            .expect("a state machine");
         Ok(((), log, state))
     }
 }
@@ -41,16 +43,16 @@ fn storage_passes_the_openraft_suite() {
 #[test]
 fn flipped_bit_is_detected_or_harmless() {
     let (dir, runtime) = (tempfile::tempdir().expect("a directory"), runtime());
-    let (path, vote) = (dir.path().join(RECORD), Vote::new(6, 2));
-    runtime.block_on(Log::open(dir.path()).expect("a log").save_vote(&vote)).expect("saves");
+    let (path, vote) = (dir.path().join(RAFT_STATE_FILE), Vote::new(6, 2));
+    runtime.block_on(RaftLog::open(dir.path()).expect("a log").save_vote(&vote)).expect("saves");
     let intact = fs::read(&path).expect("the file");
     let read = |bytes: &[u8]| {
         fs::write(&path, bytes).expect("writes");
-        Log::open(dir.path()).map(|mut log| runtime.block_on(log.read_vote()).expect("reads"))
+        RaftLog::open(dir.path()).map(|mut log| runtime.block_on(log.read_vote()).expect("reads"))
     };
     assert_eq!(read(&intact).expect("intact"), Some(vote));
     // Release 0.1.0 parses the file in this way, and writes it without a checksum.
-    let older: Kept = serde_json::from_slice(&intact).expect("the checksum is ignored");
+    let older: PersistentState = serde_json::from_slice(&intact).expect("the checksum is ignored");
     assert_eq!(read(&serde_json::to_vec(&older).expect("encodes")).expect("no checksum"), Some(vote));
     for bit in 0..8 * intact.len() {
         let mut bytes = intact.clone();

@@ -7,20 +7,20 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use kos_types::{Error, Kind, Result, gone, make_dir, utc};
+use kos_types::{Error, Kind, Result, ignore_not_found, make_dir, utc};
 use rustix::fs::statvfs;
 use serde::{Deserialize, Serialize};
 
 /// The subdirectory of the data directory that holds the backups.
 const DIR: &str = "backups";
-/// The file name prefix of a complete backup. An incomplete backup uses `DRAFT`.
-const WHOLE: &str = "tables-";
-const DRAFT: &str = "draft-";
+/// The file name prefix of a complete backup. An incomplete backup uses `PARTIAL_PREFIX`.
+const COMPLETE_PREFIX: &str = "tables-";
+const PARTIAL_PREFIX: &str = "draft-";
 /// The interval between backups, in seconds.
 const HOUR: i64 = 3600;
 /// The retention rules, as (period in seconds, count): keep the newest backup from each of the last three
 /// hours and the last three days that have backups.
-const KEPT: [(i64, usize); 2] = [(HOUR, 3), (24 * HOUR, 3)];
+const RETENTION: [(i64, usize); 2] = [(HOUR, 3), (24 * HOUR, 3)];
 /// The disk space that backups must leave free, so that the metadata store does not run out of space.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
@@ -35,7 +35,7 @@ pub struct Backup {
 
 /// Describes one chunk of a backup that is being transferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupPiece {
+pub struct BackupChunk {
     pub backup: Backup,
     /// The chunk's byte offset in the backup file.
     pub at: u64,
@@ -45,15 +45,15 @@ pub struct BackupPiece {
 impl Backup {
     /// Parses the file name of a complete backup.
     #[must_use]
-    pub fn of_name(name: &str) -> Option<Self> {
-        let (taken, seq) = name.strip_prefix(WHOLE)?.split_once('-')?;
+    pub fn from_name(name: &str) -> Option<Self> {
+        let (taken, seq) = name.strip_prefix(COMPLETE_PREFIX)?.split_once('-')?;
         Some(Self { seq: seq.parse().ok()?, taken: taken.parse().ok()? })
     }
 
     /// Returns the path of this backup in a data directory.
     #[must_use]
     pub fn path(self, state: &Path) -> PathBuf {
-        self.named(state, WHOLE)
+        self.named(state, COMPLETE_PREFIX)
     }
 
     /// Formats the time of the backup as RFC 3339.
@@ -72,7 +72,7 @@ impl Backup {
 /// # Errors
 /// If the backup directory cannot be read.
 pub fn list(state: &Path) -> io::Result<Vec<Backup>> {
-    let mut all: Vec<_> = names(state)?.iter().filter_map(|name| Backup::of_name(name)).collect();
+    let mut all: Vec<_> = names(state)?.iter().filter_map(|name| Backup::from_name(name)).collect();
     all.sort_unstable_by(|one, other| other.cmp(one));
     Ok(all)
 }
@@ -94,14 +94,14 @@ pub fn is_due(all: &[Backup], next: Backup) -> bool {
 }
 
 /// Returns the backups to retain, which always include `new`. `all` must be sorted newest first.
-fn kept(all: &[Backup], new: Backup) -> BTreeSet<Backup> {
-    let mut kept = BTreeSet::from([new]);
-    for (secs, count) in KEPT {
+fn retained(all: &[Backup], new: Backup) -> BTreeSet<Backup> {
+    let mut retained = BTreeSet::from([new]);
+    for (secs, count) in RETENTION {
         let mut newest = all.to_vec();
         newest.dedup_by_key(|backup| backup.taken.div_euclid(secs));
-        kept.extend(newest.into_iter().take(count));
+        retained.extend(newest.into_iter().take(count));
     }
-    kept
+    retained
 }
 
 /// Appends a chunk to a backup. The last chunk makes the backup durable under its final name, and deletes
@@ -110,34 +110,34 @@ fn kept(all: &[Backup], new: Backup) -> BTreeSet<Backup> {
 /// # Errors
 /// `Exists` if the backup is already complete. `NoSpace` if it would fill the disk, or `Io`; in these cases
 /// the partial backup is deleted.
-pub fn put(state: &Path, piece: BackupPiece, bytes: &[u8]) -> Result<()> {
-    if piece.backup.path(state).exists() {
+pub fn put(state: &Path, chunk: BackupChunk, bytes: &[u8]) -> Result<()> {
+    if chunk.backup.path(state).exists() {
         return Err(Error::new(Kind::Exists, "backup: this backup already exists"));
     }
-    let put = append(state, piece, bytes)
-        .and_then(|()| if piece.is_last { end(state, piece.backup) } else { Ok(()) });
+    let put = append(state, chunk, bytes)
+        .and_then(|()| if chunk.is_last { finalize(state, chunk.backup) } else { Ok(()) });
     put.map_err(|e| {
         // If this removal fails, the next backup deletes the partial file.
-        drop(fs::remove_file(piece.backup.named(state, DRAFT)));
+        drop(fs::remove_file(chunk.backup.named(state, PARTIAL_PREFIX)));
         Error::io(&format!("backup: {}", state.join(DIR).display()), &e)
     })
 }
 
-fn append(state: &Path, piece: BackupPiece, bytes: &[u8]) -> io::Result<()> {
+fn append(state: &Path, chunk: BackupChunk, bytes: &[u8]) -> io::Result<()> {
     let dir = state.join(DIR);
-    if piece.at == 0 {
+    if chunk.at == 0 {
         make_dir(&dir)?;
-        for name in names(state)?.iter().filter(|name| name.starts_with(DRAFT)) {
-            gone(fs::remove_file(dir.join(name)))?;
+        for name in names(state)?.iter().filter(|name| name.starts_with(PARTIAL_PREFIX)) {
+            ignore_not_found(fs::remove_file(dir.join(name)))?;
         }
     }
     let disk = statvfs(&dir)?;
     if disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN + bytes.len() as u64 {
         return Err(rustix::io::Errno::NOSPC.into());
     }
-    let draft = piece.backup.named(state, DRAFT);
-    let mut file = File::options().append(true).create_new(piece.at == 0).mode(0o600).open(draft)?;
-    if file.metadata()?.len() != piece.at {
+    let draft = chunk.backup.named(state, PARTIAL_PREFIX);
+    let mut file = File::options().append(true).create_new(chunk.at == 0).mode(0o600).open(draft)?;
+    if file.metadata()?.len() != chunk.at {
         return Err(io::Error::other("a piece is missing"));
     }
     file.write_all(bytes)?;
@@ -145,12 +145,14 @@ fn append(state: &Path, piece: BackupPiece, bytes: &[u8]) -> io::Result<()> {
     file.sync_data()
 }
 
-fn end(state: &Path, new: Backup) -> io::Result<()> {
-    fs::rename(new.named(state, DRAFT), new.path(state))?;
+fn finalize(state: &Path, new: Backup) -> io::Result<()> {
+    fs::rename(new.named(state, PARTIAL_PREFIX), new.path(state))?;
     File::open(state.join(DIR))?.sync_all()?;
     let all = list(state)?;
-    let kept = kept(&all, new);
-    all.iter().filter(|old| !kept.contains(old)).try_for_each(|old| gone(fs::remove_file(old.path(state))))
+    let kept = retained(&all, new);
+    all.iter()
+        .filter(|old| !kept.contains(old))
+        .try_for_each(|old| ignore_not_found(fs::remove_file(old.path(state))))
 }
 
 #[cfg(test)]
@@ -162,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_due_each_hour_in_which_something_has_changed() {
+    fn backup_is_due_hourly_if_metadata_changed() {
         let next = |secs, seq| Backup { seq, taken: at(10).taken + secs };
         assert!(is_due(&[], next(0, 1)));
         assert!(!is_due(&[at(10), at(9)], next(HOUR - 1, 11)) && is_due(&[at(10), at(9)], next(HOUR, 11)));
@@ -171,21 +173,21 @@ mod tests {
     }
 
     #[test]
-    fn the_last_hours_and_days_stay() {
+    fn retention_keeps_recent_hours_and_days() {
         let dir = tempfile::tempdir().expect("a directory");
         for hour in [20, 23, 24, 47, 48, 70, 71, 72, 73, 74, 75] {
-            put(dir.path(), BackupPiece { backup: at(hour), at: 0, is_last: true }, b"tables")
+            put(dir.path(), BackupChunk { backup: at(hour), at: 0, is_last: true }, b"tables")
                 .expect("keeps");
         }
         assert_eq!(list(dir.path()).expect("lists"), [75, 74, 73, 71, 47].map(at));
     }
 
     #[test]
-    fn one_has_its_name_only_with_all_its_pieces() {
+    fn backup_gets_final_name_only_when_complete() {
         let dir = tempfile::tempdir().expect("a directory");
         let put = |hour, at_byte, is_last| {
-            let piece = BackupPiece { backup: at(hour), at: at_byte, is_last };
-            put(dir.path(), piece, b"abc").map_err(|e| e.kind())
+            let chunk = BackupChunk { backup: at(hour), at: at_byte, is_last };
+            put(dir.path(), chunk, b"abc").map_err(|e| e.kind())
         };
         assert!(put(1, 0, false).is_ok() && put(1, 6, true).is_err() && put(1, 3, true).is_err());
         assert_eq!([put(2, 0, false), put(3, 0, false), put(3, 3, true)], [Ok(()); 3]);

@@ -7,17 +7,17 @@ use std::time::Instant;
 
 use kos_types::{Error, Kind, Result, lock};
 
-use crate::limits::{ANSWER_DEADLINE, BUFFERS_IDLE_MAX, BUFFERS_MAX};
+use crate::limits::{BUFFERS_IDLE_MAX, BUFFERS_MAX, RESPONSE_DEADLINE};
 
 /// A pool that lends out at most [`BUFFERS_MAX`] buffers at a time.
 #[derive(Debug, Default)]
-pub(crate) struct Buffers {
-    pool: Mutex<Pool>,
+pub(crate) struct PayloadBufferPool {
+    pool: Mutex<PayloadPoolState>,
     returned: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Pool {
+struct PayloadPoolState {
     /// Unused buffers. The most recently used buffer is reused first, because its pages are likely to be
     /// resident.
     idle: Vec<Vec<u8>>,
@@ -25,15 +25,15 @@ struct Pool {
 }
 
 /// A borrowed buffer, which returns to the pool when dropped.
-pub(crate) struct Buffer<'a> {
-    of: &'a Buffers,
+pub(crate) struct PayloadBuffer<'a> {
+    owner: &'a PayloadBufferPool,
     bytes: Vec<u8>,
 }
 
-impl Buffers {
-    /// Borrows a buffer. If all are in use, waits up to `ANSWER_DEADLINE` and then fails with `Busy`.
-    pub(crate) fn lend(&self) -> Result<Buffer<'_>> {
-        let until = Instant::now() + ANSWER_DEADLINE;
+impl PayloadBufferPool {
+    /// Borrows a buffer. If all are in use, waits up to `RESPONSE_DEADLINE` and then fails with `Busy`.
+    pub(crate) fn acquire(&self) -> Result<PayloadBuffer<'_>> {
+        let until = Instant::now() + RESPONSE_DEADLINE;
         let mut pool = lock(&self.pool);
         while pool.lent >= BUFFERS_MAX {
             let left = until.saturating_duration_since(Instant::now());
@@ -46,11 +46,11 @@ impl Buffers {
             pool = self.returned.wait_timeout(pool, left).unwrap_or_else(PoisonError::into_inner).0;
         }
         pool.lent += 1;
-        Ok(Buffer { of: self, bytes: pool.idle.pop().unwrap_or_default() })
+        Ok(PayloadBuffer { owner: self, bytes: pool.idle.pop().unwrap_or_default() })
     }
 }
 
-impl Deref for Buffer<'_> {
+impl Deref for PayloadBuffer<'_> {
     type Target = Vec<u8>;
 
     fn deref(&self) -> &Vec<u8> {
@@ -58,20 +58,20 @@ impl Deref for Buffer<'_> {
     }
 }
 
-impl DerefMut for Buffer<'_> {
+impl DerefMut for PayloadBuffer<'_> {
     fn deref_mut(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
     }
 }
 
-impl Drop for Buffer<'_> {
+impl Drop for PayloadBuffer<'_> {
     fn drop(&mut self) {
-        let mut pool = lock(&self.of.pool);
+        let mut pool = lock(&self.owner.pool);
         pool.lent -= 1;
         if pool.idle.len() < BUFFERS_IDLE_MAX {
             pool.idle.push(std::mem::take(&mut self.bytes));
         }
-        self.of.returned.notify_one();
+        self.owner.returned.notify_one();
     }
 }
 
@@ -80,11 +80,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_are_bounded_and_used_again() {
-        let buffers = Buffers::default();
-        let mut lent: Vec<_> = (0..BUFFERS_MAX).map(|_| buffers.lend().expect("one")).collect();
+    fn buffers_are_bounded_and_reused() {
+        let buffers = PayloadBufferPool::default();
+        let mut lent: Vec<_> = (0..BUFFERS_MAX).map(|_| buffers.acquire().expect("one")).collect();
         std::thread::scope(|scope| {
-            let next = scope.spawn(|| buffers.lend().expect("one that was returned").capacity());
+            let next = scope.spawn(|| buffers.acquire().expect("one that was returned").capacity());
             let mut last = lent.pop().expect("one");
             last.resize(1000, 0);
             drop(last);

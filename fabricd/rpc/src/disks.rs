@@ -11,10 +11,10 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 
-use kos_types::limits::PLACES_MAX;
-use kos_types::{gone, whole_file};
+use kos_types::limits::SHARD_DIRS_MAX;
+use kos_types::{atomic_file, ignore_not_found};
 
-use crate::site::MARKER;
+use crate::cluster_files::MARKER;
 
 /// The lock file in the primary data directory. It is held while starting or stopping the node, or changing
 /// the disk list.
@@ -22,14 +22,14 @@ pub const LOCK: &str = "up.lock";
 /// The file in the primary data directory that stores the disk list.
 pub const LIST: &str = "states";
 /// The file in each secondary data directory that stores the primary's path and a duplicate of the disk list.
-pub const FIRST: &str = "first-state";
+pub const PRIMARY_LINK: &str = "first-state";
 /// The number of shard directories on a node with a single data directory: one for each shard of the default
 /// erasure code.
-const ALONE: usize = 6;
+const SINGLE_DISK_SHARD_DIRS: usize = 6;
 /// The keyword that starts a disk list once it has been modified. An unmodified list contains only paths.
 const CHANGES: &str = "changes";
-const LEAVES: &str = "leaves";
-const GONE: &str = "-";
+const DRAINING: &str = "leaves";
+const REMOVED: &str = "-";
 
 /// One data directory of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,28 +37,28 @@ pub struct Disk {
     pub dir: PathBuf,
     /// The node-wide IDs of this disk's shard directories, in the order `shards/0`, `shards/1` and so on.
     /// Empty once the disk has been removed.
-    pub places: Vec<usize>,
+    pub shard_dirs: Vec<usize>,
     /// True while the disk's data is being moved to other disks.
-    pub leaves: bool,
+    pub is_draining: bool,
 }
 
 impl Disk {
     /// Whether the disk has been removed from the node.
     #[must_use]
-    pub const fn is_gone(&self) -> bool {
-        self.places.is_empty()
+    pub const fn is_removed(&self) -> bool {
+        self.shard_dirs.is_empty()
     }
 
     /// Whether the disk accepts new shards.
     #[must_use]
-    pub const fn is_used(&self) -> bool {
-        !self.is_gone() && !self.leaves
+    pub const fn is_active(&self) -> bool {
+        !self.is_removed() && !self.is_draining
     }
 
     /// Returns the ID and path of each shard directory on this disk.
-    pub fn places(&self) -> impl Iterator<Item = (usize, PathBuf)> {
+    pub fn shard_dirs(&self) -> impl Iterator<Item = (usize, PathBuf)> {
         let shards = self.dir.join("shards");
-        self.places.iter().enumerate().map(move |(nth, &number)| (number, shards.join(nth.to_string())))
+        self.shard_dirs.iter().enumerate().map(move |(nth, &number)| (number, shards.join(nth.to_string())))
     }
 }
 
@@ -66,19 +66,19 @@ impl Disk {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Disks {
     /// The number of times that the list has been modified.
-    changes: u64,
+    version: u64,
     all: Vec<Disk>,
 }
 
 impl Disks {
     /// Builds the initial disk list of a node from its data directories.
     #[must_use]
-    pub fn begun(dirs: &[PathBuf]) -> Self {
+    pub fn initial(dirs: &[PathBuf]) -> Self {
         let disk = |(nth, dir): (usize, &PathBuf)| {
-            let places = if dirs.len() == 1 { (0..ALONE).collect() } else { vec![nth] };
-            Disk { dir: dir.clone(), places, leaves: false }
+            let shard_dirs = if dirs.len() == 1 { (0..SINGLE_DISK_SHARD_DIRS).collect() } else { vec![nth] };
+            Disk { dir: dir.clone(), shard_dirs, is_draining: false }
         };
-        Self { changes: 0, all: dirs.iter().enumerate().map(disk).collect() }
+        Self { version: 0, all: dirs.iter().enumerate().map(disk).collect() }
     }
 
     /// Returns the disks of a daemon that was started with the directories `given`. A stored list takes
@@ -86,26 +86,26 @@ impl Disks {
     ///
     /// # Errors
     /// If the stored list cannot be read.
-    pub fn of(given: &[PathBuf]) -> io::Result<Self> {
-        let Some(first) = given.first() else { return Ok(Self::default()) };
-        let listed = Self::read(first)?.filter(|list| list.changes > 0);
-        Ok(listed.map_or_else(|| Self::begun(given), |list| list.at(first)))
+    pub fn load(given: &[PathBuf]) -> io::Result<Self> {
+        let Some(primary) = given.first() else { return Ok(Self::default()) };
+        let listed = Self::read(primary)?.filter(|list| list.version > 0);
+        Ok(listed.map_or_else(|| Self::initial(given), |list| list.with_primary(primary)))
     }
 
     /// Reads the disk list from a primary data directory. Returns `None` if the directory has no list.
     ///
     /// # Errors
     /// If the list cannot be read.
-    pub fn read(first: &Path) -> io::Result<Option<Self>> {
-        let Some(text) = read(&first.join(LIST))? else { return Ok(None) };
+    pub fn read(primary: &Path) -> io::Result<Option<Self>> {
+        let Some(text) = read(&primary.join(LIST))? else { return Ok(None) };
         Ok(Some(Self::parse(&text)?).filter(|list| !list.all.is_empty()))
     }
 
     /// Replaces the path of the primary data directory, which may have been moved or be reached through
     /// another path.
     #[must_use]
-    pub fn at(mut self, first: &Path) -> Self {
-        first.clone_into(&mut self.all[0].dir);
+    pub fn with_primary(mut self, primary: &Path) -> Self {
+        primary.clone_into(&mut self.all[0].dir);
         self
     }
 
@@ -114,12 +114,12 @@ impl Disks {
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub fn told(other: &Path) -> io::Result<Option<(PathBuf, Option<Self>)>> {
-        let Some(text) = read(&other.join(FIRST))? else { return Ok(None) };
+    pub fn read_secondary(other: &Path) -> io::Result<Option<(PathBuf, Option<Self>)>> {
+        let Some(text) = read(&other.join(PRIMARY_LINK))? else { return Ok(None) };
         let end = text.iter().position(|byte| *byte == b'\n').unwrap_or(text.len());
-        let (first, list) = text.split_at(end);
+        let (primary, list) = text.split_at(end);
         let list = Self::parse(list)?;
-        Ok((!first.is_empty()).then(|| (path(first), Some(list).filter(|list| !list.all.is_empty()))))
+        Ok((!primary.is_empty()).then(|| (path(primary), Some(list).filter(|list| !list.all.is_empty()))))
     }
 
     fn parse(text: &[u8]) -> io::Result<Self> {
@@ -130,33 +130,35 @@ impl Disks {
         };
         let changes = lines.peek().and_then(|line| str::from_utf8(line).ok()?.strip_prefix(CHANGES));
         let Some(changes) = changes else {
-            return Ok(Self::begun(&lines.map(path).collect::<Vec<_>>()));
+            return Ok(Self::initial(&lines.map(path).collect::<Vec<_>>()));
         };
         let changes = changes.trim().parse().map_err(|_| unknown(changes.as_bytes()))?;
-        let all =
-            lines.skip(1).map(|line| disk(line).ok_or_else(|| unknown(line))).collect::<io::Result<_>>()?;
-        Ok(Self { changes, all })
+        let all = lines
+            .skip(1)
+            .map(|line| parse_disk(line).ok_or_else(|| unknown(line)))
+            .collect::<io::Result<_>>()?;
+        Ok(Self { version: changes, all })
     }
 
     /// Returns the canonical path of the primary data directory, which is the form that stored lists use.
-    fn first(&self) -> PathBuf {
-        let first = self.all.first().map(|disk| disk.dir.clone()).unwrap_or_default();
-        first.canonicalize().unwrap_or(first)
+    fn primary(&self) -> PathBuf {
+        let primary = self.all.first().map(|disk| disk.dir.clone()).unwrap_or_default();
+        primary.canonicalize().unwrap_or(primary)
     }
 
     fn text(&self) -> Vec<u8> {
-        let (mut lines, first) = (Vec::new(), self.first());
-        if self.changes > 0 {
-            lines.push(format!("{CHANGES} {}", self.changes).into_bytes());
+        let (mut lines, primary) = (Vec::new(), self.primary());
+        if self.version > 0 {
+            lines.push(format!("{CHANGES} {}", self.version).into_bytes());
         }
-        for (nth, Disk { dir, places, leaves }) in self.all.iter().enumerate() {
+        for (nth, Disk { dir, shard_dirs, is_draining }) in self.all.iter().enumerate() {
             let mut line = Vec::new();
-            if self.changes > 0 {
-                let numbers: Vec<_> = places.iter().map(ToString::to_string).collect();
-                let numbers = if numbers.is_empty() { GONE.to_owned() } else { numbers.join(",") };
-                line.extend(format!("{numbers}{} ", if *leaves { " leaves" } else { "" }).into_bytes());
+            if self.version > 0 {
+                let numbers: Vec<_> = shard_dirs.iter().map(ToString::to_string).collect();
+                let numbers = if numbers.is_empty() { REMOVED.to_owned() } else { numbers.join(",") };
+                line.extend(format!("{numbers}{} ", if *is_draining { " leaves" } else { "" }).into_bytes());
             }
-            line.extend(if nth == 0 { &first } else { dir }.as_os_str().as_bytes());
+            line.extend(if nth == 0 { &primary } else { dir }.as_os_str().as_bytes());
             lines.push(line);
         }
         lines.join(&b'\n')
@@ -167,7 +169,7 @@ impl Disks {
     /// # Errors
     /// If the list cannot be written.
     pub fn write(&self) -> io::Result<()> {
-        whole_file::write(&self.first(), LIST, self.text())
+        atomic_file::write(&self.primary(), LIST, self.text())
     }
 
     /// Writes a duplicate of the list to a secondary data directory. A directory that misses an update keeps
@@ -175,18 +177,22 @@ impl Disks {
     ///
     /// # Errors
     /// If the list cannot be written.
-    pub fn tell(&self, other: &Path) -> io::Result<()> {
+    pub fn write_secondary(&self, other: &Path) -> io::Result<()> {
         // Skip a disk that is not mounted. Its path is then missing, or refers to a different directory.
         if !other.join(MARKER).exists() {
             return Ok(());
         }
-        whole_file::write(other, FIRST, [self.first().as_os_str().as_bytes(), &self.text()].join(&b'\n'))
+        atomic_file::write(
+            other,
+            PRIMARY_LINK,
+            [self.primary().as_os_str().as_bytes(), &self.text()].join(&b'\n'),
+        )
     }
 
     /// Returns the number of times that the list has been modified.
     #[must_use]
-    pub const fn changes(&self) -> u64 {
-        self.changes
+    pub const fn version(&self) -> u64 {
+        self.version
     }
 
     /// Returns all disks, including removed disks.
@@ -198,13 +204,13 @@ impl Disks {
     /// Returns the paths of the active disks, followed by those of the draining disks.
     #[must_use]
     pub fn dirs(&self) -> Vec<PathBuf> {
-        let used = self.all.iter().filter(|disk| disk.is_used());
-        used.chain(self.all.iter().filter(|disk| disk.leaves)).map(|disk| disk.dir.clone()).collect()
+        let used = self.all.iter().filter(|disk| disk.is_active());
+        used.chain(self.all.iter().filter(|disk| disk.is_draining)).map(|disk| disk.dir.clone()).collect()
     }
 
     /// Returns all disks except the primary and removed disks.
-    pub fn others(&self) -> impl Iterator<Item = &Disk> {
-        self.all.iter().skip(1).filter(|disk| !disk.is_gone())
+    pub fn secondaries(&self) -> impl Iterator<Item = &Disk> {
+        self.all.iter().skip(1).filter(|disk| !disk.is_removed())
     }
 
     #[must_use]
@@ -216,72 +222,73 @@ impl Disks {
     /// directories.
     #[must_use]
     pub fn add(&mut self, dir: &Path) -> bool {
-        let free = self.free().next();
-        let has_place = self.find(dir).is_some_and(|disk| !disk.is_gone());
-        if has_place || free.is_some() {
-            self.change(dir, |disk| {
-                disk.leaves = false;
-                disk.places.extend(free.filter(|_| !has_place));
+        let free = self.unused_ids().next();
+        let has_shard_dir = self.find(dir).is_some_and(|disk| !disk.is_removed());
+        if has_shard_dir || free.is_some() {
+            self.update(dir, |disk| {
+                disk.is_draining = false;
+                disk.shard_dirs.extend(free.filter(|_| !has_shard_dir));
             });
         }
-        has_place || free.is_some()
+        has_shard_dir || free.is_some()
     }
 
     /// Marks a disk as draining, so that its data moves to the other disks.
-    pub fn leave(&mut self, dir: &Path) {
-        self.change(dir, |disk| disk.leaves = !disk.is_gone());
-        let mut free: Vec<_> = self.free().collect();
-        let mut used = self.all.iter_mut().filter(|disk| disk.is_used());
+    pub fn start_drain(&mut self, dir: &Path) {
+        self.update(dir, |disk| disk.is_draining = !disk.is_removed());
+        let mut free: Vec<_> = self.unused_ids().collect();
+        let mut used = self.all.iter_mut().filter(|disk| disk.is_active());
         // If only one active disk remains, give it six shard directories, so that a corrupted shard can still
         // be repaired from the others.
         if let (Some(only), None) = (used.next(), used.next()) {
-            free.truncate(ALONE.saturating_sub(only.places.len()));
-            only.places.append(&mut free);
+            free.truncate(SINGLE_DISK_SHARD_DIRS.saturating_sub(only.shard_dirs.len()));
+            only.shard_dirs.append(&mut free);
         }
     }
 
     /// Marks a fully drained disk as removed.
-    pub fn forget(&mut self, dir: &Path) {
-        self.change(dir, |disk| (disk.leaves, disk.places) = (false, Vec::new()));
+    pub fn mark_removed(&mut self, dir: &Path) {
+        self.update(dir, |disk| (disk.is_draining, disk.shard_dirs) = (false, Vec::new()));
         // Removed disks are listed only as information for users and scripts, so the oldest entries can be
         // dropped.
-        while self.all.iter().filter(|disk| disk.is_gone()).count() > PLACES_MAX {
-            let oldest = self.all.iter().position(Disk::is_gone);
+        while self.all.iter().filter(|disk| disk.is_removed()).count() > SHARD_DIRS_MAX {
+            let oldest = self.all.iter().position(Disk::is_removed);
             oldest.into_iter().for_each(|oldest| drop(self.all.remove(oldest)));
         }
     }
 
-    fn change(&mut self, dir: &Path, change: impl FnOnce(&mut Disk)) {
+    fn update(&mut self, dir: &Path, change: impl FnOnce(&mut Disk)) {
         let found = self.all.iter().position(|disk| disk.dir == dir).unwrap_or_else(|| {
-            self.all.push(Disk { dir: dir.to_owned(), places: Vec::new(), leaves: false });
+            self.all.push(Disk { dir: dir.to_owned(), shard_dirs: Vec::new(), is_draining: false });
             self.all.len() - 1
         });
         change(&mut self.all[found]);
-        self.changes += 1;
+        self.version += 1;
     }
 
     /// Returns the unused shard directory IDs.
-    fn free(&self) -> impl Iterator<Item = usize> + use<> {
-        let taken: BTreeSet<usize> = self.all.iter().flat_map(|disk| disk.places.iter().copied()).collect();
-        (0..PLACES_MAX).filter(move |number| !taken.contains(number))
+    fn unused_ids(&self) -> impl Iterator<Item = usize> + use<> {
+        let taken: BTreeSet<usize> =
+            self.all.iter().flat_map(|disk| disk.shard_dirs.iter().copied()).collect();
+        (0..SHARD_DIRS_MAX).filter(move |number| !taken.contains(number))
     }
 }
 
-/// Deletes a node's files from the removed data directory `dir`. `first` is the node's primary data
+/// Deletes a node's files from the removed data directory `dir`. `primary` is the node's primary data
 /// directory. The ownership markers are deleted last, so that an interrupted call can be repeated.
 ///
 /// # Errors
 /// If a file cannot be deleted.
-pub fn clear(dir: &Path, first: &Path) -> io::Result<()> {
-    let is_its = |(told, _): (PathBuf, _)| Some(told.canonicalize().ok()? == first.canonicalize().ok()?);
+pub fn clear(dir: &Path, primary: &Path) -> io::Result<()> {
+    let is_owned = |(link, _): (PathBuf, _)| Some(link.canonicalize().ok()? == primary.canonicalize().ok()?);
     // The disk may have been detached, or may now belong to another node.
-    if Disks::told(dir)?.and_then(is_its) != Some(true) {
+    if Disks::read_secondary(dir)?.and_then(is_owned) != Some(true) {
         return Ok(());
     }
     ["shards", "meta", "meta.damaged"]
         .iter()
-        .try_for_each(|name| gone(fs::remove_dir_all(dir.join(name))))?;
-    [FIRST, MARKER].iter().try_for_each(|name| gone(fs::remove_file(dir.join(name))))?;
+        .try_for_each(|name| ignore_not_found(fs::remove_dir_all(dir.join(name))))?;
+    [PRIMARY_LINK, MARKER].iter().try_for_each(|name| ignore_not_found(fs::remove_file(dir.join(name))))?;
     fs::File::open(dir)?.sync_all()
 }
 
@@ -297,21 +304,21 @@ fn path(line: &[u8]) -> PathBuf {
 }
 
 /// Parses one line of a modified disk list: the shard directory IDs, an optional drain flag, and the path.
-fn disk(line: &[u8]) -> Option<Disk> {
+fn parse_disk(line: &[u8]) -> Option<Disk> {
     let (words, dir) = line.split_at(line.iter().position(|byte| *byte == b'/')?);
     let mut words = str::from_utf8(words).ok()?.split_whitespace();
-    let places = match words.next()? {
-        GONE => Vec::new(),
+    let shard_dirs = match words.next()? {
+        REMOVED => Vec::new(),
         numbers => numbers.split(',').map(|number| number.parse().ok()).collect::<Option<_>>()?,
     };
-    let leaves = words
+    let is_draining = words
         .next()
-        .map(|word| (word == LEAVES).then_some(()))
+        .map(|word| (word == DRAINING).then_some(()))
         .map_or(Some(false), |is| is.map(|()| true))?;
-    (words.next().is_none() && places.iter().all(|&place| place < PLACES_MAX)).then(|| Disk {
+    (words.next().is_none() && shard_dirs.iter().all(|&id| id < SHARD_DIRS_MAX)).then(|| Disk {
         dir: path(dir),
-        places,
-        leaves,
+        shard_dirs,
+        is_draining,
     })
 }
 
@@ -323,20 +330,20 @@ mod tests {
         names.iter().map(PathBuf::from).collect()
     }
 
-    fn places(disks: &Disks) -> Vec<(usize, String)> {
-        let all = disks.all().iter().flat_map(Disk::places);
+    fn shard_dirs(disks: &Disks) -> Vec<(usize, String)> {
+        let all = disks.all().iter().flat_map(Disk::shard_dirs);
         all.map(|(number, dir)| (number, dir.display().to_string())).collect()
     }
 
     #[test]
-    fn a_list_is_read_as_it_was_written_also_one_of_an_earlier_program() {
-        let begun = Disks::begun(&dirs(&["/a", "/b c"]));
+    fn disk_list_round_trips_in_both_formats() {
+        let begun = Disks::initial(&dirs(&["/a", "/b c"]));
         assert_eq!(begun.text(), b"/a\n/b c");
-        assert_eq!(places(&begun), [(0, "/a/shards/0".into()), (1, "/b c/shards/0".into())]);
-        let mut disks = Disks::begun(&dirs(&["/a"]));
+        assert_eq!(shard_dirs(&begun), [(0, "/a/shards/0".into()), (1, "/b c/shards/0".into())]);
+        let mut disks = Disks::initial(&dirs(&["/a"]));
         assert!(disks.add(Path::new("/b c")) && disks.add(Path::new("/d")));
-        disks.leave(Path::new("/b c"));
-        disks.forget(Path::new("/d"));
+        disks.start_drain(Path::new("/b c"));
+        disks.mark_removed(Path::new("/d"));
         assert_eq!(disks.text(), b"changes 4\n0,1,2,3,4,5 /a\n6 leaves /b c\n- /d");
         for disks in [begun, disks] {
             assert_eq!(Disks::parse(&disks.text()).expect("reads"), disks);
@@ -347,76 +354,83 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_kept_while_a_disk_has_anything_and_used_again_then() {
-        let mut disks = Disks::begun(&dirs(&["/a", "/b"]));
+    fn shard_dir_ids_are_reused_only_after_removal() {
+        let mut disks = Disks::initial(&dirs(&["/a", "/b"]));
         assert!(disks.add(Path::new("/c")));
-        disks.leave(Path::new("/b"));
+        disks.start_drain(Path::new("/b"));
         assert!(disks.add(Path::new("/d")));
         assert_eq!(disks.dirs(), dirs(&["/a", "/c", "/d", "/b"]));
-        disks.forget(Path::new("/b"));
+        disks.mark_removed(Path::new("/b"));
         assert!(disks.add(Path::new("/e")));
-        assert_eq!(disks.find(Path::new("/e")).map(|disk| &disk.places[..]), Some(&[1][..]));
-        assert!(disks.add(Path::new("/b")) && disks.find(Path::new("/b")).is_some_and(Disk::is_used));
+        assert_eq!(disks.find(Path::new("/e")).map(|disk| &disk.shard_dirs[..]), Some(&[1][..]));
+        assert!(disks.add(Path::new("/b")) && disks.find(Path::new("/b")).is_some_and(Disk::is_active));
     }
 
     #[test]
-    fn the_only_directory_has_six_places() {
-        let mut disks = Disks::begun(&dirs(&["/a", "/b"]));
-        disks.leave(Path::new("/b"));
-        assert_eq!(disks.find(Path::new("/a")).map(|disk| &disk.places[..]), Some(&[0, 2, 3, 4, 5, 6][..]));
-        assert_eq!(places(&disks)[5].1, "/a/shards/5");
+    fn last_active_disk_gets_six_shard_dirs() {
+        let mut disks = Disks::initial(&dirs(&["/a", "/b"]));
+        disks.start_drain(Path::new("/b"));
+        assert_eq!(
+            disks.find(Path::new("/a")).map(|disk| &disk.shard_dirs[..]),
+            Some(&[0, 2, 3, 4, 5, 6][..])
+        );
+        assert_eq!(shard_dirs(&disks)[5].1, "/a/shards/5");
     }
 
     #[test]
-    fn there_are_no_more_places_than_a_node_may_have() {
-        let mut disks = Disks::begun(&dirs(&["/0"]));
+    fn shard_dirs_are_bounded() {
+        let mut disks = Disks::initial(&dirs(&["/0"]));
         let added = (1..40).take_while(|disk| disks.add(Path::new(&format!("/{disk}")))).count();
-        assert_eq!(added, PLACES_MAX - ALONE);
-        disks.leave(Path::new("/3"));
+        assert_eq!(added, SHARD_DIRS_MAX - SINGLE_DISK_SHARD_DIRS);
+        disks.start_drain(Path::new("/3"));
         assert!(disks.add(Path::new("/3")), "a draining disk keeps its shard directory");
         for disk in 1..=added {
-            disks.leave(Path::new(&format!("/{disk}")));
-            disks.forget(Path::new(&format!("/{disk}")));
+            disks.start_drain(Path::new(&format!("/{disk}")));
+            disks.mark_removed(Path::new(&format!("/{disk}")));
         }
         assert_eq!(disks.dirs(), dirs(&["/0"]));
     }
 
     #[test]
-    fn only_what_the_node_had_is_cleared() {
+    fn clear_deletes_only_own_files() {
         let root = tempfile::tempdir().expect("a directory");
-        let [first, dir] = ["first", "dir"].map(|name| root.path().join(name));
-        fs::create_dir(&first).expect("makes");
-        whole_file::write(&dir.join("meta"), "x", "").expect("writes");
-        let told =
-            |first: &Path| whole_file::write(&dir, FIRST, first.as_os_str().as_bytes()).expect("writes");
-        told(root.path());
-        clear(&dir, &first).expect("leaves it alone");
+        let [primary, dir] = ["first", "dir"].map(|name| root.path().join(name));
+        fs::create_dir(&primary).expect("makes");
+        atomic_file::write(&dir.join("meta"), "x", "").expect("writes");
+        let link = |primary: &Path| {
+            atomic_file::write(&dir, PRIMARY_LINK, primary.as_os_str().as_bytes()).expect("writes")
+        };
+        link(root.path());
+        clear(&dir, &primary).expect("leaves it alone");
         assert!(dir.join("meta/x").exists());
-        told(&first);
-        whole_file::write(&dir, "other", "").expect("writes");
-        clear(&dir, &first).expect("clears");
+        link(&primary);
+        atomic_file::write(&dir, "other", "").expect("writes");
+        clear(&dir, &primary).expect("clears");
         let left = fs::read_dir(&dir).expect("lists").map(|entry| entry.expect("an entry").file_name());
         assert_eq!(left.collect::<Vec<_>>(), ["other"]);
-        clear(&root.path().join("none"), &first).expect("is not there");
+        clear(&root.path().join("none"), &primary).expect("is not there");
     }
 
     #[test]
     fn every_directory_has_the_list() {
         let root = tempfile::tempdir().expect("a directory");
         let all = ["a", "b", "c"].map(|name| root.path().join(name));
-        let mut disks = Disks::begun(&all[..2]);
+        let mut disks = Disks::initial(&all[..2]);
         for dir in &all[..2] {
-            whole_file::write(dir, MARKER, "").expect("marks");
+            atomic_file::write(dir, MARKER, "").expect("marks");
         }
         assert!(disks.add(&all[2]));
         disks.write().expect("writes");
-        disks.others().for_each(|other| disks.tell(&other.dir).expect("tells"));
+        disks.secondaries().for_each(|other| disks.write_secondary(&other.dir).expect("tells"));
         assert!(!all[2].exists(), "it may be a disk that is not mounted");
         assert_eq!(Disks::read(&all[0]).expect("reads"), Some(disks.clone()));
-        assert_eq!(Disks::told(&all[1]).expect("reads"), Some((all[0].clone(), Some(disks.clone()))));
-        assert_eq!(Disks::of(&all[..1]).expect("reads"), disks);
-        whole_file::write(&all[1], FIRST, "/first").expect("writes the older format");
-        assert_eq!(Disks::told(&all[1]).expect("reads"), Some(("/first".into(), None)));
+        assert_eq!(
+            Disks::read_secondary(&all[1]).expect("reads"),
+            Some((all[0].clone(), Some(disks.clone())))
+        );
+        assert_eq!(Disks::load(&all[..1]).expect("reads"), disks);
+        atomic_file::write(&all[1], PRIMARY_LINK, "/first").expect("writes the older format");
+        assert_eq!(Disks::read_secondary(&all[1]).expect("reads"), Some(("/first".into(), None)));
         assert_eq!(Disks::read(&all[1]).expect("reads"), None);
     }
 }

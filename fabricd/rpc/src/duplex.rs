@@ -7,23 +7,23 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::frame;
-use crate::limits::OUTGOING_MAX;
+use crate::limits::SEND_QUEUE_MAX;
 use crate::message::{decode, encode};
 use crate::stream::Stream;
 
 /// The receiving end of a send queue. `None` tells the writer thread to stop.
-pub(crate) type Waiting<M> = Receiver<Option<M>>;
+pub(crate) type SendQueueReceiver<M> = Receiver<Option<M>>;
 
 /// The bounded send queue of a connection. If the queue overflows, the connection is closed, and the peers
 /// resync on their next connection.
-pub(crate) struct Outgoing<M> {
+pub(crate) struct SendQueue<M> {
     queue: SyncSender<Option<M>>,
     stream: Stream,
 }
 
-impl<M> Outgoing<M> {
-    pub(crate) fn new(stream: &Stream) -> (Self, Waiting<M>) {
-        let (queue, waiting) = mpsc::sync_channel(OUTGOING_MAX);
+impl<M> SendQueue<M> {
+    pub(crate) fn new(stream: &Stream) -> (Self, SendQueueReceiver<M>) {
+        let (queue, waiting) = mpsc::sync_channel(SEND_QUEUE_MAX);
         (Self { queue, stream: stream.clone() }, waiting)
     }
 
@@ -43,7 +43,7 @@ impl<M> Outgoing<M> {
 }
 
 /// Sends queued messages until the queue is closed or a write fails.
-pub(crate) fn write_all<M: Serialize>(stream: &Stream, waiting: &Waiting<M>) {
+pub(crate) fn write_all<M: Serialize>(stream: &Stream, waiting: &SendQueueReceiver<M>) {
     while let Ok(Some(message)) = waiting.recv() {
         let sent = encode(&message).map_err(io::Error::other).and_then(|m| frame::send(stream, &m, b""));
         if let Err(e) = sent {
@@ -58,17 +58,17 @@ pub(crate) fn write_all<M: Serialize>(stream: &Stream, waiting: &Waiting<M>) {
 
 /// How a reader treats a peer that sends nothing for the socket's read timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Silence {
+pub(crate) enum IdlePolicy {
     Allowed,
     /// The peer is considered dead, and the read fails.
-    Deadly,
+    Disconnect,
 }
 
-/// Passes each received message to `hear` until the connection ends.
+/// Passes each received message to `on_message` until the connection ends.
 pub(crate) fn read_all<M: DeserializeOwned>(
     stream: &Stream,
-    silence: Silence,
-    mut hear: impl FnMut(M),
+    idle_policy: IdlePolicy,
+    mut on_message: impl FnMut(M),
 ) -> io::Result<()> {
     let mut bytes = Vec::new();
     loop {
@@ -81,9 +81,9 @@ pub(crate) fn read_all<M: DeserializeOwned>(
                 ));
             }
             Ok(None) => return Ok(()),
-            Err(e) if silence == Silence::Allowed && frame::is_late(&e) => continue,
+            Err(e) if idle_policy == IdlePolicy::Allowed && frame::is_timeout(&e) => continue,
             Err(e) => return Err(e),
         }
-        hear(decode(&bytes).map_err(io::Error::other)?);
+        on_message(decode(&bytes).map_err(io::Error::other)?);
     }
 }

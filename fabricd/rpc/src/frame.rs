@@ -23,12 +23,12 @@ pub(crate) const PARTS_MAX: usize = 3;
 
 /// A frame's header: the lengths of the message and of the payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct FrameHeader {
     message: usize,
     pub(crate) data: usize,
 }
 
-impl Header {
+impl FrameHeader {
     fn parse(bytes: [u8; HEADER_BYTES]) -> io::Result<Self> {
         let [a, b, c, d, e, f, g, h] = bytes;
         let message = u32::from_le_bytes([a, b, c, d]) as usize;
@@ -41,7 +41,7 @@ impl Header {
 }
 
 /// Reads exactly `out.len()` bytes, or fails with `TimedOut` after the deadline `until`.
-pub(crate) fn fill(mut stream: impl Read, mut out: &mut [u8], until: Instant) -> io::Result<()> {
+pub(crate) fn read_exact_until(mut stream: impl Read, mut out: &mut [u8], until: Instant) -> io::Result<()> {
     while !out.is_empty() {
         match stream.read(out) {
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
@@ -57,14 +57,14 @@ pub(crate) fn fill(mut stream: impl Read, mut out: &mut [u8], until: Instant) ->
 }
 
 /// Whether the error is a read or write timeout.
-pub(crate) fn is_late(e: &io::Error) -> bool {
+pub(crate) fn is_timeout(e: &io::Error) -> bool {
     matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
 /// Reads the next frame's header and message. The caller must then read the payload. Returns `None` if the
 /// peer closed the connection between frames. The wait for the first byte uses the socket's timeout. The
 /// kernel closes any passed file descriptors.
-pub(crate) fn receive(mut stream: impl Read, message: &mut Vec<u8>) -> io::Result<Option<Header>> {
+pub(crate) fn receive(mut stream: impl Read, message: &mut Vec<u8>) -> io::Result<Option<FrameHeader>> {
     let mut bytes = [0; HEADER_BYTES];
     let first = read_first(&mut bytes, |bytes| stream.read(bytes))?;
     if first == 0 { Ok(None) } else { receive_rest(stream, (bytes, first), message).map(Some) }
@@ -75,7 +75,7 @@ pub(crate) fn receive_file(
     stream: &UnixStream,
     message: &mut Vec<u8>,
     file: &mut Option<OwnedFd>,
-) -> io::Result<Option<Header>> {
+) -> io::Result<Option<FrameHeader>> {
     let mut bytes = [0; HEADER_BYTES];
     let first = read_first(&mut bytes, |bytes| read_file(stream, bytes, file))?;
     if first == 0 { Ok(None) } else { receive_rest(stream, (bytes, first), message).map(Some) }
@@ -109,18 +109,18 @@ fn receive_rest(
     mut stream: impl Read,
     (mut bytes, first): ([u8; HEADER_BYTES], usize),
     message: &mut Vec<u8>,
-) -> io::Result<Header> {
+) -> io::Result<FrameHeader> {
     let until = Instant::now() + FRAME_DEADLINE;
     let cut = |e: io::Error| {
-        if is_late(&e) { io::Error::new(ErrorKind::InvalidData, "frame: cut short") } else { e }
+        if is_timeout(&e) { io::Error::new(ErrorKind::InvalidData, "frame: cut short") } else { e }
     };
-    fill(&mut stream, &mut bytes[first..], until).map_err(cut)?;
-    let header = Header::parse(bytes)?;
+    read_exact_until(&mut stream, &mut bytes[first..], until).map_err(cut)?;
+    let header = FrameHeader::parse(bytes)?;
     message.clear();
     while message.len() < header.message {
         let have = message.len();
         message.resize(header.message.min(have + GROWTH_BYTES), 0);
-        fill(&mut stream, &mut message[have..], until).map_err(cut)?;
+        read_exact_until(&mut stream, &mut message[have..], until).map_err(cut)?;
     }
     Ok(header)
 }
@@ -128,12 +128,12 @@ fn receive_rest(
 /// Sends one frame. An error means that the frame was not sent completely, so the peer cannot have acted on
 /// it.
 pub(crate) fn send(mut stream: impl Write, message: &[u8], data: &[u8]) -> io::Result<()> {
-    send_by(message, &[data], |parts| stream.write_vectored(parts))
+    send_with(message, &[data], |parts| stream.write_vectored(parts))
 }
 
 /// Like `send`, with a payload made of several buffers.
 pub(crate) fn send_parts(mut stream: impl Write, message: &[u8], data: &[&[u8]]) -> io::Result<()> {
-    send_by(message, data, |parts| stream.write_vectored(parts))
+    send_with(message, data, |parts| stream.write_vectored(parts))
 }
 
 /// Like `send`, but also passes a file descriptor if one is given.
@@ -143,7 +143,7 @@ pub(crate) fn send_file(
     data: &[u8],
     mut file: Option<BorrowedFd<'_>>,
 ) -> io::Result<()> {
-    send_by(message, &[data], |parts| {
+    send_with(message, &[data], |parts| {
         let written = match file {
             Some(file) => write_file(stream, parts, file),
             None => stream.write_vectored(parts),
@@ -156,7 +156,7 @@ pub(crate) fn send_file(
 }
 
 /// Sends a frame by calling `write` repeatedly, because each call may write only part of the data.
-fn send_by(
+fn send_with(
     message: &[u8],
     data: &[&[u8]],
     mut write: impl FnMut(&[IoSlice<'_>]) -> io::Result<usize>,
@@ -227,7 +227,7 @@ mod tests {
             let header = receive(&b, &mut message).expect("receives").expect("a frame");
             assert_eq!((message.as_slice(), header.data), (&b"message"[..], DATA_BYTES_MAX));
             let mut out = vec![0; header.data];
-            fill(&b, &mut out, Instant::now() + FRAME_DEADLINE).expect("data");
+            read_exact_until(&b, &mut out, Instant::now() + FRAME_DEADLINE).expect("data");
             assert!(out == data);
             let header = receive(&b, &mut message).expect("receives").expect("a frame");
             assert_eq!((message.len(), header.data), (0, 1));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_goes_with_its_frame_and_others_are_closed() {
+    fn descriptor_arrives_with_its_frame_and_extras_are_closed() {
         let (a, b) = pair();
         let mut sent = tempfile::tempfile().expect("a file");
         sent.write_all(b"bytes of the file").expect("writes");
@@ -251,7 +251,7 @@ mod tests {
         for (expected, has_file) in [(&b"without"[..], false), (b"with", true), (b"without", false)] {
             let mut file = None;
             let header = receive_file(&b, &mut message, &mut file).expect("receives").expect("a frame");
-            fill(&b, &mut vec![0; header.data], Instant::now() + FRAME_DEADLINE).expect("data");
+            read_exact_until(&b, &mut vec![0; header.data], Instant::now() + FRAME_DEADLINE).expect("data");
             assert_eq!((message.as_slice(), file.is_some()), (expected, has_file));
             if let Some(file) = file {
                 let mut found = [0; 17];
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lengths_short_frames_and_ends_are_told_apart() {
+    fn oversized_and_truncated_frames_fail_but_eof_does_not() {
         let mut message = Vec::new();
         for (bytes, whole) in
             [(&b""[..], true), (b"\x01", false), (&[255; 8], false), (&[1, 0, 0, 0, 0, 0, 0, 0], false)]

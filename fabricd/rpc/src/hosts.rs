@@ -15,10 +15,10 @@ const NAME_BYTES_MAX: usize = 64;
 ///
 /// # Errors
 /// A message for the user if the list is invalid.
-pub fn hosts(text: &str) -> Result<String, String> {
+pub fn normalize_hosts(text: &str) -> Result<String, String> {
     let mut hosts: Vec<String> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let host = host(part)?;
+        let host = normalize_host(part)?;
         if !hosts.contains(&host) {
             hosts.push(host);
         }
@@ -30,7 +30,7 @@ pub fn hosts(text: &str) -> Result<String, String> {
     }
 }
 
-fn host(text: &str) -> Result<String, String> {
+fn normalize_host(text: &str) -> Result<String, String> {
     let (name, port) =
         if let Some((name, port)) = text.strip_prefix('[').and_then(|text| text.split_once(']')) {
             if name.parse::<Ipv6Addr>().is_err() {
@@ -56,19 +56,19 @@ fn host(text: &str) -> Result<String, String> {
 
 /// Returns this machine's host name, or `node` if the host name is not usable as a file name.
 #[must_use]
-pub fn own_host() -> String {
+pub fn local_hostname() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    if is_host(&name) { name } else { "node".to_owned() }
+    if is_valid_hostname(&name) { name } else { "node".to_owned() }
 }
 
 /// Whether a host name is safe to display and to use as a file name.
-pub(crate) fn is_host(name: &str) -> bool {
+pub(crate) fn is_valid_hostname(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.chars().all(|c| !c.is_whitespace() && !c.is_control() && c != '/')
 }
 
 /// Resolves `HOST:PORT` to at least one socket address.
-pub(crate) fn addresses(host: &str) -> io::Result<Vec<SocketAddr>> {
+pub(crate) fn resolve_host(host: &str) -> io::Result<Vec<SocketAddr>> {
     let named = |why: &dyn fmt::Display, kind| io::Error::new(kind, format!("{host}: {why}"));
     let found: Vec<_> = host.to_socket_addrs().map_err(|e| named(&e, e.kind()))?.collect();
     if found.is_empty() {
@@ -83,14 +83,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_read_as_people_write_them() {
+    fn host_lists_are_normalized_or_rejected() {
         for (text, whole) in [
             ("a", "a:7660"),
             ("a,b:7661,c", "a:7660,b:7661,c:7660"),
             (" a, b.lan , 10.0.0.3:,", "a:7660,b.lan:7660,10.0.0.3:7660"),
             ("[fe80::1],[::1]:9,a:7660,a", "[fe80::1]:7660,[::1]:9,a:7660"),
         ] {
-            assert_eq!(hosts(text).as_deref(), Ok(whole), "{text}");
+            assert_eq!(normalize_hosts(text).as_deref(), Ok(whole), "{text}");
         }
         for (wrong, why) in [
             ("", "no host"),
@@ -106,9 +106,9 @@ mod tests {
             ("a b", "not a valid host"),
             ("/a", "not a valid host"),
         ] {
-            assert!(hosts(wrong).is_err_and(|said| said.contains(why)), "{wrong}");
+            assert!(normalize_hosts(wrong).is_err_and(|message| message.contains(why)), "{wrong}");
         }
-        let many = |count: usize| hosts(&(0..count).map(|n| format!("h{n},")).collect::<String>());
+        let many = |count: usize| normalize_hosts(&(0..count).map(|n| format!("h{n},")).collect::<String>());
         assert!(many(HOSTS_MAX).is_ok() && many(HOSTS_MAX + 1).is_err());
     }
 }

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use kos_types::{Error, Kind, Result};
 use serde::Deserialize;
 
-use crate::site::JOINED;
+use crate::cluster_files::JOINED;
 
 /// The settings with which this machine joined its cluster.
 #[derive(Debug, Deserialize)]
-pub struct Belonging {
+pub struct JoinSettings {
     /// The hosts through which the leader can be found, as `HOST:PORT,…`.
     pub host: String,
     /// The mount point of the filesystem on this machine.
@@ -20,12 +20,12 @@ pub struct Belonging {
     pub everywhere: bool,
 }
 
-impl Belonging {
+impl JoinSettings {
     /// Loads the settings from a data directory. Returns `None` if the machine has not joined a cluster.
     ///
     /// # Errors
     /// `Io`, or `Invalid` if the file is malformed.
-    pub fn of(state: &Path) -> Result<Option<Self>> {
+    pub fn load(state: &Path) -> Result<Option<Self>> {
         let text = match std::fs::read_to_string(state.join(JOINED)) {
             Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(None),
             text => text.map_err(|e| Error::io(JOINED, &e))?,

@@ -21,36 +21,38 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use serde::{Deserialize, Serialize};
 
-use crate::authority::{Authority, keep};
-use crate::client::Refused;
-use crate::forgetting;
+use crate::allowlist::{Allowlist, RevocationTarget};
+use crate::authority::{CertificateAuthority, save_credentials};
+use crate::client::ConnectError;
 use crate::frame;
+use crate::leader_locator::{CONNECT_TIMEOUT, LeaderLocator};
+use crate::leader_redirect;
 use crate::limits::{FRAME_DEADLINE, NODES_MAX};
-use crate::machine::{CONNECT_LIMIT, Machine};
-use crate::members::{Cluster, Member};
+use crate::members::{MemberEntry, MemberList};
 use crate::message::{decode, encode};
-use crate::renewing;
-use crate::rights::Rights;
-use crate::roster::{Leaver, Roster};
+use crate::renewal;
+use crate::revocation;
+use crate::rights::GuestRights;
 use crate::shards::client::ShardClient;
-use crate::signpost;
-use crate::tls::{ANYBODY, CertificateClock, DIR, Identity, Who, fingerprint, is_named, is_node, name_of};
+use crate::tls::{
+    ANY_NODE_ID, CertificateClock, DIR, Identity, PeerRole, fingerprint, has_name, is_node, name_of,
+};
 use crate::tls_stream::TlsStream;
-use crate::token::{PART, Token, own_secret, redeem};
+use crate::token::{JoinToken, TOKEN_PART_BYTES, redeem, rejoin_secret};
 
 /// The ALPN name of the join protocol. Increment its version after an incompatible change.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-join/1";
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Ask {
+pub(crate) enum JoinRequest {
     /// Redeems a join token for a certificate for this public key, as either a storage node or a mount-only
     /// machine.
-    Certificate { secret: [u8; PART], key: Vec<u8>, is_node: bool },
+    Certificate { secret: [u8; TOKEN_PART_BYTES], key: Vec<u8>, is_node: bool },
     /// Registers or updates the address at which a node serves shards.
     Node { id: u16, addr: SocketAddr },
     /// Requests the allowlist of machines.
-    Keys,
+    Allowlist,
     /// Revokes a machine's access to the cluster.
-    Forget(Leaver),
+    Revoke(RevocationTarget),
     /// Requests a certificate for the caller's existing public key, signed with the current CA key.
     Renew { key: Vec<u8> },
     /// Requests a join token for up to `joins` machines. For a guest token, `guest` holds the permissions.
@@ -58,67 +60,67 @@ pub(crate) enum Ask {
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Told {
+pub(crate) enum JoinResponse {
     Certificate {
         root: String,
         certificate: String,
         node: Option<u16>,
     },
     /// The node was added, or its address was updated.
-    Done,
-    Known,
-    /// The allowlist, in the format of [`Roster::text`].
-    Keys(String),
+    NodeUpdated,
+    Acknowledged,
+    /// The allowlist, in the format of [`Allowlist::text`].
+    Allowlist(String),
     Token(String),
 }
 
-type Outcome = std::result::Result<Told, (Kind, String)>;
+type JoinOutcome = std::result::Result<JoinResponse, (Kind, String)>;
 
 /// The timeout for finding the leader through a list of hosts. It allows for slow DNS lookups.
-const SEARCH_LIMIT: Duration = Duration::from_secs(30);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a request waits for a leader to be elected.
-const ELECTION_LIMIT: Duration = Duration::from_secs(5);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The signature algorithm for the keys of joining machines.
-const KIND: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
+const KEY_ALGORITHM: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
 const KEY_BYTES: usize = 65;
 
 /// A public key of another machine.
-pub(crate) struct Key(pub(crate) Vec<u8>);
+pub(crate) struct PeerPublicKey(pub(crate) Vec<u8>);
 
-impl PublicKeyData for Key {
+impl PublicKeyData for PeerPublicKey {
     fn der_bytes(&self) -> &[u8] {
         &self.0
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        KIND
+        KEY_ALGORITHM
     }
 }
 
-/// Serves one request of the join protocol. Calls `has_new_node` if a node was added or changed its address.
-pub(crate) fn serve(tls: &TlsStream, state: &Path, has_new_node: impl FnOnce()) -> io::Result<()> {
+/// Serves one request of the join protocol. Calls `on_new_node` if a node was added or changed its address.
+pub(crate) fn serve(tls: &TlsStream, state: &Path, on_new_node: impl FnOnce()) -> io::Result<()> {
     let mut message = Vec::new();
     let Some(_) = frame::receive(tls, &mut message)? else { return Ok(()) };
-    let answer = decode(&message).and_then(|ask| admit(tls, state, ask));
-    let has_joined = answer == Ok(Told::Done);
-    let answer: Outcome = answer.map_err(|e| (e.kind(), e.to_string()));
+    let answer = decode(&message).and_then(|request| handle_request(tls, state, request));
+    let has_joined = answer == Ok(JoinResponse::NodeUpdated);
+    let answer: JoinOutcome = answer.map_err(|e| (e.kind(), e.to_string()));
     let sent = frame::send(tls, &encode(&answer).map_err(io::Error::other)?, b"");
     if has_joined {
-        has_new_node();
+        on_new_node();
     }
     sent
 }
 
-fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
+fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result<JoinResponse> {
     /// Serializes requests, so that two machines never get the same node ID or update a file concurrently.
-    static ONE: Mutex<()> = Mutex::new(());
-    let _one = lock(&ONE);
+    static JOIN_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = lock(&JOIN_LOCK);
     let failed = |e: io::Error| Error::io("join", &e);
-    let mut cluster = Cluster::of(state)?;
-    match ask {
-        Ask::Certificate { secret, key, is_node } => {
+    let mut cluster = MemberList::load(state)?;
+    match request {
+        JoinRequest::Certificate { secret, key, is_node } => {
             if key.len() != KEY_BYTES {
                 return Err(Error::new(Kind::Invalid, "join: the request has no valid public key"));
             }
@@ -129,27 +131,28 @@ fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
                 ));
             }
             let guest = redeem(state, secret, is_node)?;
-            let node = is_node.then(|| Authority::next_node(state, &cluster.members)).transpose();
+            let node =
+                is_node.then(|| CertificateAuthority::allocate_node_id(state, &cluster.members)).transpose();
             let node = node.map_err(failed)?;
-            let authority = Authority::of(state).map_err(failed)?;
-            let who = match node {
-                Some(node) => Who::Node(node),
-                None if guest.is_some() => Who::Guest,
-                None => Who::Mount,
+            let authority = CertificateAuthority::open_or_create(state).map_err(failed)?;
+            let role = match node {
+                Some(node) => PeerRole::Node(node),
+                None if guest.is_some() => PeerRole::Guest,
+                None => PeerRole::Mount,
             };
-            let certificate = authority.sign(who, &Key(key)).map_err(failed)?;
+            let certificate = authority.sign(role, &PeerPublicKey(key)).map_err(failed)?;
             let own = CertificateDer::from_pem_slice(certificate.as_bytes());
             let own = own.map_err(|e| failed(io::Error::other(e)))?;
             if let Some(rights) = guest {
                 rights.grant(state, &own).map_err(failed)?;
             }
             let from = tls.socket().peer_addr().map_err(failed)?;
-            Roster::of(state)?.admit(&[own], Some(from.ip()))?;
+            Allowlist::load(state)?.add(&[own], Some(from.ip()))?;
             let (root, node) = (authority.certificate().to_owned(), node.map(|node| node.0));
-            Ok(Told::Certificate { root, certificate, node })
+            Ok(JoinResponse::Certificate { root, certificate, node })
         }
-        Ask::Node { id, addr } => {
-            if !is_named(tls.peer().as_deref(), &name_of(NodeId(id))?) {
+        JoinRequest::Node { id, addr } => {
+            if !has_name(tls.peer().as_deref(), &name_of(NodeId(id))?) {
                 return Err(Error::new(
                     Kind::NotPermitted,
                     format!("the caller does not have the certificate of node {id}"),
@@ -157,24 +160,26 @@ fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
             }
             let before = cluster.members.iter().find(|member| member.id == id);
             if before.is_some_and(|before| before.addr == addr) {
-                return Ok(Told::Known);
+                return Ok(JoinResponse::Acknowledged);
             }
             // Preserve the data directory path, which is recorded for nodes on the leader's machine.
-            let member = Member { id, addr, state: before.and_then(|before| before.state.clone()) };
+            let member = MemberEntry { id, addr, state: before.and_then(|before| before.state.clone()) };
             cluster.members.retain(|member| member.id != id);
             cluster.members.push(member);
             cluster.write(state).map_err(failed)?;
-            Ok(Told::Done)
+            Ok(JoinResponse::NodeUpdated)
         }
-        Ask::Keys => forgetting::tell(tls, state),
-        Ask::Forget(leaver) => forgetting::forget_here(tls, state, cluster, leaver),
-        Ask::Renew { key } if key.len() == KEY_BYTES => renewing::sign_again(tls, state, key),
-        Ask::Renew { .. } => Err(Error::new(Kind::Invalid, "join: the request has no valid public key")),
-        Ask::Token { joins, guest } if is_node(tls.peer().as_deref()) => {
-            let guest = guest.as_deref().map(Rights::parse).transpose()?;
-            Token::issue(state, joins, guest).map(|token| Told::Token(token.to_string()))
+        JoinRequest::Allowlist => revocation::serve_allowlist(tls, state),
+        JoinRequest::Revoke(target) => revocation::serve_revocation(tls, state, cluster, target),
+        JoinRequest::Renew { key } if key.len() == KEY_BYTES => renewal::serve_renewal(tls, state, key),
+        JoinRequest::Renew { .. } => {
+            Err(Error::new(Kind::Invalid, "join: the request has no valid public key"))
         }
-        Ask::Token { .. } => {
+        JoinRequest::Token { joins, guest } if is_node(tls.peer().as_deref()) => {
+            let guest = guest.as_deref().map(GuestRights::parse).transpose()?;
+            JoinToken::issue(state, joins, guest).map(|token| JoinResponse::Token(token.to_string()))
+        }
+        JoinRequest::Token { .. } => {
             Err(Error::new(Kind::NotPermitted, "only a machine that stores data can create join tokens"))
         }
     }
@@ -182,12 +187,12 @@ fn admit(tls: &TlsStream, state: &Path, ask: Ask) -> Result<Told> {
 
 /// A certificate verifier that trusts only the CA whose fingerprint is in the join token.
 #[derive(Debug)]
-struct Named {
-    root: [u8; PART],
+struct PinnedCaVerifier {
+    root: [u8; TOKEN_PART_BYTES],
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Named {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         server: &CertificateDer<'_>,
@@ -235,25 +240,30 @@ impl ServerCertVerifier for Named {
 ///
 /// # Errors
 /// `NotPermitted` if the token is not valid; `Io`.
-pub fn join(hosts: &str, token: &Token, state: &Path, is_node: bool) -> Result<(Option<NodeId>, SocketAddr)> {
+pub fn join(
+    hosts: &str,
+    token: &JoinToken,
+    state: &Path,
+    is_node: bool,
+) -> Result<(Option<NodeId>, SocketAddr)> {
     let invalid = |e: &dyn fmt::Display| Error::new(Kind::Invalid, format!("TLS: {e}"));
     let provider = Arc::new(default_provider());
-    let named = Named { root: token.root, provider: Arc::clone(&provider) };
+    let verifier = PinnedCaVerifier { root: token.root, provider: Arc::clone(&provider) };
     let mut config = ClientConfig::builder_with_details(provider, Arc::new(CertificateClock))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|e| invalid(&e))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(named))
+        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
-    let key = KeyPair::generate_for(KIND).map_err(|e| invalid(&e))?;
-    let ask = Ask::Certificate { secret: token.secret, key: key.der_bytes().to_vec(), is_node };
-    let tls = greet(hosts, &Arc::new(config))?;
+    let key = KeyPair::generate_for(KEY_ALGORITHM).map_err(|e| invalid(&e))?;
+    let request = JoinRequest::Certificate { secret: token.secret, key: key.der_bytes().to_vec(), is_node };
+    let tls = connect_to_leader(hosts, &Arc::new(config))?;
     let own = tls.socket().local_addr().map_err(|e| Error::io(hosts, &e))?;
-    let Told::Certificate { root, certificate, node } = talk(&tls, &ask)? else {
+    let JoinResponse::Certificate { root, certificate, node } = round_trip(&tls, &request)? else {
         return Err(Error::new(Kind::Io, "join: unexpected response from the cluster"));
     };
-    keep(&state.join(DIR), &root, &key, &certificate).map_err(|e| Error::io("join", &e))?;
+    save_credentials(&state.join(DIR), &root, &key, &certificate).map_err(|e| Error::io("join", &e))?;
     Ok((node.map(NodeId), own))
 }
 
@@ -263,20 +273,20 @@ pub fn join(hosts: &str, token: &Token, state: &Path, is_node: bool) -> Result<(
 ///
 /// # Errors
 /// As [`join`], or `TimedOut` if no node knows the leader.
-pub fn join_again(old: &Path, new: &Path, known: &[SocketAddr]) -> Result<(SocketAddr, NodeId, SocketAddr)> {
-    let identity = Identity::of(old)?;
-    let secret = own_secret(old).map_err(|e| Error::io("join", &e))?;
-    let token = Token { root: identity.root_fingerprint(), secret };
+pub fn rejoin(old: &Path, new: &Path, known: &[SocketAddr]) -> Result<(SocketAddr, NodeId, SocketAddr)> {
+    let identity = Identity::load(old)?;
+    let secret = rejoin_secret(old).map_err(|e| Error::io("join", &e))?;
+    let token = JoinToken { root: identity.root_fingerprint(), secret };
     let mut failed = Error::new(Kind::TimedOut, "no machine reported the address of the current leader");
-    let mut others = Cluster::of(old)?.members;
+    let mut others = MemberList::load(old)?.members;
     others.retain(|member| member.state.is_none() && known.is_empty());
-    let ask = |member: Member| {
+    let request = |member: MemberEntry| {
         let node = ShardClient::for_mount(NodeId(member.id), member.addr, &identity).ok()?;
-        node.first(FRAME_DEADLINE)
+        node.leader_addr(FRAME_DEADLINE)
     };
-    for first in known.iter().copied().chain(others.into_iter().filter_map(ask)) {
-        match join(&first.to_string(), &token, new, true) {
-            Ok((Some(node), own)) => return Ok((first, node, own)),
+    for leader in known.iter().copied().chain(others.into_iter().filter_map(request)) {
+        match join(&leader.to_string(), &token, new, true) {
+            Ok((Some(node), own)) => return Ok((leader, node, own)),
             Ok(_) => {}
             Err(e) => failed = e,
         }
@@ -289,29 +299,29 @@ pub fn join_again(old: &Path, new: &Path, known: &[SocketAddr]) -> Result<(Socke
 /// # Errors
 /// As [`join`].
 pub fn announce(host: &str, state: &Path, node: NodeId, addr: SocketAddr) -> Result<()> {
-    ask_leader(host, state, &Ask::Node { id: node.0, addr }).map(drop)
+    call_leader(host, state, &JoinRequest::Node { id: node.0, addr }).map(drop)
 }
 
-/// Asks the leader to create a join token with [`Token::issue`]. `state` must be the data directory of a
+/// Asks the leader to create a join token with [`JoinToken::issue`]. `state` must be the data directory of a
 /// storage node.
 ///
 /// # Errors
 /// As [`join`].
-pub fn ask_for_token(host: &str, state: &Path, joins: u32, guest: Option<&Rights>) -> Result<Token> {
-    match ask_leader(host, state, &Ask::Token { joins, guest: guest.map(Rights::text) })? {
-        Told::Token(token) => token.parse().map_err(|why: String| Error::new(Kind::Invalid, why)),
+pub fn request_token(host: &str, state: &Path, joins: u32, guest: Option<&GuestRights>) -> Result<JoinToken> {
+    match call_leader(host, state, &JoinRequest::Token { joins, guest: guest.map(GuestRights::text) })? {
+        JoinResponse::Token(token) => token.parse().map_err(|why: String| Error::new(Kind::Invalid, why)),
         _ => Err(Error::new(Kind::Io, "join: unexpected response from the cluster")),
     }
 }
 
 /// Finds the leader through `host` (`HOST:PORT,…`) and sends it a request, authenticated with this machine's
 /// certificate.
-pub(crate) fn ask_leader(host: &str, state: &Path, ask: &Ask) -> Result<Told> {
-    let leader = Arc::new(Machine::new(host, Identity::of(state)?, PROTOCOL)?);
-    let until = Instant::now() + ELECTION_LIMIT;
+pub(crate) fn call_leader(host: &str, state: &Path, request: &JoinRequest) -> Result<JoinResponse> {
+    let leader = Arc::new(LeaderLocator::new(host, Identity::load(state)?, PROTOCOL)?);
+    let until = Instant::now() + ELECTION_TIMEOUT;
     loop {
         match leader.connect() {
-            Ok(tls) => return talk(&tls, ask),
+            Ok(tls) => return round_trip(&tls, request),
             // A node responded but is not the leader. Retry, because an election may be in progress.
             Err(e) if e.kind() == ErrorKind::NotConnected && Instant::now() < until => {}
             Err(e) => return Err(Error::io("connect", &e)),
@@ -320,30 +330,30 @@ pub(crate) fn ask_leader(host: &str, state: &Path, ask: &Ask) -> Result<Told> {
 }
 
 /// Contacts all `hosts` in parallel, following redirects, and returns the first TLS connection to the leader.
-fn greet(hosts: &str, config: &Arc<ClientConfig>) -> Result<TlsStream> {
-    let (meets, met) = mpsc::channel();
+fn connect_to_leader(hosts: &str, config: &Arc<ClientConfig>) -> Result<TlsStream> {
+    let (sender, results) = mpsc::channel();
     let mut left: Vec<_> = hosts.split(',').collect();
     for host in left.clone() {
-        let (host, config, meets) = (host.to_owned(), Arc::clone(config), meets.clone());
-        let name = name_of(ANYBODY)?;
+        let (host, config, sender) = (host.to_owned(), Arc::clone(config), sender.clone());
+        let name = name_of(ANY_NODE_ID)?;
         let visit = move || {
-            let greet =
+            let handshake =
                 |host: &str| TlsStream::connect(connect(host)?, &config, name.clone(), FRAME_DEADLINE);
-            let tls = match greet(&host) {
-                Err(e) if e.kind() == ErrorKind::NotConnected => {
-                    connect(&host).and_then(signpost::ask).and_then(|leader| greet(&leader.to_string()))
-                }
+            let tls = match handshake(&host) {
+                Err(e) if e.kind() == ErrorKind::NotConnected => connect(&host)
+                    .and_then(leader_redirect::query_leader)
+                    .and_then(|leader| handshake(&leader.to_string())),
                 tls => tls,
             };
             // The receiver is gone if another thread reached the leader first.
-            drop(meets.send((host, tls)));
+            drop(sender.send((host, tls)));
         };
         thread::Builder::new().name("join".into()).spawn(visit).map_err(|e| Error::io("thread", &e))?;
     }
-    let until = Instant::now() + SEARCH_LIMIT;
+    let until = Instant::now() + SEARCH_TIMEOUT;
     let mut failed = Vec::new();
     while !left.is_empty() {
-        match met.recv_timeout(until.saturating_duration_since(Instant::now())) {
+        match results.recv_timeout(until.saturating_duration_since(Instant::now())) {
             Ok((_, Ok(tls))) => return Ok(tls),
             Ok((host, Err(e))) => {
                 left.retain(|other| *other != host);
@@ -365,7 +375,7 @@ fn greet(hosts: &str, config: &Arc<ClientConfig>) -> Result<TlsStream> {
 fn connect(host: &str) -> io::Result<TcpStream> {
     let mut failed = io::Error::new(ErrorKind::NotFound, "the host name does not resolve to an address");
     for addr in host.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&addr, CONNECT_LIMIT) {
+        match TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT) {
             Ok(socket) => return Ok(socket),
             Err(e) => failed = e,
         }
@@ -373,15 +383,15 @@ fn connect(host: &str) -> io::Result<TcpStream> {
     Err(failed)
 }
 
-pub(crate) fn talk(tls: &TlsStream, ask: &Ask) -> Result<Told> {
+pub(crate) fn round_trip(tls: &TlsStream, request: &JoinRequest) -> Result<JoinResponse> {
     let exchange = || {
-        frame::send(tls, &encode(ask).map_err(io::Error::other)?, b"")?;
+        frame::send(tls, &encode(request).map_err(io::Error::other)?, b"")?;
         let mut message = Vec::new();
         frame::receive(tls, &mut message)?.ok_or(ErrorKind::UnexpectedEof)?;
-        decode::<Outcome>(&message).map_err(io::Error::other)
+        decode::<JoinOutcome>(&message).map_err(io::Error::other)
     };
-    let outcome = exchange().map_err(|e| match Refused::by_network(&e) {
-        Refused::ForGood(why) => why,
+    let outcome = exchange().map_err(|e| match ConnectError::from_network_error(&e) {
+        ConnectError::Permanent(why) => why,
         _ => Error::io("answer", &e),
     })?;
     outcome.map_err(|(kind, why)| Error::new(kind, why))

@@ -37,33 +37,33 @@ pub const CLIENT_CONNECTIONS_MAX: usize = 8;
 /// second.
 pub const FRAME_DEADLINE: Duration = Duration::from_secs(10);
 /// The time allowed for a response. It must cover a large sync on a slow disk.
-pub const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
+pub const RESPONSE_DEADLINE: Duration = Duration::from_secs(60);
 /// The capacity of a full-duplex connection's send queue: enough for all lease requests that a client can
 /// have pending, plus recalls.
-pub const OUTGOING_MAX: usize = 4096;
+pub const SEND_QUEUE_MAX: usize = 4096;
 /// The maximum number of pending read lease requests per client. It covers two pages of a directory listing,
 /// and is far below the capacity of the send queue.
-pub const KEEPS_ASKED_MAX: usize = 256;
+pub const READ_LEASE_REQUESTS_MAX: usize = 256;
 /// The maximum size of a client's metadata cache. It allows a few kilobytes per inode, enough for a small
 /// inline file.
-pub const KEPT_BYTES_MAX: usize = 64 << 20;
+pub const METADATA_CACHE_BYTES_MAX: usize = 64 << 20;
 /// Space is reserved in advance only after this many bytes were written to a file since its last flush, so
 /// that small files reserve nothing extra.
-pub const ROOM_AHEAD_FROM: u64 = 64 << 10;
+pub const RESERVE_AHEAD_THRESHOLD: u64 = 64 << 10;
 /// The maximum advance space reservation per file. With it, only every 256th write of 4 KiB needs a request,
 /// while other writers may run out of space this many bytes early.
-pub const ROOM_AHEAD_MAX: u64 = 1 << 20;
+pub const RESERVE_AHEAD_MAX: u64 = 1 << 20;
 /// The maximum combined length of the mount point and source name that a client reports.
-pub const ABOUT_BYTES_MAX: usize = 8192;
+pub const MOUNT_INFO_BYTES_MAX: usize = 8192;
 /// The maximum number of sealed files whose cached copies a client can borrow at once. Further files are
 /// opened without a cached copy. The limit exceeds the number of files that a node caches.
 pub const LENT_FILES_MAX: usize = 8192;
 /// The maximum number of local sealed cache entries that a client keeps open. At two descriptors each, they
 /// use half of the usual open-file limit of 1,024.
-pub const NEAR_FILES_MAX: usize = 256;
+pub const OPEN_CACHE_ENTRIES_MAX: usize = 256;
 /// The maximum number of locks in a client's handshake, which a new server restores before it grants locks to
 /// other clients. Any further locks are restored afterwards.
-pub const LOCKS_TOLD_MAX: usize = 8192;
+pub const LOCKS_PER_MESSAGE_MAX: usize = 8192;
 /// The maximum number of times that a client can borrow the same cached copy at once. It needs only one, but
 /// concurrent opens each borrow the copy briefly.
 pub const LENT_TIMES_MAX: u32 = 2 * CLIENT_CONNECTIONS_MAX as u32;
@@ -71,17 +71,17 @@ pub const LENT_TIMES_MAX: u32 = 2 * CLIENT_CONNECTIONS_MAX as u32;
 pub const NODES_MAX: usize = 64;
 /// The maximum number of connections to a shard server: full pools for half of the mounts, plus the
 /// connections reserved for nodes.
-pub const SHARD_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX * MOUNTS_MAX / 2 + SHARD_CONNECTIONS_KEPT;
+pub const SHARD_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX * MOUNTS_MAX / 2 + SHARD_CONNECTIONS_RESERVED;
 /// The number of a shard server's connections that are reserved for other nodes, and unavailable to mounts.
-pub const SHARD_CONNECTIONS_KEPT: usize = 256;
+pub const SHARD_CONNECTIONS_RESERVED: usize = 256;
 /// The maximum number of idle connections from one node to another. It matches a node's number of request
 /// threads.
 pub const SHARD_CONNECTIONS_IDLE: usize = 16;
 /// The maximum number of shard IDs in one message.
-pub const SHARDS_NAMED_MAX: usize = 65_536;
+pub const SHARDS_PER_MESSAGE_MAX: usize = 65_536;
 /// How many peers with an incompatible version the server remembers, so that it logs each only once.
-pub const STRANGERS_MAX: usize = 256;
+pub const INCOMPATIBLE_PEERS_MAX: usize = 256;
 
 const _: () = assert!(LIST_ENTRIES_MAX * (NAME_BYTES_MAX + 160) < MESSAGE_BYTES_MAX);
-const _: () = assert!((LENT_FILES_MAX + 8 * LOCKS_TOLD_MAX) * 16 < MESSAGE_BYTES_MAX);
+const _: () = assert!((LENT_FILES_MAX + 8 * LOCKS_PER_MESSAGE_MAX) * 16 < MESSAGE_BYTES_MAX);
 const _: () = assert!(BUFFERS_MAX * DATA_BYTES_MAX <= 257 << 20);

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use kos_types::whole_file::write;
+use kos_types::atomic_file::write;
 use kos_types::{Error, Kind, Result};
 use serde::Deserialize;
 
@@ -14,7 +14,7 @@ pub(crate) const FILE: &str = "nodes.toml";
 /// A node's entry in `nodes.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Member {
+pub struct MemberEntry {
     pub id: u16,
     /// The address on which the node listens.
     pub addr: SocketAddr,
@@ -25,7 +25,7 @@ pub struct Member {
 /// The contents of `nodes.toml`: the cluster's nodes and the leader's listen address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Cluster {
+pub struct MemberList {
     /// The address on which the leader accepts network connections, or `None` if it accepts none.
     pub listen: Option<SocketAddr>,
     /// True if `members` includes the leader's own node.
@@ -33,15 +33,15 @@ pub struct Cluster {
     pub has_all: bool,
     /// The cluster's nodes. The leader is included only if `has_all` is set.
     #[serde(default, rename = "node")]
-    pub members: Vec<Member>,
+    pub members: Vec<MemberEntry>,
 }
 
-impl Cluster {
+impl MemberList {
     /// Loads the member list from the leader's data directory. A standalone node has an empty list.
     ///
     /// # Errors
     /// `Invalid` if the file is malformed.
-    pub fn of(state: &Path) -> Result<Self> {
+    pub fn load(state: &Path) -> Result<Self> {
         let path = state.join(FILE);
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
@@ -94,7 +94,7 @@ impl Cluster {
         if self.has_all {
             text.push_str("has_all = true\n");
         }
-        for Member { id, addr, state } in &self.members {
+        for MemberEntry { id, addr, state } in &self.members {
             let _ = write!(text, "\n[[node]]\nid = {id}\naddr = \"{addr}\"\n");
             if let Some(state) = state {
                 let _ = writeln!(text, "state = {:?}", state.strip_prefix(base).unwrap_or(state));
@@ -109,25 +109,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_come_back_as_they_were_written() {
+    fn member_list_round_trips() {
         let member = |id, state: Option<&str>| {
             let addr = SocketAddr::from(([127, 0, 0, 1], 4000 + id));
-            Member { id, addr, state: state.map(PathBuf::from) }
+            MemberEntry { id, addr, state: state.map(PathBuf::from) }
         };
         let members =
             vec![member(2, Some("/state/nodes/2")), member(7, Some("/a \"b\"\\c")), member(9, None)];
-        let cluster = Cluster { listen: "[::]:7660".parse().ok(), has_all: false, members };
+        let cluster = MemberList { listen: "[::]:7660".parse().ok(), has_all: false, members };
         let text = cluster.text(Path::new("/state"));
         assert!(text.contains("state = \"nodes/2\""), "{text}");
-        let read = Cluster::parse(&text).expect("parses");
+        let read = MemberList::parse(&text).expect("parses");
         assert_eq!(read.members[0].state.as_deref(), Some(Path::new("nodes/2")));
         assert_eq!((read.listen, &read.members[1..]), (cluster.listen, &cluster.members[1..]));
-        assert_eq!(Cluster::parse(""), Ok(Cluster::default()));
+        assert_eq!(MemberList::parse(""), Ok(MemberList::default()));
         for (bad, word) in
             [("[[node]]\nid = 2", "addr"), ("[[node]]\nid = 1\naddr = '[::1]:1'\nstate = '/'", "node 1")]
         {
-            let said = Cluster::parse(bad).expect_err("refused");
-            assert!(said.contains(word), "{said}");
+            let message = MemberList::parse(bad).expect_err("refused");
+            assert!(message.contains(word), "{message}");
         }
     }
 }

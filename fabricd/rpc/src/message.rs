@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use kos_types::fabric::Changed;
+use kos_types::fabric::DirOpReply;
 use kos_types::lease::{Epoch, ToClient, ToLeader};
 use kos_types::{
-    Access, Attr, Dirent, Error, ExtentMap, FileLock, Geometry, Ino, Job, JobId, JobTask, Kind, LockAnswer,
+    Access, Attr, Dirent, Error, ExtentMap, FileLock, Geometry, Ino, Job, JobId, JobTask, Kind, LockOutcome,
     NodeId, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, Time,
 };
 use serde::de::DeserializeOwned;
@@ -30,14 +30,14 @@ pub struct ControlInfo {
 /// so retried changes are still applied only once. A session ends when its client leaves or stays
 /// disconnected for too long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct SessionClaim {
     pub session: SessionId,
     pub epoch: u64,
 }
 
 /// The nodes that store the shards of a stripe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scattered {
+pub struct StripeLocations {
     pub stripe: StripeId,
     /// The stripe's erasure code.
     pub geometry: Geometry,
@@ -52,15 +52,15 @@ pub struct Scattered {
 pub(crate) struct Hello {
     pub(crate) client: ClientId,
     /// The ID of this connection. A client never reuses connection IDs.
-    pub(crate) number: u64,
+    pub(crate) connection_id: u64,
     /// The IDs of the client's broken connections. The server must ignore any request that still arrives on
     /// them.
-    pub(crate) lost: Vec<u64>,
+    pub(crate) broken_connections: Vec<u64>,
     /// The session to resume, if any, with the `Welcome::proof` that was issued for it.
-    pub(crate) claim: Option<(Claim, u128)>,
+    pub(crate) claim: Option<(SessionClaim, u128)>,
     /// The sealed files whose cached copies the client has borrowed.
     pub(crate) lent: Vec<Ino>,
-    /// The file locks that the client holds, up to `LOCKS_TOLD_MAX`.
+    /// The file locks that the client holds, up to `LOCKS_PER_MESSAGE_MAX`.
     pub(crate) locks: Vec<(Ino, FileLock)>,
     /// The client's mount point.
     pub(crate) dir: String,
@@ -76,14 +76,14 @@ pub(crate) struct Welcome {
     pub(crate) fresh: bool,
     /// True if the session was resumed from a previous leader, and no file was unsealed before this leader
     /// learned which cached copies the client has borrowed.
-    pub(crate) kept: bool,
+    pub(crate) was_resumed: bool,
     /// The leader's term, which no other leader shares.
     pub(crate) term: u64,
-    pub(crate) claim: Claim,
+    pub(crate) claim: SessionClaim,
     /// The token with which a guest later proves that it owns the session. Members are trusted, and get 0.
     pub(crate) proof: u128,
     /// The root directory's creation time, which identifies the filesystem.
-    pub(crate) born: Time,
+    pub(crate) root_btime: Time,
     /// The nodes that the client can ask for the new leader after a failover. Sent only to members that
     /// connect over the network.
     pub(crate) nodes: Vec<(NodeId, SocketAddr)>,
@@ -91,7 +91,7 @@ pub(crate) struct Welcome {
 
 /// A request from a mount to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Request {
+pub(crate) enum MountRequest {
     /// Applies a metadata change, at most once per sequence number `seq`. The client has received all replies
     /// up to the sequence number `answered`.
     Propose {
@@ -128,7 +128,7 @@ pub(crate) enum Request {
     /// Allocates a stripe that the client will erasure-code itself, and returns the node for each shard.
     AssignStripe(Policy),
     /// Reports that all shards of an assigned stripe are written. `len` is the length of its user data.
-    KeepStripe {
+    ConfirmStripe {
         stripe: StripeId,
         len: u64,
     },
@@ -152,11 +152,11 @@ pub(crate) enum Request {
     /// Registers the given number of opens of a file.
     Open(Ino, Access, u32),
     Close(Ino, Access),
-    WantCopy(Ino),
+    PrefetchSealed(Ino),
     /// Borrows the cached copy of a sealed file. If a copy exists, its file descriptor accompanies the
     /// response.
-    LendCopy(Ino),
-    ReturnCopy(Ino),
+    BorrowCached(Ino),
+    ReturnCached(Ino),
     Snapshots,
     Job(JobId),
     JobSpec(JobId),
@@ -184,7 +184,7 @@ pub(crate) enum Request {
     Leave,
     /// Restores a lock granted by a previous leader. Unlike a new lock request, it is not delayed after a
     /// failover.
-    KeepLock(Ino, FileLock),
+    RestoreLock(Ino, FileLock),
     /// Like `Propose`, for an operation on an entry of `dir`. Also returns the directory's attributes, and
     /// optionally opens the created file. Older leaders reject it as invalid.
     ProposeIn {
@@ -204,10 +204,10 @@ pub(crate) enum Request {
     /// The mount has discarded buffered writes of a file, for this reason. The answer is the file's path, or empty.
     ReportLoss(Ino, String),
     /// The outcome of a fenced session's proposal with this number: its `Reply`, or `Done` if it was not applied.
-    OutcomeOfFenced(Claim, u64),
+    OutcomeOfFenced(SessionClaim, u64),
 }
 
-impl Request {
+impl MountRequest {
     /// Returns the metadata operation, if this request proposes one.
     pub(crate) const fn op(&self) -> Option<&Op> {
         match self {
@@ -231,30 +231,34 @@ impl Request {
     }
 
     /// Whether the request is safe to retry when its outcome is unknown.
-    pub(crate) const fn repeatable(&self) -> bool {
+    pub(crate) const fn is_retryable(&self) -> bool {
         // Other requests tolerate duplicates: proposals have sequence numbers, uncommitted stripes are
         // discarded, and a surplus open or borrowed copy is released when the session ends.
-        !matches!(self, Self::Close(..) | Self::ReturnCopy(_) | Self::Release { .. } | Self::WriteControl(..))
+        !matches!(
+            self,
+            Self::Close(..) | Self::ReturnCached(_) | Self::Release { .. } | Self::WriteControl(..)
+        )
     }
 
     /// Whether the request changes server state, and so must not run after the client has abandoned its
     /// connection. Taking a snapshot is exempt: a late duplicate is harmless, and because it waits for mounts
     /// to flush, it must not block them from reconnecting.
-    pub(crate) const fn acts(&self) -> bool {
-        matches!(self.op(), Some(op) if !matches!(op, Op::TakeSnapshot { .. })) || self.acts_briefly()
+    pub(crate) const fn has_side_effects(&self) -> bool {
+        matches!(self.op(), Some(op) if !matches!(op, Op::TakeSnapshot { .. }))
+            || self.changes_session_state()
     }
 
-    const fn acts_briefly(&self) -> bool {
+    const fn changes_session_state(&self) -> bool {
         matches!(
             self,
             Self::Reserve { .. }
                 | Self::Release { .. }
                 | Self::Open(..)
                 | Self::Close(..)
-                | Self::LendCopy(_)
-                | Self::ReturnCopy(_)
+                | Self::BorrowCached(_)
+                | Self::ReturnCached(_)
                 | Self::SetLock(..)
-                | Self::KeepLock(..)
+                | Self::RestoreLock(..)
                 | Self::ReclaimLocks(..)
                 | Self::CancelLock(_)
                 | Self::Leave
@@ -262,14 +266,14 @@ impl Request {
     }
 
     /// Returns the expected length of the response's payload.
-    pub(crate) const fn reads(&self) -> usize {
+    pub(crate) const fn response_payload_len(&self) -> usize {
         if let Self::ReadStripe { len, .. } = self { *len as usize } else { 0 }
     }
 }
 
 /// The leader's response to a successful request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum MountResponse {
     Done,
     Reply(Reply),
     Attr(Attr),
@@ -281,13 +285,13 @@ pub(crate) enum Answer {
     Sharing(Sharing),
     Extents(ExtentMap),
     Stripe(StripeId),
-    Scattered(Scattered),
+    StripeLocations(StripeLocations),
     /// The requested stripe data follows as the frame's payload.
     Data,
     /// True if the file descriptor of a cached copy accompanies the response.
-    Copy(bool),
+    CachedFile(bool),
     /// Tells a network client to look for this seal in its own node's sealed cache.
-    Near(Seal),
+    LocalCache(Seal),
     /// The attributes of the opened file, and its seal if it is sealed.
     Opened(Attr, Option<Seal>),
     Usage(SpaceUsage),
@@ -297,15 +301,15 @@ pub(crate) enum Answer {
     JobTasks(Vec<JobTask>),
     Count(u64),
     Lock(Option<FileLock>),
-    LockSet(LockAnswer),
+    LockOutcome(LockOutcome),
     ControlFiles(Vec<ControlInfo>),
-    Changed(Box<Changed>),
+    DirOp(Box<DirOpReply>),
     /// Whether a fenced client may reclaim its locks or a file's buffered writes.
     Allowed(bool),
 }
 
 /// The wire form of a request's result.
-pub(crate) type Outcome = std::result::Result<Answer, (Kind, String)>;
+pub(crate) type MountOutcome = std::result::Result<MountResponse, (Kind, String)>;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     postcard::to_stdvec(value).map_err(|e| Error::new(Kind::Io, format!("encode: {e}")))
@@ -321,11 +325,11 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 }
 
 /// The size of the send timestamp that a client may append to requests once the leader has accepted
-/// [`Request::Version`].
+/// [`MountRequest::Version`].
 pub(crate) const CLOCK_BYTES: usize = 8;
 
 /// Decodes a request, and the client's send timestamp if one is appended.
-pub(crate) fn decode_request(bytes: &[u8]) -> Result<(Request, Option<u64>)> {
+pub(crate) fn decode_request(bytes: &[u8]) -> Result<(MountRequest, Option<u64>)> {
     match postcard::take_from_bytes(bytes).map(|(request, rest)| (request, rest.is_empty(), rest.try_into()))
     {
         Ok((request, true, _)) => Ok((request, None)),
@@ -339,15 +343,15 @@ pub type Decoder = fn(&[u8]) -> Result<Vec<u8>>;
 
 /// The fuzzing entry points for all message types between a mount and the leader.
 pub const DECODERS: [Decoder; 6] = [
-    again::<Request>,
-    again::<Outcome>,
-    again::<Hello>,
-    again::<std::result::Result<Welcome, (Kind, String)>>,
-    again::<(Epoch, ToLeader)>,
-    again::<(Epoch, ToClient)>,
+    reencode::<MountRequest>,
+    reencode::<MountOutcome>,
+    reencode::<Hello>,
+    reencode::<std::result::Result<Welcome, (Kind, String)>>,
+    reencode::<(Epoch, ToLeader)>,
+    reencode::<(Epoch, ToClient)>,
 ];
 
-fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<Vec<u8>> {
+fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<Vec<u8>> {
     decode::<T>(bytes).and_then(|message| encode(&message))
 }
 
@@ -358,7 +362,7 @@ mod tests {
 
     use super::*;
 
-    fn requests() -> Vec<Request> {
+    fn requests() -> Vec<MountRequest> {
         let policy = Policy { geometry: Geometry::new(16, 4).expect("geometry"), ..Policy::default() };
         let commit = Op::Commit {
             ino: Ino(u64::MAX),
@@ -368,70 +372,70 @@ mod tests {
             inline: vec![(5, vec![6; 300])],
             size_min: 7,
             mtime: Some(Time { secs: -1, nanos: 999_999_999 }),
-            promised: false,
+            may_exceed_quota: false,
         };
         let set = SetAttr { size: Some(SetSize { size: 1 << 40 }), ..SetAttr::default() };
         vec![
-            Request::Propose { seq: 1, answered: 0, op: commit },
-            Request::Propose { seq: 2, answered: 1, op: Op::SetAttr { ino: Ino(2), set } },
-            Request::Lookup(Ino(2), vec![255; 255]),
-            Request::List { dir: Ino(2), after: 3, max: 128 },
-            Request::WriteStripe(policy),
-            Request::ReadStripe { stripe: StripeId(1), at: 2, len: 3 },
-            Request::Control("sys/health".into()),
+            MountRequest::Propose { seq: 1, answered: 0, op: commit },
+            MountRequest::Propose { seq: 2, answered: 1, op: Op::SetAttr { ino: Ino(2), set } },
+            MountRequest::Lookup(Ino(2), vec![255; 255]),
+            MountRequest::List { dir: Ino(2), after: 3, max: 128 },
+            MountRequest::WriteStripe(policy),
+            MountRequest::ReadStripe { stripe: StripeId(1), at: 2, len: 3 },
+            MountRequest::Control("sys/health".into()),
         ]
     }
 
     #[test]
-    fn requests_come_back_whole() {
+    fn requests_round_trip() {
         for request in requests() {
             let bytes = encode(&request).expect("encodes");
-            assert_eq!(decode::<Request>(&bytes).expect("decodes"), request);
+            assert_eq!(decode::<MountRequest>(&bytes).expect("decodes"), request);
             for cut in 0..bytes.len() {
-                assert!(decode::<Request>(&bytes[..cut]).is_err(), "{request:?} cut at {cut}");
+                assert!(decode::<MountRequest>(&bytes[..cut]).is_err(), "{request:?} cut at {cut}");
             }
-            assert!(decode::<Request>(&[&bytes[..], &[0]].concat()).is_err());
+            assert!(decode::<MountRequest>(&[&bytes[..], &[0]].concat()).is_err());
         }
     }
 
     #[test]
-    fn geometries_that_cannot_be_are_refused() {
-        let good = encode(&Request::WriteStripe(Policy::default())).expect("encodes");
+    fn invalid_geometries_are_rejected() {
+        let good = encode(&MountRequest::WriteStripe(Policy::default())).expect("encodes");
         // The two geometry bytes are followed by one byte each for compression, pin and share.
         let at = good.len() - 5;
         for (k, m) in [(0, 2), (17, 2), (4, 5), (255, 255)] {
             let mut bad = good.clone();
             bad[at..at + 2].copy_from_slice(&[k, m]);
-            assert!(decode::<Request>(&bad).is_err(), "{k}+{m}");
+            assert!(decode::<MountRequest>(&bad).is_err(), "{k}+{m}");
         }
     }
 
     #[test]
     fn a_claimed_length_allocates_nothing() {
         // Forge a short message that claims to contain u64::MAX names.
-        let mut bytes = encode(&Outcome::Ok(Answer::Names(Vec::new()))).expect("encodes");
+        let mut bytes = encode(&MountOutcome::Ok(MountResponse::Names(Vec::new()))).expect("encodes");
         bytes.pop();
         bytes.extend([0xff; 9]);
         bytes.push(1);
-        assert!(decode::<Outcome>(&bytes).is_err());
+        assert!(decode::<MountOutcome>(&bytes).is_err());
     }
 
     proptest! {
         #[test]
         fn no_bytes_make_the_decoders_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            if let Ok(request) = decode::<Request>(&bytes) {
+            if let Ok(request) = decode::<MountRequest>(&bytes) {
                 let again = encode(&request).expect("encodes");
-                prop_assert_eq!(decode::<Request>(&again).expect("decodes"), request);
+                prop_assert_eq!(decode::<MountRequest>(&again).expect("decodes"), request);
             }
-            drop((decode::<Outcome>(&bytes), decode::<Hello>(&bytes), decode::<Welcome>(&bytes)));
+            drop((decode::<MountOutcome>(&bytes), decode::<Hello>(&bytes), decode::<Welcome>(&bytes)));
         }
 
         #[test]
-        fn changed_bytes_neither(which in 0..7_usize, at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+        fn corrupted_requests_do_not_panic(which in 0..7_usize, at in any::<prop::sample::Index>(), byte in any::<u8>()) {
             let mut bytes = encode(&requests()[which]).expect("encodes");
             let at = at.index(bytes.len());
             bytes[at] = byte;
-            drop(decode::<Request>(&bytes));
+            drop(decode::<MountRequest>(&bytes));
         }
     }
 }

@@ -6,12 +6,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kos_types::whole_file::write;
+use kos_types::atomic_file::write;
 use kos_types::{Error, Kind, Result};
 use rustls::pki_types::CertificateDer;
 use serde::Deserialize;
 
-use crate::tls::{DIR, Who, fingerprint, is_a};
+use crate::tls::{DIR, PeerRole, fingerprint, has_role};
 
 /// The subdirectory of `tls/` that holds one permissions file per guest.
 pub(crate) const GUESTS: &str = "guests";
@@ -19,7 +19,7 @@ pub(crate) const GUESTS: &str = "guests";
 /// The access permissions of a guest machine.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Rights {
+pub struct GuestRights {
     /// The path that the guest's directory had when access was granted. Used only for display.
     pub path: String,
     /// The inode number of the directory that the guest may mount.
@@ -32,11 +32,11 @@ pub struct Rights {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Guest {
     /// The fingerprint of the guest's certificate.
-    pub(crate) name: [u8; 16],
-    pub(crate) rights: Rights,
+    pub(crate) fingerprint: [u8; 16],
+    pub(crate) rights: GuestRights,
 }
 
-impl Rights {
+impl GuestRights {
     pub(crate) fn parse(text: &str) -> Result<Self> {
         toml::from_str(text)
             .map_err(|e| Error::new(Kind::Invalid, format!("cannot parse a guest's permissions: {e}")))
@@ -68,8 +68,8 @@ impl Guest {
     ///
     /// # Errors
     /// `NotPermitted` if the guest's access was revoked.
-    pub(crate) fn of(state: &Path, chain: Option<&[CertificateDer<'_>]>) -> Result<Option<Self>> {
-        let Some(own) = chain.and_then(<[_]>::first).filter(|_| is_a(chain, Who::Guest)) else {
+    pub(crate) fn from_chain(state: &Path, chain: Option<&[CertificateDer<'_>]>) -> Result<Option<Self>> {
+        let Some(own) = chain.and_then(<[_]>::first).filter(|_| has_role(chain, PeerRole::Guest)) else {
             return Ok(None);
         };
         let name = fingerprint(own);
@@ -80,7 +80,7 @@ impl Guest {
             )
         };
         let text = std::fs::read_to_string(file_of(state, name)).map_err(gone)?;
-        Ok(Some(Self { name, rights: Rights::parse(&text)? }))
+        Ok(Some(Self { fingerprint: name, rights: GuestRights::parse(&text)? }))
     }
 }
 
@@ -89,9 +89,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_are_read_as_they_were_written() {
-        let rights = Rights { path: "/mem/a \"b\"".into(), dir: 77, root: false };
-        assert_eq!(Rights::parse(&rights.text()), Ok(rights));
-        assert!(Rights::parse("").is_err());
+    fn guest_rights_round_trip() {
+        let rights = GuestRights { path: "/mem/a \"b\"".into(), dir: 77, root: false };
+        assert_eq!(GuestRights::parse(&rights.text()), Ok(rights));
+        assert!(GuestRights::parse("").is_err());
     }
 }

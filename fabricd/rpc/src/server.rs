@@ -17,34 +17,34 @@ use kos_types::{Error, Kind, Result, lock};
 use rustix::net::{Shutdown, shutdown, sockopt::socket_peercred};
 
 use crate::authority;
-use crate::buffers::Buffers;
-use crate::host::Host;
+use crate::backend::RpcBackend;
+use crate::buffers::PayloadBufferPool;
 use crate::joining;
-use crate::limits::{ANSWER_DEADLINE, CONNECTIONS_REFUSED_MAX, FRAME_DEADLINE, STRANGERS_MAX};
-use crate::lobby::{self, Lobby};
-use crate::machine;
-use crate::mounts::{Mounts, converse, refuse};
+use crate::leader_locator;
+use crate::limits::{CONNECTIONS_REFUSED_MAX, FRAME_DEADLINE, INCOMPATIBLE_PEERS_MAX, RESPONSE_DEADLINE};
+use crate::listener_dispatch::{self, ListenerDispatch};
+use crate::mounts::{ConnectedMounts, refuse, serve_connection};
 use crate::rights::Guest;
 use crate::shards::message::MOUNT_PROTOCOL;
-use crate::shards::server::{Shelf, serve_mount};
+use crate::shards::server::{ShardIo, serve_mount};
 use crate::socket;
 use crate::stream::Stream;
 use crate::tls::{Identity, ServerConfig};
 use crate::tls_stream::TlsStream;
 
 /// The delay after a failed accept, for example when the process is out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a stopping server checks whether the remaining requests have finished.
-const STOP_PAUSE: Duration = Duration::from_millis(2);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The peer of a connection: a local process ID or a network address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub(crate) enum ConnectionOrigin {
     Process(u32),
     Machine(SocketAddr),
 }
 
-impl fmt::Display for Caller {
+impl fmt::Display for ConnectionOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Process(pid) => write!(f, "process {pid}"),
@@ -54,10 +54,10 @@ impl fmt::Display for Caller {
 }
 
 /// The server state that all connection threads share.
-pub(crate) struct Shared<H: Host> {
-    pub(crate) host: H,
-    pub(crate) mounts: Mounts<H::Session>,
-    pub(crate) buffers: Buffers,
+pub(crate) struct RpcServerShared<H: RpcBackend> {
+    pub(crate) backend: H,
+    pub(crate) mounts: ConnectedMounts<H::Session>,
+    pub(crate) buffers: PayloadBufferPool,
     /// The configuration for network clients, or `None` if only the Unix socket is served.
     pub(crate) remote: Option<Remote>,
     /// The key for the tokens with which guests prove that they own a session.
@@ -66,7 +66,7 @@ pub(crate) struct Shared<H: Host> {
     connections: Mutex<Vec<(OwnedFd, JoinHandle<()>)>>,
     connections_max: usize,
     /// The peers with an incompatible version that have already been logged.
-    strangers: Mutex<BTreeSet<(Option<IpAddr>, u32)>>,
+    incompatible_peers: Mutex<BTreeSet<(Option<IpAddr>, u32)>>,
 }
 
 /// The configuration that a server needs to accept connections from other machines.
@@ -74,18 +74,18 @@ pub struct Remote {
     /// The leader's data directory, which holds the certificates and the member list.
     pub state: PathBuf,
     /// The local shard storage, for mounts that read and write shards directly.
-    pub shelf: Arc<dyn Shelf>,
+    pub shard_io: Arc<dyn ShardIo>,
     /// Called after a node was added to the member list or changed its address.
-    pub has_new_node: Box<dyn Fn() + Send + Sync>,
+    pub on_new_node: Box<dyn Fn() + Send + Sync>,
 }
 
 /// How the server receives network connections.
 #[derive(Debug)]
-pub enum Entrance {
+pub enum NetworkListener {
     /// The server listens on its own TCP port.
-    Port(TcpListener),
+    OwnPort(TcpListener),
     /// The server shares the port of the shard server in this process.
-    Lobby(Arc<Lobby>),
+    SharedPort(Arc<ListenerDispatch>),
 }
 
 enum Listener {
@@ -98,7 +98,7 @@ enum Incoming {
     Local(UnixStream),
     Remote(TcpStream, SocketAddr, Arc<ServerConfig>),
     /// A connection from the shared port, whose TLS handshake is already complete.
-    Greeted(Box<TlsStream>, SocketAddr),
+    Established(Box<TlsStream>, SocketAddr),
 }
 
 /// A listening server; it stops when this is dropped.
@@ -106,8 +106,8 @@ pub struct Server {
     path: PathBuf,
     stopping: Arc<AtomicBool>,
     end_connections: Box<dyn Fn() -> Result<()> + Send + Sync>,
-    doors: Vec<(Arc<Listener>, JoinHandle<()>)>,
-    lobby: Option<Arc<Lobby>>,
+    acceptors: Vec<(Arc<Listener>, JoinHandle<()>)>,
+    dispatch: Option<Arc<ListenerDispatch>>,
 }
 
 impl fmt::Debug for Remote {
@@ -122,36 +122,36 @@ impl fmt::Debug for Server {
     }
 }
 
-/// Serves `host` on the Unix socket `path`, with at most `connections_max` concurrent connections. An
+/// Serves `backend` on the Unix socket `path`, with at most `connections_max` concurrent connections. An
 /// existing socket is replaced, so the caller must ensure that no other server is running. Only root and the
 /// server's own user may use the socket. With `remote`, the cluster's other machines can also connect over
 /// TLS.
 ///
 /// # Errors
 /// `Io` if the socket cannot be created; `Invalid` if the data directory has no certificates.
-pub fn serve<H: Host>(
+pub fn serve<H: RpcBackend>(
     path: &Path,
-    remote: Option<(Entrance, Remote)>,
+    remote: Option<(NetworkListener, Remote)>,
     connections_max: usize,
-    host: H,
+    backend: H,
 ) -> Result<Server> {
     let failed = |e: io::Error| Error::io(&format!("cannot listen at {}", path.display()), &e);
     let (listener, path) = socket::listen(path).map_err(failed)?;
     let mut listeners = vec![Listener::Local(listener)];
     let mut secret = [0; 32];
-    let mut lobby = None;
+    let mut dispatch = None;
     let remote = match remote {
-        Some((entrance, remote)) => {
-            secret =
-                authority::secret(&remote.state, "kosfs 2026-12-20 sessions of guests").map_err(failed)?;
-            let identity = Identity::of(&remote.state)?;
-            match entrance {
-                Entrance::Port(listener) => {
-                    let all = [machine::PROTOCOL, joining::PROTOCOL, MOUNT_PROTOCOL];
-                    listeners.push(Listener::Remote(listener, identity.server_for_all(&all)?));
+        Some((network, remote)) => {
+            secret = authority::derive_secret(&remote.state, "kosfs 2026-12-20 sessions of guests")
+                .map_err(failed)?;
+            let identity = Identity::load(&remote.state)?;
+            match network {
+                NetworkListener::OwnPort(listener) => {
+                    let all = [leader_locator::PROTOCOL, joining::PROTOCOL, MOUNT_PROTOCOL];
+                    listeners.push(Listener::Remote(listener, identity.leader_server_config(&all)?));
                 }
-                Entrance::Lobby(own) => {
-                    lobby = Some((own, identity.server_for_all(&lobby::PROTOCOLS)?));
+                NetworkListener::SharedPort(own) => {
+                    dispatch = Some((own, identity.leader_server_config(&listener_dispatch::PROTOCOLS)?));
                 }
             }
             Some(remote)
@@ -159,16 +159,16 @@ pub fn serve<H: Host>(
         None => None,
     };
     let stopping = Arc::new(AtomicBool::new(false));
-    let shared = Arc::new(Shared {
-        host,
-        mounts: Mounts::default(),
-        buffers: Buffers::default(),
+    let shared = Arc::new(RpcServerShared {
+        backend,
+        mounts: ConnectedMounts::default(),
+        buffers: PayloadBufferPool::default(),
         remote,
         secret,
         stopping: Arc::clone(&stopping),
         connections: Mutex::default(),
         connections_max,
-        strangers: Mutex::default(),
+        incompatible_peers: Mutex::default(),
     });
     let open = |listener: Listener| {
         let listener = Arc::new(listener);
@@ -176,13 +176,16 @@ pub fn serve<H: Host>(
         let acceptor = thread::Builder::new().name("rpc-accept".into());
         Ok((listener, acceptor.spawn(move || accept(&accepting, &accepts))?))
     };
-    let doors = listeners.into_iter().map(open).collect::<io::Result<_>>().map_err(failed)?;
-    let lobby = lobby.map(|(lobby, config)| {
-        lobby.set(Some(lobby::Open { config, leader: Arc::new(Entering(Arc::downgrade(&shared))) }));
-        lobby
+    let acceptors = listeners.into_iter().map(open).collect::<io::Result<_>>().map_err(failed)?;
+    let dispatch = dispatch.map(|(dispatch, config)| {
+        dispatch.set(Some(listener_dispatch::LeaderRegistration {
+            config,
+            leader: Arc::new(SharedPortAcceptor(Arc::downgrade(&shared))),
+        }));
+        dispatch
     });
     let end_connections = Box::new(move || shared.end_connections());
-    Ok(Server { path, stopping, end_connections, doors, lobby })
+    Ok(Server { path, stopping, end_connections, acceptors, dispatch })
 }
 
 impl Server {
@@ -191,19 +194,19 @@ impl Server {
     /// # Errors
     /// `TimedOut` if a request does not finish in time.
     pub fn stop(mut self) -> Result<()> {
-        self.end()
+        self.shut_down()
     }
 
-    fn end(&mut self) -> Result<()> {
-        if self.doors.is_empty() {
+    fn shut_down(&mut self) -> Result<()> {
+        if self.acceptors.is_empty() {
             return Ok(());
         }
         let removed = std::fs::remove_file(&self.path);
         self.stopping.store(true, Ordering::SeqCst);
-        if let Some(lobby) = self.lobby.take() {
-            lobby.set(None);
+        if let Some(dispatch) = self.dispatch.take() {
+            dispatch.set(None);
         }
-        for (listener, acceptor) in self.doors.drain(..) {
+        for (listener, acceptor) in self.acceptors.drain(..) {
             // Shutting down the listener wakes the thread that is blocked in accept.
             let woken = match &*listener {
                 Listener::Local(listener) => shutdown(listener, Shutdown::Both),
@@ -221,7 +224,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if let Err(e) = self.end() {
+        if let Err(e) = self.shut_down() {
             kos_types::log!("kos-rpc: {e}");
         }
     }
@@ -239,7 +242,7 @@ impl Listener {
     }
 }
 
-fn accept<H: Host>(shared: &Arc<Shared<H>>, listener: &Listener) {
+fn accept<H: RpcBackend>(shared: &Arc<RpcServerShared<H>>, listener: &Listener) {
     loop {
         let incoming = loop {
             match listener.accept() {
@@ -248,22 +251,22 @@ fn accept<H: Host>(shared: &Arc<Shared<H>>, listener: &Listener) {
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
                 Err(e) => {
                     kos_types::log!("kos-rpc: cannot accept a connection: {e}; retrying");
-                    thread::sleep(ACCEPT_PAUSE);
+                    thread::sleep(ACCEPT_RETRY_DELAY);
                 }
             }
         };
         if shared.stopping.load(Ordering::SeqCst) {
             return;
         }
-        if matches!(incoming, Incoming::Remote(..)) && !shared.host.leads() {
+        if matches!(incoming, Incoming::Remote(..)) && !shared.backend.is_leader() {
             // Close the connection, so that the client searches for the current leader.
             continue;
         }
-        enter(shared, incoming);
+        admit_or_log(shared, incoming);
     }
 }
 
-fn enter<H: Host>(shared: &Arc<Shared<H>>, incoming: Incoming) {
+fn admit_or_log<H: RpcBackend>(shared: &Arc<RpcServerShared<H>>, incoming: Incoming) {
     if let Err(e) = admit(shared, incoming) {
         kos_types::log!("kos-rpc: a connection was refused: {e}");
     }
@@ -271,22 +274,22 @@ fn enter<H: Host>(shared: &Arc<Shared<H>>, incoming: Incoming) {
 
 /// Receives connections from the node's shared port. The reference is weak, so that a slow TLS handshake
 /// cannot delay the server's shutdown.
-struct Entering<H: Host>(Weak<Shared<H>>);
+struct SharedPortAcceptor<H: RpcBackend>(Weak<RpcServerShared<H>>);
 
-impl<H: Host> lobby::Leads for Entering<H> {
-    fn leads(&self) -> bool {
-        self.0.upgrade().is_some_and(|shared| shared.host.leads())
+impl<H: RpcBackend> listener_dispatch::LeaderAcceptor for SharedPortAcceptor<H> {
+    fn is_leader(&self) -> bool {
+        self.0.upgrade().is_some_and(|shared| shared.backend.is_leader())
     }
 
-    fn admit(&self, stream: TlsStream, peer: SocketAddr) {
+    fn accept(&self, stream: TlsStream, peer: SocketAddr) {
         if let Some(shared) = self.0.upgrade() {
-            enter(&shared, Incoming::Greeted(Box::new(stream), peer));
+            admit_or_log(&shared, Incoming::Established(Box::new(stream), peer));
         }
     }
 }
 
 /// Starts a thread that serves a new connection, or that sends the reason for rejecting it.
-fn admit<H: Host>(shared: &Arc<Shared<H>>, incoming: Incoming) -> Result<()> {
+fn admit<H: RpcBackend>(shared: &Arc<RpcServerShared<H>>, incoming: Incoming) -> Result<()> {
     let failed = |e: io::Error| Error::io("connection", &e);
     let (caller, for_stop) = incoming.caller().map_err(failed)?;
     // Threads stay in this list until they have finished, so that stopping the server can wait for all of
@@ -309,15 +312,15 @@ fn admit<H: Host>(shared: &Arc<Shared<H>>, incoming: Incoming) -> Result<()> {
     });
     let own = Arc::clone(shared);
     let run = move || {
-        let ended = match (incoming.greet(), refused) {
+        let ended = match (incoming.handshake(), refused) {
             // The peer was only probing whether the server is up.
             (Err(e), _) if matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
                 Ok(())
             }
             (Err(e), _) => Err(e),
             (Ok(stream), refused) => {
-                let _closing = Closing(&stream);
-                refused.map_or_else(|| talk(&own, &stream, caller), |why| refuse(&stream, &why))
+                let _closing = ShutdownOnDrop(&stream);
+                refused.map_or_else(|| route_connection(&own, &stream, caller), |why| refuse(&stream, &why))
             }
         };
         if let Err(e) = ended {
@@ -331,14 +334,16 @@ fn admit<H: Host>(shared: &Arc<Shared<H>>, incoming: Incoming) -> Result<()> {
 
 impl Incoming {
     /// Returns the peer, and a duplicate of the socket with which the server can shut the connection down.
-    fn caller(&self) -> io::Result<(Caller, OwnedFd)> {
+    fn caller(&self) -> io::Result<(ConnectionOrigin, OwnedFd)> {
         Ok(match self {
             Self::Local(stream) => {
                 let pid = socket_peercred(stream)?.pid.as_raw_nonzero().get().unsigned_abs();
-                (Caller::Process(pid), stream.try_clone()?.into())
+                (ConnectionOrigin::Process(pid), stream.try_clone()?.into())
             }
-            Self::Remote(stream, addr, _) => (Caller::Machine(*addr), stream.try_clone()?.into()),
-            Self::Greeted(stream, addr) => (Caller::Machine(*addr), stream.socket().try_clone()?.into()),
+            Self::Remote(stream, addr, _) => (ConnectionOrigin::Machine(*addr), stream.try_clone()?.into()),
+            Self::Established(stream, addr) => {
+                (ConnectionOrigin::Machine(*addr), stream.socket().try_clone()?.into())
+            }
         })
     }
 
@@ -351,7 +356,7 @@ impl Incoming {
         (!known).then(|| Error::new(Kind::NotPermitted, format!("uid {} is not root", uid.as_raw())))
     }
 
-    fn greet(self) -> io::Result<Stream> {
+    fn handshake(self) -> io::Result<Stream> {
         match self {
             Self::Local(stream) => {
                 stream.set_read_timeout(Some(FRAME_DEADLINE))?;
@@ -362,26 +367,30 @@ impl Incoming {
                 let stream = TlsStream::accept(stream, &config, FRAME_DEADLINE)?;
                 Ok(Stream::Remote(Arc::new(stream)))
             }
-            Self::Greeted(stream, _) => Ok(Stream::Remote(Arc::from(stream))),
+            Self::Established(stream, _) => Ok(Stream::Remote(Arc::from(stream))),
         }
     }
 }
 
 /// Shuts a connection down when dropped, even after a panic. Closing the stream is not enough, because the
 /// server's connection list holds a duplicate of the socket.
-struct Closing<'a>(&'a Stream);
+struct ShutdownOnDrop<'a>(&'a Stream);
 
-impl Drop for Closing<'_> {
+impl Drop for ShutdownOnDrop<'_> {
     fn drop(&mut self) {
         // The peer may already have closed the connection.
         drop(self.0.shutdown(std::net::Shutdown::Both));
     }
 }
 
-fn talk<H: Host>(shared: &Shared<H>, stream: &Stream, caller: Caller) -> io::Result<()> {
+fn route_connection<H: RpcBackend>(
+    shared: &RpcServerShared<H>,
+    stream: &Stream,
+    caller: ConnectionOrigin,
+) -> io::Result<()> {
     match (stream, &shared.remote) {
         (Stream::Remote(tls), Some(remote)) if tls.protocol() == joining::PROTOCOL => {
-            joining::serve(tls, &remote.state, &remote.has_new_node)
+            joining::serve(tls, &remote.state, &remote.on_new_node)
         }
         (Stream::Remote(tls), _) if tls.peer().is_none() => {
             let why = Error::new(
@@ -391,33 +400,35 @@ fn talk<H: Host>(shared: &Shared<H>, stream: &Stream, caller: Caller) -> io::Res
             refuse(stream, &why)
         }
         (Stream::Remote(tls), Some(remote)) if tls.protocol() == MOUNT_PROTOCOL => {
-            serve_mount(tls, &*remote.shelf)
+            serve_mount(tls, &*remote.shard_io)
         }
-        (Stream::Remote(tls), Some(remote)) => match Guest::of(&remote.state, tls.peer().as_deref()) {
-            Ok(guest) => converse(shared, stream, caller, guest.as_ref()),
-            Err(why) => refuse(stream, &why),
-        },
-        _ => converse(shared, stream, caller, None),
+        (Stream::Remote(tls), Some(remote)) => {
+            match Guest::from_chain(&remote.state, tls.peer().as_deref()) {
+                Ok(guest) => serve_connection(shared, stream, caller, guest.as_ref()),
+                Err(why) => refuse(stream, &why),
+            }
+        }
+        _ => serve_connection(shared, stream, caller, None),
     }
 }
 
-impl<H: Host> Shared<H> {
+impl<H: RpcBackend> RpcServerShared<H> {
     /// Records a peer with an incompatible version. Returns true if it was not seen recently, and so should
     /// be logged.
-    pub(crate) fn is_new_stranger(&self, caller: Caller) -> bool {
-        let mut strangers = lock(&self.strangers);
-        if strangers.len() >= STRANGERS_MAX {
-            strangers.clear();
+    pub(crate) fn record_incompatible_peer(&self, caller: ConnectionOrigin) -> bool {
+        let mut peers = lock(&self.incompatible_peers);
+        if peers.len() >= INCOMPATIBLE_PEERS_MAX {
+            peers.clear();
         }
-        strangers.insert(match caller {
-            Caller::Process(pid) => (None, pid),
-            Caller::Machine(addr) => (Some(addr.ip()), 0),
+        peers.insert(match caller {
+            ConnectionOrigin::Process(pid) => (None, pid),
+            ConnectionOrigin::Machine(addr) => (Some(addr.ip()), 0),
         })
     }
 
     /// Closes every connection after its current request, and waits for the connection threads to finish.
     fn end_connections(&self) -> Result<()> {
-        let until = Instant::now() + ANSWER_DEADLINE;
+        let until = Instant::now() + RESPONSE_DEADLINE;
         for (socket, thread) in lock(&self.connections).drain(..) {
             // Requests that have already arrived can still be read. An error means that the connection is
             // already closed.
@@ -429,7 +440,7 @@ impl<H: Host> Shared<H> {
                         "cannot stop the server: a request is still running",
                     ));
                 }
-                thread::sleep(STOP_PAUSE);
+                thread::sleep(STOP_POLL_INTERVAL);
             }
         }
         Ok(())

@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
-use kos_types::gone;
+use kos_types::ignore_not_found;
 use rustix::io::Errno;
 
 /// The directory that a file is in.
@@ -17,7 +17,7 @@ fn dir_of(path: &Path) -> &Path {
 }
 
 /// Calls `act` with an alias of `path` under `/proc/self/fd`, which is short enough for a socket address.
-fn short<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+fn with_short_path<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let Some(name) = path.file_name() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a valid socket path"));
     };
@@ -26,19 +26,19 @@ fn short<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result
 }
 
 /// Returns the fallback path under `/run`, used if the filesystem of `path` does not support sockets.
-fn beside(path: &Path) -> io::Result<PathBuf> {
-    let (about, user) = (fs::metadata(dir_of(path))?, rustix::process::geteuid());
+fn fallback_path(path: &Path) -> io::Result<PathBuf> {
+    let (metadata, user) = (fs::metadata(dir_of(path))?, rustix::process::geteuid());
     // Other users cannot create files in these directories.
     let run = if user.is_root() { "/run".to_owned() } else { format!("/run/user/{}", user.as_raw()) };
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    Ok(PathBuf::from(run).join(format!("kosfs-{:x}-{:x}-{name}", about.dev(), about.ino())))
+    Ok(PathBuf::from(run).join(format!("kosfs-{:x}-{:x}-{name}", metadata.dev(), metadata.ino())))
 }
 
 pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
-    let connected = short(path, |path| UnixStream::connect(path));
+    let connected = with_short_path(path, |path| UnixStream::connect(path));
     match &connected {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            beside(path).and_then(UnixStream::connect).or(connected)
+            fallback_path(path).and_then(UnixStream::connect).or(connected)
         }
         _ => connected,
     }
@@ -50,18 +50,18 @@ pub(crate) fn listen(path: &Path) -> io::Result<(UnixListener, PathBuf)> {
     match listen_at(path) {
         // Filesystems that do not support sockets return one of these errors.
         Err(e) if matches!(Errno::from_io_error(&e), Some(Errno::NOSYS | Errno::OPNOTSUPP | Errno::PERM)) => {
-            let beside = beside(path)?;
-            listen_at(&beside).map(|listener| (listener, beside)).map_err(|_| e)
+            let fallback = fallback_path(path)?;
+            listen_at(&fallback).map(|listener| (listener, fallback)).map_err(|_| e)
         }
         listener => Ok((listener?, path.to_owned())),
     }
 }
 
 fn listen_at(path: &Path) -> io::Result<UnixListener> {
-    let draft = path.with_extension("new");
-    gone(fs::remove_file(&draft))?;
-    let listener = short(&draft, |path| UnixListener::bind(path))?;
-    fs::set_permissions(&draft, Permissions::from_mode(0o600))?;
-    fs::rename(&draft, path)?;
+    let temp_path = path.with_extension("new");
+    ignore_not_found(fs::remove_file(&temp_path))?;
+    let listener = with_short_path(&temp_path, |path| UnixListener::bind(path))?;
+    fs::set_permissions(&temp_path, Permissions::from_mode(0o600))?;
+    fs::rename(&temp_path, path)?;
     Ok(listener)
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use kos_types::NodeId;
 
-use crate::frame::{self, Header};
-use crate::tls::Who;
+use crate::frame::{self, FrameHeader};
+use crate::tls::PeerRole;
 use crate::tls_stream::TlsStream;
 
 /// A cloneable handle to a Unix socket or TLS connection.
@@ -34,9 +34,9 @@ impl Stream {
     /// Returns the peer's node ID, if it authenticated over TLS with a node certificate.
     pub(crate) fn node(&self) -> Option<NodeId> {
         let Self::Remote(stream) = self else { return None };
-        match Who::of(&stream.peer()?) {
-            Who::Node(node) => Some(node),
-            Who::Mount | Who::Guest => None,
+        match PeerRole::from_chain(&stream.peer()?) {
+            PeerRole::Node(node) => Some(node),
+            PeerRole::Mount | PeerRole::Guest => None,
         }
     }
 
@@ -60,7 +60,7 @@ impl Stream {
         &self,
         message: &mut Vec<u8>,
         file: &mut Option<OwnedFd>,
-    ) -> io::Result<Option<Header>> {
+    ) -> io::Result<Option<FrameHeader>> {
         match self {
             Self::Local(stream) => frame::receive_file(stream, message, file),
             Self::Remote(stream) => frame::receive(&**stream, message),

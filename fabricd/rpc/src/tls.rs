@@ -16,8 +16,8 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{CipherSuite, ClientConfig, RootCertStore};
 
-use crate::authority::Authority;
-use crate::roster::Roster;
+use crate::allowlist::Allowlist;
+use crate::authority::CertificateAuthority;
 use crate::tls_stream::TlsStream;
 
 /// The subdirectory of a data directory that holds the TLS credentials.
@@ -29,7 +29,7 @@ pub(crate) const KEY: &str = "key.pem";
 /// The DNS name that every node certificate contains in addition to the node's own name.
 const ANY_NODE: &str = "node.kosfs";
 /// A wildcard node ID. A connection made with it accepts any node's certificate.
-pub(crate) const ANYBODY: NodeId = NodeId(0);
+pub(crate) const ANY_NODE_ID: NodeId = NodeId(0);
 /// The DNS name in the certificate of a mount-only machine.
 const MOUNT: &str = "mount.kosfs";
 /// The DNS name in a guest's certificate. The guest's permissions are stored separately, in the CA's
@@ -38,20 +38,20 @@ const GUEST: &str = "guest.kosfs";
 
 /// The role that a certificate gives its holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Who {
+pub(crate) enum PeerRole {
     Node(NodeId),
     Mount,
     Guest,
 }
 
-impl Who {
+impl PeerRole {
     /// Determines the role from the names in a certificate chain.
-    pub(crate) fn of(chain: &[CertificateDer<'_>]) -> Self {
+    pub(crate) fn from_chain(chain: &[CertificateDer<'_>]) -> Self {
         // Try the node IDs in order. The search runs only for node certificates, so it ends at the node's ID.
         let mut nodes = (1..=u16::MAX).map(|node| Self::Node(NodeId(node)));
-        match is_node(Some(chain)).then(|| nodes.find(|&node| is_a(Some(chain), node))).flatten() {
+        match is_node(Some(chain)).then(|| nodes.find(|&node| has_role(Some(chain), node))).flatten() {
             Some(node) => node,
-            None if is_a(Some(chain), Self::Guest) => Self::Guest,
+            None if has_role(Some(chain), Self::Guest) => Self::Guest,
             None => Self::Mount,
         }
     }
@@ -62,21 +62,23 @@ impl Who {
 pub(crate) struct ServerConfig {
     state: PathBuf,
     protocols: Vec<Vec<u8>>,
-    for_all: bool,
+    allow_anonymous: bool,
     /// The cached rustls configuration, with the certificate file's mtime, which is used to detect a renewal.
     current: Mutex<(Option<SystemTime>, Arc<rustls::ServerConfig>)>,
-    pub(crate) roster: Arc<Roster>,
+    pub(crate) allowlist: Arc<Allowlist>,
 }
 
 impl ServerConfig {
     /// Returns the rustls configuration, reloading it if the certificate file has changed.
     pub(crate) fn current(&self) -> Arc<rustls::ServerConfig> {
-        let written = written(&self.state);
+        let written = certificate_mtime(&self.state);
         let mut current = lock(&self.current);
         // The certificate file is briefly missing during a key rotation. Keep the old configuration in that
         // case.
         if written.is_some() && written != current.0 {
-            match Identity::of(&self.state).and_then(|own| own.server_of(&self.protocols, self.for_all)) {
+            match Identity::load(&self.state)
+                .and_then(|own| own.rustls_server_config(&self.protocols, self.allow_anonymous))
+            {
                 Ok(next) => *current = (written, next),
                 Err(e) => kos_types::log!("kos-rpc: cannot load the renewed certificate: {e}"),
             }
@@ -86,8 +88,8 @@ impl ServerConfig {
 }
 
 /// Returns the mtime of the machine's certificate file.
-fn written(state: &Path) -> Option<SystemTime> {
-    std::fs::metadata(state.join(DIR).join(CERTIFICATE)).and_then(|about| about.modified()).ok()
+fn certificate_mtime(state: &Path) -> Option<SystemTime> {
+    std::fs::metadata(state.join(DIR).join(CERTIFICATE)).and_then(|metadata| metadata.modified()).ok()
 }
 
 /// A machine's TLS credentials: its key, its certificate chain and the CA certificates that it trusts.
@@ -115,19 +117,21 @@ impl Identity {
     ///
     /// # Errors
     /// `Invalid`, naming the file that is missing or corrupted.
-    pub fn of(state: &Path) -> Result<Self> {
+    pub fn load(state: &Path) -> Result<Self> {
         let dir = &state.join(DIR);
-        if Authority::is_of(state) && !dir.join(CERTIFICATE).exists() {
+        if CertificateAuthority::exists_in(state) && !dir.join(CERTIFICATE).exists() {
             // An interrupted key rotation removed the certificate, so issue a new one.
-            let made = Authority::of(state).and_then(|authority| authority.admit(NodeId::FIRST, state));
-            made.map_err(|e| invalid(&at(dir, CERTIFICATE), e))?;
+            let made = CertificateAuthority::open_or_create(state)
+                .and_then(|authority| authority.issue_credentials(NodeId::FIRST, state));
+            made.map_err(|e| invalid(&display_path(dir, CERTIFICATE), e))?;
         }
         let mut roots = RootCertStore::empty();
         let trusted = certificates(dir, ROOT)?;
         for root in &trusted {
-            roots.add(root.clone()).map_err(|e| invalid(&at(dir, ROOT), e))?;
+            roots.add(root.clone()).map_err(|e| invalid(&display_path(dir, ROOT), e))?;
         }
-        let key = PrivateKeyDer::from_pem_file(dir.join(KEY)).map_err(|e| invalid(&at(dir, KEY), e))?;
+        let key =
+            PrivateKeyDer::from_pem_file(dir.join(KEY)).map_err(|e| invalid(&display_path(dir, KEY), e))?;
         let mut provider = default_provider();
         // Prefer AES-128. The default, AES-256, takes about 25% more CPU time per byte.
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
@@ -144,8 +148,8 @@ impl Identity {
     /// Returns the node ID in this machine's certificate, or `None` if it is not a node certificate.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
-        // `is_a` checks the node-specific name, so only this node's ID matches.
-        (1..=u16::MAX).map(NodeId).find(|&node| is_a(Some(&self.chain), Who::Node(node)))
+        // `has_role` checks the node-specific name, so only this node's ID matches.
+        (1..=u16::MAX).map(NodeId).find(|&node| has_role(Some(&self.chain), PeerRole::Node(node)))
     }
 
     /// Returns the data directory from which the credentials were loaded.
@@ -158,32 +162,37 @@ impl Identity {
     }
 
     /// Builds a server configuration that requires a client certificate from the cluster's CA.
-    pub(crate) fn server(&self, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>> {
-        self.served_by(protocols, false)
+    pub(crate) fn server_config(&self, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>> {
+        self.build_server_config(protocols, false)
     }
 
     /// Builds the leader's server configuration. It also accepts clients without a certificate, so that they
     /// can join, and sends them the CA certificate.
-    pub(crate) fn server_for_all(&self, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>> {
-        Roster::of(&self.state)?.lead()?;
-        self.served_by(protocols, true)
+    pub(crate) fn leader_server_config(&self, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>> {
+        Allowlist::load(&self.state)?.become_leader()?;
+        self.build_server_config(protocols, true)
     }
 
-    fn served_by(&self, protocols: &[&[u8]], for_all: bool) -> Result<Arc<ServerConfig>> {
-        let (state, roster) = (self.state.clone(), Roster::of(&self.state)?);
+    fn build_server_config(&self, protocols: &[&[u8]], allow_anonymous: bool) -> Result<Arc<ServerConfig>> {
+        let (state, allowlist) = (self.state.clone(), Allowlist::load(&self.state)?);
         let protocols: Vec<_> = protocols.iter().map(|name| name.to_vec()).collect();
-        let current = Mutex::new((written(&state), self.server_of(&protocols, for_all)?));
-        Ok(Arc::new(ServerConfig { state, protocols, for_all, current, roster }))
+        let current =
+            Mutex::new((certificate_mtime(&state), self.rustls_server_config(&protocols, allow_anonymous)?));
+        Ok(Arc::new(ServerConfig { state, protocols, allow_anonymous, current, allowlist }))
     }
 
-    fn server_of(&self, protocols: &[Vec<u8>], for_all: bool) -> Result<Arc<rustls::ServerConfig>> {
+    fn rustls_server_config(
+        &self,
+        protocols: &[Vec<u8>],
+        allow_anonymous: bool,
+    ) -> Result<Arc<rustls::ServerConfig>> {
         let failed = |e: &dyn fmt::Display| invalid("TLS", e);
         let clients =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), Arc::clone(&self.provider));
-        let clients = if for_all { clients.allow_unauthenticated() } else { clients };
+        let clients = if allow_anonymous { clients.allow_unauthenticated() } else { clients };
         let clients = clients.build().map_err(|e| failed(&e))?;
         let mut chain = self.chain.clone();
-        chain.extend(for_all.then(|| self.root.clone()));
+        chain.extend(allow_anonymous.then(|| self.root.clone()));
         let mut config = rustls::ServerConfig::builder_with_details(
             Arc::clone(&self.provider),
             Arc::new(CertificateClock),
@@ -201,10 +210,10 @@ impl Identity {
     }
 
     /// Builds a client configuration for the given ALPN protocol.
-    pub(crate) fn client(&self, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
+    pub(crate) fn client_config(&self, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
         let failed = |e: rustls::Error| invalid("TLS", e);
         let mut roots = Arc::clone(&self.roots);
-        if !Authority::is_of(&self.state) {
+        if !CertificateAuthority::exists_in(&self.state) {
             // Trust only the newest CA key, because a revoked machine may know an older key. Only the leader,
             // which has the authoritative allowlist, can safely accept older keys.
             let mut newest = RootCertStore::empty();
@@ -237,7 +246,7 @@ impl rustls::time_provider::TimeProvider for CertificateClock {
 }
 
 /// The public key in a certificate.
-pub(crate) fn key_in(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
+pub(crate) fn public_key_of(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     Some(parsed.subject_public_key_info().to_vec())
 }
@@ -254,22 +263,22 @@ pub(crate) fn certificates(dir: &Path, name: &str) -> Result<Vec<CertificateDer<
     let found = CertificateDer::pem_file_iter(dir.join(name))
         .and_then(Iterator::collect::<std::result::Result<Vec<_>, _>>);
     match found {
-        Ok(found) if found.is_empty() => Err(invalid(&at(dir, name), "no certificate was found")),
-        found => found.map_err(|e| invalid(&at(dir, name), e)),
+        Ok(found) if found.is_empty() => Err(invalid(&display_path(dir, name), "no certificate was found")),
+        found => found.map_err(|e| invalid(&display_path(dir, name), e)),
     }
 }
 
-fn at(dir: &Path, name: &str) -> String {
+fn display_path(dir: &Path, name: &str) -> String {
     dir.join(name).display().to_string()
 }
 
 /// Returns the DNS names for a certificate with this role. A node gets its own name, followed by the name
 /// that all nodes share.
-pub(crate) fn names_of(who: Who) -> Vec<String> {
-    match who {
-        Who::Node(node) => vec![own_name(node), ANY_NODE.to_owned()],
-        Who::Mount => vec![MOUNT.to_owned()],
-        Who::Guest => vec![GUEST.to_owned()],
+pub(crate) fn names_of(role: PeerRole) -> Vec<String> {
+    match role {
+        PeerRole::Node(node) => vec![own_name(node), ANY_NODE.to_owned()],
+        PeerRole::Mount => vec![MOUNT.to_owned()],
+        PeerRole::Guest => vec![GUEST.to_owned()],
     }
 }
 
@@ -279,33 +288,37 @@ fn own_name(node: NodeId) -> String {
 
 /// Returns the DNS name that a node's certificate must contain.
 pub(crate) fn name_of(node: NodeId) -> Result<ServerName<'static>> {
-    let name = if node == ANYBODY { ANY_NODE.to_owned() } else { own_name(node) };
+    let name = if node == ANY_NODE_ID { ANY_NODE.to_owned() } else { own_name(node) };
     ServerName::try_from(name).map_err(|e| invalid("TLS", e))
 }
 
 /// Opens TLS connections to one node, and verifies the node's identity.
-pub(crate) struct Caller {
+pub(crate) struct TlsConnector {
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
-    roster: Arc<Roster>,
+    allowlist: Arc<Allowlist>,
 }
 
-impl Caller {
+impl TlsConnector {
     pub(crate) fn new(own: &Identity, protocol: &[u8], node: NodeId) -> Result<Self> {
-        Ok(Self { config: own.client(protocol)?, name: name_of(node)?, roster: Roster::of(&own.state)? })
+        Ok(Self {
+            config: own.client_config(protocol)?,
+            name: name_of(node)?,
+            allowlist: Allowlist::load(&own.state)?,
+        })
     }
 
-    /// Connects to `addr` and checks the peer against the allowlist. `limit` is the TCP connect timeout, and
-    /// `patience` is the timeout passed to [`TlsStream::connect`].
-    pub(crate) fn call(
+    /// Connects to `addr` and checks the peer against the allowlist. `connect_timeout` is the TCP connect timeout, and
+    /// `io_timeout` is the timeout passed to [`TlsStream::connect`].
+    pub(crate) fn connect(
         &self,
         addr: SocketAddr,
-        limit: Duration,
-        patience: Duration,
+        connect_timeout: Duration,
+        io_timeout: Duration,
     ) -> io::Result<TlsStream> {
-        let socket = TcpStream::connect_timeout(&addr, limit)?;
-        let stream = TlsStream::connect(socket, &self.config, self.name.clone(), patience)?;
-        if stream.is_known(&self.roster, false) {
+        let socket = TcpStream::connect_timeout(&addr, connect_timeout)?;
+        let stream = TlsStream::connect(socket, &self.config, self.name.clone(), io_timeout)?;
+        if stream.is_allowed(&self.allowlist, false) {
             return Ok(stream);
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "this machine was removed from the cluster"))
@@ -314,17 +327,17 @@ impl Caller {
 
 /// Whether the certificate chain belongs to a storage node, rather than to a mount-only machine or a guest.
 pub(crate) fn is_node(chain: Option<&[CertificateDer<'_>]>) -> bool {
-    ServerName::try_from(ANY_NODE).is_ok_and(|name| is_named(chain, &name))
+    ServerName::try_from(ANY_NODE).is_ok_and(|name| has_name(chain, &name))
 }
 
 /// Whether the certificate chain has the given role.
-pub(crate) fn is_a(chain: Option<&[CertificateDer<'_>]>, who: Who) -> bool {
-    let name = names_of(who).swap_remove(0);
-    ServerName::try_from(name).is_ok_and(|name| is_named(chain, &name))
+pub(crate) fn has_role(chain: Option<&[CertificateDer<'_>]>, role: PeerRole) -> bool {
+    let name = names_of(role).swap_remove(0);
+    ServerName::try_from(name).is_ok_and(|name| has_name(chain, &name))
 }
 
 /// Whether the chain's leaf certificate is valid for this DNS name.
-pub(crate) fn is_named(chain: Option<&[CertificateDer<'_>]>, name: &ServerName<'_>) -> bool {
+pub(crate) fn has_name(chain: Option<&[CertificateDer<'_>]>, name: &ServerName<'_>) -> bool {
     let certificate = chain.and_then(<[_]>::first).and_then(|first| ParsedCertificate::try_from(first).ok());
     certificate.is_some_and(|certificate| verify_server_name(&certificate, name).is_ok())
 }

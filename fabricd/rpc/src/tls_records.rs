@@ -15,7 +15,7 @@ use rustls::{AlertDescription, ConnectionTrafficSecrets, ContentType, Error};
 pub(crate) const HEADER_BYTES: usize = 5;
 /// The maximum plaintext length of one TLS record.
 pub(crate) const PLAIN_BYTES_MAX: usize = 16 << 10;
-pub(crate) const SEALED_BYTES_MAX: usize = PLAIN_BYTES_MAX + 256;
+pub(crate) const CIPHERTEXT_BYTES_MAX: usize = PLAIN_BYTES_MAX + 256;
 /// The size of the authentication tag at the end of each record.
 const TAG_BYTES: usize = 16;
 /// The maximum size of one socket read, chosen to fit in the CPU cache.
@@ -30,33 +30,33 @@ const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
 /// The level byte of a fatal TLS alert.
 const FATAL: u8 = 2;
 
-pub(crate) fn broken(e: Error) -> io::Error {
-    let is_elsewhere = matches!(
+pub(crate) fn tls_io_error(e: Error) -> io::Error {
+    let is_not_leader = matches!(
         e,
         Error::AlertReceived(AlertDescription::NoApplicationProtocol) | Error::NoApplicationProtocol
     );
     // A failed ALPN negotiation means that the node is not the leader. The error must be retryable, because
     // the node may be elected later.
-    if is_elsewhere {
+    if is_not_leader {
         return io::Error::new(ErrorKind::NotConnected, "that machine is not the leader");
     }
     io::Error::new(ErrorKind::InvalidData, e)
 }
 
 /// Returns the body length from a record header, rejecting oversized records.
-pub(crate) fn len_of([_, _, _, high, low]: [u8; HEADER_BYTES]) -> io::Result<usize> {
+pub(crate) fn record_len([_, _, _, high, low]: [u8; HEADER_BYTES]) -> io::Result<usize> {
     let len = usize::from(u16::from_be_bytes([high, low]));
-    if len > SEALED_BYTES_MAX { Err(ErrorKind::InvalidData.into()) } else { Ok(len) }
+    if len > CIPHERTEXT_BYTES_MAX { Err(ErrorKind::InvalidData.into()) } else { Ok(len) }
 }
 
 /// The traffic key for one direction, and the number of records processed with it.
-struct Key {
+struct TrafficKey {
     key: LessSafeKey,
     iv: Iv,
     count: u64,
 }
 
-impl Key {
+impl TrafficKey {
     fn new((count, secrets): (u64, ConnectionTrafficSecrets)) -> io::Result<Self> {
         let (cipher, key, iv) = match secrets {
             ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&AES_128_GCM, key, iv),
@@ -77,58 +77,59 @@ impl Key {
 }
 
 /// Encrypts outgoing data into TLS records.
-pub(crate) struct Sealer {
-    key: Key,
+pub(crate) struct RecordEncryptor {
+    key: TrafficKey,
     /// Encrypted records that are ready to be sent.
-    pub(crate) sealed: Vec<u8>,
+    pub(crate) ciphertext: Vec<u8>,
     /// Scratch space for assembling a record's plaintext from several buffers.
     gathered: Vec<u8>,
 }
 
-impl Sealer {
+impl RecordEncryptor {
     pub(crate) fn new(secrets: (u64, ConnectionTrafficSecrets)) -> io::Result<Self> {
-        Ok(Self { key: Key::new(secrets)?, sealed: Vec::new(), gathered: Vec::new() })
+        Ok(Self { key: TrafficKey::new(secrets)?, ciphertext: Vec::new(), gathered: Vec::new() })
     }
 
     /// Whether the key has encrypted so many records that it must be updated.
-    pub(crate) const fn is_worn(&self) -> bool {
+    pub(crate) const fn needs_key_update(&self) -> bool {
         self.key.count >= RECORDS_MAX
     }
 
     /// Queues a KeyUpdate message under the current key, and then switches to the next key.
-    pub(crate) fn renew(&mut self, next: ConnectionTrafficSecrets) -> io::Result<()> {
-        self.seal(ContentType::Handshake, &KEY_UPDATE)?;
-        self.key = Key::new((0, next))?;
+    pub(crate) fn update_key(&mut self, next: ConnectionTrafficSecrets) -> io::Result<()> {
+        self.encrypt(ContentType::Handshake, &KEY_UPDATE)?;
+        self.key = TrafficKey::new((0, next))?;
         Ok(())
     }
 
     /// Replaces the pending output with a fatal alert that tells the peer that its certificate is revoked.
-    pub(crate) fn refuse(&mut self) -> io::Result<()> {
-        self.sealed.clear();
-        self.seal(ContentType::Alert, &[FATAL, AlertDescription::CertificateRevoked.into()])
+    pub(crate) fn alert_revoked(&mut self) -> io::Result<()> {
+        self.ciphertext.clear();
+        self.encrypt(ContentType::Alert, &[FATAL, AlertDescription::CertificateRevoked.into()])
     }
 
-    fn seal(&mut self, typ: ContentType, said: &[u8]) -> io::Result<()> {
+    fn encrypt(&mut self, typ: ContentType, content: &[u8]) -> io::Result<()> {
         // In TLS 1.3, the additional authenticated data is also the record header.
-        let aad = make_tls13_aad(said.len() + 1 + TAG_BYTES);
-        self.sealed.extend_from_slice(&aad);
+        let aad = make_tls13_aad(content.len() + 1 + TAG_BYTES);
+        self.ciphertext.extend_from_slice(&aad);
         let (nonce, aad) = (self.key.nonce(), Aad::from(aad));
-        let done = self.key.key.seal_out_of_place_append(nonce, aad, said, &[typ.into()], &mut self.sealed);
-        done.map_err(|_| broken(Error::EncryptError))
+        let done =
+            self.key.key.seal_out_of_place_append(nonce, aad, content, &[typ.into()], &mut self.ciphertext);
+        done.map_err(|_| tls_io_error(Error::EncryptError))
     }
 
     /// Encrypts one record from the start of `parts`, and advances `parts`. Returns the number of bytes
     /// consumed.
-    pub(crate) fn seal_next(&mut self, parts: &mut &mut [IoSlice<'_>]) -> io::Result<usize> {
+    pub(crate) fn encrypt_next(&mut self, parts: &mut &mut [IoSlice<'_>]) -> io::Result<usize> {
         let len = match parts.first().and_then(|first| first.get(..PLAIN_BYTES_MAX)) {
-            Some(whole) => self.seal(ContentType::ApplicationData, whole).map(|()| whole.len())?,
+            Some(whole) => self.encrypt(ContentType::ApplicationData, whole).map(|()| whole.len())?,
             None => {
                 let mut gathered = std::mem::take(&mut self.gathered);
                 gathered.clear();
                 for part in parts.iter() {
                     gathered.extend_from_slice(&part[..part.len().min(PLAIN_BYTES_MAX - gathered.len())]);
                 }
-                self.seal(ContentType::ApplicationData, &gathered)?;
+                self.encrypt(ContentType::ApplicationData, &gathered)?;
                 self.gathered = gathered;
                 self.gathered.len()
             }
@@ -140,43 +141,43 @@ impl Sealer {
 
 /// The result of decrypting one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Opened {
+pub(crate) enum DecryptedRecord {
     /// Application data, of which this many bytes were written to the caller's buffer. Data that did not fit
-    /// is available from `Opener::take`.
+    /// is available from `RecordDecryptor::take`.
     Data(usize),
     /// The peer has switched to its next key. If `asks` is set, this side must update its key too.
-    KeyUpdate { asks: bool },
+    KeyUpdate { update_requested: bool },
     /// The peer sent close_notify, and will send no more data.
-    End,
+    CloseNotify,
 }
 
 /// Buffers and decrypts incoming TLS records.
-pub(crate) struct Opener {
-    key: Key,
+pub(crate) struct RecordDecryptor {
+    key: TrafficKey,
     bytes: Box<[u8]>,
     /// The page-aligned offset in `bytes` at which socket reads are placed, because some CPUs copy slowly to
     /// unaligned addresses. The space before it can hold one partial record.
     page: usize,
     /// The range of `bytes` that holds records not yet decrypted. The last record may be incomplete.
-    sealed: Range<usize>,
+    ciphertext: Range<usize>,
     /// The plaintext of a record that did not fit in the caller's buffer. `rest` is the part that has not
     /// been read yet.
     plain: Box<[u8]>,
     rest: Range<usize>,
 }
 
-impl Opener {
+impl RecordDecryptor {
     pub(crate) fn new(secrets: (u64, ConnectionTrafficSecrets)) -> io::Result<Self> {
-        let before = HEADER_BYTES + SEALED_BYTES_MAX;
+        let before = HEADER_BYTES + CIPHERTEXT_BYTES_MAX;
         let bytes: Box<[u8]> = vec![0; before + BLOCK_BYTES + READ_BYTES].into();
         let page = before + bytes[before..].as_ptr().align_offset(BLOCK_BYTES);
-        let plain = vec![0; SEALED_BYTES_MAX].into();
-        Ok(Self { key: Key::new(secrets)?, bytes, page, sealed: 0..0, plain, rest: 0..0 })
+        let plain = vec![0; CIPHERTEXT_BYTES_MAX].into();
+        Ok(Self { key: TrafficKey::new(secrets)?, bytes, page, ciphertext: 0..0, plain, rest: 0..0 })
     }
 
     /// Switches to the next key after the peer's KeyUpdate.
-    pub(crate) fn renew(&mut self, next: ConnectionTrafficSecrets) -> io::Result<()> {
-        self.key = Key::new((0, next))?;
+    pub(crate) fn update_key(&mut self, next: ConnectionTrafficSecrets) -> io::Result<()> {
+        self.key = TrafficKey::new((0, next))?;
         Ok(())
     }
 
@@ -190,33 +191,35 @@ impl Opener {
 
     /// Decrypts the next record, directly into `out` if it fits. Returns `None` if no complete record has
     /// arrived. The caller must first drain buffered plaintext with `take`.
-    pub(crate) fn open(&mut self, out: &mut [u8]) -> io::Result<Option<Opened>> {
-        let Some((&header, rest)) = self.bytes[self.sealed.clone()].split_first_chunk() else {
+    pub(crate) fn decrypt_next(&mut self, out: &mut [u8]) -> io::Result<Option<DecryptedRecord>> {
+        let Some((&header, rest)) = self.bytes[self.ciphertext.clone()].split_first_chunk() else {
             return Ok(None);
         };
-        let len = len_of(header)?;
+        let len = record_len(header)?;
         let Some(record) = rest.get(..len) else { return Ok(None) };
-        self.sealed.start += HEADER_BYTES + len;
+        self.ciphertext.start += HEADER_BYTES + len;
         let (sealed, tag) = record.split_last_chunk::<TAG_BYTES>().ok_or(ErrorKind::InvalidData)?;
         let fits = sealed.len() <= out.len();
         let plain = if fits { &mut out[..sealed.len()] } else { &mut self.plain[..sealed.len()] };
         let nonce = self.key.nonce();
         let opened =
             self.key.key.open_separate_gather(nonce, Aad::from(make_tls13_aad(len)), sealed, tag, plain);
-        opened.map_err(|_| broken(Error::DecryptError))?;
+        opened.map_err(|_| tls_io_error(Error::DecryptError))?;
         // The plaintext consists of the content, one byte for the content type, and optional zero padding.
         let end = plain.iter().rposition(|&byte| byte != 0).ok_or(ErrorKind::InvalidData)?;
-        let (said, typ) = (&plain[..end], ContentType::from(plain[end]));
-        Ok(Some(match (typ, said) {
-            (ContentType::ApplicationData, _) if fits => Opened::Data(end),
+        let (content, typ) = (&plain[..end], ContentType::from(plain[end]));
+        Ok(Some(match (typ, content) {
+            (ContentType::ApplicationData, _) if fits => DecryptedRecord::Data(end),
             (ContentType::ApplicationData, _) => {
                 self.rest = 0..end;
-                Opened::Data(0)
+                DecryptedRecord::Data(0)
             }
-            (ContentType::Handshake, [24, 0, 0, 1, asks @ 0..=1]) => Opened::KeyUpdate { asks: *asks == 1 },
-            (ContentType::Alert, [_, 0]) => Opened::End,
+            (ContentType::Handshake, [24, 0, 0, 1, asks @ 0..=1]) => {
+                DecryptedRecord::KeyUpdate { update_requested: *asks == 1 }
+            }
+            (ContentType::Alert, [_, 0]) => DecryptedRecord::CloseNotify,
             (ContentType::Alert, &[_, why]) => {
-                return Err(broken(Error::AlertReceived(AlertDescription::from(why))));
+                return Err(tls_io_error(Error::AlertReceived(AlertDescription::from(why))));
             }
             _ => return Err(ErrorKind::InvalidData.into()),
         }))
@@ -224,12 +227,12 @@ impl Opener {
 
     /// Reads more ciphertext from the socket, and returns the number of bytes read. All complete records must
     /// already have been decrypted.
-    pub(crate) fn hear(&mut self, mut socket: &TcpStream) -> io::Result<usize> {
-        let begun = self.page - self.sealed.len();
-        self.bytes.copy_within(self.sealed.clone(), begun);
-        self.sealed = begun..self.page;
+    pub(crate) fn read_from(&mut self, mut socket: &TcpStream) -> io::Result<usize> {
+        let begun = self.page - self.ciphertext.len();
+        self.bytes.copy_within(self.ciphertext.clone(), begun);
+        self.ciphertext = begun..self.page;
         let count = socket.read(&mut self.bytes[self.page..])?;
-        self.sealed.end += count;
+        self.ciphertext.end += count;
         Ok(count)
     }
 }

@@ -18,17 +18,17 @@ use rustls::client::UnbufferedClientConnection;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::UnbufferedServerConnection;
 
-use crate::roster::Roster;
+use crate::allowlist::Allowlist;
 use crate::tls::ServerConfig;
-use crate::tls_greeting::{Greeted, Greeting, Keys, greet};
-use crate::tls_records::{Opened, Opener, PLAIN_BYTES_MAX, Sealer, broken};
+use crate::tls_handshake::{HandshakeResult, Handshaker, KeySchedule, handshake};
+use crate::tls_records::{DecryptedRecord, PLAIN_BYTES_MAX, RecordDecryptor, RecordEncryptor, tls_io_error};
 
 /// The amount of data that is encrypted for one socket write, chosen to fit in the CPU cache.
 const WRITE_BYTES: usize = 8 * PLAIN_BYTES_MAX;
 /// The idle time after which TCP keepalive probes start. They then repeat every second.
-const QUIET: Duration = Duration::from_secs(5);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 /// The TCP user timeout: the connection fails if the peer acknowledges nothing for this long.
-const SILENT: Duration = Duration::from_secs(10);
+const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A TLS connection whose handshake is complete.
 pub(crate) struct TlsStream {
@@ -36,13 +36,13 @@ pub(crate) struct TlsStream {
     socket: Arc<TcpStream>,
     peer: Option<Vec<CertificateDer<'static>>>,
     protocol: Vec<u8>,
-    keys: Mutex<Keys>,
+    keys: Mutex<KeySchedule>,
     /// The receive state, locked for the duration of each read.
-    incoming: Mutex<Opener>,
+    incoming: Mutex<RecordDecryptor>,
     /// The send state, locked for the duration of each write so that records are sent in sequence order.
-    outgoing: Mutex<Sealer>,
+    outgoing: Mutex<RecordEncryptor>,
     /// True if the peer has requested a key update that has not been sent yet.
-    owes_update: AtomicBool,
+    key_update_requested: AtomicBool,
 }
 
 impl fmt::Debug for TlsStream {
@@ -53,7 +53,7 @@ impl fmt::Debug for TlsStream {
 
 /// Converts ETIMEDOUT to a connection reset. The kernel has given up on the connection, so callers must not
 /// mistake the error for a slow response.
-fn lost(e: io::Error) -> io::Error {
+fn timeout_as_reset(e: io::Error) -> io::Error {
     if e.raw_os_error() == Some(Errno::TIMEDOUT.raw_os_error()) {
         return io::Error::new(ErrorKind::ConnectionReset, "the other machine does not answer");
     }
@@ -61,55 +61,60 @@ fn lost(e: io::Error) -> io::Error {
 }
 
 impl TlsStream {
-    /// Performs the client side of the handshake. `limit` is the timeout for the handshake, and for each
+    /// Performs the client side of the handshake. `timeout` is the timeout for the handshake, and for each
     /// later read and write.
     pub(crate) fn connect(
         socket: TcpStream,
         config: &Arc<ClientConfig>,
         name: ServerName<'static>,
-        limit: Duration,
+        timeout: Duration,
     ) -> io::Result<Self> {
         let mut config = ClientConfig::clone(config);
         config.enable_secret_extraction = true;
-        let own = UnbufferedClientConnection::new(config.into(), name).map_err(broken)?;
-        Self::open(socket, own, limit)
+        let own = UnbufferedClientConnection::new(config.into(), name).map_err(tls_io_error)?;
+        Self::open(socket, own, timeout)
     }
 
     /// Performs the server side of the handshake. A peer that the allowlist refuses gets a revocation alert
     /// and is disconnected.
-    pub(crate) fn accept(socket: TcpStream, config: &Arc<ServerConfig>, limit: Duration) -> io::Result<Self> {
-        let own = UnbufferedServerConnection::new(config.current()).map_err(broken)?;
-        let stream = Self::open(socket, own, limit)?;
-        if stream.peer.is_none() || stream.is_known(&config.roster, true) {
+    pub(crate) fn accept(
+        socket: TcpStream,
+        config: &Arc<ServerConfig>,
+        timeout: Duration,
+    ) -> io::Result<Self> {
+        let own = UnbufferedServerConnection::new(config.current()).map_err(tls_io_error)?;
+        let stream = Self::open(socket, own, timeout)?;
+        if stream.peer.is_none() || stream.is_allowed(&config.allowlist, true) {
             return Ok(stream);
         }
         let mut outgoing = lock(&stream.outgoing);
-        outgoing.refuse()?;
-        (&*stream.socket).write_all(&outgoing.sealed)?;
+        outgoing.alert_revoked()?;
+        (&*stream.socket).write_all(&outgoing.ciphertext)?;
         stream.socket.shutdown(Shutdown::Both)?;
         Err(ErrorKind::UnexpectedEof.into())
     }
 
     /// Checks the peer against the allowlist, which also closes this connection if the peer is revoked later.
-    /// `calls` is true if the peer initiated the connection.
-    pub(crate) fn is_known(&self, roster: &Arc<Roster>, calls: bool) -> bool {
-        roster.meet(self.peer.as_deref().unwrap_or_default(), &self.socket, calls)
+    /// `is_inbound` is true if the peer initiated the connection.
+    pub(crate) fn is_allowed(&self, allowlist: &Arc<Allowlist>, is_inbound: bool) -> bool {
+        allowlist.authorize(self.peer.as_deref().unwrap_or_default(), &self.socket, is_inbound)
     }
 
-    fn open(socket: TcpStream, own: impl Greeting, limit: Duration) -> io::Result<Self> {
-        socket.set_read_timeout(Some(limit))?;
-        socket.set_write_timeout(Some(limit))?;
+    fn open(socket: TcpStream, own: impl Handshaker, timeout: Duration) -> io::Result<Self> {
+        socket.set_read_timeout(Some(timeout))?;
+        socket.set_write_timeout(Some(timeout))?;
         socket.set_nodelay(true)?;
         set_socket_keepalive(&socket, true)?;
-        set_tcp_keepidle(&socket, QUIET)?;
+        set_tcp_keepidle(&socket, KEEPALIVE_IDLE)?;
         set_tcp_keepintvl(&socket, Duration::from_secs(1))?;
         set_tcp_keepcnt(&socket, 5)?;
-        set_tcp_user_timeout(&socket, SILENT.as_millis() as u32)?;
-        let Greeted { peer, protocol, secrets, keys } = greet(&socket, own, Instant::now() + limit)?;
-        let incoming = Mutex::new(Opener::new(secrets.rx)?);
-        let outgoing = Mutex::new(Sealer::new(secrets.tx)?);
+        set_tcp_user_timeout(&socket, USER_TIMEOUT.as_millis() as u32)?;
+        let HandshakeResult { peer, protocol, secrets, keys } =
+            handshake(&socket, own, Instant::now() + timeout)?;
+        let incoming = Mutex::new(RecordDecryptor::new(secrets.rx)?);
+        let outgoing = Mutex::new(RecordEncryptor::new(secrets.tx)?);
         let (socket, keys, owes_update) = (Arc::new(socket), Mutex::new(keys), AtomicBool::new(false));
-        Ok(Self { socket, peer, protocol, keys, incoming, outgoing, owes_update })
+        Ok(Self { socket, peer, protocol, keys, incoming, outgoing, key_update_requested: owes_update })
     }
 
     pub(crate) fn socket(&self) -> &TcpStream {
@@ -128,37 +133,41 @@ impl TlsStream {
 
     /// Shuts the socket down if `result` is an error, because the record stream cannot continue after a
     /// failure.
-    fn close<T>(&self, result: io::Result<T>) -> io::Result<T> {
+    fn close_on_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
         result.inspect_err(|_| drop(self.socket.shutdown(Shutdown::Both)))
     }
 
     /// Decrypts the next buffered record. Returns the number of bytes written to `out`, or `None` if no
     /// complete record is buffered.
-    fn open_next(&self, incoming: &mut Opener, out: &mut [u8]) -> io::Result<Option<usize>> {
-        match incoming.open(out)? {
-            Some(Opened::Data(count)) => return Ok(Some(count)),
-            Some(Opened::KeyUpdate { asks }) => {
-                incoming.renew(lock(&self.keys).next_to_open().map_err(broken)?)?;
-                self.owes_update.fetch_or(asks, Ordering::Relaxed);
+    fn decrypt_next(&self, incoming: &mut RecordDecryptor, out: &mut [u8]) -> io::Result<Option<usize>> {
+        match incoming.decrypt_next(out)? {
+            Some(DecryptedRecord::Data(count)) => return Ok(Some(count)),
+            Some(DecryptedRecord::KeyUpdate { update_requested: asks }) => {
+                incoming.update_key(lock(&self.keys).next_receive_secrets().map_err(tls_io_error)?)?;
+                self.key_update_requested.fetch_or(asks, Ordering::Relaxed);
             }
             // The peer sent close_notify, so make further reads return end-of-file.
-            Some(Opened::End) => drop(self.socket.shutdown(Shutdown::Read)),
+            Some(DecryptedRecord::CloseNotify) => drop(self.socket.shutdown(Shutdown::Read)),
             None => return Ok(None),
         }
         Ok(Some(0))
     }
 
     /// Encrypts and sends a prefix of `parts`, and returns the length of that prefix.
-    fn say(&self, outgoing: &mut Sealer, mut parts: &mut [IoSlice<'_>]) -> io::Result<usize> {
-        outgoing.sealed.clear();
-        if self.owes_update.swap(false, Ordering::Relaxed) || outgoing.is_worn() {
-            outgoing.renew(lock(&self.keys).next_to_seal().map_err(broken)?)?;
+    fn encrypt_and_send(
+        &self,
+        outgoing: &mut RecordEncryptor,
+        mut parts: &mut [IoSlice<'_>],
+    ) -> io::Result<usize> {
+        outgoing.ciphertext.clear();
+        if self.key_update_requested.swap(false, Ordering::Relaxed) || outgoing.needs_key_update() {
+            outgoing.update_key(lock(&self.keys).next_send_secrets().map_err(tls_io_error)?)?;
         }
         let mut count = 0;
         while count < WRITE_BYTES && !parts.is_empty() {
-            count += outgoing.seal_next(&mut parts)?;
+            count += outgoing.encrypt_next(&mut parts)?;
         }
-        self.send(&outgoing.sealed).map_err(lost)?;
+        self.send(&outgoing.ciphertext).map_err(timeout_as_reset)?;
         Ok(count)
     }
 
@@ -174,7 +183,7 @@ impl TlsStream {
                 Err(e) => return Err(e),
             }
             // Allow some slack, because the kernel measures the timeout in ticks and may return early.
-            if self.socket.write_timeout()?.is_some_and(|limit| began.elapsed() >= limit - limit / 16) {
+            if self.socket.write_timeout()?.is_some_and(|timeout| began.elapsed() >= timeout - timeout / 16) {
                 return Err(ErrorKind::WouldBlock.into());
             }
         }
@@ -186,9 +195,11 @@ impl Read for &TlsStream {
         let mut incoming = lock(&self.incoming);
         let mut count = incoming.take(out);
         while count < out.len() {
-            match self.close(self.open_next(&mut incoming, &mut out[count..]))? {
+            match self.close_on_error(self.decrypt_next(&mut incoming, &mut out[count..]))? {
                 Some(more) => count += more + incoming.take(&mut out[count + more..]),
-                None if count > 0 || incoming.hear(&self.socket).map_err(lost)? == 0 => break,
+                None if count > 0 || incoming.read_from(&self.socket).map_err(timeout_as_reset)? == 0 => {
+                    break;
+                }
                 None => {}
             }
         }
@@ -203,7 +214,7 @@ impl Write for &TlsStream {
 
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         // Close the connection after an error, because a partial record may have been sent.
-        self.close(self.say(&mut lock(&self.outgoing), &mut parts.to_vec()))
+        self.close_on_error(self.encrypt_and_send(&mut lock(&self.outgoing), &mut parts.to_vec()))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -219,7 +230,7 @@ pub(crate) mod tests {
     use rustls::{ClientConnection, StreamOwned};
 
     use super::*;
-    use crate::authority::Authority;
+    use crate::authority::CertificateAuthority;
     use crate::tls::{Identity, name_of};
     use kos_types::NodeId;
 
@@ -228,9 +239,10 @@ pub(crate) mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         [1, 2].map(|node| {
             let state = dir.path().join(node.to_string());
-            let authority = Authority::of(&dir.path().join("1")).expect("an authority");
-            authority.admit(NodeId(node), &state).expect("signs");
-            Identity::of(&state).expect("an identity")
+            let authority =
+                CertificateAuthority::open_or_create(&dir.path().join("1")).expect("an authority");
+            authority.issue_credentials(NodeId(node), &state).expect("signs");
+            Identity::load(&state).expect("an identity")
         })
     }
 
@@ -244,22 +256,25 @@ pub(crate) mod tests {
         thread::scope(|scope| {
             let accepted = scope.spawn(|| {
                 let (socket, _) = listener.accept().expect("accepts");
-                let config = b.server(&[b"test"]).expect("a config");
-                TlsStream::accept(socket, &config, SILENT).expect("handshake")
+                let config = b.server_config(&[b"test"]).expect("a config");
+                TlsStream::accept(socket, &config, USER_TIMEOUT).expect("handshake")
             });
             let socket = TcpStream::connect(addr).expect("connects");
-            let (config, name) = (a.client(b"test").expect("a config"), name_of(NodeId(2)).expect("a name"));
+            let (config, name) =
+                (a.client_config(b"test").expect("a config"), name_of(NodeId(2)).expect("a name"));
             (connect(socket, config, name), accepted.join().expect("a thread"))
         })
     }
 
     /// Returns a loopback connection with a `TlsStream` at both ends.
     pub(crate) fn pair() -> (TlsStream, TlsStream) {
-        pair_by(|socket, config, name| TlsStream::connect(socket, &config, name, SILENT).expect("handshake"))
+        pair_by(|socket, config, name| {
+            TlsStream::connect(socket, &config, name, USER_TIMEOUT).expect("handshake")
+        })
     }
 
     #[test]
-    fn nodes_that_leave_the_records_to_rustls_understand_it() {
+    fn record_layer_interoperates_with_rustls() {
         let (mut other, own) = pair_by(|mut socket, config, name| {
             let mut tls = ClientConnection::new(config, name).expect("a connection");
             tls.complete_io(&mut socket).expect("handshake");
@@ -267,18 +282,18 @@ pub(crate) mod tests {
         });
         thread::scope(|scope| {
             scope.spawn(|| {
-                let mut heard = vec![0; 1 << 20];
-                while (&mut &own).read_exact(&mut heard).is_ok() {
-                    (&mut &own).write_all(&heard).expect("answers");
+                let mut received = vec![0; 1 << 20];
+                while (&mut &own).read_exact(&mut received).is_ok() {
+                    (&mut &own).write_all(&received).expect("answers");
                 }
             });
             for byte in 1..4 {
-                let (said, mut heard) = (vec![byte; 1 << 20], vec![0; 1 << 20]);
-                other.write_all(&said).expect("writes");
+                let (sent, mut received) = (vec![byte; 1 << 20], vec![0; 1 << 20]);
+                other.write_all(&sent).expect("writes");
                 // Update the peer's key, which also requests a key update from the `TlsStream`.
                 other.conn.refresh_traffic_keys().expect("updates");
-                other.read_exact(&mut heard).expect("reads");
-                assert!(heard == said);
+                other.read_exact(&mut received).expect("reads");
+                assert!(received == sent);
             }
             other.conn.send_close_notify();
             other.flush().expect("sends close_notify");
@@ -286,17 +301,17 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn both_ends_speak_at_once() {
+    fn both_ends_can_write_concurrently() {
         const LEN: usize = 3 << 20;
         let (a, b) = pair();
         thread::scope(|scope| {
             for (number, end) in [&a, &b].into_iter().enumerate() {
-                let say = |byte: usize| vec![byte as u8; LEN];
-                scope.spawn(move || (&mut &*end).write_all(&say(number)).expect("writes"));
+                let payload = |byte: usize| vec![byte as u8; LEN];
+                scope.spawn(move || (&mut &*end).write_all(&payload(number)).expect("writes"));
                 scope.spawn(move || {
-                    let mut heard = vec![9; LEN];
-                    (&mut &*end).read_exact(&mut heard).expect("reads");
-                    assert!(heard == say(1 - number));
+                    let mut received = vec![9; LEN];
+                    (&mut &*end).read_exact(&mut received).expect("reads");
+                    assert!(received == payload(1 - number));
                 });
             }
         });

@@ -3,7 +3,7 @@
 
 /// The number of idle polls between two trims. Trims repeat, so that memory freed by metadata-only work is
 /// returned too.
-const QUIET: u32 = 5;
+const IDLE_POLLS: u32 = 5;
 
 /// The maximum number of malloc arenas. By default glibc creates eight per core, and `malloc_trim` cannot
 /// release the free space at the top of any but the main arena, which wastes a few megabytes in each. With
@@ -24,21 +24,21 @@ pub(crate) struct AllocatorTrim {
     /// The value of the activity counter at the last poll.
     seen: u64,
     /// The number of idle polls since the last activity or trim.
-    quiet: u32,
+    idle_polls: u32,
 }
 
 impl AllocatorTrim {
     /// Records one poll of the activity counter `work`, and returns whether the heap should be trimmed now.
-    fn pauses(&mut self, work: u64) -> bool {
-        self.quiet = if work == self.seen { self.quiet % QUIET + 1 } else { 0 };
+    fn is_trim_due(&mut self, work: u64) -> bool {
+        self.idle_polls = if work == self.seen { self.idle_polls % IDLE_POLLS + 1 } else { 0 };
         self.seen = work;
-        self.quiet == QUIET
+        self.idle_polls == IDLE_POLLS
     }
 
-    /// Polls the activity counter `work`, and trims the heap if the counter has not changed for `QUIET`
+    /// Polls the activity counter `work`, and trims the heap if the counter has not changed for `IDLE_POLLS`
     /// polls.
-    pub(crate) fn look(&mut self, work: u64) {
-        if self.pauses(work) {
+    pub(crate) fn poll(&mut self, work: u64) {
+        if self.is_trim_due(work) {
             #[expect(unsafe_code, reason = "no safe wrapper of malloc_trim")]
             // SAFETY: `malloc_trim` takes the allocator's own locks and touches only free memory. Its result
             // only says whether anything was released.
@@ -52,9 +52,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_comes_after_some_looks_without_work() {
+    fn trim_is_due_after_idle_polls() {
         let mut heap = AllocatorTrim::default();
-        let mut pauses = |works: &[u64]| works.iter().filter(|&&work| heap.pauses(work)).count();
+        let mut pauses = |works: &[u64]| works.iter().filter(|&&work| heap.is_trim_due(work)).count();
         assert_eq!(pauses(&[7; 5]), 0, "the first one saw work");
         assert_eq!(pauses(&[7; 1]), 1);
         assert_eq!((pauses(&[7; 4]), pauses(&[7; 6])), (0, 2), "again and again");

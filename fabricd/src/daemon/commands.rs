@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use fabricd::{Node, Workers, gpus};
+use fabricd::{MetadataServer, Workers, gpus};
 use kos_types::{Error, Kind, NodeId, Result};
 
 use super::control_files::host;
@@ -39,9 +39,9 @@ pub(crate) fn help(drains: bool) -> String {
 }
 
 /// Executes `line` if it is `drain-gpu N` or `undrain-gpu N`. Returns `None` for any other command.
-fn of_gpu(line: &str, drain: impl FnOnce(u32, bool) -> Result<()>) -> Option<Result<()>> {
-    let (order, gpu) = line.split_once(' ')?;
-    let drains = match order {
+fn run_gpu_command(line: &str, drain: impl FnOnce(u32, bool) -> Result<()>) -> Option<Result<()>> {
+    let (command, gpu) = line.split_once(' ')?;
+    let drains = match command {
         "drain-gpu" => true,
         "undrain-gpu" => false,
         _ => return None,
@@ -54,7 +54,7 @@ fn of_gpu(line: &str, drain: impl FnOnce(u32, bool) -> Result<()>) -> Option<Res
 /// Executes the commands written to the `ctl` file of the daemon's own node, whose data directory is `state`.
 /// `sync` makes all of the mount's writes durable.
 pub(crate) fn run(
-    (node, workers, state): (&Node, &Workers, &Path),
+    (node, workers, state): (&MetadataServer, &Workers, &Path),
     bytes: &[u8],
     sync: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
@@ -64,14 +64,14 @@ pub(crate) fn run(
             "this machine cannot be drained, because no other machine could take over its metadata",
         )),
         "undrain" => undrain_machine(node, workers),
-        _ => of_gpu(line, |minor, drains| gpus::drain(state, minor, drains))
-            .unwrap_or_else(|| of_all(node, line, sync)),
+        _ => run_gpu_command(line, |minor, drains| gpus::drain(state, minor, drains))
+            .unwrap_or_else(|| run_global_command(node, line, sync)),
     })
 }
 
 /// Undrains all nodes and agents of a standalone machine.
-fn undrain_machine(node: &Node, workers: &Workers) -> Result<()> {
-    let ids: Vec<_> = node.others().into_iter().map(|other| other.id).collect();
+fn undrain_machine(node: &MetadataServer, workers: &Workers) -> Result<()> {
+    let ids: Vec<_> = node.storage_nodes().into_iter().map(|other| other.id).collect();
     for name in ids.iter().map(|id| id.name()).chain(workers.expected().iter().cloned()).chain([host()]) {
         workers.drain(&name, false)?;
     }
@@ -79,7 +79,7 @@ fn undrain_machine(node: &Node, workers: &Workers) -> Result<()> {
 }
 
 /// Executes a command that applies to the whole filesystem rather than to one node.
-fn of_all(node: &Node, line: &str, sync: &dyn Fn() -> Result<()>) -> Result<()> {
+fn run_global_command(node: &MetadataServer, line: &str, sync: &dyn Fn() -> Result<()>) -> Result<()> {
     match line {
         "sync" => sync(),
         "collect" => node.collect(),
@@ -100,7 +100,12 @@ fn of_all(node: &Node, line: &str, sync: &dyn Fn() -> Result<()>) -> Result<()> 
 }
 
 /// Executes the commands written to the `ctl` file of the agent `name`.
-pub(crate) fn run_agent(node: &Node, workers: &Workers, name: &str, bytes: &[u8]) -> Result<()> {
+pub(crate) fn run_for_agent(
+    node: &MetadataServer,
+    workers: &Workers,
+    name: &str,
+    bytes: &[u8],
+) -> Result<()> {
     each_line(node, bytes, |line| match line {
         "drain" => workers.drain(name, true),
         "undrain" => workers.drain(name, false),
@@ -109,8 +114,8 @@ pub(crate) fn run_agent(node: &Node, workers: &Workers, name: &str, bytes: &[u8]
 }
 
 /// Executes the commands written to the `ctl` file of the storage node `id`.
-pub(crate) fn run_other(
-    (node, workers): (&Node, &Workers),
+pub(crate) fn run_for_node(
+    (node, workers): (&MetadataServer, &Workers),
     id: NodeId,
     bytes: &[u8],
     sync: &dyn Fn() -> Result<()>,
@@ -118,9 +123,10 @@ pub(crate) fn run_other(
     let drain = |drains| {
         // On the machine that started the cluster, the agent keeps the host name as its name until it is
         // idle, so drain that name too.
-        let first = node.others().into_iter().find(|other| other.id == id && id == NodeId::FIRST);
-        let host =
-            first.map(|first| first.host).filter(|host| !host.is_empty() && NodeId::of_name(host).is_none());
+        let founder = node.storage_nodes().into_iter().find(|other| other.id == id && id == NodeId::FIRST);
+        let host = founder
+            .map(|founder| founder.host)
+            .filter(|host| !host.is_empty() && NodeId::from_name(host).is_none());
         // The drain is recorded in the worker list, because that list survives a restart.
         host.into_iter().chain([id.name()]).try_for_each(|name| workers.drain(&name, drains))?;
         node.drain(id, drains)
@@ -128,8 +134,8 @@ pub(crate) fn run_other(
     each_line(node, bytes, |line| match line {
         "drain" => drain(true),
         "undrain" => drain(false),
-        _ => of_gpu(line, |minor, drains| node.drain_gpu(id, minor, drains))
-            .unwrap_or_else(|| of_all(node, line, sync)),
+        _ => run_gpu_command(line, |minor, drains| node.drain_gpu(id, minor, drains))
+            .unwrap_or_else(|| run_global_command(node, line, sync)),
     })
 }
 
@@ -138,7 +144,7 @@ fn unknown() -> Error {
 }
 
 /// Executes each non-empty line and logs it as an event. Stops at the first failure.
-fn each_line(node: &Node, bytes: &[u8], act: impl Fn(&str) -> Result<()>) -> Result<()> {
+fn each_line(node: &MetadataServer, bytes: &[u8], act: impl Fn(&str) -> Result<()>) -> Result<()> {
     let text = String::from_utf8_lossy(bytes);
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let done = act(line);

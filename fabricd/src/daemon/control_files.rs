@@ -1,7 +1,7 @@
 //! Generates the daemon's status report and the control files under `/kos/sys`, `/kos/nodes` and
 //! `/kos/sched`.
 //!
-//! `View::control` lists the files. Each has a closure that renders its text from the live server state when
+//! `DaemonView::control_files` lists the files. Each has a closure that renders its text from the live server state when
 //! it is read, and writable files also have a write handler. The submodule `upgrade` provides `sys/upgrade`.
 
 mod upgrade;
@@ -11,21 +11,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use fabricd::{
-    Away, MountStatus, Node, NodeStatus, Other, Redundancy, Sessions, Space, Status, Who, Workers, gpus,
-    machine, metric_header,
+    ClusterStatus, MetadataServer, MountDescription, MountStatus, NodeOutage, NodeStatus, PoolSpace,
+    Redundancy, Sessions, StorageNodeInfo, Workers, gpus, machine, metric_header,
 };
-use kos_copies::Lead;
-use kos_core::cluster::Record;
+use kos_core::cluster::ClusterState;
 use kos_core::settings::{check_policy, check_snapshots};
 use kos_fuse::{ControlFile, WriteControl, jobs_table};
 use kos_kernels::gpu_memory;
+use kos_replication::LeaderHandle;
 /// Returns this machine's host name, which names its directory under `/kos/nodes`.
-pub(crate) use kos_rpc::own_host as host;
-use kos_rpc::{MachinePart, Token, rack};
+pub(crate) use kos_rpc::local_hostname as host;
+use kos_rpc::{JoinToken, MachinePart, rack};
 use kos_types::{Error, Fabric, Kind, NodeId, Result, SpaceUsage, limits};
 
 use super::settings::Setting;
-use super::{commands, figure_files};
+use super::{commands, metrics_files};
 
 /// The content of `sys/health` when nothing is wrong.
 const OK: &str = "ok\n";
@@ -33,8 +33,8 @@ const OK: &str = "ok\n";
 const FULL_BYTES: u64 = limits::STRIPE_BYTES_MAX as u64;
 
 /// The parts of the daemon from which the status report and the control files are generated.
-pub(crate) struct View {
-    pub(crate) node: Arc<Node>,
+pub(crate) struct DaemonView {
+    pub(crate) node: Arc<MetadataServer>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) workers: Arc<Workers>,
     /// The node's primary data directory.
@@ -42,14 +42,14 @@ pub(crate) struct View {
     pub(crate) mount: String,
     pub(crate) source: String,
     /// This machine's node ID if it is the elected leader of a Raft cluster.
-    pub(crate) leads: Option<NodeId>,
+    pub(crate) leader_id: Option<NodeId>,
     /// The leader's replication handle, which provides the cluster state.
-    pub(crate) lead: Option<Lead>,
+    pub(crate) leader_handle: Option<LeaderHandle>,
 }
 
 /// Returns a warning about stripes that would not survive the loss of one data directory. It appears only
 /// when redundancy is otherwise full, because the erasure code is the file owner's choice.
-fn exposed(redundancy: Redundancy) -> Option<String> {
+fn exposure_warning(redundancy: Redundancy) -> Option<String> {
     let count = redundancy.exposed;
     (count > 0 && redundancy.is_full()).then(|| {
         format!(
@@ -61,56 +61,66 @@ fn exposed(redundancy: Redundancy) -> Option<String> {
 }
 
 /// Summarizes a list of problems as `ok` or `degraded`.
-const fn health(troubles: &[String]) -> &'static str {
-    if troubles.is_empty() { "ok" } else { "degraded" }
+const fn health(problems: &[String]) -> &'static str {
+    if problems.is_empty() { "ok" } else { "degraded" }
 }
 
 /// Formats node IDs as a comma-separated list, or returns `None` if there are none.
-fn numbers(nodes: impl Iterator<Item = NodeId>) -> Option<String> {
+fn format_node_ids(nodes: impl Iterator<Item = NodeId>) -> Option<String> {
     let found: Vec<_> = nodes.map(|id| id.0.to_string()).collect();
     (!found.is_empty()).then(|| found.join(", "))
 }
 
 /// Returns status lines for the nodes that are still draining, and for the nodes that can be removed.
-fn drained(nodes: &[(NodeId, bool)]) -> impl Iterator<Item = String> {
-    let which = |goes| numbers(nodes.iter().filter(|(_, may_go)| *may_go == goes).map(|(id, _)| *id));
+fn drain_remarks(nodes: &[(NodeId, bool)]) -> impl Iterator<Item = String> {
+    let which = |goes| {
+        format_node_ids(nodes.iter().filter(|(_, is_removable)| *is_removable == goes).map(|(id, _)| *id))
+    };
     let moving =
         which(false).map(|which| format!("node {which} is draining: its data is moving to the other nodes"));
     let empty = which(true).map(|which| format!("node {which} is drained and can be removed"));
     moving.into_iter().chain(empty)
 }
 
-fn may_go_line(may_go: bool) -> String {
-    format!("may_go {}\n", if may_go { "yes" } else { "no" })
+fn removable_line(is_removable: bool) -> String {
+    format!("may_go {}\n", if is_removable { "yes" } else { "no" })
 }
 
 /// Returns whether the metadata replica of `node` is in sync or behind, or `None` if it has no replica.
-fn copy_of(record: &Record, node: NodeId) -> Option<&'static str> {
-    let is_behind = record.copies.contains(&node).then_some("behind");
-    record.in_sync.contains(&node).then_some("in sync").or(is_behind)
+fn replica_state(cluster_state: &ClusterState, node: NodeId) -> Option<&'static str> {
+    let is_behind = cluster_state.copies.contains(&node).then_some("behind");
+    cluster_state.in_sync.contains(&node).then_some("in sync").or(is_behind)
 }
 
-fn silent_mount(who: &Who) -> String {
-    let host = who.addr.map(|addr| format!(" on {}", addr.ip())).unwrap_or_default();
-    format!("the mount {}{host} does not answer", who.dir)
+fn unresponsive_mount_remark(client: &MountDescription) -> String {
+    let host = client.addr.map(|addr| format!(" on {}", addr.ip())).unwrap_or_default();
+    format!("the mount {}{host} does not answer", client.dir)
 }
 
 /// Builds the status entry for a mount that another process serves.
-fn mount_status(who: Who, state: &'static str) -> MountStatus {
-    let host = who.addr.map(|addr| addr.ip().to_string());
-    MountStatus { dir: who.dir, source: who.source, pid: host.is_none().then_some(who.pid), host, state }
+fn mount_status(client: MountDescription, state: &'static str) -> MountStatus {
+    let host = client.addr.map(|addr| addr.ip().to_string());
+    MountStatus {
+        dir: client.dir,
+        source: client.source,
+        pid: host.is_none().then_some(client.pid),
+        host,
+        state,
+    }
 }
 
-impl View {
-    fn record(&self) -> Option<Arc<Record>> {
-        self.lead.as_ref()?.record()
+impl DaemonView {
+    fn cluster_state(&self) -> Option<Arc<ClusterState>> {
+        self.leader_handle.as_ref()?.cluster_state()
     }
 
     /// Lists the storage nodes. For a node that is down, the host name and rack come from the cluster state.
-    fn others(&self) -> Vec<Other> {
-        let (mut others, record) = (self.node.others(), self.record());
+    fn storage_nodes(&self) -> Vec<StorageNodeInfo> {
+        let (mut others, cluster_state) = (self.node.storage_nodes(), self.cluster_state());
         for other in others.iter_mut().filter(|other| other.host.is_empty()) {
-            if let Some(known) = record.as_ref().and_then(|record| record.machines.get(&other.id)) {
+            if let Some(known) =
+                cluster_state.as_ref().and_then(|cluster_state| cluster_state.machines.get(&other.id))
+            {
                 (other.host, other.rack) = (known.about.host.clone(), known.about.rack.clone());
             }
         }
@@ -120,32 +130,36 @@ impl View {
     /// Returns notices for the administrator: lagging replicas, a pending upgrade, join tokens and set-aside
     /// data.
     fn cluster_remarks(&self) -> Vec<String> {
-        let Some(record) = self.record() else {
-            let set_aside = kos_copies::set_aside::describe(&self.state);
+        let Some(cluster_state) = self.cluster_state() else {
+            let set_aside = kos_replication::set_aside::describe(&self.state);
             let has_joined =
-                self.lead.is_none() && self.state.join(kos_types::state_files::NEW_CLUSTER).exists();
+                self.leader_handle.is_none() && self.state.join(kos_types::state_files::NEW_CLUSTER).exists();
             let restart = "another machine has joined; to form the cluster, run `kos down` and `kos up`";
             return has_joined.then(|| restart.to_owned()).into_iter().chain(set_aside).collect();
         };
-        let answers = self.node.others().into_iter().filter(|other| other.answers).map(|other| other.id);
-        let behind = numbers(answers.filter(|&id| copy_of(&record, id) == Some("behind")));
+        let answers =
+            self.node.storage_nodes().into_iter().filter(|other| other.is_reachable).map(|other| other.id);
+        let behind =
+            format_node_ids(answers.filter(|&id| replica_state(&cluster_state, id) == Some("behind")));
         let behind = behind.map(|which| format!("the metadata replica on node {which} is catching up"));
-        let tokens =
-            Token::remarks(&self.state).unwrap_or_else(|e| vec![format!("cannot read the join tokens: {e}")]);
+        let tokens = JoinToken::describe_active(&self.state)
+            .unwrap_or_else(|e| vec![format!("cannot read the join tokens: {e}")]);
         behind.into_iter().chain(self.upgrade_remark()).chain(tokens).collect()
     }
 
-    pub(crate) fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> ClusterStatus {
         let pid = std::process::id();
         let redundancy = self.node.redundancy();
-        let troubles = self.troubles();
-        let (others, may_fail, record) = (self.others(), self.node.others_may_fail(), self.record());
-        let is_spare = |other: &Other| {
-            let is_elsewhere = other.may_go || other.is_written_off;
-            let others_suffice = if other.answers { may_fail > Some(0) } else { self.node.can_lack_silent() };
+        let problems = self.problems();
+        let (others, may_fail, cluster_state) =
+            (self.storage_nodes(), self.node.tolerated_node_failures(), self.cluster_state());
+        let is_spare = |other: &StorageNodeInfo| {
+            let is_elsewhere = other.is_removable || other.is_out;
+            let others_suffice =
+                if other.is_reachable { may_fail > Some(0) } else { self.node.tolerates_unreachable_nodes() };
             redundancy.lost == 0 && (is_elsewhere || others_suffice)
         };
-        let other = |other: &Other| NodeStatus {
+        let other = |other: &StorageNodeInfo| NodeStatus {
             id: other.id.0.into(),
             addr: other.addr.to_string(),
             host: other.host.clone(),
@@ -153,10 +167,10 @@ impl View {
             pid: other.status.pid,
             state: other.state(),
             spare: is_spare(other),
-            copy: record.as_ref().and_then(|record| copy_of(record, other.id)),
-            away: other.away.clone(),
+            copy: cluster_state.as_ref().and_then(|cluster_state| replica_state(cluster_state, other.id)),
+            away: other.outage.clone(),
         };
-        let (drained_nodes, silent) = (self.node.drained(), self.sessions.silent());
+        let (drained_nodes, unresponsive) = (self.node.drained(), self.sessions.unreachable_mounts());
         let own = NodeStatus {
             id: 1,
             addr: String::new(),
@@ -169,68 +183,80 @@ impl View {
             away: None,
         };
         // An elected leader's node is already listed among the storage nodes.
-        let own = Some(own).filter(|_| self.leads.is_none());
-        let nodes_up = usize::from(own.is_some()) + others.iter().filter(|other| other.answers).count();
+        let own = Some(own).filter(|_| self.leader_id.is_none());
+        let nodes_up = usize::from(own.is_some()) + others.iter().filter(|other| other.is_reachable).count();
         let nodes = own.into_iter().chain(others.iter().map(other)).collect();
-        Status {
-            health: health(&troubles),
+        ClusterStatus {
+            health: health(&problems),
             mounts: self.mounts(pid),
-            silent_mounts: silent.into_iter().map(|who| mount_status(who, "silent")).collect(),
+            silent_mounts: unresponsive.into_iter().map(|client| mount_status(client, "silent")).collect(),
             mount_source: self.source.clone(),
             nodes_up,
             nodes,
             nodes_may_fail: may_fail,
-            leader_may_fail: self.lead.as_ref().map(|lead| may_fail > Some(0) && lead.may_be_lost()),
+            leader_may_fail: self
+                .leader_handle
+                .as_ref()
+                .map(|lead| may_fail > Some(0) && lead.can_fail_over()),
             upgrade: self.upgrade_status(),
-            disks: if self.leads.is_some() { Vec::new() } else { self.node.disks() },
+            disks: if self.leader_id.is_some() { Vec::new() } else { self.node.disks() },
             workers: self.workers.status(),
-            leader: self.leads.map_or(1, |own| own.0.into()),
+            leader: self.leader_id.map_or(1, |own| own.0.into()),
             leader_pid: pid,
             under_replicated_stripes: redundancy.under_replicated,
             lost_stripes: redundancy.lost,
             under_spread_stripes: redundancy.under_spread,
             usage: self.space().ok(),
-            remarks: [troubles, self.leaving(), drained(&drained_nodes).collect(), self.cluster_remarks()]
-                .into_iter()
-                .flatten()
-                .chain(self.sessions.silent().iter().map(silent_mount))
-                .chain(exposed(redundancy))
-                .collect(),
+            remarks: [
+                problems,
+                self.draining_disk_remarks(),
+                drain_remarks(&drained_nodes).collect(),
+                self.cluster_remarks(),
+            ]
+            .into_iter()
+            .flatten()
+            .chain(self.sessions.unreachable_mounts().iter().map(unresponsive_mount_remark))
+            .chain(exposure_warning(redundancy))
+            .collect(),
         }
     }
 
     /// Returns a status line for each disk that is still draining.
-    fn leaving(&self) -> Vec<String> {
+    fn draining_disk_remarks(&self) -> Vec<String> {
         let disks = self.node.disks().into_iter().filter(|disk| disk.state == "draining");
         disks.map(|disk| format!("{} is draining: its data is moving to the other disks", disk.dir)).collect()
     }
 
-    fn space(&self) -> Result<Space> {
+    fn space(&self) -> Result<PoolSpace> {
         let SpaceUsage { bytes_total, bytes_free, .. } = self.node.usage()?;
         let (ram_bytes_used, ram_bytes_total) = self.node.pool_ram_usage()?;
-        Ok(Space { bytes_total, bytes_free, ram_bytes_total, ram_bytes_used })
+        Ok(PoolSpace { bytes_total, bytes_free, ram_bytes_total, ram_bytes_used })
     }
 
     /// Lists all mounts, starting with the daemon's embedded mount.
     fn mounts(&self, pid: u32) -> Vec<MountStatus> {
         let (dir, source) = (self.mount.clone(), self.source.clone());
         let own = MountStatus { dir, source, pid: Some(pid), host: None, state: "mounted" };
-        let others = self.sessions.others().into_iter().map(|who| mount_status(who, "mounted"));
+        let others =
+            self.sessions.external_mounts().into_iter().map(|client| mount_status(client, "mounted"));
         // An elected leader has no embedded mount.
-        Some(own).filter(|_| self.leads.is_none()).into_iter().chain(others).collect()
+        Some(own).filter(|_| self.leader_id.is_none()).into_iter().chain(others).collect()
     }
 
     /// Returns a message that names the unreachable nodes and says what to do, if there are any.
-    fn away(&self) -> Option<String> {
-        let others = self.node.others();
-        let away = numbers(others.iter().filter(|one| !one.answers && !one.may_go).map(|one| one.id))?;
+    fn unreachable_nodes_remark(&self) -> Option<String> {
+        let others = self.node.storage_nodes();
+        let away = format_node_ids(
+            others.iter().filter(|one| !one.is_reachable && !one.is_removable).map(|one| one.id),
+        )?;
         let what = "reads and writes use the other nodes (run `kos up` there to restart stopped processes)";
         Some(format!("no answer from node {away}: {what}"))
     }
 
     /// Returns a message that names the nodes with a stalled disk, if there are any.
-    fn hung(&self) -> Option<String> {
-        let hung = numbers(self.node.others().iter().filter(|one| one.hangs).map(|one| one.id))?;
+    fn stalled_disks_remark(&self) -> Option<String> {
+        let hung =
+            format_node_ids(self.node.storage_nodes().iter().filter(|one| one.is_stalled).map(|one| one.id))?;
         Some(format!(
             "the disk of node {hung} does not answer, so writes use the other \
              nodes (check dmesg on that machine)"
@@ -238,14 +264,14 @@ impl View {
     }
 
     pub(crate) fn health_text(&self) -> String {
-        let why = self.troubles();
+        let why = self.problems();
         if why.is_empty() { OK.to_owned() } else { format!("degraded: {}\n", why.join("; ")) }
     }
 
     /// Lists the problems that make the health `degraded`.
-    fn troubles(&self) -> Vec<String> {
-        let (silent, redundancy) = (self.node.places_silent(), self.node.redundancy());
-        let failed = self.node.places_failed().saturating_sub(silent);
+    fn problems(&self) -> Vec<String> {
+        let (unresponsive, redundancy) = (self.node.stalled_shard_dirs(), self.node.redundancy());
+        let failed = self.node.failed_shard_dirs().saturating_sub(unresponsive);
         let mut why = Vec::new();
         if self.node.log_failed() {
             why.push(
@@ -253,32 +279,32 @@ impl View {
                     .to_owned(),
             );
         }
-        why.extend(self.node.metadata().trouble());
-        if self.node.is_silent() {
+        why.extend(self.node.metadata_health().problem());
+        if self.node.is_metadata_disk_stalled() {
             let what =
                 "the metadata disk does not answer, so changes and fsync fail until it does (check dmesg)";
             why.push(what.to_owned());
         }
         if failed > 0 {
-            let dirs = self.node.places().into_iter().filter(|place| place.failed.is_some());
+            let dirs = self.node.shard_dirs().into_iter().filter(|place| place.failed.is_some());
             let dirs: Vec<_> = dirs.map(|place| place.dir.display().to_string()).collect();
             why.push(format!(
                 "{failed} data directories accept no writes: {} (see the daemon's log)",
                 dirs.join(", ")
             ));
         }
-        if silent > 0 {
-            why.push(format!("{silent} data directories do not answer (see the daemon's log)"));
+        if unresponsive > 0 {
+            why.push(format!("{unresponsive} data directories do not answer (see the daemon's log)"));
         }
-        why.extend(self.away());
-        why.extend(self.hung());
-        if self.node.has_new_node() {
+        why.extend(self.unreachable_nodes_remark());
+        why.extend(self.stalled_disks_remark());
+        if self.node.has_unchecked_node() {
             why.push("a node came back and is being checked for missing shards".to_owned());
         }
-        if self.node.has_new_place() {
+        if self.node.has_unchecked_disk() {
             why.push("a disk answers again and is being checked for missing shards".to_owned());
         }
-        if self.node.has_other_disks() {
+        if self.node.has_disk_changes() {
             why.push(
                 "disks were added or are draining, and kosfs is checking which shards to move".to_owned(),
             );
@@ -304,7 +330,7 @@ impl View {
     /// Returns the line that tells local programs where to reach the GPU memory process, or an empty string
     /// if there is no such process.
     fn gpu_memory(&self) -> String {
-        gpu_memory::line(&self.state)
+        gpu_memory::control_file_text(&self.state)
     }
 
     fn config(&self) -> String {
@@ -322,17 +348,17 @@ impl View {
         }
         let redundancy = self.node.redundancy();
         for (name, value) in [
-            ("kos_places_failed", self.node.places_failed() as u64),
-            ("kos_places_silent", self.node.places_silent() as u64),
+            ("kos_places_failed", self.node.failed_shard_dirs() as u64),
+            ("kos_places_silent", self.node.stalled_shard_dirs() as u64),
             ("kos_stripes_under_replicated", redundancy.under_replicated),
             ("kos_stripes_under_spread", redundancy.under_spread),
             ("kos_stripes_lost", redundancy.lost),
             ("kos_stripes_exposed", redundancy.exposed),
-            ("kos_copies_bytes", self.node.copies_bytes()),
+            ("kos_copies_bytes", self.node.sealed_cache_bytes()),
         ] {
             let _ = writeln!(text, "{}{name} {value}", metric_header(name, "gauge"));
         }
-        text + &gpus::metrics(&self.state) + &self.node.figures()
+        text + &gpus::metrics(&self.state) + &self.node.prometheus_metrics()
     }
 
     fn usage(&self) -> Result<String> {
@@ -358,13 +384,13 @@ impl View {
     }
 
     fn node_status(&self) -> String {
-        let (pid, health) = (std::process::id(), health(&self.troubles()));
+        let (pid, health) = (std::process::id(), health(&self.problems()));
         format!("id 1\nhost {}\nstate up\npid {pid}\nhealth {health}\n", host())
     }
 
     /// Renders the `status` file of the storage node `id`.
-    fn other_status(&self, id: NodeId) -> String {
-        let Some(other) = self.others().into_iter().find(|other| other.id == id) else {
+    fn storage_node_status(&self, id: NodeId) -> String {
+        let Some(other) = self.storage_nodes().into_iter().find(|other| other.id == id) else {
             return String::new();
         };
         let (state, addr, status) = (other.state(), other.addr, other.status);
@@ -382,18 +408,19 @@ impl View {
         if let Some(rack) = other.rack {
             let _ = writeln!(text, "rack {rack}");
         }
-        if let Some(record) = self.record() {
-            let leads = if self.leads == Some(id) { "yes" } else { "no" };
-            let _ = writeln!(text, "leads {leads}\ncopy {}", copy_of(&record, id).unwrap_or("none"));
+        if let Some(cluster_state) = self.cluster_state() {
+            let leads = if self.leader_id == Some(id) { "yes" } else { "no" };
+            let _ =
+                writeln!(text, "leads {leads}\ncopy {}", replica_state(&cluster_state, id).unwrap_or("none"));
         }
-        if let Some(Away { since, why }) = other.away {
+        if let Some(NodeOutage { since, why }) = other.outage {
             let _ = writeln!(text, "away_since {since}\nwhy {why}");
         }
-        if self.leads == Some(id) {
-            let _ = writeln!(text, "health {}", health(&self.troubles()));
+        if self.leader_id == Some(id) {
+            let _ = writeln!(text, "health {}", health(&self.problems()));
         }
         if other.is_drained {
-            text.push_str(&may_go_line(other.may_go));
+            text.push_str(&removable_line(other.is_removable));
         }
         for worker in self.workers.status().into_iter().filter(|worker| worker.name == id.name()) {
             let _ = writeln!(text, "slots {}\nbusy {}", worker.slots, worker.busy);
@@ -402,23 +429,23 @@ impl View {
     }
 
     /// Renders the `gpus` file of the storage node `id`. GPUs are known only if its machine runs an agent.
-    fn other_gpus(&self, id: NodeId) -> String {
+    fn storage_node_gpus(&self, id: NodeId) -> String {
         let name = id.name();
         // Errors are ignored, because a node that runs an older version does not report GPU usage.
-        let now = self.workers.about(&name).and_then(|_| self.node.describe(id, MachinePart::Gpus).ok());
+        let now = self.workers.info(&name).and_then(|_| self.node.describe(id, MachinePart::Gpus).ok());
         machine::gpus(&self.workers, |worker| worker == name, &now.unwrap_or_default())
     }
 
     /// Returns the control files of the storage node `id`, under `nodes/<dir>`.
-    fn other_files(self: &Arc<Self>, id: NodeId, dir: &str) -> [ControlFile; 6] {
+    fn storage_node_files(self: &Arc<Self>, id: NodeId, dir: &str) -> [ControlFile; 6] {
         let file = |name: &str, make: Box<dyn Fn(&Self) -> String + Send + Sync>| {
             let view = Arc::clone(self);
             let read = Box::new(move || make(&view).into_bytes());
-            ControlFile { path: format!("nodes/{dir}/{name}"), read, live: false, write: None, ask: None }
+            ControlFile { path: format!("nodes/{dir}/{name}"), read, live: false, write: None, query: None }
         };
         let view = Arc::clone(self);
         let ctl = Box::new(move |bytes: &[u8], sync: &dyn Fn() -> Result<()>| {
-            commands::run_other((&view.node, &view.workers), id, bytes, &|| view.sync_all(sync))
+            commands::run_for_node((&view.node, &view.workers), id, bytes, &|| view.sync_all(sync))
         });
         let part = |name, part| {
             let ask =
@@ -426,11 +453,11 @@ impl View {
             file(name, Box::new(ask))
         };
         [
-            file("status", Box::new(move |view| view.other_status(id))),
+            file("status", Box::new(move |view| view.storage_node_status(id))),
             part("cpu", MachinePart::Cpu),
             part("memory", MachinePart::Memory),
             part("disks", MachinePart::Disks),
-            file("gpus", Box::new(move |view| view.other_gpus(id))),
+            file("gpus", Box::new(move |view| view.storage_node_gpus(id))),
             ControlFile {
                 write: Some(WriteControl::Commands(ctl)),
                 ..file("ctl", Box::new(|_| commands::help(true)))
@@ -441,11 +468,11 @@ impl View {
     /// Returns the directory names under `/kos/nodes`. In a Raft cluster, each node also appears under its
     /// host name if that name is unique.
     fn directories(&self) -> Vec<(NodeId, String)> {
-        let (others, is_alike) = (self.others(), self.leads.is_some());
-        let named = others.iter().filter(|one| is_alike && !one.host.is_empty());
+        let (others, uses_raft) = (self.storage_nodes(), self.leader_id.is_some());
+        let named = others.iter().filter(|one| uses_raft && !one.host.is_empty());
         let hosts: Vec<_> = named.map(|one| (one.id, one.host.clone())).collect();
-        let is_one = |name: &String| hosts.iter().filter(|(_, other)| other == name).count() == 1;
-        let hosts = hosts.iter().filter(|(_, name)| is_one(name)).cloned();
+        let is_unique = |name: &String| hosts.iter().filter(|(_, other)| other == name).count() == 1;
+        let hosts = hosts.iter().filter(|(_, name)| is_unique(name)).cloned();
         others.iter().map(|other| (other.id, other.id.name())).chain(hosts).collect()
     }
 
@@ -455,7 +482,7 @@ impl View {
             let _ = writeln!(text, "state {}\npid {}", worker.state, worker.pid);
             let _ = writeln!(text, "slots {}\nbusy {}", worker.slots, worker.busy);
         }
-        let Some(about) = self.workers.about(name) else { return text };
+        let Some(about) = self.workers.info(name) else { return text };
         let machine = &about.machine;
         let cores: Vec<_> = machine.cores.iter().map(ToString::to_string).collect();
         let _ = writeln!(text, "cores {}\nmemory_bytes {}", cores.join(","), machine.mem_bytes);
@@ -472,13 +499,13 @@ impl View {
     }
 
     /// Returns the write handler of `sys/upgrade`, which finalizes an upgrade.
-    fn finishes(self: &Arc<Self>) -> WriteControl {
+    fn upgrade_writer(self: &Arc<Self>) -> WriteControl {
         let view = Arc::clone(self);
         WriteControl::Commands(Box::new(move |bytes: &[u8], _: &dyn Fn() -> Result<()>| {
             match bytes.trim_ascii() {
                 // Opening the file with `O_TRUNC` arrives as an empty write.
                 b"" => Ok(()),
-                b"finish" => view.finish_upgrade(),
+                b"finish" => view.finalize_upgrade(),
                 _ => Err(Error::new(Kind::Invalid, "sys/upgrade accepts only the word finish")),
             }
         }))
@@ -486,34 +513,34 @@ impl View {
 
     /// Returns the scheduler's control files, under `/kos/sched`.
     fn sched_files(self: &Arc<Self>) -> [ControlFile; 6] {
-        let file = |name: &str, make: fn(&Node) -> String, write| {
+        let file = |name: &str, make: fn(&MetadataServer) -> String, write| {
             let view = Arc::clone(self);
             let read = Box::new(move || make(&view.node).into_bytes());
-            ControlFile { path: format!("sched/{name}"), read, live: false, write, ask: None }
+            ControlFile { path: format!("sched/{name}"), read, live: false, write, query: None }
         };
         let policy = Setting {
             name: "policy",
-            stored: Node::stored_policy,
+            stored: MetadataServer::stored_policy,
             check_start: check_policy,
-            set: Node::schedule_by,
+            set: MetadataServer::set_sched_policy,
         };
         let quotas = Setting {
             name: "quotas",
-            stored: Node::stored_quotas,
-            check_start: Node::check_quotas,
-            set: Node::set_quotas,
+            stored: MetadataServer::stored_quotas,
+            check_start: MetadataServer::check_quotas,
+            set: MetadataServer::set_quotas,
         };
         [
-            file("policy", Node::scheduled_by, Some(policy.writer(&self.node))),
-            file("quotas", Node::quotas, Some(quotas.writer(&self.node))),
-            file("queue", Node::queue, None),
+            file("policy", MetadataServer::sched_policy, Some(policy.writer(&self.node))),
+            file("quotas", MetadataServer::quotas, Some(quotas.writer(&self.node))),
+            file("queue", MetadataServer::queue, None),
             file(
                 "jobs",
                 |node| node.newest_jobs().map_or_else(|e| format!("# {e}\n"), |jobs| jobs_table(&jobs)),
                 None,
             ),
-            file("usage", |node| node.used().unwrap_or_else(|e| format!("# {e}\n")), None),
-            file("metrics", Node::sched_metrics, None),
+            file("usage", |node| node.job_usage().unwrap_or_else(|e| format!("# {e}\n")), None),
+            file("metrics", MetadataServer::sched_metrics, None),
         ]
     }
 
@@ -524,27 +551,27 @@ impl View {
         let status = Box::new(move || view.agent_status(&of).into_bytes());
         let (view, of) = (Arc::clone(self), name.to_owned());
         let ctl = Box::new(move |bytes: &[u8], _: &dyn Fn() -> Result<()>| {
-            commands::run_agent(&view.node, &view.workers, &of, bytes)
+            commands::run_for_agent(&view.node, &view.workers, &of, bytes)
         });
         let help = Box::new(|| commands::AGENT_HELP.as_bytes().to_vec());
         [
-            ControlFile { path: path("status"), read: status, live: false, write: None, ask: None },
+            ControlFile { path: path("status"), read: status, live: false, write: None, query: None },
             ControlFile {
                 path: path("ctl"),
                 read: help,
                 live: false,
                 write: Some(WriteControl::Commands(ctl)),
-                ask: None,
+                query: None,
             },
         ]
     }
 
     /// Returns all control files, with paths relative to the mount's root.
-    pub(crate) fn control(self: &Arc<Self>) -> Vec<ControlFile> {
+    pub(crate) fn control_files(self: &Arc<Self>) -> Vec<ControlFile> {
         let file = |path: String, make: fn(&Self) -> String| {
             let view = Arc::clone(self);
             let read = Box::new(move || make(&view).into_bytes());
-            ControlFile { path, read, live: false, write: None, ask: None }
+            ControlFile { path, read, live: false, write: None, query: None }
         };
         let own = |name: &str| format!("nodes/{}/{name}", host());
         let events = Arc::clone(self.node.events());
@@ -555,9 +582,9 @@ impl View {
         });
         let snapshots = Setting {
             name: "snapshots",
-            stored: Node::stored_snapshot_rules,
+            stored: MetadataServer::stored_snapshot_rules,
             check_start: check_snapshots,
-            set: Node::schedule_snapshots,
+            set: MetadataServer::schedule_snapshots,
         };
         let mut files = vec![
             file("sys/health".into(), Self::health_text),
@@ -569,13 +596,13 @@ impl View {
             file(gpu_memory::FILE.into(), Self::gpu_memory),
             file("sys/metrics".into(), Self::metrics),
             file("sys/usage".into(), |view| view.usage().unwrap_or_else(|e| format!("error {e}\n"))),
-            ControlFile { path: "sys/events".into(), read: events, live: true, write: None, ask: None },
+            ControlFile { path: "sys/events".into(), read: events, live: true, write: None, query: None },
             ControlFile {
                 write: Some(snapshots.writer(&self.node)),
                 ..file("sys/snapshots".into(), |view| view.node.snapshot_rules())
             },
             ControlFile {
-                write: Some(self.finishes()),
+                write: Some(self.upgrade_writer()),
                 ..file("sys/upgrade".into(), |view| {
                     view.upgrade_remark().unwrap_or_else(|| "finished".to_owned()) + "\n"
                 })
@@ -583,10 +610,10 @@ impl View {
             file(own("status"), Self::node_status),
             file(own("cpu"), |_| machine::cpu()),
             file(own("memory"), |view| machine::memory(view.node.ram_usage(), view.node.shares())),
-            file(own("disks"), |view| machine::disks(view.node.places())),
+            file(own("disks"), |view| machine::disks(view.node.shard_dirs())),
             file(own("gpus"), |view| {
-                let others = view.node.others();
-                let now = gpus::now(&view.state);
+                let others = view.node.storage_nodes();
+                let now = gpus::usage_text(&view.state);
                 machine::gpus(
                     &view.workers,
                     |worker| others.iter().all(|other| other.id.name() != worker),
@@ -599,12 +626,12 @@ impl View {
                 ..file(own("ctl"), |_| commands::help(false))
             },
         ];
-        if self.leads.is_some() {
+        if self.leader_id.is_some() {
             files.retain(|file| !file.path.starts_with("nodes/"));
         }
-        files.extend(self.directories().into_iter().flat_map(|(id, dir)| self.other_files(id, &dir)));
+        files.extend(self.directories().into_iter().flat_map(|(id, dir)| self.storage_node_files(id, &dir)));
         files.extend(self.sched_files());
-        files.extend(figure_files::all(&self.node, &self.workers));
+        files.extend(metrics_files::all(&self.node, &self.workers));
         // An agent that uses the whole machine needs no directory, because its node's files describe it.
         let agents = self.workers.expected().iter().filter(|name| **name != host());
         files.extend(agents.flat_map(|name| self.agent_files(name)));

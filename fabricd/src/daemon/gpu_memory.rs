@@ -14,13 +14,13 @@ use fabricd::gpus;
 use kos_kernels::gpu_memory::{listen, socket};
 use kos_types::{Error, Kind, Result};
 
-use super::process::{raise_files, watch_signals};
+use super::process::{raise_open_file_limit, watch_signals};
 
 /// The command-line argument that selects this mode of `fabricd`.
 pub(crate) const MODE: &str = "gpu-memory";
-const KEPT: &str = "--kept";
+const SUPERVISED_FLAG: &str = "--kept";
 /// The delay before a killed GPU memory process is restarted.
-const PAUSE: Duration = Duration::from_millis(200);
+const RESTART_DELAY: Duration = Duration::from_millis(200);
 
 /// The holder of GPU memory of a node.
 #[derive(Debug, Parser)]
@@ -43,27 +43,27 @@ pub(crate) struct Args {
 /// If the process cannot start.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let failed = |e: io::Error| Error::io("GPU memory", &e);
-    if args.kept { hold(args, failed) } else { keep().map_err(failed) }
+    if args.kept { serve(args, failed) } else { supervise().map_err(failed) }
 }
 
 /// Runs the GPU memory process, and restarts it whenever it is killed. The files that it held are reloaded on
 /// demand.
-fn keep() -> io::Result<()> {
+fn supervise() -> io::Result<()> {
     loop {
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("fabricd").args(std::env::args_os().skip(1)).arg(KEPT).stdin(Stdio::null());
+        command.arg0("fabricd").args(std::env::args_os().skip(1)).arg(SUPERVISED_FLAG).stdin(Stdio::null());
         let ended = command.status()?;
         // An exit code means that the child was asked to stop, or has reported why it cannot start.
         if ended.code().is_some() {
             return Ok(());
         }
         kos_types::log!("fabricd: the GPU memory process exited ({ended}); restarting it");
-        thread::sleep(PAUSE);
+        thread::sleep(RESTART_DELAY);
     }
 }
 
-fn hold(args: &Args, failed: impl Fn(io::Error) -> Error) -> Result<()> {
-    raise_files()?;
+fn serve(args: &Args, failed: impl Fn(io::Error) -> Error) -> Result<()> {
+    raise_open_file_limit()?;
     let (ends, ended) = mpsc::channel();
     watch_signals(ends)?;
     let listener = match listen(&socket(&args.state).map_err(&failed)?) {

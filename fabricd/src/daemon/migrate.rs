@@ -35,7 +35,8 @@ pub(crate) fn run(args: Args) -> ExitCode {
     // The exit status still reports the result if the caller has closed its pipes.
     let report = |line: &str| _ = writeln!(io::stdout(), "{line}");
     let mut dirs = vec![args.state];
-    let prepared = super::super::all_states(&mut dirs).and_then(|()| migrate::prepare(&dirs, proof, &report));
+    let prepared =
+        super::super::resolve_data_dirs(&mut dirs).and_then(|()| migrate::prepare(&dirs, proof, &report));
     let Err(e) = prepared else { return ExitCode::SUCCESS };
     _ = writeln!(io::stderr(), "{}", e.step());
     ExitCode::FAILURE

@@ -5,24 +5,24 @@
 //! it is stopped. Shutdown stops jobs first, then mounts, then the server, so that buffered writes reach the
 //! disk. `run.json` is removed only after a clean shutdown.
 //!
-//! `store` runs a cluster node, which uses `leading` while it is the leader. `agent` runs jobs,
-//! `control_files` generates the status files, and `rescue` and `go_back` are offline recovery tools.
+//! `store` runs a cluster node, which uses `leadership` while it is the leader. `agent` runs jobs,
+//! `control_files` generates the status files, and `rescue` and `restore` are offline recovery tools.
 
 pub(crate) mod agent;
 mod allocator;
 mod commands;
 pub(crate) mod control_files;
-mod figure_files;
-pub(crate) mod go_back;
 pub(crate) mod gpu_memory;
-mod leading;
+mod leadership;
+mod local_status;
+mod metrics_files;
 pub(crate) mod migrate;
-mod own_status;
 mod predecessor;
 mod process;
 mod progress;
 mod published;
 pub(crate) mod rescue;
+pub(crate) mod restore;
 pub(crate) mod serve;
 mod settings;
 mod socket;
@@ -35,18 +35,18 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
 use std::time::{Duration, Instant};
 
-use fabricd::{Events, Local, Node, Options, RunnerOptions, Sessions};
+use fabricd::{EmbeddedMountHooks, EventLog, MetadataServer, NodeOptions, RunnerOptions, Sessions};
 use kos_fuse::{MountFlags, MountOptions, Mounted};
-use kos_kernels::gpu_memory::loads;
+use kos_kernels::gpu_memory::spawn_preloader;
 use kos_rpc::limits::CONNECTIONS_MAX;
-use kos_rpc::{Cluster, Entrance, Remote, Server, Shelf};
+use kos_rpc::{MemberList, NetworkListener, Remote, Server, ShardIo};
 use kos_types::state_files::NEW_CLUSTER;
-use kos_types::{Error, Kind, Result, whole_file};
+use kos_types::{Error, Kind, Result, atomic_file};
 
-use self::control_files::View;
-use self::process::{End, FILES_MIN, raise_files, watch_signals};
-use self::progress::Progress;
-use self::serve::{serve, take_back};
+use self::control_files::DaemonView;
+use self::process::{FILES_MIN, StopReason, raise_open_file_limit, watch_signals};
+use self::progress::ProgressLogger;
+use self::serve::{remove_run_file, serve};
 use self::socket::SocketHost;
 use self::supervised::Supervised;
 use super::{Args, agents};
@@ -58,10 +58,10 @@ const ACCEPT_LOSS: &str = "accept-loss";
 /// Each further connection needs two more descriptors.
 const CONNECTIONS_MIN: usize = 64;
 /// How long shutdown waits for exiting threads to release the metadata server.
-const LET_GO: Duration = Duration::from_secs(10);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long startup waits for the agents to register before it announces the mount. They normally need far
 /// less.
-const AGENTS_BEGIN: Duration = Duration::from_millis(500);
+const AGENT_START_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of threads that serve FUSE requests.
 const THREADS_MAX: usize = 8;
 
@@ -77,79 +77,82 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         return Err(Error::new(Kind::Invalid, "no data directory was given"));
     };
     let dir = std::path::absolute(&args.mount).map_err(|e| Error::io("mount directory", &e))?;
-    let files = raise_files()?;
-    let (ends, ended) = mpsc::channel();
-    watch_signals(ends.clone())?;
-    let resumes = !supervised.kept.devices.is_empty();
-    let cluster = Cluster::of(state)?;
+    let files = raise_open_file_limit()?;
+    let (stop_sender, stop_receiver) = mpsc::channel();
+    watch_signals(stop_sender.clone())?;
+    let resumes = !supervised.inherited.devices.is_empty();
+    let cluster = MemberList::load(state)?;
     let remote = cluster.listen;
     let node = Arc::new(open(args, state, cluster, resumes)?);
     node.events().add("start", &format!("fabricd {}, pid {}", env!("CARGO_PKG_VERSION"), std::process::id()));
     let agents = agents(args);
     let workers = Arc::new(node.workers(state, agents.clone(), resumes)?);
-    let nodes = node.others().into_iter().map(|other| other.id);
+    let nodes = node.storage_nodes().into_iter().map(|other| other.id);
     for id in nodes.filter(|id| workers.is_drained(&id.name())) {
         node.drain(id, true)?;
     }
     let socket = state.join("kos.sock");
-    let view = Arc::new(View {
+    let view = Arc::new(DaemonView {
         sessions: Sessions::new(Arc::clone(&node))?,
         node: Arc::clone(&node),
         workers: Arc::clone(&workers),
         state: state.clone(),
         mount: args.mount.to_string_lossy().into_owned(),
         source: socket.to_string_lossy().into_owned(),
-        leads: None,
-        lead: None,
+        leader_id: None,
+        leader_handle: None,
     });
     // Start the agents now, so that they initialize while the filesystem is being mounted.
-    let keeper = agent::keep(&agents, args.agents > 0, (state, &args.state, &dir))?;
-    let mounted = mount(args, &view, &mut supervised, ends.clone())?;
-    let door = SocketHost {
+    let agent_supervisor = agent::supervise(&agents, args.agents > 0, (state, &args.state, &dir))?;
+    let mounted = mount(args, &view, &mut supervised, stop_sender.clone())?;
+    let socket_host = SocketHost {
         sessions: Arc::clone(&view.sessions),
         node: Arc::clone(&node),
         workers: Arc::clone(&workers),
-        control: view.control(),
+        control: view.control_files(),
     };
-    let has_new_node = on_join(&view, ends);
+    let has_new_node = on_join(&view, stop_sender);
     let remote = remote.and_then(|addr| {
-        let shelf = Arc::clone(&node) as Arc<dyn Shelf>;
-        Some((entrance(addr, node.events())?, Remote { state: state.clone(), shelf, has_new_node }))
+        let shard_io = Arc::clone(&node) as Arc<dyn ShardIo>;
+        Some((
+            bind_port(addr, node.events())?,
+            Remote { state: state.clone(), shard_io, on_new_node: has_new_node },
+        ))
     });
     view.sessions.resumes(resumes);
-    let server = listen(&socket, remote, files, door);
+    let server = listen(&socket, remote, files, socket_host);
     view.sessions.listening();
     // This step may need leases that other mounts hold, and those mounts can reconnect only now that the
     // socket is listening.
-    mounted.forget_leases_before();
+    mounted.flush_inherited_caches();
     view.sessions.resumes(false);
     let (flush, sessions) = (mounted.flusher(), Arc::clone(&view.sessions));
-    let flush = Box::new(move |uid, is_far: bool| {
+    let flush = Box::new(move |uid, is_remote: bool| {
         // A job on another machine wrote through that machine's mount, so flush the other mounts too.
-        if is_far { sessions.flush_all().and_then(|()| flush(uid)) } else { flush(uid) }
+        if is_remote { sessions.flush_all().and_then(|()| flush(uid)) } else { flush(uid) }
     });
     let sessions = Arc::clone(&view.sessions);
-    let has_lost = Box::new(move |node, time| sessions.has_lost(node, time));
-    let runner = node.run_jobs(RunnerOptions { began, workers, mount: dir, flush, has_lost });
-    let was_gone = mounted.was_gone();
+    let has_lost = Box::new(move |node, time| sessions.was_fenced_within(node, time));
+    let runner = node.run_jobs(RunnerOptions { began, workers, mount: dir, flush, was_fenced: has_lost });
+    let was_gone = mounted.was_unmounted();
     let served = match &runner {
         // The inherited mount is already gone, so go straight to shutdown. Otherwise a daemon that fails
         // during shutdown would be restarted forever.
-        Ok(_) if was_gone => Ok(End::Unmounted),
+        Ok(_) if was_gone => Ok(StopReason::Unmounted),
         Ok(_) => {
-            view.workers.await_expected(AGENTS_BEGIN);
-            serve(&view, args, &ended, &mut supervised)
+            view.workers.await_expected(AGENT_START_TIMEOUT);
+            serve(&view, args, &stop_receiver, &mut supervised)
         }
         Err(e) => Err(e.clone()),
     };
-    if let Ok(End::HandOver) = served {
+    if let Ok(StopReason::Restart) = served {
         supervised::hand_over(&mounted, &view);
     }
-    let ending = Progress::begin("end");
+    let ending = ProgressLogger::start("end");
     // Stop the jobs before unmounting, because they use the mount.
     ending.waits_for("jobs to stop");
     // Stop the agent supervisor first, or it would restart the agents.
-    drop(keeper);
+    drop(agent_supervisor);
     drop(runner);
     let (served, unmounted) = unmount(&view, mounted, server, served, &ending);
     drop(view);
@@ -160,40 +163,45 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     ending.waits_for(
         "background work, the sync of the metadata log, and the memory tier to be written to disk",
     );
-    let closed = alone(node).and_then(Node::close);
+    let closed = await_sole_owner(node).and_then(MetadataServer::close);
     drop(ending);
     served?;
     unmounted?;
     closed?;
     // Remove `run.json` last, because its absence indicates a clean shutdown.
-    take_back(state, was_gone)?;
+    remove_run_file(state, was_gone)?;
     events.add("stop", &format!("{} is unmounted, all data is on disk", args.mount.display()));
     Ok(())
 }
 
 /// Returns the callback for the first join. The daemon then exits, and its successor makes this machine a cluster
 /// member.
-fn on_join(view: &View, ends: Sender<End>) -> Box<dyn Fn() + Send + Sync> {
+fn on_join(view: &DaemonView, stop_sender: Sender<StopReason>) -> Box<dyn Fn() + Send + Sync> {
     let (events, state) = (Arc::clone(view.node.events()), view.state.clone());
     Box::new(move || {
         events.add("joined", "a new node joined and receives shards after the daemon restarts");
-        if let Err(e) = whole_file::write(&state, NEW_CLUSTER, b"") {
+        if let Err(e) = atomic_file::write(&state, NEW_CLUSTER, b"") {
             events.add("cluster", &format!("cannot write {NEW_CLUSTER}: {e}; run `kos upgrade --finish`"));
         }
         // The receiver is gone only if the daemon is already stopping.
-        _ = ends.send(End::HandOver);
+        _ = stop_sender.send(StopReason::Restart);
     })
 }
 
-/// Creates the daemon's embedded mount. An unmount by another process is reported on `ends`.
-fn mount(args: &Args, view: &Arc<View>, supervised: &mut Supervised, ends: Sender<End>) -> Result<Mounted> {
+/// Creates the daemon's embedded mount. An unmount by another process is reported on `stop_sender`.
+fn mount(
+    args: &Args,
+    view: &Arc<DaemonView>,
+    supervised: &mut Supervised,
+    stop_sender: Sender<StopReason>,
+) -> Result<Mounted> {
     let failed = |e| Error::io("mount: files for GPUs", &e);
     let wanted_on_gpus =
-        args.state.first().map(|state| loads(state, &args.mount)).transpose().map_err(failed)?;
+        args.state.first().map(|state| spawn_preloader(state, &args.mount)).transpose().map_err(failed)?;
     let options = MountOptions {
         dir: args.mount.clone(),
         source: view.source.clone(),
-        threads: if view.node.others().is_empty() {
+        threads: if view.node.storage_nodes().is_empty() {
             std::thread::available_parallelism().map_or(4, |n| n.get().clamp(2, THREADS_MAX))
         } else {
             // In a cluster the threads mostly wait for replication, which handles a group of changes as fast
@@ -204,27 +212,33 @@ fn mount(args: &Args, view: &Arc<View>, supervised: &mut Supervised, ends: Sende
         remote: false,
         leader_wait: Duration::ZERO,
         share_locks: !args.private_locks,
-        shifts_users: false,
-        wanted_on_gpus,
-        session: args.session,
-        first: true,
+        idmapped: false,
+        gpu_prefetch: wanted_on_gpus,
+        backend: args.session,
+        recovers_submissions: true,
     };
     let sessions = &view.sessions;
     let lease = |cache| Ok(Some(sessions.lease(cache)? as _));
-    let kept = std::mem::take(&mut supervised.kept);
-    let supervisor = supervised.link.as_deref().map(|link| (link, kept));
-    let mounted =
-        kos_fuse::mount(sessions.embed(), &options, supervisor, view.control(), lease, move || {
+    let inherited = std::mem::take(&mut supervised.inherited);
+    let supervisor = supervised.link.as_deref().map(|link| (link, inherited));
+    let mounted = kos_fuse::mount(
+        sessions.embedded_session(),
+        &options,
+        supervisor,
+        view.control_files(),
+        lease,
+        move || {
             // The receiver may already be gone if the daemon itself unmounts.
-            let _ = ends.send(End::Unmounted);
-        })?;
-    sessions.set_local(Some(local(&mounted)));
-    view.node.count_calls_of(kos_fuse::take_calls);
+            let _ = stop_sender.send(StopReason::Unmounted);
+        },
+    )?;
+    sessions.set_embedded_hooks(Some(embedded_mount_hooks(&mounted)));
+    view.node.set_embedded_call_source(kos_fuse::take_call_metrics);
     Ok(mounted)
 }
 
 /// Binds the TCP port for other machines. On failure, logs an event and returns `None`.
-fn entrance(addr: SocketAddr, events: &Events) -> Option<Entrance> {
+fn bind_port(addr: SocketAddr, events: &EventLog) -> Option<NetworkListener> {
     let listener = TcpListener::bind(addr).inspect_err(|e| {
         let what = format!(
             "cannot listen at {addr}: {e}; other machines cannot mount until you fix \
@@ -232,20 +246,20 @@ fn entrance(addr: SocketAddr, events: &Events) -> Option<Entrance> {
         );
         events.add("socket", &what);
     });
-    listener.ok().map(Entrance::Port)
+    listener.ok().map(NetworkListener::OwnPort)
 }
 
 /// Starts serving mounts and agents on the Unix socket and, if `remote` is given, over the network. This
 /// process holds the data directory's lock, so an existing socket file must be left over from a dead daemon.
 fn listen(
     socket: &Path,
-    remote: Option<(Entrance, Remote)>,
+    remote: Option<(NetworkListener, Remote)>,
     files: usize,
-    door: SocketHost,
+    socket_host: SocketHost,
 ) -> Option<Server> {
-    let events = Arc::clone(door.node.events());
+    let events = Arc::clone(socket_host.node.events());
     let connections = CONNECTIONS_MAX.min(CONNECTIONS_MIN + files.saturating_sub(FILES_MIN as usize) / 2);
-    let server = kos_rpc::serve(socket, remote, connections, door);
+    let server = kos_rpc::serve(socket, remote, connections, socket_host);
     server
         .inspect_err(|e| events.add("socket", &format!("{e}; additional mounts and jobs are unavailable")))
         .ok()
@@ -254,46 +268,46 @@ fn listen(
 /// Disconnects the other mounts, then ends the embedded mount. Returns the result of serving, and the result
 /// of flushing the embedded mount's writes.
 fn unmount(
-    view: &View,
+    view: &DaemonView,
     mounted: Mounted,
     server: Option<Server>,
-    served: Result<End>,
-    ending: &Progress,
-) -> (Result<End>, Result<()>) {
+    served: Result<StopReason>,
+    ending: &ProgressLogger,
+) -> (Result<StopReason>, Result<()>) {
     // Have the other mounts flush their buffered writes and stop buffering new ones.
     ending.waits_for("requests of other mounts");
     if let Err(e) = view.sessions.retire() {
         view.node.events().add("lost", &format!("other mounts may lose their buffered writes: {e}"));
     }
     let stopped = server.map_or(Ok(()), Server::stop);
-    view.sessions.let_go();
+    view.sessions.detach_remote();
     let served = served.and_then(|end| stopped.map(|()| end));
-    view.sessions.set_local(None);
+    view.sessions.set_embedded_hooks(None);
     // Flush even if serving failed, so that applications do not lose their writes.
     ending.waits_for("buffered writes to be flushed, and the unmount");
     let unmounted = match &served {
-        Ok(End::Unmounted) => mounted.finish(),
-        Ok(End::Signal | End::HandOver) | Err(_) => mounted.unmount(),
+        Ok(StopReason::Unmounted) => mounted.finish(),
+        Ok(StopReason::Signal | StopReason::Restart) | Err(_) => mounted.unmount(),
     };
     (served, unmounted)
 }
 
 /// Opens the metadata server on the data directories, and logs progress if that is slow.
-fn open(args: &Args, state: &Path, cluster: Cluster, resumes: bool) -> Result<Node> {
-    let starting = Progress::begin("start");
+fn open(args: &Args, state: &Path, cluster: MemberList, resumes: bool) -> Result<MetadataServer> {
+    let starting = ProgressLogger::start("start");
     starting.waits_for(format!(
         "the metadata in {} (if its disk hangs, see dmesg)",
         state.join("meta").display()
     ));
     let accepted = state.join(ACCEPT_LOSS);
-    let options = Options {
-        state: args.state.clone(),
+    let options = NodeOptions {
+        data_dirs: args.state.clone(),
         ram_bytes: args.tier_ram,
         resumes,
         accepts_loss: accepted.exists(),
         cluster,
     };
-    let node = Node::open(&options)?;
+    let node = MetadataServer::open(&options)?;
     if options.accepts_loss {
         // The consent covers only this damage, so remove the marker before any later start.
         std::fs::remove_file(&accepted).map_err(|e| Error::io(ACCEPT_LOSS, &e))?;
@@ -303,8 +317,8 @@ fn open(args: &Args, state: &Path, cluster: Cluster, resumes: bool) -> Result<No
 
 /// Waits until all other threads have dropped their references to the metadata server, and takes ownership of
 /// it.
-fn alone(mut node: Arc<Node>) -> Result<Node> {
-    let until = Instant::now() + LET_GO;
+fn await_sole_owner(mut node: Arc<MetadataServer>) -> Result<MetadataServer> {
+    let until = Instant::now() + RELEASE_TIMEOUT;
     loop {
         node = match Arc::try_unwrap(node) {
             Ok(node) => return Ok(node),
@@ -316,7 +330,10 @@ fn alone(mut node: Arc<Node>) -> Result<Node> {
 }
 
 /// Returns the callbacks with which the session manager flushes the embedded mount on behalf of other mounts.
-fn local(mounted: &Mounted) -> Local {
+fn embedded_mount_hooks(mounted: &Mounted) -> EmbeddedMountHooks {
     let (recall, flush) = (mounted.recall(), mounted.recall());
-    Local { write_back: Box::new(move || recall.flush_and_expire()), flush: Box::new(move || flush.flush()) }
+    EmbeddedMountHooks {
+        write_back: Box::new(move || recall.flush_and_expire()),
+        flush: Box::new(move || flush.flush()),
+    }
 }

@@ -13,15 +13,15 @@ pub(super) const FILES_MIN: u64 = 1024;
 
 /// The reason why the daemon stops serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum StopReason {
     Signal,
     Unmounted,
     /// Only this process exits, and a new process takes over its work.
-    HandOver,
+    Restart,
 }
 
 /// Raises the soft open-file limit to the hard limit, and returns it. Fails if it is below `FILES_MIN`.
-pub(super) fn raise_files() -> Result<usize> {
+pub(super) fn raise_open_file_limit() -> Result<usize> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     if let Some(max) = limit.maximum.filter(|&max| max < FILES_MIN) {
@@ -37,14 +37,14 @@ pub(super) fn raise_files() -> Result<usize> {
     Ok(limit.maximum.map_or(usize::MAX, |max| max as usize))
 }
 
-/// Starts a thread that reports SIGTERM, SIGINT and SIGHUP on `ends`. SIGHUP requests a restart.
-pub(super) fn watch_signals(ends: Sender<End>) -> Result<()> {
+/// Starts a thread that reports SIGTERM, SIGINT and SIGHUP on `stop_sender`. SIGHUP requests a restart.
+pub(super) fn watch_signals(stop_sender: Sender<StopReason>) -> Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP]).map_err(|e| Error::io("signals", &e))?;
     let watch = move || {
         for signal in signals.forever() {
-            let end = if signal == SIGHUP { End::HandOver } else { End::Signal };
+            let reason = if signal == SIGHUP { StopReason::Restart } else { StopReason::Signal };
             // The receiver is gone only when the daemon ends anyway.
-            if ends.send(end).is_err() {
+            if stop_sender.send(reason).is_err() {
                 break;
             }
         }

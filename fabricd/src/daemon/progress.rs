@@ -10,19 +10,19 @@ const PERIOD: Duration = Duration::from_secs(10);
 
 /// Logs the progress of a startup or shutdown until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ProgressLogger {
     stages: Option<Sender<String>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Progress {
+impl ProgressLogger {
     /// Starts logging the progress of the operation named `what`. If the thread cannot be started, the
     /// operation proceeds without progress messages.
-    pub(crate) fn begin(what: &'static str) -> Self {
+    pub(crate) fn start(what: &'static str) -> Self {
         Self::watch(what, PERIOD, |line| kos_types::log!("fabricd: {line}"))
     }
 
-    fn watch(what: &'static str, period: Duration, say: impl Fn(&str) + Send + 'static) -> Self {
+    fn watch(what: &'static str, period: Duration, log: impl Fn(&str) + Send + 'static) -> Self {
         let (stages, next) = mpsc::channel();
         let run = move || {
             let (mut stage, mut since) = ("its first step".to_owned(), Instant::now());
@@ -30,7 +30,7 @@ impl Progress {
                 match next.recv_timeout(period) {
                     Ok(now) => (stage, since) = (now, Instant::now()),
                     Err(RecvTimeoutError::Timeout) => {
-                        say(&format!(
+                        log(&format!(
                             "the {what} waits for {stage} ({} s so far)",
                             since.elapsed().as_secs()
                         ));
@@ -55,7 +55,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressLogger {
     fn drop(&mut self) {
         drop(self.stages.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
@@ -69,21 +69,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_takes_long_is_named() {
-        let (says, said) = mpsc::channel();
-        let say = move |line: &str| says.send(line.to_owned()).expect("the test listens");
-        let ending = Progress::watch("end", Duration::from_millis(5), say);
+    fn slow_stage_is_logged() {
+        let (sender, logged) = mpsc::channel();
+        let log = move |line: &str| sender.send(line.to_owned()).expect("the test listens");
+        let ending = ProgressLogger::watch("end", Duration::from_millis(5), log);
         ending.waits_for("a");
-        let heard = |stage| {
+        let await_line = |stage| {
             let begun = Instant::now();
-            while !said.recv_timeout(Duration::from_secs(60)).expect("a line").contains(stage) {
+            while !logged.recv_timeout(Duration::from_secs(60)).expect("a line").contains(stage) {
                 assert!(begun.elapsed() < Duration::from_secs(60), "{stage}");
             }
         };
-        heard("waits for a (");
+        await_line("waits for a (");
         ending.waits_for("b");
-        heard("waits for b (");
+        await_line("waits for b (");
         drop(ending);
-        assert!(said.try_iter().count() < 1000, "it has ended");
+        assert!(logged.try_iter().count() < 1000, "it has ended");
     }
 }

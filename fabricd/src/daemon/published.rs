@@ -10,7 +10,7 @@ pub(super) const RUN: &str = "run.json";
 
 /// The contents of `run.json`, which is written once the daemon serves the mount.
 #[derive(Serialize)]
-pub(super) struct Run<'a> {
+pub(super) struct RunFile<'a> {
     pub(super) pid: u32,
     pub(super) supervisor: Option<u32>,
     /// True if the mount survives a restart of the daemon.

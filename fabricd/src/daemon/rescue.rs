@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use fabricd::{Counts, Wanted};
+use fabricd::{RescueCounts, RescueOptions};
 use kos_types::Kind;
 
 /// The command-line argument that selects this mode of `fabricd`.
 pub(crate) const MODE: &str = "--rescue";
 /// The exit code if some files are damaged or lost.
-const NOT_WHOLE: u8 = 4;
+const EXIT_INCOMPLETE: u8 = 4;
 
 /// Copies files out of state directories of which no node runs.
 #[derive(Debug, Parser)]
@@ -34,27 +34,27 @@ pub(crate) struct Args {
     states: Vec<PathBuf>,
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     // A closed stdout must not abort the rescue.
-    let _unheard = writeln!(io::stdout(), "{line}");
+    let _ignored = writeln!(io::stdout(), "{line}");
 }
 
 pub(crate) fn run(args: &Args) -> ExitCode {
-    let wanted = Wanted { snapshot: args.snapshot.as_deref(), from_backup: args.from_backup };
-    match fabricd::rescue(&args.states, &args.to, wanted, &say) {
-        Ok(Counts { whole, damaged, lost, .. }) => {
+    let wanted = RescueOptions { snapshot: args.snapshot.as_deref(), from_backup: args.from_backup };
+    match fabricd::rescue(&args.states, &args.to, wanted, &print_line) {
+        Ok(RescueCounts { whole, damaged, lost, .. }) => {
             let list = args.to.join("rescue.txt");
-            say(&format!(
+            print_line(&format!(
                 "{whole} files are intact, {damaged} damaged, {lost} lost; see {} for details",
                 list.display()
             ));
-            if damaged + lost == 0 { ExitCode::SUCCESS } else { NOT_WHOLE.into() }
+            if damaged + lost == 0 { ExitCode::SUCCESS } else { EXIT_INCOMPLETE.into() }
         }
         Err(e) => {
             let advice =
                 if e.kind() == Kind::NotFound { "" } else { "; run the same command again to resume" };
             kos_types::log_line(format_args!("fabricd: rescue: {e}{advice}"));
-            kos_types::log_written();
+            kos_types::flush_log();
             ExitCode::FAILURE
         }
     }

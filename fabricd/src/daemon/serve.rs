@@ -11,22 +11,22 @@ use kos_types::{Error, Result};
 
 use super::Args;
 use super::allocator::AllocatorTrim;
-use super::control_files::View;
-use super::process::End;
-use super::published::{RUN, Run, publish};
+use super::control_files::DaemonView;
+use super::process::StopReason;
+use super::published::{RUN, RunFile, publish};
 use super::supervised::Supervised;
 
 /// The interval between updates of `status.json`.
 const STATUS_PERIOD: Duration = Duration::from_secs(1);
 /// The timeout for writing `status.json`. The main loop handles no signals during that write.
-const STATUS_LIMIT: Duration = Duration::from_secs(5);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Announces the mount in `run.json`, then runs the main loop. Returns the reason for stopping.
 pub(super) fn serve(
-    view: &View,
+    view: &DaemonView,
     args: &Args,
-    ended: &Receiver<End>,
+    stop_receiver: &Receiver<StopReason>,
     supervised: &mut Supervised,
-) -> Result<End> {
+) -> Result<StopReason> {
     let (state, mount) = (&*view.state, &*args.mount);
     publish(&state.join("status.json"), &view.status())?;
     let events = view.node.events();
@@ -35,13 +35,13 @@ pub(super) fn serve(
     events.add("mount", &format!("{} is mounted", mount.display()));
     let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let (pid, outlives) = (std::process::id(), supervised.may_hand_over());
-    let tell = |supervisor: Option<u32>| {
+    let publish_run_file = |supervisor: Option<u32>| {
         let outlives = outlives && supervisor.is_some();
-        publish(&state.join(RUN), &Run { pid, supervisor, outlives, mount, started })
+        publish(&state.join(RUN), &RunFile { pid, supervisor, outlives, mount, started })
     };
-    tell(supervised.supervisor())?;
-    supervised.serving();
-    view.node.metadata().serves();
+    publish_run_file(supervised.supervisor_pid())?;
+    supervised.notify_serving();
+    view.node.metadata_health().serving();
     let mut health = "ok\n".to_owned();
     let mut heap = AllocatorTrim::default();
     let disk = DiskQueues::new("status");
@@ -51,54 +51,54 @@ pub(super) fn serve(
             events.add("health", now.trim_end());
             health = now;
         }
-        match ended.recv_timeout(STATUS_PERIOD) {
-            Ok(End::HandOver) if !supervised.may_hand_over() => {
+        match stop_receiver.recv_timeout(STATUS_PERIOD) {
+            Ok(StopReason::Restart) if !supervised.may_hand_over() => {
                 kos_types::log!(
                     "fabricd: ignoring SIGHUP: no supervisor can keep the mount alive during a restart"
                 );
             }
             Ok(end) => return Ok(end),
             Err(RecvTimeoutError::Timeout) => {
-                if view.node.metadata().wants_restart() && supervised.may_hand_over() {
+                if view.node.metadata_health().wants_restart() && supervised.may_hand_over() {
                     events.add("restart", "restarting the daemon to reopen the metadata");
-                    return Ok(End::HandOver);
+                    return Ok(StopReason::Restart);
                 }
-                if supervised.has_lost() {
+                if supervised.detect_supervisor_exit() {
                     events.add(
                         "supervisor",
                         "the supervisor has exited, so the mount will not survive a crash of the \
                          daemon; run `kos down` and `kos up` to restore it",
                     );
-                    if let Err(e) = tell(None) {
+                    if let Err(e) = publish_run_file(None) {
                         kos_types::log!("fabricd: {RUN}: {e}");
                     }
                 }
                 let counters = view.node.counters();
                 let moved =
                     [&counters.bytes_written, &counters.bytes_read].map(|n| n.load(Ordering::Relaxed));
-                heap.look(moved[0].wrapping_add(moved[1]));
+                heap.poll(moved[0].wrapping_add(moved[1]));
                 if let Err(e) = view.sessions.expire(Instant::now()) {
                     kos_types::log!("fabricd: cannot close expired sessions: {e}; retrying");
                 }
                 // The file is rewritten even if nothing changed, because `kos status` takes a stale file as a
                 // sign of a hang.
                 let (path, status) = (state.join("status.json"), view.status());
-                let ask =
-                    || disk.writes.ask(move || publish(&path, &status), drop)?.wait_for(STATUS_LIMIT)?;
+                let write_status =
+                    || disk.writes.submit(move || publish(&path, &status), drop)?.wait_for(STATUS_TIMEOUT)?;
                 if disk.check().is_ok()
-                    && let Err(e) = ask()
+                    && let Err(e) = write_status()
                 {
                     kos_types::log!("fabricd: status.json: {e}");
                 }
             }
-            Err(RecvTimeoutError::Disconnected) => return Ok(End::Signal),
+            Err(RecvTimeoutError::Disconnected) => return Ok(StopReason::Signal),
         }
     }
 }
 
 /// Removes `run.json`. If the mount `was_gone` at startup, the previous daemon may already have removed the
 /// file.
-pub(super) fn take_back(state: &Path, was_gone: bool) -> Result<()> {
+pub(super) fn remove_run_file(state: &Path, was_gone: bool) -> Result<()> {
     match std::fs::remove_file(state.join(RUN)) {
         Err(e) if was_gone && e.kind() == std::io::ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(|e| Error::io("run.json: remove", &e)),

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use fabricd::Node;
-use kos_fuse::{Edit, WriteControl};
+use fabricd::MetadataServer;
+use kos_fuse::{SettingsEdit, WriteControl};
 use kos_types::{Error, Kind, Result, lock, utf8_text};
 
 /// The functions that read, validate and store one settings file, such as `sched/policy`.
@@ -11,13 +11,13 @@ pub(super) struct Setting {
     /// The event kind under which rejected writes to this file are logged.
     pub(super) name: &'static str,
     /// Returns the current text exactly as the user wrote it.
-    pub(super) stored: fn(&Node) -> Result<String>,
+    pub(super) stored: fn(&MetadataServer) -> Result<String>,
     pub(super) check_start: fn(&str) -> Result<()>,
-    pub(super) set: fn(&Node, &str) -> Result<()>,
+    pub(super) set: fn(&MetadataServer, &str) -> Result<()>,
 }
 
 impl Setting {
-    pub(super) fn writer(self, node: &Arc<Node>) -> WriteControl {
+    pub(super) fn writer(self, node: &Arc<MetadataServer>) -> WriteControl {
         // Appends from several mounts take turns, so that none is lost.
         let (node, turn) = (Arc::clone(node), Mutex::new(()));
         WriteControl::Settings(Box::new(move |edit, bytes| {
@@ -27,7 +27,7 @@ impl Setting {
         }))
     }
 
-    fn edit(&self, node: &Node, edit: Edit, mut bytes: &[u8]) -> Result<()> {
+    fn edit(&self, node: &MetadataServer, edit: SettingsEdit, mut bytes: &[u8]) -> Result<()> {
         if let (true, Err(e)) = (edit.only_checks, str::from_utf8(bytes))
             && e.error_len().is_none()
         {

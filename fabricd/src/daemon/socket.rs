@@ -3,41 +3,41 @@
 
 use std::sync::Arc;
 
-use fabricd::{Node, Session, Sessions, Who, Workers, agent_connection};
-use kos_fuse::{ControlFile, Edit, WriteControl};
-use kos_rpc::{Claim, ControlInfo, Host, Line, Peer};
+use fabricd::{MetadataServer, MountDescription, Session, Sessions, Workers, agent_connection};
+use kos_fuse::{ControlFile, SettingsEdit, WriteControl};
+use kos_rpc::{AgentConnection, ControlInfo, MountPeer, RpcBackend, SessionClaim};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, Fabric, Kind, Result, calls};
 
 pub(crate) struct SocketHost {
     pub(crate) sessions: Arc<Sessions>,
-    pub(crate) node: Arc<Node>,
+    pub(crate) node: Arc<MetadataServer>,
     pub(crate) workers: Arc<Workers>,
     pub(crate) control: Vec<ControlFile>,
 }
 
-impl Host for SocketHost {
+impl RpcBackend for SocketHost {
     type Session = Session;
 
-    fn join(&self, peer: &Peer, claim: Option<Claim>) -> Result<Arc<Self::Session>> {
+    fn open_session(&self, peer: &MountPeer, claim: Option<SessionClaim>) -> Result<Arc<Self::Session>> {
         let (pid, addr, node) = (peer.pid, peer.addr, peer.node);
-        let who = Who { pid, addr, node, dir: peer.dir.clone(), source: peer.source.clone() };
-        self.sessions.join(who, claim, (&peer.lent, &peer.locks), peer.rights.as_ref())
+        let client = MountDescription { pid, addr, node, dir: peer.dir.clone(), source: peer.source.clone() };
+        self.sessions.join(client, claim, (&peer.lent, &peer.locks), peer.rights.as_ref())
     }
 
-    fn leads(&self) -> bool {
-        self.node.leads()
+    fn is_leader(&self) -> bool {
+        self.node.has_lease()
     }
 
-    fn is_elected(&self) -> bool {
+    fn can_fail_over(&self) -> bool {
         self.node.is_elected()
     }
 
-    fn led_at(&self, clock: ClientClock) -> bool {
-        self.node.led_at(clock)
+    fn was_leader_at(&self, clock: ClientClock) -> bool {
+        self.node.was_leader_at(clock)
     }
 
-    fn may_show(&self, clock: Option<ClientClock>) -> bool {
+    fn may_serve_read(&self, clock: Option<ClientClock>) -> bool {
         self.node.may_show(clock)
     }
 
@@ -51,17 +51,17 @@ impl Host for SocketHost {
     }
 
     fn control(&self, path: &str) -> Result<Vec<u8>> {
-        let asked = || {
+        let query = || {
             let (dir, name) = path.rsplit_once('/')?;
-            let is_beside =
+            let is_in_dir =
                 |file: &&ControlFile| file.path.rsplit_once('/').is_some_and(|(own, _)| own == dir);
-            Some(self.control.iter().filter(is_beside).find_map(|file| file.ask.as_ref())?(name))
+            Some(self.control.iter().filter(is_in_dir).find_map(|file| file.query.as_ref())?(name))
         };
-        self.file(path).map(|file| (file.read)()).or_else(|e| asked().ok_or(e))
+        self.file(path).map(|file| (file.read)()).or_else(|e| query().ok_or(e))
     }
 
-    fn work(&self, line: &Line) -> Result<()> {
-        agent_connection::serve(&self.workers, line, &|| self.node.leads_for())
+    fn serve_agent(&self, connection: &AgentConnection) -> Result<()> {
+        agent_connection::serve(&self.workers, connection, &|| self.node.lease_remaining())
     }
 
     fn write_control(&self, path: &str, bytes: &[u8]) -> Result<()> {
@@ -75,7 +75,8 @@ impl Host for SocketHost {
             return Ok(());
         }
         let refused = || Error::new(Kind::NotPermitted, "this control file is read-only");
-        let (file, edit) = Edit::of_path(path).map_or((path, None), |(file, edit)| (file, Some(edit)));
+        let (file, edit) =
+            SettingsEdit::from_path(path).map_or((path, None), |(file, edit)| (file, Some(edit)));
         match (self.file(file)?.write.as_ref().ok_or_else(refused)?, edit) {
             (WriteControl::Commands(run), None) => run(bytes, &|| self.node.sync()),
             (WriteControl::Commands(_), Some(_)) => Err(refused()),
@@ -83,7 +84,7 @@ impl Host for SocketHost {
             // A mount of 0.1.0 sends each write as a whole text, and an empty one for O_TRUNC.
             (WriteControl::Settings(_), None) if bytes.is_empty() && file.starts_with("sched/") => Ok(()),
             (WriteControl::Settings(write), None) => {
-                write(Edit { appends: false, only_checks: false }, bytes)
+                write(SettingsEdit { appends: false, only_checks: false }, bytes)
             }
         }
     }

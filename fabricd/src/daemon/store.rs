@@ -12,15 +12,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use fabricd::{Begins, Options, ShardStore, begin_cluster, is_recorded, listen, migrate};
-use kos_copies::Role;
-use kos_rpc::{Belonging, Cluster, Identity};
+use fabricd::{NodeOptions, ShardNode, TermStart, bootstrap_cluster, migrate, prepare_to_join, uses_raft};
+use kos_replication::ReplicaRole;
+use kos_rpc::{Identity, JoinSettings, MemberList};
 use kos_types::{Error, FailureTimeout, Kind, NodeId, Result};
 
-use super::leading::{self, Here, Leading};
+use super::leadership::{self, Leadership, LocalNode};
 use super::predecessor::Predecessor;
-use super::process::{End, raise_files, watch_signals};
-use super::{allocator, own_status};
+use super::process::{StopReason, raise_open_file_limit, watch_signals};
+use super::{allocator, local_status};
 
 /// The interval at which the daemon checks for a cluster to join, and retries a failed start.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -49,21 +49,22 @@ pub(crate) struct Args {
 /// If startup fails, or if data could not be saved at shutdown.
 pub(crate) fn run(args: Args) -> Result<()> {
     allocator::bound_arenas();
-    let first = args.state.first().ok_or_else(|| Error::new(Kind::Invalid, "no data directory was given"))?;
-    let first = std::path::absolute(first).map_err(|e| Error::io("data directory", &e))?;
-    if is_recorded(&first) {
-        return run_with_record(args, &first);
+    let data_dir =
+        args.state.first().ok_or_else(|| Error::new(Kind::Invalid, "no data directory was given"))?;
+    let data_dir = std::path::absolute(data_dir).map_err(|e| Error::io("data directory", &e))?;
+    if uses_raft(&data_dir) {
+        return run_cluster_node(args, &data_dir);
     }
-    let identity = Identity::of(&first)?;
-    raise_files()?;
-    let (ends, ended) = mpsc::channel();
-    watch_signals(ends)?;
-    let mut store = ShardStore::open(&Options {
-        state: args.state,
+    let identity = Identity::load(&data_dir)?;
+    raise_open_file_limit()?;
+    let (stop_sender, stop_receiver) = mpsc::channel();
+    watch_signals(stop_sender)?;
+    let mut store = ShardNode::open(&NodeOptions {
+        data_dirs: args.state,
         ram_bytes: args.tier_ram,
         resumes: false,
         accepts_loss: false,
-        cluster: Cluster::default(),
+        cluster: MemberList::default(),
     })?;
     // Listen only after the store is open, so that every client finds all its shards.
     let listener = TcpListener::bind(args.listen)
@@ -71,76 +72,81 @@ pub(crate) fn run(args: Args) -> Result<()> {
     store.serve(listener, &identity)?;
     // The node only serves shards until a Raft cluster contacts it, or `kos` prepares one in this data directory.
     loop {
-        match ended.recv_timeout(PERIOD) {
-            Err(RecvTimeoutError::Timeout) if is_recorded(&first) => {
-                return store.hand_over().and_then(|()| begin_anew());
+        match stop_receiver.recv_timeout(PERIOD) {
+            Err(RecvTimeoutError::Timeout) if uses_raft(&data_dir) => {
+                return store.close_for_restart().and_then(|()| reexec());
             }
             // Joining replaces the metadata here, so a former leader waits until `kos` has compared or saved it.
-            Err(RecvTimeoutError::Timeout) if store.is_met() && !migrate::was_leader(&first) => {
-                return store.hand_over().and_then(|()| listen(&first)).and_then(|()| begin_anew());
+            Err(RecvTimeoutError::Timeout) if store.is_met() && !migrate::was_leader(&data_dir) => {
+                return store
+                    .close_for_restart()
+                    .and_then(|()| prepare_to_join(&data_dir))
+                    .and_then(|()| reexec());
             }
             Err(RecvTimeoutError::Timeout) => {}
-            Ok(End::HandOver) => return store.hand_over(),
+            Ok(StopReason::Restart) => return store.close_for_restart(),
             _ => return store.close(),
         }
     }
 }
 
 /// How long shutdown waits for the cluster to stop depending on this machine.
-const PART_LIMIT: Duration = Duration::from_secs(4);
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long startup waits for a killed predecessor to release its locks and its port.
-const FREE_LIMIT: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum uptime before the process restarts to resync a damaged replica. It limits the restart rate
 /// while no peer is reachable.
 const RESYNC_DELAY: Duration = Duration::from_secs(5);
 /// An elected machine that fails this often to start serving lets another machine lead.
 const TAKEOVER_ATTEMPTS: u64 = 3;
 /// The interval at which the main loop polls for role changes.
-const LOOK: Duration = Duration::from_millis(20);
+const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a node of a Raft cluster: the shard store, the metadata replica and, when elected, the leader's
 /// services. `first` is the primary data directory.
-fn run_with_record(args: Args, first: &Path) -> Result<()> {
-    FailureTimeout::load(first)?;
-    let identity = Identity::of(first)?;
-    let own = leading::own(identity.node(), args.listen, first)?;
-    raise_files()?;
-    let (ends, ended) = mpsc::channel();
-    watch_signals(ends)?;
-    leading::forget(first)?;
-    let options = Options {
-        state: args.state,
+fn run_cluster_node(args: Args, data_dir: &Path) -> Result<()> {
+    FailureTimeout::load(data_dir)?;
+    let identity = Identity::load(data_dir)?;
+    let own = leadership::local_member(identity.node(), args.listen, data_dir)?;
+    raise_open_file_limit()?;
+    let (stop_sender, stop_receiver) = mpsc::channel();
+    watch_signals(stop_sender)?;
+    leadership::remove_leader_marker(data_dir)?;
+    let options = NodeOptions {
+        data_dirs: args.state,
         ram_bytes: args.tier_ram,
         resumes: false,
         accepts_loss: false,
-        cluster: Cluster::default(),
+        cluster: MemberList::default(),
     };
-    migrate::enlist_peers(first)?;
-    ShardStore::split(&options)?;
-    let mut store = once_free(|| ShardStore::open(&options))?;
-    let (copy, roles) = store.join_copies(Identity::of(first)?, args.listen)?;
-    let joined = Belonging::of(first)?
+    migrate::enlist_peers(data_dir)?;
+    ShardNode::convert_standalone(&options)?;
+    let mut store = retry_until_released(|| ShardNode::open(&options))?;
+    let (replica, roles) = store.start_replica(Identity::load(data_dir)?, args.listen)?;
+    let joined = JoinSettings::load(data_dir)?
         .ok_or_else(|| Error::new(Kind::Invalid, "this machine has not joined a cluster"))?;
-    let addr = if joined.everywhere { at_all(args.listen) } else { args.listen };
+    let addr = if joined.everywhere { wildcard_addr(args.listen) } else { args.listen };
     let bind = || TcpListener::bind(addr).map_err(|e| Error::io(&format!("cannot listen at {addr}"), &e));
-    store.serve(once_free(bind)?, &identity)?;
-    begin_cluster(first, &copy, &own)?;
-    let here = Here { state: first, mount: &joined.mount, own: &own, copy: &copy, store: &store };
-    let end = own_status::tell(first, &store, &copy, || {
+    store.serve(retry_until_released(bind)?, &identity)?;
+    bootstrap_cluster(data_dir, &replica, &own)?;
+    let local =
+        LocalNode { state: data_dir, mount: &joined.mount, member: &own, replica: &replica, store: &store };
+    let end = local_status::publish_while(data_dir, &store, &replica, || {
         thread::scope(|scope| {
-            let ((_scrubs, stop), member) = (mpsc::channel(), &*copy);
-            scope.spawn(move || kos_copies::scrub(member, &stop));
-            stay(here, (&roles, &ended))
+            let ((_scrubs, stop), member) = (mpsc::channel(), &*replica);
+            scope.spawn(move || kos_replication::scrub(member, &stop));
+            role_loop(local, (&roles, &stop_receiver))
         })
     })?;
-    // This process has no mount. `stay` returns `End::Unmounted` only to request a restart.
-    let restarts = end == End::Unmounted;
-    let is_left = store.is_left() || restarts;
-    store.leave_copies();
-    let copy =
-        Arc::into_inner(copy).ok_or_else(|| Error::new(Kind::Busy, "close: the metadata is in use"))?;
-    let closed = copy.close();
-    let stopped = if end == End::HandOver || is_left { store.hand_over() } else { store.close() };
+    // This process has no mount. `role_loop` returns `StopReason::Unmounted` only to request a restart.
+    let restarts = end == StopReason::Unmounted;
+    let is_excluded = store.must_rejoin() || restarts;
+    store.stop_replica();
+    let replica =
+        Arc::into_inner(replica).ok_or_else(|| Error::new(Kind::Busy, "close: the metadata is in use"))?;
+    let closed = replica.close();
+    let stopped =
+        if end == StopReason::Restart || is_excluded { store.close_for_restart() } else { store.close() };
     if !restarts {
         return closed.and(stopped);
     }
@@ -148,31 +154,31 @@ fn run_with_record(args: Args, first: &Path) -> Result<()> {
     if let Err(e) = closed {
         kos_types::log!("fabricd: {e}");
     }
-    stopped.and_then(|()| begin_anew())
+    stopped.and_then(|()| reexec())
 }
 
 /// Re-executes this program with the same arguments and PID. Returns only on failure.
-fn begin_anew() -> Result<()> {
+fn reexec() -> Result<()> {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_default();
     let own = std::env::current_exe().map_err(|e| Error::io("cannot find the path of this program", &e))?;
-    kos_types::log_written();
+    kos_types::flush_log();
     Err(Error::io("cannot restart the daemon", &Command::new(own).arg0(program).args(words).exec()))
 }
 
 /// Returns the wildcard address with the same address family and port as `addr`.
-fn at_all(addr: SocketAddr) -> SocketAddr {
+fn wildcard_addr(addr: SocketAddr) -> SocketAddr {
     let any: IpAddr =
         if addr.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     SocketAddr::new(any, addr.port())
 }
 
 /// Retries `open` for up to `FREE_LIMIT`, because a process that was just killed may still hold the resource.
-fn once_free<T>(open: impl Fn() -> Result<T>) -> Result<T> {
+fn retry_until_released<T>(open: impl Fn() -> Result<T>) -> Result<T> {
     let began = Instant::now();
     loop {
         match open() {
-            Err(_) if began.elapsed() < FREE_LIMIT => thread::sleep(PERIOD),
+            Err(_) if began.elapsed() < RELEASE_TIMEOUT => thread::sleep(PERIOD),
             opened => return opened,
         }
     }
@@ -180,69 +186,82 @@ fn once_free<T>(open: impl Fn() -> Result<T>) -> Result<T> {
 
 /// The node's main loop, which drives failover: starts the leader's services when this machine is elected,
 /// and stops them when it is deposed. Returns on a signal, or when the process must restart.
-fn stay(here: Here<'_>, (roles, ended): (&Receiver<Role>, &Receiver<End>)) -> Result<End> {
-    let Here { own, copy, store, .. } = here;
-    let (mut leads, mut begins, mut known) = (None::<Leading>, None::<Begins>, BTreeSet::new());
+fn role_loop(
+    local: LocalNode<'_>,
+    (roles, stop_receiver): (&Receiver<ReplicaRole>, &Receiver<StopReason>),
+) -> Result<StopReason> {
+    let LocalNode { member: own, replica, store, .. } = local;
+    let (mut leadership, mut term_start, mut known) =
+        (None::<Leadership>, None::<TermStart>, BTreeSet::new());
     let mut predecessor = Predecessor::new(NodeId(own.id));
     let (started, mut failures) = (Instant::now(), 0_u64);
     let end = loop {
-        match ended.recv_timeout(LOOK) {
+        match stop_receiver.recv_timeout(ROLE_POLL_INTERVAL) {
             Err(RecvTimeoutError::Timeout) => {}
             // The channel cannot close, because the signal thread never exits first.
-            end => break end.unwrap_or(End::Signal),
+            end => break end.unwrap_or(StopReason::Signal),
         }
-        if store.is_left() {
+        if store.must_rejoin() {
             kos_types::log!("fabricd: the cluster continued without this machine; restarting to rejoin it");
-            break End::Unmounted;
+            break StopReason::Unmounted;
         }
-        if started.elapsed() > RESYNC_DELAY && copy.needs_resync() {
+        if started.elapsed() > RESYNC_DELAY && replica.needs_resync() {
             kos_types::log!(
                 "fabricd: restarting to resync the damaged metadata replica from another machine"
             );
-            break End::Unmounted;
+            break StopReason::Unmounted;
         }
-        if let Err(e) = predecessor.look(store, copy.record().and_then(|record| Some(record.leader?.1))) {
+        if let Err(e) = predecessor
+            .observe_leader(store, replica.cluster_state().and_then(|record| Some(record.leader?.1)))
+        {
             kos_types::log!("fabricd: cannot contact the previous leader: {e}; retrying");
         }
         for role in roles.try_iter() {
             match role {
-                Role::Leads { term, terms, is_lossy } => {
-                    begins = Some(Begins { own: NodeId(own.id), term, terms, is_lossy, silent: None });
+                ReplicaRole::Leader { term, terms_elapsed: terms, is_lossy } => {
+                    term_start = Some(TermStart {
+                        node_id: NodeId(own.id),
+                        term,
+                        terms_elapsed: terms,
+                        is_lossy,
+                        unreachable: None,
+                    });
                 }
-                Role::Follows => begins = None,
-                Role::Failed(why) => {
+                ReplicaRole::Follower => term_start = None,
+                ReplicaRole::Failed(why) => {
                     return Err(Error::new(Kind::Io, format!("the metadata replica failed: {why}")));
                 }
             }
         }
-        let is_old = leads.as_mut().is_some_and(|leads| {
-            leads.name_copies(copy, &mut known);
-            leads.look(copy)
+        let needs_restart = leadership.as_mut().is_some_and(|leadership| {
+            leadership.announce_ready_replicas(replica, &mut known);
+            leadership.poll(replica)
         });
-        let is_over = |leads: &Leading| begins.is_none_or(|begins| begins.term != leads.term);
-        if let Some(leads) = leads.take_if(|leads| is_old || is_over(leads)) {
-            if is_over(&leads) {
-                leads.give_up();
+        let is_over =
+            |leadership: &Leadership| term_start.is_none_or(|term_start| term_start.term != leadership.term);
+        if let Some(leadership) = leadership.take_if(|leadership| needs_restart || is_over(leadership)) {
+            if is_over(&leadership) {
+                leadership.abandon_sessions();
             }
-            leads.end()?;
+            leadership.stop()?;
         }
-        if let Some(begins) = begins.filter(|_| leads.is_none()) {
-            match Leading::begin(here, begins, &mut predecessor) {
-                Ok(begun) => (leads, failures) = (Some(begun), 0),
+        if let Some(term_start) = term_start.filter(|_| leadership.is_none()) {
+            match Leadership::take_over(local, term_start, &mut predecessor) {
+                Ok(begun) => (leadership, failures) = (Some(begun), 0),
                 Err(e) => {
                     kos_types::log!("fabricd: cannot take over as the leader: {e}; retrying");
                     failures += 1;
                     if failures % TAKEOVER_ATTEMPTS == 0 {
-                        copy.lead(begins.term).resign();
+                        replica.leader_handle(term_start.term).resign();
                     }
                     thread::sleep(PERIOD);
                 }
             }
         }
     };
-    if let Some(leads) = &leads {
-        leads.part(copy);
+    if let Some(leadership) = &leadership {
+        leadership.prepare_step_down(replica);
     }
-    copy.part(PART_LIMIT);
-    leads.map_or(Ok(()), Leading::end).map(|()| end)
+    replica.step_down(STEP_DOWN_TIMEOUT);
+    leadership.map_or(Ok(()), Leadership::stop).map(|()| end)
 }

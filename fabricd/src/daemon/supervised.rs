@@ -3,44 +3,44 @@
 use std::sync::Arc;
 
 use kos_fuse::Mounted;
-use kos_fuse::supervisor::{HANDED_OVER, Kept, Link};
+use kos_fuse::supervisor::{HANDED_OVER, Inherited, SupervisorLink};
 use kos_types::{Error, Result};
 
-use super::control_files::View;
-use super::progress::Progress;
+use super::control_files::DaemonView;
+use super::progress::ProgressLogger;
 
 /// The daemon's connection to its supervisor, and the state inherited through it. Empty if there is no
 /// supervisor.
 #[derive(Debug, Default)]
 pub(crate) struct Supervised {
     /// The connection through which the mount deposits its FUSE descriptors with the supervisor.
-    pub(crate) link: Option<Arc<Link>>,
+    pub(crate) link: Option<Arc<SupervisorLink>>,
     /// The mount state inherited from the previous daemon.
-    pub(crate) kept: Kept,
+    pub(crate) inherited: Inherited,
 }
 
 impl Supervised {
-    /// If `is` is set, connects to the supervisor and receives the inherited mount state.
+    /// If `is_supervised` is set, connects to the supervisor and receives the inherited mount state.
     ///
     /// # Errors
     /// `Io` if the supervisor does not send its state. Startup must then fail, because a mount may exist and
     /// must not be mounted over.
-    pub(crate) fn take(is: bool) -> Result<Self> {
-        if !is {
+    pub(crate) fn take(is_supervised: bool) -> Result<Self> {
+        if !is_supervised {
             return Ok(Self::default());
         }
-        let (link, kept) = Link::take().map_err(|e| Error::io("supervisor", &e))?;
-        Ok(Self { link: Some(Arc::new(link)), kept })
+        let (link, inherited) = SupervisorLink::take().map_err(|e| Error::io("supervisor", &e))?;
+        Ok(Self { link: Some(Arc::new(link)), inherited })
     }
 
     /// Returns the supervisor's PID.
-    pub(crate) fn supervisor(&self) -> Option<u32> {
+    pub(crate) fn supervisor_pid(&self) -> Option<u32> {
         self.link.as_ref().map(|link| link.supervisor())
     }
 
     /// Notifies the supervisor that startup has succeeded, so that it restarts the daemon after a crash.
-    pub(crate) fn serving(&self) {
-        if let Some(Err(e)) = self.link.as_ref().map(|link| link.serving()) {
+    pub(crate) fn notify_serving(&self) {
+        if let Some(Err(e)) = self.link.as_ref().map(|link| link.notify_ready()) {
             kos_types::log!("fabricd: supervisor: {e}");
         }
     }
@@ -48,11 +48,11 @@ impl Supervised {
     /// Whether the supervisor holds the FUSE descriptors, so that the mount would survive a restart of the
     /// daemon.
     pub(crate) fn may_hand_over(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.keeps_devices())
+        self.link.as_ref().is_some_and(|link| link.holds_devices())
     }
 
     /// Returns true on the first call after the supervisor has exited, and drops the connection.
-    pub(crate) fn has_lost(&mut self) -> bool {
+    pub(crate) fn detect_supervisor_exit(&mut self) -> bool {
         self.link.take_if(|link| link.is_lost()).is_some()
     }
 }
@@ -61,13 +61,13 @@ impl Supervised {
 /// over, which recovers any unflushed writes as it would after a crash.
 ///
 /// Other mounts also flush and stop buffering, because the next daemon may be a version that rejects them.
-pub(crate) fn hand_over(mounted: &Mounted, View { node, sessions, .. }: &View) -> ! {
-    let ending = Progress::begin("hand-over");
+pub(crate) fn hand_over(mounted: &Mounted, DaemonView { node, sessions, .. }: &DaemonView) -> ! {
+    let ending = ProgressLogger::start("hand-over");
     // Skip this if the metadata store needs a restart. It would reject the writes, and the mounts would
     // discard data that the next daemon can accept.
-    if !node.metadata().wants_restart() {
+    if !node.metadata_health().wants_restart() {
         ending.waits_for("other mounts to flush their buffered writes");
-        if let Err(e) = sessions.hold() {
+        if let Err(e) = sessions.quiesce() {
             node.events().add("lost", &format!("other mounts may lose their buffered writes: {e}"));
         }
     }
@@ -77,7 +77,7 @@ pub(crate) fn hand_over(mounted: &Mounted, View { node, sessions, .. }: &View) -
     }
     node.events()
         .add("hand-over", &format!("pid {} hands the mount over to the next daemon", std::process::id()));
-    kos_types::log_written();
+    kos_types::flush_log();
     #[expect(unsafe_code, reason = "no safe wrapper of _exit")]
     // SAFETY: `_exit` takes only an integer. It runs no destructors or exit handlers, which could free memory
     // that other threads still use.

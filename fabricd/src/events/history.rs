@@ -16,13 +16,13 @@ const TIME_BYTES: usize = 20;
 
 /// The current time on the monotonic clock and on the wall clock.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Now {
+pub(super) struct EventTime {
     pub(super) instant: Instant,
     pub(super) unix_secs: i64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(super) struct EventHistory {
     text: String,
     /// How many bytes of the text the file has; `None` if the file must be rewritten.
     saved: Option<usize>,
@@ -37,14 +37,14 @@ struct Burst {
 
 /// The write that brings the log file up to date with the text in memory.
 #[derive(Debug)]
-pub(super) enum Update {
+pub(super) enum FileUpdate {
     Append(String),
     Replace(String),
 }
 
-impl History {
+impl EventHistory {
     /// Creates the history from the contents of an existing log file.
-    pub(super) fn of_file(mut text: String) -> Self {
+    pub(super) fn from_file(mut text: String) -> Self {
         let saved = Some(text.len());
         if !text.is_empty() && !text.ends_with('\n') {
             // The last process stopped in the middle of a line.
@@ -65,7 +65,7 @@ impl History {
     }
 
     /// Lists an event, or counts it if its kind is over the rate limit.
-    pub(super) fn add(&mut self, now: Now, kind: &'static str, text: &str) {
+    pub(super) fn add(&mut self, now: EventTime, kind: &'static str, text: &str) {
         self.end_bursts(now, PERIOD);
         let burst = self.bursts.entry(kind).or_insert(Burst { since: now.instant, events: 0 });
         burst.events = burst.events.saturating_add(1);
@@ -77,7 +77,7 @@ impl History {
     }
 
     /// Reports how many events were not listed in each burst that is at least `age` old.
-    pub(super) fn end_bursts(&mut self, now: Now, age: Duration) {
+    pub(super) fn end_bursts(&mut self, now: EventTime, age: Duration) {
         let is_over = |burst: &Burst| now.instant.duration_since(burst.since) >= age;
         let ended: Vec<_> = self.bursts.extract_if(.., |_, burst| is_over(burst)).collect();
         for (kind, burst) in ended.into_iter().filter(|(_, burst)| burst.events > BURST) {
@@ -90,7 +90,7 @@ impl History {
         }
     }
 
-    fn push(&mut self, now: Now, kind: &str, text: &str) {
+    fn push(&mut self, now: EventTime, kind: &str, text: &str) {
         let mut line = format!("{}Z {kind} {}", kos_types::utc(now.unix_secs), text.replace('\n', " "));
         if line.len() > LINE_BYTES_MAX {
             line.truncate(line.floor_char_boundary(LINE_BYTES_MAX - 3));
@@ -136,10 +136,10 @@ impl History {
     }
 
     /// Returns the pending write to the log file, and marks the text as saved.
-    pub(super) fn take_update(&mut self) -> Update {
+    pub(super) fn take_update(&mut self) -> FileUpdate {
         match self.saved.replace(self.text.len()) {
-            Some(saved) => Update::Append(self.text[saved..].to_owned()),
-            None => Update::Replace(self.text.clone()),
+            Some(saved) => FileUpdate::Append(self.text[saved..].to_owned()),
+            None => FileUpdate::Replace(self.text.clone()),
         }
     }
 
@@ -158,19 +158,19 @@ fn time(line: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    fn at(start: Instant, secs: u32) -> Now {
-        Now { instant: start + Duration::from_secs(secs.into()), unix_secs: secs.into() }
+    fn at(start: Instant, secs: u32) -> EventTime {
+        EventTime { instant: start + Duration::from_secs(secs.into()), unix_secs: secs.into() }
     }
 
-    fn history(events: &[(u32, &str)]) -> History {
-        let (start, mut history) = (Instant::now(), History::default());
+    fn history(events: &[(u32, &str)]) -> EventHistory {
+        let (start, mut history) = (Instant::now(), EventHistory::default());
         events.iter().for_each(|&(secs, text)| history.add(at(start, secs), "kind", text));
         history
     }
 
     #[test]
     fn size_limit_keeps_the_newest_whole_lines() {
-        let (start, mut history) = (Instant::now(), History::default());
+        let (start, mut history) = (Instant::now(), EventHistory::default());
         let long = "x".repeat(2 * LINE_BYTES_MAX);
         for number in 0..(2 * BYTES_MAX / LINE_BYTES_MAX) as u32 {
             history.add(at(start, number * 60), "long", &long);
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn events_over_the_rate_limit_are_counted_even_if_none_follows() {
-        let (start, mut history) = (Instant::now(), History::default());
+        let (start, mut history) = (Instant::now(), EventHistory::default());
         (0..10 * BURST).for_each(|_| history.add(at(start, 0), "lost", "a file"));
         history.add(at(start, 1), "stop", "at last");
         let lines: Vec<_> = history.text().lines().skip(BURST as usize).collect();

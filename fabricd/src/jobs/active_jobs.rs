@@ -4,49 +4,54 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kos_core::Tables;
-use kos_core::job::sched::{Memory, NodeView, Quotas, Request, Resources, USER, Wishes, least_nodes};
-use kos_core::job::spec::{Device, Spec, on_machines};
-use kos_core::job::{active, find_image, job, lacks_image, over, port, quotas, spec_of, task, tasks};
+use kos_core::MetadataRead;
+use kos_core::job::sched::{
+    DEFAULT_JOB_TYPE, NodeView, PlacementConstraints, Quotas, Resources, SchedRequest, SchedulerMemory,
+    min_node_count,
+};
+use kos_core::job::spec::{Device, Spec, split_across_machines};
+use kos_core::job::{
+    active, exceeded_limit, find_image, job, missing_image_hint, port, quotas, spec_of, task, tasks,
+};
 use kos_kernels::KERNEL;
 use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, Time, limits};
 
-use super::changes::Record;
+use super::changes::JobRecordKey;
 use super::workers::{IMAGES, RANKS, SERVICES};
 
 /// The number of job records read from the metadata store per batch.
 const SCAN: usize = 256;
 
 /// An unfinished job, with its parsed specification and its scheduling request.
-pub(super) struct Entry {
+pub(super) struct ActiveJob {
     pub(super) job: Job,
     pub(super) spec: Spec,
     /// Why the job cannot run, for example because another version accepted a specification that this version
     /// cannot parse. Its tasks fail with this error when they start.
-    pub(super) refused: Option<Error>,
-    pub(super) request: Arc<Request>,
+    pub(super) spec_error: Option<Error>,
+    pub(super) request: Arc<SchedRequest>,
     /// The port of the service's address, if the job is a service.
     pub(super) port: Option<u16>,
     /// The tasks that await a retry, each with its earliest start time in milliseconds since 1970.
-    again: BTreeMap<u32, u64>,
+    retries: BTreeMap<u32, u64>,
     /// Running tasks that were cancelled individually, rather than with the whole job.
     pub(super) cancelled: BTreeSet<u32>,
 }
 
 /// The priority of a job if neither its specification nor its job type sets one.
-const PRIORITY: u8 = 5;
+const DEFAULT_PRIORITY: u8 = 5;
 
 /// The unfinished jobs, and the quotas from which their scheduling requests were computed. All jobs are
 /// reloaded when the quotas change.
 #[derive(Default)]
 pub(super) struct ActiveJobs {
-    pub(super) jobs: BTreeMap<JobId, Entry>,
+    pub(super) jobs: BTreeMap<JobId, ActiveJob>,
     pub(super) quotas: Arc<Quotas>,
 }
 
 impl ActiveJobs {
     /// Loads all unfinished jobs. `memory` provides the run times of similar earlier jobs.
-    pub(super) fn read<T: Tables>(tables: &T, memory: &Memory) -> Result<Self> {
+    pub(super) fn read<T: MetadataRead>(tables: &T, memory: &SchedulerMemory) -> Result<Self> {
         let quotas = Arc::new(or_default(quotas(tables))?);
         let (mut all, mut after) = (Self { quotas, ..Self::default() }, JobId(0));
         loop {
@@ -59,19 +64,19 @@ impl ActiveJobs {
 
     /// Reloads one changed job or task record. A job's record must be refreshed before the records of its
     /// tasks.
-    pub(super) fn refresh<T: Tables>(
+    pub(super) fn refresh<T: MetadataRead>(
         &mut self,
         tables: &T,
-        memory: &Memory,
-        (id, index): Record,
+        memory: &SchedulerMemory,
+        (id, index): JobRecordKey,
     ) -> Result<()> {
         if let Some(index) = index {
             let Some(entry) = self.jobs.get_mut(&id) else { return Ok(()) };
             let task = task(tables, id, index)?;
-            entry.again.remove(&index);
+            entry.retries.remove(&index);
             entry.cancelled.remove(&index);
             entry.cancelled.extend(task.as_ref().and_then(cancelled));
-            entry.again.extend(task.as_ref().and_then(again));
+            entry.retries.extend(task.as_ref().and_then(pending_retry));
             return Ok(());
         }
         match job(tables, id) {
@@ -87,47 +92,48 @@ impl ActiveJobs {
     /// Returns the compute-kernel jobs that should be split into `parts` tasks: they leave the count to the
     /// scheduler, have not started, and currently have a different count.
     pub(super) fn to_divide(&self, parts: u32) -> Vec<JobId> {
-        let is_one = |entry: &&Entry| {
+        let is_candidate = |entry: &&ActiveJob| {
             let Job { state, tasks, .. } = entry.job;
             let is_auto = entry.spec.kernel.as_ref().is_some_and(|kernel| kernel.parts.is_none());
-            is_auto && state == JobState::Ready && tasks.begun == 0 && ![0, tasks.total].contains(&parts)
+            is_auto && state == JobState::Ready && tasks.started == 0 && ![0, tasks.total].contains(&parts)
         };
-        self.jobs.values().filter(is_one).map(|entry| entry.job.id).collect()
+        self.jobs.values().filter(is_candidate).map(|entry| entry.job.id).collect()
     }
 
     /// Returns the unstarted jobs that are too large for any single node, each with the smallest number of
     /// nodes across which it fits.
     pub(super) fn to_spread(&self, nodes: impl FnOnce() -> Vec<NodeView>) -> Vec<(JobId, u32)> {
-        let is_one = |entry: &&Entry| {
+        let is_candidate = |entry: &&ActiveJob| {
             let Job { state, tasks, .. } = entry.job;
             state == JobState::Ready
                 && tasks.total == 1
-                && tasks.begun == 0
-                && on_machines(&entry.spec, 2).is_some()
+                && tasks.started == 0
+                && split_across_machines(&entry.spec, 2).is_some()
         };
-        let open: Vec<_> = self.jobs.values().filter(is_one).collect();
+        let open: Vec<_> = self.jobs.values().filter(is_candidate).collect();
         if open.is_empty() {
             return Vec::new();
         }
         let nodes = nodes();
-        let parts = |entry: &&Entry| {
+        let parts = |entry: &&ActiveJob| {
             let of = |count| {
-                let spread = on_machines(&entry.spec, count);
+                let spread = split_across_machines(&entry.spec, count);
                 let spec = if count == 1 { Some(&entry.spec) } else { spread.as_ref() };
                 spec.map(|spec| request(&entry.job, spec, None, &self.quotas))
             };
-            Some((entry.job.id, least_nodes(of, &nodes)?))
+            Some((entry.job.id, min_node_count(of, &nodes)?))
         };
         open.iter().filter_map(parts).collect()
     }
 
     /// Returns the jobs that have exceeded a job-wide deadline or failure limit, and are not cancelled yet.
-    pub(super) fn over(&self, now: Time) -> Vec<JobId> {
-        let is_one = |entry: &&Entry| !entry.job.cancel && over(&entry.spec, &entry.job, now).is_some();
-        self.jobs.values().filter(is_one).map(|entry| entry.job.id).collect()
+    pub(super) fn to_terminate(&self, now: Time) -> Vec<JobId> {
+        let is_candidate =
+            |entry: &&ActiveJob| !entry.job.cancel && exceeded_limit(&entry.spec, &entry.job, now).is_some();
+        self.jobs.values().filter(is_candidate).map(|entry| entry.job.id).collect()
     }
 
-    fn put<T: Tables>(&mut self, tables: &T, memory: &Memory, job: Job) -> Result<()> {
+    fn put<T: MetadataRead>(&mut self, tables: &T, memory: &SchedulerMemory, job: Job) -> Result<()> {
         // Do not cache a new job, because its job file may still be rewritten.
         if job.state == JobState::New {
             return Ok(());
@@ -136,17 +142,17 @@ impl ActiveJobs {
             entry.job = job;
             return Ok(());
         }
-        let has_begun = job.tasks.again > 0 || job.tasks.running > 0;
+        let has_begun = job.tasks.requeued > 0 || job.tasks.running > 0;
         let max = if has_begun { limits::JOB_TASKS_MAX as usize } else { 0 };
         let tasks = tasks(tables, job.id, 0, max)?;
-        let again = tasks.iter().filter_map(again).collect();
+        let retries = tasks.iter().filter_map(pending_retry).collect();
         let cancelled = tasks.iter().filter_map(cancelled).collect();
         let read = spec_of(tables, &job);
         let mut refused = read.as_ref().err().cloned();
         let mut spec = read.unwrap_or_default();
         spec.image = find_image(tables, &spec, &job.submitter)?;
         if spec.image.is_none() && spec.command.as_ref().is_some_and(Vec::is_empty) {
-            let why = lacks_image(tables, &spec, &job.submitter)?.unwrap_or_default();
+            let why = missing_image_hint(tables, &spec, &job.submitter)?.unwrap_or_default();
             refused = Some(Error::new(Kind::NotFound, why));
         }
         let workload = spec.kernel.as_mut().map(|kernel| {
@@ -160,12 +166,13 @@ impl ActiveJobs {
         });
         let request = Arc::new(request(&job, &spec, workload, &self.quotas));
         let port = if spec.service.is_some() { port(tables, job.id)? } else { None };
-        self.jobs.insert(job.id, Entry { job, spec, refused, request, port, again, cancelled });
+        self.jobs
+            .insert(job.id, ActiveJob { job, spec, spec_error: refused, request, port, retries, cancelled });
         Ok(())
     }
 }
 
-impl Entry {
+impl ActiveJob {
     pub(super) fn checkpoint_ms(&self) -> Option<u64> {
         self.spec.checkpoint.map(|checkpoint| checkpoint.every_secs.saturating_mul(1000))
     }
@@ -177,19 +184,19 @@ impl Entry {
         if !matches!(self.job.state, JobState::Ready | JobState::Running) || self.job.cancel {
             return (Vec::new(), None);
         }
-        let later = self.again.values().copied().filter(|&at| at > now_ms).min();
+        let later = self.retries.values().copied().filter(|&at| at > now_ms).min();
         if self.spec.gang && later.is_some() {
             return (Vec::new(), later);
         }
-        let room = self.spec.array.at_once.saturating_sub(tasks.running) as usize;
-        let max = if self.spec.gang { room } else { room.min(max) };
-        let due = self.again.iter().filter(|&(_, &at)| at <= now_ms).map(|(&index, _)| index);
-        (due.chain(tasks.begun..tasks.total).take(max).collect(), later)
+        let capacity = self.spec.array.at_once.saturating_sub(tasks.running) as usize;
+        let max = if self.spec.gang { capacity } else { capacity.min(max) };
+        let due = self.retries.iter().filter(|&(_, &at)| at <= now_ms).map(|(&index, _)| index);
+        (due.chain(tasks.started..tasks.total).take(max).collect(), later)
     }
 }
 
 /// Returns the index and the earliest start time of a task that awaits a retry.
-fn again(task: &JobTask) -> Option<(u32, u64)> {
+fn pending_retry(task: &JobTask) -> Option<(u32, u64)> {
     (task.state == JobState::Ready).then(|| (task.index, millis(task.not_before)))
 }
 
@@ -199,10 +206,10 @@ fn cancelled(task: &JobTask) -> Option<u32> {
 
 /// Substitutes the default for a stored setting that this version cannot parse, so that jobs keep running.
 /// Reading the settings file still shows the error.
-pub(super) fn or_default<T: Default>(said: Result<T>) -> Result<T> {
-    match said {
+pub(super) fn or_default<T: Default>(setting: Result<T>) -> Result<T> {
+    match setting {
         Err(e) if e.kind() == Kind::Invalid => Ok(T::default()),
-        said => said,
+        setting => setting,
     }
 }
 
@@ -213,8 +220,8 @@ pub(super) fn millis(time: Time) -> u64 {
 }
 
 /// Builds a job's scheduling request: its resource needs, priority and placement constraints.
-pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: &Quotas) -> Request {
-    let of_type = spec.of_type.as_deref().unwrap_or(USER);
+pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: &Quotas) -> SchedRequest {
+    let of_type = spec.job_type.as_deref().unwrap_or(DEFAULT_JOB_TYPE);
     let (avoid, mut labels): (Vec<_>, Vec<_>) =
         spec.on.iter().cloned().partition(|label| label.starts_with('!'));
     if spec.kernel.is_some() || spec.is_wasm {
@@ -236,34 +243,34 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
     let apart =
         spec.apart.iter().chain(Some(&name).filter(|_| is_service && spec.network)).cloned().collect();
     // The ranks of a distributed job prefer to share a machine if it has capacity.
-    let is_beside = spec.ranks.as_ref().is_some_and(|ranks| !ranks.has_steps);
-    let together = spec.with.iter().chain(Some(&name).filter(|_| is_beside)).cloned().collect();
-    let asked = spec.kubernetes.as_ref();
-    Request {
+    let is_colocated = spec.ranks.as_ref().is_some_and(|ranks| !ranks.has_steps);
+    let together = spec.with.iter().chain(Some(&name).filter(|_| is_colocated)).cloned().collect();
+    let requested = spec.kubernetes.as_ref();
+    SchedRequest {
         job: job.id,
         workload: workload.unwrap_or_else(|| name.clone()),
         name,
         uid: job.submitter.uid,
         gid: job.submitter.gid,
-        of_type: of_type.to_owned(),
+        job_type: of_type.to_owned(),
         need: Resources {
             // Services and other long-lived jobs reserve no core by default, because they mostly wait for
             // requests.
-            cpus: spec.cores().unwrap_or_else(|| u32::from(!spec.stays())),
-            mem_bytes: asked.and_then(|asked| asked.mem_bytes).or(spec.mem_bytes).unwrap_or(0),
+            cpus: spec.cores().unwrap_or_else(|| u32::from(!spec.is_long_running())),
+            mem_bytes: requested.and_then(|requested| requested.mem_bytes).or(spec.mem_bytes).unwrap_or(0),
             gpus: spec.gpus,
         },
-        priority: spec.priority.or_else(|| quotas.priority(of_type)).unwrap_or(PRIORITY),
+        priority: spec.priority.or_else(|| quotas.priority(of_type)).unwrap_or(DEFAULT_PRIORITY),
         submitted_ms: millis(job.submitted),
         limit_ms: spec.time_secs.map(|secs| secs.saturating_mul(1000)),
         gang: spec.gang,
         preempt: spec.preempt,
-        wishes: Wishes {
+        constraints: PlacementConstraints {
             labels,
             avoid: avoid.iter().map(|label| label[1..].to_owned()).collect(),
             together,
             apart,
-            spread: spec.ranks.is_some() && !is_beside,
+            spread: spec.ranks.is_some() && !is_colocated,
             scatter: is_service,
         },
     }

@@ -7,45 +7,51 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kos_kernels::{Attempt, Event, Executor, Stop, Task};
-use kos_rpc::{Line, Outbox};
+use kos_kernels::{Attempt, AttemptCommand, Executor, ExecutorEvent, Task};
+use kos_rpc::{AgentConnection, AgentSendQueue};
 use kos_types::{Error, Kind, Result};
 
-use super::agent_protocol::{About, Answer, Json, Routes, Said, Told, lease, silence};
-use super::workers::{Remote, Workers};
+use super::agent_protocol::{
+    AgentInfo, AgentMessage, Json, LeaderMessage, LeaderMessageResult, Routes, idle_timeout, lease,
+};
+use super::workers::{WorkerExecutor, Workers};
 
-/// Registers an agent from its first message ([`About`]), and serves its connection until it closes.
-/// `leads_for` returns the time left on the leader's lease.
+/// Registers an agent from its first message ([`AgentInfo`]), and serves its connection until it closes.
+/// `lease_remaining` returns the time left on the leader's lease.
 ///
 /// # Errors
 /// If the agent is rejected, or the connection fails.
-pub fn serve(workers: &Workers, line: &Line, leads_for: &dyn Fn() -> Duration) -> Result<()> {
-    let is_far = line.is_remote();
-    let (id, outbox) = match join(workers, line, lease(is_far, leads_for())) {
+pub fn serve(
+    workers: &Workers,
+    connection: &AgentConnection,
+    lease_remaining: &dyn Fn() -> Duration,
+) -> Result<()> {
+    let is_remote = connection.is_remote();
+    let (id, outbox) = match register(workers, connection, lease(is_remote, lease_remaining())) {
         Ok(joined) => joined,
         Err(e) => {
-            line.send(&Json(Answer::Err((e.kind(), e.to_string()))))?;
+            connection.send(&Json(LeaderMessageResult::Err((e.kind(), e.to_string()))))?;
             // `Busy` is temporary and the agent retries, so it is not reported as an error.
             return if e.kind() == Kind::Busy { Ok(()) } else { Err(e) };
         }
     };
-    let mut heard = Instant::now();
-    let served = line.listen(Some(silence(is_far)), |Json(said)| {
-        heard = Instant::now();
-        match said {
-            Said::Renew(at) => {
-                let lease = lease(is_far, leads_for());
-                if is_far && lease.is_zero() {
+    let mut last_contact = Instant::now();
+    let served = connection.listen(Some(idle_timeout(is_remote)), |Json(message)| {
+        last_contact = Instant::now();
+        match message {
+            AgentMessage::Renew(at) => {
+                let lease = lease(is_remote, lease_remaining());
+                if is_remote && lease.is_zero() {
                     // The leader's lease has expired. Disconnect, so that the agent searches for the current
                     // leader.
                     outbox.close();
                 }
-                outbox.send(Json(Ok(Told::Renewed(at, lease))));
+                outbox.send(Json(Ok(LeaderMessage::Renewed(at, lease))));
             }
-            Said::Ended(ended) => workers.report(id, Event::Ended(ended)),
-            Said::Gone => workers.report(id, Event::Gone),
-            Said::Serving(serving) => workers.serves(id, serving),
-            Said::InUse(in_use) => workers.uses(id, in_use),
+            AgentMessage::Ended(ended) => workers.report(id, ExecutorEvent::Ended(ended)),
+            AgentMessage::Gone => workers.report(id, ExecutorEvent::Gone),
+            AgentMessage::Serving(serving) => workers.set_service_report(id, serving),
+            AgentMessage::InUse(in_use) => workers.set_usage(id, in_use),
         }
     });
     // Close the outbox before the agent's attempts can be reassigned, so that the agent receives no further
@@ -53,32 +59,32 @@ pub fn serve(workers: &Workers, line: &Line, leads_for: &dyn Fn() -> Duration) -
     outbox.close();
     // An agent that closed the connection may have done so while this process was paused, so its full grace
     // period starts now.
-    let is_silent = served.as_ref().is_err_and(|e| e.kind() == Kind::TimedOut);
-    workers.part(id, if is_silent { heard } else { Instant::now() });
+    let has_timed_out = served.as_ref().is_err_and(|e| e.kind() == Kind::TimedOut);
+    workers.disconnected(id, if has_timed_out { last_contact } else { Instant::now() });
     served
 }
 
-type Words = Outbox<Json<Answer>>;
+type AgentOutbox = AgentSendQueue<Json<LeaderMessageResult>>;
 
-fn join(workers: &Workers, line: &Line, lease: Duration) -> Result<(u64, Words)> {
-    let Json(about) = line.receive::<Json<About>>()?;
-    if about.name.is_empty() || about.name.contains(['/', '\0']) {
+fn register(workers: &Workers, connection: &AgentConnection, lease: Duration) -> Result<(u64, AgentOutbox)> {
+    let Json(info) = connection.receive::<Json<AgentInfo>>()?;
+    if info.name.is_empty() || info.name.contains(['/', '\0']) {
         return Err(Error::new(
             Kind::Invalid,
-            format!("invalid agent name {:?}: it must be usable as a directory name", about.name),
+            format!("invalid agent name {:?}: it must be usable as a directory name", info.name),
         ));
     }
     if lease.is_zero() {
         return Err(Error::new(Kind::Busy, "this node may no longer be the leader"));
     }
-    let outbox = line.outbox()?;
-    let (is_far, measures) = (line.is_remote(), about.measures);
-    let id = workers.join(about, is_far, line.ends(), || {
-        outbox.send(Json(Ok(Told::Welcome(lease))));
+    let outbox = connection.outbox()?;
+    let (is_remote, measures) = (connection.is_remote(), info.measures);
+    let id = workers.register(info, is_remote, connection.endpoints(), || {
+        outbox.send(Json(Ok(LeaderMessage::Welcome(lease))));
         if measures {
-            outbox.send(Json(Ok(Told::Measure)));
+            outbox.send(Json(Ok(LeaderMessage::Measure)));
         }
-        Arc::new(Agent { outbox: outbox.clone(), is_far })
+        Arc::new(AgentExecutor { outbox: outbox.clone(), is_remote })
     })?;
     Ok((id, outbox))
 }
@@ -87,43 +93,43 @@ fn join(workers: &Workers, line: &Line, lease: Duration) -> Result<(u64, Words)>
 /// remote agent waits for the next leader instead.
 ///
 /// Only a few messages per task slot may be queued at a time, because a full outbox closes the connection.
-struct Agent {
-    outbox: Words,
-    is_far: bool,
+struct AgentExecutor {
+    outbox: AgentOutbox,
+    is_remote: bool,
 }
 
-impl Agent {
-    fn tell(&self, told: Told) {
-        self.outbox.send(Json(Ok(told)));
+impl AgentExecutor {
+    fn send(&self, message: LeaderMessage) {
+        self.outbox.send(Json(Ok(message)));
     }
 }
 
-impl Executor for Agent {
+impl Executor for AgentExecutor {
     fn start(&self, task: &Task) -> Result<()> {
-        self.tell(Told::Start(Box::new(task.clone())));
+        self.send(LeaderMessage::Start(Box::new(task.clone())));
         Ok(())
     }
 
-    fn stop(&self, attempt: Attempt, how: Stop) -> Result<()> {
-        self.tell(Told::Stop(attempt, how));
+    fn stop(&self, attempt: Attempt, how: AttemptCommand) -> Result<()> {
+        self.send(LeaderMessage::Stop(attempt, how));
         Ok(())
     }
 
     fn recorded(&self, attempt: Attempt) {
-        self.tell(Told::Recorded(attempt));
+        self.send(LeaderMessage::Recorded(attempt));
     }
 }
 
-impl Remote for Agent {
-    fn route(&self, routes: Routes) {
-        self.tell(Told::Services(routes));
+impl WorkerExecutor for AgentExecutor {
+    fn send_routes(&self, routes: Routes) {
+        self.send(LeaderMessage::Services(routes));
     }
 }
 
-impl Drop for Agent {
+impl Drop for AgentExecutor {
     fn drop(&mut self) {
-        if !self.is_far {
-            self.tell(Told::Leave);
+        if !self.is_remote {
+            self.send(LeaderMessage::Leave);
         }
     }
 }

@@ -13,7 +13,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
 
 /// How long an agent retries the lock, because a process that merely checks the lock also holds it briefly.
-const LOOKED_AT: Duration = Duration::from_secs(1);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
 
 fn path(state: &Path, name: &str) -> PathBuf {
@@ -38,8 +38,8 @@ fn try_lock(file: &File, how: FlockOperation) -> Result<bool> {
 ///
 /// # Errors
 /// `Io`.
-pub fn take(state: &Path, name: &str) -> Result<Option<File>> {
-    let (file, until) = (open(state, name)?, Instant::now() + LOOKED_AT);
+pub fn acquire(state: &Path, name: &str) -> Result<Option<File>> {
+    let (file, until) = (open(state, name)?, Instant::now() + ACQUIRE_TIMEOUT);
     while !try_lock(&file, FlockOperation::NonBlockingLockExclusive)? {
         if Instant::now() > until {
             return Ok(None);
@@ -55,7 +55,7 @@ pub fn take(state: &Path, name: &str) -> Result<Option<File>> {
 ///
 /// # Errors
 /// `Io`.
-pub fn await_end(state: &Path, name: &str) -> Result<()> {
+pub fn await_release(state: &Path, name: &str) -> Result<()> {
     let file = open(state, name)?;
     loop {
         match flock(&file, FlockOperation::LockExclusive) {
@@ -86,17 +86,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_held_until_the_last_process_has_ended_that_got_it() {
+    fn lock_is_held_until_last_inheriting_process_exits() {
         let dir = tempfile::tempdir().expect("a directory");
         let is_held = || is_held(dir.path(), "one").expect("it can be read");
         assert_eq!(is_held(), None);
-        let lock = take(dir.path(), "one").expect("taken").expect("free");
+        let lock = acquire(dir.path(), "one").expect("taken").expect("free");
         let mut cat = Command::new("cat").stdin(Stdio::piped()).spawn().expect("cat");
         drop(lock);
         assert_eq!(is_held(), Some(true));
-        assert!(take(dir.path(), "one").expect("asked").is_none());
+        assert!(acquire(dir.path(), "one").expect("asked").is_none());
         drop(cat.stdin.take());
-        await_end(dir.path(), "one").expect("it ends");
+        await_release(dir.path(), "one").expect("it ends");
         assert_eq!(is_held(), Some(false));
         assert!(cat.wait().expect("cat").success());
     }

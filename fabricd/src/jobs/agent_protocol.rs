@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kos_kernels::{Attempt, Ended, Gpu, InUse, Stop, Task};
+use kos_kernels::{Attempt, AttemptCommand, Ended, Gpu, LiveUsage, Task};
 use kos_types::detection_time;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::ser::Error as _;
@@ -22,43 +22,43 @@ pub const EXIT_LOST: i32 = 128 + 9;
 pub const OUTPUT_LOST: &str = "its output may be incomplete";
 
 /// The interval at which an agent renews its lease.
-pub const RENEWAL: Duration = Duration::from_secs(1);
+pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// An agent starts stopping its tasks this long before its lease expires.
-pub const MARGIN: Duration = Duration::from_millis(500);
+pub const LEASE_MARGIN: Duration = Duration::from_millis(500);
 /// The leader drops the connection of a colocated agent that sends nothing for this long.
-const SILENCE: Duration = Duration::from_secs(3);
+const COLOCATED_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The lease of a remote agent. It lets a dead machine's jobs restart elsewhere within ten seconds, even if
 /// that machine was the leader: a failover takes two seconds, and the new leader then waits for one lease
 /// period.
-const LEASE_FAR: Duration = Duration::from_secs(7);
+const REMOTE_LEASE: Duration = Duration::from_secs(7);
 /// How long a colocated agent's lease lasts beyond the end of the leader's own lease.
-const LEASE_REPLACED: Duration = Duration::from_secs(4);
+const COLOCATED_GRACE: Duration = Duration::from_secs(4);
 /// The maximum part of the leader's remaining lease that is added to a colocated agent's lease.
-const LEADS_MAX: Duration = Duration::from_secs(3);
+const LEADER_LEASE_MAX: Duration = Duration::from_secs(3);
 
 /// Returns how long an agent may send nothing before its connection counts as lost.
 #[must_use]
-pub fn silence(is_far: bool) -> Duration {
-    detection_time(if is_far { LEASE_FAR } else { SILENCE })
+pub fn idle_timeout(is_remote: bool) -> Duration {
+    detection_time(if is_remote { REMOTE_LEASE } else { COLOCATED_IDLE_TIMEOUT })
 }
 
 /// Returns the lease to grant to an agent: the time for which it may run its tasks even if this leader fails.
-/// `leads_for` is the time left on the leader's own lease.
+/// `lease_remaining` is the time left on the leader's own lease.
 #[must_use]
-pub fn lease(is_far: bool, leads_for: Duration) -> Duration {
-    match leads_for {
+pub fn lease(is_remote: bool, lease_remaining: Duration) -> Duration {
+    match lease_remaining {
         Duration::ZERO => Duration::ZERO,
-        _ if is_far => LEASE_FAR,
-        _ => leads_for.min(LEADS_MAX) + LEASE_REPLACED,
+        _ if is_remote => REMOTE_LEASE,
+        _ => lease_remaining.min(LEADER_LEASE_MAX) + COLOCATED_GRACE,
     }
 }
 
 /// Returns how long a new leader waits, from its start, before it reassigns the attempts of an agent that has
-/// not reconnected. `is_of_node` is true for a remote agent. The previous leader's colocated agent needs a
+/// not reconnected. `is_remote` is true for a remote agent. The previous leader's colocated agent needs a
 /// shorter wait, because its lease was tied to that leader's.
 #[must_use]
-pub fn wait_for(is_of_node: bool) -> Duration {
-    detection_time(if is_of_node { LEASE_FAR } else { LEASE_REPLACED })
+pub fn takeover_wait(is_remote: bool) -> Duration {
+    detection_time(if is_remote { REMOTE_LEASE } else { COLOCATED_GRACE })
 }
 
 /// A wrapper that sends a message as a JSON string inside the connection's binary encoding.
@@ -79,7 +79,7 @@ impl<'de, M: DeserializeOwned> Deserialize<'de> for Json<M> {
 
 /// An agent's registration message: its identity, resources, capabilities and current attempts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
+pub struct AgentInfo {
     /// The agent's name, which is unique among the connected agents.
     pub name: String,
     /// The agent's process ID.
@@ -87,7 +87,7 @@ pub struct About {
     /// The kosfs mount point on the agent's machine.
     pub mount: PathBuf,
     /// The resources that the agent offers.
-    pub machine: Machine,
+    pub machine: WorkerResources,
     /// Labels that jobs can use as placement constraints, such as `host` and `arch`.
     pub labels: BTreeMap<String, String>,
     /// Whether `kos-kernel`, which runs compute kernels, is installed on the agent's machine.
@@ -116,7 +116,7 @@ pub struct About {
 
 /// The resources that a worker offers to the scheduler.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
+pub struct WorkerResources {
     /// The IDs of the CPU cores.
     pub cores: Vec<usize>,
     /// Bytes of memory.
@@ -129,7 +129,7 @@ pub struct Machine {
 
 /// A message from an agent to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Said {
+pub enum AgentMessage {
     /// Requests a lease renewal. Carries the current time on the agent's clock.
     Renew(Duration),
     /// An attempt ended.
@@ -139,8 +139,8 @@ pub enum Said {
     /// The current state of the agent's service instances. Sent only after the leader has sent service
     /// routes.
     Serving(Serving),
-    /// The current resource usage of each job on this agent. Sent only after `Told::Measure`.
-    InUse(Vec<(u64, InUse)>),
+    /// The current resource usage of each job on this agent. Sent only after `LeaderMessage::Measure`.
+    InUse(Vec<(u64, LiveUsage)>),
 }
 
 /// An agent's report on its service instances and proxy ports.
@@ -150,14 +150,14 @@ pub struct Serving {
     /// instance.
     pub gate: Option<u16>,
     /// The local instances, each with its health and the secret token that the gateway requires for it.
-    pub copies: Vec<(Attempt, Health, String)>,
+    pub copies: Vec<(Attempt, InstanceHealth, String)>,
     /// The service ports on which the agent failed to listen, each with the error.
     pub deaf: Vec<(u16, String)>,
 }
 
 /// The health of a service instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Health {
+pub enum InstanceHealth {
     /// The instance has not passed a health check yet.
     Starting,
     /// The instance passes its health checks.
@@ -170,16 +170,16 @@ pub enum Health {
 
 /// A routing table entry for one service instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Route {
+pub struct InstanceRoute {
     /// The attempt that runs the instance.
     pub attempt: Attempt,
     /// Whether and how the instance receives connections.
-    pub way: Way,
+    pub way: RouteState,
 }
 
 /// Whether a service instance receives new connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Way {
+pub enum RouteState {
     /// The instance is reachable through this gateway address, with this secret token.
     Open(SocketAddr, String),
     /// The instance receives no new connections for now.
@@ -192,14 +192,14 @@ pub enum Way {
 }
 
 /// The port of each service, with the routes to its instances.
-pub type Routes = Vec<(u16, Vec<Route>)>;
+pub type Routes = Vec<(u16, Vec<InstanceRoute>)>;
 
 /// A message from the leader to an agent, or the error with which the agent's registration is rejected.
-pub type Answer = kos_rpc::Told<Told>;
+pub type LeaderMessageResult = kos_rpc::AgentResponse<LeaderMessage>;
 
 /// A message from the leader to a registered agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
+pub enum LeaderMessage {
     /// Accepts the registration, with a lease of this length that counts from the agent's connection attempt.
     Welcome(Duration),
     /// Renews the lease. Carries the timestamp of the agent's request, and the lease's length from that time.
@@ -207,7 +207,7 @@ pub enum Told {
     /// Starts an attempt of a task.
     Start(Box<Task>),
     /// Terminates, freezes, thaws or signals an attempt.
-    Stop(Attempt, Stop),
+    Stop(Attempt, AttemptCommand),
     /// The attempt's result is stored in the metadata, so the agent can forget it.
     Recorded(Attempt),
     /// Tells the agent to stop all tasks and exit.
@@ -226,7 +226,7 @@ mod tests {
 
     /// Messages as the oldest agents send them. Such agents may still be running after an upgrade of the
     /// leader.
-    const SAID: [&str; 3] = [
+    const FROM_AGENT: [&str; 3] = [
         r#"{"Renew":{"secs":7,"nanos":5}}"#,
         r#"{"Ended":{"attempt":{"job":1,"task":2,"number":3},"exit":4,"reason":"why",
             "usage":{"cpu_ms":5,"mem_bytes":6,"read_bytes":7,"written_bytes":8}}}"#,
@@ -234,7 +234,7 @@ mod tests {
     ];
     /// Messages as the oldest agents expect them. Those agents cannot parse a message that lacks any of these
     /// fields.
-    const TOLD: [&str; 6] = [
+    const FROM_LEADER: [&str; 6] = [
         r#"{"Welcome":{"secs":9,"nanos":0}}"#,
         r#"{"Renewed":[{"secs":7,"nanos":5},{"secs":9,"nanos":0}]}"#,
         r#"{"Start":{"attempt":{"job":1,"task":2,"number":3},"argv":["/bin/true"],"env":[["A","b"]],"uid":4,"gid":5,
@@ -247,41 +247,41 @@ mod tests {
     ];
 
     /// Whether `new` contains every field and value of `old`.
-    fn has(new: &Value, old: &Value) -> bool {
+    fn contains(new: &Value, old: &Value) -> bool {
         match (new, old) {
             (Value::Object(new), Value::Object(old)) => {
-                old.iter().all(|(key, old)| new.get(key).is_some_and(|new| has(new, old)))
+                old.iter().all(|(key, old)| new.get(key).is_some_and(|new| contains(new, old)))
             }
             (Value::Array(new), Value::Array(old)) => {
-                new.len() == old.len() && new.iter().zip(old).all(|(new, old)| has(new, old))
+                new.len() == old.len() && new.iter().zip(old).all(|(new, old)| contains(new, old))
             }
             _ => new == old,
         }
     }
 
-    fn is_kept<M: Serialize + DeserializeOwned>(text: &str) {
+    fn assert_compatible<M: Serialize + DeserializeOwned>(text: &str) {
         let old: Value = serde_json::from_str(text).expect(text);
         let read: M = serde_json::from_value(old.clone()).expect(text);
         let new = serde_json::to_value(read).expect("json");
-        assert!(has(&new, &old), "{new} lacks something of {old}");
+        assert!(contains(&new, &old), "{new} lacks something of {old}");
     }
 
     #[test]
-    fn agents_of_earlier_versions_understand_and_are_understood() {
-        SAID.into_iter().for_each(is_kept::<Said>);
-        TOLD.into_iter().for_each(is_kept::<Told>);
+    fn messages_stay_compatible_with_older_agents() {
+        FROM_AGENT.into_iter().for_each(assert_compatible::<AgentMessage>);
+        FROM_LEADER.into_iter().for_each(assert_compatible::<LeaderMessage>);
     }
 
     /// A new leader must never restart an attempt while the previous agent's lease may still be valid.
     #[test]
     fn no_lease_outlives_the_wait_of_the_next_leader() {
-        for leads_for in [1, 500, 3000, 9000].map(Duration::from_millis) {
+        for lease_remaining in [1, 500, 3000, 9000].map(Duration::from_millis) {
             // Remote agent: the next leader may start immediately after the renewal, on any machine.
-            assert!(lease(true, leads_for) <= wait_for(true));
-            // Colocated agent: a leader on another machine starts only after `leads_for`. A leader on the
+            assert!(lease(true, lease_remaining) <= takeover_wait(true));
+            // Colocated agent: a leader on another machine starts only after `lease_remaining`. A leader on the
             // same machine checks the agent's lock instead.
-            assert!(lease(false, leads_for) <= leads_for + wait_for(false));
+            assert!(lease(false, lease_remaining) <= lease_remaining + takeover_wait(false));
         }
-        assert_eq!([true, false].map(|is_far| lease(is_far, Duration::ZERO)), [Duration::ZERO; 2]);
+        assert_eq!([true, false].map(|is_remote| lease(is_remote, Duration::ZERO)), [Duration::ZERO; 2]);
     }
 }

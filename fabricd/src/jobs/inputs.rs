@@ -7,103 +7,110 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kos_core::job::sched::Held;
+use kos_core::job::sched::CachedInput;
 use kos_core::job::spec::Spec;
-use kos_core::job::{Finder, NAMES_MAX};
-use kos_core::near::Why;
+use kos_core::job::{InputFinder, NAMES_MAX};
+use kos_core::sealed_cache::CacheReason;
 use kos_types::{Ino, Job, JobId, NodeId, Submitter};
 
 use crate::committer::NodeState;
-use crate::storage::eviction::LOW;
+use crate::storage::eviction::LOW_WATERMARK;
 
 /// How long a cached path lookup stays valid.
-const KEPT: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// The maximum number of cached path lookups.
 const PATHS_MAX: usize = 1024;
 
 /// A path, with the UID, GID and groups under which it was looked up.
-type Key = (String, u32, u32, Vec<u32>);
+type LookupKey = (String, u32, u32, Vec<u32>);
 
 /// How many bytes of a set of files one machine has cached.
 #[derive(Clone, Copy, Default)]
-struct Part {
-    has: u64,
+struct CachedBytes {
+    actual: u64,
     /// The cached bytes plus half of the bytes still being prefetched, because a task can read those as they
     /// arrive.
-    counts: u64,
+    weighted: u64,
 }
 
 /// The sealed files under one input path, and how much of them each machine caches.
-struct Place {
+struct InputPath {
     names: usize,
     files: Arc<[(Ino, u64)]>,
     /// When the files were listed (`found`), and when their cached bytes were last counted (`seen`).
-    found: Instant,
-    seen: Instant,
-    parts: BTreeMap<NodeId, Part>,
+    listed_at: Instant,
+    counted_at: Instant,
+    cached_by_machine: BTreeMap<NodeId, CachedBytes>,
 }
 
 /// The sealed files that a job declares as its inputs.
-pub(super) struct Data(Vec<Arc<Place>>);
+pub(super) struct JobInputs(Vec<Arc<InputPath>>);
 
-impl Data {
+impl JobInputs {
     pub(super) fn size(&self) -> u64 {
         self.files().map(|(_, size)| size).sum()
     }
 
-    fn part(&self, machine: NodeId) -> Part {
-        let parts = self.0.iter().filter_map(|place| place.parts.get(&machine));
-        parts.fold(Part::default(), |sum, part| Part {
-            has: sum.has + part.has,
-            counts: sum.counts + part.counts,
+    fn cached_on(&self, machine: NodeId) -> CachedBytes {
+        let parts = self.0.iter().filter_map(|input| input.cached_by_machine.get(&machine));
+        parts.fold(CachedBytes::default(), |sum, part| CachedBytes {
+            actual: sum.actual + part.actual,
+            weighted: sum.weighted + part.weighted,
         })
     }
 
     /// Returns how many bytes of these inputs `machine` has cached.
-    pub(super) fn on(&self, machine: NodeId) -> u64 {
-        self.part(machine).has
+    pub(super) fn bytes_on(&self, machine: NodeId) -> u64 {
+        self.cached_on(machine).actual
     }
 
     fn files(&self) -> impl Iterator<Item = (Ino, u64)> {
-        self.0.iter().flat_map(|place| place.files.iter()).copied()
+        self.0.iter().flat_map(|input| input.files.iter()).copied()
     }
 }
 
 /// A prefetch of job inputs that is being observed to estimate the transfer rate.
-struct Copying {
+struct ObservedPrefetch {
     files: Vec<(Ino, u64)>,
     machine: NodeId,
-    held: u64,
+    cached: u64,
     since: Instant,
 }
 
 /// Resolves the input files of jobs, finds the machines that cache them, and requests prefetches.
-pub(super) struct Inputs {
+pub(super) struct InputLocator {
     node: Arc<NodeState>,
     /// Where the filesystem is mounted.
     mount: String,
-    places: RefCell<HashMap<Key, Arc<Place>>>,
+    lookups: RefCell<HashMap<LookupKey, Arc<InputPath>>>,
     /// The time of the last prefetch request. Cached byte counts from before that time are stale.
-    changed: Cell<Instant>,
+    last_prefetch: Cell<Instant>,
     /// The prefetches requested since the given time, so that the tasks of one job do not repeat the same
     /// request.
-    asked: RefCell<(Instant, HashSet<(JobId, NodeId)>)>,
-    copying: RefCell<Option<Copying>>,
+    requested: RefCell<(Instant, HashSet<(JobId, NodeId)>)>,
+    observed: RefCell<Option<ObservedPrefetch>>,
 }
 
-impl Inputs {
+impl InputLocator {
     pub(super) fn new(node: Arc<NodeState>, mount: String) -> Self {
-        let asked = RefCell::new((Instant::now(), HashSet::new()));
+        let requested = RefCell::new((Instant::now(), HashSet::new()));
         let changed = Cell::new(Instant::now());
-        Self { node, mount, places: RefCell::default(), changed, asked, copying: RefCell::default() }
+        Self {
+            node,
+            mount,
+            lookups: RefCell::default(),
+            last_prefetch: changed,
+            requested,
+            observed: RefCell::default(),
+        }
     }
 
     /// Resolves the input paths in a job's specification to sealed files.
-    pub(super) fn of(&self, job: &Job, spec: &Spec) -> Data {
-        let finder = Finder { tables: &*self.node.db, mount: &self.mount, user: &job.submitter };
-        let (mut places, mut names) = (Vec::new(), 0);
+    pub(super) fn resolve(&self, job: &Job, spec: &Spec) -> JobInputs {
+        let finder = InputFinder { tables: &*self.node.db, mount: &self.mount, user: &job.submitter };
+        let (mut inputs, mut names) = (Vec::new(), 0);
         // On an error, assume no inputs, so that the job can start on any machine.
-        let paths = finder.inputs(spec, &job.dropped).unwrap_or_else(|e| {
+        let paths = finder.inputs(spec, &job.file_name).unwrap_or_else(|e| {
             kos_types::log!("fabricd: jobs: cannot find the inputs of job {}: {e}", job.id.0);
             Vec::new()
         });
@@ -112,19 +119,23 @@ impl Inputs {
                 break;
             }
             let Submitter { uid, gid, groups, .. } = &job.submitter;
-            let place = self.look((path, *uid, *gid, groups.clone()), &finder);
-            names += place.names;
-            places.push(place);
+            let input = self.lookup((path, *uid, *gid, groups.clone()), &finder);
+            names += input.names;
+            inputs.push(input);
         }
-        Data(places)
+        JobInputs(inputs)
     }
 
-    fn look<T: kos_core::Tables>(&self, key: Key, finder: &Finder<'_, T>) -> Arc<Place> {
-        let mut known = self.places.borrow_mut();
-        let is_new = |place: &Place| place.found.elapsed() < KEPT;
-        let old = known.get(&key).filter(|place| is_new(place));
-        if let Some(place) = old.filter(|place| place.seen > self.changed.get()) {
-            return Arc::clone(place);
+    fn lookup<T: kos_core::MetadataRead>(
+        &self,
+        key: LookupKey,
+        finder: &InputFinder<'_, T>,
+    ) -> Arc<InputPath> {
+        let mut known = self.lookups.borrow_mut();
+        let is_new = |input: &InputPath| input.listed_at.elapsed() < CACHE_TTL;
+        let old = known.get(&key).filter(|input| is_new(input));
+        if let Some(input) = old.filter(|input| input.counted_at > self.last_prefetch.get()) {
+            return Arc::clone(input);
         }
         let (found, names, files) = old.map_or_else(
             || {
@@ -135,33 +146,44 @@ impl Inputs {
                 });
                 (Instant::now(), found.names, found.files.into())
             },
-            |place| (place.found, place.names, Arc::clone(&place.files)),
+            |input| (input.listed_at, input.names, Arc::clone(&input.files)),
         );
         let seen = Instant::now();
-        let place = Arc::new(Place { names, parts: self.parts(&files), files, found, seen });
+        let input = Arc::new(InputPath {
+            names,
+            cached_by_machine: self.cached_by_machine(&files),
+            files,
+            listed_at: found,
+            counted_at: seen,
+        });
         if known.len() >= PATHS_MAX {
-            known.retain(|_, place| is_new(place));
+            known.retain(|_, input| is_new(input));
         }
         if known.len() >= PATHS_MAX {
             known.clear();
         }
-        known.insert(key, Arc::clone(&place));
-        place
+        known.insert(key, Arc::clone(&input));
+        input
     }
 
     /// Counts how many bytes of `files` each machine caches.
-    fn parts(&self, files: &[(Ino, u64)]) -> BTreeMap<NodeId, Part> {
-        let mut parts = BTreeMap::<NodeId, Part>::new();
+    fn cached_by_machine(&self, files: &[(Ino, u64)]) -> BTreeMap<NodeId, CachedBytes> {
+        let mut parts = BTreeMap::<NodeId, CachedBytes>::new();
         for &(ino, size) in files {
-            let own = (self.has_copies() && self.node.copies.has(ino)).then_some((NodeId::FIRST, size));
-            let copies =
-                self.node.near.copies(ino).into_iter().map(|(node, bytes)| (self.machine(node), bytes));
+            let own = (self.has_local_cache() && self.node.sealed_cache.contains(ino))
+                .then_some((NodeId::FIRST, size));
+            let copies = self
+                .node
+                .remote_sealed_caches
+                .assigned_nodes(ino)
+                .into_iter()
+                .map(|(node, bytes)| (self.machine(node), bytes));
             // Count each machine once, even if two of its nodes cache the file.
             let copies: BTreeMap<_, _> = copies.chain(own).collect();
             for (machine, bytes) in copies {
                 let (part, has) = (parts.entry(machine).or_default(), bytes.min(size));
-                part.has += has;
-                part.counts += has + (size - has) / 2;
+                part.actual += has;
+                part.weighted += has + (size - has) / 2;
             }
         }
         parts
@@ -169,71 +191,77 @@ impl Inputs {
 
     /// Returns the scheduler's locality data for `machine`: the input bytes that it caches, and the remaining
     /// bytes if they would fit.
-    pub(super) fn held(&self, data: &Data, machine: NodeId) -> Held {
-        let there = data.part(machine).counts;
+    pub(super) fn locality(&self, data: &JobInputs, machine: NodeId) -> CachedInput {
+        let there = data.cached_on(machine).weighted;
         let rest = data.size() - there;
-        let room = if machine == NodeId::FIRST { self.own_room() } else { self.node.near.free(machine) };
-        Held { there, room: if rest <= room { rest } else { 0 } }
+        let free = if machine == NodeId::FIRST {
+            self.local_cache_free()
+        } else {
+            self.node.remote_sealed_caches.free_capacity(machine)
+        };
+        CachedInput { cached: there, cacheable: if rest <= free { rest } else { 0 } }
     }
 
     /// Whether the metadata server's own process has a cache of sealed files.
-    fn has_copies(&self) -> bool {
-        !self.node.stripes.tiers().nodes.is_beside()
+    fn has_local_cache(&self) -> bool {
+        !self.node.stripes.tiers().nodes.is_colocated()
     }
 
     /// Returns how many more bytes fit into this process's cache of sealed files.
-    fn own_room(&self) -> u64 {
+    fn local_cache_free(&self) -> u64 {
         let tiers = self.node.stripes.tiers();
         let (used, total) = tiers.ram_usage().unwrap_or_default();
-        let copies = (total / 2).saturating_sub(self.node.copies.bytes());
-        copies.min((total / 100 * LOW).saturating_sub(used + tiers.kept()))
+        let copies = (total / 2).saturating_sub(self.node.sealed_cache.bytes());
+        copies.min((total / 100 * LOW_WATERMARK).saturating_sub(used + tiers.pinned_reservation()))
     }
 
     /// Returns the node ID that represents the machine of `node`. All nodes on this machine map to
     /// `NodeId::FIRST`.
     pub(super) fn machine(&self, node: NodeId) -> NodeId {
         let mut others = self.node.stripes.tiers().nodes.all().iter();
-        let is_here = others.any(|other| other.is_here && other.client.node() == node);
-        if is_here { NodeId::FIRST } else { node }
+        let is_local = others.any(|other| other.is_local && other.client.node() == node);
+        if is_local { NodeId::FIRST } else { node }
     }
 
     /// Asks `node` to prefetch the job's inputs that it does not cache yet.
-    pub(super) fn want(&self, job: JobId, data: &Data, node: NodeId) {
-        let (since, asked) = &mut *self.asked.borrow_mut();
-        if since.elapsed() >= KEPT {
-            (*since, *asked) = (Instant::now(), HashSet::new());
+    pub(super) fn prefetch(&self, job: JobId, data: &JobInputs, node: NodeId) {
+        let (since, requested) = &mut *self.requested.borrow_mut();
+        if since.elapsed() >= CACHE_TTL {
+            (*since, *requested) = (Instant::now(), HashSet::new());
         }
-        if !asked.insert((job, node)) {
+        if !requested.insert((job, node)) {
             return;
         }
         let files = data.files().map(|(ino, _)| ino);
         if node == NodeId::FIRST {
-            files.for_each(|ino| self.node.copies.want(ino));
-        } else if let Err(e) = self.node.near.want(&*self.node.db, files, node, Why::Opened) {
+            files.for_each(|ino| self.node.sealed_cache.enqueue(ino));
+        } else if let Err(e) =
+            self.node.remote_sealed_caches.assign(&*self.node.db, files, node, CacheReason::Opened)
+        {
             return kos_types::log!("fabricd: jobs: cannot cache the inputs of job {}: {e}", job.0);
         }
-        self.changed.set(Instant::now());
+        self.last_prefetch.set(Instant::now());
         let machine = self.machine(node);
-        let (files, held) = (data.files().collect(), data.on(machine));
-        let copying = Copying { files, machine, held, since: Instant::now() };
-        self.copying.borrow_mut().get_or_insert(copying);
+        let (files, cached) = (data.files().collect(), data.bytes_on(machine));
+        let observed = ObservedPrefetch { files, machine, cached, since: Instant::now() };
+        self.observed.borrow_mut().get_or_insert(observed);
     }
 
     /// Samples the observed prefetch: returns the bytes transferred and the milliseconds elapsed since the
     /// last sample, while it is still running.
-    pub(super) fn copied(&self) -> Option<(u64, u64)> {
-        let mut copying = self.copying.borrow_mut();
-        let Copying { files, machine, held, since } = copying.as_mut()?;
+    pub(super) fn sample_prefetch(&self) -> Option<(u64, u64)> {
+        let mut observed = self.observed.borrow_mut();
+        let ObservedPrefetch { files, machine, cached, since } = observed.as_mut()?;
         let took = since.elapsed();
-        if took < KEPT {
+        if took < CACHE_TTL {
             return None;
         }
-        let now = self.parts(files).get(machine).map_or(0, |part| part.has);
-        let new = now.saturating_sub(*held);
-        (*held, *since) = (now, Instant::now());
+        let now = self.cached_by_machine(files).get(machine).map_or(0, |part| part.actual);
+        let new = now.saturating_sub(*cached);
+        (*cached, *since) = (now, Instant::now());
         // The prefetch is complete or is queued behind others, so this sample would understate the rate.
         if new == 0 || now >= files.iter().map(|(_, size)| size).sum() {
-            *copying = None;
+            *observed = None;
             return None;
         }
         Some((new, u64::try_from(took.as_millis()).unwrap_or(u64::MAX)))

@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Error, NodeId, Result};
 
-use self::runner::Work;
+use self::runner::RunnerState;
 use self::workers::Workers;
 use crate::committer::NodeState;
 
@@ -46,7 +46,7 @@ const PERIOD: Duration = Duration::from_millis(500);
 type Flush = Box<dyn Fn(u32, bool) -> Result<()> + Send>;
 
 /// A callback that returns whether a mount on the given node was fenced within the given time.
-type HasLost = Box<dyn Fn(NodeId, Duration) -> bool + Send>;
+type WasFenced = Box<dyn Fn(NodeId, Duration) -> bool + Send>;
 
 /// The settings and callbacks with which the job runner starts.
 pub struct RunnerOptions {
@@ -59,7 +59,7 @@ pub struct RunnerOptions {
     /// Flushes a finished task's buffered writes.
     pub flush: Flush,
     /// Detects a recently fenced mount, which may have lost a task's writes before they could be flushed.
-    pub has_lost: HasLost,
+    pub was_fenced: WasFenced,
 }
 
 impl fmt::Debug for RunnerOptions {
@@ -82,7 +82,7 @@ impl fmt::Debug for Runner {
 }
 
 /// A scheduling round that takes longer than this is followed by a pause.
-const LONG: Duration = Duration::from_millis(1);
+const SLOW_ROUND: Duration = Duration::from_millis(1);
 
 impl Runner {
     /// Starts the job runner thread.
@@ -91,7 +91,7 @@ impl Runner {
     /// `Io` if the thread cannot be started.
     pub(crate) fn start(node: Arc<NodeState>, options: RunnerOptions) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
-        let mut work = Work::new(Arc::clone(&node), options)?;
+        let mut work = RunnerState::new(Arc::clone(&node), options)?;
         let stopped = Arc::clone(&stop);
         let run = move || {
             let mut seen = 0;
@@ -105,12 +105,12 @@ impl Runner {
                 });
                 // A round examines every active job. Pause for as long as it took, so that a long queue does
                 // not monopolize a core.
-                if took > LONG {
+                if took > SLOW_ROUND {
                     thread::sleep(took.min(PERIOD));
                 }
                 seen = work.wait(seen, left);
             }
-            work.finish();
+            work.shut_down();
         };
         let thread = thread::Builder::new().name("jobs".into()).spawn(run);
         Ok(Self {

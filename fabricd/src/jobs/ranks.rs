@@ -15,21 +15,22 @@ const PORTS_OF_JOB: u64 = 8;
 
 /// The addresses and host names of a distributed job's ranks, in rank order, and their rendezvous port.
 pub(super) struct Ranks {
-    parts: Vec<(IpAddr, String)>,
+    members: Vec<(IpAddr, String)>,
     /// The attempt number. Each attempt has its own port and its own directory for `srun` steps.
-    turn: u32,
+    attempt: u32,
     port: u64,
 }
 
 impl Ranks {
     /// Describes a job whose ranks run on `workers`, in that order.
-    pub(super) fn new(job: &Job, turn: u32, workers: &[Worker]) -> Self {
+    pub(super) fn new(job: &Job, attempt: u32, workers: &[Worker]) -> Self {
         // The address at which the other machines reach this machine.
-        let own = workers.iter().find_map(|worker| worker.ends).map(|(own, _)| own);
-        let own = own.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        let part = |worker: &Worker| (worker.ends.map_or(own, |(_, its)| its), worker.host().to_owned());
-        let port = (job.id.0 * PORTS_OF_JOB + u64::from(turn)) % (PORTS.end - PORTS.start);
-        Self { parts: workers.iter().map(part).collect(), turn, port: PORTS.start + port }
+        let local = workers.iter().find_map(|worker| worker.endpoints).map(|(local, _)| local);
+        let local = local.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let part =
+            |worker: &Worker| (worker.endpoints.map_or(local, |(_, peer)| peer), worker.host().to_owned());
+        let port = (job.id.0 * PORTS_OF_JOB + u64::from(attempt)) % (PORTS.end - PORTS.start);
+        Self { members: workers.iter().map(part).collect(), attempt, port: PORTS.start + port }
     }
 
     /// Returns an `/etc/hosts` line for each rank.
@@ -40,15 +41,15 @@ impl Ranks {
         let line = |(rank, (address, host)): (usize, &(IpAddr, String))| {
             format!("{address} {host}{}", pod(rank).unwrap_or_default())
         };
-        self.parts.iter().enumerate().map(line).collect()
+        self.members.iter().enumerate().map(line).collect()
     }
 
     /// Sets the variables for a multi-node Slurm script, which starts its own tasks with `srun`.
-    pub(super) fn of_script(&self, slurm: &Slurm, dir: &Path, mut set: impl FnMut(&str, String)) {
-        let count = self.parts.len();
-        set("KOS_STEPS", dir.join(format!("steps-{}", self.turn)).to_string_lossy().into_owned());
-        set("SLURM_NTASKS_PER_NODE", slurm.on_node().to_string());
-        let (most, more) = (slurm.on_node(), slurm.ntasks() % slurm.nodes());
+    pub(super) fn script_variables(&self, slurm: &Slurm, dir: &Path, mut set: impl FnMut(&str, String)) {
+        let count = self.members.len();
+        set("KOS_STEPS", dir.join(format!("steps-{}", self.attempt)).to_string_lossy().into_owned());
+        set("SLURM_NTASKS_PER_NODE", slurm.tasks_per_node().to_string());
+        let (most, more) = (slurm.tasks_per_node(), slurm.ntasks() % slurm.nodes());
         let each = if more == 0 {
             format!("{most}(x{count})")
         } else {
@@ -61,7 +62,7 @@ impl Ranks {
     /// Sets the PyTorch and Slurm variables of one rank. Each rank is presented as a separate node, because
     /// it sees only its own GPUs.
     pub(super) fn variables(&self, job: &Job, rank: u32, mut set: impl FnMut(&str, String)) {
-        let count = self.parts.len();
+        let count = self.members.len();
         let mut all = |names: &[&str], value: &dyn ToString| {
             names.iter().for_each(|name| set(name, value.to_string()));
         };
@@ -71,7 +72,7 @@ impl Ranks {
         all(&["LOCAL_WORLD_SIZE", "SLURM_NTASKS_PER_NODE"], &1);
         all(&["SLURM_TASKS_PER_NODE"], &format!("1(x{count})"));
         all(&["SLURM_JOB_ID", "SLURM_JOBID"], &job.id.0);
-        if let Some((_, host)) = self.parts.get(rank as usize) {
+        if let Some((_, host)) = self.members.get(rank as usize) {
             all(&["SLURMD_NODENAME"], host);
         }
         self.common(set);
@@ -81,12 +82,12 @@ impl Ranks {
         let mut all = |names: [&str; 2], value: &dyn ToString| {
             names.iter().for_each(|name| set(name, value.to_string()));
         };
-        if let Some((address, _)) = self.parts.first() {
+        if let Some((address, _)) = self.members.first() {
             all(["MASTER_ADDR", "PET_MASTER_ADDR"], address);
         }
         all(["MASTER_PORT", "PET_MASTER_PORT"], &self.port);
-        all(["SLURM_NNODES", "SLURM_JOB_NUM_NODES"], &self.parts.len());
-        let hosts: Vec<_> = self.parts.iter().map(|(_, host)| host.as_str()).collect();
+        all(["SLURM_NNODES", "SLURM_JOB_NUM_NODES"], &self.members.len());
+        let hosts: Vec<_> = self.members.iter().map(|(_, host)| host.as_str()).collect();
         all(["SLURM_NODELIST", "SLURM_JOB_NODELIST"], &hosts.join(","));
     }
 }

@@ -7,7 +7,8 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use kos_core::job::sched::{
-    self, Act, DataOf, Item, Memory, NodeView, Policy, Request, Resources, Round, State,
+    self, LocalityLookup, NodeView, Resources, Round, SchedAction, SchedRequest, SchedState, SchedTask,
+    SchedulerMemory, SchedulingPolicy,
 };
 use kos_core::job::{spec, why_kind};
 use kos_types::{Job, JobId, JobState};
@@ -20,36 +21,36 @@ const LISTED_MAX: usize = 1000;
 
 /// One task as the scheduler sees it.
 pub(super) struct ScheduledTask {
-    pub(super) request: Arc<Request>,
+    pub(super) request: Arc<SchedRequest>,
     pub(super) index: u32,
-    pub(super) state: State,
+    pub(super) state: SchedState,
     pub(super) ran_ms: u64,
 }
 
 /// Cumulative scheduler counters since the daemon started.
 #[derive(Debug, Default)]
-pub(super) struct Sums {
+pub(super) struct SchedulerCounters {
     pub(super) started: u64,
     pub(super) switches: u64,
     pub(super) ended: u64,
     pub(super) wait_ms: u64,
     pub(super) turnaround_ms: u64,
     /// Core-milliseconds that were assigned to tasks (`busy_ms`), and that were available in total
-    /// (`had_ms`).
+    /// (`available_ms`).
     pub(super) busy_ms: u64,
-    pub(super) had_ms: u64,
+    pub(super) available_ms: u64,
 }
 
 /// The number of cores of all workers, and their cumulative usage.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Cores {
+pub(crate) struct CoreUsage {
     pub(crate) count: u64,
     /// Core-milliseconds assigned to tasks since the daemon started.
     pub(crate) busy_ms: u64,
 }
 
 /// The tasks of a job that one worker runs.
-pub(crate) struct Running {
+pub(crate) struct RunningTasks {
     pub(crate) id: JobId,
     pub(crate) node: String,
     pub(crate) tasks: u64,
@@ -62,13 +63,13 @@ pub(crate) struct Running {
 /// The scheduler's policy, history and counters, with the tasks and workers of the last round.
 #[derive(Default)]
 pub(crate) struct Schedule {
-    pub(super) policy: Policy,
-    pub(super) memory: Memory,
-    pub(super) sums: Sums,
+    pub(super) policy: SchedulingPolicy,
+    pub(super) memory: SchedulerMemory,
+    pub(super) counters: SchedulerCounters,
     now_ms: u64,
     pub(super) tasks: Vec<ScheduledTask>,
     /// Jobs that are backing off after a failed attempt, each with the earliest time for its retry.
-    later: BTreeMap<JobId, (Arc<Request>, u64)>,
+    retries: BTreeMap<JobId, (Arc<SchedRequest>, u64)>,
     pub(super) nodes: Vec<NodeView>,
     /// The status text of each service, which is appended to the job's `why` file.
     pub(super) services: BTreeMap<JobId, String>,
@@ -76,41 +77,42 @@ pub(crate) struct Schedule {
     reasons: OnceCell<Vec<Option<String>>>,
 }
 
-fn next() -> String {
+fn next_reason() -> String {
     "it is to be started next".to_owned()
 }
 
-fn later(at_ms: u64) -> String {
+fn retry_reason(at_ms: u64) -> String {
     format!(
         "its last attempt failed; the next one begins in {}",
-        sched::span(at_ms.saturating_sub(millis(now())))
+        sched::format_estimate(at_ms.saturating_sub(millis(now())))
     )
 }
 
 impl Schedule {
-    fn items<'a>(&'a self) -> Vec<Item<'a>> {
+    fn items<'a>(&'a self) -> Vec<SchedTask<'a>> {
         let item = |task: &'a ScheduledTask| {
             let ScheduledTask { request, index, state, ran_ms } = task;
-            Item { request, index: *index, state: *state, ran_ms: *ran_ms }
+            SchedTask { request, index: *index, state: *state, ran_ms: *ran_ms }
         };
         self.tasks.iter().map(item).collect()
     }
 
-    /// Runs the scheduler on `tasks` and `nodes`, and returns its decisions. `later` lists the jobs that
+    /// Runs the scheduler on `tasks` and `nodes`, and returns its decisions. `retries` lists the jobs that
     /// await a retry, with their retry times.
     pub(super) fn round(
         &mut self,
         now_ms: u64,
         tasks: Vec<ScheduledTask>,
-        later: BTreeMap<JobId, (Arc<Request>, u64)>,
+        retries: BTreeMap<JobId, (Arc<SchedRequest>, u64)>,
         nodes: Vec<NodeView>,
-        data: &DataOf<'_>,
+        data: &LocalityLookup<'_>,
     ) -> Round {
         self.account(now_ms);
-        (self.now_ms, self.tasks, self.later, self.nodes) = (now_ms, tasks, later, nodes);
+        (self.now_ms, self.tasks, self.retries, self.nodes) = (now_ms, tasks, retries, nodes);
         self.reasons.take();
         let mut memory = std::mem::take(&mut self.memory);
-        let round = sched::round_near(&self.policy, &mut memory, now_ms, &self.items(), &self.nodes, data);
+        let round =
+            sched::round_with_locality(&self.policy, &mut memory, now_ms, &self.items(), &self.nodes, data);
         self.memory = memory;
         round
     }
@@ -121,7 +123,8 @@ impl Schedule {
         let mut items = self.items();
         items.retain(|item| !without.contains(&(item.request.job, item.index)));
         let round = sched::round(&self.policy, &mut self.memory.clone(), self.now_ms, &items, &self.nodes);
-        let mut starts = round.decisions.iter().filter(|decision| matches!(decision.act, Act::Start { .. }));
+        let mut starts =
+            round.decisions.iter().filter(|decision| matches!(decision.action, SchedAction::Start { .. }));
         starts.any(|decision| items[decision.item].request.job == job)
     }
 
@@ -137,37 +140,38 @@ impl Schedule {
         if self.now_ms == 0 {
             return;
         }
-        let running = self.tasks.iter().filter(|task| matches!(task.state, State::Running { .. }));
-        self.sums.busy_ms += running.map(|task| u64::from(task.request.need.cpus) * millis).sum::<u64>();
-        self.sums.had_ms += self.nodes.iter().map(|node| u64::from(node.capacity.cpus) * millis).sum::<u64>();
+        let running = self.tasks.iter().filter(|task| matches!(task.state, SchedState::Running { .. }));
+        self.counters.busy_ms += running.map(|task| u64::from(task.request.need.cpus) * millis).sum::<u64>();
+        self.counters.available_ms +=
+            self.nodes.iter().map(|node| u64::from(node.capacity.cpus) * millis).sum::<u64>();
     }
 
     /// Explains why a ready job is not running. `spec` is the text of its specification.
     pub(crate) fn why(&self, job: &Job, spec: &[u8]) -> String {
-        self.why_known(job.id).unwrap_or_else(|| self.why_new(job, spec).unwrap_or_else(next))
+        self.why_known(job.id).unwrap_or_else(|| self.why_new(job, spec).unwrap_or_else(next_reason))
     }
 
     /// Returns the extra status lines for a service: how many instances are healthy, and why the next
     /// instance is waiting.
-    pub(crate) fn of_service(&self, job: &Job) -> String {
-        let Some(said) = self.services.get(&job.id).filter(|_| !job.state.is_ended()) else {
+    pub(crate) fn service_status(&self, job: &Job) -> String {
+        let Some(status) = self.services.get(&job.id).filter(|_| !job.state.is_ended()) else {
             return String::new();
         };
-        let waits = |task: &ScheduledTask| task.request.job == job.id && task.state == State::Queued;
+        let waits = |task: &ScheduledTask| task.request.job == job.id && task.state == SchedState::Queued;
         let next = self.tasks.iter().position(waits).filter(|_| job.state == JobState::Running);
         let why = next.and_then(|at| self.why_at(at));
-        said.clone() + &why.map(|why| format!("\na replica is waiting: {why}")).unwrap_or_default()
+        status.clone() + &why.map(|why| format!("\na replica is waiting: {why}")).unwrap_or_default()
     }
 
     /// Explains why `job` is waiting. Returns `None` if it was not part of the last round.
     pub(crate) fn why_known(&self, job: JobId) -> Option<String> {
-        if let Some((_, at_ms)) = self.later.get(&job) {
-            return Some(later(*at_ms));
+        if let Some((_, at_ms)) = self.retries.get(&job) {
+            return Some(retry_reason(*at_ms));
         }
         // `tasks` is sorted by job ID.
         let at = self.tasks.partition_point(|task| task.request.job < job);
         let known = self.tasks.get(at).is_some_and(|task| task.request.job == job);
-        known.then(|| self.why_at(at).unwrap_or_else(next))
+        known.then(|| self.why_at(at).unwrap_or_else(next_reason))
     }
 
     fn why_at(&self, at: usize) -> Option<String> {
@@ -179,7 +183,12 @@ impl Schedule {
     fn why_new(&self, job: &Job, spec: &[u8]) -> Option<String> {
         let request = request(job, &spec::parse(spec).ok()?, None, &self.policy.quotas);
         let tasks = if request.gang { job.tasks.total } else { 1 };
-        let new = (0..tasks).map(|index| Item { request: &request, index, state: State::Queued, ran_ms: 0 });
+        let new = (0..tasks).map(|index| SchedTask {
+            request: &request,
+            index,
+            state: SchedState::Queued,
+            ran_ms: 0,
+        });
         let items: Vec<_> = self.items().into_iter().chain(new).collect();
         sched::why(&self.policy, &self.memory, self.now_ms, &items, &self.nodes, items.len() - 1)
     }
@@ -187,50 +196,52 @@ impl Schedule {
     /// Returns the category and the text of the reason for each job that was waiting in the last round,
     /// sorted by job ID.
     pub(crate) fn reasons_of_jobs(&self) -> Vec<(JobId, &'static str, String)> {
-        let waiting = self.tasks.iter().filter(|task| !matches!(task.state, State::Running { .. }));
+        let waiting = self.tasks.iter().filter(|task| !matches!(task.state, SchedState::Running { .. }));
         let jobs: BTreeSet<_> =
-            waiting.map(|task| task.request.job).chain(self.later.keys().copied()).collect();
+            waiting.map(|task| task.request.job).chain(self.retries.keys().copied()).collect();
         let reason = |job| self.why_known(job).and_then(|line| Some((job, why_kind(&line)?, line)));
         jobs.into_iter().filter_map(reason).collect()
     }
 
     /// Returns the tasks that were running in the last round, grouped by job and worker.
-    pub(crate) fn running(&self) -> Vec<Running> {
+    pub(crate) fn running(&self) -> Vec<RunningTasks> {
         let mut all = BTreeMap::new();
         for item in self.items() {
-            let State::Running { node, .. } = item.state else { continue };
+            let SchedState::Running { node, .. } = item.state else { continue };
             let (id, need) = (item.request.job, item.request.need);
-            let new = || Running { id, node: self.nodes[node].name.clone(), tasks: 0, need, left_ms: None };
+            let new =
+                || RunningTasks { id, node: self.nodes[node].name.clone(), tasks: 0, need, left_ms: None };
             let running = all.entry((id, node)).or_insert_with(new);
             running.tasks += 1;
-            running.left_ms = running.left_ms.max(sched::left_ms(&self.memory, self.now_ms, &item));
+            running.left_ms =
+                running.left_ms.max(sched::estimated_remaining_ms(&self.memory, self.now_ms, &item));
         }
         all.into_values().collect()
     }
 
-    pub(crate) fn cores(&self) -> Cores {
-        Cores {
+    pub(crate) fn cores(&self) -> CoreUsage {
+        CoreUsage {
             count: self.nodes.iter().map(|node| u64::from(node.capacity.cpus)).sum(),
-            busy_ms: self.sums.busy_ms,
+            busy_ms: self.counters.busy_ms,
         }
     }
 
     /// Returns the highest job ID that was part of the last round.
     pub(crate) fn newest(&self) -> JobId {
         let last = self.tasks.last().map(|task| task.request.job);
-        last.max(self.later.keys().next_back().copied()).unwrap_or(JobId(0))
+        last.max(self.retries.keys().next_back().copied()).unwrap_or(JobId(0))
     }
 
     /// Renders `sched/queue`: the ID, name and waiting reason of up to `LISTED_MAX` jobs.
     pub(crate) fn queue(&self) -> String {
         let mut last = None::<JobId>;
-        let waits = |task: &ScheduledTask| !matches!(task.state, State::Running { .. });
+        let waits = |task: &ScheduledTask| !matches!(task.state, SchedState::Running { .. });
         let waiting = self.tasks.iter().enumerate().filter(|(_, task)| waits(task));
         let jobs = waiting.filter(|(_, task)| last.replace(task.request.job) != Some(task.request.job));
         let turns = jobs.map(|(at, task)| (&task.request, self.why_at(at).unwrap_or_default()));
-        let later = self.later.values().map(|(request, at_ms)| (request, later(*at_ms)));
+        let retries = self.retries.values().map(|(request, at_ms)| (request, retry_reason(*at_ms)));
         let mut text = String::new();
-        for (request, why) in turns.chain(later).take(LISTED_MAX) {
+        for (request, why) in turns.chain(retries).take(LISTED_MAX) {
             let _ = writeln!(text, "{}\t{}\t{why}", request.job.0, request.name);
         }
         text
@@ -239,9 +250,10 @@ impl Schedule {
     /// Renders `sched/metrics` as TOML: counters since the daemon started, and average times of finished
     /// jobs.
     pub(crate) fn metrics(&self) -> String {
-        let Sums { started, switches, ended, wait_ms, turnaround_ms, busy_ms, had_ms } = self.sums;
+        let SchedulerCounters { started, switches, ended, wait_ms, turnaround_ms, busy_ms, available_ms } =
+            self.counters;
         let seconds = |ms: u64, of: u64| ms as f64 / 1000.0 / of.max(1) as f64;
-        let up = seconds(had_ms, self.nodes.iter().map(|node| u64::from(node.capacity.cpus)).sum());
+        let up = seconds(available_ms, self.nodes.iter().map(|node| u64::from(node.capacity.cpus)).sum());
         let policy = self.policy.to_string();
         let policy = policy.lines().next().unwrap_or_default();
         format!(
@@ -250,7 +262,7 @@ impl Schedule {
             seconds(wait_ms, ended),
             seconds(turnaround_ms, ended),
             ended as f64 / up.max(1.0),
-            busy_ms as f64 / had_ms.max(1) as f64,
+            busy_ms as f64 / available_ms.max(1) as f64,
         )
     }
 }

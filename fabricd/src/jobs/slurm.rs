@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
-use kos_core::job::spec::file_pattern::{Printer, fill};
+use kos_core::job::spec::file_pattern::{PatternValues, fill};
 use kos_core::job::spec::{self, Array, Spec};
 use kos_kernels::Attempt;
 use kos_types::{Job, Time};
 
-use crate::jobs::agent_protocol::About;
+use crate::jobs::agent_protocol::AgentInfo;
 
 /// A bash wrapper that runs a program and also copies its stdout and stderr to files. Its arguments are the
 /// two files, an optional signal for job steps, and the command.
@@ -20,7 +20,7 @@ use crate::jobs::agent_protocol::About;
 ///   started.
 /// - If leftover child processes keep the output open, the wrapper waits at most five seconds.
 /// - It runs with `bash -p`, so that the submitter's shell settings affect only the program.
-const PRINT: &str = r#"out=$1 err=$2 steps=$3; shift 3
+const OUTPUT_WRAPPER: &str = r#"out=$1 err=$2 steps=$3; shift 3
 mkdir -p -- "$(dirname -- "$out")" "$(dirname -- "$err")"
 copy() { trap '' HUP INT USR1 USR2 TERM; exec tee -a -- "$1"; }
 exec 3>&1 4>&2 > >(copy "$out" >&3); copies=($!)
@@ -48,32 +48,32 @@ const SRUN_FUNCTION: (&str, &str) = ("BASH_FUNC_srun%%", r#"() { "$KOS_MOUNT"/bi
 const CLUSTER: &str = "kos";
 
 /// An attempt of a job that was written for Slurm.
-pub(super) struct Slurm<'a> {
-    pub(super) asked: &'a spec::Slurm,
+pub(super) struct SlurmAttempt<'a> {
+    pub(super) options: &'a spec::Slurm,
     pub(super) job: &'a Job,
     pub(super) attempt: Attempt,
     /// The name of the submitting user.
     pub(super) user: &'a str,
     /// The worker that runs the attempt.
-    pub(super) worker: &'a About,
+    pub(super) worker: &'a AgentInfo,
     /// The attempt's working directory, unless `--chdir` overrides it.
-    pub(super) begins: &'a Path,
+    pub(super) start_dir: &'a Path,
     /// The attempt's start time.
     pub(super) now: Time,
 }
 
-impl Slurm<'_> {
+impl SlurmAttempt<'_> {
     /// Sets the environment variables that Slurm provides to every batch script.
     pub(super) fn variables(&self, spec: &Spec, mut set: impl FnMut(&str, String)) {
-        let Self { asked, job, attempt, .. } = self;
+        let Self { options, job, attempt, .. } = self;
         let mut all = |names: &[&str], value: &dyn ToString| {
             names.iter().for_each(|name| set(name, value.to_string()));
         };
-        let (ntasks, cpus) = (asked.ntasks(), asked.on_node() * asked.cpus_per_task);
-        all(&["SLURM_JOB_ID", "SLURM_JOBID"], &job.number_of(attempt.task).0);
+        let (ntasks, cpus) = (options.ntasks(), options.tasks_per_node() * options.cpus_per_task);
+        all(&["SLURM_JOB_ID", "SLURM_JOBID"], &job.task_job_id(attempt.task).0);
         all(&["SLURM_JOB_NAME"], &String::from_utf8_lossy(&job.name));
         all(&["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_NODE", "SLURM_TASKS_PER_NODE"], &ntasks);
-        all(&["SLURM_CPUS_PER_TASK"], &asked.cpus_per_task);
+        all(&["SLURM_CPUS_PER_TASK"], &options.cpus_per_task);
         all(&["SLURM_CPUS_ON_NODE", "SLURM_JOB_CPUS_PER_NODE"], &cpus);
         all(&["SLURM_NNODES", "SLURM_JOB_NUM_NODES"], &1);
         // Use the host name rather than the worker's name, because MPI looks for its own host in the node
@@ -89,7 +89,7 @@ impl Slurm<'_> {
         if let Some(secs) = spec.time_secs {
             all(&["SLURM_JOB_END_TIME"], &(self.now.secs.saturating_add_unsigned(secs)));
         }
-        match (asked.mem_per_cpu, spec.mem_bytes) {
+        match (options.mem_per_cpu, spec.mem_bytes) {
             (Some(bytes), _) => all(&["SLURM_MEM_PER_CPU"], &(bytes >> 20)),
             (None, Some(bytes)) => all(&["SLURM_MEM_PER_NODE"], &(bytes >> 20)),
             (None, None) => {}
@@ -100,11 +100,12 @@ impl Slurm<'_> {
         if attempt.number > 1 {
             all(&["SLURM_RESTART_COUNT"], &(attempt.number - 1));
         }
-        if asked.appends {
+        if options.appends {
             all(&["SLURM_OPEN_MODE"], &"a");
         }
         let cwd = &job.submitter.cwd;
-        let from = if cwd.is_empty() { self.begins.to_string_lossy() } else { String::from_utf8_lossy(cwd) };
+        let from =
+            if cwd.is_empty() { self.start_dir.to_string_lossy() } else { String::from_utf8_lossy(cwd) };
         all(&["SLURM_SUBMIT_DIR"], &from);
         let array = &spec.array;
         if *array != Array::ONE && spec.ranks.is_none() {
@@ -120,7 +121,7 @@ impl Slurm<'_> {
 
 /// Returns the command prefix that copies a program's output to the job's output and error files, or nothing
 /// if no wrapper is needed. Relative paths are resolved in `work/`.
-pub(super) fn printer(
+pub(super) fn output_wrapper(
     spec: &Spec,
     attempt: Attempt,
     job: &Job,
@@ -137,9 +138,9 @@ pub(super) fn printer(
         (None, Some(error)) => (&"/dev/null".to_owned(), error),
         (Some(output), Some(error)) => (output, error),
     };
-    let of = Printer {
+    let of = PatternValues {
         job: attempt.job,
-        id: job.number_of(attempt.task).0,
+        id: job.task_job_id(attempt.task).0,
         task: (spec.array != Array::ONE).then(|| spec.array.number(attempt.task)),
         name: &String::from_utf8_lossy(&job.name),
         user,
@@ -148,7 +149,7 @@ pub(super) fn printer(
     // `fill` cannot fail, because the patterns were validated when the job was submitted.
     let file = |pattern| dir.join("work").join(fill(pattern, &of).unwrap_or_default());
     let files = [output, error].map(|pattern| file(pattern).to_string_lossy().into_owned());
-    ["/bin/bash", "-pc", PRINT, "printer"]
+    ["/bin/bash", "-pc", OUTPUT_WRAPPER, "printer"]
         .map(str::to_owned)
         .into_iter()
         .chain(files)

@@ -7,63 +7,64 @@ use std::path::{Path, PathBuf};
 
 use kos_core::job::Variables;
 use kos_core::job::spec::{self, Array, Spec, expand};
-use kos_kernels::{Attempt, Image, KERNEL, Service, Task};
+use kos_kernels::{Attempt, Image, KERNEL, ServiceEndpoint, Task};
 use kos_types::{Job, Time};
 
 use super::ranks::Ranks;
-use super::slurm::{Slurm, printer};
-use super::user::User;
-use crate::jobs::agent_protocol::About;
+use super::slurm::{SlurmAttempt, output_wrapper};
+use super::user::JobUser;
+use crate::jobs::agent_protocol::AgentInfo;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The bash wrapper that starts an actor job in `work/`. It locks the actor's state file, and feeds the
 /// program the unanswered messages from `inbox`. Each line of stdout answers one message, so no other record
 /// of progress is needed.
-const ACTOR: &str = r#"exec 9>>"$KOS_STATE" || exit 1
+const ACTOR_WRAPPER: &str = r#"exec 9>>"$KOS_STATE" || exit 1
 flock -w 60 9 || { echo "actor: another process holds $KOS_STATE" >&2; exit 75; }
 exec "$@" < <(exec tail -s 0.05 -f -n "+$(($(wc -l < ../stdout) + 1))" ../inbox 9>&-)"#;
 /// The default limit on a task's processes and threads: enough for normal programs, but too few to exhaust
 /// the machine.
-const PIDS: u32 = 4096;
+const DEFAULT_PIDS_MAX: u32 = 4096;
 
-/// Builds the task for one attempt on `worker`. `theirs` holds the variables inherited from the submitter,
+/// Builds the task for one attempt on `worker`. `submitter_env` holds the variables inherited from the submitter,
 /// and `ranks` describes the other ranks of a distributed job.
-pub(super) fn task(
+pub(super) fn build_task(
     job: &Job,
     attempt: Attempt,
     spec: Spec,
-    (worker, now): (&About, Time),
-    theirs: Variables,
+    (worker, now): (&AgentInfo, Time),
+    submitter_env: Variables,
     ranks: Option<&Ranks>,
 ) -> Task {
     let mount = &worker.mount;
     let dir = mount.join("jobs").join(job.id.0.to_string());
-    let is_narrowed = !(spec.reads.is_empty() && spec.writes.is_empty());
+    let is_restricted = !(spec.reads.is_empty() && spec.writes.is_empty());
     let work = dir.join("work");
-    let user = User::of(job.submitter.uid, mount);
+    let user = JobUser::lookup(job.submitter.uid, mount);
     // A job that lists its `reads` or `writes` can access no other part of the mount, so its home is its work
     // directory.
-    let (user_home, is_made) = if is_narrowed { (work.clone(), false) } else { user.home(mount) };
+    let (user_home, is_made) = if is_restricted { (work.clone(), false) } else { user.home(mount) };
     // Slurm scripts expect to start in the directory from which they were submitted.
     let submitted = Path::new(OsStr::from_bytes(&job.submitter.cwd));
-    let is_there = spec.slurm.is_some()
+    let uses_submit_dir = spec.slurm.is_some()
         && spec.actor.is_none()
-        && !is_narrowed
-        && submitted.strip_prefix(mount).is_ok_and(has_work);
-    let begins = if is_there { submitted } else { &work };
+        && !is_restricted
+        && submitted.strip_prefix(mount).is_ok_and(is_working_dir);
+    let start_dir = if uses_submit_dir { submitted } else { &work };
     let slurm = spec.slurm.as_ref();
-    let slurm = slurm.map(|asked| Slurm { asked, job, attempt, user: &user.name, worker, begins, now });
-    let theirs = with_home(theirs, &user, &user_home);
-    let env = environment(&spec, (job, attempt, slurm), (&dir, mount), theirs, ranks);
+    let slurm =
+        slurm.map(|options| SlurmAttempt { options, job, attempt, user: &user.name, worker, start_dir, now });
+    let submitter_env = with_home(submitter_env, &user, &user_home);
+    let env = environment(&spec, (job, attempt, slurm), (&dir, mount), submitter_env, ranks);
     let hosts = ranks.map(|ranks| ranks.hosts(job, &spec)).unwrap_or_default();
-    let printer = printer(&spec, attempt, job, (&dir, &worker.name, &user.name));
-    let cwd = begins.join(spec.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref()).unwrap_or(""));
+    let wrapper = output_wrapper(&spec, attempt, job, (&dir, &worker.name, &user.name));
+    let cwd = start_dir.join(spec.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref()).unwrap_or(""));
     let is_program = spec.kernel.is_none() && !spec.is_wasm;
     let is_kubernetes = spec.kubernetes.is_some();
     let image = spec.image.as_ref().map(|path| Image {
         path: path.into(),
         home: user.home(mount).0,
-        program_at: spec.command.as_ref().is_some_and(Vec::is_empty).then_some(printer.len()),
+        program_at: spec.command.as_ref().is_some_and(Vec::is_empty).then_some(wrapper.len()),
         // Only a command starts in the image's working directory. A script starts in `work/`.
         begins_there: spec.command.is_some(),
     });
@@ -73,16 +74,16 @@ pub(super) fn task(
             return vec![text(&mount.join("bin/srun")), "--serve".to_owned()];
         }
         let program = spec.command.unwrap_or_else(|| vec![text(&dir.join("spec"))]);
-        let actor = ["/bin/bash", "-c", ACTOR, "actor"].into_iter().filter(|_| spec.actor.is_some());
+        let actor = ["/bin/bash", "-c", ACTOR_WRAPPER, "actor"].into_iter().filter(|_| spec.actor.is_some());
         let runtime = if spec.is_wasm { wasm(&spec.reads, &spec.writes) } else { Vec::new() };
         let own = program.into_iter().chain(spec.args);
         let own = own.map(|word| if is_kubernetes { expand(&word, |name| value(&env, name)) } else { word });
-        printer.into_iter().chain(actor.map(str::to_owned)).chain(runtime).chain(own).collect()
+        wrapper.into_iter().chain(actor.map(str::to_owned)).chain(runtime).chain(own).collect()
     });
-    let kernels = spec.kernel.iter().filter(|_| is_narrowed).map(|_| mount.join("kernels"));
-    let programs = spec.slurm.iter().filter(|_| is_narrowed).map(|_| mount.join("bin"));
+    let kernels = spec.kernel.iter().filter(|_| is_restricted).map(|_| mount.join("kernels"));
+    let programs = spec.slurm.iter().filter(|_| is_restricted).map(|_| mount.join("bin"));
     let writes =
-        spec.writes.into_iter().chain(spec.actor.filter(|_| is_narrowed)).map(PathBuf::from).collect();
+        spec.writes.into_iter().chain(spec.actor.filter(|_| is_restricted)).map(PathBuf::from).collect();
     Task {
         attempt,
         argv,
@@ -98,7 +99,7 @@ pub(super) fn task(
         sandbox: spec.sandbox,
         cpu_milli: spec.cpus.map(|cpus| cpus.saturating_mul(1000)),
         mem_bytes: spec.mem_bytes,
-        pids: Some(spec.pids.unwrap_or(PIDS)),
+        pids: Some(spec.pids.unwrap_or(DEFAULT_PIDS_MAX)),
         reads: spec.reads.into_iter().map(PathBuf::from).chain(kernels).chain(programs).collect(),
         writes,
         network: spec.network,
@@ -106,9 +107,9 @@ pub(super) fn task(
         gpus: worker.machine.gpus.clone(),
         image,
         hosts,
-        service: spec.service.map(|asked| Service {
-            port: asked.port,
-            health: asked.health,
+        service: spec.service.map(|options| ServiceEndpoint {
+            port: options.port,
+            health: options.health,
             door: String::new(),
         }),
     }
@@ -116,7 +117,7 @@ pub(super) fn task(
 
 /// Whether `dir`, relative to the mount, is usable as a working directory. Other directories are read-only,
 /// and a file written to `jobs/` itself would be submitted as a job.
-fn has_work(dir: &Path) -> bool {
+fn is_working_dir(dir: &Path) -> bool {
     let parts: Vec<_> = dir.iter().take(3).filter_map(OsStr::to_str).collect();
     match parts[..] {
         ["mem" | "home", ..] => true,
@@ -143,28 +144,32 @@ fn value<'a>(env: &'a [(String, String)], name: &str) -> Option<&'a str> {
 
 /// Builds `PATH` for a Slurm job: the mount's `bin/` first, so that it overrides any installed Slurm, then
 /// the submitter's `PATH`, then the system directories.
-fn path(theirs: &[(String, String)], mount: &Path) -> String {
-    let theirs = value(theirs, "PATH").filter(|path| !path.is_empty());
-    [Some(&*text(&mount.join("bin"))), theirs, Some(PATH)].into_iter().flatten().collect::<Vec<_>>().join(":")
+fn path(submitter_env: &[(String, String)], mount: &Path) -> String {
+    let submitter_env = value(submitter_env, "PATH").filter(|path| !path.is_empty());
+    [Some(&*text(&mount.join("bin"))), submitter_env, Some(PATH)]
+        .into_iter()
+        .flatten()
+        .collect::<Vec<_>>()
+        .join(":")
 }
 
 /// Adds `HOME` and `USER` to the submitter's variables. The job's specification can still override them.
-fn with_home(theirs: Variables, user: &User, home: &Path) -> Variables {
+fn with_home(submitter_env: Variables, user: &JobUser, home: &Path) -> Variables {
     let own =
         [("HOME", text(home)), ("USER", user.name.clone())].map(|(name, value)| (name.to_owned(), value));
-    theirs.into_iter().chain(own).collect()
+    submitter_env.into_iter().chain(own).collect()
 }
 
 fn environment(
     spec: &Spec,
-    (job, attempt, slurm): (&Job, Attempt, Option<Slurm<'_>>),
+    (job, attempt, slurm): (&Job, Attempt, Option<SlurmAttempt<'_>>),
     (dir, mount): (&Path, &Path),
-    theirs: Variables,
+    submitter_env: Variables,
     ranks: Option<&Ranks>,
 ) -> Variables {
     let mut env = Vec::new();
     let mut set = |name: &str, value: String| env.push((name.to_owned(), value));
-    set("PATH", if slurm.is_some() { path(&theirs, mount) } else { PATH.to_owned() });
+    set("PATH", if slurm.is_some() { path(&submitter_env, mount) } else { PATH.to_owned() });
     set("KOS_MOUNT", text(mount));
     set("KOS_JOB_ID", attempt.job.to_string());
     set("KOS_ATTEMPT", attempt.number.to_string());
@@ -213,11 +218,11 @@ fn environment(
         };
         let has_steps = spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
         match spec.slurm.as_ref().filter(|_| has_steps) {
-            Some(slurm) => ranks.of_script(slurm, dir, set),
+            Some(slurm) => ranks.script_variables(slurm, dir, set),
             None => ranks.variables(job, attempt.task, set),
         }
     }
-    let mut own = theirs;
+    let mut own = submitter_env;
     for (name, text) in &spec.env {
         let known = |name: &str| value(&env, name).or_else(|| value(&own, name));
         let text = if spec.kubernetes.is_some() { expand(text, known) } else { text.clone() };

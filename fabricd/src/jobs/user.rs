@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// A job's user, according to the leader's `/etc/passwd`.
-pub(super) struct User {
+pub(super) struct JobUser {
     /// The login name, or the UID as text if the user is not in `/etc/passwd`, as with LDAP users.
     pub(super) name: String,
     /// The user's home directory if it is under the mount. Jobs cannot write to a home elsewhere.
@@ -12,8 +12,8 @@ pub(super) struct User {
     uid: u32,
 }
 
-impl User {
-    pub(super) fn of(uid: u32, mount: &Path) -> Self {
+impl JobUser {
+    pub(super) fn lookup(uid: u32, mount: &Path) -> Self {
         let (users, number) = (fs::read_to_string("/etc/passwd").unwrap_or_default(), uid.to_string());
         let user = users.lines().map(|line| line.split(':').collect::<Vec<_>>());
         let user = user.filter(|fields| fields.len() > 5).find(|fields| fields[2] == number);

@@ -12,15 +12,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use kos_core::job::sched::{NodeView, Resources, name_by_host};
-use kos_kernels::{Attempt, Event, Executor, InUse, KERNEL};
+use kos_core::job::sched::{NodeView, Resources, add_host_aliases};
+use kos_kernels::{Attempt, Executor, ExecutorEvent, KERNEL, LiveUsage};
+use kos_rpc::cluster_files::DRAINED;
 use kos_rpc::limits::NODES_MAX;
-use kos_rpc::site::DRAINED;
 use kos_types::{Error, JobId, Kind, NodeId, Result, lock};
 use serde::Serialize;
 
 use crate::jobs::agent_lock;
-use crate::jobs::agent_protocol::{About, Routes, Serving};
+use crate::jobs::agent_protocol::{AgentInfo, Routes, Serving};
 use crate::sync::change_counter::ChangeCounter;
 
 /// The scheduler label of workers that support container images.
@@ -35,12 +35,12 @@ pub const AGENTS_MAX: usize = 32;
 /// connection and a thread.
 const WORKERS_MAX: usize = AGENTS_MAX + NODES_MAX;
 /// A binary counts as completely installed once it has not been modified for this long.
-const INSTALLED: Duration = Duration::from_secs(2);
+const INSTALL_SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// The commands that the leader can send to a worker: those of `Executor`, plus service routes.
-pub(crate) trait Remote: Executor {
+pub(crate) trait WorkerExecutor: Executor {
     /// Sends the worker the routes to all service instances.
-    fn route(&self, routes: Routes);
+    fn send_routes(&self, routes: Routes);
 }
 
 /// An event for the job runner. The first field of each variant is the worker's ID.
@@ -48,9 +48,9 @@ pub(crate) enum WorkerEvent {
     /// The worker has connected with these attempts, each with the time that it has spent frozen.
     Joined(u64, Vec<(Attempt, Duration)>),
     /// The worker has reported an event, such as the exit of an attempt.
-    Event(u64, Event),
+    Event(u64, ExecutorEvent),
     /// The worker has disconnected, and may reconnect. Carries the time of the last contact.
-    Parted(u64, Instant),
+    Disconnected(u64, Instant),
 }
 
 /// A connected agent to which attempts can be assigned.
@@ -58,18 +58,18 @@ pub(crate) enum WorkerEvent {
 pub(crate) struct Worker {
     /// The ID of this registration. A worker that reconnects gets a new ID.
     pub(crate) id: u64,
-    pub(crate) about: Arc<About>,
+    pub(crate) info: Arc<AgentInfo>,
     /// True if the worker is connected over the network rather than the local socket.
-    pub(crate) is_far: bool,
+    pub(crate) is_remote: bool,
     /// The local and the peer IP address of the worker's network connection.
-    pub(crate) ends: Option<(IpAddr, IpAddr)>,
+    pub(crate) endpoints: Option<(IpAddr, IpAddr)>,
     /// True for a colocated agent that still runs the binary from before an upgrade.
-    is_old: bool,
-    pub(crate) executor: Arc<dyn Remote>,
+    is_outdated: bool,
+    pub(crate) executor: Arc<dyn WorkerExecutor>,
     /// The worker's latest report on its service instances.
-    pub(crate) serving: Option<Arc<Serving>>,
+    pub(crate) service_report: Option<Arc<Serving>>,
     /// The worker's latest report of the resource usage of each job.
-    in_use: Arc<[(u64, InUse)]>,
+    in_use: Arc<[(u64, LiveUsage)]>,
     /// The number of unfinished attempts assigned to the worker.
     busy: usize,
 }
@@ -78,20 +78,20 @@ impl Worker {
     /// Returns the storage node on the worker's machine, or `None` for a remote worker without a valid `node`
     /// label.
     pub(crate) fn node(&self) -> Option<NodeId> {
-        if !self.is_far {
+        if !self.is_remote {
             return Some(NodeId::FIRST);
         }
-        self.about.labels.get("node").and_then(|name| NodeId::of_name(name))
+        self.info.labels.get("node").and_then(|name| NodeId::from_name(name))
     }
 
     /// Returns the host name of the worker's machine.
     pub(crate) fn host(&self) -> &str {
-        self.about.labels.get("host").unwrap_or(&self.about.name)
+        self.info.labels.get("host").unwrap_or(&self.info.name)
     }
 
     /// Returns the number of cores that the worker offers to jobs.
     fn slots(&self) -> usize {
-        self.about.machine.cores.len().max(1)
+        self.info.machine.cores.len().max(1)
     }
 }
 
@@ -111,19 +111,19 @@ pub struct WorkerStatus {
 }
 
 #[derive(Default)]
-struct Table {
+struct WorkerTable {
     last: u64,
-    present: BTreeMap<String, Worker>,
+    connected: BTreeMap<String, Worker>,
     /// The names of the drained workers, which receive no new attempts. They need not be connected.
     drained: BTreeSet<String>,
-    news: Vec<WorkerEvent>,
+    events: Vec<WorkerEvent>,
 }
 
 /// The leader's registry of workers.
 pub struct Workers {
     /// Incremented to wake the job runner when a worker connects, disconnects or reports.
     jobs_changed: Arc<ChangeCounter>,
-    table: Mutex<Table>,
+    table: Mutex<WorkerTable>,
     /// The daemon's primary data directory.
     state: PathBuf,
     /// The names of the colocated agents, which are listed in the status even while they are down.
@@ -141,11 +141,11 @@ impl fmt::Debug for Workers {
     }
 }
 
-impl Table {
+impl WorkerTable {
     /// Whether the worker is drained, by its own name or by the name of its node.
     fn is_draining(&self, worker: &Worker) -> bool {
-        let node = worker.about.labels.get("node");
-        self.drained.contains(&worker.about.name) || node.is_some_and(|node| self.drained.contains(node))
+        let node = worker.info.labels.get("node");
+        self.drained.contains(&worker.info.name) || node.is_some_and(|node| self.drained.contains(node))
     }
 }
 
@@ -165,11 +165,11 @@ impl Workers {
             Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
             Err(e) => return Err(Error::io("cannot access the list of drained workers", &e)),
         };
-        let table = Mutex::new(Table { drained, ..Table::default() });
+        let table = Mutex::new(WorkerTable { drained, ..WorkerTable::default() });
         Ok(Self { jobs_changed, table, state, expected, resumes, has_kernels: AtomicBool::new(false) })
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, WorkerTable> {
         lock(&self.table)
     }
 
@@ -178,71 +178,71 @@ impl Workers {
     /// # Errors
     /// `Busy` if the name is in use or there are too many workers. `Stale` if the worker has tasks on a mount
     /// that no longer exists.
-    pub(crate) fn join(
+    pub(crate) fn register(
         &self,
-        about: About,
-        is_far: bool,
-        ends: Option<(IpAddr, IpAddr)>,
-        make: impl FnOnce() -> Arc<dyn Remote>,
+        info: AgentInfo,
+        is_remote: bool,
+        endpoints: Option<(IpAddr, IpAddr)>,
+        make: impl FnOnce() -> Arc<dyn WorkerExecutor>,
     ) -> Result<u64> {
-        if !self.resumes && !is_far && !about.running.is_empty() {
+        if !self.resumes && !is_remote && !info.running.is_empty() {
             return Err(Error::new(Kind::Stale, "the mount that the agent's jobs were using is gone"));
         }
         let mut table = self.table();
-        if table.present.contains_key(&about.name) || table.present.len() >= WORKERS_MAX {
+        if table.connected.contains_key(&info.name) || table.connected.len() >= WORKERS_MAX {
             let what = format!(
                 "cannot register worker {}: the name is in use, or the limit of {WORKERS_MAX} workers has been reached",
-                about.name
+                info.name
             );
             return Err(Error::new(Kind::Busy, what));
         }
         table.last += 1;
-        let (id, name, running) = (table.last, about.name.clone(), about.running.clone());
-        let is_old = !is_far && is_of_another_program(about.pid);
-        let (about, executor) = (Arc::new(about), make());
+        let (id, name, running) = (table.last, info.name.clone(), info.running.clone());
+        let is_outdated = !is_remote && runs_other_binary(info.pid);
+        let (info, executor) = (Arc::new(info), make());
         let worker = Worker {
             id,
-            about,
-            is_far,
-            ends,
-            is_old,
+            info,
+            is_remote,
+            endpoints,
+            is_outdated,
             executor,
-            serving: None,
+            service_report: None,
             in_use: Arc::default(),
             busy: 0,
         };
-        table.present.insert(name, worker);
-        table.news.push(WorkerEvent::Joined(id, running));
+        table.connected.insert(name, worker);
+        table.events.push(WorkerEvent::Joined(id, running));
         drop(table);
         self.jobs_changed.increase();
         Ok(id)
     }
 
     /// Queues an event from worker `id` for the job runner.
-    pub(crate) fn report(&self, id: u64, event: Event) {
-        self.table().news.push(WorkerEvent::Event(id, event));
+    pub(crate) fn report(&self, id: u64, event: ExecutorEvent) {
+        self.table().events.push(WorkerEvent::Event(id, event));
         self.jobs_changed.increase();
     }
 
     /// Stores a worker's report on its service instances, and wakes the job runner.
-    pub(crate) fn serves(&self, id: u64, serving: Serving) {
-        if let Some(worker) = self.table().present.values_mut().find(|worker| worker.id == id) {
-            worker.serving = Some(Arc::new(serving));
+    pub(crate) fn set_service_report(&self, id: u64, serving: Serving) {
+        if let Some(worker) = self.table().connected.values_mut().find(|worker| worker.id == id) {
+            worker.service_report = Some(Arc::new(serving));
         }
         self.jobs_changed.increase();
     }
 
     /// Stores a worker's report of its jobs' resource usage.
-    pub(crate) fn uses(&self, id: u64, in_use: Vec<(u64, InUse)>) {
-        if let Some(worker) = self.table().present.values_mut().find(|worker| worker.id == id) {
+    pub(crate) fn set_usage(&self, id: u64, in_use: Vec<(u64, LiveUsage)>) {
+        if let Some(worker) = self.table().connected.values_mut().find(|worker| worker.id == id) {
             worker.in_use = in_use.into();
         }
     }
 
     /// Returns the latest resource usage, keyed by job and worker name.
-    pub(crate) fn in_use(&self) -> BTreeMap<(JobId, String), InUse> {
+    pub(crate) fn in_use(&self) -> BTreeMap<(JobId, String), LiveUsage> {
         let mut all = BTreeMap::new();
-        for (name, worker) in &self.table().present {
+        for (name, worker) in &self.table().connected {
             all.extend(worker.in_use.iter().map(|&(job, in_use)| ((JobId(job), name.clone()), in_use)));
         }
         all
@@ -250,22 +250,22 @@ impl Workers {
 
     /// Returns the connected workers that can run and proxy services.
     pub(crate) fn with_services(&self) -> Vec<Worker> {
-        self.table().present.values().filter(|worker| worker.about.has_services).cloned().collect()
+        self.table().connected.values().filter(|worker| worker.info.has_services).cloned().collect()
     }
 
-    /// Reports that worker `id` has disconnected. `heard` is the time of the last contact.
-    pub(crate) fn part(&self, id: u64, heard: Instant) {
-        self.table().news.push(WorkerEvent::Parted(id, heard));
+    /// Reports that worker `id` has disconnected. `last_contact` is the time of the last contact.
+    pub(crate) fn disconnected(&self, id: u64, last_contact: Instant) {
+        self.table().events.push(WorkerEvent::Disconnected(id, last_contact));
         self.jobs_changed.increase();
     }
 
     /// Removes and returns the queued worker events, oldest first.
-    pub(crate) fn news(&self) -> Vec<WorkerEvent> {
-        std::mem::take(&mut self.table().news)
+    pub(crate) fn take_events(&self) -> Vec<WorkerEvent> {
+        std::mem::take(&mut self.table().events)
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<Worker> {
-        self.table().present.values().find(|worker| worker.id == id).cloned()
+        self.table().connected.values().find(|worker| worker.id == id).cloned()
     }
 
     /// Returns each worker's ID, with its capacity and labels for the scheduler.
@@ -273,33 +273,34 @@ impl Workers {
         let has_kernels = self.has_kernels();
         let table = self.table();
         let view = |worker: &Worker| {
-            let About { name, machine, labels, .. } = &*worker.about;
+            let AgentInfo { name, machine, labels, .. } = &*worker.info;
             let capacity = Resources {
                 cpus: u32::try_from(worker.slots()).unwrap_or(u32::MAX),
                 mem_bytes: machine.mem_bytes,
                 gpus: u32::try_from(machine.gpus.len()).unwrap_or(u32::MAX),
             };
             let labels = labels.iter().map(|(key, value)| format!("{key}={value}"));
-            let has_kernels = if worker.is_far { worker.about.has_kernels } else { has_kernels };
-            let further = [
+            let has_kernels = if worker.is_remote { worker.info.has_kernels } else { has_kernels };
+            let capabilities = [
                 (has_kernels, KERNEL),
-                (worker.about.has_images, IMAGES),
-                (worker.about.has_ranks, RANKS),
-                (worker.about.has_services, SERVICES),
+                (worker.info.has_images, IMAGES),
+                (worker.info.has_ranks, RANKS),
+                (worker.info.has_services, SERVICES),
             ];
-            let further = further.into_iter().filter(|(has, _)| *has).map(|(_, label)| label.to_owned());
-            let labels = labels.chain(further).collect();
+            let capabilities =
+                capabilities.into_iter().filter(|(has, _)| *has).map(|(_, label)| label.to_owned());
+            let labels = labels.chain(capabilities).collect();
             let draining = table.is_draining(worker);
             (worker.id, NodeView { name: name.clone(), capacity, labels, draining, held: Vec::new() })
         };
         // Skip workers whose join event is still queued, because their running attempts are not accounted for
         // yet.
         let is_new = |worker: &&Worker| {
-            table.news.iter().any(|news| matches!(news, WorkerEvent::Joined(id, _) if *id == worker.id))
+            table.events.iter().any(|event| matches!(event, WorkerEvent::Joined(id, _) if *id == worker.id))
         };
-        let present = table.present.values().filter(|worker| !is_new(worker));
+        let present = table.connected.values().filter(|worker| !is_new(worker));
         let (ids, mut nodes): (Vec<_>, Vec<_>) = present.map(view).unzip();
-        name_by_host(&mut nodes);
+        add_host_aliases(&mut nodes);
         ids.into_iter().zip(nodes).collect()
     }
 
@@ -310,7 +311,7 @@ impl Workers {
             let program = std::env::current_exe().ok()?.with_file_name(KERNEL);
             let written = fs::metadata(program).and_then(|program| program.modified()).ok()?;
             // A modification time in the future means that the clock was set back after the installation.
-            Some(written.elapsed().map_or(true, |since| since > INSTALLED))
+            Some(written.elapsed().map_or(true, |since| since > INSTALL_SETTLE_TIME))
         };
         let seen = self.has_kernels.load(Ordering::Relaxed) || is_there() == Some(true);
         self.has_kernels.store(seen, Ordering::Relaxed);
@@ -318,15 +319,15 @@ impl Workers {
     }
 
     /// Returns the number of workers that have a free slot and are not drained.
-    pub(crate) fn with_room(&self) -> u32 {
+    pub(crate) fn count_with_free_slot(&self) -> u32 {
         let table = self.table();
-        let has_room = |worker: &&Worker| worker.busy < worker.slots() && !table.is_draining(worker);
-        u32::try_from(table.present.values().filter(has_room).count()).unwrap_or(u32::MAX)
+        let has_free_slot = |worker: &&Worker| worker.busy < worker.slots() && !table.is_draining(worker);
+        u32::try_from(table.connected.values().filter(has_free_slot).count()).unwrap_or(u32::MAX)
     }
 
     /// Adds `change` to the number of attempts assigned to worker `id`.
-    pub(crate) fn count(&self, id: u64, change: isize) {
-        if let Some(worker) = self.table().present.values_mut().find(|worker| worker.id == id) {
+    pub(crate) fn adjust_busy(&self, id: u64, change: isize) {
+        if let Some(worker) = self.table().connected.values_mut().find(|worker| worker.id == id) {
             worker.busy = worker.busy.saturating_add_signed(change);
         }
     }
@@ -334,8 +335,8 @@ impl Workers {
     /// Unregisters a worker and returns it, so that its executor is dropped outside the registry's lock.
     pub(crate) fn remove(&self, id: u64) -> Option<Worker> {
         let mut table = self.table();
-        let name = table.present.values().find(|worker| worker.id == id)?.about.name.clone();
-        table.present.remove(&name)
+        let name = table.connected.values().find(|worker| worker.id == id)?.info.name.clone();
+        table.connected.remove(&name)
     }
 
     /// Waits up to `max` until all colocated agents have connected.
@@ -343,7 +344,7 @@ impl Workers {
         let (mut seen, until) = (0, Instant::now() + max);
         let is_there = || {
             let table = self.table();
-            self.expected.iter().all(|name| table.present.contains_key(name))
+            self.expected.iter().all(|name| table.connected.contains_key(name))
         };
         while !is_there()
             && let Some(left) = until.checked_duration_since(Instant::now())
@@ -354,24 +355,24 @@ impl Workers {
 
     /// Tells the colocated agents to stop their tasks and exit. Returns true while any of their processes is
     /// still alive.
-    pub(crate) fn end(&self) -> bool {
-        let ended: Vec<_> = self.table().present.extract_if(.., |_, worker| !worker.is_far).collect();
+    pub(crate) fn stop_colocated(&self) -> bool {
+        let ended: Vec<_> = self.table().connected.extract_if(.., |_, worker| !worker.is_remote).collect();
         // Dropping a worker sends its exit command, which must happen outside the lock.
         drop(ended);
-        self.expected.iter().any(|name| self.is_held(name) == Some(true))
+        self.expected.iter().any(|name| self.is_alive(name) == Some(true))
     }
 
     /// Tells idle colocated agents that run an outdated binary to exit. They are then restarted with the
     /// current binary.
-    pub(crate) fn renew(&self) {
-        let is_over = |_: &String, worker: &mut Worker| worker.is_old && worker.busy == 0;
-        let ended: Vec<_> = self.table().present.extract_if(.., is_over).collect();
+    pub(crate) fn restart_outdated(&self) {
+        let is_over = |_: &String, worker: &mut Worker| worker.is_outdated && worker.busy == 0;
+        let ended: Vec<_> = self.table().connected.extract_if(.., is_over).collect();
         drop(ended);
     }
 
     /// Whether a colocated agent or any of its tasks is still alive, according to its lock file. Returns
     /// `None` if it has no lock file.
-    pub(crate) fn is_held(&self, name: &str) -> Option<bool> {
+    pub(crate) fn is_alive(&self, name: &str) -> Option<bool> {
         agent_lock::is_held(&self.state, name).unwrap_or_else(|e| {
             kos_types::log!("fabricd: jobs: {e}");
             // Assume that the agent is alive, so that tasks which may be running are not started twice.
@@ -410,9 +411,9 @@ impl Workers {
     #[must_use]
     pub fn status(&self) -> Vec<WorkerStatus> {
         let table = self.table();
-        let names: BTreeSet<_> = self.expected.iter().chain(table.present.keys()).collect();
+        let names: BTreeSet<_> = self.expected.iter().chain(table.connected.keys()).collect();
         let status = |name: &String| {
-            let worker = table.present.get(name);
+            let worker = table.connected.get(name);
             let state = match worker {
                 None => "down",
                 Some(worker) if table.is_draining(worker) => "draining",
@@ -420,7 +421,7 @@ impl Workers {
             };
             WorkerStatus {
                 name: name.clone(),
-                pid: worker.map_or(0, |worker| worker.about.pid),
+                pid: worker.map_or(0, |worker| worker.info.pid),
                 state,
                 slots: worker.map_or(0, Worker::slots),
                 busy: worker.map_or(0, |worker| worker.busy),
@@ -431,8 +432,8 @@ impl Workers {
 
     /// Returns the registration data of the worker `name`, if it is connected.
     #[must_use]
-    pub fn about(&self, name: &str) -> Option<Arc<About>> {
-        self.table().present.get(name).map(|worker| Arc::clone(&worker.about))
+    pub fn info(&self, name: &str) -> Option<Arc<AgentInfo>> {
+        self.table().connected.get(name).map(|worker| Arc::clone(&worker.info))
     }
 
     /// Returns the names of the agents that the daemon runs on its own machine.
@@ -443,7 +444,7 @@ impl Workers {
 }
 
 /// Whether the local process `pid` runs a different executable file than this process.
-fn is_of_another_program(pid: u32) -> bool {
+fn runs_other_binary(pid: u32) -> bool {
     let program = |of: &str| fs::metadata(format!("/proc/{of}/exe")).map(|found| (found.dev(), found.ino()));
     matches!((program(&pid.to_string()), program("self")), (Ok(its), Ok(own)) if its != own)
 }

@@ -12,43 +12,46 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_core::{Pair, read};
-use kos_rpc::backups::{self, Backup, BackupPiece};
+use kos_rpc::backups::{self, Backup, BackupChunk};
 use kos_rpc::limits::DATA_BYTES_MAX;
-use kos_rpc::{Cluster, site};
-use kos_types::state_files::RECORD;
+use kos_rpc::{MemberList, cluster_files};
+use kos_types::state_files::RAFT_STATE_FILE;
 use kos_types::{Error, Kind, NodeId, Result};
 
 use crate::committer::{NodeState, now};
 use crate::metadata::backup;
-use crate::metadata::db::Db;
-use crate::storage::nodes::OtherNode;
+use crate::metadata::db::MetadataStore;
+use crate::storage::nodes::RemoteNode;
 use crate::sync::thread::{Stop, Worker};
 
 /// Interval between checks for a manually requested backup.
 const PERIOD: Duration = Duration::from_millis(250);
 /// Interval between checks for whether a scheduled backup is due.
-const LOOK: Duration = Duration::from_mins(1);
-const FIRST_LOOK: Duration = Duration::from_mins(5);
+const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+const FIRST_CHECK_DELAY: Duration = Duration::from_mins(5);
 /// Delay before a failed backup is retried.
 const RETRY: Duration = Duration::from_mins(10);
 /// Timeout for sending one chunk of a backup to another node.
-const PIECE_LIMIT: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long shutdown waits for the backup's I/O thread to notice that it was cancelled.
-const END_LIMIT: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the directory that holds the backups. If `state` is the replica subdirectory of a cluster member,
 /// this is the member's data directory. Otherwise it is `state` itself.
-fn home(state: &Path) -> &Path {
+fn backup_root(state: &Path) -> &Path {
     state
         .parent()
-        .filter(|machine| state.ends_with(site::COPY) && machine.join(site::JOINED).exists())
+        .filter(|machine| {
+            state.ends_with(cluster_files::REPLICA_DIR) && machine.join(cluster_files::JOINED).exists()
+        })
         .unwrap_or(state)
 }
 
 /// Refuses to create an empty metadata store if a backup exists. The backup proves that there were files, and
 /// with empty metadata every node would free their shards.
-pub(crate) fn refuse_new_tables(state: &Path) -> Result<()> {
-    let all = backups::list(home(state)).map_err(|e| Error::io("cannot list the metadata backups", &e))?;
+pub(crate) fn ensure_no_backup_exists(state: &Path) -> Result<()> {
+    let all =
+        backups::list(backup_root(state)).map_err(|e| Error::io("cannot list the metadata backups", &e))?;
     let Some(newest) = all.first() else { return Ok(()) };
     let what = format!(
         "open: {} has no metadata, although a backup shows that it had metadata at {}",
@@ -60,16 +63,17 @@ pub(crate) fn refuse_new_tables(state: &Path) -> Result<()> {
 
 /// Starts the backup worker. `state` is the node's first data directory.
 pub(crate) fn start(node: &Arc<NodeState>, state: &Path) -> Result<Worker> {
-    let mut work = Work { node: Arc::clone(node), state: state.to_owned(), given: BTreeMap::new() };
+    let mut work =
+        BackupWorker { node: Arc::clone(node), state: state.to_owned(), last_sent: BTreeMap::new() };
     Worker::start("backups", move |stop| {
-        let mut look = Instant::now() + FIRST_LOOK;
+        let mut next_check = Instant::now() + FIRST_CHECK_DELAY;
         while stop.sleep(PERIOD) {
-            let is_asked = work.node.backup.swap(false, Ordering::Relaxed);
-            if !is_asked && Instant::now() < look {
+            let is_requested = work.node.backup.swap(false, Ordering::Relaxed);
+            if !is_requested && Instant::now() < next_check {
                 continue;
             }
-            let done = work.round(is_asked, stop);
-            look = Instant::now() + if done.is_ok() { LOOK } else { RETRY };
+            let done = work.round(is_requested, stop);
+            next_check = Instant::now() + if done.is_ok() { CHECK_INTERVAL } else { RETRY };
             if let Some(e) = done.err().filter(|_| !stop.is_set()) {
                 work.node.events.add("backup", &format!("cannot back up the metadata: {e}"));
             }
@@ -77,34 +81,34 @@ pub(crate) fn start(node: &Arc<NodeState>, state: &Path) -> Result<Worker> {
     })
 }
 
-struct Work {
+struct BackupWorker {
     node: Arc<NodeState>,
     state: PathBuf,
     /// The newest backup that each node has stored or rejected, so that it is not sent again.
-    given: BTreeMap<NodeId, Backup>,
+    last_sent: BTreeMap<NodeId, Backup>,
 }
 
-impl Work {
+impl BackupWorker {
     /// Creates a backup if one is due or was requested, then sends the newest backup to the nodes that lack
     /// it.
-    fn round(&mut self, is_asked: bool, stop: &Stop) -> Result<()> {
-        if !self.node.db.leads() {
+    fn round(&mut self, is_requested: bool, stop: &Stop) -> Result<()> {
+        if !self.node.db.has_lease() {
             return Ok(());
         }
         let state = self.state.clone();
         let list = move |_: &_| {
-            backups::list(home(&state)).map_err(|e| Error::io("cannot list the metadata backups", &e))
+            backups::list(backup_root(&state)).map_err(|e| Error::io("cannot list the metadata backups", &e))
         };
-        let all = apart(stop, list)?;
-        let is_new = is_asked || backups::is_due(&all, self.next()?);
+        let all = run_detached(stop, list)?;
+        let is_new = is_requested || backups::is_due(&all, self.next()?);
         let backup = match all.first() {
             Some(newest) if !is_new => *newest,
-            _ => self.make(stop)?,
+            _ => self.create(stop)?,
         };
         let mut count = 0;
         for other in self.node.stripes.tiers().nodes.all() {
             let id = other.client.node();
-            if !other.takes_shards() || self.given.get(&id) == Some(&backup) {
+            if !other.accepts_shards() || self.last_sent.get(&id) == Some(&backup) {
                 continue;
             }
             match self.send(other, backup, stop) {
@@ -120,10 +124,10 @@ impl Work {
                 }
                 _ => count += 1,
             }
-            self.given.insert(id, backup);
+            self.last_sent.insert(id, backup);
         }
         if is_new {
-            let path = backup.path(home(&self.state));
+            let path = backup.path(backup_root(&self.state));
             let others = if count > 0 { format!("; copied to {count} nodes") } else { String::new() };
             self.node
                 .events
@@ -137,7 +141,7 @@ impl Work {
         Ok(Backup { seq: read::state(&*self.node.db)?.seq.0, taken: now().secs })
     }
 
-    fn make(&self, stop: &Stop) -> Result<Backup> {
+    fn create(&self, stop: &Stop) -> Result<Backup> {
         // Flush the mounts first, or recently written files would be empty in the backup. If a mount does not
         // respond, a backup without its buffered writes is still better than none.
         if let Some(Err(e)) = self.node.snapshots.flush.get().map(|flush| flush()) {
@@ -146,22 +150,22 @@ impl Work {
             );
         }
         let (db, state, backup) = (Arc::clone(&self.node.db), self.state.clone(), self.next()?);
-        match apart(stop, move |wanted| write(&db, &state, backup, wanted)) {
+        match run_detached(stop, move |token| write(&db, &state, backup, token)) {
             Err(e) if e.kind() != Kind::Exists => Err(e),
             // `Exists` is not a failure: the same backup may have been requested twice.
             _ => Ok(backup),
         }
     }
 
-    fn send(&self, to: &OtherNode, backup: Backup, stop: &Stop) -> Result<()> {
+    fn send(&self, to: &RemoteNode, backup: Backup, stop: &Stop) -> Result<()> {
         let mut at = 0;
         loop {
             let state = self.state.clone();
-            let (bytes, is_last) = apart(stop, move |_| {
-                let path = backup.path(home(&state));
-                piece(&path, at).map_err(|e| Error::io(&path.display().to_string(), &e))
+            let (bytes, is_last) = run_detached(stop, move |_| {
+                let path = backup.path(backup_root(&state));
+                read_chunk(&path, at).map_err(|e| Error::io(&path.display().to_string(), &e))
             })?;
-            to.client.backup(BackupPiece { backup, at, is_last }, &bytes, PIECE_LIMIT)?;
+            to.client.backup(BackupChunk { backup, at, is_last }, &bytes, CHUNK_TIMEOUT)?;
             if is_last {
                 return Ok(());
             }
@@ -172,7 +176,7 @@ impl Work {
 
 /// Reads as many bytes as fit in one message, starting at offset `at`. Also returns whether they are the end
 /// of the file.
-fn piece(path: &Path, at: u64) -> io::Result<(Vec<u8>, bool)> {
+fn read_chunk(path: &Path, at: u64) -> io::Result<(Vec<u8>, bool)> {
     let file = File::open(path)?;
     let left = file.metadata()?.len().saturating_sub(at);
     let mut bytes = vec![0; left.min(DATA_BYTES_MAX as u64) as usize];
@@ -180,11 +184,11 @@ fn piece(path: &Path, at: u64) -> io::Result<(Vec<u8>, bool)> {
     Ok((bytes, left <= DATA_BYTES_MAX as u64))
 }
 
-fn write(db: &Db, state: &Path, backup: Backup, wanted: &Weak<()>) -> Result<()> {
+fn write(db: &MetadataStore, state: &Path, backup: Backup, token: &Weak<()>) -> Result<()> {
     let mut at = 0;
-    backup::write(db, &files(state)?, |bytes, is_last| {
-        wanted.upgrade().ok_or_else(ends)?;
-        backups::put(home(state), BackupPiece { backup, at, is_last }, bytes)?;
+    backup::write(db, &cluster_files_to_back_up(state)?, |bytes, is_last| {
+        token.upgrade().ok_or_else(shutdown_error)?;
+        backups::put(backup_root(state), BackupChunk { backup, at, is_last }, bytes)?;
         at += bytes.len() as u64;
         Ok(())
     })
@@ -192,32 +196,37 @@ fn write(db: &Db, state: &Path, backup: Backup, wanted: &Weak<()>) -> Result<()>
 
 /// Returns the names and contents of the cluster files that another machine needs, in addition to the
 /// metadata, to restore the cluster from a backup. A standalone node has none.
-fn files(state: &Path) -> Result<Vec<Pair>> {
-    if Cluster::of(state)?.members.is_empty() {
+fn cluster_files_to_back_up(state: &Path) -> Result<Vec<Pair>> {
+    if MemberList::load(state)?.members.is_empty() {
         return Ok(Vec::new());
     }
-    let read = || match fs::read(state.join(RECORD)) {
-        Ok(record) => Ok(vec![(site::SITE.into(), site::pack_for_others(state)?), (RECORD.into(), record)]),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(vec![(site::SITE.into(), site::pack(state)?)]),
+    let read = || match fs::read(state.join(RAFT_STATE_FILE)) {
+        Ok(record) => Ok(vec![
+            (cluster_files::CLUSTER_FILES.into(), cluster_files::pack_for_replicas(state)?),
+            (RAFT_STATE_FILE.into(), record),
+        ]),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            Ok(vec![(cluster_files::CLUSTER_FILES.into(), cluster_files::pack(state)?)])
+        }
         Err(e) => Err(e),
     };
     read().map_err(|e| Error::io("backup: cannot read the cluster's files", &e))
 }
 
-fn ends() -> Error {
+fn shutdown_error() -> Error {
     Error::new(Kind::TimedOut, "backup: the node is stopping")
 }
 
 /// Runs disk I/O on a detached thread, so that a hung disk cannot block shutdown. `act` receives a
 /// cancellation token, and should stop once the token can no longer be upgraded.
-fn apart<T: Send + 'static>(
+fn run_detached<T: Send + 'static>(
     stop: &Stop,
     act: impl FnOnce(&Weak<()>) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (wanted, (tell, done)) = (Arc::new(()), mpsc::channel());
-    let weak = Arc::downgrade(&wanted);
+    let (token, (sender, done)) = (Arc::new(()), mpsc::channel());
+    let weak = Arc::downgrade(&token);
     // The send fails only after shutdown, when the result is no longer needed.
-    let run = move || drop(tell.send(act(&weak)));
+    let run = move || drop(sender.send(act(&weak)));
     thread::Builder::new()
         .name("backup".into())
         .spawn(run)
@@ -231,8 +240,8 @@ fn apart<T: Send + 'static>(
             }
         }
     }
-    drop(wanted);
+    drop(token);
     // Give the thread time to exit: it uses the metadata store, which is closed next.
-    drop(done.recv_timeout(END_LIMIT));
-    Err(ends())
+    drop(done.recv_timeout(SHUTDOWN_TIMEOUT));
+    Err(shutdown_error())
 }

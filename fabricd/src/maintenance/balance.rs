@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kos_types::{Result, patience};
+use kos_types::{Result, scaled_timeout};
 
 use crate::committer::NodeState;
 use crate::sync::thread::{Stop, Worker};
@@ -13,20 +13,20 @@ use crate::sync::thread::{Stop, Worker};
 /// Interval between checks of how evenly the disks are filled.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Pause after a pass that failed or could not move any shard.
-const REST: Duration = Duration::from_mins(10);
+const IDLE_PAUSE: Duration = Duration::from_mins(10);
 /// Limit on the bytes read and written per second. It is low because rebalancing is never urgent.
 const BYTES_PER_SEC: u64 = 64 << 20;
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("balancer", move |stop| {
         let mut pause = PERIOD;
-        while stop.sleep(patience(pause)) {
+        while stop.sleep(scaled_timeout(pause)) {
             pause = match pass(&node, stop) {
                 Ok(true) => PERIOD,
-                Ok(false) => REST,
+                Ok(false) => IDLE_PAUSE,
                 Err(e) => {
                     kos_types::log!("fabricd: cannot rebalance the disks: {e}; retrying");
-                    REST
+                    IDLE_PAUSE
                 }
             };
         }
@@ -39,13 +39,13 @@ fn pass(node: &NodeState, stop: &Stop) -> Result<bool> {
     let (mut moved, mut last) = (0, None);
     // Rebuilding degraded or badly placed stripes takes priority. With only two disks there is nothing to
     // balance, because each must hold half of every stripe.
-    while node.stripes.defects.counts().is_full() && node.stripes.tiers().live().disk > 2 {
-        let Some((from, to)) = node.stripes.tiers().uneven(moved > 0)? else { return Ok(true) };
+    while node.stripes.defects.counts().is_full() && node.stripes.tiers().placement_view().disk > 2 {
+        let Some((from, to)) = node.stripes.tiers().imbalance(moved > 0)? else { return Ok(true) };
         let begun = Instant::now();
-        let evened = node.stripes.even((&from, &to), last, node)?;
-        node.counters.rebuild_bytes.fetch_add(evened.bytes, Ordering::Relaxed);
-        (moved, last) = (moved + evened.bytes, evened.last);
-        let wait = Duration::from_secs_f64(evened.bytes as f64 / BYTES_PER_SEC as f64);
+        let progress = node.stripes.rebalance((&from, &to), last, node)?;
+        node.counters.rebuild_bytes.fetch_add(progress.bytes, Ordering::Relaxed);
+        (moved, last) = (moved + progress.bytes, progress.last);
+        let wait = Duration::from_secs_f64(progress.bytes as f64 / BYTES_PER_SEC as f64);
         if last.is_none() || !stop.sleep(wait.saturating_sub(begun.elapsed())) {
             return Ok(moved > 0);
         }

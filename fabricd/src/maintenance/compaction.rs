@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kos_core::record::{ExtentRecord, Place, Stripe};
-use kos_core::{Tables, automatic, keys, read};
+use kos_core::record::{ExtentLocation, ExtentRecord, Stripe};
+use kos_core::{MetadataRead, auto_snapshots, keys, read};
 use kos_types::limits::{INLINE_BYTES_MAX, STRIPE_BYTES_MAX};
 use kos_types::{Error, ExtentPut, Ino, Kind, Op, Origin, Pin, Policy, Result, Seq, StripeId};
 
@@ -24,11 +24,11 @@ use crate::sync::thread::{Stop, Worker};
 /// Interval between checks for whether a compaction pass is due.
 const PERIOD: Duration = Duration::from_millis(500);
 /// Time from the end of a pass to the next one.
-const PASS: Duration = Duration::from_mins(10);
+const PASS_INTERVAL: Duration = Duration::from_mins(10);
 /// Limit on the bytes read and written per second in a scheduled pass.
 const BYTES_PER_SEC: u64 = 64 << 20;
 /// Limit on the bytes read and written per second in a manually requested pass.
-const BYTES_PER_SEC_ASKED: u64 = 512 << 20;
+const BYTES_PER_SEC_MANUAL: u64 = 512 << 20;
 /// Extents smaller than this are merged with adjacent extents.
 const SMALL_BYTES: u64 = 256 << 10;
 /// Maximum number of stripes whose live bytes one pass counts, which bounds its memory.
@@ -42,17 +42,17 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("compactor", move |stop| {
         let mut ended = Instant::now();
         while stop.sleep(PERIOD) {
-            let asked = node.compact.swap(false, Ordering::Relaxed);
-            if !asked && ended.elapsed() < PASS {
+            let is_requested = node.compact.swap(false, Ordering::Relaxed);
+            if !is_requested && ended.elapsed() < PASS_INTERVAL {
                 continue;
             }
-            let rate = if asked { BYTES_PER_SEC_ASKED } else { BYTES_PER_SEC };
-            match (Pass { node: &node, stop, rate, is_degraded: Cell::new(false) }).run() {
+            let rate = if is_requested { BYTES_PER_SEC_MANUAL } else { BYTES_PER_SEC };
+            match (CompactionPass { node: &node, stop, rate, is_degraded: Cell::new(false) }).run() {
                 Ok(true) => {
                     node.counters.compact_passes.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(false) => return,
-                Err(e) => kos_types::log!("fabricd: compaction failed: {e}; retrying in {PASS:?}"),
+                Err(e) => kos_types::log!("fabricd: compaction failed: {e}; retrying in {PASS_INTERVAL:?}"),
             }
             ended = Instant::now();
         }
@@ -61,14 +61,14 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 
 /// Adjacent extents of one file that a single new stripe can replace.
 #[derive(Default)]
-struct Run {
+struct ExtentRun {
     extents: Vec<ExtentPut>,
     bytes: u64,
     /// At least one extent must be rewritten even if it has no neighbour to merge with.
     due: bool,
 }
 
-impl Run {
+impl ExtentRun {
     /// Considers the file's next extent. It joins a run if it is small or must be rewritten (`due`); any
     /// other extent only ends the current run. Returns the run that has just ended, if it is worth rewriting.
     fn add(&mut self, put: ExtentPut, due: bool) -> Option<Vec<ExtentPut>> {
@@ -90,7 +90,7 @@ impl Run {
     }
 }
 
-struct Pass<'a> {
+struct CompactionPass<'a> {
     node: &'a NodeState,
     stop: &'a Stop,
     rate: u64,
@@ -98,14 +98,14 @@ struct Pass<'a> {
     is_degraded: Cell<bool>,
 }
 
-impl Pass<'_> {
+impl CompactionPass<'_> {
     /// Runs one compaction pass over all files. Returns false if shutdown interrupted it.
     fn run(&self) -> Result<bool> {
-        if !self.node.stripes.has_room()? {
+        if !self.node.stripes.has_headroom()? {
             return Err(Error::new(Kind::NoSpace, "less than 5% of the space is free"));
         }
         let mut used = HashMap::new();
-        let counted = self.each(|_, _, put, stripe| {
+        let counted = self.for_each_extent(|_, _, put, stripe| {
             // A stripe that a single extent covers completely has no dead bytes, so it needs no entry.
             let whole = put.len == stripe.len && stripe.refs == 1;
             if !whole && (used.len() < STRIPES_MAX || used.contains_key(&put.stripe)) {
@@ -118,30 +118,30 @@ impl Pass<'_> {
         destage(self.node, true);
         // Only manual snapshots prevent a rewrite. Automatic snapshots are deleted when their space is
         // needed.
-        let held = automatic::newest_own(&*self.node.db)?;
-        let is_held = |birth| held.is_some_and(|newest| birth <= newest);
+        let newest_snapshot = auto_snapshots::newest_manual(&*self.node.db)?;
+        let is_in_snapshot = |birth| newest_snapshot.is_some_and(|newest| birth <= newest);
         let mut file: Option<(Ino, Policy)> = None;
-        let mut run = Run::default();
+        let mut run = ExtentRun::default();
         let done = counted
-            && self.each(|ino, birth, put, stripe| {
-                let mut going = true;
+            && self.for_each_extent(|ino, birth, put, stripe| {
+                let mut should_continue = true;
                 if file.is_none_or(|(before, _)| before != ino) {
-                    going = self.rewrite_all(file, run.end())?;
+                    should_continue = self.rewrite_run(file, run.end())?;
                     file = self.node.policies.of(&*self.node.db, ino).map(|policy| Some((ino, policy)))?;
                 }
-                let Some((_, policy)) = file else { return Ok(going) };
+                let Some((_, policy)) = file else { return Ok(should_continue) };
                 // Rewriting an extent that a snapshot references would store its data twice.
-                let ended = if is_held(birth) {
+                let ended = if is_in_snapshot(birth) {
                     run.end()
                 } else {
                     let sparse = used.get(&put.stripe).is_some_and(|used| used * 2 < stripe.len);
-                    let due =
-                        self.needs_recoding(stripe.policy, policy) || (sparse && !is_held(stripe.birth));
+                    let due = self.needs_recoding(stripe.policy, policy)
+                        || (sparse && !is_in_snapshot(stripe.birth));
                     run.add(put, due)
                 };
-                Ok(going && self.rewrite_all(file, ended)?)
+                Ok(should_continue && self.rewrite_run(file, ended)?)
             })?;
-        Ok(done && self.rewrite_all(file, run.end())?)
+        Ok(done && self.rewrite_run(file, run.end())?)
     }
 
     /// Whether a stripe's policy differs from its file's current policy. The fallback erasure code that new
@@ -158,9 +158,12 @@ impl Pass<'_> {
 
     /// Calls `act` for every extent that is stored in a stripe, ordered by inode and offset. Returns false if
     /// `act` returned false or the worker is stopping.
-    fn each(&self, mut act: impl FnMut(Ino, Seq, ExtentPut, Stripe) -> Result<bool>) -> Result<bool> {
+    fn for_each_extent(
+        &self,
+        mut act: impl FnMut(Ino, Seq, ExtentPut, Stripe) -> Result<bool>,
+    ) -> Result<bool> {
         let db = &*self.node.db;
-        let (mut from, end) = (keys::EXTENTS.to_vec(), keys::end_of(keys::EXTENTS));
+        let (mut from, end) = (keys::EXTENTS.to_vec(), keys::prefix_end(keys::EXTENTS));
         loop {
             let found = db.scan(&from, &end, EXTENTS_MAX)?;
             let Some((last, _)) = found.last() else { return Ok(true) };
@@ -169,11 +172,11 @@ impl Pass<'_> {
             for (key, value) in &found {
                 let record = ExtentRecord::decode(value)?;
                 let (ino, off) = (Ino(keys::field(key, 1)), keys::field(key, 9));
-                let Place::Stripe(id, at) = record.place else {
+                let ExtentLocation::Stripe(id, at) = record.location else {
                     // An inline extent. Small files stay inline. Other inline extents may date from before
                     // the last restart, so queue them for destaging.
                     if off + record.len > INLINE_BYTES_MAX as u64 {
-                        self.node.staged.note(ino, off, record.len);
+                        self.node.staged.record(ino, off, record.len);
                     }
                     continue;
                 };
@@ -190,7 +193,7 @@ impl Pass<'_> {
         }
     }
 
-    fn rewrite_all(&self, file: Option<(Ino, Policy)>, run: Option<Vec<ExtentPut>>) -> Result<bool> {
+    fn rewrite_run(&self, file: Option<(Ino, Policy)>, run: Option<Vec<ExtentPut>>) -> Result<bool> {
         let (Some((ino, policy)), Some(extents)) = (file, run) else { return Ok(true) };
         let counters = &self.node.counters;
         let (start, count) = (Instant::now(), extents.len() as u64);
@@ -199,7 +202,7 @@ impl Pass<'_> {
             Ok(()) => counters.compact_extents.fetch_add(count, Ordering::Relaxed),
             // The file was changed or deleted during the rewrite.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale | Kind::NotFound) => {
-                counters.compact_lost.fetch_add(1, Ordering::Relaxed)
+                counters.compact_conflicts.fetch_add(1, Ordering::Relaxed)
             }
             // Pinned data has filled the memory tier or this file's share of it. Other files can still be
             // compacted.
@@ -217,7 +220,7 @@ impl Pass<'_> {
 
     fn rewrite(&self, ino: Ino, policy: Policy, extents: Vec<ExtentPut>, bytes: &mut u64) -> Result<()> {
         // This early check only avoids wasted work. The commit checks the actual placement of the shards.
-        let live = self.node.stripes.tiers().live();
+        let live = self.node.stripes.tiers().placement_view();
         if tolerates_a_loss(policy.geometry, live.members) && !tolerates_a_loss(policy.geometry, live.nodes())
         {
             return Err(Error::new(
@@ -228,7 +231,7 @@ impl Pass<'_> {
         let len = extents.iter().map(|put| put.len).sum::<u64>();
         // Unlike a write, compaction has no reservation for pinned memory, so check the share here.
         if policy.pin == Pin::Ram
-            && !self.node.stripes.tiers().shares.has_room(policy.share, coded(policy, len))
+            && !self.node.stripes.tiers().shares.has_space(policy.share, coded(policy, len))
         {
             return Err(Error::new(
                 Kind::NoSpace,
@@ -267,7 +270,7 @@ mod tests {
 
     /// Groups `(offset, length, must rewrite)` extents into runs, and returns the extent offsets of each run.
     fn runs(extents: &[(u64, u64, bool)]) -> Vec<Vec<u64>> {
-        let mut run = Run::default();
+        let mut run = ExtentRun::default();
         let mut found: Vec<_> =
             extents.iter().filter_map(|&(off, len, due)| run.add(put(off, len), due)).collect();
         found.extend(run.end());
@@ -275,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn small_neighbours_are_joined() {
+    fn small_adjacent_extents_are_merged() {
         assert_eq!(runs(&[(0, 10, false), (10, 10, false), (20, 10, false)]), [[0, 10, 20]]);
         assert_eq!(runs(&[(0, 10, false), (11, 10, false), (21, 10, false)]), [[11, 21]], "a hole");
         assert_eq!(
@@ -285,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_is_written_alone_too() {
+    fn due_extent_is_rewritten_without_neighbours() {
         let stripe = STRIPE_BYTES_MAX as u64;
         assert_eq!(runs(&[(0, stripe, false), (stripe, stripe, true)]), [[stripe]]);
         assert_eq!(

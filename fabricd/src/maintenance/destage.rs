@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kos_core::read;
-use kos_core::record::{ExtentRecord, Place};
+use kos_core::record::{ExtentLocation, ExtentRecord};
 use kos_types::limits::INLINE_BYTES_MAX;
-use kos_types::{Ino, Kind, Op, Origin, Policy, Result, Staged};
+use kos_types::{Ino, Kind, Op, Origin, Policy, Result, StagedExtent};
 
 use crate::committer::NodeState;
 use crate::sync::thread::Worker;
@@ -18,7 +18,7 @@ use crate::sync::thread::Worker;
 /// Interval between checks of how much inline data is waiting to be destaged.
 const PERIOD: Duration = Duration::from_millis(500);
 /// Inline data that has not been overwritten for this long is destaged, however little there is.
-const REST: Duration = Duration::from_secs(30);
+const IDLE_AGE: Duration = Duration::from_secs(30);
 /// Minimum pause after a failed destaging round.
 const RETRY: Duration = Duration::from_secs(2);
 /// Limits on the size and the extent count of a destaged stripe. They are small because its commit blocks
@@ -30,9 +30,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("destager", move |stop| {
         let mut ended = Instant::now();
         while stop.sleep(PERIOD) {
-            let has_room = node.stripes.has_room().unwrap_or(false);
-            node.staged.open(has_room);
-            if has_room && (node.staged.presses() || ended.elapsed() > REST) {
+            let has_space = node.stripes.has_headroom().unwrap_or(false);
+            node.staged.set_enabled(has_space);
+            if has_space && (node.staged.is_under_pressure() || ended.elapsed() > IDLE_AGE) {
                 let is_done = destage(&node, false);
                 ended = Instant::now();
                 if !is_done && !stop.sleep(RETRY) {
@@ -46,26 +46,26 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 /// Moves idle inline data into stripes, or all staged inline data if `all` is set. Returns false if some of
 /// it could not be moved; that data stays queued, and the error is logged.
 pub(crate) fn destage(node: &NodeState, all: bool) -> bool {
-    let leaving = node.staged.leave(all);
-    let (mut stripe, mut result) = (Stripe::default(), Ok(()));
+    let batch = node.staged.begin_destage(all);
+    let (mut stripe, mut result) = (StripeBuilder::default(), Ok(()));
     // Ranges may overlap, so remember the last inode and the offset up to which it was read.
     let mut read = (Ino(0), 0);
-    for &(ino, off, len) in &leaving.ranges {
+    for &(ino, off, len) in &batch.ranges {
         let from = if read.0 == ino { off.max(read.1) } else { off };
         match gather(node, (ino, from, off + len), &mut stripe) {
             Ok(end) => read = (ino, end),
             Err(e) => {
-                node.staged.note(ino, off, len);
+                node.staged.record(ino, off, len);
                 result = result.and(Err(e));
             }
         }
     }
     let last = stripe.write(node);
     result = result.and(last);
-    node.staged.left(&leaving);
+    node.staged.end_destage(&batch);
     if let Err(e) = &result {
         kos_types::log!(
-            "fabricd: cannot move small writes from the metadata into stripes: {e}; retrying in {REST:?}"
+            "fabricd: cannot move small writes from the metadata into stripes: {e}; retrying in {IDLE_AGE:?}"
         );
     }
     result.is_ok()
@@ -73,7 +73,7 @@ pub(crate) fn destage(node: &NodeState, all: bool) -> bool {
 
 /// Adds the inline extents of a file range to `stripe`, and writes the stripe out whenever it is full.
 /// Returns the end offset of the last extent.
-fn gather(node: &NodeState, (ino, off, end): (Ino, u64, u64), stripe: &mut Stripe) -> Result<u64> {
+fn gather(node: &NodeState, (ino, off, end): (Ino, u64, u64), stripe: &mut StripeBuilder) -> Result<u64> {
     let Some(policy) = policy_of(node, ino)? else { return Ok(end) };
     let mut from = off;
     loop {
@@ -81,7 +81,7 @@ fn gather(node: &NodeState, (ino, off, end): (Ino, u64, u64), stripe: &mut Strip
         let Some((last, record)) = found.last() else { return Ok(from) };
         from = last + record.len;
         for (off, record) in found {
-            if !stripe.takes(policy, &record) {
+            if !stripe.accepts(policy, &record) {
                 std::mem::take(stripe).write(node)?;
             }
             stripe.add(policy, (ino, off), record);
@@ -100,14 +100,14 @@ fn policy_of(node: &NodeState, ino: Ino) -> Result<Option<Policy>> {
 
 /// A stripe that is being filled with inline extents.
 #[derive(Default)]
-struct Stripe {
+struct StripeBuilder {
     policy: Policy,
     data: Vec<u8>,
-    extents: Vec<Staged>,
+    extents: Vec<StagedExtent>,
 }
 
-impl Stripe {
-    fn takes(&self, policy: Policy, record: &ExtentRecord) -> bool {
+impl StripeBuilder {
+    fn accepts(&self, policy: Policy, record: &ExtentRecord) -> bool {
         let is_full =
             self.extents.len() >= EXTENTS_MAX || self.data.len() + record.len as usize > STRIPE_BYTES;
         self.extents.is_empty() || (self.policy == policy && !is_full)
@@ -115,9 +115,9 @@ impl Stripe {
 
     fn add(&mut self, policy: Policy, (ino, off): (Ino, u64), record: ExtentRecord) {
         // An extent that is already in a stripe was replaced after its range was queued.
-        let Place::Inline(bytes) = record.place else { return };
+        let ExtentLocation::Inline(bytes) = record.location else { return };
         self.policy = policy;
-        self.extents.push(Staged {
+        self.extents.push(StagedExtent {
             ino,
             off,
             len: record.len,
@@ -132,17 +132,17 @@ impl Stripe {
         if extents.is_empty() {
             return Ok(());
         }
-        let keep = |extents: &[Staged]| {
-            extents.iter().for_each(|staged| node.staged.note(staged.ino, staged.off, staged.len));
+        let requeue = |extents: &[StagedExtent]| {
+            extents.iter().for_each(|staged| node.staged.record(staged.ino, staged.off, staged.len));
         };
-        let id = node.write_stripe(policy, &data).inspect_err(|_| keep(&extents))?;
+        let id = node.write_stripe(policy, &data).inspect_err(|_| requeue(&extents))?;
         let stripe = (id, policy, data.len() as u64);
         let op = Op::Destage { stripe, extents: extents.clone() };
         match node.commit(Origin::default(), op) {
             // All the extents were overwritten in the meantime, and those writes have queued their own
             // ranges.
             Err(e) if e.kind() == Kind::Busy => Ok(()),
-            moved => moved.map(drop).inspect_err(|_| keep(&extents)),
+            moved => moved.map(drop).inspect_err(|_| requeue(&extents)),
         }
     }
 }

@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 
 use kos_rpc::Disks;
 use kos_rpc::disks::{self, Disk};
-use kos_store::disk_queue::{DiskQueues, WRITE_LIMIT};
+use kos_store::disk_queue::{DISK_WRITE_TIMEOUT, DiskQueues};
 use kos_store::fault;
 use kos_types::{Error, Kind, Result};
 
 use crate::committer::NodeState;
-use crate::events::Events;
-use crate::metadata::db::Db;
+use crate::events::EventLog;
+use crate::metadata::db::MetadataStore;
 use crate::status::DiskStatus;
 use crate::storage::shards;
-use crate::storage::tiers::{PlaceUsage, Tiers};
+use crate::storage::tiers::{ShardDirUsage, Tiers};
 use crate::sync::thread::{Stop, Worker};
 
 /// Interval between checks of the disk list for changes.
@@ -31,38 +31,38 @@ const PERIOD: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_secs(10);
 
 /// Timeout for reading the disk list, so that a hung disk does not delay shutdown for longer.
-const LIST_LIMIT: Duration = Duration::from_secs(2);
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node whose disks this worker manages: either the metadata server or a node that only stores shards.
-pub(crate) trait Owner: Send + Sync + 'static {
+pub(crate) trait DiskOwner: Send + Sync + 'static {
     /// Returns the node's storage tiers, the database that holds its shard index, and its event log.
-    fn parts(&self) -> (&Tiers, &Db, &Events);
+    fn parts(&self) -> (&Tiers, &MetadataStore, &EventLog);
 
     /// Called after a new disk list has been applied to the tiers.
-    fn has_taken(&self) {}
+    fn on_disks_changed(&self) {}
 
     /// Moves shards to match the current disk list, or queues that work for the rebuilder. Called in every
     /// round.
-    fn spread(&self, stop: &Stop) -> Result<()>;
+    fn redistribute(&self, stop: &Stop) -> Result<()>;
 
     /// Makes the shard index durable.
     fn sync_index(&self) -> Result<()>;
 }
 
-impl Owner for NodeState {
-    fn parts(&self) -> (&Tiers, &Db, &Events) {
+impl DiskOwner for NodeState {
+    fn parts(&self) -> (&Tiers, &MetadataStore, &EventLog) {
         (self.stripes.tiers(), &self.db, &self.events)
     }
 
-    fn has_taken(&self) {
-        self.policies.code_as(self.stripes.tiers().geometry_now());
+    fn on_disks_changed(&self) {
+        self.policies.set_default_geometry(self.stripes.tiers().geometry_now());
     }
 
-    fn spread(&self, stop: &Stop) -> Result<()> {
+    fn redistribute(&self, stop: &Stop) -> Result<()> {
         let tiers = self.stripes.tiers();
-        if tiers.is_new.load(Ordering::SeqCst) {
-            self.stripes.rejudge_where(|_| true, || !stop.is_set())?;
-            tiers.is_new.store(stop.is_set(), Ordering::SeqCst);
+        if tiers.disks_changed.load(Ordering::SeqCst) {
+            self.stripes.reassess_where(|_| true, || !stop.is_set())?;
+            tiers.disks_changed.store(stop.is_set(), Ordering::SeqCst);
         }
         Ok(())
     }
@@ -74,24 +74,24 @@ impl Owner for NodeState {
 
 /// Starts the worker that watches the disk list. `disks` is the list with which the node started. `copied`
 /// lists the directories that get metadata mirrors; the worker keeps it up to date.
-pub(crate) fn start<O: Owner>(
+pub(crate) fn start<O: DiskOwner>(
     node: &Arc<O>,
     disks: Disks,
     copied: Arc<Mutex<Vec<PathBuf>>>,
 ) -> Result<Worker> {
-    let mut following = Following {
+    let mut watcher = DiskListWatcher {
         node: Arc::clone(node),
         disks,
         copied,
-        new: Vec::new(),
+        pending_mirrors: Vec::new(),
         queues: DiskQueues::new("list"),
         seen: None,
-        looked: None,
+        last_index_scan: None,
     };
     Worker::start("disks", move |stop| {
         let mut pause = PERIOD;
         while stop.sleep(pause) {
-            let done = following.round(stop);
+            let done = watcher.round(stop);
             pause = if done.is_ok() { PERIOD } else { RETRY };
             if let Err(e) = done {
                 kos_types::log!("fabricd: cannot add or drain data directories: {e}; retrying");
@@ -103,63 +103,63 @@ pub(crate) fn start<O: Owner>(
 /// Identifies a version of a file by its inode number and its modification time (seconds, nanoseconds).
 type FileId = (u64, i64, i64);
 
-struct Following<O> {
+struct DiskListWatcher<O> {
     node: Arc<O>,
     /// The disk list that was applied last.
     disks: Disks,
     copied: Arc<Mutex<Vec<PathBuf>>>,
     /// New data directories that have yet to be added to the list of metadata mirrors.
-    new: Vec<PathBuf>,
+    pending_mirrors: Vec<PathBuf>,
     /// I/O threads for reading the disk list, whose disk may hang.
     queues: DiskQueues,
     /// The version of the disk list file that was read last.
     seen: Option<FileId>,
     /// When a full scan of the shard index last found shards on a draining disk. Used to limit the rate of
     /// scans.
-    looked: Option<Instant>,
+    last_index_scan: Option<Instant>,
 }
 
-impl<O: Owner> Following<O> {
+impl<O: DiskOwner> DiskListWatcher<O> {
     fn round(&mut self, stop: &Stop) -> Result<()> {
-        let first = self.disks.all().first().map(|disk| disk.dir.clone()).unwrap_or_default();
-        if let Some(list) = self.news(&first)? {
-            self.take(list)?;
+        let first_dir = self.disks.all().first().map(|disk| disk.dir.clone()).unwrap_or_default();
+        if let Some(list) = self.changed_list(&first_dir)? {
+            self.apply(list)?;
         }
         // The list is locked while a mirror is being created. In that case, add the new directories in a
         // later round.
         if let Ok(mut copied) = self.copied.try_lock() {
-            copied.append(&mut self.new);
+            copied.append(&mut self.pending_mirrors);
         }
-        self.node.spread(stop)?;
-        for disk in self.disks.clone().all().iter().filter(|disk| disk.leaves) {
-            self.let_go(&first, disk)?;
+        self.node.redistribute(stop)?;
+        for disk in self.disks.clone().all().iter().filter(|disk| disk.is_draining) {
+            self.finish_drain(&first_dir, disk)?;
         }
         Ok(())
     }
 
     /// Returns the disk list if it has changed since it was last applied.
-    fn news(&mut self, first: &Path) -> Result<Option<Disks>> {
+    fn changed_list(&mut self, first_dir: &Path) -> Result<Option<Disks>> {
         if self.queues.check().is_err() {
             // The disk is hung. Another worker reports that.
             return Ok(None);
         }
-        let (dir, seen) = (first.to_owned(), self.seen);
-        let read = self.queues.reads.ask(move || read(&dir, seen), drop)?.wait_for(LIST_LIMIT)?;
+        let (dir, seen) = (first_dir.to_owned(), self.seen);
+        let read = self.queues.reads.submit(move || read(&dir, seen), drop)?.wait_for(LIST_TIMEOUT)?;
         let Some((file, list)) = read.map_err(|e| Error::io(disks::LIST, &e))? else { return Ok(None) };
         self.seen = Some(file);
-        Ok(list.map(|list| list.at(first)).filter(|list| list.changes() > self.disks.changes()))
+        Ok(list.map(|list| list.with_primary(first_dir)).filter(|list| list.version() > self.disks.version()))
     }
 
     /// Applies a new disk list: opens the added disks, starts the requested drains and logs the changes.
-    fn take(&mut self, list: Disks) -> Result<()> {
+    fn apply(&mut self, list: Disks) -> Result<()> {
         let (tiers, _, events) = self.node.parts();
-        for refused in tiers.take(&list) {
+        for refused in tiers.apply_disk_list(&list) {
             events.add("failed", &refused.to_string());
         }
-        self.node.has_taken();
-        for disk in list.all().iter().filter(|disk| !disk.is_gone()) {
+        self.node.on_disks_changed();
+        for disk in list.all().iter().filter(|disk| !disk.is_removed()) {
             let (before, dir) = (self.disks.find(&disk.dir), disk.dir.display());
-            match (before.is_some_and(Disk::is_used), disk.leaves) {
+            match (before.is_some_and(Disk::is_active), disk.is_draining) {
                 (true, true) => {
                     events.add("disk", &format!("{dir} is draining: its data is moving to the other disks"))
                 }
@@ -168,25 +168,25 @@ impl<O: Owner> Following<O> {
                 }
                 _ => {}
             }
-            if before.is_none_or(Disk::is_gone) {
-                self.new.push(disk.dir.clone());
+            if before.is_none_or(Disk::is_removed) {
+                self.pending_mirrors.push(disk.dir.clone());
             }
         }
         self.disks = list;
-        self.tell();
-        fault::at(fault::DISK_TAKEN).map_err(|e| Error::io("disks: taken", &e))
+        self.distribute_list();
+        fault::at(fault::DISK_LIST_APPLIED).map_err(|e| Error::io("disks: taken", &e))
     }
 
     /// Writes the disk list to every other working data directory, so that it survives the loss of the first
     /// directory.
-    fn tell(&self) {
-        let places = self.node.parts().0.places();
+    fn distribute_list(&self) {
+        let places = self.node.parts().0.shard_dirs();
         let works = |disk: &&Disk| {
-            places.iter().any(|place| disk.places.contains(&place.place) && place.failed.is_none())
+            places.iter().any(|place| disk.shard_dirs.contains(&place.number) && place.failed.is_none())
         };
-        for disk in self.disks.others().filter(works) {
+        for disk in self.disks.secondaries().filter(works) {
             let (list, dir) = (self.disks.clone(), disk.dir.clone());
-            if let Err(e) = on_disk(move || list.tell(&dir)) {
+            if let Err(e) = run_with_timeout(move || list.write_secondary(&dir)) {
                 kos_types::log!(
                     "fabricd: {}: cannot write the list of data directories: {e}",
                     disk.dir.display()
@@ -196,42 +196,42 @@ impl<O: Owner> Following<O> {
     }
 
     /// Completes a drain: closes and clears the data directory once the shard index no longer references it.
-    fn let_go(&mut self, first: &Path, disk: &Disk) -> Result<()> {
+    fn finish_drain(&mut self, first_dir: &Path, disk: &Disk) -> Result<()> {
         let node = Arc::clone(&self.node);
         let (tiers, db, events) = node.parts();
-        let has_any = |place: &PlaceUsage| {
-            disk.places.contains(&place.place) && place.failed.is_none() && place.bytes_shards > 0
+        let has_any = |place: &ShardDirUsage| {
+            disk.shard_dirs.contains(&place.number) && place.failed.is_none() && place.bytes_shards > 0
         };
         // A disk cannot be released while it holds shards or the metadata store that the node is using.
-        let was_looked_at = self.looked.is_some_and(|looked| looked.elapsed() < RETRY);
-        if was_looked_at || tiers.places().iter().any(has_any) || db.dir().starts_with(&disk.dir) {
+        let scanned_recently = self.last_index_scan.is_some_and(|scanned| scanned.elapsed() < RETRY);
+        if scanned_recently || tiers.shard_dirs().iter().any(has_any) || db.dir().starts_with(&disk.dir) {
             return Ok(());
         }
-        if shards::any_in(db, &disk.places)? {
-            self.looked = Some(Instant::now());
+        if shards::any_in(db, &disk.shard_dirs)? {
+            self.last_index_scan = Some(Instant::now());
             return Ok(());
         }
         // Editors of the disk list hold the lock file, and mirror creation holds the mutex. If either is
         // busy, try again in a later round.
-        let path = first.join(disks::LOCK);
+        let path = first_dir.join(disks::LOCK);
         let lock = File::options().create(true).truncate(false).write(true).open(&path);
         let lock = lock.map_err(|e| Error::io(disks::LOCK, &e))?;
         let (Ok(()), Ok(mut copied)) = (lock.try_lock(), self.copied.try_lock()) else { return Ok(()) };
         let io = |e: io::Error| Error::io(&disk.dir.to_string_lossy(), &e);
-        let listed = Disks::read(first).map_err(io)?.map(|list| list.at(first));
+        let listed = Disks::read(first_dir).map_err(io)?.map(|list| list.with_primary(first_dir));
         let Some(mut list) = listed.filter(|list| *list == self.disks) else { return Ok(()) };
-        if !tiers.let_go(&disk.places) {
+        if !tiers.close_dirs(&disk.shard_dirs) {
             return Ok(());
         }
         // Sync first, so that a power failure cannot bring back index entries that point to this disk.
         node.sync_index()?;
         fault::at(fault::DISK_EMPTY).map_err(io)?;
         copied.retain(|dir| *dir != disk.dir);
-        db.part_from(&disk.dir.join("meta"))?;
-        let (dir, of) = (disk.dir.clone(), first.to_owned());
-        let cleared = on_disk(move || disks::clear(&dir, &of));
+        db.remove_mirror(&disk.dir.join("meta"))?;
+        let (dir, of) = (disk.dir.clone(), first_dir.to_owned());
+        let cleared = run_with_timeout(move || disks::clear(&dir, &of));
         fault::at(fault::DISK_CLEARED).map_err(io)?;
-        list.forget(&disk.dir);
+        list.mark_removed(&disk.dir);
         list.write().map_err(io)?;
         // A broken disk is removed from the list even if its files cannot be deleted.
         let stays = cleared
@@ -241,32 +241,32 @@ impl<O: Owner> Following<O> {
         events.add("disk", &format!("{} is drained and can be removed{stays}", disk.dir.display()));
         drop((copied, lock));
         self.disks = list;
-        self.tell();
+        self.distribute_list();
         Ok(())
     }
 }
 
 /// Returns the status of each data directory.
-pub(crate) fn status(tiers: &Tiers, db: &Db) -> Vec<DiskStatus> {
-    let mut dirs: Vec<(PathBuf, Vec<PlaceUsage>)> = Vec::new();
-    for place in tiers.places() {
+pub(crate) fn status(tiers: &Tiers, db: &MetadataStore) -> Vec<DiskStatus> {
+    let mut dirs: Vec<(PathBuf, Vec<ShardDirUsage>)> = Vec::new();
+    for place in tiers.shard_dirs() {
         let dir = place.dir.ancestors().nth(2).unwrap_or_else(|| Path::new(""));
         match dirs.iter_mut().find(|(known, _)| known == dir) {
             Some((_, places)) => places.push(place),
             None => dirs.push((dir.to_owned(), vec![place])),
         }
     }
-    let status = |(dir, places): (PathBuf, Vec<PlaceUsage>)| {
+    let status = |(dir, places): (PathBuf, Vec<ShardDirUsage>)| {
         let failed = places.iter().find_map(|place| place.failed.clone());
-        let is_left = places.iter().any(|place| tiers.is_left(place.place));
-        let is_read = is_left && db.dir().starts_with(&dir);
+        let is_draining = places.iter().any(|place| tiers.is_draining(place.number));
+        let is_read = is_draining && db.dir().starts_with(&dir);
         let why = is_read.then(|| {
             "the node still reads its metadata from this disk; run `kos down`, then `kos up`".to_owned()
         });
         DiskStatus {
             dir: dir.to_string_lossy().into_owned(),
             state: match &failed {
-                _ if is_left => "draining",
+                _ if is_draining => "draining",
                 Some(e) if e.kind() == Kind::TimedOut => "silent",
                 Some(_) => "failed",
                 None => "up",
@@ -279,17 +279,17 @@ pub(crate) fn status(tiers: &Tiers, db: &Db) -> Vec<DiskStatus> {
 }
 
 /// Reads the disk list. Returns `None` if its file is missing or is still the version `seen`.
-fn read(first: &Path, seen: Option<FileId>) -> io::Result<Option<(FileId, Option<Disks>)>> {
-    let file = match fs::metadata(first.join(disks::LIST)) {
+fn read(first_dir: &Path, seen: Option<FileId>) -> io::Result<Option<(FileId, Option<Disks>)>> {
+    let file = match fs::metadata(first_dir.join(disks::LIST)) {
         // There is no list if the node was never started with `kos up`.
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file.map(|file| (file.ino(), file.mtime(), file.mtime_nsec()))?,
     };
-    if seen == Some(file) { Ok(None) } else { Ok(Some((file, Disks::read(first)?))) }
+    if seen == Some(file) { Ok(None) } else { Ok(Some((file, Disks::read(first_dir)?))) }
 }
 
 /// Runs disk I/O on another thread with a timeout, because the disk may hang.
-fn on_disk(act: impl FnOnce() -> io::Result<()> + Send + 'static) -> Result<()> {
-    let asked = DiskQueues::new("list").writes.ask(act, drop)?;
-    asked.wait_for(WRITE_LIMIT)?.map_err(|e| Error::io("data directory", &e))
+fn run_with_timeout(act: impl FnOnce() -> io::Result<()> + Send + 'static) -> Result<()> {
+    let pending = DiskQueues::new("list").writes.submit(act, drop)?;
+    pending.wait_for(DISK_WRITE_TIMEOUT)?.map_err(|e| Error::io("data directory", &e))
 }

@@ -61,7 +61,7 @@ fn reap(node: &NodeState) -> Result<()> {
 /// snapshot was deleted since the last run.
 pub(crate) fn prune(node: &NodeState) -> Result<()> {
     // Take the lock before checking the flag, so that a concurrent caller waits until pruning has finished.
-    let _one_at_a_time = node.collecting.take(|| node.db.check())?;
+    let _one_at_a_time = node.gc_lock.acquire(|| node.db.check())?;
     if !node.prune.swap(false, Ordering::Relaxed) {
         return Ok(());
     }
@@ -80,7 +80,7 @@ pub(crate) fn prune(node: &NodeState) -> Result<()> {
 
 /// Frees the stripes that became unreferenced within `when`, a half-open range of Unix seconds.
 pub(crate) fn collect(node: &NodeState, when: (u64, u64)) -> Result<()> {
-    let _one_at_a_time = node.collecting.take(|| node.db.check())?;
+    let _one_at_a_time = node.gc_lock.acquire(|| node.db.check())?;
     loop {
         let dead = read::garbage(&*node.db, when, STRIPES_MAX)?;
         if dead.is_empty() {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kos_store::PlaceStatus;
-use kos_types::{Result, patience};
+use kos_store::ShardDirStatus;
+use kos_types::{Result, scaled_timeout};
 
 use crate::committer::NodeState;
 use crate::sync::thread::Worker;
@@ -19,33 +19,34 @@ const GRACE: Duration = Duration::from_mins(1);
 
 /// The last known state of a shard directory, so that each stall is reported and handled only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Seen {
-    silences: u64,
-    silent: bool,
+struct DirStallState {
+    stall_count: u64,
+    is_stalled: bool,
     /// The directory has exceeded the grace period, and its stripes are queued for rebuilding.
-    lost: bool,
+    is_out: bool,
 }
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("listener", move |stop| {
         let (mut dirs, mut all) = (Vec::new(), Vec::new());
-        let mut metadata = Seen::default();
-        let mut judge = false;
+        let mut metadata = DirStallState::default();
+        let mut must_reassess = false;
         while stop.sleep(PERIOD) {
             let what = "Changes and fsync fail until it has answered";
             // When the metadata disk recovers, a commit that had timed out may complete. Its stripes still
             // need a redundancy check.
-            let answered = look(&node, &mut metadata, &node.db.status(), what);
+            let answered = report_changes(&node, &mut metadata, &node.db.status(), what);
             let statuses = node.stripes.tiers().statuses();
-            all = of_places(&dirs, &all, &statuses);
+            all = carry_over(&dirs, &all, &statuses);
             dirs = statuses.iter().map(|status| status.dir.clone()).collect();
             let what = "Reads go around it and shards go elsewhere; it is used again when it has answered";
-            let back = all.iter_mut().zip(&statuses).map(|(seen, status)| look(&node, seen, status, what));
-            judge |= back.fold(answered, |any, back| any | back);
-            judge |= take_lost(&mut all, &statuses, Instant::now());
-            if judge {
-                match node.stripes.rejudge_where(|_| true, || !stop.is_set()) {
-                    Ok(()) => judge = false,
+            let recovered =
+                all.iter_mut().zip(&statuses).map(|(seen, status)| report_changes(&node, seen, status, what));
+            must_reassess |= recovered.fold(answered, |any, recovered| any | recovered);
+            must_reassess |= mark_out(&mut all, &statuses, Instant::now());
+            if must_reassess {
+                match node.stripes.reassess_where(|_| true, || !stop.is_set()) {
+                    Ok(()) => must_reassess = false,
                     Err(e) => {
                         kos_types::log!(
                             "fabricd: cannot check the stripes on unresponsive disks: {e}; retrying"
@@ -53,45 +54,45 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                     }
                 }
             }
-            let is_known = !judge && !all.iter().any(|seen| seen.silent);
-            let silences = if is_known { all.iter().map(|seen| seen.silences).sum() } else { u64::MAX };
-            node.silences_known.store(silences, Ordering::Relaxed);
+            let is_known = !must_reassess && !all.iter().any(|seen| seen.is_stalled);
+            let stall_count = if is_known { all.iter().map(|seen| seen.stall_count).sum() } else { u64::MAX };
+            node.stalls_checked.store(stall_count, Ordering::Relaxed);
         }
     })
 }
 
 /// Returns the tracked state for each directory in `statuses`. `dirs` and `all` are from the previous round,
 /// and are matched by path because disks can be added and removed.
-fn of_places(dirs: &[PathBuf], all: &[Seen], statuses: &[PlaceStatus]) -> Vec<Seen> {
-    let seen = |status: &PlaceStatus| {
+fn carry_over(dirs: &[PathBuf], all: &[DirStallState], statuses: &[ShardDirStatus]) -> Vec<DirStallState> {
+    let seen = |status: &ShardDirStatus| {
         let before = dirs.iter().position(|dir| *dir == status.dir).and_then(|at| all.get(at).copied());
         // A lower stall count means that the directory was removed and added again, so reset its state.
-        before.filter(|seen| seen.silences <= status.silences).unwrap_or_default()
+        before.filter(|seen| seen.stall_count <= status.stall_count).unwrap_or_default()
     };
     statuses.iter().map(seen).collect()
 }
 
 /// Logs an event when a disk stalls or recovers. `what` describes the consequences of a stall. Returns true
 /// if the disk has just recovered.
-fn look(node: &NodeState, seen: &mut Seen, status: &PlaceStatus, what: &str) -> bool {
+fn report_changes(node: &NodeState, seen: &mut DirStallState, status: &ShardDirStatus, what: &str) -> bool {
     let dir = status.dir.display();
-    let new = status.silences - seen.silences;
-    seen.silences = status.silences;
+    let new = status.stall_count - seen.stall_count;
+    seen.stall_count = status.stall_count;
     if new > 0 {
-        node.counters.place_silences.fetch_add(new, Ordering::Relaxed);
+        node.counters.shard_dir_stalls.fetch_add(new, Ordering::Relaxed);
     }
-    if new > 0 && !seen.silent {
+    if new > 0 && !seen.is_stalled {
         let all = format!("{dir}: its disk does not answer. {what}. Look at the disk (dmesg)");
         node.events.add("silent", &all);
     }
-    let silent = status.silent_since.is_some();
-    let back = (seen.silent || new > 0) && !silent;
-    seen.silent = silent;
-    if back {
-        seen.lost = false;
+    let stalled = status.stalled_since.is_some();
+    let recovered = (seen.is_stalled || new > 0) && !stalled;
+    seen.is_stalled = stalled;
+    if recovered {
+        seen.is_out = false;
         node.events.add("answers", &format!("{dir}: its disk has answered and is used again"));
     }
-    back
+    recovered
 }
 
 /// Marks the directories that have been stalled for longer than `GRACE` as out. Returns true if it marked
@@ -99,15 +100,16 @@ fn look(node: &NodeState, seen: &mut Seen, status: &PlaceStatus, what: &str) -> 
 ///
 /// Does nothing while most directories are stalled: the cause is then something that they share, and there is
 /// nowhere to rebuild their shards.
-fn take_lost(all: &mut [Seen], statuses: &[PlaceStatus], now: Instant) -> bool {
-    let since = |status: &PlaceStatus| status.silent_since.map(|since| now.saturating_duration_since(since));
+fn mark_out(all: &mut [DirStallState], statuses: &[ShardDirStatus], now: Instant) -> bool {
+    let since =
+        |status: &ShardDirStatus| status.stalled_since.map(|since| now.saturating_duration_since(since));
     if 2 * statuses.iter().filter_map(since).count() > statuses.len() {
         return false;
     }
     let mut any = false;
     for (seen, status) in all.iter_mut().zip(statuses) {
-        if !seen.lost && since(status).is_some_and(|silent| silent >= patience(GRACE)) {
-            seen.lost = true;
+        if !seen.is_out && since(status).is_some_and(|stalled| stalled >= scaled_timeout(GRACE)) {
+            seen.is_out = true;
             any = true;
         }
     }
@@ -119,33 +121,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_lost_once_and_not_while_most_are_silent() {
+    fn stalled_dir_is_marked_out_once_unless_most_are_stalled() {
         let now = Instant::now() + 2 * GRACE;
-        let status = |silent: Option<Duration>| PlaceStatus {
+        let status = |stalled: Option<Duration>| ShardDirStatus {
             dir: "a".into(),
             failed: None,
-            silent_since: silent.map(|silent| now - silent),
-            silences: 1,
+            stalled_since: stalled.map(|stalled| now - stalled),
+            stall_count: 1,
         };
-        let lost = |silent: &[Option<Duration>], all: &mut [Seen]| {
-            let statuses: Vec<_> = silent.iter().copied().map(status).collect();
-            take_lost(all, &statuses, now)
+        let lost = |stalled: &[Option<Duration>], all: &mut [DirStallState]| {
+            let statuses: Vec<_> = stalled.iter().copied().map(status).collect();
+            mark_out(all, &statuses, now)
         };
-        let all = &mut [Seen::default(); 3];
+        let all = &mut [DirStallState::default(); 3];
         assert!(!lost(&[None, Some(GRACE / 2), None], all), "it may only be a reset");
         assert!(!lost(&[Some(GRACE), Some(GRACE), None], all), "most are stalled");
         assert!(lost(&[None, Some(GRACE), None], all));
         assert!(!lost(&[None, Some(2 * GRACE), None], all), "already marked out");
-        assert_eq!(all.map(|seen| seen.lost), [false, true, false]);
+        assert_eq!(all.map(|seen| seen.is_out), [false, true, false]);
     }
 
     #[test]
-    fn what_was_seen_of_a_place_stays_with_it() {
-        let status =
-            |dir: &str, silences| PlaceStatus { dir: dir.into(), failed: None, silent_since: None, silences };
-        let seen = |silences| Seen { silences, ..Seen::default() };
+    fn stall_state_follows_its_directory() {
+        let status = |dir: &str, stall_count| ShardDirStatus {
+            dir: dir.into(),
+            failed: None,
+            stalled_since: None,
+            stall_count,
+        };
+        let seen = |stall_count| DirStallState { stall_count, ..DirStallState::default() };
         let (dirs, all) = (["a", "b", "c"].map(PathBuf::from), [1, 2, 3].map(seen));
         let now = [status("b", 2), status("c", 0), status("d", 4)];
-        assert_eq!(of_places(&dirs, &all, &now), [seen(2), seen(0), seen(0)]);
+        assert_eq!(carry_over(&dirs, &all, &now), [seen(2), seen(0), seen(0)]);
     }
 }

@@ -6,9 +6,9 @@
 //! the metadata change that made it unnecessary is durable.
 //!
 //! - Space: `garbage`, `compaction`, `destage`, `spill` and `balance`.
-//! - Redundancy: `rebuild`, `scrub`, `hung_disks`, `disks` and `nodes`.
+//! - Redundancy: `rebuild`, `scrub`, `hung_disks`, `disks` and `node_monitor`.
 //! - Recovery: `snapshots`, `backups` and `set_aside`.
-//! - Caching of sealed files: `sealed_copier` for this node, and `near` for the other nodes.
+//! - Caching of sealed files: `sealed_copier` for this node, and `sealed_cache` for the other nodes.
 
 pub(crate) mod backups;
 pub(crate) mod balance;
@@ -17,10 +17,10 @@ pub(crate) mod destage;
 pub(crate) mod disks;
 pub(crate) mod garbage;
 pub(crate) mod hung_disks;
-pub(crate) mod near;
-pub(crate) mod nodes;
+pub(crate) mod node_monitor;
 pub(crate) mod rebuild;
 pub(crate) mod scrub;
+pub(crate) mod sealed_cache;
 pub(crate) mod sealed_copier;
 pub(crate) mod set_aside;
 pub(crate) mod snapshots;

@@ -24,7 +24,7 @@ const BYTES_PER_SEC: u64 = 128 << 20;
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("rebuilder", move |stop| {
         let mut tried = Instant::now();
-        let mut said = Redundancy::default();
+        let mut reported = Redundancy::default();
         while stop.sleep(PERIOD) {
             if tried.elapsed() >= RETRY {
                 node.stripes.defects.unpark();
@@ -35,7 +35,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                 }
                 tried = Instant::now();
             }
-            round(&node, stop, &mut said);
+            round(&node, stop, &mut reported);
             *lock(&node.rebuilding) = None;
         }
     })
@@ -44,35 +44,35 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 /// Stops counting lost stripes that only automatic snapshots reference: their files were removed or overwritten.
 fn recount_lost(node: &NodeState) -> Result<()> {
     if node.stripes.defects.has_lost() {
-        let held = kos_core::automatic::held(&*node.db)?;
+        let held = kos_core::auto_snapshots::reclaimable_space(&*node.db)?;
         node.stripes.defects.set_uncounted(held.stripes.into_iter().map(|(_, id, _)| id));
     }
     Ok(())
 }
 
 /// Works through the repair queue until only stripes that cannot be repaired now remain.
-fn round(node: &NodeState, stop: &Stop, said: &mut Redundancy) {
-    let standings = &node.stripes.defects;
+fn round(node: &NodeState, stop: &Stop, reported: &mut Redundancy) {
+    let defects = &node.stripes.defects;
     let mut failure = None;
     let mut before = None;
     loop {
         // While the metadata rejects writes, every attempt would leak the shards that it writes.
-        if node.db.take_changes_again().is_err() {
+        if node.db.check_writable().is_err() {
             return;
         }
-        let ids = standings.next(STRIPES_MAX);
+        let ids = defects.next(STRIPES_MAX);
         if ids.is_empty() {
             break;
         }
         if before.is_none() {
-            let counts = standings.counts();
-            if counts != *said {
+            let counts = defects.counts();
+            if counts != *reported {
                 node.events.add("rebuilding", &counts.to_string());
             }
             before = Some(counts);
         }
         let start = Instant::now();
-        let healed = node.stripes.heal(&ids, node);
+        let healed = node.stripes.repair_batch(&ids, node);
         node.counters.rebuild_bytes.fetch_add(healed.bytes, Ordering::Relaxed);
         node.counters.rebuilds_failed.fetch_add(healed.failed.len() as u64, Ordering::Relaxed);
         failure = failure.or_else(|| healed.failed.into_iter().next());
@@ -82,8 +82,8 @@ fn round(node: &NodeState, stop: &Stop, said: &mut Redundancy) {
             return;
         }
     }
-    let now = standings.counts();
-    if before.is_some_and(|before| is_news(*said, before, now)) {
+    let now = defects.counts();
+    if before.is_some_and(|before| should_report(*reported, before, now)) {
         match failure {
             Some((id, e)) => {
                 let what = format!("{now}; stripe {:#x}: {e}; retrying every {RETRY:?}", id.0);
@@ -91,14 +91,14 @@ fn round(node: &NodeState, stop: &Stop, said: &mut Redundancy) {
             }
             None => node.events.add("rebuilt", &now.to_string()),
         }
-        *said = now;
+        *reported = now;
     }
 }
 
 /// Whether a round's outcome deserves an event. Progress is always reported, but an unchanged failure only
 /// once.
-fn is_news(said: Redundancy, before: Redundancy, now: Redundancy) -> bool {
-    now != said || now != before
+fn should_report(reported: Redundancy, before: Redundancy, now: Redundancy) -> bool {
+    now != reported || now != before
 }
 
 #[cfg(test)]
@@ -106,11 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_put_right_is_told_once_and_what_is_always() {
+    fn failure_is_reported_once_and_progress_always() {
         let (whole, lacking) =
             (Redundancy::default(), Redundancy { under_replicated: 3, ..Redundancy::default() });
-        assert!(is_news(whole, lacking, lacking), "the first failure is reported");
-        assert!(!is_news(lacking, lacking, lacking), "the same again");
-        assert!(is_news(whole, lacking, whole) && is_news(lacking, lacking, whole), "repaired");
+        assert!(should_report(whole, lacking, lacking), "the first failure is reported");
+        assert!(!should_report(lacking, lacking, lacking), "the same again");
+        assert!(should_report(whole, lacking, whole) && should_report(lacking, lacking, whole), "repaired");
     }
 }

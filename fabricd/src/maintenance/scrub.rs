@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kos_core::{Tables, keys, record};
+use kos_core::{MetadataRead, keys, record};
 use kos_types::{Result, StripeId};
 
 use crate::committer::{NodeState, now};
@@ -18,23 +18,23 @@ const PASS_SECS: u64 = 7 * 24 * 3600;
 /// Read rate of a scheduled pass, which covers 19 TB in a week.
 const BYTES_PER_SEC: u64 = 32 << 20;
 /// Read rate of a manually requested pass.
-const BYTES_PER_SEC_ASKED: u64 = 256 << 20;
+const BYTES_PER_SEC_MANUAL: u64 = 256 << 20;
 /// Number of stripes that are scrubbed between two checkpoints of the progress.
 const STRIPES_MAX: usize = 64;
 /// The metadata key of the scrub checkpoint. It cannot collide with the keys of `kos_core`, which start with
 /// capital letters.
-const NOTE: &[u8] = b"p";
+const CHECKPOINT_KEY: &[u8] = b"p";
 
 /// The progress of the latest scrub pass. It is persisted so that the pass resumes after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Pass {
+struct ScrubPass {
     /// When the pass started, in Unix seconds.
     began: u64,
     /// The next stripe to scrub, or `None` if the pass is complete.
     next: Option<StripeId>,
 }
 
-impl Pass {
+impl ScrubPass {
     fn encode(self) -> Vec<u8> {
         // `u64::MAX` is never allocated as a stripe id, so it can stand for `None`.
         let next = self.next.map_or(u64::MAX, |id| id.0);
@@ -51,22 +51,22 @@ impl Pass {
 }
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
-    let mut pass = match node.db.get(NOTE)? {
-        Some(bytes) => Pass::decode(&bytes),
+    let mut pass = match node.db.get(CHECKPOINT_KEY)? {
+        Some(bytes) => ScrubPass::decode(&bytes),
         // A new node has no old data, so its first pass is due after a full interval.
-        None => Pass { began: u64::try_from(now().secs).unwrap_or(0), next: None },
+        None => ScrubPass { began: u64::try_from(now().secs).unwrap_or(0), next: None },
     };
-    node.db.write([(NOTE.to_vec(), Some(pass.encode()))])?;
-    let mut asked = false;
+    node.db.write([(CHECKPOINT_KEY.to_vec(), Some(pass.encode()))])?;
+    let mut is_manual = false;
     Worker::start("scrubber", move |stop| {
         while stop.sleep(PERIOD) {
             let now = u64::try_from(now().secs).unwrap_or(0);
-            let asked_now = node.scrub.swap(false, Ordering::Relaxed);
-            if asked_now || (pass.next.is_none() && now.saturating_sub(pass.began) >= PASS_SECS) {
-                pass = Pass { began: now, next: Some(StripeId(0)) };
-                asked = asked_now;
+            let is_requested = node.scrub.swap(false, Ordering::Relaxed);
+            if is_requested || (pass.next.is_none() && now.saturating_sub(pass.began) >= PASS_SECS) {
+                pass = ScrubPass { began: now, next: Some(StripeId(0)) };
+                is_manual = is_requested;
             }
-            if let Err(e) = run(&node, stop, &mut pass, asked) {
+            if let Err(e) = run(&node, stop, &mut pass, is_manual) {
                 kos_types::log!("fabricd: scrub failed: {e}; resuming in {PERIOD:?}");
             }
         }
@@ -74,11 +74,11 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 }
 
 /// Continues a pass until it completes, the worker is stopped, or a new pass is requested.
-fn run(node: &NodeState, stop: &Stop, pass: &mut Pass, asked: bool) -> Result<()> {
+fn run(node: &NodeState, stop: &Stop, pass: &mut ScrubPass, is_manual: bool) -> Result<()> {
     let found = node.counters.scrub_bad.load(Ordering::Relaxed);
-    let rate = if asked { BYTES_PER_SEC_ASKED } else { BYTES_PER_SEC };
+    let rate = if is_manual { BYTES_PER_SEC_MANUAL } else { BYTES_PER_SEC };
     while let Some(next) = pass.next {
-        let stripes = node.db.scan(&keys::stripe(next), &keys::end_of(keys::STRIPES), STRIPES_MAX)?;
+        let stripes = node.db.scan(&keys::stripe(next), &keys::prefix_end(keys::STRIPES), STRIPES_MAX)?;
         for (key, value) in &stripes {
             let (id, geometry) =
                 (StripeId(keys::field(key, 1)), record::Stripe::decode(value)?.policy.geometry);
@@ -99,7 +99,7 @@ fn run(node: &NodeState, stop: &Stop, pass: &mut Pass, asked: bool) -> Result<()
             let found = node.counters.scrub_bad.load(Ordering::Relaxed) - found;
             node.events.add("scrubbed", &format!("all shards were checked; {found} of them were damaged"));
         }
-        node.db.write([(NOTE.to_vec(), Some(pass.encode()))])?;
+        node.db.write([(CHECKPOINT_KEY.to_vec(), Some(pass.encode()))])?;
     }
     Ok(())
 }
@@ -109,13 +109,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notes_round_trip_and_damage_begins_anew() {
+    fn checkpoint_round_trips_and_corruption_resets_it() {
         for next in [None, Some(StripeId(0)), Some(StripeId(0x0001_0000_0007))] {
-            let pass = Pass { began: 1_700_000_000, next };
-            assert_eq!(Pass::decode(&pass.encode()), pass);
+            let pass = ScrubPass { began: 1_700_000_000, next };
+            assert_eq!(ScrubPass::decode(&pass.encode()), pass);
         }
         for bytes in [&b""[..], b"short", &[7; 24]] {
-            assert_eq!(Pass::decode(bytes), Pass::default());
+            assert_eq!(ScrubPass::decode(bytes), ScrubPass::default());
         }
     }
 }

@@ -12,10 +12,10 @@ use kos_types::{Error, Extent, Ino, Kind, Result, Source, StripeId};
 use memmap2::{Advice, MmapMut};
 
 use crate::committer::NodeState;
-use crate::storage::eviction::LOW;
+use crate::storage::eviction::LOW_WATERMARK;
+use crate::storage::local_cache::{BYTES_MIN, cache_footprint};
 use crate::storage::mapped_file;
-use crate::storage::repair::Whole;
-use crate::storage::sealed_copies::{BYTES_MIN, bytes_of};
+use crate::storage::repair::VerifiedStripe;
 use crate::sync::thread::{Stop, Worker};
 
 /// Interval between checks for files that are waiting to be cached.
@@ -30,18 +30,19 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 const WINDOW: u64 = 32 << 20;
 /// Number of verified stripes that stay in memory while a file is copied. Small writes interleave the extents
 /// of several stripes, and each stripe has to be read in full to verify it.
-const STRIPES_KEPT: usize = 8;
+const STRIPES_CACHED: usize = 8;
 /// Maximum number of retries when compaction moves a file's extents during the copy.
 const TRIES_MAX: u32 = 16;
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("copier", move |stop| {
         while stop.sleep(PERIOD) {
-            node.copies.tidy();
-            while let Some((ino, pushes)) = node.copies.begin() {
-                let copied = copy(&node, stop, ino, pushes).inspect_err(|_| node.copies.give_up());
+            node.sealed_cache.evict_deleted();
+            while let Some((ino, may_evict)) = node.sealed_cache.begin() {
+                let copied =
+                    copy(&node, stop, ino, may_evict).inspect_err(|_| node.sealed_cache.abandon_fill());
                 match copied {
-                    Ok(()) => _ = node.counters.copies_made.fetch_add(1, Ordering::Relaxed),
+                    Ok(()) => _ = node.counters.cache_entries_created.fetch_add(1, Ordering::Relaxed),
                     // These failures are expected: the file was unsealed or deleted, it does not fit, or the
                     // node is stopping.
                     Err(e) if matches!(e.kind(), Kind::Stale | Kind::NoSpace | Kind::Interrupted) => (),
@@ -55,20 +56,20 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-fn copy(node: &NodeState, stop: &Stop, ino: Ino, pushes: bool) -> Result<()> {
+fn copy(node: &NodeState, stop: &Stop, ino: Ino, may_evict: bool) -> Result<()> {
     let attr = read::inode(&*node.db, ino)?.attr;
-    let Some(path) = node.copies.unfinished() else { return Ok(()) };
+    let Some(path) = node.sealed_cache.temp_path() else { return Ok(()) };
     if !attr.sealed || attr.size < BYTES_MIN {
         return Err(Error::new(Kind::Stale, "cache: the file is not sealed, or is too small"));
     }
-    let (bytes, dense) = bytes_of(&attr);
-    make_room(node, bytes, pushes)?;
+    let (bytes, dense) = cache_footprint(&attr);
+    make_space(node, bytes, may_evict)?;
     let step = |e| Error::io("copy", &e);
     let file =
         File::options().read(true).write(true).create(true).truncate(true).open(&path).map_err(step)?;
     let made = file.set_len(attr.size).map_err(step).and_then(|()| {
         fill(node, stop, (ino, attr.size, dense), &file)?;
-        node.copies.finish(ino, bytes)
+        node.sealed_cache.finish(ino, bytes)
     });
     if made.is_err() {
         // Nothing else would free the memory of the partial copy. It does not matter if the file is already
@@ -80,17 +81,17 @@ fn copy(node: &NodeState, stop: &Stop, ino: Ino, pushes: bool) -> Result<()> {
 
 /// Ensures that a cache entry of `bytes` fits, evicting other entries if that is allowed. The cache may use
 /// at most half of the memory tier, and never causes shards to spill to disk.
-fn make_room(node: &NodeState, bytes: u64, pushes: bool) -> Result<()> {
+fn make_space(node: &NodeState, bytes: u64, may_evict: bool) -> Result<()> {
     let missing = || -> Result<u64> {
         let (used, total) = node.stripes.tiers().ram_usage()?;
-        let used = used + node.stripes.tiers().kept();
-        let own = (node.copies.bytes() + bytes).saturating_sub(total / 2);
-        Ok(own.max((used + bytes).saturating_sub(total / 100 * LOW)))
+        let used = used + node.stripes.tiers().pinned_reservation();
+        let own = (node.sealed_cache.bytes() + bytes).saturating_sub(total / 2);
+        Ok(own.max((used + bytes).saturating_sub(total / 100 * LOW_WATERMARK)))
     };
     let short = missing()?;
     let (_, total) = node.stripes.tiers().ram_usage()?;
-    if short > 0 && pushes && bytes <= total / 2 {
-        node.copies.shrink(short);
+    if short > 0 && may_evict && bytes <= total / 2 {
+        node.sealed_cache.shrink(short);
     }
     if missing()? > 0 {
         return Err(Error::new(Kind::NoSpace, "cache: not enough space in the memory tier"));
@@ -100,16 +101,16 @@ fn make_room(node: &NodeState, bytes: u64, pushes: bool) -> Result<()> {
 
 /// A small LRU cache of verified stripes, with the most recently used last.
 #[derive(Default)]
-struct Verified(Vec<(StripeId, Whole)>);
+struct VerifiedStripeCache(Vec<(StripeId, VerifiedStripe)>);
 
-impl Verified {
+impl VerifiedStripeCache {
     fn read(&mut self, node: &NodeState, id: StripeId, from: u64, out: &mut [u8]) -> Result<()> {
-        let stripe = match self.0.iter().position(|(kept, _)| *kept == id) {
+        let stripe = match self.0.iter().position(|(cached, _)| *cached == id) {
             Some(at) => self.0.remove(at),
             None => (id, node.stripes.read_verified(id)?),
         };
         let read = stripe.1.read(from as usize, out);
-        if self.0.len() >= STRIPES_KEPT {
+        if self.0.len() >= STRIPES_CACHED {
             self.0.remove(0);
         }
         self.0.push(stripe);
@@ -119,17 +120,23 @@ impl Verified {
 
 /// Waits while other nodes are fetching the file, but not beyond `until`. Fails if the node is stopping or
 /// the copy was cancelled.
-fn go_on(node: &NodeState, stop: &Stop, (ino, size): (Ino, u64), until: Instant) -> Result<()> {
+fn yield_to_remote_fetches(
+    node: &NodeState,
+    stop: &Stop,
+    (ino, size): (Ino, u64),
+    until: Instant,
+) -> Result<()> {
     let mut pause = STEP;
     loop {
         if !stop.sleep(pause) {
             return Err(Error::new(Kind::Interrupted, "cache: the node is stopping"));
         }
-        if !node.copies.is_making(ino) {
+        if !node.sealed_cache.is_filling(ino) {
             return Err(Error::new(Kind::Stale, "cache: the file is no longer sealed"));
         }
-        let is_drawn = || node.near.holders(ino).iter().any(|&(_, there)| there < size);
-        if Instant::now() >= until || !is_drawn() {
+        let is_being_fetched =
+            || node.remote_sealed_caches.holders(ino).iter().any(|&(_, fetched)| fetched < size);
+        if Instant::now() >= until || !is_being_fetched() {
             return Ok(());
         }
         pause = PERIOD;
@@ -137,7 +144,7 @@ fn go_on(node: &NodeState, stop: &Stop, (ino, size): (Ino, u64), until: Instant)
 }
 
 fn fill(node: &NodeState, stop: &Stop, (ino, size, dense): (Ino, u64, bool), to: &File) -> Result<()> {
-    let (mut tries, mut next, mut stripes) = (0, 0, Verified::default());
+    let (mut tries, mut next, mut stripes) = (0, 0, VerifiedStripeCache::default());
     let until = Instant::now() + WAIT_MAX;
     while next < size {
         let (start, end) = (next, size.min(next + WINDOW));
@@ -163,7 +170,7 @@ fn fill(node: &NodeState, stop: &Stop, (ino, size, dense): (Ino, u64, bool), to:
                 return Err(Error::new(Kind::Stale, "cache: the file was truncated"));
             }
             for extent in &extents {
-                go_on(node, stop, (ino, size), until)?;
+                yield_to_remote_fetches(node, stop, (ino, size), until)?;
                 match fill_extent(node, &mut stripes, extent, (&mut map, start)) {
                     // Compaction has moved the data, so fetch the extents again.
                     Err(e) if e.kind() == Kind::NotFound && tries < TRIES_MAX => {
@@ -182,7 +189,7 @@ fn fill(node: &NodeState, stop: &Stop, (ino, size, dense): (Ino, u64, bool), to:
 /// Copies one extent into the mapping `to`, which begins at offset `start` of the file.
 fn fill_extent(
     node: &NodeState,
-    stripes: &mut Verified,
+    stripes: &mut VerifiedStripeCache,
     extent: &Extent,
     (to, start): (&mut MmapMut, u64),
 ) -> Result<()> {

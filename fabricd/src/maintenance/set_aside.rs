@@ -8,28 +8,28 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use kos_copies::set_aside::{self, Expiry, Space};
+use kos_replication::set_aside::{self, Expiry, SpaceLevel};
 use kos_types::{Error, Kind, Result};
 use rustix::fs::statvfs;
 
 use crate::committer::NodeState;
-use crate::events::Events;
+use crate::events::EventLog;
 use crate::sync::thread::Worker;
 
 /// Interval between checks of set-aside data. It must be shorter than the time between an expiry warning and
 /// the deletion.
 const PERIOD: Duration = Duration::from_secs(10);
-const ANSWER_LIMIT: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) fn start(state: Arc<NodeState>) -> Result<Worker> {
     Worker::start("set-aside-events", move |stop| {
         let mut reported = BTreeMap::<_, String>::new();
         while stop.sleep(PERIOD) {
             for node in
-                state.stripes.tiers().nodes.all().iter().filter(|node| node.answers() && !stop.is_set())
+                state.stripes.tiers().nodes.all().iter().filter(|node| node.is_reachable() && !stop.is_set())
             {
                 let id = node.client.node();
-                match node.client.list_set_aside(ANSWER_LIMIT) {
+                match node.client.list_set_aside(REQUEST_TIMEOUT) {
                     Ok(lines) => {
                         let known = reported.entry(id).or_default();
                         for line in lines.lines().filter(|line| !known.lines().any(|old| old == *line)) {
@@ -49,9 +49,12 @@ pub(crate) fn start(state: Arc<NodeState>) -> Result<Worker> {
 }
 
 /// The space that is left on the disk of `dir`.
-pub(crate) fn space(dir: &Path) -> io::Result<Space> {
+pub(crate) fn space(dir: &Path) -> io::Result<SpaceLevel> {
     let disk = statvfs(dir)?;
-    Ok(Space::of(disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
+    Ok(SpaceLevel::of(
+        disk.f_bavail.saturating_mul(disk.f_frsize),
+        disk.f_blocks.saturating_mul(disk.f_frsize),
+    ))
 }
 
 /// Starts a worker that expires the data which restoring a backup has set aside on a standalone node. In a
@@ -66,7 +69,7 @@ pub(crate) fn start_expiry(state: &NodeState, dir: &Path) -> Result<Option<Worke
 }
 
 /// Starts a worker that expires the set-aside data in `dirs`.
-pub(crate) fn expire_in(dirs: Vec<PathBuf>, events: Arc<Events>) -> Result<Worker> {
+pub(crate) fn expire_in(dirs: Vec<PathBuf>, events: Arc<EventLog>) -> Result<Worker> {
     Worker::start("set-aside", move |stop| {
         while stop.sleep(PERIOD) {
             for dir in dirs.iter().filter(|dir| dir.exists()) {
@@ -80,13 +83,13 @@ pub(crate) fn expire_in(dirs: Vec<PathBuf>, events: Arc<Events>) -> Result<Worke
 
 /// Warns about or deletes expiring set-aside items, oldest first. Free space is measured again for each item,
 /// so that no more is deleted than necessary.
-fn expire(dir: &Path, events: &Events) -> io::Result<()> {
+fn expire(dir: &Path, events: &EventLog) -> io::Result<()> {
     for item in set_aside::list(dir)? {
         let (now, space, path) = (set_aside::now(), space(dir)?, item.path.display());
         match item.expiry(now, space) {
             Expiry::Keep => {}
             Expiry::Warn => {
-                let when = if space == Space::Enough {
+                let when = if space == SpaceLevel::Enough {
                     "in a day"
                 } else {
                     "if the disk fills up, and it is nearly full"

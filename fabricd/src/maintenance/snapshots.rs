@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kos_core::record::Stripe;
-use kos_core::{automatic, read};
+use kos_core::{auto_snapshots, read};
 use kos_types::{Kind, Op, Pin, Reply, Result, StripeId, lock};
 
 use crate::committer::{NodeState, now};
@@ -19,45 +19,45 @@ use crate::sync::thread::Worker;
 /// Interval at which the snapshot worker wakes up.
 const PERIOD: Duration = Duration::from_secs(1);
 /// Interval between checks for whether a snapshot is due.
-const LOOK: Duration = Duration::from_mins(1);
-const FIRST_LOOK: Duration = Duration::from_mins(5);
+const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+const FIRST_CHECK_DELAY: Duration = Duration::from_mins(5);
 /// Minimum interval between measurements of the space that automatic snapshots use. Measuring also takes at
-/// most 1/`MEASURE_PART` of the time.
-const MEASURE: Duration = Duration::from_secs(2);
-const MEASURE_PART: u32 = 100;
-/// Automatic snapshots are deleted when less than 1/`LOW_PART` of the pool is free, provided that they use at
-/// least 1/`WORTH_PART` of it.
-const LOW_PART: u64 = 10;
-const WORTH_PART: u64 = 100;
+/// most 1/`MEASURE_DIVISOR` of the time.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
+const MEASURE_DIVISOR: u32 = 100;
+/// Automatic snapshots are deleted when less than 1/`LOW_SPACE_DIVISOR` of the pool is free, provided that they use at
+/// least 1/`MIN_GAIN_DIVISOR` of it.
+const LOW_SPACE_DIVISOR: u64 = 10;
+const MIN_GAIN_DIVISOR: u64 = 100;
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("snapshots", move |stop| {
-        let (mut look, mut taken) = (Instant::now() + FIRST_LOOK, None::<Instant>);
+        let (mut next_check, mut taken) = (Instant::now() + FIRST_CHECK_DELAY, None::<Instant>);
         let mut measure = Instant::now();
         while stop.sleep(PERIOD) {
-            let asked = node.snapshots.asked.swap(false, Ordering::Relaxed);
+            let rules_changed = node.snapshots.rules_changed.swap(false, Ordering::Relaxed);
             // Delay the next snapshot after the retention rules change. Taking it deletes the snapshots that
             // the rules do not retain, and the user may still be appending rules with `>>`.
-            if asked && !automatic::names(&*node.db).is_ok_and(|names| names.is_empty()) {
-                look = Instant::now() + FIRST_LOOK;
-            } else if asked || Instant::now() >= look {
-                look = Instant::now() + LOOK;
-                match take(&node, taken.filter(|_| !asked)) {
+            if rules_changed && !auto_snapshots::names(&*node.db).is_ok_and(|names| names.is_empty()) {
+                next_check = Instant::now() + FIRST_CHECK_DELAY;
+            } else if rules_changed || Instant::now() >= next_check {
+                next_check = Instant::now() + CHECK_INTERVAL;
+                match take_if_due(&node, taken.filter(|_| !rules_changed)) {
                     Ok(true) => taken = Some(Instant::now()),
                     Ok(false) => {}
                     Err(e) => kos_types::log!(
-                        "fabricd: cannot take the scheduled snapshot: {e}; retrying in {LOOK:?}"
+                        "fabricd: cannot take the scheduled snapshot: {e}; retrying in {CHECK_INTERVAL:?}"
                     ),
                 }
             }
             if Instant::now() >= measure {
                 let begun = Instant::now();
-                if let Err(e) = keep_room(&node) {
+                if let Err(e) = maintain_free_space(&node) {
                     kos_types::log!(
-                        "fabricd: cannot check the space that snapshots use: {e}; retrying in {MEASURE:?}"
+                        "fabricd: cannot check the space that snapshots use: {e}; retrying in {MEASURE_INTERVAL:?}"
                     );
                 }
-                measure = Instant::now() + MEASURE.max(begun.elapsed() * MEASURE_PART);
+                measure = Instant::now() + MEASURE_INTERVAL.max(begun.elapsed() * MEASURE_DIVISOR);
             }
         }
     })
@@ -65,9 +65,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 
 /// Takes an automatic snapshot if one is due, and returns whether it did. `last` is when the previous one was
 /// taken.
-fn take(node: &NodeState, last: Option<Instant>) -> Result<bool> {
+fn take_if_due(node: &NodeState, last: Option<Instant>) -> Result<bool> {
     let since = last.map(|last| last.elapsed());
-    if !node.db.leads() || !automatic::is_due(&*node.db, now(), since)? {
+    if !node.db.has_lease() || !auto_snapshots::is_due(&*node.db, now(), since)? {
         return Ok(false);
     }
     // A snapshot without the buffered writes of an unresponsive mount is better than no snapshot.
@@ -77,7 +77,7 @@ fn take(node: &NodeState, last: Option<Instant>) -> Result<bool> {
         );
     }
     destage::destage(node, true);
-    if node.snapshots.asked.load(Ordering::Relaxed) {
+    if node.snapshots.rules_changed.load(Ordering::Relaxed) {
         // The retention rules changed during the flush.
         return Ok(false);
     }
@@ -88,49 +88,49 @@ fn take(node: &NodeState, last: Option<Instant>) -> Result<bool> {
 
 /// Measures the space that only automatic snapshots use, and deletes the oldest of them if the pool is nearly
 /// full.
-fn keep_room(node: &NodeState) -> Result<()> {
-    let held: u64 = freed(node, Pin::None)?.values().sum();
-    node.snapshots.held.store(held, Ordering::Relaxed);
+fn maintain_free_space(node: &NodeState) -> Result<()> {
+    let held: u64 = reclaimable_bytes(node, Pin::None)?.values().sum();
+    node.snapshots.reclaimable_bytes.store(held, Ordering::Relaxed);
     let pool = node.stripes.tiers().usage()?;
-    let low = pool.bytes_total / LOW_PART;
-    if pool.bytes_free < low && held >= (pool.bytes_total / WORTH_PART).max(1) {
-        give_back(node, Pin::None, low - pool.bytes_free)?;
+    let low = pool.bytes_total / LOW_SPACE_DIVISOR;
+    if pool.bytes_free < low && held >= (pool.bytes_total / MIN_GAIN_DIVISOR).max(1) {
+        reclaim_space(node, Pin::None, low - pool.bytes_free)?;
     }
     Ok(())
 }
 
 /// Maps each `n` to the additional bytes that become free when the `n`th oldest automatic snapshot is deleted
 /// after all older ones. With `Pin::Ram`, counts only pinned data.
-fn freed(node: &NodeState, pin: Pin) -> Result<BTreeMap<usize, u64>> {
-    let held = automatic::held(&*node.db)?;
+fn reclaimable_bytes(node: &NodeState, pin: Pin) -> Result<BTreeMap<usize, u64>> {
+    let held = auto_snapshots::reclaimable_space(&*node.db)?;
     let inline = held.inline.into_iter().filter(|_| pin == Pin::None);
     let mut freed: BTreeMap<usize, u64> = inline.collect();
     for (after, id, stripe) in held.stripes {
         if pin == Pin::None || stripe.policy.pin == pin {
-            *freed.entry(after).or_default() += stored(node, id, &stripe)?;
+            *freed.entry(after).or_default() += stored_bytes(node, id, &stripe)?;
         }
     }
     Ok(freed)
 }
 
 /// Estimates the total size of a stripe's shards, assuming that remote shards are as large as the local ones.
-fn stored(node: &NodeState, id: StripeId, stripe: &Stripe) -> Result<u64> {
-    let here = shards::of_stripe(&node.db, id)?;
-    let bytes: u64 = here.iter().map(|(.., spot)| spot.location.len).sum();
-    let each = bytes.checked_div(here.len() as u64);
+fn stored_bytes(node: &NodeState, id: StripeId, stripe: &Stripe) -> Result<u64> {
+    let local = shards::of_stripe(&node.db, id)?;
+    let bytes: u64 = local.iter().map(|(.., location)| location.location.len).sum();
+    let each = bytes.checked_div(local.len() as u64);
     Ok(each.map_or_else(|| coded(stripe.policy, stripe.len), |each| each * stripe.policy.geometry.n() as u64))
 }
 
 /// Deletes the oldest automatic snapshots until `bytes` are freed or nothing more can be freed. With
 /// `Pin::Ram`, counts only pinned data. Returns whether any space could be freed.
-pub(crate) fn give_back(node: &NodeState, pin: Pin, bytes: u64) -> Result<bool> {
+pub(crate) fn reclaim_space(node: &NodeState, pin: Pin, bytes: u64) -> Result<bool> {
     let seq = read::state(&*node.db)?.seq;
-    let mut nothing_at = lock(&node.snapshots.dropping);
+    let mut nothing_at = lock(&node.snapshots.reclaim_lock);
     if *nothing_at == Some(seq) {
         return Ok(false);
     }
     let (mut sum, mut count) = (0, 0);
-    for (after, held) in freed(node, pin)? {
+    for (after, held) in reclaimable_bytes(node, pin)? {
         if sum >= bytes {
             break;
         }
@@ -140,17 +140,17 @@ pub(crate) fn give_back(node: &NodeState, pin: Pin, bytes: u64) -> Result<bool> 
         *nothing_at = Some(seq);
         return Ok(false);
     }
-    for name in automatic::names(&*node.db)?.into_iter().take(count) {
-        let said = format!("{} was deleted to free space", String::from_utf8_lossy(&name));
+    for name in auto_snapshots::names(&*node.db)?.into_iter().take(count) {
+        let message = format!("{} was deleted to free space", String::from_utf8_lossy(&name));
         match node.propose(Op::DropSnapshot { name }) {
             // The snapshot was deleted concurrently.
             Err(e) if e.kind() == Kind::NotFound => {}
-            dropped => dropped.map(|_| node.events.add("snapshot", &said))?,
+            dropped => dropped.map(|_| node.events.add("snapshot", &message))?,
         }
     }
     garbage::prune(node)?;
     garbage::collect(node, (0, u64::MAX))?;
-    let left = freed(node, Pin::None)?.values().sum();
-    node.snapshots.held.store(left, Ordering::Relaxed);
+    let left = reclaimable_bytes(node, Pin::None)?.values().sum();
+    node.snapshots.reclaimable_bytes.store(left, Ordering::Relaxed);
     Ok(true)
 }

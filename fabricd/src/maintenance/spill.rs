@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use kos_types::{Kind, Result, Share};
 
 use crate::committer::NodeState;
-use crate::storage::eviction::{BYTES_MAX, HIGH, LOW, spill};
-use crate::storage::location::Target;
+use crate::storage::eviction::{BYTES_MAX, HIGH_WATERMARK, LOW_WATERMARK, spill};
+use crate::storage::location::TargetTier;
 use crate::storage::memory_shares::ShareUsage;
 use crate::sync::thread::{Stop, Worker};
 
@@ -20,20 +20,20 @@ const RETRY: Duration = Duration::from_secs(10);
 /// Limit on the bytes moved between memory and disk per second.
 const BYTES_PER_SEC: u64 = 512 << 20;
 /// Minimum interval between two "spilling" events.
-const SAY: Duration = Duration::from_mins(1);
+const EVENT_INTERVAL: Duration = Duration::from_mins(1);
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("spiller", move |stop| {
-        let mut said = None;
+        let mut last_event = None;
         let mut pause = PERIOD;
         let mut size = None;
         while stop.sleep(pause) {
             // Shares can be percentages of the tier, which `kos up --tier-ram` resizes.
             let now = node.stripes.tiers().ram_usage().ok().map(|(_, total)| total);
             if std::mem::replace(&mut size, now) != now {
-                node.share_memory();
+                node.update_memory_shares();
             }
-            pause = match round(&node, stop, &mut said) {
+            pause = match round(&node, stop, &mut last_event) {
                 Ok(()) => PERIOD,
                 Err(e) => {
                     node.events.add(
@@ -47,17 +47,17 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-fn round(node: &NodeState, stop: &Stop, said: &mut Option<Instant>) -> Result<()> {
+fn round(node: &NodeState, stop: &Stop, last_event: &mut Option<Instant>) -> Result<()> {
     let mut shares = node.stripes.tiers().shares.all().into_iter();
-    let kept = shares.try_for_each(|(share, ShareUsage { name, .. })| {
-        shrink(node, stop, said, share, &format!("share {name} of memory")).map(drop)
+    let shares_result = shares.try_for_each(|(share, ShareUsage { name, .. })| {
+        shrink(node, stop, last_event, share, &format!("share {name} of memory")).map(drop)
     });
     // Continue even if spilling a share failed: if the disk is full, promoting stripes to memory frees space
     // on it.
-    if !shrink(node, stop, said, Share::NONE, "memory")? {
-        recall(node, stop)?;
+    if !shrink(node, stop, last_event, Share::NONE, "memory")? {
+        promote(node, stop)?;
     }
-    kept
+    shares_result
 }
 
 /// Spills a share (the whole tier for `Share::NONE`) down to the low watermark. Returns false, and does
@@ -65,28 +65,28 @@ fn round(node: &NodeState, stop: &Stop, said: &mut Option<Instant>) -> Result<()
 fn shrink(
     node: &NodeState,
     stop: &Stop,
-    said: &mut Option<Instant>,
+    last_event: &mut Option<Instant>,
     share: Share,
     name: &str,
 ) -> Result<bool> {
     let usage = || node.stripes.tiers().usage_of(share);
     let (mut used, total) = usage()?;
-    let low = total / 100 * LOW;
-    if used <= total / 100 * HIGH {
+    let low = total / 100 * LOW_WATERMARK;
+    if used <= total / 100 * HIGH_WATERMARK {
         return Ok(false);
     }
-    if share == Share::NONE && node.copies.shrink(used - low) > 0 {
+    if share == Share::NONE && node.sealed_cache.shrink(used - low) > 0 {
         used = usage()?.0;
     }
     while used > low {
         let start = Instant::now();
         let Some(bytes) = spill(&node.stripes, node, share, used - low)? else { break };
-        if bytes > 0 && said.is_none_or(|when| when.elapsed() >= SAY) {
+        if bytes > 0 && last_event.is_none_or(|when| when.elapsed() >= EVENT_INTERVAL) {
             let what = "moving the least recently used data to disk";
             node.events.add("spilling", &format!("{used} of {total} bytes of {name} are used: {what}"));
-            *said = Some(start);
+            *last_event = Some(start);
         }
-        if !rest(stop, start, bytes) {
+        if !throttle(stop, start, bytes) {
             break;
         }
         used = usage()?.0;
@@ -96,25 +96,25 @@ fn shrink(
 
 /// Promotes stripes that are pinned, or were recently read from disk, into memory until usage reaches the low
 /// watermark.
-fn recall(node: &NodeState, stop: &Stop) -> Result<()> {
+fn promote(node: &NodeState, stop: &Stop) -> Result<()> {
     loop {
         let (used, total) = node.stripes.tiers().ram_usage()?;
-        let low = total / 100 * LOW;
+        let low = total / 100 * LOW_WATERMARK;
         // Memory that is reserved for buffered writes to pinned files is not available.
-        let used = used + node.stripes.tiers().kept();
-        let Some(id) = (used < low).then(|| node.stripes.lru.take_wanted(1)) else { break };
+        let used = used + node.stripes.tiers().pinned_reservation();
+        let Some(id) = (used < low).then(|| node.stripes.lru.take_promotions(1)) else { break };
         if id.is_empty() {
             break;
         }
         let start = Instant::now();
-        let bytes = match node.stripes.relocate(&id, Target::Pinned, BYTES_MAX, node) {
+        let bytes = match node.stripes.relocate(&id, TargetTier::Pinned, BYTES_MAX, node) {
             Ok((bytes, _)) => bytes,
             // A stripe that does not fit in memory stays on disk.
             Err(e) if e.kind() == Kind::NoSpace => 0,
             Err(e) => return Err(e),
         };
         node.counters.recalled_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if !rest(stop, start, bytes) {
+        if !throttle(stop, start, bytes) {
             break;
         }
     }
@@ -122,7 +122,7 @@ fn recall(node: &NodeState, stop: &Stop) -> Result<()> {
 }
 
 /// Sleeps as long as the rate limit requires. Returns false if the worker is stopping.
-fn rest(stop: &Stop, start: Instant, bytes: u64) -> bool {
+fn throttle(stop: &Stop, start: Instant, bytes: u64) -> bool {
     let pause = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SEC as f64);
     stop.sleep(pause.saturating_sub(start.elapsed()))
 }

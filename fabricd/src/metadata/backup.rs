@@ -7,65 +7,69 @@ use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 use kos_code::checksum;
-use kos_core::record::State;
+use kos_core::record::StateRecord;
 use kos_core::{Pair, keys};
-use kos_types::{Error, Kind, Result, Seq, gone};
+use kos_types::{Error, Kind, Result, Seq, ignore_not_found};
 use lz4_flex::block;
 use rocksdb::{DB, WriteBatch, WriteOptions};
 use rustix::rand::{GetRandomFlags, getrandom};
 
-use super::db::{self, Db};
+use super::db::{self, MetadataStore};
 use super::epochs::Epochs;
-use super::found;
+use super::inspect;
 use super::options::options;
 
 /// The header line of a backup. Increment its number whenever the format changes.
-const BEGIN: &[u8] = b"kosfs tables, format 1\n";
+const HEADER: &[u8] = b"kosfs tables, format 1\n";
 /// A block is compressed once its records reach this size, so it can be larger by one record.
-const PART_BYTES: usize = 1 << 20;
-/// The largest block that a reader accepts. It is far above `PART_BYTES` plus the largest record.
-const PART_BYTES_MAX: usize = 64 << 20;
+const BLOCK_BYTES: usize = 1 << 20;
+/// The largest block that a reader accepts. It is far above `BLOCK_BYTES` plus the largest record.
+const BLOCK_BYTES_MAX: usize = 64 << 20;
 /// The size at which the buffered output is passed to the caller as one chunk.
-const PIECE_BYTES: usize = 4 << 20;
+const CHUNK_BYTES: usize = 4 << 20;
 
-/// Streams a backup of a consistent snapshot of `db`, and of `files` (name and contents). `hand` receives
+/// Streams a backup of a consistent snapshot of `db`, and of `files` (name and contents). `emit` receives
 /// each chunk, and whether it is the last.
-pub(crate) fn write(db: &Db, files: &[Pair], mut hand: impl FnMut(&[u8], bool) -> Result<()>) -> Result<()> {
-    let (mut piece, mut part) = (BEGIN.to_vec(), Vec::new());
-    files.iter().for_each(|(name, bytes)| add(&mut part, name, bytes));
-    pack(&mut part, &mut piece);
-    db.each_at_once(|key, value| {
-        add(&mut part, key, value);
-        if part.len() >= PART_BYTES {
-            pack(&mut part, &mut piece);
+pub(crate) fn write(
+    db: &MetadataStore,
+    files: &[Pair],
+    mut emit: impl FnMut(&[u8], bool) -> Result<()>,
+) -> Result<()> {
+    let (mut chunk, mut records) = (HEADER.to_vec(), Vec::new());
+    files.iter().for_each(|(name, bytes)| add(&mut records, name, bytes));
+    pack(&mut records, &mut chunk);
+    db.each_in_snapshot(|key, value| {
+        add(&mut records, key, value);
+        if records.len() >= BLOCK_BYTES {
+            pack(&mut records, &mut chunk);
         }
-        if piece.len() >= PIECE_BYTES {
-            hand(&std::mem::take(&mut piece), false)?;
+        if chunk.len() >= CHUNK_BYTES {
+            emit(&std::mem::take(&mut chunk), false)?;
         }
         Ok(())
     })?;
-    if !part.is_empty() {
-        pack(&mut part, &mut piece);
+    if !records.is_empty() {
+        pack(&mut records, &mut chunk);
     }
-    pack(&mut part, &mut piece);
-    hand(&piece, true)
+    pack(&mut records, &mut chunk);
+    emit(&chunk, true)
 }
 
-fn add(part: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+fn add(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     for bytes in [key, value] {
-        part.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
-        part.extend_from_slice(bytes);
+        records.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
+        records.extend_from_slice(bytes);
     }
 }
 
-/// Compresses `part`, appends it with its header to `piece`, and clears it.
-fn pack(part: &mut Vec<u8>, piece: &mut Vec<u8>) {
-    let packed = block::compress(part);
-    for number in [part.len() as u32, packed.len() as u32, checksum(&packed)] {
-        piece.extend_from_slice(&number.to_le_bytes());
+/// Compresses `records`, appends it with its header to `chunk`, and clears it.
+fn pack(records: &mut Vec<u8>, chunk: &mut Vec<u8>) {
+    let packed = block::compress(records);
+    for number in [records.len() as u32, packed.len() as u32, checksum(&packed)] {
+        chunk.extend_from_slice(&number.to_le_bytes());
     }
-    piece.extend_from_slice(&packed);
-    part.clear();
+    chunk.extend_from_slice(&packed);
+    records.clear();
 }
 
 fn damaged() -> io::Error {
@@ -73,13 +77,13 @@ fn damaged() -> io::Error {
 }
 
 /// Reads and verifies the next block, and returns its key-value pairs.
-fn next_part(from: &mut impl Read) -> io::Result<Vec<Pair>> {
+fn read_block(from: &mut impl Read) -> io::Result<Vec<Pair>> {
     let mut number = || {
         let mut bytes = [0; 4];
         from.read_exact(&mut bytes).map(|()| u32::from_le_bytes(bytes))
     };
     let (len, packed_len, sum) = (number()? as usize, number()? as usize, number()?);
-    if len.max(packed_len) > PART_BYTES_MAX {
+    if len.max(packed_len) > BLOCK_BYTES_MAX {
         return Err(damaged());
     }
     let mut packed = vec![0; packed_len];
@@ -87,8 +91,9 @@ fn next_part(from: &mut impl Read) -> io::Result<Vec<Pair>> {
     if checksum(&packed) != sum {
         return Err(damaged());
     }
-    let part = block::decompress(&packed, len).ok().filter(|part| part.len() == len).ok_or_else(damaged)?;
-    let (mut rest, mut pairs) = (part.as_slice(), Vec::new());
+    let records =
+        block::decompress(&packed, len).ok().filter(|records| records.len() == len).ok_or_else(damaged)?;
+    let (mut rest, mut pairs) = (records.as_slice(), Vec::new());
     while !rest.is_empty() {
         let mut field = || {
             let (len, after) = rest.split_first_chunk()?;
@@ -106,20 +111,20 @@ fn next_part(from: &mut impl Read) -> io::Result<Vec<Pair>> {
 pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
     let failed = |e: io::Error| Error::io(&backup.display().to_string(), &e);
     let mut from = BufReader::new(File::open(backup).map_err(failed)?);
-    let mut begin = [0; BEGIN.len()];
-    from.read_exact(&mut begin).map_err(failed)?;
-    if begin != BEGIN {
+    let mut header = [0; HEADER.len()];
+    from.read_exact(&mut header).map_err(failed)?;
+    if header != HEADER {
         return Err(failed(io::Error::other(
             "the backup is damaged, or was written by a later version of kosfs",
         )));
     }
-    let files = next_part(&mut from).map_err(failed)?;
-    gone(fs::remove_dir_all(dir)).map_err(|e| Error::io(&dir.display().to_string(), &e))?;
+    let files = read_block(&mut from).map_err(failed)?;
+    ignore_not_found(fs::remove_dir_all(dir)).map_err(|e| Error::io(&dir.display().to_string(), &e))?;
     let tables = DB::open(&options(), dir).map_err(db::io("metadata: cannot restore the backup"))?;
     let mut unlogged = WriteOptions::default();
     unlogged.disable_wal(true);
     loop {
-        let pairs = next_part(&mut from).map_err(failed)?;
+        let pairs = read_block(&mut from).map_err(failed)?;
         if pairs.is_empty() {
             break;
         }
@@ -136,7 +141,7 @@ pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
 
 /// Gives a restored database a new random epoch. An old mirror on a disk that reappears is then detected as
 /// diverged, and does not replace the restored metadata.
-pub(crate) fn set_apart(dir: &Path) -> Result<()> {
+pub(crate) fn assign_new_epoch(dir: &Path) -> Result<()> {
     let mut epoch = [0; 8];
     getrandom(&mut epoch, GetRandomFlags::empty()).map_err(|e| Error::io("metadata: epoch", &e.into()))?;
     Epochs::default().next(u64::from_le_bytes(epoch)).write(dir)
@@ -144,11 +149,11 @@ pub(crate) fn set_apart(dir: &Path) -> Result<()> {
 
 /// Returns the sequence number of the last commit in `dir`, if that directory holds a filesystem's metadata
 /// and all records are readable.
-pub(crate) fn last_of_whole(dir: &Path) -> Result<Option<Seq>> {
-    let found = found::look(dir.to_owned()).filter(|found| !found.copy.epochs.unfinished);
-    let Some(tables) = found.and_then(|found| found.tables) else { return Ok(None) };
+pub(crate) fn last_commit_if_intact(dir: &Path) -> Result<Option<Seq>> {
+    let found = inspect::inspect(dir.to_owned()).filter(|found| !found.candidate.epochs.unfinished);
+    let Some(tables) = found.and_then(|found| found.db) else { return Ok(None) };
     let Ok(Some(state)) = tables.get(keys::STATE) else { return Ok(None) };
-    let seq = match State::decode(&state) {
+    let seq = match StateRecord::decode(&state) {
         // The metadata is not damaged, but needs another version of kosfs.
         Err(e) if e.kind() == Kind::Unsupported => return Err(e),
         state => state.ok().map(|state| state.seq),
@@ -164,15 +169,15 @@ pub(crate) fn last_of_whole(dir: &Path) -> Result<Option<Seq>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::copies::Copies;
+    use crate::metadata::mirrors::MirrorSet;
     use crate::metadata::rng::Rng;
 
     #[test]
-    fn it_has_the_tables_of_one_moment_and_is_whole_or_refused() {
+    fn backup_is_a_consistent_snapshot_and_corruption_is_rejected() {
         let root = tempfile::tempdir().expect("a directory");
         let [dir, path, to] = ["meta", "backup", "to"].map(|name| root.path().join(name));
-        let copies = Copies::new(dir.clone(), Epochs::default(), Vec::new());
-        let db = Db::open(&dir, copies).expect("opens");
+        let copies = MirrorSet::new(dir.clone(), Epochs::default(), Vec::new());
+        let db = MetadataStore::open(&dir, copies).expect("opens");
         // Half of each record compresses.
         let mut rng = Rng(7);
         let mut value = || (0..2000).map(|at| if at < 1000 { rng.below(256) as u8 } else { 0 }).collect();
@@ -180,12 +185,12 @@ mod tests {
         db.write(pairs.iter().cloned().map(|(key, value)| (key, Some(value)))).expect("writes");
         let (files, mut bytes, mut ends) =
             (vec![(b"site".to_vec(), b"all".to_vec())], Vec::new(), Vec::new());
-        let hand = |piece: &[u8], is_last| {
-            bytes.extend_from_slice(piece);
+        let emit = |chunk: &[u8], is_last| {
+            bytes.extend_from_slice(chunk);
             ends.push(is_last);
             db.write([(pairs[4999].0.clone(), None), (b"later".to_vec(), Some(Vec::new()))])
         };
-        write(&db, &files, hand).expect("a backup");
+        write(&db, &files, emit).expect("a backup");
         assert!(ends == [false, true] && bytes.len() < 6_000_000, "{ends:?}, {} bytes", bytes.len());
 
         let unpacked = |bytes: &[u8]| {
@@ -196,7 +201,7 @@ mod tests {
             Some((all, files))
         };
         assert!(unpacked(&bytes) == Some((pairs, files)));
-        for at in [3, BEGIN.len() + 1, BEGIN.len() + 14, 5000, bytes.len() - 2] {
+        for at in [3, HEADER.len() + 1, HEADER.len() + 14, 5000, bytes.len() - 2] {
             let mut flipped = bytes.clone();
             flipped[at] ^= 4;
             assert!(unpacked(&flipped).is_none() && unpacked(&bytes[..at]).is_none(), "byte {at}");

@@ -6,7 +6,7 @@ use kos_types::Result;
 use rocksdb::DB;
 
 use super::epochs::Epochs;
-use super::replica::CopiedTables;
+use super::mirror::MirrorDb;
 
 /// Returns the consecutive batches that follow sequence number `last`, up to `DATA_BYTES_MAX`. Returns nothing if
 /// the write-ahead log no longer reaches back that far.
@@ -24,25 +24,25 @@ fn batches_after(db: &DB, mut last: u64) -> Vec<Vec<u8>> {
     found
 }
 
-/// Replays the log of `newest` into `copy`, whose last sequence number is `last`. Returns the new last
+/// Replays the log of `newest` into `target`, whose last sequence number is `last`. Returns the new last
 /// sequence number, or `None` if the log does not go back far enough.
 pub(crate) fn catch_up(
-    copy: &mut CopiedTables,
+    target: &mut MirrorDb,
     (epochs, mut last): (&Epochs, u64),
     newest: &DB,
-    of_newest: &Epochs,
+    newest_epochs: &Epochs,
 ) -> Result<Option<u64>> {
-    let wanted = of_newest.position(newest.latest_sequence_number());
+    let wanted = newest_epochs.position(newest.latest_sequence_number());
     let is_behind = epochs.position(last) < wanted;
     while epochs.position(last) < wanted {
-        let changes = batches_after(newest, epochs.position(last).wrapping_add_signed(-of_newest.offset));
+        let changes = batches_after(newest, epochs.position(last).wrapping_add_signed(-newest_epochs.offset));
         if changes.is_empty() {
             return Ok(None);
         }
-        last = copy.write(&changes)?;
+        last = target.write(&changes)?;
     }
     if is_behind {
-        copy.sync()?;
+        target.sync()?;
     }
     Ok((epochs.position(last) == wanted).then_some(last))
 }
@@ -69,19 +69,19 @@ mod tests {
     }
 
     #[test]
-    fn what_a_power_cut_took_is_in_the_log_of_a_copy() {
+    fn lagging_database_catches_up_from_mirror_log() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().expect("directory"));
-        let mut newest = CopiedTables::open(other.path()).expect("opens");
+        let mut newest = MirrorDb::open(other.path()).expect("opens");
         // Simulate a mirror whose creation used extra sequence numbers, which gives it an offset.
         newest.write(&[change(100), change(101)]).expect("writes");
         newest.write(&(0..50).map(change).collect::<Vec<_>>()).expect("writes");
         // A mirror retains its log even after a flush.
         newest.end().expect("ends");
         newest.write(&[change(50)]).expect("writes");
-        let mut tables = CopiedTables::open(own.path()).expect("opens");
+        let mut tables = MirrorDb::open(own.path()).expect("opens");
         let last = tables.write(&(0..20).map(change).collect::<Vec<_>>()).expect("writes");
-        let of_newest = Epochs { offset: -4, ..Epochs::default() };
-        let caught_up = catch_up(&mut tables, (&Epochs::default(), last), &newest.tables, &of_newest);
+        let newest_epochs = Epochs { offset: -4, ..Epochs::default() };
+        let caught_up = catch_up(&mut tables, (&Epochs::default(), last), &newest.db, &newest_epochs);
         assert_eq!(caught_up, Ok(Some(102)));
         drop((tables, newest));
         assert_eq!(all(&own).len(), 102);

@@ -8,7 +8,7 @@ use super::epochs::Epochs;
 
 /// The state of one metadata mirror, as found at startup.
 #[derive(Debug, Clone)]
-pub(crate) struct Copy {
+pub(crate) struct MirrorCandidate {
     /// The mirror's directory.
     pub(crate) dir: PathBuf,
     pub(crate) epochs: Epochs,
@@ -30,20 +30,21 @@ pub(crate) fn damaged(what: &str) -> Error {
 ///
 /// # Errors
 /// `Io` if starting would lose synced changes, or if two mirrors have diverged.
-pub(crate) fn newest(copies: &[Option<Copy>], accepts_loss: bool) -> Result<Option<usize>> {
-    let all = || copies.iter().enumerate().filter_map(|(at, copy)| Some((at, copy.as_ref()?)));
-    let whole: Vec<_> = all().filter(|(_, copy)| !copy.epochs.unfinished).collect();
-    if whole.is_empty() {
-        let unfinished = all().next().map(|(_, copy)| copy.dir.display().to_string());
+pub(crate) fn newest(mirrors: &[Option<MirrorCandidate>], accepts_loss: bool) -> Result<Option<usize>> {
+    let all = || mirrors.iter().enumerate().filter_map(|(at, mirror)| Some((at, mirror.as_ref()?)));
+    let complete: Vec<_> = all().filter(|(_, mirror)| !mirror.epochs.unfinished).collect();
+    if complete.is_empty() {
+        let unfinished = all().next().map(|(_, mirror)| mirror.dir.display().to_string());
         return unfinished.map_or(Ok(None), |dir| {
             let what = format!("metadata: the mirror in {dir} is incomplete, and its source is missing");
             Err(Error::new(Kind::Io, format!("{what}: is a directory not mounted?")))
         });
     }
-    let covers_all = |copy: &Copy| whole.iter().all(|(_, other)| copy.epochs.covers(&other.epochs));
-    let latest: Vec<_> = whole.iter().filter(|(_, copy)| covers_all(copy)).collect();
+    let covers_all =
+        |mirror: &MirrorCandidate| complete.iter().all(|(_, other)| mirror.epochs.covers(&other.epochs));
+    let latest: Vec<_> = complete.iter().filter(|(_, mirror)| covers_all(mirror)).collect();
     if latest.is_empty() {
-        let dirs: Vec<_> = whole.iter().map(|(_, copy)| copy.dir.display().to_string()).collect();
+        let dirs: Vec<_> = complete.iter().map(|(_, mirror)| mirror.dir.display().to_string()).collect();
         let (dirs, last) = (dirs.join(" and "), dirs.last().cloned().unwrap_or_default());
         return Err(Error::new(
             Kind::Io,
@@ -57,8 +58,8 @@ pub(crate) fn newest(copies: &[Option<Copy>], accepts_loss: bool) -> Result<Opti
     // Among the mirrors of the latest epoch, choose the one that has the most changes after a crash or power
     // cut.
     let mut best: Option<(u64, usize)> = None;
-    for (at, copy) in &latest {
-        if let Ok(position) = copy.position
+    for (at, mirror) in &latest {
+        if let Ok(position) = mirror.position
             && best.is_none_or(|(most, _)| position > most)
         {
             best = Some((position, *at));
@@ -69,7 +70,7 @@ pub(crate) fn newest(copies: &[Option<Copy>], accepts_loss: bool) -> Result<Opti
     }
     // All mirrors of the latest epoch are damaged. A mirror of an older epoch is no substitute, because it
     // lacks synced changes.
-    match latest.iter().find_map(|(at, copy)| Some((*at, copy.position.as_ref().err()?))) {
+    match latest.iter().find_map(|(at, mirror)| Some((*at, mirror.position.as_ref().err()?))) {
         Some((at, _)) if accepts_loss => Ok(Some(at)),
         Some((_, e)) => Err(damaged(e.step())),
         None => Ok(None),
@@ -80,39 +81,43 @@ pub(crate) fn newest(copies: &[Option<Copy>], accepts_loss: bool) -> Result<Opti
 mod tests {
     use super::*;
 
-    fn copy(epochs: &[u64], position: Option<u64>) -> Option<Copy> {
+    fn mirror(epochs: &[u64], position: Option<u64>) -> Option<MirrorCandidate> {
         let position = position.ok_or_else(|| Error::new(Kind::Io, "damaged"));
         let epochs = Epochs { all: epochs.to_vec(), ..Epochs::default() };
-        Some(Copy { dir: format!("/{position:?}").into(), epochs, position })
+        Some(MirrorCandidate { dir: format!("/{position:?}").into(), epochs, position })
     }
 
-    fn chosen(copies: &[Option<Copy>]) -> Option<Option<usize>> {
-        newest(copies, false).ok()
+    fn chosen(mirrors: &[Option<MirrorCandidate>]) -> Option<Option<usize>> {
+        newest(mirrors, false).ok()
     }
 
     #[test]
-    fn the_newest_whole_copy_wins() {
+    fn newest_complete_mirror_is_chosen() {
         assert_eq!(chosen(&[None, None]), Some(None), "a new node");
-        assert_eq!(chosen(&[copy(&[], Some(5)), None]), Some(Some(0)), "a state without copies");
-        assert_eq!(chosen(&[None, copy(&[1], Some(5))]), Some(Some(1)), "the first directory is lost");
-        assert_eq!(chosen(&[copy(&[1], Some(4)), copy(&[1], Some(5))]), Some(Some(1)));
-        assert_eq!(chosen(&[copy(&[1], Some(5)), copy(&[1], Some(5))]), Some(Some(0)));
-        assert_eq!(chosen(&[copy(&[1], Some(9)), copy(&[1, 2], Some(5))]), Some(Some(1)), "a stale mirror");
-        assert_eq!(chosen(&[copy(&[1], None), copy(&[1], Some(5))]), Some(Some(1)), "one is damaged");
+        assert_eq!(chosen(&[mirror(&[], Some(5)), None]), Some(Some(0)), "a state without copies");
+        assert_eq!(chosen(&[None, mirror(&[1], Some(5))]), Some(Some(1)), "the first directory is lost");
+        assert_eq!(chosen(&[mirror(&[1], Some(4)), mirror(&[1], Some(5))]), Some(Some(1)));
+        assert_eq!(chosen(&[mirror(&[1], Some(5)), mirror(&[1], Some(5))]), Some(Some(0)));
+        assert_eq!(
+            chosen(&[mirror(&[1], Some(9)), mirror(&[1, 2], Some(5))]),
+            Some(Some(1)),
+            "a stale mirror"
+        );
+        assert_eq!(chosen(&[mirror(&[1], None), mirror(&[1], Some(5))]), Some(Some(1)), "one is damaged");
     }
 
     #[test]
-    fn what_was_synced_is_not_given_up_unasked() {
-        let two = [copy(&[1, 2], Some(5)), copy(&[1, 3], Some(5))];
+    fn synced_changes_are_not_dropped_without_consent() {
+        let two = [mirror(&[1, 2], Some(5)), mirror(&[1, 3], Some(5))];
         let refused = newest(&two, true).expect_err("the mirrors diverged");
         assert!(refused.step().contains("/Ok(5) and /Ok(5) were used separately"), "{refused}");
-        let behind = [copy(&[1, 2], None), copy(&[1], Some(5))];
+        let behind = [mirror(&[1, 2], None), mirror(&[1], Some(5))];
         let refused = newest(&behind, false).expect_err("the other one is older");
         assert!(refused.step().contains("kos up --accept-loss"), "{refused}");
         assert_eq!(newest(&behind, true), Ok(Some(0)), "what is left of the newer one");
-        let mut unfinished = copy(&[], Some(5));
+        let mut unfinished = mirror(&[], Some(5));
         unfinished.as_mut().expect("a copy").epochs.unfinished = true;
-        assert_eq!(chosen(&[unfinished.clone(), copy(&[1], Some(1))]), Some(Some(1)));
+        assert_eq!(chosen(&[unfinished.clone(), mirror(&[1], Some(1))]), Some(Some(1)));
         assert!(newest(&[None, unfinished], true).is_err());
     }
 }

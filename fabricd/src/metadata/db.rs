@@ -2,7 +2,7 @@
 //!
 //! Writes are atomic batches, made one at a time. They are forwarded to the mirrors of a standalone node, or
 //! replicated to the followers of a cluster. A write survives a process crash immediately, and a power cut
-//! after `Db::sync`.
+//! after `MetadataStore::sync`.
 //!
 //! A disk can hang, so disk I/O normally runs on dedicated threads and callers wait with a timeout. A write
 //! that timed out may still take effect later. Reads (`read`) that can be served from memory run on the
@@ -18,51 +18,51 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use kos_copies::{Lead, SyncedNote};
-use kos_core::numbers::UNSYNCED_MAX;
-use kos_core::{Changes, Tables, keys};
-use kos_store::disk_queue::{DiskQueues, SYNC_LIMIT, WRITE_LIMIT};
-use kos_store::{PlaceStatus, fault};
+use kos_core::id_counters::UNSYNCED_MAX;
+use kos_core::{Changes, MetadataRead, keys};
+use kos_replication::{LeaderHandle, SyncMarker};
+use kos_store::disk_queue::{DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT, DiskQueues};
+use kos_store::{ShardDirStatus, fault};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, Kind, Result, detection_time, lock};
 use rocksdb::{DB, ErrorKind, ReadOptions, WriteBatch, WriteOptions};
 use rustix::fs::fstatvfs;
 
-use super::copies::{Copies, make_room};
 use super::epochs::Epochs;
+use super::mirror::Mirror;
+use super::mirrors::{MirrorSet, prepare_mirror_dir};
 use super::options::options;
-use super::recent::{Change, Recent};
-use super::replica::Replica;
-use super::rewritten::Rewritten;
+use super::overwrite_cache::OverwriteCache;
+use super::record_cache::{Change, RecordCache};
 use crate::metadata::extent_cache::ExtentCache;
-use crate::sync::timed_lock::{Held, TimedLock};
+use crate::sync::timed_lock::{TimedLock, TimedLockGuard};
 use read::in_memory;
 
 /// The subdirectory in which RocksDB archives old write-ahead logs.
-const OLD_LOGS: &str = "archive";
+const LOG_ARCHIVE: &str = "archive";
 /// With less free space than this, the next log append may fail: other writers share the disk, and RocksDB
 /// allocates about 70 MiB at a time.
 const NEARLY_FULL_BYTES: u64 = 256 << 20;
 /// The number of records copied to a new mirror in one step, during which writes are blocked.
-const COPIED_AT_ONCE: usize = 512;
+const MIRROR_COPY_BATCH: usize = 512;
 /// The text in RocksDB's error for a full disk. RocksDB recovers from this error by itself once space is
 /// available.
 pub(super) const DISK_FULL: &str = "No space left";
 /// How long a request waits for enough replicas to become reachable again.
-const OTHERS_LIMIT: Duration = Duration::from_secs(40);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a request waits for a quorum to confirm that this machine is still the leader.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The size of the test file that checks whether the disk accepts writes.
 const TRIAL_BYTES: usize = 1 << 20;
 
 /// Permission to start a sync. If the disk is nearly full, it also blocks writes until it is dropped.
-pub(crate) struct Syncing {
-    _quiet: Option<Held>,
+pub(crate) struct SyncPermit {
+    _write_guard: Option<TimedLockGuard>,
 }
 
 /// Selects the thread that appends a change to the log. The append blocks if the disk hangs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum By {
+pub(crate) enum WriteThread {
     /// The calling thread, unless the disk has been slow. For a small change, switching threads costs more
     /// than the append.
     Caller,
@@ -71,112 +71,112 @@ pub(crate) enum By {
 }
 
 /// A node's metadata store: RocksDB with its caches, its mirrors or replication, and timeouts for disk I/O.
-pub(crate) struct Db {
-    own: Arc<Own>,
+pub(crate) struct MetadataStore {
+    inner: Arc<MetadataStoreInner>,
     dir: PathBuf,
     dir_file: File,
     /// Serializes writes to the database.
-    changing: TimedLock,
+    write_lock: TimedLock,
     queues: DiskQueues,
     /// The I/O queue for creating new mirrors, whose disks may hang independently of this one.
-    copying: DiskQueues,
+    mirror_queues: DiskQueues,
     /// Read options that fail instead of accessing the disk.
     in_memory: ReadOptions,
     /// The mirrors that were dropped, with the errors, until they are reported as events.
-    left: Mutex<Vec<(PathBuf, Error)>>,
+    dropped_mirrors: Mutex<Vec<(PathBuf, Error)>>,
 }
 
 /// The part of the store that is shared with disk operations, which can outlive a caller that has timed out.
-struct Own {
-    db: Log,
+struct MetadataStoreInner {
+    db: DbHandle,
     /// The replication handle, if this machine is the leader of a cluster.
-    lead: Option<Lead>,
+    leader: Option<LeaderHandle>,
     /// The mirrors of the database in other data directories.
-    copies: Copies,
+    mirrors: MirrorSet,
     /// A cache of recently read and written records.
-    recent: Recent,
-    maps: ExtentCache,
-    rewritten: Rewritten,
+    record_cache: RecordCache,
+    extent_cache: ExtentCache,
+    overwrite_cache: OverwriteCache,
     /// Set if a write has failed or the next may fail. Cleared, under the write lock, when a test write
     /// succeeds.
-    refused: AtomicBool,
+    write_failed: AtomicBool,
     /// Set once a read has found corruption.
     damaged: AtomicBool,
     /// RocksDB's count of failed flushes and compactions at the last check.
     errors: AtomicU64,
     /// Set once a sync has failed, even if its caller had already timed out.
-    lost: AtomicBool,
+    sync_failed: AtomicBool,
     /// The last sequence number that is known to be durable locally and in the mirrors or replicas.
-    stable: AtomicU64,
+    durable: AtomicU64,
     /// Called when a write completes after its caller has timed out.
-    late: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    late_write_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 /// The underlying RocksDB database: either opened by this store, with its sync marker, or shared with
 /// replication.
-enum Log {
-    Own(DB, SyncedNote),
+enum DbHandle {
+    Standalone(DB, SyncMarker),
     /// The database of the local replica, on the leader of a cluster.
-    Led(Arc<kos_copies::Tables>),
+    Replicated(Arc<kos_replication::ReplicaDb>),
 }
 
-impl Deref for Log {
+impl Deref for DbHandle {
     type Target = DB;
 
     fn deref(&self) -> &DB {
         match self {
-            Self::Own(db, _) => db,
-            Self::Led(tables) => tables.db(),
+            Self::Standalone(db, _) => db,
+            Self::Replicated(tables) => tables.db(),
         }
     }
 }
 
-impl Log {
+impl DbHandle {
     /// Records that all changes up to `upto` are durable. A replicated database records this itself.
-    fn reached(&self, upto: u64) {
-        if let Self::Own(_, note) = self {
-            note.reached(upto);
+    fn mark_durable(&self, upto: u64) {
+        if let Self::Standalone(_, marker) = self {
+            marker.advance(upto);
         }
     }
 }
 
-impl Own {
+impl MetadataStoreInner {
     fn append(&self, changes: Vec<Change>) -> Result<()> {
         let (mut batch, mut files) = (WriteBatch::default(), Vec::new());
         for (key, value) in &changes {
             // The keys of one file are adjacent, so comparing with the previous inode removes duplicates.
-            files.extend(keys::mapped(key).filter(|ino| files.last() != Some(ino)));
+            files.extend(keys::file_of(key).filter(|ino| files.last() != Some(ino)));
             match value {
                 Some(value) => batch.put(key, value),
                 None => batch.delete(key),
             }
         }
-        let copied = self.copies.any().then(|| batch.data().to_vec());
+        let copied = self.mirrors.any().then(|| batch.data().to_vec());
         let append = || {
-            fault::at(fault::TABLES_WRITE).map_err(|e| Error::io("metadata: write", &e))?;
+            fault::at(fault::METADATA_WRITE).map_err(|e| Error::io("metadata: write", &e))?;
             let write =
                 |batch| self.db.write_opt(batch, &WriteOptions::default()).map_err(io("metadata: write"));
-            match &self.lead {
-                Some(lead) => lead.write(batch, write)?,
+            match &self.leader {
+                Some(leader) => leader.write(batch, write)?,
                 None => write(batch)?,
             }
-            fault::at(fault::TABLES_WRITTEN).map_err(|e| Error::io("metadata: written", &e))
+            fault::at(fault::METADATA_WRITTEN).map_err(|e| Error::io("metadata: written", &e))
         };
-        let changing = self.rewritten.begin(&files, &changes);
-        let appended = self.recent.change(changes, || self.maps.change(&files, append));
-        self.rewritten.end(&files, changing, appended.is_ok());
+        let changing = self.overwrite_cache.begin_write(&files, &changes);
+        let appended = self.record_cache.change(changes, || self.extent_cache.change(&files, append));
+        self.overwrite_cache.end_write(&files, changing, appended.is_ok());
         match (&appended, copied) {
             (_, None) => {}
-            (Ok(()), Some(batch)) => self.copies.tell(&batch),
-            (Err(e), Some(_)) => self.copies.lose_all(e),
+            (Ok(()), Some(batch)) => self.mirrors.forward(&batch),
+            (Err(e), Some(_)) => self.mirrors.fail_all(e),
         }
-        self.refused.fetch_or(appended.is_err(), Ordering::Relaxed);
+        self.write_failed.fetch_or(appended.is_err(), Ordering::Relaxed);
         appended
     }
 
     /// Converts a RocksDB error, and marks the store as damaged if the error reports corruption.
-    fn seen(&self, step: &'static str, e: &rocksdb::Error) -> Error {
-        if let Log::Led(tables) = &self.db {
+    fn read_error(&self, step: &'static str, e: &rocksdb::Error) -> Error {
+        if let DbHandle::Replicated(tables) = &self.db {
             tables.note_error(e);
         }
         self.damaged.fetch_or(e.kind() == ErrorKind::Corruption, Ordering::Relaxed);
@@ -185,7 +185,7 @@ impl Own {
 }
 
 /// Converts a disk timeout into an I/O error which warns that the request may still take effect.
-pub(crate) fn unanswered(e: Error) -> Error {
+pub(crate) fn timeout_as_io_error(e: Error) -> Error {
     let what = "metadata: the disk does not answer; the request may still take effect";
     if e.kind() == Kind::TimedOut { Error::new(Kind::Io, what) } else { e }
 }
@@ -199,11 +199,11 @@ pub(super) fn io(step: &'static str) -> impl Fn(rocksdb::Error) -> Error {
     }
 }
 
-impl Db {
-    /// Opens or creates the primary database in `dir`, with `copies` as its mirrors.
-    pub(super) fn open(dir: &Path, copies: Copies) -> Result<Self> {
+impl MetadataStore {
+    /// Opens or creates the primary database in `dir`, with `mirrors` as its mirrors.
+    pub(super) fn open(dir: &Path, mirrors: MirrorSet) -> Result<Self> {
         // Delete the logs that this database archived while it was a mirror.
-        match std::fs::remove_dir_all(dir.join(OLD_LOGS)) {
+        match std::fs::remove_dir_all(dir.join(LOG_ARCHIVE)) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                 return Err(Error::io("metadata: old logs", &e));
             }
@@ -212,52 +212,58 @@ impl Db {
         let db = DB::open(&options(), dir).map_err(io("metadata: open"))?;
         let dir_file = File::open(dir).map_err(|e| Error::io("metadata: directory", &e))?;
         // On opening, RocksDB flushes the replayed log to a table file, so all changes are durable.
-        let note = SyncedNote::begin(dir, db.latest_sequence_number())?;
-        Ok(Self::of(dir, dir_file, Log::Own(db, note), copies, None))
+        let marker = SyncMarker::create(dir, db.latest_sequence_number())?;
+        Ok(Self::from_parts(dir, dir_file, DbHandle::Standalone(db, marker), mirrors, None))
     }
 
     /// Creates the store of a cluster's leader on top of the local replica.
     ///
     /// # Errors
     /// `Busy` while a resync replaces the replica, or `Io`.
-    pub(crate) fn lead(lead: Lead) -> Result<Self> {
-        let tables = lead.tables()?;
+    pub(crate) fn for_leader(leader: LeaderHandle) -> Result<Self> {
+        let tables = leader.replica_db()?;
         let dir = tables.dir().to_owned();
         let dir_file = File::open(&dir).map_err(|e| Error::io("metadata: directory", &e))?;
-        let copies = Copies::new(dir.clone(), Epochs::default(), Vec::new());
-        Ok(Self::of(&dir, dir_file, Log::Led(tables), copies, Some(lead)))
+        let mirrors = MirrorSet::new(dir.clone(), Epochs::default(), Vec::new());
+        Ok(Self::from_parts(&dir, dir_file, DbHandle::Replicated(tables), mirrors, Some(leader)))
     }
 
-    fn of(dir: &Path, dir_file: File, db: Log, copies: Copies, lead: Option<Lead>) -> Self {
-        let own = Own {
+    fn from_parts(
+        dir: &Path,
+        dir_file: File,
+        db: DbHandle,
+        mirrors: MirrorSet,
+        leader: Option<LeaderHandle>,
+    ) -> Self {
+        let inner = MetadataStoreInner {
             db,
-            lead,
-            copies,
-            recent: Recent::default(),
-            maps: ExtentCache::default(),
-            rewritten: Rewritten::default(),
-            refused: AtomicBool::new(false),
+            leader,
+            mirrors,
+            record_cache: RecordCache::default(),
+            extent_cache: ExtentCache::default(),
+            overwrite_cache: OverwriteCache::default(),
+            write_failed: AtomicBool::new(false),
             damaged: AtomicBool::new(false),
             errors: AtomicU64::new(0),
-            lost: AtomicBool::new(false),
-            stable: AtomicU64::new(0),
-            late: OnceLock::new(),
+            sync_failed: AtomicBool::new(false),
+            durable: AtomicU64::new(0),
+            late_write_hook: OnceLock::new(),
         };
         Self {
-            own: Arc::new(own),
+            inner: Arc::new(inner),
             dir: dir.to_path_buf(),
             dir_file,
-            changing: TimedLock::default(),
+            write_lock: TimedLock::default(),
             queues: DiskQueues::new("metadata"),
-            copying: DiskQueues::new("copies"),
+            mirror_queues: DiskQueues::new("copies"),
             in_memory: in_memory(),
-            left: Mutex::default(),
+            dropped_mirrors: Mutex::default(),
         }
     }
 
     /// Returns the cache of recently used extent maps.
-    pub(crate) fn maps(&self) -> &ExtentCache {
-        &self.own.maps
+    pub(crate) fn extent_cache(&self) -> &ExtentCache {
+        &self.inner.extent_cache
     }
 
     /// # Errors
@@ -268,16 +274,21 @@ impl Db {
 
     /// Returns the health of the metadata disk. Must be called periodically, because this call also detects a
     /// write that is stalled on its caller's thread.
-    pub(crate) fn status(&self) -> PlaceStatus {
-        self.queues.look(WRITE_LIMIT);
-        let (silent_since, silences) = (self.queues.silent_since(), self.queues.silences());
-        PlaceStatus { dir: self.dir.clone(), failed: None, silent_since, silences }
+    pub(crate) fn status(&self) -> ShardDirStatus {
+        self.queues.check_inline_io(DISK_WRITE_TIMEOUT);
+        let (silent_since, silences) = (self.queues.stalled_since(), self.queues.stall_count());
+        ShardDirStatus {
+            dir: self.dir.clone(),
+            failed: None,
+            stalled_since: silent_since,
+            stall_count: silences,
+        }
     }
 
     /// Registers the callback for a write that completes after its caller has timed out. Only the first
     /// registration takes effect.
-    pub(crate) fn when_late(&self, act: impl Fn() + Send + Sync + 'static) {
-        let _ = self.own.late.set(Box::new(act));
+    pub(crate) fn on_late_write(&self, act: impl Fn() + Send + Sync + 'static) {
+        let _ = self.inner.late_write_hook.set(Box::new(act));
     }
 
     /// Writes `changes` atomically. They survive a process crash when this returns, and a power cut after
@@ -287,53 +298,53 @@ impl Db {
     /// `TimedOut` if the disk was already stalled, in which case nothing is written. After `Io` or `NoSpace`,
     /// the changes may have been written or may be written later.
     pub(crate) fn write(&self, changes: impl IntoIterator<Item = Change>) -> Result<()> {
-        self.write_by(By::DiskQueue, changes)
+        self.write_by(WriteThread::DiskQueue, changes)
     }
 
-    /// Like [`Self::write`], on the thread that `by` selects. With `By::Caller`, the call can block for as
+    /// Like [`Self::write`], on the thread that `by` selects. With `WriteThread::Caller`, the call can block for as
     /// long as the disk hangs.
-    pub(crate) fn write_by(&self, by: By, changes: impl IntoIterator<Item = Change>) -> Result<()> {
+    pub(crate) fn write_by(&self, by: WriteThread, changes: impl IntoIterator<Item = Change>) -> Result<()> {
         let changes = changes.into_iter().collect();
-        let held = self.changing.take(|| self.check())?;
-        self.append(by, held, changes).map(drop)
+        let guard = self.write_lock.acquire(|| self.check())?;
+        self.append(by, guard, changes).map(drop)
     }
 
-    /// Appends `changes` to the log, and returns the write lock `held`. After a timeout, the lock stays held
+    /// Appends `changes` to the log, and returns the write lock `guard`. After a timeout, the lock stays held
     /// until the append actually finishes.
-    fn append(&self, by: By, held: Held, changes: Vec<Change>) -> Result<Held> {
-        if by == By::Caller && !self.queues.is_slow() {
-            let _seen = self.queues.here();
-            return self.own.append(changes).map(|()| held);
+    fn append(&self, by: WriteThread, guard: TimedLockGuard, changes: Vec<Change>) -> Result<TimedLockGuard> {
+        if by == WriteThread::Caller && !self.queues.is_slow() {
+            let _seen = self.queues.inline_io();
+            return self.inner.append(changes).map(|()| guard);
         }
-        let own = Arc::clone(&self.own);
-        let asked = self.queues.writes.ask(
-            move || (own.append(changes), own, held),
-            |(written, own, _turn)| {
-                if let (Ok(()), Some(late)) = (written, own.late.get()) {
+        let inner = Arc::clone(&self.inner);
+        let pending = self.queues.writes.submit(
+            move || (inner.append(changes), inner, guard),
+            |(written, inner, _turn)| {
+                if let (Ok(()), Some(late)) = (written, inner.late_write_hook.get()) {
                     late();
                 }
             },
         );
-        let (written, _own, held) = asked?.wait_for(WRITE_LIMIT).map_err(unanswered)?;
-        written.map(|()| held)
+        let (written, _own, guard) = pending?.wait_for(DISK_WRITE_TIMEOUT).map_err(timeout_as_io_error)?;
+        written.map(|()| guard)
     }
 
     /// Checks that the store accepts writes. After a failed write, it finds out by writing an empty batch.
-    pub(crate) fn take_changes_again(&self) -> Result<()> {
-        self.taking_changes().map(drop)
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        self.lock_writable().map(drop)
     }
 
     /// Checks that the store accepts writes, and returns the write lock.
-    fn taking_changes(&self) -> Result<Held> {
+    fn lock_writable(&self) -> Result<TimedLockGuard> {
         // Hold the lock throughout the test write, so that concurrent callers wait for its result instead of
         // assuming success.
-        let held = self.changing.take(|| self.check())?;
-        if !self.own.refused.load(Ordering::Relaxed) {
-            return Ok(held);
+        let guard = self.write_lock.acquire(|| self.check())?;
+        if !self.inner.write_failed.load(Ordering::Relaxed) {
+            return Ok(guard);
         }
-        let held = self.append(By::DiskQueue, held, Vec::new())?;
-        self.own.refused.store(false, Ordering::Relaxed);
-        Ok(held)
+        let guard = self.append(WriteThread::DiskQueue, guard, Vec::new())?;
+        self.inner.write_failed.store(false, Ordering::Relaxed);
+        Ok(guard)
     }
 
     /// Checks that a sync is safe now, and returns the permit for [`Self::sync`].
@@ -344,12 +355,12 @@ impl Db {
     ///
     /// # Errors
     /// While the store accepts no writes.
-    pub(crate) fn begin_sync(&self) -> Result<Syncing> {
-        let quiet = self.taking_changes()?;
+    pub(crate) fn begin_sync(&self) -> Result<SyncPermit> {
+        let guard = self.lock_writable()?;
         let free = fstatvfs(&self.dir_file).map(|vfs| vfs.f_bavail.saturating_mul(vfs.f_frsize));
         // If the free space is unknown, assume that the disk is nearly full.
         let is_nearly_full = free.map_or(true, |free| free < NEARLY_FULL_BYTES);
-        Ok(Syncing { _quiet: is_nearly_full.then_some(quiet) })
+        Ok(SyncPermit { _write_guard: is_nearly_full.then_some(guard) })
     }
 
     /// Makes all earlier writes durable, including in the mirrors or replicas.
@@ -357,7 +368,7 @@ impl Db {
     /// # Errors
     /// `TimedOut` if the disk is stalled; the writes may still become durable. `Io` if the sync failed, so
     /// that durability is unknown.
-    pub(crate) fn sync(&self, begun: Syncing) -> Result<()> {
+    pub(crate) fn sync(&self, permit: SyncPermit) -> Result<()> {
         fault::at(fault::LOG_SYNC).map_err(|e| Error::io("metadata: sync", &e))?;
         if fault::fsync_is_out() {
             return Ok(());
@@ -365,36 +376,36 @@ impl Db {
         self.check()?;
         // Skip the sync if nothing has changed. This is common, because applications sync a file and then its
         // directory.
-        let changes = self.own.db.latest_sequence_number();
-        if changes == self.own.stable.load(Ordering::SeqCst) && !self.has_lost_sync() {
+        let changes = self.inner.db.latest_sequence_number();
+        if changes == self.inner.durable.load(Ordering::SeqCst) && !self.has_failed_sync() {
             return Ok(());
         }
-        if let Some(lead) = &self.own.lead {
-            lead.settle(true, SYNC_LIMIT)?;
-            self.own.stable.fetch_max(changes, Ordering::SeqCst);
+        if let Some(leader) = &self.inner.leader {
+            leader.await_replication(true, DISK_SYNC_TIMEOUT)?;
+            self.inner.durable.fetch_max(changes, Ordering::SeqCst);
             return Ok(());
         }
-        let copies = self.own.copies.begin_sync();
-        let own = Arc::clone(&self.own);
+        let mirrors = self.inner.mirrors.begin_sync();
+        let inner = Arc::clone(&self.inner);
         let sync = move || {
-            let upto = own.db.latest_sequence_number();
-            let synced = own.db.flush_wal(true).map_err(io("metadata: sync"));
-            own.lost.fetch_or(synced.is_err(), Ordering::SeqCst);
+            let upto = inner.db.latest_sequence_number();
+            let synced = inner.db.flush_wal(true).map_err(io("metadata: sync"));
+            inner.sync_failed.fetch_or(synced.is_err(), Ordering::SeqCst);
             if synced.is_ok() {
-                own.db.reached(upto);
+                inner.db.mark_durable(upto);
             }
             // Release the permit only when the sync has really finished, even if the caller has timed out.
-            drop(begun);
-            (synced, own)
+            drop(permit);
+            (synced, inner)
         };
-        let (synced, own) = self.queues.syncs.ask(sync, drop)?.wait_for(SYNC_LIMIT)?;
+        let (synced, inner) = self.queues.syncs.submit(sync, drop)?.wait_for(DISK_SYNC_TIMEOUT)?;
         synced?;
-        if own.lost.load(Ordering::SeqCst) {
+        if inner.sync_failed.load(Ordering::SeqCst) {
             return Err(Error::new(Kind::Io, "metadata: cannot sync, because an earlier sync failed"));
         }
-        let failed = self.own.copies.end_sync(copies)?;
-        lock(&self.left).extend(failed);
-        self.own.stable.fetch_max(changes, Ordering::SeqCst);
+        let failed = self.inner.mirrors.end_sync(mirrors)?;
+        lock(&self.dropped_mirrors).extend(failed);
+        self.inner.durable.fetch_max(changes, Ordering::SeqCst);
         Ok(())
     }
 
@@ -402,18 +413,18 @@ impl Db {
     ///
     /// # Errors
     /// `Io`. The changes may or may not survive.
-    pub(crate) fn await_far(&self) -> Result<()> {
-        if let Some(lead) = &self.own.lead {
+    pub(crate) fn await_replication(&self) -> Result<()> {
+        if let Some(leader) = &self.inner.leader {
             let left_open =
                 |e: Error| Error::new(Kind::Io, format!("{}; the request may still take effect", e.step()));
-            return lead.settle(false, detection_time(OTHERS_LIMIT)).map_err(left_open);
+            return leader.await_replication(false, detection_time(QUORUM_TIMEOUT)).map_err(left_open);
         }
         Ok(())
     }
 
     /// Returns the cluster state, if this machine is the leader of a cluster.
-    pub(crate) fn cluster_record(&self) -> Option<Arc<kos_core::cluster::Record>> {
-        self.own.lead.as_ref()?.record()
+    pub(crate) fn cluster_state(&self) -> Option<Arc<kos_core::cluster::ClusterState>> {
+        self.inner.leader.as_ref()?.cluster_state()
     }
 
     /// Waits until the store's current contents would survive a failover, so that they can be shown to a
@@ -421,74 +432,83 @@ impl Db {
     ///
     /// # Errors
     /// `Io` or `TimedOut` if another machine may be the leader.
-    pub(crate) fn await_shown(&self, clock: Option<ClientClock>) -> Result<()> {
-        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.settle_for(clock, detection_time(CONFIRM_TIMEOUT)))
+    pub(crate) fn await_visible(&self, clock: Option<ClientClock>) -> Result<()> {
+        self.inner
+            .leader
+            .as_ref()
+            .map_or(Ok(()), |leader| leader.await_replication_for(clock, detection_time(CONFIRM_TIMEOUT)))
     }
 
     /// Waits until it is certain that this machine still led when a client sent a message.
     ///
     /// # Errors
     /// `Io` or `TimedOut` if another machine may lead.
-    pub(crate) fn confirm_lead_at(&self, clock: ClientClock) -> Result<()> {
-        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.confirm(clock, detection_time(CONFIRM_TIMEOUT)))
+    pub(crate) fn confirm_leadership_at(&self, clock: ClientClock) -> Result<()> {
+        self.inner
+            .leader
+            .as_ref()
+            .map_or(Ok(()), |leader| leader.confirm_leadership(clock, detection_time(CONFIRM_TIMEOUT)))
     }
 
     /// Syncs if too many changes are unsynced. A start after a power cut skips only a fixed range of IDs, so
     /// losing more changes could cause IDs to be reused.
-    pub(crate) fn bound_loss(&self) -> Result<()> {
-        let unsynced = self.own.db.latest_sequence_number() - self.own.stable.load(Ordering::SeqCst);
-        if unsynced > UNSYNCED_MAX { self.sync_alone() } else { Ok(()) }
+    pub(crate) fn limit_unsynced(&self) -> Result<()> {
+        let unsynced = self.inner.db.latest_sequence_number() - self.inner.durable.load(Ordering::SeqCst);
+        if unsynced > UNSYNCED_MAX { self.sync_now() } else { Ok(()) }
     }
 
     /// Drops the mirror in `dir`, whose data directory is being drained.
-    pub(crate) fn part_from(&self, dir: &Path) -> Result<()> {
-        self.own.copies.part_from(dir)
+    pub(crate) fn remove_mirror(&self, dir: &Path) -> Result<()> {
+        self.inner.mirrors.remove_dir(dir)
     }
 
     /// Returns the time left on the leader's lease, or zero if another machine may be the leader.
-    pub(crate) fn leads_for(&self) -> Duration {
-        self.own.lead.as_ref().map_or(Duration::MAX, Lead::answers_for)
+    pub(crate) fn lease_remaining(&self) -> Duration {
+        self.inner.leader.as_ref().map_or(Duration::MAX, LeaderHandle::lease_remaining)
     }
 
     /// Returns this machine's leadership of a Raft cluster, or `None` on any other node.
-    pub(crate) fn leadership(&self) -> Option<&Lead> {
-        self.own.lead.as_ref()
+    pub(crate) fn leadership(&self) -> Option<&LeaderHandle> {
+        self.inner.leader.as_ref()
     }
 
     /// Whether this node is the elected leader of a Raft cluster, rather than a standalone node.
     pub(crate) fn is_elected(&self) -> bool {
-        self.own.lead.is_some()
+        self.inner.leader.is_some()
     }
 
     /// Whether the leader's lease is valid, so that no other machine can be the leader.
-    pub(crate) fn leads(&self) -> bool {
-        !self.leads_for().is_zero()
+    pub(crate) fn has_lease(&self) -> bool {
+        !self.lease_remaining().is_zero()
     }
 
     /// Waits until it is certain that this machine is still the leader.
     ///
     /// # Errors
     /// `TimedOut` or `Io` if another machine may be the leader.
-    pub(crate) fn confirm_lead(&self) -> Result<()> {
-        self.own.lead.as_ref().map_or(Ok(()), |lead| lead.settle(false, detection_time(CONFIRM_TIMEOUT)))
+    pub(crate) fn confirm_leadership(&self) -> Result<()> {
+        self.inner
+            .leader
+            .as_ref()
+            .map_or(Ok(()), |leader| leader.await_replication(false, detection_time(CONFIRM_TIMEOUT)))
     }
 
     /// Syncs directly, without sharing the sync with other callers through `GroupSync`.
-    pub(crate) fn sync_alone(&self) -> Result<()> {
+    pub(crate) fn sync_now(&self) -> Result<()> {
         self.sync(self.begin_sync()?)
     }
 
     /// Returns the directories of the in-sync mirrors, and the node names of the in-sync replicas.
-    pub(crate) fn copies(&self) -> Vec<PathBuf> {
-        if let Some(record) = self.own.lead.as_ref().and_then(|lead| lead.record()) {
+    pub(crate) fn in_sync_copies(&self) -> Vec<PathBuf> {
+        if let Some(record) = self.inner.leader.as_ref().and_then(|leader| leader.cluster_state()) {
             return record.in_sync.iter().map(|node| node.name().into()).collect();
         }
-        self.own.copies.dirs()
+        self.inner.mirrors.dirs()
     }
 
     /// Returns the mirrors that were dropped since the last call, each with its error.
-    pub(crate) fn take_left(&self) -> Vec<(PathBuf, Error)> {
-        std::mem::take(&mut lock(&self.left))
+    pub(crate) fn take_dropped_mirrors(&self) -> Vec<(PathBuf, Error)> {
+        std::mem::take(&mut lock(&self.dropped_mirrors))
     }
 
     /// Returns the directory of the primary database.
@@ -498,25 +518,26 @@ impl Db {
 
     /// Whether a read has found corruption in the database.
     pub(crate) fn is_damaged(&self) -> bool {
-        self.own.damaged.load(Ordering::Relaxed)
+        self.inner.damaged.load(Ordering::Relaxed)
     }
 
     /// Whether a sync has failed, so that it is unknown which changes are durable.
-    pub(crate) fn has_lost_sync(&self) -> bool {
-        self.own.lost.load(Ordering::SeqCst)
+    pub(crate) fn has_failed_sync(&self) -> bool {
+        self.inner.sync_failed.load(Ordering::SeqCst)
     }
 
     /// Returns the error with which the store currently rejects writes, if any. Called periodically.
-    pub(crate) fn refusal(&self) -> Option<Error> {
+    pub(crate) fn write_error(&self) -> Option<Error> {
         // After a flush or compaction that failed RocksDB may refuse the next change.
-        let errors = self.own.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0);
-        if errors != self.own.errors.swap(errors, Ordering::Relaxed) {
-            self.own.refused.store(true, Ordering::Relaxed);
+        let errors =
+            self.inner.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0);
+        if errors != self.inner.errors.swap(errors, Ordering::Relaxed) {
+            self.inner.write_failed.store(true, Ordering::Relaxed);
         }
-        if !self.own.refused.load(Ordering::Relaxed) {
+        if !self.inner.write_failed.load(Ordering::Relaxed) {
             return None;
         }
-        self.take_changes_again().err().filter(|e| e.kind() != Kind::TimedOut)
+        self.check_writable().err().filter(|e| e.kind() != Kind::TimedOut)
     }
 
     /// Tests whether the disk can write and sync a file. If it can, the store's errors come from this
@@ -530,46 +551,48 @@ impl Db {
         };
         self.queues
             .writes
-            .ask(write, drop)
-            .is_ok_and(|asked| asked.wait_for(WRITE_LIMIT).is_ok_and(|done| done.is_ok()))
+            .submit(write, drop)
+            .is_ok_and(|pending| pending.wait_for(DISK_WRITE_TIMEOUT).is_ok_and(|done| done.is_ok()))
     }
 
-    /// Creates a mirror in `dir` while writes continue. Stops early if `go_on` returns false. Returns whether
+    /// Creates a mirror in `dir` while writes continue. Stops early if `should_continue` returns false. Returns whether
     /// the mirror is complete.
-    pub(crate) fn copy_to(&self, dir: &Path, go_on: impl Fn() -> bool) -> Result<bool> {
-        self.copying.check()?;
-        let (path, epochs) = (dir.to_owned(), self.own.copies.epochs());
-        let make = move || make_room(&path, &epochs).and_then(|()| Replica::open(&path, false));
-        let replica = Arc::new(self.copying.writes.ask(make, drop)?.wait_for(WRITE_LIMIT)??);
-        self.own.copies.begin(&replica);
-        let done = self.copy_all(&replica, go_on);
+    pub(crate) fn create_mirror(&self, dir: &Path, should_continue: impl Fn() -> bool) -> Result<bool> {
+        self.mirror_queues.check()?;
+        let (path, epochs) = (dir.to_owned(), self.inner.mirrors.epochs());
+        let make = move || prepare_mirror_dir(&path, &epochs).and_then(|()| Mirror::open(&path, false));
+        let mirror = Arc::new(self.mirror_queues.writes.submit(make, drop)?.wait_for(DISK_WRITE_TIMEOUT)??);
+        self.inner.mirrors.add(&mirror);
+        let done = self.copy_all(&mirror, should_continue);
         if !matches!(done, Ok(true)) {
-            self.own.copies.give_up(&replica);
+            self.inner.mirrors.abort_creation(&mirror);
         }
         done
     }
 
     /// Copies all records to a new mirror in batches. The mirror already receives every new write; a key that
     /// it gets early is simply overwritten with the current value.
-    fn copy_all(&self, replica: &Arc<Replica>, go_on: impl Fn() -> bool) -> Result<bool> {
+    fn copy_all(&self, mirror: &Arc<Mirror>, should_continue: impl Fn() -> bool) -> Result<bool> {
         let (mut from, end) = (Vec::new(), [u8::MAX]);
-        while go_on() {
-            replica.await_room(WRITE_LIMIT)?;
+        while should_continue() {
+            mirror.await_queue_space(DISK_WRITE_TIMEOUT)?;
             // Read the batch into the cache first, so that writers are not blocked during disk reads.
-            self.scan(&from, &end, COPIED_AT_ONCE)?;
-            let _nothing_changes = self.changing.take(|| self.check())?;
-            let pairs = self.scan(&from, &end, COPIED_AT_ONCE)?;
+            self.scan(&from, &end, MIRROR_COPY_BATCH)?;
+            let _write_guard = self.write_lock.acquire(|| self.check())?;
+            let pairs = self.scan(&from, &end, MIRROR_COPY_BATCH)?;
             let mut batch = WriteBatch::default();
             pairs.iter().for_each(|(key, value)| batch.put(key, value));
-            replica.tell(batch.data().to_vec());
+            mirror.enqueue(batch.data().to_vec());
             match pairs.last() {
-                Some((last, _)) if pairs.len() == COPIED_AT_ONCE => from = [last.as_slice(), &[0]].concat(),
+                Some((last, _)) if pairs.len() == MIRROR_COPY_BATCH => {
+                    from = [last.as_slice(), &[0]].concat()
+                }
                 _ => {
-                    let last = replica.settle(WRITE_LIMIT)?;
+                    let last = mirror.drain(DISK_WRITE_TIMEOUT)?;
                     // The mirror's log matches the primary's only from this point on, so sync the primary to
                     // keep a power cut from setting it back further.
-                    self.own.db.flush_wal(true).map_err(io("metadata: sync"))?;
-                    self.own.copies.complete(replica, self.own.db.latest_sequence_number(), last)?;
+                    self.inner.db.flush_wal(true).map_err(io("metadata: sync"))?;
+                    self.inner.mirrors.complete(mirror, self.inner.db.latest_sequence_number(), last)?;
                     return Ok(true);
                 }
             }
@@ -579,24 +602,24 @@ impl Db {
 
     /// Flushes the database and closes its mirrors. The next start then does not depend on the write-ahead log.
     pub(crate) fn close(&self) {
-        if self.own.lead.is_some() {
+        if self.inner.leader.is_some() {
             // Replication owns this database, which stays open under the next leader.
             return;
         }
         // If the flush fails, as on a full disk, the log remains and is replayed at the next start.
-        if let Err(e) = self.own.db.flush() {
+        if let Err(e) = self.inner.db.flush() {
             kos_types::log!(
                 "fabricd: {}",
                 io("metadata: the final flush failed, so the next start replays the log")(e)
             );
         }
-        self.own.db.reached(self.own.db.latest_sequence_number());
-        self.own.copies.close();
+        self.inner.db.mark_durable(self.inner.db.latest_sequence_number());
+        self.inner.mirrors.close();
     }
 
     /// Flushes and closes the mirrors, but not the primary database.
-    pub(crate) fn end_copies(&self) {
-        self.own.copies.close();
+    pub(crate) fn close_mirrors(&self) {
+        self.inner.mirrors.close();
     }
 }
 

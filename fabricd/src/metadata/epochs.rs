@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use kos_types::{Error, Result, gone, whole_file};
+use kos_types::{Error, Result, atomic_file, ignore_not_found};
 use serde::{Deserialize, Serialize};
 
 /// The epoch file. It is stored in the database directory, so that it moves with the database.
@@ -39,7 +39,7 @@ pub(crate) struct Epochs {
 
 /// Deletes the epoch file, so that the database counts as complete and without mirrors.
 pub(crate) fn forget(dir: &Path) -> io::Result<()> {
-    gone(fs::remove_file(dir.join(NAME)))
+    ignore_not_found(fs::remove_file(dir.join(NAME)))
 }
 
 impl Epochs {
@@ -57,14 +57,14 @@ impl Epochs {
         serde_json::to_string(self).map_err(|e| Error::io("metadata: epochs", &e.into()))
     }
 
-    pub(crate) fn of_text(text: &str) -> Result<Self> {
+    pub(crate) fn from_text(text: &str) -> Result<Self> {
         serde_json::from_str(text).map_err(|e| Error::io("metadata: epochs", &e.into()))
     }
 
     /// Durably writes the epoch file in `dir`.
     pub(crate) fn write(&self, dir: &Path) -> Result<()> {
         let text = self.to_text()?;
-        whole_file::write(dir, NAME, text).map_err(|e| Error::io("metadata: epochs", &e))
+        atomic_file::write(dir, NAME, text).map_err(|e| Error::io("metadata: epochs", &e))
     }
 
     /// Returns these epochs with `epoch` appended.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use kos_types::{Extent, ExtentMap, Ino, Result, Source, lock};
 
-use super::lookups::Lookups;
+use super::lookups::InFlightLookups;
 
 /// The sizes of the aligned file ranges (*windows*) for which maps are cached. A window covers few stripes,
 /// so loading it costs no more than a few reads. The smaller size is used where a large window has too many
@@ -18,56 +18,56 @@ const WINDOW_BYTES: [u64; 2] = [64 << 20, 4 << 20];
 /// The maximum number of extents in a cached map.
 const EXTENTS_MAX: usize = 256;
 /// The cache's capacity in extents, about 3 MiB. The whole cache is cleared when it is full.
-const KEPT_MAX: usize = 64 << 10;
+const CAPACITY: usize = 64 << 10;
 /// The number of lookups that bypass an uncacheable window before it is loaded again.
-const TRIED_AGAIN: u32 = 256;
+const BYPASS_COUNT: u32 = 256;
 
 /// A cache of extent maps, keyed by file and by aligned byte range.
 #[derive(Default)]
-pub(crate) struct ExtentCache(Mutex<State>);
+pub(crate) struct ExtentCache(Mutex<ExtentCacheState>);
 
 /// An aligned range of a file: its size in bytes, and its index among the ranges of that size.
 type Window = (u64, u64);
 
 #[derive(Default)]
-struct State {
-    kept: HashMap<Ino, HashMap<Window, Arc<ExtentMap>>>,
+struct ExtentCacheState {
+    cached: HashMap<Ino, HashMap<Window, Arc<ExtentMap>>>,
     /// Windows that were found uncacheable, each with the number of lookups that will still bypass it. File
     /// changes do not reset the count.
-    passed: HashMap<(Ino, Window), u32>,
-    /// The total size of `kept` and `passed`, measured in extents.
+    bypassed: HashMap<(Ino, Window), u32>,
+    /// The total size of `kept` and `bypassed`, measured in extents.
     weight: usize,
-    lookups: Lookups,
+    lookups: InFlightLookups,
 }
 
-impl State {
-    fn forget(&mut self, ino: Ino) {
-        let gone = self.kept.remove(&ino).into_iter().flatten();
+impl ExtentCacheState {
+    fn evict(&mut self, ino: Ino) {
+        let gone = self.cached.remove(&ino).into_iter().flatten();
         self.weight -= gone.map(|(_, map)| weight(&map)).sum::<usize>();
     }
 
     /// Caches `map` for a window or, if it is `None`, marks the window as uncacheable.
-    fn keep(&mut self, ino: Ino, window: Window, map: Option<Arc<ExtentMap>>) {
+    fn insert(&mut self, ino: Ino, window: Window, map: Option<Arc<ExtentMap>>) {
         let more = map.as_deref().map_or(1, weight);
-        if self.weight + more > KEPT_MAX {
-            self.kept.clear();
-            self.passed.clear();
+        if self.weight + more > CAPACITY {
+            self.cached.clear();
+            self.bypassed.clear();
             self.weight = 0;
         }
         self.weight += more;
         // An entry may already exist if two threads looked up the window concurrently.
         self.weight -= match map {
             Some(map) => {
-                let old = self.kept.entry(ino).or_default().insert(window, map);
+                let old = self.cached.entry(ino).or_default().insert(window, map);
                 old.as_deref().map_or(0, weight)
             }
-            None => self.passed.insert((ino, window), TRIED_AGAIN).map_or(0, |_| 1),
+            None => self.bypassed.insert((ino, window), BYPASS_COUNT).map_or(0, |_| 1),
         };
     }
 
     /// Returns whether a lookup should bypass this window, and counts the bypass.
-    fn passes(&mut self, ino: Ino, window: Window) -> bool {
-        match self.passed.get_mut(&(ino, window)) {
+    fn should_bypass(&mut self, ino: Ino, window: Window) -> bool {
+        match self.bypassed.get_mut(&(ino, window)) {
             Some(left @ 1..) => {
                 *left -= 1;
                 true
@@ -82,7 +82,7 @@ fn weight(map: &ExtentMap) -> usize {
 }
 
 impl ExtentCache {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ExtentCacheState> {
         lock(&self.0)
     }
 
@@ -106,12 +106,12 @@ impl ExtentCache {
                 break;
             }
             let mut state = self.state();
-            if let Some(map) = state.kept.get(&ino).and_then(|windows| windows.get(&window)) {
+            if let Some(map) = state.cached.get(&ino).and_then(|windows| windows.get(&window)) {
                 let map = Arc::clone(map);
                 drop(state);
                 return Ok(cut(&map, off, off + len));
             }
-            if state.passes(ino, window) {
+            if state.should_bypass(ino, window) {
                 continue;
             }
             let Some(lookup) = state.lookups.begin(ino) else { break };
@@ -120,11 +120,11 @@ impl ExtentCache {
             let mut state = self.state();
             let unchanged = state.lookups.end(lookup);
             let map = found?;
-            let is_kept = map.extents.len() <= EXTENTS_MAX
+            let is_cacheable = map.extents.len() <= EXTENTS_MAX
                 && !map.extents.iter().any(|extent| matches!(extent.source, Source::Inline(_)));
-            let whole = is_kept.then(|| Arc::new(map));
+            let whole = is_cacheable.then(|| Arc::new(map));
             if unchanged {
-                state.keep(ino, window, whole.clone());
+                state.insert(ino, window, whole.clone());
             }
             drop(state);
             // An uncacheable map is not used for the result either, because it may be truncated before `off`.
@@ -142,11 +142,11 @@ impl ExtentCache {
         }
         {
             let mut state = self.state();
-            files.iter().for_each(|ino| state.forget(*ino));
-            state.lookups.change(files);
+            files.iter().for_each(|ino| state.evict(*ino));
+            state.lookups.begin_change(files);
         }
         let done = act();
-        self.state().lookups.changed(files);
+        self.state().lookups.end_change(files);
         done
     }
 }
@@ -170,7 +170,7 @@ fn cut(map: &ExtentMap, off: u64, end: u64) -> ExtentMap {
 mod tests {
     use std::cell::Cell;
 
-    use kos_core::{MemTables, apply, initialise, keys, read};
+    use kos_core::{InMemoryMetadata, apply, initialise, keys, read};
     use kos_types::{
         Command, Cred, ExtentPut, FileKind, Op, Origin, Policy, ROOT, Reply, SetAttr, SetSize, StripeId, Time,
     };
@@ -197,11 +197,11 @@ mod tests {
     }
 
     #[test]
-    fn every_part_is_as_the_tables_say_and_looked_up_once() {
+    fn cached_ranges_match_the_store_and_load_once() {
         let (step, size) = (1 << 20, 100_000_000);
-        let (maps, asked) = (ExtentCache::default(), Cell::new(0));
-        let ask = |off, len| {
-            asked.set(asked.get() + 1);
+        let (maps, loads) = (ExtentCache::default(), Cell::new(0));
+        let load = |off, len| {
+            loads.set(loads.get() + 1);
             Ok(look_up(step, size, off, len))
         };
         for off in [
@@ -218,17 +218,17 @@ mod tests {
         ] {
             for len in [0, 1, 4096, 3 * step, WINDOW_BYTES[0], u64::MAX] {
                 assert_eq!(
-                    maps.extents(FILE, off, len, ask),
+                    maps.extents(FILE, off, len, load),
                     Ok(look_up(step, size, off, len)),
                     "{off} {len}"
                 );
             }
         }
-        let before = asked.get();
+        let before = loads.get();
         for at in 0..1000 {
-            assert!(maps.extents(FILE, at * 4096, 4096, ask).is_ok());
+            assert!(maps.extents(FILE, at * 4096, 4096, load).is_ok());
         }
-        assert_eq!(asked.get(), before);
+        assert_eq!(loads.get(), before);
     }
 
     /// Returns a random operation that modifies a file of about 80 MiB.
@@ -253,20 +253,21 @@ mod tests {
                 inline: Vec::new(),
                 size_min: 0,
                 mtime: None,
-                promised: false,
+                may_exceed_quota: false,
             },
         }
     }
 
     #[test]
-    fn it_follows_every_change_of_a_file() {
-        let (maps, mut tables, mut rng, asked) =
-            (ExtentCache::default(), MemTables::default(), Rng(4), Cell::new(0));
+    fn cache_matches_the_store_after_random_changes() {
+        let (maps, mut tables, mut rng, loads) =
+            (ExtentCache::default(), InMemoryMetadata::default(), Rng(4), Cell::new(0));
         tables.write(initialise(Time::default()));
-        let run = |tables: &mut MemTables, op| {
-            let command = Command { now: Time::default(), origin: Origin::default(), op, placed: Vec::new() };
+        let run = |tables: &mut InMemoryMetadata, op| {
+            let command =
+                Command { now: Time::default(), origin: Origin::default(), op, placements: Vec::new() };
             let Ok(applied) = apply(tables, &command) else { return None };
-            let files: Vec<Ino> = applied.changes.keys().filter_map(|key| keys::mapped(key)).collect();
+            let files: Vec<Ino> = applied.changes.keys().filter_map(|key| keys::file_of(key)).collect();
             maps.change(&files, || tables.write(applied.changes));
             Some(applied.reply)
         };
@@ -279,38 +280,38 @@ mod tests {
             for _ in 0..3 {
                 let (off, len) = (rng.below(90 << 20), rng.below(200 << 10));
                 let found = maps.extents(file.ino, off, len, |off, len| {
-                    asked.set(asked.get() + 1);
+                    loads.set(loads.get() + 1);
                     read::extents(&tables, file.ino, off, len)
                 });
                 assert_eq!(found, read::extents(&tables, file.ino, off, len), "{round}: {len} from {off}");
             }
         }
-        assert!(asked.get() < 11_000, "{}", asked.get());
+        assert!(loads.get() < 11_000, "{}", loads.get());
     }
 
     #[test]
-    fn where_there_are_many_extents_the_maps_are_smaller() {
-        let (maps, asked) = (ExtentCache::default(), Cell::new(0));
+    fn fragmented_file_uses_smaller_windows() {
+        let (maps, loads) = (ExtentCache::default(), Cell::new(0));
         // 1024 extents in a large window, and 64 in a small one.
-        let ask = |off, len| {
-            asked.set(asked.get() + 1);
+        let load = |off, len| {
+            loads.set(loads.get() + 1);
             Ok(look_up(64 << 10, 1 << 30, off, len))
         };
         for round in 0..3 {
             for at in (0..WINDOW_BYTES[0]).step_by(1 << 20) {
-                assert_eq!(maps.extents(FILE, at, 4096, ask), Ok(look_up(64 << 10, 1 << 30, at, 4096)));
+                assert_eq!(maps.extents(FILE, at, 4096, load), Ok(look_up(64 << 10, 1 << 30, at, 4096)));
             }
-            assert_eq!(asked.get(), 1 + 16 * (1 + round));
+            assert_eq!(loads.get(), 1 + 16 * (1 + round));
             maps.change(&[FILE], || ());
         }
     }
 
     #[test]
-    fn a_change_is_seen_at_once_and_what_was_looked_up_beside_it_is_not_kept() {
+    fn change_invalidates_and_concurrent_lookup_is_not_cached() {
         let maps = ExtentCache::default();
         let size = Cell::new(1000);
-        let ask = |off, len| Ok(look_up(4096, size.get(), off, len));
-        let seen = || maps.extents(FILE, 0, 4096, ask).expect("asks").size;
+        let load = |off, len| Ok(look_up(4096, size.get(), off, len));
+        let seen = || maps.extents(FILE, 0, 4096, load).expect("asks").size;
         assert_eq!(seen(), 1000);
         maps.change(&[Ino(8), FILE], || {
             assert_eq!(seen(), 1000, "not yet in force");
@@ -334,22 +335,22 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded() {
+    fn cache_size_is_bounded() {
         let (maps, mut most) = (ExtentCache::default(), 0);
         for number in 1..2000 {
             for step in [4096, 1 << 20] {
-                let ask = |off, len| Ok(look_up(step, 1 << 30, off, len));
+                let load = |off, len| Ok(look_up(step, 1 << 30, off, len));
                 let at = (number % 9) * WINDOW_BYTES[0];
-                let found = maps.extents(Ino(number << 21 | step), at, 4096, ask);
+                let found = maps.extents(Ino(number << 21 | step), at, 4096, load);
                 assert_eq!(found, Ok(look_up(step, 1 << 30, at, 4096)));
             }
             let state = maps.state();
-            let maps = state.kept.values().flat_map(HashMap::values);
-            let kept = maps.map(|map| weight(map)).sum::<usize>() + state.passed.len();
-            assert_eq!(state.weight, kept);
-            assert!(kept <= KEPT_MAX);
-            most = most.max(kept);
+            let maps = state.cached.values().flat_map(HashMap::values);
+            let cached = maps.map(|map| weight(map)).sum::<usize>() + state.bypassed.len();
+            assert_eq!(state.weight, cached);
+            assert!(cached <= CAPACITY);
+            most = most.max(cached);
         }
-        assert!(most > KEPT_MAX / 2, "{most}");
+        assert!(most > CAPACITY / 2, "{most}");
     }
 }

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_that_was_given_up_counts_for_nobody() {
+    fn timed_out_flush_satisfies_no_waiter() {
         let (group, flushes) = (GroupSync::default(), AtomicU64::new(0));
         std::thread::scope(|scope| {
             for _ in 0..8 {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_for_ever() {
+    fn failed_flush_is_permanent() {
         let group = GroupSync::default();
         assert!(!group.has_failed());
         let error = || Err(Error::new(Kind::Io, "disk"));

@@ -5,15 +5,15 @@ use std::collections::HashMap;
 use kos_types::Ino;
 
 #[derive(Default)]
-pub(super) struct Lookups {
+pub(super) struct InFlightLookups {
     /// Files that are being changed, once for each change.
     changing: Vec<Ino>,
     /// The lookups in progress, by ID. A lookup is removed from the map if its file changes.
-    under_way: HashMap<u64, Ino>,
+    in_flight: HashMap<u64, Ino>,
     next: u64,
 }
 
-impl Lookups {
+impl InFlightLookups {
     /// Registers a lookup in `ino`, and returns its ID. Returns `None` while the file is being changed,
     /// because the result must not be cached.
     pub(super) fn begin(&mut self, ino: Ino) -> Option<u64> {
@@ -21,23 +21,23 @@ impl Lookups {
             return None;
         }
         self.next += 1;
-        self.under_way.insert(self.next, ino);
+        self.in_flight.insert(self.next, ino);
         Some(self.next)
     }
 
     /// Finishes a lookup. Returns true if its file has not changed, so that the result may be cached.
     pub(super) fn end(&mut self, lookup: u64) -> bool {
-        self.under_way.remove(&lookup).is_some()
+        self.in_flight.remove(&lookup).is_some()
     }
 
     /// Marks `files` as being changed, and invalidates their lookups in progress.
-    pub(super) fn change(&mut self, files: &[Ino]) {
+    pub(super) fn begin_change(&mut self, files: &[Ino]) {
         self.changing.extend(files);
-        self.under_way.retain(|_, looked_up| !files.contains(looked_up));
+        self.in_flight.retain(|_, looked_up| !files.contains(looked_up));
     }
 
     /// Marks a change to `files` as finished.
-    pub(super) fn changed(&mut self, files: &[Ino]) {
+    pub(super) fn end_change(&mut self, files: &[Ino]) {
         for ino in files {
             if let Some(at) = self.changing.iter().position(|changing| changing == ino) {
                 self.changing.swap_remove(at);
@@ -47,6 +47,6 @@ impl Lookups {
 
     #[cfg(test)]
     pub(super) fn is_idle(&self) -> bool {
-        self.changing.is_empty() && self.under_way.is_empty()
+        self.changing.is_empty() && self.in_flight.is_empty()
     }
 }

@@ -4,40 +4,40 @@
 //! waits for all in-sync mirrors. A node refuses to start from metadata that lacks synced changes, unless the
 //! administrator accepts the loss.
 //!
-//! - Startup: `found` inspects each directory, `choose` picks the newest mirror by its `epochs`, and `open`
+//! - Startup: `inspect` inspects each directory, `choose` picks the newest mirror by its `epochs`, and `open`
 //!   opens it.
-//! - Mirrors: `copies` keeps them in sync, and `watch` creates missing ones.
-//! - Clusters: `leading` starts replication, after the checks in `recovery`.
-//! - Caches: `recent`, `extent_cache`, `rewritten` and `policy_cache`.
+//! - Mirrors: `mirrors` keeps them in sync, and `monitor` creates missing ones.
+//! - Clusters: `cluster` starts replication, after the checks in `recovery`.
+//! - Caches: `record_cache`, `extent_cache`, `overwrite_cache` and `policy_cache`.
 //! - Last resorts: `salvage` reads what is left of a damaged database, and `backup` defines the backup
 //!   format.
 
+mod addresses;
 pub(crate) mod backup;
 mod catch_up;
 pub(crate) mod choose;
-mod copies;
+pub(crate) mod cluster;
 pub(crate) mod db;
 pub(crate) mod epochs;
 pub(crate) mod extent_cache;
-pub(crate) mod found;
 pub(crate) mod group_sync;
-pub(crate) mod leading;
+pub(crate) mod inspect;
 mod lookups;
+mod mirror;
+mod mirrors;
+mod monitor;
 mod open;
 mod options;
-mod places;
+mod overwrite_cache;
 pub(crate) mod policy_cache;
-pub(crate) mod recent;
+pub(crate) mod record_cache;
 pub(crate) mod recovery;
-mod replica;
-mod rewritten;
 #[cfg(test)]
 mod rng;
 pub(crate) mod salvage;
 pub(crate) mod staged;
-mod watch;
 
 pub(crate) use epochs::forget as forget_epochs;
+pub use monitor::MetadataHealth;
+pub(crate) use monitor::{MetadataMonitor, abandon_damaged_primary, explain};
 pub(crate) use open::{newest_mirror, open};
-pub use watch::Watched;
-pub(crate) use watch::{Watch, explain, leave_damaged};

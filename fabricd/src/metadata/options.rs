@@ -5,7 +5,7 @@ use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, Options};
 /// The size of the block cache.
 const CACHE_BYTES: usize = 64 << 20;
 /// The size of a mirror's block cache. It is small because a mirror serves no reads.
-const CACHE_BYTES_OF_COPY: usize = 4 << 20;
+const MIRROR_CACHE_BYTES: usize = 4 << 20;
 /// The size of one memtable.
 const WRITE_BUFFER_BYTES: usize = 32 << 20;
 /// The fraction of a memtable that its Bloom filter uses: about ten bits for each of 200,000 keys.
@@ -14,10 +14,10 @@ const FILTER_RATIO: f64 = 0.01;
 const WAL_BYTES_MAX: u64 = 256 << 20;
 /// How long a mirror retains obsolete logs. After a power cut, they can restore changes that the kernel had
 /// not yet written back from the primary's log.
-const LOG_SECONDS: u64 = 60;
+const MIRROR_LOG_SECONDS: u64 = 60;
 /// The age and size limits of a replica's retained logs. A follower that has missed more needs a full resync.
-const MISSED_SECONDS: u64 = 2 * 3600;
-const MISSED_MIB: u64 = 512;
+const REPLICA_LOG_SECONDS: u64 = 2 * 3600;
+const REPLICA_LOG_MIB: u64 = 512;
 /// The maximum number of open SST files.
 const FILES_MAX: i32 = 256;
 /// An SST file is compacted if half of this many consecutive entries are tombstones. Otherwise a seek in a
@@ -30,18 +30,18 @@ pub(super) fn options() -> Options {
 }
 
 /// Returns the options for a mirror: a small cache, and briefly retained logs.
-pub(super) fn options_of_copy() -> Options {
-    let mut options = options_with(CACHE_BYTES_OF_COPY);
-    options.set_wal_ttl_seconds(LOG_SECONDS);
+pub(super) fn mirror_options() -> Options {
+    let mut options = options_with(MIRROR_CACHE_BYTES);
+    options.set_wal_ttl_seconds(MIRROR_LOG_SECONDS);
     options
 }
 
 /// Returns the options for a cluster replica, which retains logs so that a follower can catch up after an
 /// outage.
-pub(super) fn options_with_log() -> Options {
+pub(super) fn replica_options() -> Options {
     let mut options = options();
-    options.set_wal_ttl_seconds(MISSED_SECONDS);
-    options.set_wal_size_limit_mb(MISSED_MIB);
+    options.set_wal_ttl_seconds(REPLICA_LOG_SECONDS);
+    options.set_wal_size_limit_mb(REPLICA_LOG_MIB);
     options
 }
 

@@ -3,126 +3,128 @@
 
 use std::sync::{Mutex, MutexGuard};
 
-use kos_core::policy::{self, Said};
-use kos_core::{Tables, read};
+use kos_core::policy::{self, PolicySettings};
+use kos_core::{MetadataRead, read};
 use kos_types::{
-    FileKind, Generations, Geometry, Ino, Policy, PolicyChange, ROOT, Reply, Result, Sharing, lock,
+    FileKind, GenerationalCache, Geometry, Ino, Policy, PolicyChange, ROOT, Reply, Result, Sharing, lock,
 };
 
 /// The number of cache partitions, each with its own lock.
-const PARTS: usize = 16;
+const PARTITIONS: usize = 16;
 /// The number of inodes in each of a partition's two generations. The total, about 6 MiB, covers as many
 /// files as a busy mount buffers.
 const GENERATION: usize = 4096;
 
 /// One independently locked partition of the policy cache.
-struct Part {
+struct PolicyPartition {
     /// Each inode's effective policy attributes, including the inherited ones.
-    said: Generations<Ino, Said>,
+    effective: GenerationalCache<Ino, PolicySettings>,
     /// Counts invalidations, so that a value which was read before an invalidation is not cached.
-    changes: u64,
+    invalidations: u64,
 }
 
-impl Part {
-    fn forget(&mut self, ino: Ino) {
-        self.said.remove(&ino);
-        self.changes += 1;
+impl PolicyPartition {
+    fn invalidate(&mut self, ino: Ino) {
+        self.effective.remove(&ino);
+        self.invalidations += 1;
     }
 
-    fn forget_all(&mut self) {
-        self.said.clear();
-        self.changes += 1;
+    fn invalidate_all(&mut self) {
+        self.effective.clear();
+        self.invalidations += 1;
     }
 }
 
 /// A cache of the effective storage policies of inodes.
 pub(crate) struct PolicyCache {
-    parts: [Mutex<Part>; PARTS],
+    partitions: [Mutex<PolicyPartition>; PARTITIONS],
     /// The default erasure code, for files whose attributes specify none.
     geometry: Mutex<Geometry>,
 }
 
 impl PolicyCache {
     pub(crate) fn new(geometry: Geometry) -> Self {
-        let part = || Mutex::new(Part { said: Generations::new(GENERATION), changes: 0 });
-        Self { parts: [(); PARTS].map(|()| part()), geometry: Mutex::new(geometry) }
+        let part = || {
+            Mutex::new(PolicyPartition { effective: GenerationalCache::new(GENERATION), invalidations: 0 })
+        };
+        Self { partitions: [(); PARTITIONS].map(|()| part()), geometry: Mutex::new(geometry) }
     }
 
     /// Sets the default erasure code, for files whose attributes specify none.
-    pub(crate) fn code_as(&self, geometry: Geometry) {
+    pub(crate) fn set_default_geometry(&self, geometry: Geometry) {
         *lock(&self.geometry) = geometry;
     }
 
-    fn part(&self, ino: Ino) -> MutexGuard<'_, Part> {
-        lock(&self.parts[(ino.0 % PARTS as u64) as usize])
+    fn partition(&self, ino: Ino) -> MutexGuard<'_, PolicyPartition> {
+        lock(&self.partitions[(ino.0 % PARTITIONS as u64) as usize])
     }
 
     /// Returns the effective storage policy of `ino`. This is a cached [`policy::of`].
-    pub(crate) fn of<T: Tables>(&self, tables: &T, ino: Ino) -> Result<Policy> {
+    pub(crate) fn of<T: MetadataRead>(&self, tables: &T, ino: Ino) -> Result<Policy> {
         let geometry = *lock(&self.geometry);
-        self.said(tables, ino)?.policy(geometry)
+        self.effective(tables, ino)?.policy(geometry)
     }
 
     /// Returns the effective sharing mode of `ino`. This is a cached [`policy::sharing`].
-    pub(crate) fn sharing<T: Tables>(&self, tables: &T, ino: Ino) -> Result<Sharing> {
-        Ok(self.said(tables, ino)?.sharing())
+    pub(crate) fn sharing<T: MetadataRead>(&self, tables: &T, ino: Ino) -> Result<Sharing> {
+        Ok(self.effective(tables, ino)?.sharing())
     }
 
-    fn said<T: Tables>(&self, tables: &T, ino: Ino) -> Result<Said> {
+    fn effective<T: MetadataRead>(&self, tables: &T, ino: Ino) -> Result<PolicySettings> {
         // Walk up to the first cached ancestor. For each inode on the way, collect its own attributes and its
         // partition's invalidation count from before the read.
-        let mut path: Vec<(Ino, u64, Said)> = Vec::new();
-        let (mut at, mut above, mut unknown) = (ino, Said::default(), Said::default());
+        let mut path: Vec<(Ino, u64, PolicySettings)> = Vec::new();
+        let (mut at, mut above, mut uncached) = (ino, PolicySettings::default(), PolicySettings::default());
         while path.len() < policy::DEPTH_MAX {
             let seen = {
-                let mut part = self.part(at);
-                if let Some(said) = part.said.get(&at) {
-                    above = said;
+                let mut part = self.partition(at);
+                if let Some(attrs) = part.effective.get(&at) {
+                    above = attrs;
                     break;
                 }
-                part.changes
+                part.invalidations
             };
-            let own = Said::of(tables, at)?;
+            let own = PolicySettings::of(tables, at)?;
             path.push((at, seen, own));
-            if at == ROOT || own.is_all() {
+            if at == ROOT || own.is_complete() {
                 break;
             }
             match read::any_parent(tables, at)? {
                 Some(up) => at = up,
                 None => {
-                    let Some(dir) = read::made_in(tables, at)? else { break };
+                    let Some(dir) = read::tmpfile_dir(tables, at)? else { break };
                     // An unnamed file inherits from the directory in which it was created. Do not cache it,
                     // because removing that directory would not invalidate the entry.
                     path.pop();
-                    unknown = own;
+                    uncached = own;
                     at = dir;
                 }
             }
         }
         // An inode's policy depends on its ancestors, so stop caching at the first ancestor that may have
         // changed meanwhile.
-        let mut still = true;
+        let mut is_valid = true;
         for (ino, seen, own) in path.into_iter().rev() {
             above = own.or(above);
-            let mut part = self.part(ino);
-            still &= part.changes == seen;
-            if still {
-                part.said.insert(ino, above);
+            let mut part = self.partition(ino);
+            is_valid &= part.invalidations == seen;
+            if is_valid {
+                part.effective.insert(ino, above);
             }
         }
-        Ok(unknown.or(above))
+        Ok(uncached.or(above))
     }
 
     /// Updates or invalidates the entries that a committed command affects. Must be called before the next
     /// change is written.
     pub(crate) fn applied(&self, change: PolicyChange, reply: &Reply) {
-        let forget = |ino| self.part(ino).forget(ino);
+        let forget = |ino| self.partition(ino).invalidate(ino);
         match (change, reply) {
-            (PolicyChange::Kept, _) => (),
+            (PolicyChange::Unchanged, _) => (),
             (PolicyChange::New(dir), Reply::Attr(file)) => {
-                let said = self.part(dir).said.get(&dir);
-                if let Some(said) = said {
-                    self.part(file.ino).said.insert(file.ino, said);
+                let attrs = self.partition(dir).effective.get(&dir);
+                if let Some(attrs) = attrs {
+                    self.partition(file.ino).effective.insert(file.ino, attrs);
                 }
             }
             (PolicyChange::Of(ino), _) => forget(ino),
@@ -131,43 +133,44 @@ impl PolicyCache {
                 forget(moved.ino);
                 replaced.iter().for_each(|gone| forget(gone.ino));
             }
-            _ => self.forget(),
+            _ => self.invalidate_all(),
         }
     }
 
     /// Invalidates the whole cache, for when any policy may have changed.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn invalidate_all(&self) {
         // Lock all partitions together, so that no thread derives a new entry from a stale entry in a
         // partition that is not cleared yet.
-        self.parts.each_ref().map(lock).iter_mut().for_each(|part| part.forget_all());
+        self.partitions.each_ref().map(lock).iter_mut().for_each(|part| part.invalidate_all());
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use kos_core::{MemTables, apply, initialise};
+    use kos_core::{InMemoryMetadata, apply, initialise};
     use kos_types::{Class, Command, Cred, JobOp, Op, Origin, RenameMode, Time, XattrMode};
 
     use super::*;
 
     struct Fs {
-        tables: MemTables,
+        tables: InMemoryMetadata,
         policies: PolicyCache,
     }
 
     impl Fs {
         fn new() -> Self {
-            let (tables, policies) = (MemTables::default(), PolicyCache::new(Geometry::DEFAULT));
+            let (tables, policies) = (InMemoryMetadata::default(), PolicyCache::new(Geometry::DEFAULT));
             let mut fs = Self { tables, policies };
             fs.tables.write(initialise(Time::default()));
             fs
         }
 
         fn run(&mut self, op: Op) -> Reply {
-            let command = Command { now: Time::default(), origin: Origin::default(), op, placed: Vec::new() };
+            let command =
+                Command { now: Time::default(), origin: Origin::default(), op, placements: Vec::new() };
             let applied = apply(&self.tables, &command).expect("applies");
             self.tables.write(applied.changes);
-            self.policies.applied(command.op.touches().policies, &applied.reply);
+            self.policies.applied(command.op.effects().policies, &applied.reply);
             applied.reply
         }
 
@@ -181,7 +184,7 @@ mod tests {
             }
         }
 
-        fn say(&mut self, ino: Ino, class: &str) {
+        fn set_class(&mut self, ino: Ino, class: &str) {
             let (name, value) = (policy::DURABILITY.to_vec(), class.as_bytes().to_vec());
             self.run(Op::SetXattr { ino, name, value, mode: XattrMode::Any });
         }
@@ -204,21 +207,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_follows_every_change() {
+    fn cache_matches_the_store_after_each_change() {
         let mut fs = Fs::new();
         let memory = fs.make(ROOT, "memory", FileKind::Dir);
-        fs.say(memory, "memory");
+        fs.set_class(memory, "memory");
         let dir = fs.make(memory, "dir", FileKind::Dir);
         let scratch = fs.make(ROOT, "scratch", FileKind::Dir);
-        fs.say(scratch, "scratch");
+        fs.set_class(scratch, "scratch");
         fs.check(&[memory, dir, scratch, ROOT]);
         let file = fs.make(dir, "file", FileKind::File);
         assert_eq!(
             fs.policies
-                .part(file)
-                .said
+                .partition(file)
+                .effective
                 .get(&file)
-                .and_then(|said| said.policy(Geometry::DEFAULT).ok())
+                .and_then(|attrs| attrs.policy(Geometry::DEFAULT).ok())
                 .map(|p| p.class),
             Some(Class::Memory)
         );
@@ -233,7 +236,7 @@ mod tests {
         fs.check(&all);
         fs.rename((scratch, "other"), (ROOT, "other"), RenameMode::Replace);
         fs.check(&all);
-        fs.say(file, "scratch");
+        fs.set_class(file, "scratch");
         fs.check(&all);
         fs.run(Op::RemoveXattr { ino: file, name: policy::DURABILITY.to_vec() });
         fs.check(&all);
@@ -255,9 +258,9 @@ mod tests {
         fs.check(&all);
         // A hard-linked file inherits from the older directory, then from the remaining one, and finally from
         // none.
-        fs.say(ROOT, "disk");
+        fs.set_class(ROOT, "disk");
         let (first, second) = (fs.make(ROOT, "a", FileKind::Dir), fs.make(ROOT, "b", FileKind::Dir));
-        fs.say(first, "memory");
+        fs.set_class(first, "memory");
         let linked = fs.make(second, "x", FileKind::File);
         let all = [linked, first, second];
         fs.check(&all);
@@ -274,10 +277,10 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_name_is_as_its_directory_is_now() {
+    fn unnamed_file_follows_its_directory_policy() {
         let mut fs = Fs::new();
         let top = fs.make(ROOT, "top", FileKind::Dir);
-        fs.say(top, "memory");
+        fs.set_class(top, "memory");
         let dir = fs.make(top, "dir", FileKind::Dir);
         fs.check(&[top, dir]);
         let op = Op::CreateUnnamed { parent: dir, mode: 0o600, umask: 0, cred: Cred { uid: 0, gid: 0 } };
@@ -292,9 +295,9 @@ mod tests {
             }
         };
         is(&fs, Class::Memory);
-        fs.say(top, "scratch");
+        fs.set_class(top, "scratch");
         is(&fs, Class::Scratch);
-        fs.say(dir, "memory");
+        fs.set_class(dir, "memory");
         is(&fs, Class::Memory);
         fs.run(Op::RemoveXattr { ino: dir, name: policy::DURABILITY.to_vec() });
         is(&fs, Class::Scratch);
@@ -309,7 +312,7 @@ mod tests {
         fs.check(&made);
         // A directory's own policy attribute disappears when the directory is deleted.
         let last = fs.make(ROOT, "last", FileKind::Dir);
-        fs.say(last, "memory");
+        fs.set_class(last, "memory");
         let op = Op::CreateUnnamed { parent: last, mode: 0o600, umask: 0, cred: Cred { uid: 0, gid: 0 } };
         let Reply::Attr(attr) = fs.run(op) else { panic!("attributes") };
         fs.check(&[attr.ino]);
@@ -320,14 +323,16 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded() {
+    fn cache_size_is_bounded() {
         let fs = Fs::new();
-        let files = 5 * PARTS * GENERATION / 2;
+        let files = 5 * PARTITIONS * GENERATION / 2;
         for i in 0..files as u64 {
-            fs.policies.part(Ino(i)).said.insert(Ino(i), Said::default());
+            fs.policies.partition(Ino(i)).effective.insert(Ino(i), PolicySettings::default());
         }
-        let held =
-            (0..files as u64).map(Ino).filter(|ino| fs.policies.part(*ino).said.get(ino).is_some()).count();
-        assert!((PARTS * GENERATION..=2 * PARTS * GENERATION).contains(&held), "{held}");
+        let held = (0..files as u64)
+            .map(Ino)
+            .filter(|ino| fs.policies.partition(*ino).effective.get(ino).is_some())
+            .count();
+        assert!((PARTITIONS * GENERATION..=2 * PARTITIONS * GENERATION).contains(&held), "{held}");
     }
 }

@@ -7,9 +7,4 @@ impl Rng {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % max
     }
-
-    /// Returns a random index into a slice of length `len`.
-    pub(super) fn index(&mut self, len: usize) -> usize {
-        self.below(len as u64) as usize
-    }
 }

@@ -7,7 +7,7 @@ use kos_types::{Error, Result};
 use rocksdb::{DB, ReadOptions, WriteBatch};
 
 use super::db::io;
-use super::found::unmark;
+use super::inspect::unmark;
 use super::options::options;
 
 /// The size of the write batches in which records are copied.
@@ -18,18 +18,18 @@ const BITS: usize = 8 * 24;
 
 /// Replaces the database in `dir` with a copy of its readable records, if any are unreadable. The damaged
 /// original is retained as `meta.damaged`.
-pub(crate) fn mend(dir: &Path, say: impl Fn(&str)) -> Result<()> {
+pub(crate) fn salvage(dir: &Path, report: impl Fn(&str)) -> Result<()> {
     unmark(dir)?;
     let tables = match DB::open(&options(), dir) {
         Ok(tables) => tables,
         Err(e) => {
-            say(&format!("rebuilding the metadata in {} from its table files: {e}", dir.display()));
+            report(&format!("rebuilding the metadata in {} from its table files: {e}", dir.display()));
             DB::repair(&options(), dir).map_err(io("metadata: repair"))?;
             DB::open(&options(), dir).map_err(io("metadata: open"))?
         }
     };
     let new = dir.with_extension("salvaged");
-    let made = copy(&tables, &new)?;
+    let made = copy_readable(&tables, &new)?;
     drop(tables);
     if made == 0 {
         return fs::remove_dir_all(&new).map_err(|e| Error::io("metadata: salvage", &e));
@@ -44,7 +44,7 @@ pub(crate) fn mend(dir: &Path, say: impl Fn(&str)) -> Result<()> {
     };
     swap().map_err(|e| Error::io("metadata: salvage", &e))?;
     let (old, dir) = (old.display(), dir.display());
-    say(&format!(
+    report(&format!(
         "{made} parts of the metadata in {dir} could not be read and are lost; \
          the damaged original is kept as {old}"
     ));
@@ -53,7 +53,7 @@ pub(crate) fn mend(dir: &Path, say: impl Fn(&str)) -> Result<()> {
 
 /// Copies the readable records to a new database in `new`. Returns the number of damaged ranges that were
 /// skipped.
-fn copy(tables: &DB, new: &Path) -> Result<u64> {
+fn copy_readable(tables: &DB, new: &Path) -> Result<u64> {
     if new.exists() {
         fs::remove_dir_all(new).map_err(|e| Error::io("metadata: salvage", &e))?;
     }
@@ -74,7 +74,7 @@ fn copy(tables: &DB, new: &Path) -> Result<u64> {
             break;
         }
         damaged += 1;
-        match behind(&from, |key| {
+        match next_readable_key(&from, |key| {
             iter.seek(key);
             iter.status().is_ok()
         }) {
@@ -87,8 +87,8 @@ fn copy(tables: &DB, new: &Path) -> Result<u64> {
     Ok(damaged)
 }
 
-/// Searches for the first key after `from` at which `reads` succeeds, to a precision of `BITS` bits.
-fn behind(from: &[u8], mut reads: impl FnMut(&[u8]) -> bool) -> Option<Vec<u8>> {
+/// Searches for the first key after `from` at which `is_readable` succeeds, to a precision of `BITS` bits.
+fn next_readable_key(from: &[u8], mut is_readable: impl FnMut(&[u8]) -> bool) -> Option<Vec<u8>> {
     let mut key = [0; BITS / 8];
     let len = from.len().min(key.len());
     key[..len].copy_from_slice(&from[..len]);
@@ -96,13 +96,13 @@ fn behind(from: &[u8], mut reads: impl FnMut(&[u8]) -> bool) -> Option<Vec<u8>> 
     // after `from` and readable.
     let mut found = None;
     let mut at = [0xff; BITS / 8];
-    if reads(&at) {
+    if is_readable(&at) {
         found = Some(at);
     }
     for bit in 0..BITS {
         let mask = 0x80 >> (bit % 8);
         at[bit / 8] &= !mask;
-        if at > key && reads(&at) {
+        if at > key && is_readable(&at) {
             found = Some(at);
         } else {
             at[bit / 8] |= mask;
@@ -116,12 +116,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reading_goes_on_right_behind_the_damage() {
+    fn search_finds_first_key_after_the_damage() {
         for (from, end) in [(&b"E\0\0\x07"[..], &b"E\0\x01\x02\x03"[..]), (b"a", b"a\x01"), (b"", b"I")] {
-            let found = behind(from, |key| key >= end).expect("something is readable");
+            let found = next_readable_key(from, |key| key >= end).expect("something is readable");
             assert!(found.as_slice() >= end && found.starts_with(end), "{found:?} for {end:?}");
             assert!(found[end.len()..].iter().all(|&byte| byte == 0), "{found:?} for {end:?}");
         }
-        assert_eq!(behind(b"a", |_| false), None);
+        assert_eq!(next_readable_key(b"a", |_| false), None);
     }
 }

@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_rpc::{Cluster, Identity, Member, site};
-use kos_types::state_files::{LEADS, NEW_CLUSTER, TABLES, WANTED};
-use kos_types::{Error, Kind, NodeId, Result, gone, make_dir, whole_file};
+use kos_rpc::{Identity, MemberEntry, MemberList, cluster_files};
+use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER, METADATA_DIR, NEW_CLUSTER};
+use kos_types::{Error, Kind, NodeId, Result, atomic_file, ignore_not_found, make_dir};
 
 pub use self::peers::enlist_peers;
 pub(crate) use self::peers::{describe_replica, node_with_replica};
@@ -38,7 +38,7 @@ const POLL: Duration = Duration::from_millis(200);
 /// Raft member yet.
 #[must_use]
 pub fn was_leader(state: &Path) -> bool {
-    state.join(site::COPY).join(LEADS).exists()
+    state.join(cluster_files::REPLICA_DIR).join(LEADER_MARKER).exists()
 }
 
 /// Prepares the metadata in these data directories, or marks it as replaced if another machine has taken over.
@@ -47,22 +47,22 @@ pub fn was_leader(state: &Path) -> bool {
 /// `Busy` if too few machines answer; `Stale` if another machine has newer metadata; `Io`.
 pub fn prepare(dirs: &[PathBuf], proof: Proof, report: &dyn Fn(&str)) -> Result<()> {
     let state = dirs.first().ok_or_else(|| Error::new(Kind::Invalid, "no data directory was given"))?;
-    if state.join(site::JOINED).exists() {
+    if state.join(cluster_files::JOINED).exists() {
         return prepare_joined(state, proof);
     }
     let is_new = state.join(NEW_CLUSTER).exists();
-    if !is_new && is_replaced(state, dirs, &Cluster::of(state)?.members, proof)? {
-        return whole_file::write(state, site::REPLACED, b"").map_err(failed);
+    if !is_new && is_replaced(state, dirs, &MemberList::load(state)?.members, proof)? {
+        return atomic_file::write(state, cluster_files::REPLACED, b"").map_err(failed);
     }
-    gone(fs::remove_file(state.join(site::REPLACED))).map_err(failed)?;
+    ignore_not_found(fs::remove_file(state.join(cluster_files::REPLACED))).map_err(failed)?;
     // A member keeps its metadata in the primary data directory, which may not hold the newest mirror.
     let accepts_loss = proof == Proof::None;
     own_replica(dirs, accepts_loss)?;
-    let (db, primary) = (metadata::open(dirs, accepts_loss, report)?, state.join(TABLES));
-    if db.dir() != primary && !db.copies().contains(&primary) {
-        db.copy_to(&primary, || true)?;
+    let (db, primary) = (metadata::open(dirs, accepts_loss, report)?, state.join(METADATA_DIR));
+    if db.dir() != primary && !db.in_sync_copies().contains(&primary) {
+        db.create_mirror(&primary, || true)?;
     }
-    db.sync_alone()?;
+    db.sync_now()?;
     db.close();
     Ok(())
 }
@@ -73,13 +73,16 @@ fn failed(e: io::Error) -> Error {
 
 /// Prepares the replica of a machine that joined a legacy cluster. Its daemon then starts the Raft cluster.
 fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
-    let (dir, was_leader) = (state.join(site::COPY), was_leader(state));
+    let (dir, was_leader) = (state.join(cluster_files::REPLICA_DIR), was_leader(state));
     // A leader has the current cluster files. A follower has the archive that its leader sent last.
-    let cluster = if was_leader { Cluster::of(&dir)? } else { peers::archived_cluster(&dir)? };
+    let cluster = if was_leader { MemberList::load(&dir)? } else { peers::archived_cluster(&dir)? };
     if !is_replaced(state, std::slice::from_ref(&dir), &cluster.members, proof)? {
-        gone(fs::remove_file(dir.join(WANTED))).map_err(failed)?;
-        let begun =
-            if was_leader { site::begin(&dir, &dir) } else { whole_file::write(&dir, site::BEGINS, b"") };
+        ignore_not_found(fs::remove_file(dir.join(FORCE_TAKEOVER_MARKER))).map_err(failed)?;
+        let begun = if was_leader {
+            cluster_files::prepare_bootstrap(&dir, &dir)
+        } else {
+            atomic_file::write(&dir, cluster_files::BOOTSTRAP, b"")
+        };
         return begun.map_err(failed);
     }
     if !was_leader || proof != Proof::Quorum {
@@ -87,10 +90,10 @@ fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
         return Err(Error::new(Kind::Stale, why));
     }
     // The replica may hold changes that its successor never received, so it stays until the user deletes it.
-    let saved = state.join(format!("{}{}-metadata", site::SUPERSEDED_PREFIX, own_node(state)?.0));
-    let (tables, draft) = (dir.join(TABLES), saved.join(TABLES));
+    let saved = state.join(format!("{}{}-metadata", cluster_files::SUPERSEDED_PREFIX, own_node(state)?.0));
+    let (tables, draft) = (dir.join(METADATA_DIR), saved.join(METADATA_DIR));
     let save = || {
-        gone(fs::remove_dir_all(&draft))?;
+        ignore_not_found(fs::remove_dir_all(&draft))?;
         make_dir(&draft)?;
         for entry in fs::read_dir(&tables)? {
             let entry = entry?;
@@ -101,14 +104,14 @@ fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
             }
         }
         File::open(&draft)?.sync_all()?;
-        fs::remove_file(dir.join(LEADS))
+        fs::remove_file(dir.join(LEADER_MARKER))
     };
     save().map_err(failed)
 }
 
 fn own_node(state: &Path) -> Result<NodeId> {
     let invalid = || Error::new(Kind::Invalid, "this machine's certificate is not a node certificate");
-    Identity::of(state)?.node().ok_or_else(invalid)
+    Identity::load(state)?.node().ok_or_else(invalid)
 }
 
 fn own_replica(dirs: &[PathBuf], accepts_loss: bool) -> Result<LegacyReplica> {
@@ -120,7 +123,7 @@ fn own_replica(dirs: &[PathBuf], accepts_loss: bool) -> Result<LegacyReplica> {
 
 /// Asks the other machines until there is a verdict. Returns true if another machine has taken over, and false
 /// if the metadata in `dirs` may start the cluster.
-fn is_replaced(state: &Path, dirs: &[PathBuf], members: &[Member], proof: Proof) -> Result<bool> {
+fn is_replaced(state: &Path, dirs: &[PathBuf], members: &[MemberEntry], proof: Proof) -> Result<bool> {
     let (node, own, began) = (own_node(state)?, own_replica(dirs, proof == Proof::None)?, Instant::now());
     loop {
         let reports = peers::survey(state, members)?;
@@ -136,8 +139,11 @@ fn is_replaced(state: &Path, dirs: &[PathBuf], members: &[Member], proof: Proof)
                 return Err(Error::new(Kind::Stale, format!("{} {why}", newer.name())));
             }
             Verdict::NoQuorum if began.elapsed() > QUORUM_TIMEOUT => {
-                let force =
-                    if state.join(site::JOINED).exists() { "kos recover" } else { "kos up --accept-loss" };
+                let force = if state.join(cluster_files::JOINED).exists() {
+                    "kos recover"
+                } else {
+                    "kos up --accept-loss"
+                };
                 let why = format!(
                     "cannot confirm that this machine has the newest metadata: no answer from {}. Run `kos up` \
                      there, and then here again. To continue without them, which can lose changes, run: {force}",

@@ -6,13 +6,15 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use kos_rpc::{Cluster, Here, Identity, Member, ShardClient, TablesState, site};
-use kos_types::state_files::TABLES;
+use kos_rpc::{
+    Identity, LegacyReplicaState, MemberEntry, MemberList, PeerAnnouncement, ShardClient, cluster_files,
+};
+use kos_types::state_files::METADATA_DIR;
 use kos_types::{Error, Kind, NodeId, Result};
 
 use super::verdict::{LegacyReplica, PeerReport};
 use crate::metadata::epochs::Epochs;
-use crate::metadata::found;
+use crate::metadata::inspect;
 
 /// The file in which a legacy follower stored the highest term that it had voted for.
 const PROMISE: &str = "promise";
@@ -21,26 +23,26 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 const ENLIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Describes this machine's legacy replica without changing it.
-pub(crate) fn describe_replica(state: &Path) -> Result<TablesState> {
-    let dir = state.join(site::COPY);
+pub(crate) fn describe_replica(state: &Path) -> Result<LegacyReplicaState> {
+    let dir = state.join(cluster_files::REPLICA_DIR);
     let missing = || Error::new(Kind::NotFound, "this node has no metadata replica");
-    let found = found::look(dir.join(TABLES)).ok_or_else(missing)?;
+    let found = inspect::inspect(dir.join(METADATA_DIR)).ok_or_else(missing)?;
     let promise = match fs::read_to_string(dir.join(PROMISE)) {
         Ok(text) => text.trim().parse().map_err(|e| Error::new(Kind::Io, format!("{PROMISE}: {e}")))?,
         Err(e) if e.kind() == ErrorKind::NotFound => 0,
         Err(e) => return Err(Error::io(PROMISE, &e)),
     };
-    let last = found.copy.position?.wrapping_add_signed(-found.copy.epochs.offset);
-    Ok(TablesState { note: found.copy.epochs.to_text()?, last, promise, ends: false })
+    let last = found.candidate.position?.wrapping_add_signed(-found.candidate.epochs.offset);
+    Ok(LegacyReplicaState { note: found.candidate.epochs.to_text()?, last, promise, is_stopping: false })
 }
 
 /// Calls `ask` for all other nodes in parallel.
 fn ask_peers<T: Send>(
     state: &Path,
-    members: &[Member],
+    members: &[MemberEntry],
     ask: impl Fn(&ShardClient) -> T + Sync,
 ) -> Result<Vec<(NodeId, T)>> {
-    let identity = Identity::of(state)?;
+    let identity = Identity::load(state)?;
     let peers = members.iter().filter(|member| identity.node() != Some(NodeId(member.id)));
     let clients = peers.map(|member| ShardClient::new(NodeId(member.id), member.addr, &identity));
     let clients = clients.collect::<Result<Vec<_>>>()?;
@@ -51,10 +53,10 @@ fn ask_peers<T: Send>(
     }))
 }
 
-pub(super) fn survey(state: &Path, members: &[Member]) -> Result<Vec<(NodeId, PeerReport)>> {
+pub(super) fn survey(state: &Path, members: &[MemberEntry]) -> Result<Vec<(NodeId, PeerReport)>> {
     ask_peers(state, members, |client| {
         let replica = client.legacy_replica(SURVEY_TIMEOUT).and_then(|found| {
-            let epochs = Epochs::of_text(&found.note)?;
+            let epochs = Epochs::from_text(&found.note)?;
             Ok(LegacyReplica { position: epochs.position(found.last), epochs, promise: found.promise })
         });
         match replica.map_err(|e| e.kind()) {
@@ -67,7 +69,7 @@ pub(super) fn survey(state: &Path, members: &[Member]) -> Result<Vec<(NodeId, Pe
 }
 
 /// Returns a node on another machine that has a complete legacy replica, which is a better source than a backup.
-pub(crate) fn node_with_replica(state: &Path, members: &[Member]) -> Result<Option<NodeId>> {
+pub(crate) fn node_with_replica(state: &Path, members: &[MemberEntry]) -> Result<Option<NodeId>> {
     if members.iter().all(|member| member.state.is_some()) {
         return Ok(None);
     }
@@ -77,8 +79,11 @@ pub(crate) fn node_with_replica(state: &Path, members: &[Member]) -> Result<Opti
 }
 
 /// Reads the members from the archive of cluster files in a replica's directory.
-pub(super) fn archived_cluster(dir: &Path) -> Result<Cluster> {
-    site::cluster(&fs::read(dir.join(site::SITE)).map_err(|e| Error::io(site::SITE, &e))?)
+pub(super) fn archived_cluster(dir: &Path) -> Result<MemberList> {
+    cluster_files::member_list(
+        &fs::read(dir.join(cluster_files::CLUSTER_FILES))
+            .map_err(|e| Error::io(cluster_files::CLUSTER_FILES, &e))?,
+    )
 }
 
 /// If a Raft cluster is about to start on this machine, tells the other nodes to join it. Followers that run
@@ -87,13 +92,15 @@ pub(super) fn archived_cluster(dir: &Path) -> Result<Cluster> {
 /// # Errors
 /// `Io` or `Invalid` if the cluster files cannot be read.
 pub fn enlist_peers(state: &Path) -> Result<()> {
-    let dir = state.join(site::COPY);
-    if !dir.join(site::BEGINS).exists() || kos_copies::keeps_record(&dir) {
+    let dir = state.join(cluster_files::REPLICA_DIR);
+    if !dir.join(cluster_files::BOOTSTRAP).exists() || kos_replication::has_raft_state(&dir) {
         return Ok(());
     }
     // No cluster has the ID 0. A node that is not yet a member answers with an error even though it joins, and the
     // leader keeps contacting unreachable nodes, so the answers do not matter.
-    let greeting = Here { clusters: vec![0], machines: Vec::new() };
-    ask_peers(state, &archived_cluster(&dir)?.members, |client| client.meet(greeting.clone(), ENLIST_TIMEOUT))
-        .map(drop)
+    let greeting = PeerAnnouncement { clusters: vec![0], machines: Vec::new() };
+    ask_peers(state, &archived_cluster(&dir)?.members, |client| {
+        client.exchange_peers(greeting.clone(), ENLIST_TIMEOUT)
+    })
+    .map(drop)
 }

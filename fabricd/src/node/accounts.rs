@@ -1,10 +1,10 @@
 //! Reports the storage usage of users and of directory trees with a quota.
 
-use kos_core::quota::{self, Usage};
+use kos_core::quota::{self, QuotaUsage};
 use kos_core::read;
 use kos_types::Result;
 
-use super::Node;
+use super::MetadataServer;
 
 /// The maximum number of users, and of trees, that `sys/usage` lists.
 const ACCOUNTS_MAX: usize = 1000;
@@ -15,10 +15,10 @@ pub struct AccountUsage {
     /// The account's name: `user <uid>` or `tree <path>`.
     pub name: String,
     /// The bytes and inodes in use, and their limits.
-    pub usage: Usage,
+    pub usage: QuotaUsage,
 }
 
-impl Node {
+impl MetadataServer {
     /// Returns the usage of up to [`ACCOUNTS_MAX`] users, and of as many directory trees with a quota.
     ///
     /// # Errors

@@ -1,11 +1,12 @@
 //! Decides whether a drained machine can be removed from the cluster.
 
-use super::Node;
-use crate::storage::nodes::OtherNode;
+use super::MetadataServer;
+use crate::storage::nodes::RemoteNode;
 
-impl Node {
+impl MetadataServer {
     /// Returns true if a drained machine can be switched off: it has no shards, no metadata replica and no vote.
-    pub(super) fn is_removable(&self, node: &OtherNode) -> bool {
-        node.may_go() && !self.state.db.leadership().is_some_and(|lead| lead.depends_on(node.client.node()))
+    pub(super) fn is_removable(&self, node: &RemoteNode) -> bool {
+        node.is_removable()
+            && !self.state.db.leadership().is_some_and(|lead| lead.depends_on(node.client.node()))
     }
 }

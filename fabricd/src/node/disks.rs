@@ -2,15 +2,15 @@
 
 use std::sync::atomic::Ordering;
 
-use super::Node;
+use super::MetadataServer;
 use crate::maintenance::disks;
 use crate::status::DiskStatus;
 
-impl Node {
+impl MetadataServer {
     /// Whether disks were added or set to drain, and the scan for shards to move has not finished.
     #[must_use]
-    pub fn has_other_disks(&self) -> bool {
-        self.state.stripes.tiers().is_new.load(Ordering::SeqCst)
+    pub fn has_disk_changes(&self) -> bool {
+        self.state.stripes.tiers().disks_changed.load(Ordering::SeqCst)
     }
 
     /// Returns the status of each data directory.

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::time::Duration;
 
-use kos_core::{AsOf, job, policy, quota, read};
+use kos_core::{SnapshotView, job, policy, quota, read};
 use kos_types::fabric;
 use kos_types::limits::GROUP_MAX;
 use kos_types::xattr::{COPIES, USAGE};
@@ -12,22 +12,22 @@ use kos_types::{
     Reply, Result, Seal, SessionId, Share, Sharing, Snapshot, SpaceUsage, StripeId,
 };
 
-use super::Node;
-use crate::metadata::db::Db;
+use super::MetadataServer;
+use crate::metadata::db::MetadataStore;
 use crate::storage::reservations::coded;
 
 /// The maximum number of users whose usage is summed to compute the used space.
 const USERS_MAX: usize = 100_000;
 
-impl Node {
+impl MetadataServer {
     /// Resolves an inode that may belong to a snapshot. Returns the metadata as of that snapshot, or the live
     /// metadata, and the inode number without its snapshot tag.
-    fn seen(&self, ino: Ino) -> Result<(AsOf<'_, Db>, Ino)> {
-        Ok((AsOf::seen_by(&*self.state.db, ino)?, ino.in_view(0)))
+    fn resolve_view(&self, ino: Ino) -> Result<(SnapshotView<'_, MetadataStore>, Ino)> {
+        Ok((SnapshotView::for_inode(&*self.state.db, ino)?, ino.in_view(0)))
     }
 }
 
-impl Node {
+impl MetadataServer {
     /// One path of a file below the mount point, for messages. A file without a name has none.
     pub(crate) fn path_below_mount(&self, ino: Ino) -> Option<String> {
         use kos_types::{HOMES, JOBS, KERNELS, ROOT};
@@ -42,7 +42,7 @@ impl Node {
     }
 }
 
-impl Fabric for Node {
+impl Fabric for MetadataServer {
     fn is_unchanged_since(&self, fenced: SessionId, ino: Ino) -> Result<bool> {
         kos_core::fences::is_unchanged_since(&*self.state.db, fenced, ino)
     }
@@ -79,13 +79,13 @@ impl Fabric for Node {
 
     fn bytes_free(&self) -> Result<u64> {
         let (_, free) = self.state.stripes.space()?;
-        Ok(free.saturating_add(self.held_by_snapshots()))
+        Ok(free.saturating_add(self.automatic_snapshot_bytes()))
     }
 }
 
-impl fabric::Files for Node {
+impl fabric::Files for MetadataServer {
     fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attr> {
-        let (tables, dir) = self.seen(parent)?;
+        let (tables, dir) = self.resolve_view(parent)?;
         let attr = read::lookup(&tables, dir, name)?;
         Ok(Attr { ino: attr.ino.in_view(parent.view()), ..attr })
     }
@@ -95,7 +95,7 @@ impl fabric::Files for Node {
     }
 
     fn attr(&self, ino: Ino) -> Result<Attr> {
-        let (tables, number) = self.seen(ino)?;
+        let (tables, number) = self.resolve_view(ino)?;
         let attr = Attr { ino, ..read::inode(&tables, number)?.attr };
         Ok(match tables.taken() {
             // A snapshot's root directory reports the snapshot's time as its ctime and birth time.
@@ -105,12 +105,12 @@ impl fabric::Files for Node {
     }
 
     fn parent(&self, dir: Ino) -> Result<Ino> {
-        let (tables, number) = self.seen(dir)?;
+        let (tables, number) = self.resolve_view(dir)?;
         Ok(read::parent(&tables, number)?.in_view(dir.view()))
     }
 
     fn list(&self, dir: Ino, after: u64, max: usize) -> Result<Vec<Dirent>> {
-        let (tables, number) = self.seen(dir)?;
+        let (tables, number) = self.resolve_view(dir)?;
         let mut entries = read::list(&tables, number, after, max)?;
         for entry in &mut entries {
             entry.attr.ino = entry.attr.ino.in_view(dir.view());
@@ -119,14 +119,14 @@ impl fabric::Files for Node {
     }
 
     fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
-        let (tables, ino) = self.seen(ino)?;
+        let (tables, ino) = self.resolve_view(ino)?;
         read::readlink(&tables, ino)
     }
 
     fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
-        let (tables, ino) = self.seen(ino)?;
+        let (tables, ino) = self.resolve_view(ino)?;
         if name == COPIES && ino.view() == 0 {
-            return self.copies_of(ino);
+            return self.cache_xattr(ino);
         }
         if name == USAGE {
             let none = || Error::new(Kind::NoAttr, "neither this directory nor a parent has a quota");
@@ -145,7 +145,7 @@ impl fabric::Files for Node {
     }
 
     fn xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
-        let (tables, ino) = self.seen(ino)?;
+        let (tables, ino) = self.resolve_view(ino)?;
         read::xattrs(&tables, ino)
     }
 
@@ -153,21 +153,21 @@ impl fabric::Files for Node {
         if ino.view() == 0 {
             return self.state.policies.of(&*self.state.db, ino);
         }
-        let (tables, ino) = self.seen(ino)?;
-        policy::said(&tables, ino)?.policy(self.state.stripes.tiers().geometry())
+        let (tables, ino) = self.resolve_view(ino)?;
+        policy::effective_settings(&tables, ino)?.policy(self.state.stripes.tiers().geometry())
     }
 
     fn sharing(&self, ino: Ino) -> Result<Sharing> {
         if ino.view() == 0 {
             return self.state.policies.sharing(&*self.state.db, ino);
         }
-        let (tables, ino) = self.seen(ino)?;
+        let (tables, ino) = self.resolve_view(ino)?;
         policy::sharing(&tables, ino)
     }
 
     fn extents(&self, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {
-        self.state.db.maps().extents(ino, off, len, |off, len| {
-            let (tables, ino) = self.seen(ino)?;
+        self.state.db.extent_cache().extents(ino, off, len, |off, len| {
+            let (tables, ino) = self.resolve_view(ino)?;
             read::extents(&tables, ino, off, len)
         })
     }
@@ -177,7 +177,7 @@ impl fabric::Files for Node {
     }
 }
 
-impl fabric::Stripes for Node {
+impl fabric::Stripes for MetadataServer {
     fn reserve(&self, ino: Ino, bytes: u64, grows: u64) -> Result<()> {
         let state = &self.state;
         let reserve = || {
@@ -196,16 +196,16 @@ impl fabric::Stripes for Node {
                 let policy = state.policies.of(&*state.db, ino)?;
                 if policy.pin == Pin::Ram {
                     let needed = coded(policy, bytes);
-                    state.make_room(policy.share, needed)?;
-                    let kept = state.stripes.tiers().kept();
-                    state.make_room(Share::NONE, kept.saturating_add(needed))?;
+                    state.evict_from_memory(policy.share, needed)?;
+                    let reserved_memory = state.stripes.tiers().pinned_reservation();
+                    state.evict_from_memory(Share::NONE, reserved_memory.saturating_add(needed))?;
                 }
                 reserve()
             }
             result => result,
         };
         match reserved {
-            Err(e) if e.kind() == Kind::NoSpace => self.with_room_of_snapshots((ino, bytes), reserve),
+            Err(e) if e.kind() == Kind::NoSpace => self.reserve_by_deleting_snapshots((ino, bytes), reserve),
             result => result,
         }
     }
@@ -219,7 +219,7 @@ impl fabric::Stripes for Node {
     }
 
     fn drop_stripe(&self, stripe: StripeId) {
-        self.state.stripes.give_up(stripe);
+        self.state.stripes.abandon(stripe);
     }
 
     fn read_stripe(&self, stripe: StripeId, at: u64, out: &mut [u8]) -> Result<()> {
@@ -227,9 +227,9 @@ impl fabric::Stripes for Node {
     }
 }
 
-impl fabric::Locks for Node {}
+impl fabric::Locks for MetadataServer {}
 
-impl fabric::Jobs for Node {
+impl fabric::Jobs for MetadataServer {
     fn job(&self, id: JobId) -> Result<Job> {
         job::job(&*self.state.db, id)
     }
@@ -246,8 +246,8 @@ impl fabric::Jobs for Node {
         let job = job::job(&*self.state.db, id)?;
         let text = job::text(&*self.state.db, id)?;
         let why = job::why(&job).unwrap_or_else(|| self.state.schedule().why(&job, &text));
-        let service = self.state.schedule().of_service(&job);
-        Ok(why + &service + &job::unmet(&*self.state.db, id, &text)?)
+        let service = self.state.schedule().service_status(&job);
+        Ok(why + &service + &job::spec_warnings(&*self.state.db, id, &text)?)
     }
 
     fn job_of(&self, dir: Ino) -> Result<Option<JobId>> {
@@ -259,19 +259,19 @@ impl fabric::Jobs for Node {
     }
 }
 
-impl fabric::Copies for Node {
+impl fabric::SealedCacheAccess for MetadataServer {
     fn seal(&self, ino: Ino) -> Option<Seal> {
-        let (tables, number) = self.seen(ino).ok()?;
+        let (tables, number) = self.resolve_view(ino).ok()?;
         // An error is treated as "not sealed", which only means that the file's pages are not kept in the
         // page cache.
         read::inode(&tables, number).and_then(|inode| read::seal(&tables, &inode.attr)).ok().flatten()
     }
 
-    fn want_copy(&self, ino: Ino) {
-        self.state.copies.want(ino);
+    fn prefetch_sealed(&self, ino: Ino) {
+        self.state.sealed_cache.enqueue(ino);
     }
 
-    fn lend_copy(&self, ino: Ino) -> Option<File> {
-        self.state.copies.lend(ino)
+    fn borrow_cached(&self, ino: Ino) -> Option<File> {
+        self.state.sealed_cache.lend(ino)
     }
 }

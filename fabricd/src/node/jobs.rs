@@ -5,10 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use kos_core::job::{self, JUST_CAME, sched};
+use kos_core::job::{self, NOT_YET_SCHEDULED, sched};
 use kos_types::{Job, JobOp, JobState, Op, Result};
 
-use super::Node;
+use super::MetadataServer;
 use crate::jobs::workers::Workers;
 use crate::jobs::{Runner, RunnerOptions};
 
@@ -19,7 +19,7 @@ const ACCOUNTS_MAX: usize = 10_000;
 /// The maximum number of jobs submitted since the last scheduling round that `sched/queue` lists.
 const NEW_MAX: usize = 1000;
 
-impl Node {
+impl MetadataServer {
     /// Creates the worker registry. The directory `state` holds the list of drained workers and the agents'
     /// lock files. `expected` names the colocated agents. `resumes` is true if the previous daemon's mount
     /// was inherited, so that running tasks can continue.
@@ -42,14 +42,14 @@ impl Node {
     ///
     /// # Errors
     /// `Invalid`, naming the line and the problem.
-    pub fn schedule_by(&self, policy: &str) -> Result<()> {
+    pub fn set_sched_policy(&self, policy: &str) -> Result<()> {
         self.state.propose(Op::Job(JobOp::Policy(policy.to_owned()))).map(drop)
     }
 
-    /// Returns the current scheduling policy in the format of [`Self::schedule_by`], or a comment with the
+    /// Returns the current scheduling policy in the format of [`Self::set_sched_policy`], or a comment with the
     /// error if it cannot be read.
     #[must_use]
-    pub fn scheduled_by(&self) -> String {
+    pub fn sched_policy(&self) -> String {
         // Read the stored policy, because the scheduler may not have run since it changed.
         job::policy(&*self.state.db).map_or_else(|e| format!("# {e}\n"), |policy| policy.to_string())
     }
@@ -75,7 +75,7 @@ impl Node {
     /// # Errors
     /// `Invalid`, naming the bad line.
     pub fn check_quotas(start: &str) -> Result<()> {
-        kos_core::settings::check_quotas(start, |text| sched::with_numbers(text, number_of))
+        kos_core::settings::check_quotas(start, |text| sched::with_numeric_ids(text, resolve_id))
     }
 
     /// Replaces the quotas on the resources that users, groups and job types may hold at a time. User and
@@ -84,7 +84,7 @@ impl Node {
     /// # Errors
     /// `Invalid`, naming the line and the problem.
     pub fn set_quotas(&self, quotas: &str) -> Result<()> {
-        let text = sched::with_numbers(quotas, number_of);
+        let text = sched::with_numeric_ids(quotas, resolve_id);
         self.state.propose(Op::Job(JobOp::Quotas(text))).map(drop)
     }
 
@@ -102,7 +102,9 @@ impl Node {
             let schedule = self.state.schedule();
             (schedule.queue(), schedule.newest())
         };
-        let line = |job: &Job| format!("{}\t{}\t{JUST_CAME}\n", job.id.0, String::from_utf8_lossy(&job.name));
+        let line = |job: &Job| {
+            format!("{}\t{}\t{NOT_YET_SCHEDULED}\n", job.id.0, String::from_utf8_lossy(&job.name))
+        };
         let new = job::active(&*self.state.db, newest, NEW_MAX).map_or_else(
             |e| format!("# {e}\n"),
             |jobs| jobs.iter().filter(|job| job.state == JobState::Ready).map(line).collect(),
@@ -115,11 +117,13 @@ impl Node {
     /// # Errors
     /// `Io`.
     pub fn newest_jobs(&self) -> Result<Vec<(Job, String)>> {
-        let jobs = job::newest_open(&*self.state.db, LISTED_MAX)?;
+        let jobs = job::newest_public(&*self.state.db, LISTED_MAX)?;
         let schedule = self.state.schedule();
         let why = |job: &Job| match job.state {
             state if state.is_ended() || state == JobState::Running => String::new(),
-            _ => job::why(job).or_else(|| schedule.why_known(job.id)).unwrap_or_else(|| JUST_CAME.to_owned()),
+            _ => job::why(job)
+                .or_else(|| schedule.why_known(job.id))
+                .unwrap_or_else(|| NOT_YET_SCHEDULED.to_owned()),
         };
         let with_why = |job| {
             let why = why(&job);
@@ -133,9 +137,9 @@ impl Node {
     ///
     /// # Errors
     /// `Io`.
-    pub fn used(&self) -> Result<String> {
+    pub fn job_usage(&self) -> Result<String> {
         let mut text = "month\tuid\tgid\ttasks\tcore_hours\tgpu_hours\tgib_hours\n".to_owned();
-        for (account, sums) in job::used(&*self.state.db, ACCOUNTS_MAX)? {
+        for (account, sums) in job::monthly_usage(&*self.state.db, ACCOUNTS_MAX)? {
             let [cores, gpus, gib] = [sums.core_ms, sums.gpu_ms, sums.mib_ms >> 10].map(hours);
             let (month, uid, gid, tasks) = (account.month, account.uid, account.gid, sums.attempts);
             text += &format!("{month}\t{uid}\t{gid}\t{tasks}\t{cores}\t{gpus}\t{gib}\n");
@@ -158,7 +162,7 @@ fn hours(ms: u64) -> String {
 
 /// Resolves a name in the quota table `users` or `groups` through the local `/etc` files. Accounts from a
 /// directory service must be given by number.
-fn number_of(table: &str, name: &str) -> Option<u32> {
+fn resolve_id(table: &str, name: &str) -> Option<u32> {
     let file = match table {
         "users" => "/etc/passwd",
         "groups" => "/etc/group",

@@ -3,19 +3,19 @@
 //!
 //! `open` starts the server and recovers from a crash, and `fabric` implements the calls that mounts make.
 //! All changes go through the committer. In a cluster, a result may be sent to a client only once
-//! `Node::may_show` confirms that it would survive a failover. The other submodules provide status,
+//! `MetadataServer::may_show` confirms that it would survive a failover. The other submodules provide status,
 //! administration and job functions for the daemon.
 
 mod accounts;
 mod cluster;
 mod disks;
+mod drain;
 mod fabric;
-mod figures;
 mod jobs;
-mod leaving;
-mod near;
+mod metrics;
 mod open;
-mod shelf;
+mod sealed_cache;
+mod shard_io;
 mod snapshots;
 
 use std::fmt;
@@ -27,32 +27,32 @@ use std::time::Duration;
 
 use kos_core::read;
 use kos_rpc::disks::Disk;
-use kos_rpc::{Cluster, Disks, MachinePart, ShardStatus};
+use kos_rpc::{Disks, MachinePart, MemberList, ShardStatus};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, Ino, Kind, NodeId, Op, Origin, Reply, Result, SessionId};
 
 pub use self::accounts::AccountUsage;
-pub use self::open::Begins;
+pub use self::open::TermStart;
 use crate::committer::NodeState;
 use crate::counters::Counters;
-use crate::events::Events;
-use crate::figures::Figures;
+use crate::events::EventLog;
 use crate::maintenance::{destage, garbage};
-use crate::metadata::Watched;
-use crate::status::Away;
-use crate::storage::location::WorkingPlaces;
+use crate::metadata::MetadataHealth;
+use crate::metrics::ServerMetrics;
+use crate::status::NodeOutage;
+use crate::storage::location::PlacementView;
 use crate::storage::memory_shares::ShareUsage;
-use crate::storage::nodes::OtherNode;
+use crate::storage::nodes::RemoteNode;
 use crate::storage::redundancy::Redundancy;
-use crate::storage::tiers::PlaceUsage;
+use crate::storage::tiers::ShardDirUsage;
 use crate::sync::thread::Worker;
 
 /// The settings with which a metadata server or a shard store is opened.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct NodeOptions {
     /// The data directories. Each holds a metadata mirror and, if there are several, acts as one shard
     /// directory. A disk list stored in the first can name further directories.
-    pub state: Vec<PathBuf>,
+    pub data_dirs: Vec<PathBuf>,
     /// The size of the memory tier in bytes. If it is 0, files of the classes `memory` and `scratch` are
     /// stored on disk.
     pub ram_bytes: u64,
@@ -62,18 +62,18 @@ pub struct Options {
     /// Allows a start with damaged metadata, without the changes that are lost.
     pub accepts_loss: bool,
     /// The cluster's storage nodes, and the address on which this node listens for other machines.
-    pub cluster: Cluster,
+    pub cluster: MemberList,
 }
 
-impl Options {
-    pub(crate) fn places(&self) -> Vec<PathBuf> {
-        Disks::begun(&self.state).all().iter().flat_map(Disk::places).map(|(_, dir)| dir).collect()
+impl NodeOptions {
+    pub(crate) fn shard_dirs(&self) -> Vec<PathBuf> {
+        Disks::initial(&self.data_dirs).all().iter().flat_map(Disk::shard_dirs).map(|(_, dir)| dir).collect()
     }
 }
 
 /// The status of a storage node, as the leader sees it.
 #[derive(Debug, Clone)]
-pub struct Other {
+pub struct StorageNodeInfo {
     /// The node's ID.
     pub id: NodeId,
     /// The address on which the node listens.
@@ -83,26 +83,26 @@ pub struct Other {
     /// The node's rack, if it has reported one.
     pub rack: Option<String>,
     /// Whether the node responds to the leader.
-    pub answers: bool,
+    pub is_reachable: bool,
     /// If the node is down, since when and why.
-    pub away: Option<Away>,
+    pub outage: Option<NodeOutage>,
     /// Whether the node responds, but its disk is stalled.
-    pub hangs: bool,
+    pub is_stalled: bool,
     /// Whether the node is set to drain, so that its data moves to other nodes.
     pub is_drained: bool,
     /// Whether the drain is complete, so that the node can be removed.
-    pub may_go: bool,
+    pub is_removable: bool,
     /// Whether the node was down for so long that its shards were rebuilt on other nodes, as far as possible.
-    pub is_written_off: bool,
+    pub is_out: bool,
     /// The status from the node's last response.
     pub status: ShardStatus,
 }
 
-impl Other {
+impl StorageNodeInfo {
     /// Returns the value for the `state` field of [`crate::NodeStatus`].
     #[must_use]
     pub const fn state(&self) -> &'static str {
-        match (self.answers, self.is_drained) {
+        match (self.is_reachable, self.is_drained) {
             (false, _) => "down",
             (true, true) => "draining",
             (true, false) => "up",
@@ -112,22 +112,22 @@ impl Other {
 
 /// The metadata server, which serves the filesystem operations of all mounts and runs the background
 /// maintenance.
-pub struct Node {
+pub struct MetadataServer {
     state: Arc<NodeState>,
-    figures: Arc<Figures>,
+    metrics: Arc<ServerMetrics>,
     workers: Vec<Worker>,
     /// The unlinked files found at startup, which mounts in other processes may still have open.
     pub(crate) unnamed: Vec<Ino>,
-    own: Option<NodeId>,
+    node_id: Option<NodeId>,
 }
 
-impl fmt::Debug for Node {
+impl fmt::Debug for MetadataServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Node").finish_non_exhaustive()
     }
 }
 
-impl Node {
+impl MetadataServer {
     /// Returns the storage counters, which count from the server's start.
     #[must_use]
     pub fn counters(&self) -> &Counters {
@@ -141,7 +141,7 @@ impl Node {
 
     /// Returns the event log, which includes events from before this start.
     #[must_use]
-    pub fn events(&self) -> &Arc<Events> {
+    pub fn events(&self) -> &Arc<EventLog> {
         &self.state.events
     }
 
@@ -177,8 +177,8 @@ impl Node {
 
     /// Returns the usage of each shard directory on disk.
     #[must_use]
-    pub fn places(&self) -> Vec<PlaceUsage> {
-        self.state.stripes.tiers().places()
+    pub fn shard_dirs(&self) -> Vec<ShardDirUsage> {
+        self.state.stripes.tiers().shard_dirs()
     }
 
     /// Whether a sync of the metadata's log has failed: fsync fails until a restart.
@@ -189,37 +189,37 @@ impl Node {
 
     /// Returns the health of the metadata store, including whether it needs a restart.
     #[must_use]
-    pub fn metadata(&self) -> &Watched {
+    pub fn metadata_health(&self) -> &MetadataHealth {
         &self.state.metadata
     }
 
     /// Whether the disk that holds the metadata is stalled.
     #[must_use]
-    pub fn is_silent(&self) -> bool {
-        self.state.db.status().silent_since.is_some()
+    pub fn is_metadata_disk_stalled(&self) -> bool {
+        self.state.db.status().stalled_since.is_some()
     }
 
     /// Returns the number of shard directories that accept no writes, because they have failed or their disks
     /// are stalled.
     #[must_use]
-    pub fn places_failed(&self) -> usize {
+    pub fn failed_shard_dirs(&self) -> usize {
         self.state.stripes.tiers().failed().len()
     }
 
     /// Returns the number of shard directories whose disks are stalled. They also count as failed.
     #[must_use]
-    pub fn places_silent(&self) -> usize {
+    pub fn stalled_shard_dirs(&self) -> usize {
         let statuses = self.state.stripes.tiers().statuses();
-        statuses.iter().filter(|status| status.silent_since.is_some()).count()
+        statuses.iter().filter(|status| status.stalled_since.is_some()).count()
     }
 
     /// Whether all disks respond again after a stall, but the check for missing shards has not finished.
     #[must_use]
-    pub fn has_new_place(&self) -> bool {
+    pub fn has_unchecked_disk(&self) -> bool {
         let statuses = self.state.stripes.tiers().statuses();
-        let silences: u64 = statuses.iter().map(|status| status.silences).sum();
-        statuses.iter().all(|status| status.silent_since.is_none())
-            && self.state.silences_known.load(Ordering::Relaxed) != silences
+        let stalls: u64 = statuses.iter().map(|status| status.stall_count).sum();
+        statuses.iter().all(|status| status.stalled_since.is_none())
+            && self.state.stalls_checked.load(Ordering::Relaxed) != stalls
     }
 
     /// Returns the numbers of stripes that lack shards, are unreadable or are badly spread.
@@ -230,18 +230,18 @@ impl Node {
 
     /// Returns the status of the storage nodes that this server reaches over the network.
     #[must_use]
-    pub fn others(&self) -> Vec<Other> {
-        let other = |node: &OtherNode| Other {
+    pub fn storage_nodes(&self) -> Vec<StorageNodeInfo> {
+        let other = |node: &RemoteNode| StorageNodeInfo {
             id: node.client.node(),
             addr: node.client.addr(),
             host: node.host(),
             rack: node.rack().map(|rack| rack.to_string()),
-            answers: node.answers(),
-            away: node.away(),
-            hangs: node.answers() && node.hangs(),
+            is_reachable: node.is_reachable(),
+            outage: node.outage(),
+            is_stalled: node.is_reachable() && node.is_disk_stalled(),
             is_drained: node.is_drained(),
-            may_go: self.is_removable(node),
-            is_written_off: node.is_written_off.load(Ordering::Relaxed),
+            is_removable: self.is_removable(node),
+            is_out: node.is_written_off.load(Ordering::Relaxed),
             status: node.status(),
         };
         self.state.stripes.tiers().nodes.all().iter().map(other).collect()
@@ -270,21 +270,21 @@ impl Node {
 
     /// Whether a node has come back and has not been checked for missing shards yet.
     #[must_use]
-    pub fn has_new_node(&self) -> bool {
-        self.state.stripes.tiers().nodes.has_new()
+    pub fn has_unchecked_node(&self) -> bool {
+        self.state.stripes.tiers().nodes.has_unreconciled()
     }
 
     /// Returns this machine's node ID if it is the elected leader of a cluster.
     #[must_use]
-    pub const fn own(&self) -> Option<NodeId> {
-        self.own
+    pub const fn node_id(&self) -> Option<NodeId> {
+        self.node_id
     }
 
     /// Whether this server may answer requests. False once the leader's lease has expired, because another
     /// machine may then lead.
     #[must_use]
-    pub fn leads(&self) -> bool {
-        self.state.db.leads()
+    pub fn has_lease(&self) -> bool {
+        self.state.db.has_lease()
     }
 
     /// Whether this server is the elected leader of a cluster, so that its clients must be prepared for a
@@ -298,56 +298,60 @@ impl Node {
     /// be sent to a client.
     #[must_use]
     pub fn may_show(&self, clock: Option<ClientClock>) -> bool {
-        self.leads() && self.state.db.await_shown(clock).is_ok()
+        self.has_lease() && self.state.db.await_visible(clock).is_ok()
     }
 
     /// Whether this node still led when a client sent a message.
     #[must_use]
-    pub fn led_at(&self, clock: ClientClock) -> bool {
-        self.state.db.confirm_lead_at(clock).is_ok()
+    pub fn was_leader_at(&self, clock: ClientClock) -> bool {
+        self.state.db.confirm_leadership_at(clock).is_ok()
     }
 
     /// Returns the time left on the leader's lease, during which no other machine can lead.
     #[must_use]
-    pub fn leads_for(&self) -> Duration {
-        self.state.db.leads_for()
+    pub fn lease_remaining(&self) -> Duration {
+        self.state.db.lease_remaining()
     }
 
     /// Returns how many more storage nodes can fail without data loss, or `None` on a standalone node.
     #[must_use]
-    pub fn others_may_fail(&self) -> Option<usize> {
-        (!self.nodes().is_alone()).then(|| self.beyond_silent().unwrap_or(0))
+    pub fn tolerated_node_failures(&self) -> Option<usize> {
+        (!self.nodes().is_standalone()).then(|| self.failure_margin().unwrap_or(0))
     }
 
     /// Whether the reachable nodes are known to hold enough shards of every stripe.
     #[must_use]
-    pub fn can_lack_silent(&self) -> bool {
-        self.beyond_silent().is_some()
+    pub fn tolerates_unreachable_nodes(&self) -> bool {
+        self.failure_margin().is_some()
     }
 
     /// Returns how many nodes can fail in addition to the unreachable ones, or `None` if too many may be
     /// unreachable already.
-    fn beyond_silent(&self) -> Option<usize> {
+    fn failure_margin(&self) -> Option<usize> {
         let (stripes, tiers) = (&self.state.stripes, self.state.stripes.tiers());
-        if tiers.nodes.has_new() || stripes.defects.counts().exposed > 0 {
+        if tiers.nodes.has_unreconciled() || stripes.defects.counts().exposed > 0 {
             return None;
         }
-        let (live, geometry, all) = (tiers.live(), tiers.geometry(), tiers.nodes.counted());
+        let (live, geometry, all) = (tiers.placement_view(), tiers.geometry(), tiers.nodes.counted());
         let spare = |others| {
-            let places = WorkingPlaces { others, only_others: live.only_others, ..WorkingPlaces::default() };
-            geometry.m() / places.limit_of_node(geometry)
+            let shard_dirs = PlacementView {
+                remote_nodes: others,
+                remote_only: live.remote_only,
+                ..PlacementView::default()
+            };
+            geometry.m() / shard_dirs.limit_of_node(geometry)
         };
         let whole = spare(all);
         let old = stripes.defects.nodes_spare().map_or(whole, |spare| whole.min(spare.into()));
         // Shards on unreachable nodes are not recorded as missing yet, but cannot be read, so subtract those
         // nodes.
-        Some(old.checked_sub(all.saturating_sub(live.others))?.min(spare(live.others)))
+        Some(old.checked_sub(all.saturating_sub(live.remote_nodes))?.min(spare(live.remote_nodes)))
     }
 
     /// Returns the bytes of the memory tier that cached sealed files occupy.
     #[must_use]
-    pub fn copies_bytes(&self) -> u64 {
-        self.state.copies.bytes()
+    pub fn sealed_cache_bytes(&self) -> u64 {
+        self.state.sealed_cache.bytes()
     }
 
     /// Returns the used and the total bytes of the local memory tier.
@@ -381,11 +385,11 @@ impl Node {
         drop(self.workers);
         let mut state =
             Arc::into_inner(self.state).ok_or_else(|| Error::new(Kind::Busy, "close: the node is in use"))?;
-        state.forget_answers()?;
-        state.db.write(kos_core::numbers::end(&*state.db)?)?;
+        state.forget_replies()?;
+        state.db.write(kos_core::id_counters::on_clean_shutdown(&*state.db)?)?;
         state.sync()?;
-        state.copies.end()?;
-        state.stripes.shards.leave_memory()?;
+        state.sealed_cache.clear()?;
+        state.stripes.shards.evacuate_memory()?;
         state.db.close();
         Ok(())
     }
@@ -395,13 +399,13 @@ impl Node {
     /// # Errors
     /// As [`Self::propose_as`], or `InUse` while a program reads the cached copy directly.
     pub(crate) fn unseal(&self, ino: Ino, propose: impl FnOnce() -> Result<Reply>) -> Result<Reply> {
-        self.state.copies.unseal(ino, propose)
+        self.state.sealed_cache.unseal(ino, propose)
     }
 
     /// Commits one operation on behalf of a session.
     ///
     /// # Errors
-    /// The operation's own errors, or `Fenced` if the session's epoch or lease was revoked.
+    /// The operation's own errors, or `FencedSession` if the session's epoch or lease was revoked.
     pub fn propose_as(&self, origin: Origin, op: Op) -> Result<Reply> {
         self.state.commit(origin, op)
     }

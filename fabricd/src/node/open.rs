@@ -7,66 +7,66 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
-use kos_copies::Member;
-use kos_core::numbers::{self, Lost};
-use kos_core::{Tables, keys, read};
+use kos_core::id_counters::{self, MetadataLoss};
+use kos_core::{MetadataRead, keys, read};
+use kos_replication::Replica;
 use kos_rpc::{Disks, Identity};
 use kos_types::limits::GROUP_MAX;
 use kos_types::{Cred, Error, JobOp, Kind, NodeId, Op, Result};
 
-use super::{Node, Options};
+use super::{MetadataServer, NodeOptions};
 use crate::committer::{NodeState, now};
 use crate::counters::Counters;
-use crate::events::Events;
-use crate::figures::Figures;
-use crate::jobs::changes::Changed;
+use crate::events::EventLog;
+use crate::jobs::changes::ChangedJobs;
 use crate::maintenance::{
-    backups, balance, compaction, destage, disks, garbage, hung_disks, near, nodes, rebuild, scrub,
-    sealed_copier, snapshots, spill,
+    backups, balance, compaction, destage, disks, garbage, hung_disks, node_monitor, rebuild, scrub,
+    sealed_cache, sealed_copier, snapshots, spill,
 };
-use crate::metadata::db::Db;
+use crate::metadata::db::MetadataStore;
 use crate::metadata::group_sync::GroupSync;
 use crate::metadata::policy_cache::PolicyCache;
 use crate::metadata::staged::StagedBytes;
-use crate::metadata::{self, Watch};
-use crate::storage::near::Near;
-use crate::storage::nodes::Nodes;
+use crate::metadata::{self, MetadataMonitor};
+use crate::metrics::ServerMetrics;
+use crate::storage::cache_coordinator::CacheCoordinator;
+use crate::storage::local_cache::{LocalSealedCache, cache_footprint};
+use crate::storage::nodes::RemoteNodes;
 use crate::storage::reservations::Reservations;
-use crate::storage::sealed_copies::{SealedCopies, bytes_of};
 use crate::storage::shards;
-use crate::storage::snapshots::Snapshots;
-use crate::storage::stripes::{Ids, Stripes};
-use crate::storage::tiers::{Tiers, Volatile};
-use crate::sync::taken_along::Turns;
+use crate::storage::snapshots::AutoSnapshotState;
+use crate::storage::stripes::{StripeIdAllocator, Stripes};
+use crate::storage::tiers::{Tiers, VolatileStorage};
+use crate::sync::group_commit::GroupCommit;
 use crate::sync::thread::Worker;
 use crate::sync::timed_lock::TimedLock;
 
 /// The metadata key that names the machine whose local shards the shard index describes.
-const LEADER: &[u8] = b"l";
+const INDEX_OWNER_KEY: &[u8] = b"l";
 
 /// The circumstances under which a machine starts a term as the leader.
 #[derive(Debug, Clone, Copy)]
-pub struct Begins {
+pub struct TermStart {
     /// This machine's node ID.
-    pub own: NodeId,
+    pub node_id: NodeId,
     /// The term in which this machine leads.
     pub term: u64,
     /// The number of terms that have passed since the term of the last metadata change.
-    pub terms: u64,
+    pub terms_elapsed: u64,
     /// True if acknowledged changes that were not synced to disk may have been lost.
     pub is_lossy: bool,
     /// A machine that was just found to be unreachable, so that startup need not wait for it again.
-    pub silent: Option<NodeId>,
+    pub unreachable: Option<NodeId>,
 }
 
 /// Determines which recent changes may have been lost, and thus which IDs startup must skip to avoid reusing
 /// them.
-fn lost(options: &Options, db: &Db) -> Lost {
+fn possible_loss(options: &NodeOptions, db: &MetadataStore) -> MetadataLoss {
     match options {
-        Options { accepts_loss: true, .. } => Lost::Any,
-        Options { resumes: true, .. } => Lost::Nothing,
-        _ if db.is_elected() => Lost::Nothing,
-        _ => Lost::End,
+        NodeOptions { accepts_loss: true, .. } => MetadataLoss::Any,
+        NodeOptions { resumes: true, .. } => MetadataLoss::Nothing,
+        _ if db.is_elected() => MetadataLoss::Nothing,
+        _ => MetadataLoss::Tail,
     }
 }
 
@@ -75,26 +75,31 @@ fn owner() -> Cred {
     Cred { uid: rustix::process::geteuid().as_raw(), gid: rustix::process::getegid().as_raw() }
 }
 
-impl Node {
+impl MetadataServer {
     /// Opens or creates the node's data directories, and recovers from an unclean shutdown.
     ///
     /// # Errors
     /// `Busy` if another process uses the directories, or `Io`.
-    pub fn open(options: &Options) -> Result<Self> {
-        let Some(first) = options.state.first() else {
+    pub fn open(options: &NodeOptions) -> Result<Self> {
+        let Some(data_dir) = options.data_dirs.first() else {
             return Err(Error::new(Kind::Invalid, "open: no data directory was given"));
         };
-        std::fs::create_dir_all(first).map_err(|e| Error::io("cannot create the data directory", &e))?;
-        let events = Arc::new(Events::open(&first.join("log/events"))?);
+        std::fs::create_dir_all(data_dir).map_err(|e| Error::io("cannot create the data directory", &e))?;
+        let events = Arc::new(EventLog::open(&data_dir.join("log/events"))?);
         loop {
-            let say = |what: &str| events.add("metadata", what);
-            let db = Arc::new(metadata::open(&options.state, options.accepts_loss, say)?);
-            let (state, watched) = (Arc::new(Mutex::new(options.state.clone())), Arc::default());
-            let watch = Watch { db: Arc::clone(&db), events: Arc::clone(&events), state, watched };
-            match Self::begin(options, first, &events, watch, None) {
+            let report = |what: &str| events.add("metadata", what);
+            let db = Arc::new(metadata::open(&options.data_dirs, options.accepts_loss, report)?);
+            let (state, health) = (Arc::new(Mutex::new(options.data_dirs.clone())), Arc::default());
+            let monitor = MetadataMonitor {
+                db: Arc::clone(&db),
+                events: Arc::clone(&events),
+                data_dirs: state,
+                health,
+            };
+            match Self::start(options, data_dir, &events, monitor, None) {
                 // The primary database is damaged. Close its mirrors, and retry with one of them as the
                 // primary.
-                Err(_) if metadata::leave_damaged(&db) => db.end_copies(),
+                Err(_) if metadata::abandon_damaged_primary(&db) => db.close_mirrors(),
                 Ok(node) => return Ok(node),
                 Err(e) => return Err(metadata::explain(&db, e)),
             }
@@ -105,94 +110,95 @@ impl Node {
     ///
     /// # Errors
     /// `Io`, or `Busy` while a resync replaces the replica.
-    pub fn lead(options: &Options, member: &Member, begins: Begins) -> Result<Self> {
-        let Some(first) = options.state.first() else {
+    pub fn open_as_leader(options: &NodeOptions, replica: &Replica, term_start: TermStart) -> Result<Self> {
+        let Some(data_dir) = options.data_dirs.first() else {
             return Err(Error::new(Kind::Invalid, "cannot become the leader: no data directory was given"));
         };
-        let events = Arc::new(Events::open(&first.join("log/events"))?);
-        let db = Arc::new(Db::lead(member.lead(begins.term))?);
-        let (state, watched) = (Arc::new(Mutex::new(options.state.clone())), Arc::default());
-        Self::begin(
+        let events = Arc::new(EventLog::open(&data_dir.join("log/events"))?);
+        let db = Arc::new(MetadataStore::for_leader(replica.leader_handle(term_start.term))?);
+        let (state, health) = (Arc::new(Mutex::new(options.data_dirs.clone())), Arc::default());
+        Self::start(
             options,
-            first,
+            data_dir,
             &events,
-            Watch { db, events: Arc::clone(&events), state, watched },
-            Some(begins),
+            MetadataMonitor { db, events: Arc::clone(&events), data_dirs: state, health },
+            Some(term_start),
         )
     }
 
-    fn begin(
-        options: &Options,
-        first: &Path,
-        events: &Arc<Events>,
-        watch: Watch,
-        leads: Option<Begins>,
+    fn start(
+        options: &NodeOptions,
+        data_dir: &Path,
+        events: &Arc<EventLog>,
+        monitor: MetadataMonitor,
+        elected: Option<TermStart>,
     ) -> Result<Self> {
-        let (db, copied) = (Arc::clone(&watch.db), Arc::clone(&watch.state));
-        let disks = Disks::of(&options.state).map_err(|e| Error::io("cannot read the list of disks", &e))?;
-        let index = match Self::index(&db)? {
+        let (db, mirror_dirs) = (Arc::clone(&monitor.db), Arc::clone(&monitor.data_dirs));
+        let disks =
+            Disks::load(&options.data_dirs).map_err(|e| Error::io("cannot read the list of disks", &e))?;
+        let index = match Self::read_shard_index(&db)? {
             Some(index) => index,
-            None => Self::initialise(&disks, first, events, &watch)?,
+            None => Self::initialise(&disks, data_dir, events, &monitor)?,
         };
         if options.cluster.members.is_empty() && read::state(&*db)?.is_cluster {
             let what = "open: part of the data is on other nodes, but nodes.toml does not list them";
             return Err(Error::new(Kind::Invalid, what));
         }
-        let index = Self::go_on(&db, options, events, index, leads)?;
-        let volatile = Volatile::attach(first, options.ram_bytes)?;
+        let index = Self::resume(&db, options, events, index, elected)?;
+        let volatile = VolatileStorage::attach(data_dir, options.ram_bytes)?;
         let index = shards::without_lost(&db, index, &volatile, events)?;
-        let live: Vec<_> = index.iter().map(|&(_, _, spot)| spot).collect();
+        let live: Vec<_> = index.iter().map(|&(_, _, location)| location).collect();
         let counters = Arc::new(Counters::default());
         let nodes = match options.cluster.members.as_slice() {
-            [] => Nodes::default(),
+            [] => RemoteNodes::default(),
             members => {
-                let cluster = db.leadership().and_then(|lead| Some(lead.record()?.id));
-                let leadership = cluster.zip(leads.map(|begins| begins.term));
-                Nodes::new(
+                let cluster = db.leadership().and_then(|lead| Some(lead.cluster_state()?.id));
+                let leadership = cluster.zip(elected.map(|term_start| term_start.term));
+                RemoteNodes::new(
                     members,
-                    first,
-                    &Identity::of(first)?,
-                    leads.and_then(|begins| begins.silent),
+                    data_dir,
+                    &Identity::load(data_dir)?,
+                    elected.and_then(|term_start| term_start.unreachable),
                     leadership,
                 )?
             }
         };
-        nodes.write_off(&shards::without_any(&db, nodes.silent())?);
+        nodes.write_off(&shards::unreferenced_nodes(&db, nodes.unreachable())?);
         let mut tiers = Tiers::open(&disks, volatile, &live, nodes)?;
-        if leads.is_some() {
-            tiers.keep_no_more();
+        if elected.is_some() {
+            tiers.disable_disk_writes();
         }
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
         }
         // A cached copy from the previous daemon is still valid if its file is sealed, because unsealing
         // drops the copy first.
-        let keeps = |ino, size| {
+        let retained_bytes = |ino, size| {
             let attr = options.resumes.then(|| read::inode(&*db, ino).ok())??.attr;
-            (attr.sealed && attr.size == size).then(|| bytes_of(&attr).0)
+            (attr.sealed && attr.size == size).then(|| cache_footprint(&attr).0)
         };
         let geometry = tiers.geometry();
         let state = NodeState {
-            copies: SealedCopies::open(tiers.copies(), keeps)?,
-            near: Near::new(options.cluster.listen.is_some()),
+            sealed_cache: LocalSealedCache::open(tiers.cache_dir(), retained_bytes)?,
+            remote_sealed_caches: CacheCoordinator::new(options.cluster.listen.is_some()),
             stripes: Stripes::new(tiers, Arc::clone(&db), Arc::clone(&counters), Arc::clone(events)),
             db,
             counters,
             jobs_changed: Arc::default(),
-            changed: Changed::default(),
-            changed_for_lists: Changed::default(),
+            changed_jobs: ChangedJobs::default(),
+            changed_jobs_for_index: ChangedJobs::default(),
             schedule: Mutex::default(),
             events: Arc::clone(events),
-            collecting: TimedLock::default(),
+            gc_lock: TimedLock::default(),
             reservations: Reservations::default(),
             policies: PolicyCache::new(geometry),
             staged: StagedBytes::default(),
-            snapshots: Snapshots::default(),
-            committer: Turns::new(GROUP_MAX),
+            snapshots: AutoSnapshotState::default(),
+            committer: GroupCommit::new(GROUP_MAX),
             sync: GroupSync::default(),
-            ids: Ids::new(0),
+            ids: StripeIdAllocator::new(0),
             term: 0,
-            silences_known: AtomicU64::new(0),
+            stalls_checked: AtomicU64::new(0),
             // The last shutdown may have interrupted pruning.
             prune: AtomicBool::new(true),
             partly_deleted: Mutex::default(),
@@ -200,13 +206,13 @@ impl Node {
             compact: AtomicBool::new(false),
             scrub: AtomicBool::new(false),
             backup: AtomicBool::new(false),
-            metadata: Arc::clone(&watch.watched),
+            metadata: Arc::clone(&monitor.health),
         };
         let batch = state.open_batch()?;
-        let state = Arc::new(NodeState { ids: Ids::new(batch), term: batch, ..state });
+        let state = Arc::new(NodeState { ids: StripeIdAllocator::new(batch), term: batch, ..state });
         let mut unnamed = Vec::new();
         if !options.resumes {
-            state.forget_answers()?;
+            state.forget_replies()?;
             unnamed = read::orphans(&*state.db)?;
             if read::sessions(&*state.db)?.is_empty() {
                 for ino in unnamed.drain(..) {
@@ -216,24 +222,24 @@ impl Node {
         }
         // If mounts have survived a failover, job files that they are still writing must stay valid.
         let has_mounts =
-            leads.is_some() && read::sessions(&*state.db)?.iter().any(|(.., has_ended)| !has_ended);
+            elected.is_some() && read::sessions(&*state.db)?.iter().any(|(.., has_ended)| !has_ended);
         state.propose(Op::Job(JobOp::Open { resumes: options.resumes || has_mounts }))?;
-        state.share_memory();
-        state.stripes.survey(&index)?;
+        state.update_memory_shares();
+        state.stripes.assess_all(&index)?;
         let late = Arc::downgrade(&state);
-        state.db.when_late(move || drop(late.upgrade().inspect(|state| state.in_force_late())));
-        let (figures, keeper) = Figures::start(Arc::clone(&state))?;
-        let mut workers = Self::chores(&state)?;
-        workers.extend([keeper, watch.start()?]);
-        workers.extend(nodes::start(&state, options.cluster.listen.map(|listen| listen.port()))?);
-        workers.extend(near::start(&state)?);
-        workers.extend(crate::maintenance::set_aside::start_expiry(&state, first)?);
-        workers.extend([disks::start(&state, disks, copied)?, backups::start(&state, first)?]);
-        Ok(Self { state, figures, workers, unnamed, own: leads.map(|leads| leads.own) })
+        state.db.on_late_write(move || drop(late.upgrade().inspect(|state| state.after_late_commit())));
+        let (metrics, metrics_thread) = ServerMetrics::start(Arc::clone(&state))?;
+        let mut workers = Self::start_maintenance(&state)?;
+        workers.extend([metrics_thread, monitor.start()?]);
+        workers.extend(node_monitor::start(&state, options.cluster.listen.map(|listen| listen.port()))?);
+        workers.extend(sealed_cache::start(&state)?);
+        workers.extend(crate::maintenance::set_aside::start_expiry(&state, data_dir)?);
+        workers.extend([disks::start(&state, disks, mirror_dirs)?, backups::start(&state, data_dir)?]);
+        Ok(Self { state, metrics, workers, unnamed, node_id: elected.map(|elected| elected.node_id) })
     }
 
     /// Starts the maintenance threads that every metadata server runs.
-    fn chores(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
+    fn start_maintenance(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
         let starts = [
             garbage::start,
             compaction::start,
@@ -252,53 +258,60 @@ impl Node {
 
     /// Prepares the metadata for this start, skipping IDs that lost changes may have used. Returns the
     /// entries of `index` that describe this machine's shards.
-    fn go_on(
-        db: &Db,
-        options: &Options,
-        events: &Events,
-        index: Vec<shards::Indexed>,
-        leads: Option<Begins>,
-    ) -> Result<Vec<shards::Indexed>> {
-        let index =
-            if let Some(begins) = leads { Self::own_index(db, options, begins.own, index)? } else { index };
-        crate::storage::abandoned::note_lineage(db)?;
-        if crate::storage::abandoned::note_recovery(db)? {
+    fn resume(
+        db: &MetadataStore,
+        options: &NodeOptions,
+        events: &EventLog,
+        index: Vec<shards::ShardIndexEntry>,
+        elected: Option<TermStart>,
+    ) -> Result<Vec<shards::ShardIndexEntry>> {
+        let index = if let Some(term_start) = elected {
+            Self::claim_shard_index(db, options, term_start.node_id, index)?
+        } else {
+            index
+        };
+        crate::storage::abandoned::record_lineage(db)?;
+        if crate::storage::abandoned::record_recovery(db)? {
             events.add(
                 "recovered",
                 "the cluster continues from this replica; newer data on other machines is set aside",
             );
         }
-        let lost = match leads {
-            Some(Begins { is_lossy: true, .. }) => Lost::Any,
-            _ => lost(options, db),
+        let lost = match elected {
+            Some(TermStart { is_lossy: true, .. }) => MetadataLoss::Any,
+            _ => possible_loss(options, db),
         };
         // This write becomes durable with the sync in `NodeState::open_batch`, which follows.
-        db.write(numbers::begin(db, lost, leads.map_or(1, |begins| begins.terms))?)?;
+        db.write(id_counters::on_startup(
+            db,
+            lost,
+            elected.map_or(1, |term_start| term_start.terms_elapsed),
+        )?)?;
         Ok(index)
     }
 
     /// Returns the shard index if it describes this machine's disks, because this machine was also the
     /// previous leader. Otherwise clears the index and claims it for this machine.
-    fn own_index(
-        db: &Db,
-        options: &Options,
+    fn claim_shard_index(
+        db: &MetadataStore,
+        options: &NodeOptions,
         own: NodeId,
-        index: Vec<shards::Indexed>,
-    ) -> Result<Vec<shards::Indexed>> {
+        index: Vec<shards::ShardIndexEntry>,
+    ) -> Result<Vec<shards::ShardIndexEntry>> {
         let name = own.name().into_bytes();
-        let before = db.get(LEADER)?;
-        let had_own = || options.places().iter().any(|place| place.join("lock").exists());
+        let before = db.get(INDEX_OWNER_KEY)?;
+        let had_own = || options.shard_dirs().iter().any(|shard_dir| shard_dir.join("lock").exists());
         if before.as_ref() == Some(&name) || before.is_none() && had_own() {
             return Ok(index);
         }
-        shards::forget_all(db, &index)?;
-        db.write([(LEADER.to_vec(), Some(name))])?;
+        shards::delete_entries(db, &index)?;
+        db.write([(INDEX_OWNER_KEY.to_vec(), Some(name))])?;
         Ok(Vec::new())
     }
 
     /// Reads the shard index. Returns `None` if the database is not initialized yet.
-    fn index(db: &Db) -> Result<Option<Vec<shards::Indexed>>> {
-        if Tables::get(db, keys::STATE)?.is_none() {
+    fn read_shard_index(db: &MetadataStore) -> Result<Option<Vec<shards::ShardIndexEntry>>> {
+        if MetadataRead::get(db, keys::STATE)?.is_none() {
             return Ok(None);
         }
         // Reading the state record rejects metadata of an unsupported format.
@@ -309,31 +322,32 @@ impl Node {
     /// Initializes the metadata of a new filesystem, unless there are signs of an existing one.
     fn initialise(
         disks: &Disks,
-        first: &Path,
-        events: &Events,
-        watch: &Watch,
-    ) -> Result<Vec<shards::Indexed>> {
+        data_dir: &Path,
+        events: &EventLog,
+        monitor: &MetadataMonitor,
+    ) -> Result<Vec<shards::ShardIndexEntry>> {
         // Refuse if shards exist, because with an empty index they would all be deleted as garbage.
-        let mut places = disks.all().iter().flat_map(|disk| disk.places());
-        if let Some((_, place)) = places.find(|(_, place)| place.join("lock").exists()) {
-            let what = format!("{} holds shards, but {} has no metadata", place.display(), first.display());
+        let mut shard_dirs = disks.all().iter().flat_map(|disk| disk.shard_dirs());
+        if let Some((_, shard_dir)) = shard_dirs.find(|(_, shard_dir)| shard_dir.join("lock").exists()) {
+            let what =
+                format!("{} holds shards, but {} has no metadata", shard_dir.display(), data_dir.display());
             return Err(Error::new(
                 Kind::Io,
                 format!("open: {what}: is a directory missing or not mounted?"),
             ));
         }
-        backups::refuse_new_tables(first)?;
+        backups::ensure_no_backup_exists(data_dir)?;
         // A leader must not start with empty metadata, because it would tell the other nodes to free the
         // shards of all existing files.
-        if watch.db.is_elected() {
+        if monitor.db.is_elected() {
             let what = "cannot become the leader: this machine's metadata replica is empty, and no other \
                  replica answers; see `kos recover --help`";
             return Err(Error::new(Kind::Io, what));
         }
-        watch.db.write(kos_core::initialise_for(now(), owner()))?;
-        watch.db.sync_alone()?;
+        monitor.db.write(kos_core::initialise_for(now(), owner()))?;
+        monitor.db.sync_now()?;
         // A failure is not fatal, because missing mirrors are also created in the background.
-        if let Err(e) = watch.make_copies(|| true) {
+        if let Err(e) = monitor.create_mirrors(|| true) {
             events.add("metadata", &format!("the metadata has no mirror yet: {}", e.step()));
         }
         Ok(Vec::new())

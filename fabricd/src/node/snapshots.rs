@@ -4,24 +4,24 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_core::automatic;
+use kos_core::auto_snapshots;
 use kos_types::{Ino, Kind, Op, Result};
 
-use super::Node;
+use super::MetadataServer;
 use crate::maintenance::snapshots;
 use crate::storage::reservations::coded;
-use crate::storage::snapshots::Flush;
+use crate::storage::snapshots::FlushMounts;
 
 /// How long a reservation waits for other nodes to report the space freed by deleting snapshots.
-const TOLD: Duration = Duration::from_secs(3);
+const SPACE_REPORT_WAIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(100);
 
-impl Node {
+impl MetadataServer {
     /// Returns the rules for taking and retaining automatic snapshots, one per line, or a comment with the
     /// error if they cannot be read.
     #[must_use]
     pub fn snapshot_rules(&self) -> String {
-        automatic::rules(&*self.state.db).unwrap_or_else(|e| format!("# {e}\n"))
+        auto_snapshots::rules(&*self.state.db).unwrap_or_else(|e| format!("# {e}\n"))
     }
 
     /// Returns the stored text of the snapshot rules.
@@ -29,7 +29,7 @@ impl Node {
     /// # Errors
     /// `Io`.
     pub fn stored_snapshot_rules(&self) -> Result<String> {
-        automatic::rules(&*self.state.db)
+        auto_snapshots::rules(&*self.state.db)
     }
 
     /// Replaces the rules for automatic snapshots. With no rules, no new snapshots are taken and existing
@@ -39,31 +39,32 @@ impl Node {
     /// `Invalid`, naming the line and the problem.
     pub fn schedule_snapshots(&self, rules: &str) -> Result<()> {
         self.state.propose(Op::ScheduleSnapshots { rules: rules.to_owned() })?;
-        self.state.snapshots.asked.store(true, Ordering::Relaxed);
+        self.state.snapshots.rules_changed.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     /// Registers the callback that commits the mounts' buffered writes before each automatic snapshot.
-    pub(crate) fn flush_before_snapshots(&self, flush: Flush) {
+    pub(crate) fn flush_before_snapshots(&self, flush: FlushMounts) {
         // The result is ignored, because the only caller is the session manager, which is created once per
         // server.
         drop(self.state.snapshots.flush.set(flush));
     }
 
     /// Returns the bytes of user data that only automatic snapshots retain.
-    pub(super) fn held_by_snapshots(&self) -> u64 {
-        self.state.stripes.user_bytes(self.state.snapshots.held.load(Ordering::Relaxed))
+    pub(super) fn automatic_snapshot_bytes(&self) -> u64 {
+        self.state.stripes.user_bytes(self.state.snapshots.reclaimable_bytes.load(Ordering::Relaxed))
     }
 
     /// Deletes automatic snapshots to free space for `bytes` of the file `ino`, then retries `reserve`.
-    pub(super) fn with_room_of_snapshots(
+    pub(super) fn reserve_by_deleting_snapshots(
         &self,
         (ino, bytes): (Ino, u64),
         reserve: impl Fn() -> Result<()>,
     ) -> Result<()> {
         let policy = self.state.policies.of(&*self.state.db, ino)?;
-        let gained = snapshots::give_back(&self.state, policy.pin, coded(policy, bytes))?;
-        let until = Instant::now() + if gained && !self.nodes().is_alone() { TOLD } else { Duration::ZERO };
+        let gained = snapshots::reclaim_space(&self.state, policy.pin, coded(policy, bytes))?;
+        let until = Instant::now()
+            + if gained && !self.nodes().is_standalone() { SPACE_REPORT_WAIT } else { Duration::ZERO };
         loop {
             match reserve() {
                 Err(e) if e.kind() == Kind::NoSpace && Instant::now() < until => thread::sleep(POLL),

@@ -21,7 +21,7 @@ const CACHED: usize = 8;
 
 /// The position of a shard that the scan found. It takes only 24 bytes, because there may be millions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Spot {
+struct ScannedShard {
     stripe: u64,
     /// The header follows a damaged region, so it may be user data that only looks like a shard, such as a
     /// segment file stored in kosfs.
@@ -32,28 +32,28 @@ struct Spot {
 }
 
 /// A file, and the offset and length of a shard in it.
-type Extent<'a> = (&'a Path, u64, u64);
+type SegmentRange<'a> = (&'a Path, u64, u64);
 
 /// An in-memory index of all shards that the scan found.
-pub(crate) struct Shards {
+pub(crate) struct ScannedShards {
     files: Vec<PathBuf>,
     /// Sorted by stripe, for binary search.
-    spots: Vec<Spot>,
+    entries: Vec<ScannedShard>,
     stripes: Cache<StripeId, Option<Arc<Vec<u8>>>>,
 }
 
-impl Shards {
+impl ScannedShards {
     /// Scans the segment files `files` for shards.
-    pub(crate) fn find(files: Vec<PathBuf>, say: &dyn Fn(&str)) -> Self {
-        let mut spots = Vec::new();
+    pub(crate) fn scan(files: Vec<PathBuf>, log: &dyn Fn(&str)) -> Self {
+        let mut entries = Vec::new();
         for (number, path) in (0..).zip(&files) {
-            if let Err(e) = find_in(path, number, &mut spots) {
-                say(&format!("{}: {e}; skipping the rest of this file", path.display()));
+            if let Err(e) = scan_segment(path, number, &mut entries) {
+                log(&format!("{}: {e}; skipping the rest of this file", path.display()));
             }
         }
-        spots.sort_unstable();
-        say(&format!("found {} shards in {} files", spots.len(), files.len()));
-        Self { files, spots, stripes: Cache::new(CACHED) }
+        entries.sort_unstable();
+        log(&format!("found {} shards in {} files", entries.len(), files.len()));
+        Self { files, entries, stripes: Cache::new(CACHED) }
     }
 
     /// Returns a stripe's user data, or `None` if too many of its shards are missing or damaged.
@@ -61,26 +61,28 @@ impl Shards {
         if let Some(known) = self.stripes.get(id) {
             return known;
         }
-        let made = self.make(id, record).map(Arc::new);
+        let made = self.decode(id, record).map(Arc::new);
         self.stripes.insert(id, made.clone());
         made
     }
 
     /// Returns the stripes of which at least one shard was found.
     pub(crate) fn stripes(&self) -> impl Iterator<Item = StripeId> {
-        self.spots.chunk_by(|one, other| one.stripe == other.stripe).map(|spots| StripeId(spots[0].stripe))
+        self.entries
+            .chunk_by(|one, other| one.stripe == other.stripe)
+            .map(|entries| StripeId(entries[0].stripe))
     }
 
     /// Returns the file, offset and length of a shard. Its payload is verified only if there are several
     /// candidates, or if the only candidate follows a damaged region.
-    pub(crate) fn place(&self, id: StripeId, index: u8, record: &Stripe) -> Option<Extent<'_>> {
-        self.choose(id, index, |header, spot| is_of(header, spot, record))
+    pub(crate) fn locate(&self, id: StripeId, index: u8, record: &Stripe) -> Option<SegmentRange<'_>> {
+        self.choose(id, index, |header, entry| header_matches(header, entry, record))
     }
 
-    /// One copy of each shard that was found, chosen as by [`Self::place`] but without a stripe record.
-    pub(crate) fn locations(&self) -> impl Iterator<Item = ((StripeId, u8), Extent<'_>)> {
+    /// One copy of each shard that was found, chosen as by [`Self::locate`] but without a stripe record.
+    pub(crate) fn locations(&self) -> impl Iterator<Item = ((StripeId, u8), SegmentRange<'_>)> {
         self.stripes().flat_map(move |id| {
-            let indexes: BTreeSet<u8> = self.spots_of(id).map(|spot| spot.index).collect();
+            let indexes: BTreeSet<u8> = self.entries_of(id).map(|entry| entry.index).collect();
             indexes
                 .into_iter()
                 .filter_map(move |index| Some(((id, index), self.choose(id, index, |_, _| true)?)))
@@ -91,36 +93,40 @@ impl Shards {
         &self,
         id: StripeId,
         index: u8,
-        fits: impl Fn(&ShardHeader, &Spot) -> bool,
-    ) -> Option<Extent<'_>> {
-        let own: Vec<_> = self.spots_of(id).filter(|spot| spot.index == index).collect();
-        own.iter().find_map(|spot| {
-            let path = &self.files[spot.file as usize];
-            let header = header_at(&File::open(path).ok()?, spot.offset).ok()?;
-            let is_sure = own.len() == 1 && !spot.is_doubtful;
-            let is_whole =
-                || self.read(spot).is_ok_and(|(header, payload)| shard::verify_whole(&header, &payload));
+        fits: impl Fn(&ShardHeader, &ScannedShard) -> bool,
+    ) -> Option<SegmentRange<'_>> {
+        let candidates: Vec<_> = self.entries_of(id).filter(|entry| entry.index == index).collect();
+        candidates.iter().find_map(|entry| {
+            let path = &self.files[entry.file as usize];
+            let header = header_at(&File::open(path).ok()?, entry.offset).ok()?;
+            let is_unambiguous = candidates.len() == 1 && !entry.is_doubtful;
+            let is_intact =
+                || self.read(entry).is_ok_and(|(header, payload)| shard::verify_whole(&header, &payload));
             let len = shard::stored_len(header.payload_len as usize) as u64;
-            (fits(&header, spot) && (is_sure || is_whole())).then_some((path.as_path(), spot.offset, len))
+            (fits(&header, entry) && (is_unambiguous || is_intact())).then_some((
+                path.as_path(),
+                entry.offset,
+                len,
+            ))
         })
     }
 
-    fn spots_of(&self, id: StripeId) -> impl Iterator<Item = &Spot> {
-        let begin = self.spots.partition_point(|spot| spot.stripe < id.0);
-        self.spots[begin..].iter().take_while(move |spot| spot.stripe == id.0)
+    fn entries_of(&self, id: StripeId) -> impl Iterator<Item = &ScannedShard> {
+        let begin = self.entries.partition_point(|entry| entry.stripe < id.0);
+        self.entries[begin..].iter().take_while(move |entry| entry.stripe == id.0)
     }
 
-    fn make(&self, id: StripeId, record: &Stripe) -> Option<Vec<u8>> {
+    fn decode(&self, id: StripeId, record: &Stripe) -> Option<Vec<u8>> {
         let geometry = record.policy.geometry;
         let (mut shards, mut found, mut layout) = (vec![None; geometry.n()], 0, None);
-        for spot in self.spots_of(id) {
+        for entry in self.entries_of(id) {
             if found == geometry.k() {
                 break;
             }
-            let Some(place @ None) = shards.get_mut(usize::from(spot.index)) else { continue };
-            let Ok((header, payload)) = self.read(spot) else { continue };
-            if is_of(&header, spot, record) && shard::verify_whole(&header, &payload) {
-                *place = Some(payload);
+            let Some(slot @ None) = shards.get_mut(usize::from(entry.index)) else { continue };
+            let Ok((header, payload)) = self.read(entry) else { continue };
+            if header_matches(&header, entry, record) && shard::verify_whole(&header, &payload) {
+                *slot = Some(payload);
                 layout = Some(header.layout);
                 found += 1;
             }
@@ -138,11 +144,11 @@ impl Shards {
         layout.read(0, &mut data, fetch).ok().map(|()| data)
     }
 
-    fn read(&self, spot: &Spot) -> io::Result<(ShardHeader, Vec<u8>)> {
-        let file = File::open(&self.files[spot.file as usize])?;
-        let header = header_at(&file, spot.offset)?;
+    fn read(&self, entry: &ScannedShard) -> io::Result<(ShardHeader, Vec<u8>)> {
+        let file = File::open(&self.files[entry.file as usize])?;
+        let header = header_at(&file, entry.offset)?;
         let mut payload = vec![0; header.payload_len as usize];
-        file.read_exact_at(&mut payload, spot.offset + HEADER_BYTES as u64)?;
+        file.read_exact_at(&mut payload, entry.offset + HEADER_BYTES as u64)?;
         Ok((header, payload))
     }
 }
@@ -153,9 +159,9 @@ pub(crate) fn segment_number(name: &OsStr) -> Option<u64> {
 }
 
 /// Whether `header` agrees with both the scan result and the stripe's metadata record.
-fn is_of(header: &ShardHeader, spot: &Spot, record: &Stripe) -> bool {
+fn header_matches(header: &ShardHeader, entry: &ScannedShard, record: &Stripe) -> bool {
     (header.stripe.0, header.index, header.geometry, header.layout.user_len as u64)
-        == (spot.stripe, spot.index, record.policy.geometry, record.len)
+        == (entry.stripe, entry.index, record.policy.geometry, record.len)
 }
 
 fn header_at(file: &File, at: u64) -> io::Result<ShardHeader> {
@@ -165,7 +171,7 @@ fn header_at(file: &File, at: u64) -> io::Result<ShardHeader> {
 }
 
 /// Scans one segment file for shards. They are stored back to back, with holes where shards were freed.
-fn find_in(path: &Path, number: u32, spots: &mut Vec<Spot>) -> io::Result<()> {
+fn scan_segment(path: &Path, number: u32, entries: &mut Vec<ScannedShard>) -> io::Result<()> {
     let file = File::open(path)?;
     let end = file.metadata()?.len();
     let (mut at, mut is_doubtful) = (0, false);
@@ -180,7 +186,7 @@ fn find_in(path: &Path, number: u32, spots: &mut Vec<Spot>) -> io::Result<()> {
         }
         let len = match header_at(&file, at) {
             Ok(header) => {
-                spots.push(Spot {
+                entries.push(ScannedShard {
                     stripe: header.stripe.0,
                     is_doubtful,
                     index: header.index,

@@ -5,13 +5,14 @@ use std::fs::File;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kos_core::rights::Need;
-use kos_rpc::Numbered as _;
+use kos_core::rights::RequiredAccess;
+use kos_rpc::ClientSession as _;
 use kos_types::fabric;
 use kos_types::xattr::COPIES;
 use kos_types::{
-    Access, Attr, Dirent, ExtentMap, Fabric, FileLock, Ino, Job, JobId, JobTask, LockAnswer, NodeId, Once,
-    Op, Origin, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, lock,
+    Access, Attr, Dirent, ExtentMap, Fabric, FileLock, IdempotencyKey, Ino, Job, JobId, JobTask, LockOutcome,
+    NodeId, Op, Origin, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId,
+    lock,
 };
 
 use super::Session;
@@ -21,16 +22,16 @@ impl Fabric for Session {
         self.propose_once(op, None)
     }
 
-    fn propose_once(&self, op: Op, once: Option<Once>) -> Result<Reply> {
-        let _unkept = self.before_changes(std::slice::from_ref(&op), &|| true)?;
-        self.propose_as(Origin { once, ..self.origin }, op)
+    fn propose_once(&self, op: Op, once: Option<IdempotencyKey>) -> Result<Reply> {
+        let _recall_guards = self.recall_read_leases(std::slice::from_ref(&op), &|| true)?;
+        self.propose_as(Origin { idempotency_key: once, ..self.origin }, op)
     }
 
     fn propose_all(&self, ops: Vec<Op>) -> Vec<Result<Reply>> {
-        if self.is_remote() || ops.iter().any(|op| op.touches().seal.is_some()) {
+        if self.is_external() || ops.iter().any(|op| op.effects().seal.is_some()) {
             return ops.into_iter().map(|op| self.propose(op)).collect();
         }
-        let _unkept = match self.before_changes(&ops, &|| true) {
+        let _recall_guards = match self.recall_read_leases(&ops, &|| true) {
             Ok(changes) => changes,
             Err(e) => return vec![Err(e); ops.len()],
         };
@@ -40,7 +41,9 @@ impl Fabric for Session {
         let (mut now, mut later) = (Vec::with_capacity(ops.len()), Vec::new());
         for (at, op) in ops.into_iter().enumerate() {
             match op {
-                Op::Reap { ino } if self.sessions.is_kept(&mut table, ino, Instant::now()) => later.push(at),
+                Op::Reap { ino } if self.sessions.defer_reap(&mut table, ino, Instant::now()) => {
+                    later.push(at)
+                }
                 op => now.push(op),
             }
         }
@@ -86,7 +89,7 @@ impl Fabric for Session {
 
 impl fabric::Files for Session {
     fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attr> {
-        self.seen(parent, self.sessions.node.lookup(parent, name)?)
+        self.filter_lookup(parent, self.sessions.node.lookup(parent, name)?)
     }
 
     fn unnamed(&self) -> Result<Vec<Ino>> {
@@ -94,12 +97,12 @@ impl fabric::Files for Session {
     }
 
     fn attr(&self, ino: Ino) -> Result<Attr> {
-        self.may_see(ino)?;
+        self.check_visible(ino)?;
         self.sessions.node.attr(ino)
     }
 
     fn parent(&self, dir: Ino) -> Result<Ino> {
-        self.may_see(dir)?;
+        self.check_visible(dir)?;
         self.sessions.node.parent(dir)
     }
 
@@ -113,18 +116,18 @@ impl fabric::Files for Session {
             let entries = self.sessions.node.list(dir, after, max)?;
             let Some(last) = entries.last() else { break };
             after = last.cookie;
-            seen.extend(entries.into_iter().filter(|entry| self.may_see(entry.attr.ino).is_ok()));
+            seen.extend(entries.into_iter().filter(|entry| self.check_visible(entry.attr.ino).is_ok()));
         }
         Ok(seen)
     }
 
     fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
-        self.may_see(ino)?;
+        self.check_visible(ino)?;
         self.sessions.node.readlink(ino)
     }
 
     fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
-        self.may_get(ino, name)?;
+        self.check_xattr_read(ino, name)?;
         let value = self.sessions.node.xattr(ino, name)?;
         if name != COPIES {
             return Ok(value);
@@ -135,23 +138,23 @@ impl fabric::Files for Session {
     }
 
     fn xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
-        self.may_see(ino)?;
+        self.check_visible(ino)?;
         self.sessions.node.xattrs(ino)
     }
 
     fn policy(&self, ino: Ino) -> Result<Policy> {
-        self.may_see(ino)?;
+        self.check_visible(ino)?;
         self.sessions.node.policy(ino)
     }
 
     fn sharing(&self, ino: Ino) -> Result<Sharing> {
-        self.may_see(ino)?;
+        self.check_visible(ino)?;
         self.sessions.node.sharing(ino)
     }
 
     fn extents(&self, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {
-        self.may(ino, Need::Read)?;
-        self.sessions.node.extents(ino, off, len).inspect(|map| self.told(map))
+        self.check_access(ino, RequiredAccess::Read)?;
+        self.sessions.node.extents(ino, off, len).inspect(|map| self.allow_stripe_reads(map))
     }
 
     fn snapshots(&self) -> Result<Vec<Snapshot>> {
@@ -159,19 +162,22 @@ impl fabric::Files for Session {
     }
 
     fn open(&self, ino: Ino, access: Access) -> Result<Attr> {
-        self.may(ino, if access == Access::Read { Need::Read } else { Need::Write })?;
+        self.check_access(
+            ino,
+            if access == Access::Read { RequiredAccess::Read } else { RequiredAccess::Write },
+        )?;
         {
-            let _living = self.living()?;
+            let _alive = self.alive_guard()?;
             let mut table = lock(&self.sessions.table);
             *table.opens.entry(ino).or_default().entry(self.number).or_default().of(access) += 1;
         }
         // Read the attributes only after the open is registered. From then on the inode cannot be freed, or
         // sealed under a writer.
-        self.forget_made(ino);
-        let attr = self.sessions.node.attr(ino).and_then(|attr| attr.opened(access));
+        self.untrack_tmpfile(ino);
+        let attr = self.sessions.node.attr(ino).and_then(|attr| attr.check_open(access));
         // Report a file that is being unsealed as not sealed, so that the mount does not cache it.
-        let attr =
-            attr.map(|attr| Attr { sealed: attr.sealed && !self.sessions.node.is_barred(ino), ..attr });
+        let attr = attr
+            .map(|attr| Attr { sealed: attr.sealed && !self.sessions.node.is_caching_blocked(ino), ..attr });
         attr.inspect_err(|_| self.sessions.close(self.number, ino, Some(access)))
     }
 
@@ -182,17 +188,17 @@ impl fabric::Files for Session {
 
 impl fabric::Stripes for Session {
     fn reserve(&self, ino: Ino, bytes: u64, grows: u64) -> Result<()> {
-        self.may(ino, Need::Write)?;
-        let _living = self.living()?;
+        self.check_access(ino, RequiredAccess::Write)?;
+        let _alive = self.alive_guard()?;
         self.sessions.node.reserve(ino, bytes, grows)?;
-        if self.is_remote() {
+        if self.is_external() {
             *lock(&self.reserved).entry(ino).or_default() += bytes;
         }
         Ok(())
     }
 
     fn release(&self, ino: Ino, bytes: u64) {
-        if !self.is_remote() {
+        if !self.is_external() {
             return self.sessions.node.release(ino, bytes);
         }
         // Release at most what this session has reserved. Reservations from before a restart or failover no
@@ -208,43 +214,43 @@ impl fabric::Stripes for Session {
     }
 
     fn write_stripe(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
-        self.write(policy, || self.sessions.node.write_stripe(policy, data))
+        self.write_stripe_checked(policy, || self.sessions.node.write_stripe(policy, data))
     }
 
     fn drop_stripe(&self, stripe: StripeId) {
-        if self.has_written(stripe) {
+        if self.may_discard_stripe(stripe) {
             self.sessions.node.drop_stripe(stripe);
         }
     }
 
     fn read_stripe(&self, stripe: StripeId, at: u64, out: &mut [u8]) -> Result<()> {
-        self.may_read(stripe)?;
+        self.check_stripe_read(stripe)?;
         self.sessions.node.read_stripe(stripe, at, out)
     }
 }
 
 impl Session {
-    fn take_lock(&self, ino: Ino, lock: &FileLock, wait: Option<u64>) -> Result<LockAnswer> {
-        self.may(ino, Need::Read)?;
-        let _living = self.living()?;
+    fn take_lock(&self, ino: Ino, lock: &FileLock, wait: Option<u64>) -> Result<LockOutcome> {
+        self.check_access(ino, RequiredAccess::Read)?;
+        let _alive = self.alive_guard()?;
         self.sessions.locks.set(self.holder(), ino, lock, wait)
     }
 }
 
 impl fabric::Locks for Session {
     fn test_lock(&self, ino: Ino, lock: &FileLock) -> Result<Option<FileLock>> {
-        self.may(ino, Need::Read)?;
+        self.check_access(ino, RequiredAccess::Read)?;
         self.sessions.locks.test(self.number, ino, lock)
     }
 
-    fn set_lock(&self, ino: Ino, lock: &FileLock, wait: Option<u64>) -> Result<LockAnswer> {
-        if lock.kind.is_some() && self.sessions.awaits_locks() {
-            return Ok(LockAnswer::Waiting);
+    fn set_lock(&self, ino: Ino, lock: &FileLock, wait: Option<u64>) -> Result<LockOutcome> {
+        if lock.kind.is_some() && self.sessions.in_lock_grace() {
+            return Ok(LockOutcome::Waiting);
         }
         self.take_lock(ino, lock, wait)
     }
 
-    fn keep_lock(&self, ino: Ino, lock: &FileLock) -> Result<LockAnswer> {
+    fn restore_lock(&self, ino: Ino, lock: &FileLock) -> Result<LockOutcome> {
         self.take_lock(ino, lock, None)
     }
 
@@ -258,7 +264,7 @@ impl fabric::Locks for Session {
     }
 
     fn locks_changed(&self, seen: u64, wait: Duration) -> Result<u64> {
-        Ok(self.sessions.locks.changed(seen, wait))
+        Ok(self.sessions.locks.wait_for_change(seen, wait))
     }
 }
 
@@ -292,28 +298,28 @@ impl fabric::Jobs for Session {
     }
 }
 
-impl fabric::Copies for Session {
+impl fabric::SealedCacheAccess for Session {
     fn seal(&self, ino: Ino) -> Option<Seal> {
         self.sessions.node.seal(ino)
     }
 
-    fn want_copy(&self, ino: Ino) {
-        self.sessions.node.want_copy(ino);
+    fn prefetch_sealed(&self, ino: Ino) {
+        self.sessions.node.prefetch_sealed(ino);
     }
 
-    fn lend_copy(&self, ino: Ino) -> Option<File> {
+    fn borrow_cached(&self, ino: Ino) -> Option<File> {
         // A file descriptor cannot be passed to another machine.
-        if self.is_far {
+        if self.is_remote_mount {
             return None;
         }
         self.sessions.opened_sealed(ino);
         let mut table = lock(&self.sessions.table);
         table.opens.get(&ino)?.get(&self.number)?;
-        let copy = self.sessions.node.lend_copy(ino)?;
+        let copy = self.sessions.node.borrow_cached(ino)?;
         table.loans.begin(self.number, ino).then_some(copy)
     }
 
-    fn return_copy(&self, ino: Ino) {
+    fn return_cached(&self, ino: Ino) {
         lock(&self.sessions.table).loans.end(self.number, ino);
     }
 }

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use kos_rpc::limits::MOUNTS_MAX;
 use kos_types::{Ino, SessionId};
 
-use super::{KEPT, Who};
+use super::{MountDescription, SESSION_RETENTION};
 
 /// How long a fenced mount has to reopen its files after it returns.
-const REOPEN_LIMIT: Duration = Duration::from_secs(60);
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
-struct Fenced {
+struct FencedSession {
     /// `None` if only an earlier leader knew the mount.
-    who: Option<Who>,
+    mount: Option<MountDescription>,
     files: HashSet<Ino>,
     since: Instant,
     /// When the mount returned, or was replaced by a new one.
@@ -25,40 +25,47 @@ struct Fenced {
     last_outage: Instant,
 }
 
-impl Fenced {
+impl FencedSession {
     fn may_reopen(&self, now: Instant) -> bool {
-        let returned = self.returned.or_else(|| self.who.is_none().then_some(self.last_outage));
-        now < self.since + KEPT && returned.is_none_or(|returned| now < returned + REOPEN_LIMIT)
+        let returned = self.returned.or_else(|| self.mount.is_none().then_some(self.last_outage));
+        now < self.since + SESSION_RETENTION
+            && returned.is_none_or(|returned| now < returned + REOPEN_TIMEOUT)
     }
 }
 
 /// The open files of at most [`MOUNTS_MAX`] fenced sessions.
 #[derive(Debug, Default)]
 pub(super) struct FencedOpens {
-    sessions: BTreeMap<SessionId, Fenced>,
+    sessions: BTreeMap<SessionId, FencedSession>,
     /// Unlinked files whose deletion is deferred because a fenced session had them open.
-    spared: HashSet<Ino>,
+    deferred: HashSet<Ino>,
 }
 
 impl FencedOpens {
     /// Records the files that a session had open when it was fenced.
-    pub(super) fn add(&mut self, session: SessionId, who: Option<Who>, files: HashSet<Ino>, now: Instant) {
+    pub(super) fn add(
+        &mut self,
+        session: SessionId,
+        mount: Option<MountDescription>,
+        files: HashSet<Ino>,
+        now: Instant,
+    ) {
         if !files.is_empty() && self.sessions.len() < MOUNTS_MAX {
-            let fenced = Fenced { who, files, since: now, returned: None, last_outage: now };
+            let fenced = FencedSession { mount, files, since: now, returned: None, last_outage: now };
             self.sessions.entry(session).or_insert(fenced);
         }
     }
 
     /// Starts the reopen deadline of each fenced session that a joining mount either resumes (`claimed`) or
     /// replaces (same machine and mount point).
-    pub(super) fn joined(&mut self, who: &Who, claimed: Option<SessionId>, now: Instant) {
-        let is_same_machine = |other: &Who| {
-            let ip = |who: &Who| who.addr.map(|addr| addr.ip());
-            who.node.is_some() && who.node == other.node || ip(who) == ip(other)
+    pub(super) fn joined(&mut self, mount: &MountDescription, claimed: Option<SessionId>, now: Instant) {
+        let is_same_machine = |other: &MountDescription| {
+            let ip = |mount: &MountDescription| mount.addr.map(|addr| addr.ip());
+            mount.node.is_some() && mount.node == other.node || ip(mount) == ip(other)
         };
         for (&session, fenced) in &mut self.sessions {
             let is_replaced =
-                fenced.who.as_ref().is_some_and(|old| old.dir == who.dir && is_same_machine(old));
+                fenced.mount.as_ref().is_some_and(|old| old.dir == mount.dir && is_same_machine(old));
             if claimed == Some(session) || is_replaced {
                 fenced.returned.get_or_insert(now);
             }
@@ -67,9 +74,9 @@ impl FencedOpens {
 
     /// Defers the deletion of `ino` if a fenced session had it open, and returns whether it did so.
     /// [`Self::expire`] returns the file later.
-    pub(super) fn spare(&mut self, ino: Ino) -> bool {
+    pub(super) fn defer_deletion(&mut self, ino: Ino) -> bool {
         let is_open = self.sessions.values().any(|fenced| fenced.files.contains(&ino));
-        self.spared.extend(is_open.then_some(ino));
+        self.deferred.extend(is_open.then_some(ino));
         is_open
     }
 
@@ -83,7 +90,7 @@ impl FencedOpens {
             }
             fenced.may_reopen(now)
         });
-        if self.sessions.len() < before { std::mem::take(&mut self.spared) } else { HashSet::new() }
+        if self.sessions.len() < before { std::mem::take(&mut self.deferred) } else { HashSet::new() }
     }
 }
 
@@ -91,14 +98,14 @@ impl FencedOpens {
 mod tests {
     use std::sync::Arc;
 
-    use kos_lease::Log as _;
-    use kos_rpc::{Cluster, Numbered as _};
+    use kos_lease::SessionStore as _;
+    use kos_rpc::{ClientSession as _, MemberList};
     use kos_types::fabric::Files as _;
     use kos_types::{Access, Cred, Op, ROOT, Reply};
 
     use super::super::{LeaseLog, Sessions};
     use super::*;
-    use crate::node::{Node, Options};
+    use crate::node::{MetadataServer, NodeOptions};
 
     const MINUTE: Duration = Duration::from_secs(60);
 
@@ -106,16 +113,23 @@ mod tests {
     fn unnamed_file_of_a_fenced_mount_stays_until_the_mount_is_replaced_or_expires() {
         let dir = tempfile::tempdir().expect("a directory");
         let state = vec![dir.path().to_owned()];
-        let options =
-            Options { state, ram_bytes: 0, resumes: false, accepts_loss: false, cluster: Cluster::default() };
-        let node = Arc::new(Node::open(&options).expect("opens"));
+        let options = NodeOptions {
+            data_dirs: state,
+            ram_bytes: 0,
+            resumes: false,
+            accepts_loss: false,
+            cluster: MemberList::default(),
+        };
+        let node = Arc::new(MetadataServer::open(&options).expect("opens"));
         let hub = Sessions::new(Arc::clone(&node)).expect("sessions");
-        let (table, far, locks) = (Arc::clone(&hub.table), Arc::clone(&hub.far), Arc::clone(&hub.locks));
-        let log = LeaseLog { node: Arc::clone(&node), table, far, locks };
+        let (table, remote, locks) =
+            (Arc::clone(&hub.table), Arc::clone(&hub.remote), Arc::clone(&hub.locks));
+        let log = LeaseLog { node: Arc::clone(&node), table, remote, locks };
         let join = |machine: u8, claim| {
             let addr = Some(([127, 0, 0, machine], 1).into());
-            let who = Who { pid: 1, addr, node: None, dir: "/kos".into(), source: String::new() };
-            hub.join(who, claim, (&[], &[]), None).expect("joins")
+            let mount =
+                MountDescription { pid: 1, addr, node: None, dir: "/kos".into(), source: String::new() };
+            hub.join(mount, claim, (&[], &[]), None).expect("joins")
         };
         let [(returns, claim), (rebooted, _), (silent, _)] = [1, 2, 3].map(|machine| {
             let session = join(machine, None);
@@ -133,19 +147,19 @@ mod tests {
         let sessions = [join(1, Some(claim)), join(2, None)];
         sessions[0].open(returns, Access::Write).expect("opens again");
         assert_eq!(left_after(2 * MINUTE), [true, false, true]);
-        assert_eq!(left_after(KEPT), [true, false, false]);
+        assert_eq!(left_after(SESSION_RETENTION), [true, false, false]);
         sessions[0].close(returns, Access::Write);
-        assert_eq!(left_after(KEPT), [false; 3]);
+        assert_eq!(left_after(SESSION_RETENTION), [false; 3]);
     }
 
     #[test]
     fn files_of_an_unknown_mount_stay_while_a_machine_is_down() {
         let (mut opens, now, file) = (FencedOpens::default(), Instant::now(), Ino(9));
         opens.add(SessionId(1), None, [file].into(), now);
-        assert!(opens.spare(file) && !opens.spare(Ino(10)));
+        assert!(opens.defer_deletion(file) && !opens.defer_deletion(Ino(10)));
         assert!(opens.expire(now + 10 * MINUTE, true).is_empty());
-        assert!(opens.expire(now + 10 * MINUTE + REOPEN_LIMIT / 2, false).is_empty());
-        assert_eq!(opens.expire(now + 10 * MINUTE + REOPEN_LIMIT, false), [file].into());
-        assert!(!opens.spare(file));
+        assert!(opens.expire(now + 10 * MINUTE + REOPEN_TIMEOUT / 2, false).is_empty());
+        assert_eq!(opens.expire(now + 10 * MINUTE + REOPEN_TIMEOUT, false), [file].into());
+        assert!(!opens.defer_deletion(file));
     }
 }

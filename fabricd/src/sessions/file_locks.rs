@@ -5,16 +5,16 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use kos_core::lease::{Lock, Locks as Table, Owner, Reclaims, Span, Waiter};
-use kos_types::{Error, FileLock, Ino, Kind, LockAnswer, LockKind, Result, SessionId, lock};
+use kos_core::lease::{LockHolder, LockTable, LockWaiter, RangeLock, Reclaims, Span};
+use kos_types::{Error, FileLock, Ino, Kind, LockKind, LockOutcome, Result, SessionId, lock};
 
 use crate::sync::change_counter::ChangeCounter;
 
 /// The file locks of all mounts. A mount is identified by its in-memory `Session::number`, not by its
 /// persistent session id.
 #[derive(Debug)]
-pub(crate) struct Locks {
-    table: Mutex<Table>,
+pub(crate) struct FileLockManager {
+    table: Mutex<LockTable>,
     /// The persistent session id of each mount that has requested a lock. Lock order: after `table`.
     holders: Mutex<HashMap<u64, SessionId>>,
     /// The lock history that decides whether a fenced mount may reclaim its locks. Lock order: after `table`,
@@ -26,17 +26,17 @@ pub(crate) struct Locks {
     granted: ChangeCounter,
 }
 
-fn lock_of(mount: u64, lock: &FileLock) -> Result<(Lock, bool)> {
+fn lock_of(mount: u64, lock: &FileLock) -> Result<(RangeLock, bool)> {
     if lock.start >= lock.end {
         return Err(Error::new(Kind::Invalid, "lock: an empty range"));
     }
-    let owner = Owner { session: SessionId(mount), owner: lock.owner, flock: lock.flock };
+    let owner = LockHolder { session: SessionId(mount), owner: lock.owner, flock: lock.flock };
     let kind = lock.kind.unwrap_or(LockKind::Write);
     let span = Span { start: lock.start, end: lock.end };
-    Ok((Lock { owner, kind, span, pid: lock.pid }, lock.kind.is_none()))
+    Ok((RangeLock { owner, kind, span, pid: lock.pid }, lock.kind.is_none()))
 }
 
-const fn told(held: &Lock) -> FileLock {
+const fn to_file_lock(held: &RangeLock) -> FileLock {
     FileLock {
         owner: held.owner.owner,
         kind: Some(held.kind),
@@ -48,9 +48,9 @@ const fn told(held: &Lock) -> FileLock {
 }
 
 /// Identifies the holder of a lock by its mount number and its persistent session id.
-pub(crate) type Holder = (u64, SessionId);
+pub(crate) type LockingMount = (u64, SessionId);
 
-impl Locks {
+impl FileLockManager {
     pub(crate) fn new() -> Self {
         let (table, holders, reclaims, granted) = Default::default();
         Self { table, holders, reclaims, started: Instant::now(), granted }
@@ -71,7 +71,7 @@ impl Locks {
     pub(crate) fn reclaim(
         &self,
         fenced: SessionId,
-        (mount, session): Holder,
+        (mount, session): LockingMount,
         locks: &[(Ino, FileLock)],
     ) -> Result<bool> {
         let wanted = locks.iter().map(|(ino, lock)| Ok((*ino, lock_of(mount, lock)?.0)));
@@ -91,25 +91,25 @@ impl Locks {
         }
         lock(&self.holders).insert(mount, session);
         let has_all =
-            wanted.into_iter().all(|(ino, lock)| table.set(ino, lock, None).0 == LockAnswer::Granted);
+            wanted.into_iter().all(|(ino, lock)| table.set(ino, lock, None).0 == LockOutcome::Granted);
         if !has_all {
             self.release_all(&mut table, mount);
         }
         Ok(has_all)
     }
 
-    fn release_all(&self, table: &mut Table, mount: u64) {
+    fn release_all(&self, table: &mut LockTable, mount: u64) {
         if let Some(session) = lock(&self.holders).remove(&mount) {
             self.reclaims().released(session);
         }
-        self.tell(&table.end_session(SessionId(mount)));
+        self.notify_waiters(&table.end_session(SessionId(mount)));
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, LockTable> {
         lock(&self.table)
     }
 
-    fn tell(&self, woken: &[Waiter]) {
+    fn notify_waiters(&self, woken: &[LockWaiter]) {
         if !woken.is_empty() {
             self.granted.increase();
         }
@@ -117,55 +117,55 @@ impl Locks {
 
     pub(crate) fn test(&self, mount: u64, ino: Ino, lock: &FileLock) -> Result<Option<FileLock>> {
         let (wanted, _) = lock_of(mount, lock)?;
-        Ok(self.table().test(ino, &wanted).as_ref().map(told))
+        Ok(self.table().test(ino, &wanted).as_ref().map(to_file_lock))
     }
 
     pub(crate) fn set(
         &self,
-        (mount, session): Holder,
+        (mount, session): LockingMount,
         ino: Ino,
         lock: &FileLock,
         wait: Option<u64>,
-    ) -> Result<LockAnswer> {
+    ) -> Result<LockOutcome> {
         let (wanted, unlock) = lock_of(mount, lock)?;
         let mut table = self.table();
         if unlock {
             let woken = table.unlock(ino, wanted.owner, wanted.span);
-            self.tell(&woken);
-            return Ok(LockAnswer::Granted);
+            self.notify_waiters(&woken);
+            return Ok(LockOutcome::Granted);
         }
-        let waiter = wait.map(|request| Waiter { session: SessionId(mount), request });
+        let waiter = wait.map(|request| LockWaiter { session: SessionId(mount), request });
         // A repeated request that is still waiting keeps its position in the queue. If it was granted in the
         // meantime, it is simply granted again below.
-        if waiter.is_some_and(|waiter| table.waits(waiter)) {
-            return Ok(LockAnswer::Waiting);
+        if waiter.is_some_and(|waiter| table.is_waiting(waiter)) {
+            return Ok(LockOutcome::Waiting);
         }
         kos_types::lock(&self.holders).insert(mount, session);
         let (answer, woken) = table.set(ino, wanted, waiter);
         // Woken waiters need not be recorded here: each repeats its request before the application continues,
         // and is recorded then.
-        if answer == LockAnswer::Granted {
+        if answer == LockOutcome::Granted {
             self.reclaims().granted(ino, *lock);
         }
-        self.tell(&woken);
+        self.notify_waiters(&woken);
         Ok(answer)
     }
 
     /// Returns the locks that one owner holds on a file.
     pub(crate) fn held(&self, mount: u64, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
-        let owner = Owner { session: SessionId(mount), owner, flock };
-        self.table().of(ino).filter(|lock| lock.owner == owner).map(told).collect()
+        let owner = LockHolder { session: SessionId(mount), owner, flock };
+        self.table().of(ino).filter(|lock| lock.owner == owner).map(to_file_lock).collect()
     }
 
     pub(crate) fn cancel(&self, mount: u64, request: u64) {
-        self.table().cancel(Waiter { session: SessionId(mount), request });
+        self.table().cancel(LockWaiter { session: SessionId(mount), request });
     }
 
     pub(crate) fn end(&self, mount: u64) {
         self.release_all(&mut self.table(), mount);
     }
 
-    pub(crate) fn changed(&self, seen: u64, wait: Duration) -> u64 {
+    pub(crate) fn wait_for_change(&self, seen: u64, wait: Duration) -> u64 {
         self.granted.wait(seen, wait)
     }
 }

@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kos_rpc::limits::MOUNTS_MAX;
-use kos_rpc::{Claim, Rights};
+use kos_rpc::{GuestRights, SessionClaim};
 use kos_types::lease::Epoch;
 use kos_types::{Error, Fabric as _, FileLock, Ino, Kind, Op, Origin, Result, SessionId, lock};
 
-use super::border::Border;
-use super::{KEPT_MAX, Logged, Session, Sessions, Who};
+use super::guest_scope::GuestScope;
+use super::{MountDescription, PersistedSession, RETAINED_SESSIONS_MAX, Session, Sessions};
 
 /// The session id of read-only clients that are not mounts, such as a node that fills its cache. It is never
 /// persisted, so changes under it are rejected and a new leader does not wait for it.
@@ -28,56 +28,56 @@ impl Sessions {
     /// `Busy` if there are too many mounts; any error from flushing the mount in this process.
     pub fn join(
         self: &Arc<Self>,
-        who: Who,
-        claim: Option<Claim>,
+        mount: MountDescription,
+        claim: Option<SessionClaim>,
         (lent, locks): (&[Ino], &[(Ino, FileLock)]),
-        rights: Option<&Rights>,
+        rights: Option<&GuestRights>,
     ) -> Result<Arc<Session>> {
         let _one_at_a_time = lock(&self.joining);
-        if self.others.load(Ordering::SeqCst) >= MOUNTS_MAX {
+        if self.external_mounts.load(Ordering::SeqCst) >= MOUNTS_MAX {
             let what =
                 format!("the node already serves the maximum of {MOUNTS_MAX} mounts; unmount one first");
             return Err(Error::new(Kind::Busy, what));
         }
-        if who.dir.is_empty() && rights.is_none() {
-            self.others.fetch_add(1, Ordering::SeqCst);
+        if mount.dir.is_empty() && rights.is_none() {
+            self.external_mounts.fetch_add(1, Ordering::SeqCst);
             let origin = Origin { session: READER, ..Origin::default() };
-            return Ok(Arc::new(self.session(self.number(), origin, false)));
+            return Ok(Arc::new(self.session(self.next_number(), origin, false)));
         }
-        self.share()?;
+        self.enter_shared_mode()?;
         let known =
-            claim.filter(|claim| lock(&self.table).logged.get(&claim.session).is_some_and(|l| !l.ended));
+            claim.filter(|claim| lock(&self.table).persisted.get(&claim.session).is_some_and(|l| !l.ended));
         let known = known.filter(|claim| !self.locks.reclaims().is_fenced(claim.session));
-        let Claim { session, epoch } = known.map_or_else(|| self.new_session(), Ok)?;
-        self.others.fetch_add(1, Ordering::SeqCst);
-        let number = self.number();
+        let SessionClaim { session, epoch } = known.map_or_else(|| self.new_session(), Ok)?;
+        self.external_mounts.fetch_add(1, Ordering::SeqCst);
+        let number = self.next_number();
         // Restore the locks before marking the mount as returned, which lets other mounts take locks again.
         // If the session has ended, the mount must reclaim its locks instead.
         for (ino, held) in locks.iter().filter(|_| known.is_some()) {
             // A refusal can be ignored here: the mount sends the lock again, and logs the failure then.
             drop(self.locks.set((number, session), *ino, held, None));
         }
-        let is_far = who.addr.is_some();
+        let is_remote = mount.addr.is_some();
         let mut table = lock(&self.table);
-        table.silent.returned(&who);
-        table.fenced_opens.joined(&who, claim.map(|claim| claim.session), Instant::now());
-        claim.inspect(|claim| table.losses.returned(claim.session, who.node, Instant::now()));
-        table.others.insert(number, who);
+        table.unreachable_mounts.returned(&mount);
+        table.fenced_opens.joined(&mount, claim.map(|claim| claim.session), Instant::now());
+        claim.inspect(|claim| table.fence_history.returned(claim.session, mount.node, Instant::now()));
+        table.external_mounts.insert(number, mount);
         lent.iter().for_each(|&ino| _ = table.loans.begin(number, ino));
-        let new = || Logged::new(Instant::now(), false, false);
-        let logged = table.logged.entry(session).or_insert_with(new);
-        logged.users += 1;
+        let new = || PersistedSession::new(Instant::now(), false, false);
+        let persisted = table.persisted.entry(session).or_insert_with(new);
+        persisted.users += 1;
         // The mount has returned, so it will free its unlinked files itself.
-        logged.left.clear();
-        let kept = std::mem::take(&mut logged.awaited) && !logged.ended;
+        persisted.orphans.clear();
+        let was_resumed = std::mem::take(&mut persisted.awaited) && !persisted.ended;
         drop(table);
         let origin = Origin { session, epoch, ..Origin::default() };
-        let mut joined = self.session(number, origin, kept);
-        joined.border = rights.map(Border::new);
-        joined.is_far = is_far;
+        let mut joined = self.session(number, origin, was_resumed);
+        joined.guest_scope = rights.map(GuestScope::new);
+        joined.is_remote_mount = is_remote;
         let joined = Arc::new(joined);
-        if is_far {
-            let before = lock(&self.far).insert(session, Arc::clone(&joined));
+        if is_remote {
+            let before = lock(&self.remote).insert(session, Arc::clone(&joined));
             drop(before);
         }
         Ok(joined)
@@ -85,8 +85,8 @@ impl Sessions {
 
     /// Switches to shared mode, in which the mount in this process needs leases. That mount first writes back
     /// the data that it cached without them.
-    fn share(&self) -> Result<()> {
-        let local = lock(&self.local).clone();
+    fn enter_shared_mode(&self) -> Result<()> {
+        let local = lock(&self.embedded).clone();
         if !self.shared.swap(true, Ordering::SeqCst)
             && let Some(local) = local
             && let Err(e) = (local.write_back)()
@@ -99,53 +99,58 @@ impl Sessions {
         Ok(())
     }
 
-    /// Ends and deletes the sessions whose mounts have left, or have been disconnected for [`KEPT`] as of
+    /// Ends and deletes the sessions whose mounts have left, or have been disconnected for [`SESSION_RETENTION`] as of
     /// `now`.
     ///
     /// # Errors
     /// `Io`; the next call continues the work.
     pub fn expire(&self, now: Instant) -> Result<()> {
         self.locks.reclaims().expire(self.locks.micros(now));
-        self.drop_left(now)?;
+        self.reap_deferred(now)?;
         // Block joins, so that no mount resumes a session while it is being ended.
         let _no_joining = lock(&self.joining);
-        self.drop_left_of_all(now)?;
+        self.reap_all_orphans(now)?;
         // Ended and fenced sessions sort first, so that they are evicted before any live session if there are
         // too many.
-        let mut away: Vec<(bool, Instant, SessionId)> = {
+        let mut disconnected: Vec<(bool, Instant, SessionId)> = {
             let table = lock(&self.table);
-            let away = table.logged.iter().filter(|(_, logged)| logged.users == 0);
-            let until = |logged: &Logged| if logged.ended && !logged.is_fenced { now } else { logged.until };
-            away.map(|(&id, logged)| (!logged.ended && !logged.is_fenced, until(logged), id)).collect()
+            let disconnected = table.persisted.iter().filter(|(_, persisted)| persisted.users == 0);
+            let until = |persisted: &PersistedSession| {
+                if persisted.ended && !persisted.is_fenced { now } else { persisted.expires_at }
+            };
+            disconnected
+                .map(|(&id, persisted)| (!persisted.ended && !persisted.is_fenced, until(persisted), id))
+                .collect()
         };
-        away.sort_unstable();
-        let excess = away.len().saturating_sub(KEPT_MAX);
-        let due = away.iter().enumerate().filter(|(nth, (_, until, _))| *nth < excess || *until <= now);
+        disconnected.sort_unstable();
+        let excess = disconnected.len().saturating_sub(RETAINED_SESSIONS_MAX);
+        let due =
+            disconnected.iter().enumerate().filter(|(nth, (_, until, _))| *nth < excess || *until <= now);
         for (_, &(_, _, session)) in due {
-            self.drop_left_of(session, now, now)?;
-            if lock(&self.table).logged.get(&session).is_some_and(|logged| !logged.ended) {
+            self.reap_orphans_of(session, now, now)?;
+            if lock(&self.table).persisted.get(&session).is_some_and(|persisted| !persisted.ended) {
                 self.node.propose(Op::EndSession { session })?;
-                lock(&self.table).logged.entry(session).and_modify(|logged| logged.ended = true);
+                lock(&self.table).persisted.entry(session).and_modify(|persisted| persisted.ended = true);
             }
             self.leases.closed(session);
             self.node.propose(Op::ForgetSession { session })?;
-            lock(&self.table).logged.remove(&session);
+            lock(&self.table).persisted.remove(&session);
         }
         // Leases stay necessary if a failover is possible, because data cached without a lease would become
         // stale under the next leader.
-        let is_alone = self.others.load(Ordering::SeqCst) == 0
-            && !self.leases.has_others()
-            && self.node.leads_for() == Duration::MAX;
+        let is_alone = self.external_mounts.load(Ordering::SeqCst) == 0
+            && !self.leases.has_other_sessions()
+            && self.node.lease_remaining() == Duration::MAX;
         if is_alone {
             self.shared.store(false, Ordering::SeqCst);
             return Ok(());
         }
-        self.share()
+        self.enter_shared_mode()
     }
 
-    fn new_session(&self) -> Result<Claim> {
+    fn new_session(&self) -> Result<SessionClaim> {
         let (session, epoch) = self.node.propose(Op::OpenSession)?.into_session()?;
         self.leases.opened(session, Epoch(epoch));
-        Ok(Claim { session, epoch })
+        Ok(SessionClaim { session, epoch })
     }
 }

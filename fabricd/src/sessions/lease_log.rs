@@ -3,17 +3,17 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use kos_lease::Log;
+use kos_lease::SessionStore;
 use kos_types::lease::Epoch;
 use kos_types::{Error, Fabric, Kind, Op, Reply, Result, SessionId, lock};
 
-use super::file_locks::Locks;
-use super::{FarSessions, Table};
-use crate::node::Node;
+use super::file_locks::FileLockManager;
+use super::{RemoteSessions, SessionTable};
+use crate::node::MetadataServer;
 
 /// How long unlinked files are retained after a remote mount is fenced. The mount may only be partitioned,
 /// and its applications may still have those files open.
-const GIVEN_UP: Duration = Duration::from_secs(60);
+const UNLINKED_GRACE: Duration = Duration::from_secs(60);
 
 /// The epoch of a session after its first fence.
 const FIRST_FENCE: u64 = 2;
@@ -21,30 +21,33 @@ const FIRST_FENCE: u64 = 2;
 /// Records fenced and closed sessions in the metadata for the lease server, so that they survive a restart or
 /// failover.
 pub(super) struct LeaseLog {
-    pub(super) node: Arc<Node>,
-    pub(super) table: Arc<Mutex<Table>>,
-    pub(super) far: FarSessions,
-    pub(super) locks: Arc<Locks>,
+    pub(super) node: Arc<MetadataServer>,
+    pub(super) table: Arc<Mutex<SessionTable>>,
+    pub(super) remote: RemoteSessions,
+    pub(super) locks: Arc<FileLockManager>,
 }
 
 impl LeaseLog {
     /// Records that the remote mount `number` was fenced. Returns its mount point and address, formatted for
     /// the event message.
-    fn given_up(&self, number: u64) -> String {
+    fn record_fenced(&self, number: u64) -> String {
         let mut table = lock(&self.table);
-        let Some((who, addr)) =
-            table.others.get(&number).cloned().and_then(|who| who.addr.map(|addr| (who, addr)))
+        let Some((mount, addr)) = table
+            .external_mounts
+            .get(&number)
+            .cloned()
+            .and_then(|mount| mount.addr.map(|addr| (mount, addr)))
         else {
             return String::new();
         };
-        let whose = format!(", {} on {},", who.dir, addr.ip());
-        table.losses.add(who.node, Instant::now());
-        table.silent.add(who);
-        whose
+        let description = format!(", {} on {},", mount.dir, addr.ip());
+        table.fence_history.add(mount.node, Instant::now());
+        table.unreachable_mounts.add(mount);
+        description
     }
 }
 
-impl Log for LeaseLog {
+impl SessionStore for LeaseLog {
     fn fence(&self, session: SessionId) -> Result<Epoch> {
         match self.node.propose(Op::FenceSession { session }).and_then(Reply::into_session) {
             Ok((_, epoch)) => {
@@ -53,26 +56,26 @@ impl Log for LeaseLog {
                 if epoch == FIRST_FENCE {
                     self.locks.reclaims().fenced(self.locks.micros(Instant::now()), session);
                 }
-                lock(&self.table).logged.entry(session).and_modify(|logged| logged.is_fenced = true);
-                let gone = lock(&self.far).remove(&session);
-                let mut whose = String::new();
+                lock(&self.table).persisted.entry(session).and_modify(|persisted| persisted.is_fenced = true);
+                let fenced = lock(&self.remote).remove(&session);
+                let mut description = String::new();
                 // In a cluster with elections, a session that only the previous leader knew may also belong
                 // to a remote mount.
-                if gone.is_some() || self.node.is_elected() {
-                    lock(&self.table).awaited_until = Some(Instant::now() + GIVEN_UP);
+                if fenced.is_some() || self.node.is_elected() {
+                    lock(&self.table).retain_orphans_until = Some(Instant::now() + UNLINKED_GRACE);
                 }
-                if let Some(gone) = gone {
-                    whose = self.given_up(gone.number);
-                    gone.end_fenced();
+                if let Some(fenced) = fenced {
+                    description = self.record_fenced(fenced.number);
+                    fenced.end_fenced();
                 } else {
                     // This leader does not know the mount's open files, so assume that they include every
                     // file that was already unlinked when this leader started.
                     let unnamed = self.node.unnamed.iter().copied().filter(|_| self.node.is_elected());
                     lock(&self.table).fenced_opens.add(session, None, unnamed.collect(), Instant::now());
-                    lock(&self.table).losses.add_unknown(session, Instant::now());
+                    lock(&self.table).fence_history.add_unknown(session, Instant::now());
                 }
                 let what = format!(
-                    "a mount's session {}{whose} did not answer: other clients may now take its files and locks",
+                    "a mount's session {}{description} did not answer: other clients may now take its files and locks",
                     session.0
                 );
                 self.node.events().add("fenced", &what);
@@ -85,7 +88,7 @@ impl Log for LeaseLog {
     }
 
     fn leads_for(&self) -> Duration {
-        self.node.leads_for()
+        self.node.lease_remaining()
     }
 
     fn close(&self, session: SessionId) -> Result<()> {
@@ -94,7 +97,7 @@ impl Log for LeaseLog {
             _ => {}
         }
         // The session is deleted later, once its client's connections have closed.
-        lock(&self.table).logged.entry(session).and_modify(|logged| logged.ended = true);
+        lock(&self.table).persisted.entry(session).and_modify(|persisted| persisted.ended = true);
         Ok(())
     }
 }

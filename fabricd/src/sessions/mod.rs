@@ -9,25 +9,25 @@
 //! Invariants:
 //! - The embedded mount works without leases only while it is the only mount. A joining mount waits until the
 //!   embedded mount has written back its cached data (`joining`).
-//! - Read leases are recalled before a change invalidates them (`changes`).
+//! - Read leases are recalled before a change invalidates them (`invalidation`).
 //! - An unlinked file is freed only when no mount has it open or is still expected to reopen it
 //!   (`unnamed_files`, `fenced_opens`).
-//! - Every request of a guest is checked against its scope (`border`).
+//! - Every request of a guest is checked against its scope (`guest_scope`).
 
-mod border;
-mod changes;
+mod cache_loans;
+mod client_session;
 mod fabric;
+mod fence_history;
 mod fenced_opens;
 mod file_locks;
+mod guest_scope;
+mod invalidation;
 mod joining;
 mod lease_log;
-mod lent_copies;
-mod losses;
-mod numbered;
 mod reclaim;
 mod seals;
-mod silent_mounts;
 mod unnamed_files;
+mod unreachable_mounts;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
@@ -40,45 +40,45 @@ use std::time::{Duration, Instant};
 use kos_lease::{LeaseClient, LeaseServer};
 use kos_rpc::limits::MOUNTS_MAX;
 use kos_types::fabric::Stripes as _;
-use kos_types::lease::{Cache, Epoch};
+use kos_types::lease::{Epoch, LeasedCache};
 use kos_types::{
     Access, Error, Fabric, FailureTimeout, Ino, Kind, NodeId, Op, Origin, Reply, Result, SessionId,
     detection_time, lock,
 };
 
-use kos_core::lease::Limits;
+use kos_core::lease::LeaseLimits;
 
-use self::border::Border;
+use self::cache_loans::CacheLoans;
+use self::fence_history::FenceHistory;
 use self::fenced_opens::FencedOpens;
-use self::file_locks::Locks;
+use self::file_locks::FileLockManager;
+use self::guest_scope::GuestScope;
 use self::lease_log::LeaseLog;
-use self::lent_copies::LentCopies;
-use self::losses::Losses;
-use self::silent_mounts::SilentMounts;
 use self::unnamed_files::UnnamedFiles;
-use crate::node::Node;
+use self::unreachable_mounts::UnreachableMounts;
+use crate::node::MetadataServer;
 
 /// Polling interval while waiting for unmounting clients to disconnect.
-const PAUSE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Timeout for all mounts to flush their buffered writes. It exceeds the time that any mount has to respond
 /// to a lease recall.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for flushing all mounts before the daemon is replaced. It is long enough for an unresponsive mount
 /// to be fenced, and shorter than the supervisor's timeout.
-const HOLD_LIMIT: Duration = Duration::from_secs(15);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a session is retained after its client has disconnected, or after the daemon has started without
 /// it. This exceeds the largest value of the mount option `timeout=`.
-pub const KEPT: Duration = Duration::from_secs(3660);
+pub const SESSION_RETENTION: Duration = Duration::from_secs(3660);
 /// The grace period after startup in which returning mounts restore their file locks and no new locks are
 /// granted. A healthy mount reconnects sooner.
-const LOCKS_AWAITED: Duration = Duration::from_secs(5);
+const LOCK_GRACE: Duration = Duration::from_secs(5);
 /// Maximum number of sessions that are retained for disconnected clients. Beyond it, the sessions that have
 /// been disconnected longest end early.
-const KEPT_MAX: usize = MOUNTS_MAX + 256;
+const RETAINED_SESSIONS_MAX: usize = MOUNTS_MAX + 256;
 
 /// Describes a connected mount, for status output.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Who {
+pub struct MountDescription {
     /// The mount's process id, if it is on this machine.
     pub pid: u32,
     /// The mount's network address, if it is on another machine.
@@ -92,7 +92,7 @@ pub struct Who {
 }
 
 /// Callbacks into the mount that runs inside this process.
-pub struct Local {
+pub struct EmbeddedMountHooks {
     /// Flushes buffered writes and invalidates the data that was cached without leases. Called when another
     /// mount joins, after [`Fabric::shared`] has become true.
     pub write_back: Box<dyn Fn() -> Result<()> + Send + Sync>,
@@ -100,43 +100,43 @@ pub struct Local {
     pub flush: Box<dyn Fn() -> Result<()> + Send + Sync>,
 }
 
-impl fmt::Debug for Local {
+impl fmt::Debug for EmbeddedMountHooks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Local").finish_non_exhaustive()
     }
 }
 
 #[derive(Default)]
-struct Table {
-    last: u64,
+struct SessionTable {
+    last_number: u64,
     /// The connected mounts by session number, excluding the mount in this process.
-    others: BTreeMap<u64, Who>,
+    external_mounts: BTreeMap<u64, MountDescription>,
     /// The cluster version of each mount that has stated one.
     versions: BTreeMap<u64, u32>,
     /// The open counts of each inode, by session number.
-    opens: HashMap<Ino, BTreeMap<u64, Opens>>,
+    opens: HashMap<Ino, BTreeMap<u64, OpenCounts>>,
     /// Unlinked inodes that are still open. They are freed at the last close.
     orphans: HashSet<Ino>,
     /// Unlinked inodes that are not freed yet, because a mount may still reopen them after a restart or a
     /// fence.
-    left: Vec<Ino>,
+    deferred_orphans: Vec<Ino>,
     /// Until this time no unlinked inode is freed, because a fenced mount may return and reopen it.
-    awaited_until: Option<Instant>,
+    retain_orphans_until: Option<Instant>,
     fenced_opens: FencedOpens,
-    loans: LentCopies,
-    silent: SilentMounts,
-    losses: Losses,
-    logged: BTreeMap<SessionId, Logged>,
+    loans: CacheLoans,
+    unreachable_mounts: UnreachableMounts,
+    fence_history: FenceHistory,
+    persisted: BTreeMap<SessionId, PersistedSession>,
 }
 
 /// The number of times that one session has an inode open for reading and for writing.
 #[derive(Default)]
-struct Opens {
+struct OpenCounts {
     reads: u32,
     writes: u32,
 }
 
-impl Opens {
+impl OpenCounts {
     const fn of(&mut self, access: Access) -> &mut u32 {
         match access {
             Access::Read => &mut self.reads,
@@ -146,11 +146,11 @@ impl Opens {
 }
 
 /// The in-memory state of a session that is recorded in the metadata.
-struct Logged {
+struct PersistedSession {
     /// The number of live `Session` objects that have joined with this session id.
     users: u32,
     /// When the session expires if it has no users.
-    until: Instant,
+    expires_at: Instant,
     ended: bool,
     /// The session was fenced. It is retained even after it has ended, because its mount may return and ask
     /// for the outcome of its last commands.
@@ -159,31 +159,31 @@ struct Logged {
     /// and cached copies that it holds.
     awaited: bool,
     /// Unlinked files that the session's mount had open when it disconnected.
-    left: UnnamedFiles,
+    orphans: UnnamedFiles,
 }
 
-impl Table {
+impl SessionTable {
     /// Whether any mount of an earlier daemon is still expected to reconnect.
-    fn awaits(&self) -> bool {
-        self.logged.values().any(|logged| logged.awaited && !logged.ended)
+    fn awaits_reconnects(&self) -> bool {
+        self.persisted.values().any(|persisted| persisted.awaited && !persisted.ended)
     }
 }
 
-impl Logged {
+impl PersistedSession {
     const fn new(until: Instant, ended: bool, awaited: bool) -> Self {
-        Self { users: 0, until, ended, is_fenced: false, awaited, left: UnnamedFiles::new() }
+        Self { users: 0, expires_at: until, ended, is_fenced: false, awaited, orphans: UnnamedFiles::new() }
     }
 }
 
 /// Keeps the sessions of remote mounts alive. A broken network connection does not prove that a mount is
 /// gone, so its session lasts until it leaves or is fenced.
-type FarSessions = Arc<Mutex<HashMap<SessionId, Arc<Session>>>>;
+type RemoteSessions = Arc<Mutex<HashMap<SessionId, Arc<Session>>>>;
 
 /// The sessions of all mounts that this leader serves.
 pub struct Sessions {
-    node: Arc<Node>,
-    table: Arc<Mutex<Table>>,
-    others: AtomicUsize,
+    node: Arc<MetadataServer>,
+    table: Arc<Mutex<SessionTable>>,
+    external_mounts: AtomicUsize,
     /// The number of mounts that have announced their unmount but are still connected.
     leaving: AtomicUsize,
     leases: Arc<LeaseServer>,
@@ -192,9 +192,9 @@ pub struct Sessions {
     shared: AtomicBool,
     /// Serializes joins, because the first join switches the node to using leases.
     joining: Mutex<()>,
-    local: Mutex<Option<Arc<Local>>>,
-    locks: Arc<Locks>,
-    far: FarSessions,
+    embedded: Mutex<Option<Arc<EmbeddedMountHooks>>>,
+    locks: Arc<FileLockManager>,
+    remote: RemoteSessions,
     since: Instant,
     /// This machine's mount has inherited buffered writes and locks from its previous process, and is still
     /// restoring them.
@@ -217,20 +217,20 @@ pub struct Session {
     /// identity.
     origin: Origin,
     /// The mount is on another machine.
-    is_far: bool,
+    is_remote_mount: bool,
     leaving: AtomicBool,
     /// True if the mount resumed this session after a restart or failover, before any file could be unsealed.
     /// Its cached copies are then still valid.
-    kept: bool,
+    was_resumed: bool,
     /// The bytes reserved for an external mount's buffered writes, by inode. They are released when the
     /// session ends.
     reserved: Mutex<HashMap<Ino, u64>>,
     /// Unnamed (`O_TMPFILE`) files that an external mount has created but not yet opened.
-    made: Mutex<HashSet<Ino>>,
+    unopened_tmpfiles: Mutex<HashSet<Ino>>,
     /// Whether the session has ended. After that, it cannot acquire opens, locks or reservations.
     ended: RwLock<bool>,
     /// The access restrictions, if the mount is a guest.
-    border: Option<Border>,
+    guest_scope: Option<GuestScope>,
 }
 
 impl fmt::Debug for Session {
@@ -245,46 +245,50 @@ impl Sessions {
     ///
     /// # Errors
     /// `Io`.
-    pub fn new(node: Arc<Node>) -> Result<Arc<Self>> {
-        let until = Instant::now() + KEPT;
-        let logged = node.sessions()?;
-        let living = logged.iter().filter(|(.., ended)| !ended);
+    pub fn new(node: Arc<MetadataServer>) -> Result<Arc<Self>> {
+        let until = Instant::now() + SESSION_RETENTION;
+        let persisted = node.sessions()?;
+        let living = persisted.iter().filter(|(.., ended)| !ended);
         let living: Vec<_> = living.map(|&(id, epoch, _)| (id, Epoch(epoch))).collect();
         let had_mounts = !living.is_empty();
-        let logged = logged.into_iter();
-        let logged = logged
+        let persisted = persisted.into_iter();
+        let persisted = persisted
             .map(|(id, epoch, ended)| {
-                (id, Logged { is_fenced: epoch > 1, ..Logged::new(until, ended, !ended) })
+                (id, PersistedSession { is_fenced: epoch > 1, ..PersistedSession::new(until, ended, !ended) })
             })
             .collect();
-        let table = Arc::new(Mutex::new(Table { logged, left: node.unnamed.clone(), ..Table::default() }));
-        let far = FarSessions::default();
-        let locks = Arc::new(Locks::new());
+        let table = Arc::new(Mutex::new(SessionTable {
+            persisted,
+            deferred_orphans: node.unnamed.clone(),
+            ..SessionTable::default()
+        }));
+        let remote = RemoteSessions::default();
+        let locks = Arc::new(FileLockManager::new());
         let log = Arc::new(LeaseLog {
             node: Arc::clone(&node),
             table: Arc::clone(&table),
-            far: Arc::clone(&far),
+            remote: Arc::clone(&remote),
             locks: Arc::clone(&locks),
         });
         let leases =
-            LeaseServer::start(node.term(), Limits::of_leader(FailureTimeout::current()), living, log)?;
+            LeaseServer::start(node.term(), LeaseLimits::for_leader(FailureTimeout::current()), living, log)?;
         let sessions = Arc::new(Self {
             node,
             table,
-            others: AtomicUsize::new(0),
+            external_mounts: AtomicUsize::new(0),
             leaving: AtomicUsize::new(0),
             leases: Arc::new(leases),
             shared: AtomicBool::new(had_mounts),
             joining: Mutex::default(),
-            local: Mutex::default(),
+            embedded: Mutex::default(),
             locks,
-            far,
+            remote,
             since: Instant::now(),
             resumes: AtomicBool::new(false),
             had_mounts,
         });
         let weak = Arc::downgrade(&sessions);
-        let flush = move || weak.upgrade().map_or(Ok(()), |sessions| sessions.flush_here_too());
+        let flush = move || weak.upgrade().map_or(Ok(()), |sessions| sessions.flush_all_and_embedded());
         sessions.node.flush_before_snapshots(Box::new(flush));
         Ok(sessions)
     }
@@ -292,14 +296,14 @@ impl Sessions {
     /// Returns the sessions of mounts on the leader's machine whose leases are valid only while this machine
     /// is the leader.
     #[must_use]
-    pub fn beside(&self) -> Vec<SessionId> {
-        self.leases.beside()
+    pub fn colocated(&self) -> Vec<SessionId> {
+        self.leases.colocated_sessions()
     }
 
     /// Tells the lease server that `sessions` were colocated with the previous leader, whose machine is now
     /// unreachable.
-    pub fn are_silent(&self, sessions: Vec<SessionId>) {
-        self.leases.are_silent(sessions);
+    pub fn mark_unreachable(&self, sessions: Vec<SessionId>) {
+        self.leases.mark_unreachable(sessions);
     }
 
     /// Starts the time in which the mounts of an earlier daemon must reconnect. Call this once the daemon
@@ -312,7 +316,7 @@ impl Sessions {
     /// process. Until it has finished, other mounts get no leases or locks.
     pub fn resumes(&self, resumes: bool) {
         self.resumes.store(resumes, Ordering::SeqCst);
-        self.leases.resumes(resumes);
+        self.leases.set_resuming(resumes);
     }
 
     /// Whether this machine's mount is still restoring the buffered writes and locks of its previous process.
@@ -323,22 +327,22 @@ impl Sessions {
 
     /// Creates the session for the mount in this process.
     #[must_use]
-    pub fn embed(self: &Arc<Self>) -> Arc<Session> {
-        Arc::new(self.session(self.number(), Origin::default(), false))
+    pub fn embedded_session(self: &Arc<Self>) -> Arc<Session> {
+        Arc::new(self.session(self.next_number(), Origin::default(), false))
     }
 
-    fn session(self: &Arc<Self>, number: u64, origin: Origin, kept: bool) -> Session {
+    fn session(self: &Arc<Self>, number: u64, origin: Origin, was_resumed: bool) -> Session {
         Session {
             sessions: Arc::clone(self),
             number,
             origin,
-            is_far: false,
+            is_remote_mount: false,
             leaving: AtomicBool::new(false),
-            kept,
+            was_resumed,
             reserved: Mutex::default(),
-            made: Mutex::default(),
+            unopened_tmpfiles: Mutex::default(),
             ended: RwLock::new(false),
-            border: None,
+            guest_scope: None,
         }
     }
 
@@ -346,8 +350,8 @@ impl Sessions {
     ///
     /// # Errors
     /// `Io`.
-    pub fn lease(&self, cache: Arc<dyn Cache>) -> Result<Arc<LeaseClient>> {
-        kos_lease::reside(&self.leases, self.node.term(), cache)
+    pub fn lease(&self, cache: Arc<dyn LeasedCache>) -> Result<Arc<LeaseClient>> {
+        kos_lease::start_in_process_client(&self.leases, self.node.term(), cache)
     }
 
     /// Makes all mounts that use leases commit their buffered writes.
@@ -355,12 +359,16 @@ impl Sessions {
     /// # Errors
     /// `TimedOut`.
     pub fn flush_all(&self) -> Result<()> {
-        if self.shared.load(Ordering::SeqCst) { self.leases.recall_all(false, PATIENCE) } else { Ok(()) }
+        if self.shared.load(Ordering::SeqCst) {
+            self.leases.recall_all(false, RECALL_TIMEOUT)
+        } else {
+            Ok(())
+        }
     }
 
     /// Flushes all mounts, including the mount in this process when it is working without leases.
-    fn flush_here_too(&self) -> Result<()> {
-        let local = lock(&self.local).clone();
+    fn flush_all_and_embedded(&self) -> Result<()> {
+        let local = lock(&self.embedded).clone();
         let (all, own) = (self.flush_all(), local.map_or(Ok(()), |local| (local.flush)()));
         all.and(own)
     }
@@ -370,12 +378,12 @@ impl Sessions {
     ///
     /// # Errors
     /// `TimedOut`.
-    pub fn hold(&self) -> Result<()> {
+    pub fn quiesce(&self) -> Result<()> {
         if !self.shared.load(Ordering::SeqCst) {
             return Ok(());
         }
-        self.leases.hold();
-        self.leases.recall_all(false, HOLD_LIMIT)
+        self.leases.stop_granting();
+        self.leases.recall_all(false, QUIESCE_TIMEOUT)
     }
 
     /// Prepares for shutdown: recalls all leases of external mounts and grants them no new ones.
@@ -383,12 +391,12 @@ impl Sessions {
     /// # Errors
     /// `TimedOut`.
     pub fn retire(&self) -> Result<()> {
-        self.leases.recall_all(true, PATIENCE)
+        self.leases.recall_all(true, RECALL_TIMEOUT)
     }
 
     /// Stops waiting for lease recalls, because another machine has become the leader.
-    pub fn give_up(&self) {
-        self.leases.give_up();
+    pub fn abandon_recalls(&self) {
+        self.leases.mark_superseded();
     }
 
     /// Waits up to `limit` for unmounting clients to close their sessions. The next leader would otherwise
@@ -396,61 +404,65 @@ impl Sessions {
     pub fn await_leaving(&self, limit: Duration) {
         let until = Instant::now() + limit;
         while self.leaving.load(Ordering::SeqCst) > 0 && Instant::now() < until {
-            thread::sleep(PAUSE);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Drops the in-memory state of remote mounts. Their persisted sessions remain, so they can resume with
     /// the next daemon.
-    pub fn let_go(&self) {
-        let far = std::mem::take(&mut *lock(&self.far));
-        drop(far);
+    pub fn detach_remote(&self) {
+        let remote = std::mem::take(&mut *lock(&self.remote));
+        drop(remote);
     }
 
     /// Registers the callbacks of the mount in this process, or removes them with `None`.
-    pub fn set_local(&self, local: Option<Local>) {
-        *lock(&self.local) = local.map(Arc::new);
+    pub fn set_embedded_hooks(&self, local: Option<EmbeddedMountHooks>) {
+        *lock(&self.embedded) = local.map(Arc::new);
     }
 
     /// Returns the connected mounts, excluding the mount in this process.
     #[must_use]
-    pub fn others(&self) -> Vec<Who> {
-        lock(&self.table).others.values().cloned().collect()
+    pub fn external_mounts(&self) -> Vec<MountDescription> {
+        lock(&self.table).external_mounts.values().cloned().collect()
     }
 
     /// Returns the remote mounts that were fenced for being unreachable and have not returned.
     #[must_use]
-    pub fn silent(&self) -> Vec<Who> {
-        lock(&self.table).silent.list()
+    pub fn unreachable_mounts(&self) -> Vec<MountDescription> {
+        lock(&self.table).unreachable_mounts.list()
     }
 
     /// Whether a mount on the machine of `node` was fenced within the last `time`, and may therefore have
     /// lost buffered writes.
     #[must_use]
-    pub fn has_lost(&self, node: NodeId, time: Duration) -> bool {
+    pub fn was_fenced_within(&self, node: NodeId, time: Duration) -> bool {
         let table = lock(&self.table);
-        let is_mounted = table.others.values().any(|who| who.node == Some(node));
-        table.losses.any(node, is_mounted, (time, Instant::now()))
+        let is_mounted = table.external_mounts.values().any(|mount| mount.node == Some(node));
+        table.fence_history.was_fenced_within(node, is_mounted, (time, Instant::now()))
     }
 
-    fn number(&self) -> u64 {
+    fn next_number(&self) -> u64 {
         let mut table = lock(&self.table);
-        table.last += 1;
-        table.last
+        table.last_number += 1;
+        table.last_number
     }
 
     /// Frees an unlinked inode, or defers that until no mount has it open.
     fn reap(&self, ino: Ino, now: Instant) -> Result<Reply> {
         // Hold the lock until the inode is freed, so that a concurrent open cannot succeed in between.
         let mut table = lock(&self.table);
-        if self.is_kept(&mut table, ino, now) { Ok(Reply::Done) } else { self.node.propose(Op::Reap { ino }) }
+        if self.defer_reap(&mut table, ino, now) {
+            Ok(Reply::Done)
+        } else {
+            self.node.propose(Op::Reap { ino })
+        }
     }
 
     /// Whether new lock requests must wait, because a mount may still return with locks that an earlier
     /// daemon granted.
-    fn awaits_locks(&self) -> bool {
+    fn in_lock_grace(&self) -> bool {
         self.is_resuming()
-            || self.since.elapsed() < detection_time(LOCKS_AWAITED) && lock(&self.table).awaits()
+            || self.since.elapsed() < detection_time(LOCK_GRACE) && lock(&self.table).awaits_reconnects()
     }
 
     /// Closes one of a session's opens of `ino`, or all of them if `access` is `None`. The last close of an
@@ -461,7 +473,7 @@ impl Sessions {
         if let Some(own) = opens.get_mut(&session) {
             match access {
                 Some(access) => *own.of(access) = own.of(access).saturating_sub(1),
-                None => *own = Opens::default(),
+                None => *own = OpenCounts::default(),
             }
             if own.reads + own.writes == 0 {
                 opens.remove(&session);
@@ -470,11 +482,11 @@ impl Sessions {
         }
         if opens.is_empty() {
             table.opens.remove(&ino);
-            if !table.orphans.remove(&ino) || table.fenced_opens.spare(ino) {
+            if !table.orphans.remove(&ino) || table.fenced_opens.defer_deletion(ino) {
                 return;
             }
-            if table.awaited_until.is_some_and(|until| Instant::now() < until) {
-                table.left.push(ino);
+            if table.retain_orphans_until.is_some_and(|until| Instant::now() < until) {
+                table.deferred_orphans.push(ino);
             } else if let Err(e) = self.node.propose(Op::Reap { ino }) {
                 kos_types::log!("fabricd: cannot free inode {}: {e}; the next start frees it", ino.0);
             }
@@ -491,7 +503,7 @@ impl Drop for Session {
 impl Session {
     /// Returns a guard that keeps the session from ending while the caller registers a resource for it. Fails
     /// with `Fenced` if the session has already ended.
-    fn living(&self) -> Result<RwLockReadGuard<'_, bool>> {
+    fn alive_guard(&self) -> Result<RwLockReadGuard<'_, bool>> {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         if *ended { Err(Error::new(Kind::Fenced, "the mount's session has ended")) } else { Ok(ended) }
     }
@@ -503,17 +515,18 @@ impl Session {
         }
         let held: Vec<Ino> = {
             let mut table = lock(&self.sessions.table);
-            table.others.remove(&self.number);
+            table.external_mounts.remove(&self.number);
             table.versions.remove(&self.number);
             table.loans.forget(self.number);
-            if let Some(logged) = table.logged.get_mut(&self.origin.session) {
-                logged.users -= 1;
-                logged.until = Instant::now() + if self.is_leaving() { Duration::ZERO } else { KEPT };
+            if let Some(persisted) = table.persisted.get_mut(&self.origin.session) {
+                persisted.users -= 1;
+                persisted.expires_at =
+                    Instant::now() + if self.is_leaving() { Duration::ZERO } else { SESSION_RETENTION };
             }
             let own = table.opens.iter().filter(|(_, sessions)| sessions.contains_key(&self.number));
             own.map(|(&ino, _)| ino).collect()
         };
-        self.leave_unnamed(&held);
+        self.queue_orphans(&held);
         self.sessions.locks.end(self.number);
         for (ino, bytes) in lock(&self.reserved).drain() {
             self.sessions.node.release(ino, bytes);
@@ -521,8 +534,8 @@ impl Session {
         for ino in held {
             self.sessions.close(self.number, ino, None);
         }
-        if self.is_remote() {
-            self.sessions.others.fetch_sub(1, Ordering::SeqCst);
+        if self.is_external() {
+            self.sessions.external_mounts.fetch_sub(1, Ordering::SeqCst);
         }
         if self.is_leaving() {
             if let Err(e) = self.sessions.expire(Instant::now()) {
@@ -532,7 +545,7 @@ impl Session {
         }
     }
 
-    const fn holder(&self) -> file_locks::Holder {
+    const fn holder(&self) -> file_locks::LockingMount {
         (self.number, self.origin.session)
     }
 
@@ -542,8 +555,8 @@ impl Session {
 
     /// The node of the machine that the mount is on.
     fn node(&self) -> Option<NodeId> {
-        if self.is_far {
-            return lock(&self.sessions.table).others.get(&self.number)?.node;
+        if self.is_remote_mount {
+            return lock(&self.sessions.table).external_mounts.get(&self.number)?.node;
         }
         Some(NodeId::FIRST)
     }
@@ -552,7 +565,7 @@ impl Session {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    fn is_remote(&self) -> bool {
+    fn is_external(&self) -> bool {
         self.origin.session != SessionId::default()
     }
 }

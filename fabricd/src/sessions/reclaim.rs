@@ -1,7 +1,7 @@
 //! The leader's side of a fenced mount's return: it gives the mount its locks back, and reports the writes that the mount had to
 //! discard.
 
-use kos_core::rights::Need;
+use kos_core::rights::RequiredAccess;
 use kos_types::{FileLock, Ino, Result, SessionId, lock};
 
 use super::{Session, Sessions};
@@ -15,31 +15,31 @@ impl Sessions {
     pub fn oldest_mount_version(&self) -> u32 {
         let table = lock(&self.table);
         let version = |number| table.versions.get(number).copied().unwrap_or(1);
-        table.others.keys().map(version).fold(kos_core::cluster::VERSION, u32::min)
+        table.external_mounts.keys().map(version).fold(kos_core::cluster::VERSION, u32::min)
     }
 }
 
 impl Session {
     pub(super) fn take_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool> {
-        if locks.iter().any(|(ino, _)| self.may(*ino, Need::Read).is_err()) {
+        if locks.iter().any(|(ino, _)| self.check_access(*ino, RequiredAccess::Read).is_err()) {
             return Ok(false);
         }
-        let _living = self.living()?;
+        let _alive = self.alive_guard()?;
         self.sessions.locks.reclaim(fenced, self.holder(), locks)
     }
 
     /// Logs an event saying that this mount discarded buffered writes to `ino`. Returns the file's path below
     /// the mount point, unless the file has none or the mount is a guest.
     pub(super) fn announce_loss(&self, ino: Ino, reason: &str) -> Option<String> {
-        self.may_see(ino).ok()?;
+        self.check_visible(ino).ok()?;
         let path = self.sessions.node.path_below_mount(ino);
-        let who = lock(&self.sessions.table).others.get(&self.number).cloned();
-        let mount = who.map_or_else(
+        let identity = lock(&self.sessions.table).external_mounts.get(&self.number).cloned();
+        let mount = identity.map_or_else(
             || "the node's own mount".to_owned(),
-            |who| match (who.node, who.addr) {
-                (Some(node), Some(addr)) => format!("{} on {} ({})", who.dir, node.name(), addr.ip()),
-                (None, Some(addr)) => format!("{} on {}", who.dir, addr.ip()),
-                (_, None) => who.dir,
+            |identity| match (identity.node, identity.addr) {
+                (Some(node), Some(addr)) => format!("{} on {} ({})", identity.dir, node.name(), addr.ip()),
+                (None, Some(addr)) => format!("{} on {}", identity.dir, addr.ip()),
+                (_, None) => identity.dir,
             },
         );
         let file = path.clone().unwrap_or_else(|| format!("inode {}", ino.0));
@@ -48,6 +48,6 @@ impl Session {
             .node
             .events()
             .add("lost", &format!("{file}: {mount} discarded buffered writes: {reason}"));
-        path.filter(|_| self.border.is_none())
+        path.filter(|_| self.guest_scope.is_none())
     }
 }

@@ -27,7 +27,7 @@ impl Sessions {
             let sealed = propose();
             drop(table);
             if sealed.is_ok() {
-                self.node.sealed(ino);
+                self.node.on_sealed(ino);
             }
             return sealed;
         }
@@ -41,13 +41,13 @@ impl Sessions {
         }
         // This waits for other nodes to drop their cached copies, so do it before taking the lock that every
         // open needs.
-        let _barred = self.node.bar(ino)?;
+        let _unseal_guard = self.node.block_caching(ino)?;
         let table = lock(&self.table);
-        if table.loans.any(ino) || table.awaits() {
+        if table.loans.is_lent(ino) || table.awaits_reconnects() {
             return Err(Error::new(Kind::InUse, "unseal: a mount may still be reading the cached copy"));
         }
         // A mount caches the contents of a sealed file for as long as it has the file open.
-        if self.others.load(Ordering::SeqCst) > 0 && table.opens.contains_key(&ino) {
+        if self.external_mounts.load(Ordering::SeqCst) > 0 && table.opens.contains_key(&ino) {
             return Err(Error::new(Kind::InUse, "unseal: a mount has it open"));
         }
         self.node.unseal(ino, propose)
@@ -56,13 +56,13 @@ impl Sessions {
     /// Tells the cache planner on which nodes a sealed file is open. Called when a mount first opens the
     /// file.
     pub(super) fn opened_sealed(&self, ino: Ino) {
-        if !self.node.has_others() {
+        if !self.node.has_remote_caches() {
             return;
         }
         let at: Vec<NodeId> = {
             let table = lock(&self.table);
             let numbers = table.opens.get(&ino).into_iter().flat_map(BTreeMap::keys);
-            numbers.filter_map(|number| table.others.get(number)?.node).collect()
+            numbers.filter_map(|number| table.external_mounts.get(number)?.node).collect()
         };
         self.node.opened_sealed(ino, &at);
     }

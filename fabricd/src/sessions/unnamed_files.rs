@@ -8,11 +8,11 @@ use kos_types::fabric::Files as _;
 use kos_types::limits::GROUP_MAX;
 use kos_types::{Fabric as _, Ino, Op, Reply, Result, SessionId, lock};
 
-use super::{Session, Sessions, Table};
+use super::{Session, SessionTable, Sessions};
 
 /// How long unlinked files are retained after their mount disconnects. A mount that is still running
 /// reconnects and reopens them much sooner.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 
 /// The unlinked files that one mount had open when it disconnected, each with the time of the disconnect.
 #[derive(Debug)]
@@ -31,78 +31,79 @@ impl UnnamedFiles {
 impl Sessions {
     /// Defers freeing an unlinked inode if a mount has it open or may still reopen it. Returns true if it was
     /// deferred.
-    pub(super) fn is_kept(&self, table: &mut Table, ino: Ino, now: Instant) -> bool {
+    pub(super) fn defer_reap(&self, table: &mut SessionTable, ino: Ino, now: Instant) -> bool {
         if table.opens.contains_key(&ino) {
             table.orphans.insert(ino);
             return true;
         }
-        if table.fenced_opens.spare(ino) {
+        if table.fenced_opens.defer_deletion(ino) {
             return true;
         }
-        let is_new = self.had_mounts && now.saturating_duration_since(self.since) < PATIENCE;
-        let may_return = is_new || table.awaited_until.is_some_and(|until| now < until);
+        let is_new = self.had_mounts && now.saturating_duration_since(self.since) < RECONNECT_GRACE;
+        let may_return = is_new || table.retain_orphans_until.is_some_and(|until| now < until);
         if may_return {
-            table.left.push(ino);
+            table.deferred_orphans.push(ino);
         }
         may_return
     }
 
     /// Frees the deferred unlinked inodes that no mount has reopened within the grace period after startup or
     /// a fence.
-    pub(super) fn drop_left(&self, now: Instant) -> Result<()> {
-        let is_any_machine_down = self.node.others().iter().any(|other| !other.answers && !other.is_drained);
+    pub(super) fn reap_deferred(&self, now: Instant) -> Result<()> {
+        let is_any_machine_down =
+            self.node.storage_nodes().iter().any(|other| !other.is_reachable && !other.is_drained);
         {
             let table = &mut *lock(&self.table);
-            table.left.extend(table.fenced_opens.expire(now, is_any_machine_down));
+            table.deferred_orphans.extend(table.fenced_opens.expire(now, is_any_machine_down));
         }
-        while now.saturating_duration_since(self.since) >= PATIENCE {
+        while now.saturating_duration_since(self.since) >= RECONNECT_GRACE {
             // Hold the lock until the inodes are freed, so that a concurrent open cannot succeed in between.
             let mut table = lock(&self.table);
-            if table.awaited_until.is_some_and(|until| now < until) {
+            if table.retain_orphans_until.is_some_and(|until| now < until) {
                 break;
             }
-            let rest = table.left.len().saturating_sub(GROUP_MAX);
-            let left = table.left.split_off(rest);
+            let rest = table.deferred_orphans.len().saturating_sub(GROUP_MAX);
+            let left = table.deferred_orphans.split_off(rest);
             if left.is_empty() {
                 break;
             }
             let (open, mut gone): (Vec<_>, Vec<_>) =
                 left.into_iter().partition(|ino| table.opens.contains_key(ino));
             table.orphans.extend(open);
-            gone.retain(|&ino| !table.fenced_opens.spare(ino));
+            gone.retain(|&ino| !table.fenced_opens.defer_deletion(ino));
             let replies = self.node.propose_all(gone.iter().map(|&ino| Op::Reap { ino }).collect());
             if let Err(e) = replies.into_iter().collect::<Result<Vec<_>>>() {
                 // Retry the whole batch later: `Op::Reap` is idempotent.
-                table.left.extend(gone);
+                table.deferred_orphans.extend(gone);
                 return Err(e);
             }
         }
         Ok(())
     }
 
-    /// Frees the unlinked files of all mounts that have been disconnected for [`PATIENCE`] as of `now`.
-    pub(super) fn drop_left_of_all(&self, now: Instant) -> Result<()> {
-        let Some(before) = now.checked_sub(PATIENCE) else { return Ok(()) };
+    /// Frees the unlinked files of all mounts that have been disconnected for [`RECONNECT_GRACE`] as of `now`.
+    pub(super) fn reap_all_orphans(&self, now: Instant) -> Result<()> {
+        let Some(before) = now.checked_sub(RECONNECT_GRACE) else { return Ok(()) };
         let sessions: Vec<SessionId> = {
             let table = lock(&self.table);
-            let have_left = table.logged.iter().filter(|(_, logged)| !logged.left.0.is_empty());
+            let have_left = table.persisted.iter().filter(|(_, persisted)| !persisted.orphans.0.is_empty());
             have_left.map(|(&session, _)| session).collect()
         };
-        sessions.into_iter().try_for_each(|session| self.drop_left_of(session, before, now))
+        sessions.into_iter().try_for_each(|session| self.reap_orphans_of(session, before, now))
     }
 
     /// Frees the unlinked files that a session left behind at or before the time `before`. After an error,
     /// the next call continues.
-    pub(super) fn drop_left_of(&self, session: SessionId, before: Instant, now: Instant) -> Result<()> {
+    pub(super) fn reap_orphans_of(&self, session: SessionId, before: Instant, now: Instant) -> Result<()> {
         let next = || {
             let table = lock(&self.table);
-            let left = &table.logged.get(&session)?.left.0;
+            let left = &table.persisted.get(&session)?.orphans.0;
             left.iter().find(|(since, _)| *since <= before).map(|&(_, ino)| ino)
         };
         while let Some(ino) = next() {
             self.reap(ino, now)?;
-            if let Some(logged) = lock(&self.table).logged.get_mut(&session) {
-                logged.left.0.retain(|&(_, left)| left != ino);
+            if let Some(persisted) = lock(&self.table).persisted.get_mut(&session) {
+                persisted.orphans.0.retain(|&(_, left)| left != ino);
             }
         }
         Ok(())
@@ -112,52 +113,52 @@ impl Sessions {
 impl Session {
     /// Tracks a newly created unnamed file, so that it is freed even if the mount is killed before opening
     /// it.
-    pub(super) fn note_made(&self, made: Result<Reply>) -> Result<Reply> {
-        if self.is_remote()
-            && let Ok(Reply::Attr(attr)) = &made
+    pub(super) fn track_tmpfile(&self, created: Result<Reply>) -> Result<Reply> {
+        if self.is_external()
+            && let Ok(Reply::Attr(attr)) = &created
         {
-            lock(&self.made).insert(attr.ino);
+            lock(&self.unopened_tmpfiles).insert(attr.ino);
         }
-        made
+        created
     }
 
     /// Stops tracking a newly created unnamed file, because it has now been opened or is being freed.
-    pub(super) fn forget_made(&self, ino: Ino) {
-        if self.is_remote() {
-            lock(&self.made).remove(&ino);
+    pub(super) fn untrack_tmpfile(&self, ino: Ino) {
+        if self.is_external() {
+            lock(&self.unopened_tmpfiles).remove(&ino);
         }
     }
 
     /// Ends the session of a fenced remote mount. Its open files are remembered, because it may only be
     /// partitioned.
     pub(super) fn end_fenced(&self) {
-        let mut files = lock(&self.made).clone();
+        let mut files = lock(&self.unopened_tmpfiles).clone();
         {
             let table = &mut *lock(&self.sessions.table);
             let open = table.opens.iter().filter(|(_, sessions)| sessions.contains_key(&self.number));
             files.extend(open.map(|(&ino, _)| ino));
-            let who = table.others.get(&self.number).cloned();
-            table.fenced_opens.add(self.origin.session, who, files, Instant::now());
+            let mount = table.external_mounts.get(&self.number).cloned();
+            table.fenced_opens.add(self.origin.session, mount, files, Instant::now());
         }
         self.end();
     }
 
     /// Queues the unlinked files of a disconnected mount for later deletion. `held` lists its open files;
     /// call this before closing them.
-    pub(super) fn leave_unnamed(&self, held: &[Ino]) {
-        if !self.is_remote() {
+    pub(super) fn queue_orphans(&self, held: &[Ino]) {
+        if !self.is_external() {
             return;
         }
-        let made = std::mem::take(&mut *lock(&self.made));
+        let created = std::mem::take(&mut *lock(&self.unopened_tmpfiles));
         let unnamed = |ino: &Ino| self.sessions.node.attr(*ino).is_ok_and(|attr| attr.nlink == 0);
-        let left: Vec<Ino> = held.iter().copied().chain(made).filter(unnamed).collect();
+        let left: Vec<Ino> = held.iter().copied().chain(created).filter(unnamed).collect();
         let mut table = lock(&self.sessions.table);
         // If the session id still has users, the client has already reconnected.
-        if let Some(logged) = table.logged.get_mut(&self.origin.session)
-            && logged.users == 0
+        if let Some(persisted) = table.persisted.get_mut(&self.origin.session)
+            && persisted.users == 0
         {
             let now = Instant::now();
-            logged.left.0.extend(left.into_iter().map(|ino| (now, ino)));
+            persisted.orphans.0.extend(left.into_iter().map(|ino| (now, ino)));
         }
     }
 }

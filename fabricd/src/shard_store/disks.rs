@@ -7,13 +7,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kos_rpc::ShardName;
-use kos_types::{Result, lock, patience};
+use kos_types::{Result, lock, scaled_timeout};
 
-use super::Inner;
-use crate::events::Events;
-use crate::maintenance::disks::Owner;
-use crate::metadata::db::Db;
-use crate::storage::location::{PlaceId, ShardLocation, TierId};
+use super::ShardNodeState;
+use crate::events::EventLog;
+use crate::maintenance::disks::DiskOwner;
+use crate::metadata::db::MetadataStore;
+use crate::storage::location::{Destination, ShardLocation, TierId};
 use crate::storage::shards;
 use crate::storage::tiers::Tiers;
 use crate::sync::thread::Stop;
@@ -31,35 +31,35 @@ const GRACE: Duration = Duration::from_mins(1);
 
 /// The progress of draining or rebalancing the node's disks.
 #[derive(Default)]
-pub(super) struct Moving {
+pub(super) struct MigrationState {
     /// The last shard that was scanned. The next step continues after it.
     after: Option<ShardName>,
     /// Whether rebalancing is in progress.
-    evens: bool,
+    is_rebalancing: bool,
     /// When the balance of the disks was last checked.
-    even_at: Option<Instant>,
+    balance_checked_at: Option<Instant>,
     /// The shard directories whose loss has been signalled to the leader.
     lost: Vec<PathBuf>,
     /// When the last pass ended, if it had to leave unreadable shards on a draining disk.
     stuck_at: Option<Instant>,
 }
 
-impl Owner for Inner {
-    fn parts(&self) -> (&Tiers, &Db, &Events) {
+impl DiskOwner for ShardNodeState {
+    fn parts(&self) -> (&Tiers, &MetadataStore, &EventLog) {
         (&self.shards.tiers, &self.db, &self.events)
     }
 
-    fn spread(&self, stop: &Stop) -> Result<()> {
-        let (mut moving, began) = (lock(&self.moving), Instant::now());
-        self.tell_of_losses(&mut moving);
+    fn redistribute(&self, stop: &Stop) -> Result<()> {
+        let (mut migration, began) = (lock(&self.migration), Instant::now());
+        self.signal_disk_changes(&mut migration);
         while began.elapsed() < ROUND && !stop.is_set() {
-            let Some((from, to)) = self.next_move(&mut moving)? else { break };
-            let allowed = |(_, place): PlaceId| to.as_ref().is_none_or(|to| to.contains(&place));
-            moving.after = self.step(&from, allowed, moving.after)?;
-            if moving.after.is_none() {
+            let Some((from, to)) = self.next_move(&mut migration)? else { break };
+            let allowed = |(_, place): Destination| to.as_ref().is_none_or(|to| to.contains(&place));
+            migration.after = self.step(&from, allowed, migration.after)?;
+            if migration.after.is_none() {
                 // The scan has reached the end of the index, so this pass can move no more shards.
-                (moving.evens, moving.even_at) = (false, Some(Instant::now()));
-                moving.stuck_at = (!self.unreadable.is_empty()).then(Instant::now);
+                (migration.is_rebalancing, migration.balance_checked_at) = (false, Some(Instant::now()));
+                migration.stuck_at = (!self.unreadable.is_empty()).then(Instant::now);
                 break;
             }
         }
@@ -72,38 +72,42 @@ impl Owner for Inner {
 }
 
 /// The source shard directories of a move, and its destinations (`None` allows any).
-type Move = (Vec<usize>, Option<Vec<usize>>);
+type MigrationRoute = (Vec<usize>, Option<Vec<usize>>);
 
-impl Inner {
+impl ShardNodeState {
     /// Increments the node's generation when a disk has failed or recovered, which makes the leader reconcile
     /// the node's shards.
-    fn tell_of_losses(&self, moving: &mut Moving) {
-        let is_lost = |silent: Option<Instant>| silent.is_none_or(|since| since.elapsed() > patience(GRACE));
+    fn signal_disk_changes(&self, migration: &mut MigrationState) {
+        let is_lost = |stalled_since: Option<Instant>| {
+            stalled_since.is_none_or(|since| since.elapsed() > scaled_timeout(GRACE))
+        };
         let all = self.shards.tiers.statuses().into_iter();
         let lost: Vec<_> =
-            all.filter(|place| place.failed.is_some() && is_lost(place.silent_since)).collect();
+            all.filter(|place| place.failed.is_some() && is_lost(place.stalled_since)).collect();
         let lost: Vec<_> = lost.into_iter().map(|place| place.dir).collect();
-        if std::mem::replace(&mut moving.lost, lost) != moving.lost {
+        if std::mem::replace(&mut migration.lost, lost) != migration.lost {
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn next_move(&self, moving: &mut Moving) -> Result<Option<Move>> {
+    fn next_move(&self, migration: &mut MigrationState) -> Result<Option<MigrationRoute>> {
         let tiers = &self.shards.tiers;
-        let places = tiers.places().into_iter().filter(|place| tiers.is_left(place.place));
+        let places = tiers.shard_dirs().into_iter().filter(|place| tiers.is_draining(place.number));
         let left: Vec<_> = places
             .filter(|place| place.bytes_shards > 0 || place.failed.is_some())
-            .map(|place| place.place)
+            .map(|place| place.number)
             .collect();
         if !left.is_empty() {
-            let is_due = moving.stuck_at.is_none_or(|at| at.elapsed() >= PERIOD);
+            let is_due = migration.stuck_at.is_none_or(|at| at.elapsed() >= PERIOD);
             return Ok(is_due.then_some((left, None)));
         }
-        if !moving.evens && moving.even_at.is_some_and(|at| at.elapsed() < patience(PERIOD)) {
+        if !migration.is_rebalancing
+            && migration.balance_checked_at.is_some_and(|at| at.elapsed() < scaled_timeout(PERIOD))
+        {
             return Ok(None);
         }
-        let uneven = tiers.uneven(moving.evens)?;
-        (moving.evens, moving.even_at) = (uneven.is_some(), Some(Instant::now()));
+        let uneven = tiers.imbalance(migration.is_rebalancing)?;
+        (migration.is_rebalancing, migration.balance_checked_at) = (uneven.is_some(), Some(Instant::now()));
         Ok(uneven.map(|(from, to)| (from, Some(to))))
     }
 
@@ -112,21 +116,22 @@ impl Inner {
     fn step(
         &self,
         from: &[usize],
-        allowed: impl Fn(PlaceId) -> bool,
+        allowed: impl Fn(Destination) -> bool,
         after: Option<ShardName>,
     ) -> Result<Option<ShardName>> {
-        let is_moved = |spot: &ShardLocation| spot.tier == TierId::Disk && from.contains(&spot.place);
-        let nothing_changes = self.changing.write().unwrap_or_else(PoisonError::into_inner);
-        let (mut some, mut is_list_changed, mut bytes, mut last) = (Vec::new(), false, 0, None);
-        for (id, index, spot) in shards::after(&self.db, after, SHARDS_MAX)? {
+        let is_moved =
+            |location: &ShardLocation| location.tier == TierId::Disk && from.contains(&location.shard_dir);
+        let exclusive = self.move_lock.write().unwrap_or_else(PoisonError::into_inner);
+        let (mut batch, mut is_list_changed, mut bytes, mut last) = (Vec::new(), false, 0, None);
+        for (id, index, location) in shards::after(&self.db, after, SHARDS_MAX)? {
             last = Some((id, index));
-            if !is_moved(&spot) {
-                some.push((id, index, spot));
-            } else if self.shards.tiers.holds(&spot) && self.shards.check(id, index).is_ok() {
-                some.push((id, index, spot));
-                bytes += spot.location.len;
+            if !is_moved(&location) {
+                batch.push((id, index, location));
+            } else if self.shards.tiers.holds(&location) && self.shards.check(id, index).is_ok() {
+                batch.push((id, index, location));
+                bytes += location.location.len;
                 is_list_changed |= self.unreadable.remove((id, index));
-            } else if self.shards.tiers.is_left(spot.place) {
+            } else if self.shards.tiers.is_draining(location.shard_dir) {
                 is_list_changed |= self.unreadable.insert((id, index));
             }
             if bytes >= BYTES_MAX {
@@ -138,12 +143,12 @@ impl Inner {
             // lists.
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
-        let left = self.shards.move_to_disks(&some, is_moved, allowed)?;
-        drop(nothing_changes);
+        let left = self.shards.move_to_disks(&batch, is_moved, allowed)?;
+        drop(exclusive);
         if !left.is_empty() {
             // Free the old copies only after the updated index is durable.
             self.sync_index()?;
-            left.iter().try_for_each(|spot| self.shards.tiers.free(spot))?;
+            left.iter().try_for_each(|location| self.shards.tiers.free(location))?;
         }
         Ok(last)
     }

@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use kos_core::{Tables as _, keys};
+use kos_core::{MetadataRead as _, keys};
 use kos_rpc::Disks;
 use kos_rpc::disks::Disk;
 use kos_types::{Error, Result};
 
-use crate::metadata::db::Db;
-use crate::storage::tiers::PlaceUsage;
+use crate::metadata::db::MetadataStore;
+use crate::storage::tiers::ShardDirUsage;
 use crate::sync::thread::Worker;
 
 const FILE: &str = "generation";
@@ -29,16 +29,16 @@ const TABLE: u8 = b'g';
 /// may not be detected.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for reading the generations at startup. It is long enough for a sleeping disk to spin up.
-const READ_LIMIT: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long each round waits for the new generations to be written to the disks.
-const WRITE_LIMIT: Duration = Duration::from_millis(200);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 const POLL: Duration = Duration::from_millis(1);
 
 fn key(place: usize) -> Vec<u8> {
     [&[TABLE][..], &(place as u64).to_be_bytes()].concat()
 }
 
-fn in_index(db: &Db, place: usize) -> Result<u64> {
+fn in_index(db: &MetadataStore, place: usize) -> Result<u64> {
     Ok(db.get(&key(place))?.map_or(0, |value| keys::field(&value, 0)))
 }
 
@@ -56,19 +56,19 @@ fn wait(limit: Duration, is_done: impl Fn() -> bool) {
 }
 
 /// The generations that the shard directories record. Directories that cannot be read are left out: the store does not use them.
-pub(super) struct OnDisks(BTreeMap<usize, u64>);
+pub(super) struct DiskGenerations(BTreeMap<usize, u64>);
 
-impl OnDisks {
+impl DiskGenerations {
     pub(super) fn read(disks: &Disks) -> Result<Self> {
         let read = |(place, dir): (usize, PathBuf)| Ok((place, spawn(move || fs::metadata(dir.join(FILE)))?));
-        let reads = disks.all().iter().flat_map(Disk::places).map(read).collect::<Result<Vec<_>>>()?;
-        wait(READ_LIMIT, || reads.iter().all(|(_, read)| read.is_finished()));
+        let reads = disks.all().iter().flat_map(Disk::shard_dirs).map(read).collect::<Result<Vec<_>>>()?;
+        wait(READ_TIMEOUT, || reads.iter().all(|(_, read)| read.is_finished()));
         let finished = reads.into_iter().filter(|(_, read)| read.is_finished());
         Ok(Self(finished.filter_map(|(place, read)| Some((place, read.join().ok()?.ok()?.len()))).collect()))
     }
 
     /// Whether any directory has a later generation than the index knows.
-    pub(super) fn is_ahead_of(&self, db: &Db) -> Result<bool> {
+    pub(super) fn is_ahead_of(&self, db: &MetadataStore) -> Result<bool> {
         self.0.iter().try_fold(false, |found, (&place, &on_disk)| Ok(found || on_disk > in_index(db, place)?))
     }
 
@@ -85,7 +85,7 @@ fn write(dir: &Path, generation: u64) -> io::Result<()> {
 }
 
 /// Increments the generations of the shard directories while the node runs.
-pub(super) struct Raiser {
+pub(super) struct GenerationUpdater {
     /// Each directory's write count and shard bytes at its last increment, used to detect modifications.
     appended: BTreeMap<usize, (u64, u64)>,
     /// The threads that are still writing a generation file, at most one per directory.
@@ -93,22 +93,22 @@ pub(super) struct Raiser {
 }
 
 /// Returns a value that changes whenever a shard is written to or freed from the directory.
-const fn activity(usage: &PlaceUsage) -> (u64, u64) {
+const fn activity(usage: &ShardDirUsage) -> (u64, u64) {
     (usage.times[1].count, usage.bytes_shards)
 }
 
-impl Raiser {
+impl GenerationUpdater {
     /// Raises the generation of each directory that has changed. `sync` makes the index durable.
     pub(super) fn raise(
         &mut self,
-        db: &Db,
-        places: Vec<PlaceUsage>,
+        db: &MetadataStore,
+        places: Vec<ShardDirUsage>,
         sync: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         self.writes.retain(|_, write| !write.is_finished());
         let mut due = Vec::new();
         for usage in places {
-            let (place, appended) = (usage.place, activity(&usage));
+            let (place, appended) = (usage.number, activity(&usage));
             let has_changed = self.appended.get(&place) != Some(&appended);
             if has_changed && usage.failed.is_none() && !self.writes.contains_key(&place) {
                 due.push((place, usage.dir, appended, in_index(db, place)? + 1));
@@ -117,7 +117,7 @@ impl Raiser {
         if due.is_empty() {
             return Ok(());
         }
-        db.write(OnDisks(due.iter().map(|&(place, .., next)| (place, next)).collect()).records())?;
+        db.write(DiskGenerations(due.iter().map(|&(place, .., next)| (place, next)).collect()).records())?;
         sync()?;
         for (place, dir, appended, next) in due {
             let write = spawn(move || {
@@ -128,7 +128,7 @@ impl Raiser {
             self.writes.insert(place, write);
             self.appended.insert(place, appended);
         }
-        wait(WRITE_LIMIT, || self.writes.values().all(JoinHandle::is_finished));
+        wait(WRITE_TIMEOUT, || self.writes.values().all(JoinHandle::is_finished));
         Ok(())
     }
 }
@@ -136,11 +136,11 @@ impl Raiser {
 /// Starts a worker that calls `raise` periodically and at shutdown. `places` is the usage of the shard
 /// directories before any write.
 pub(super) fn start(
-    places: &[PlaceUsage],
-    raise: impl Fn(&mut Raiser) -> Result<()> + Send + 'static,
+    places: &[ShardDirUsage],
+    raise: impl Fn(&mut GenerationUpdater) -> Result<()> + Send + 'static,
 ) -> Result<Worker> {
-    let appended = places.iter().map(|usage| (usage.place, activity(usage))).collect();
-    let mut raiser = Raiser { appended, writes: BTreeMap::new() };
+    let appended = places.iter().map(|usage| (usage.number, activity(usage))).collect();
+    let mut raiser = GenerationUpdater { appended, writes: BTreeMap::new() };
     Worker::start("generation", move |stop| {
         let mut is_running = true;
         while is_running {

@@ -9,18 +9,18 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kos_core::Tables as _;
+use kos_core::MetadataRead as _;
 use kos_rpc::Disks;
 use kos_store::Location;
-use kos_types::state_files::TABLES;
-use kos_types::{Error, Kind, Result, gone};
+use kos_types::state_files::METADATA_DIR;
+use kos_types::{Error, Kind, Result, ignore_not_found};
 use rustix::fs::{FlockOperation, flock};
 
-use super::generation::OnDisks;
-use crate::events::Events;
-use crate::metadata::{self, db::Db};
-use crate::node::Options;
-use crate::rescue::shards::{Shards, segment_number};
+use super::generation::DiskGenerations;
+use crate::events::EventLog;
+use crate::metadata::{self, db::MetadataStore};
+use crate::node::NodeOptions;
+use crate::rescue::shards::{ScannedShards, segment_number};
 use crate::storage::location::{ShardLocation, TierId};
 
 /// The key that marks a database as a shard index. It cannot collide with the keys of `kos_core`, which start
@@ -28,7 +28,7 @@ use crate::storage::location::{ShardLocation, TierId};
 pub(super) const MARK: &[u8] = b"n";
 /// The value stored under `MARK`. Increment its number whenever the format of the index changes.
 pub(super) const FORMAT: &[u8] = b"kosfs shards, format 1";
-use crate::storage::shards::{self, Indexed};
+use crate::storage::shards::{self, ShardIndexEntry};
 
 /// The directory of the new index until it is complete.
 const DRAFT: &str = "index.new";
@@ -39,11 +39,15 @@ const BATCH: usize = 8192;
 
 /// Opens the shard index, rebuilding it if necessary, and returns it with all its entries. `first` is the
 /// first data directory.
-pub(super) fn open(options: &Options, first: &Path, events: &Events) -> Result<(Db, Vec<Indexed>)> {
-    let say = |what: &str| events.add("index", what);
-    let generations = OnDisks::read(&listed(options)?)?;
+pub(super) fn open(
+    options: &NodeOptions,
+    first: &Path,
+    events: &EventLog,
+) -> Result<(MetadataStore, Vec<ShardIndexEntry>)> {
+    let log = |what: &str| events.add("index", what);
+    let generations = DiskGenerations::read(&disk_list(options)?)?;
     let read = || -> Result<_> {
-        let db = metadata::open(&options.state, options.accepts_loss, say)?;
+        let db = metadata::open(&options.data_dirs, options.accepts_loss, log)?;
         check_mark(&db, options)?;
         if generations.is_ahead_of(&db)? {
             return Err(Error::new(Kind::Io, "the shard index is older than the shards"));
@@ -53,13 +57,13 @@ pub(super) fn open(options: &Options, first: &Path, events: &Events) -> Result<(
     };
     match read() {
         Err(e) if e.kind() == Kind::Io => {
-            let count = rebuild(options, first, &generations, &say).map_err(|failed| {
+            let count = rebuild(options, first, &generations, &log).map_err(|failed| {
                 Error::new(
                     failed.kind(),
                     format!("cannot rebuild the shard index: {failed}; it failed with: {e}"),
                 )
             })?;
-            say(&format!(
+            log(&format!(
                 "the shard index was unreadable or outdated and was rebuilt from {count} shard headers"
             ));
             read()
@@ -68,12 +72,17 @@ pub(super) fn open(options: &Options, first: &Path, events: &Events) -> Result<(
     }
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> Error {
+fn path_error(path: &Path) -> impl Fn(io::Error) -> Error {
     move |e| Error::io(&path.display().to_string(), &e)
 }
 
 /// Replaces the index and returns the number of shards in it. Changes no segment file.
-fn rebuild(options: &Options, first: &Path, generations: &OnDisks, say: &dyn Fn(&str)) -> Result<usize> {
+fn rebuild(
+    options: &NodeOptions,
+    first: &Path,
+    generations: &DiskGenerations,
+    log: &dyn Fn(&str),
+) -> Result<usize> {
     let (mut locks, mut segments) = (Vec::new(), BTreeMap::new());
     for (tier, place, dir) in shard_dirs(options, first)? {
         // A missing lock file suggests an unmounted disk. An index rebuilt without that disk would cause its
@@ -91,44 +100,48 @@ fn rebuild(options: &Options, first: &Path, generations: &OnDisks, say: &dyn Fn(
         flock(&lock, FlockOperation::NonBlockingLockExclusive)
             .map_err(|e| Error::new(Kind::Busy, format!("{} is in use: {e}", dir.display())))?;
         locks.push(lock);
-        for entry in fs::read_dir(&dir).map_err(at(&dir))? {
-            let entry = entry.map_err(at(&dir))?;
+        for entry in fs::read_dir(&dir).map_err(path_error(&dir))? {
+            let entry = entry.map_err(path_error(&dir))?;
             if let Some(segment) = segment_number(&entry.file_name()) {
                 // Fail here if the file cannot be opened, because the scan below would skip it and lose its
                 // shards.
-                File::open(entry.path()).map_err(at(&entry.path()))?;
+                File::open(entry.path()).map_err(path_error(&entry.path()))?;
                 segments.insert(entry.path(), (tier, place, segment));
             }
         }
     }
-    let found = Shards::find(segments.keys().cloned().collect(), say);
+    let found = ScannedShards::scan(segments.keys().cloned().collect(), log);
     let records = found.locations().filter_map(|((id, index), (path, offset, len))| {
         let &(tier, place, segment) = segments.get(path)?;
-        let spot = ShardLocation { tier, place, location: Location { segment, offset, len } };
-        Some((shards::key(id, index), spot.encode()))
+        let location = ShardLocation { tier, shard_dir: place, location: Location { segment, offset, len } };
+        Some((shards::key(id, index), location.encode()))
     });
     let records: Vec<_> = records.collect();
 
-    let (draft, damaged, own) = (first.join(DRAFT), first.join(DAMAGED), first.join(TABLES));
-    gone(fs::remove_dir_all(&draft)).and_then(|()| fs::create_dir(&draft)).map_err(at(&draft))?;
-    let db = metadata::open(std::slice::from_ref(&draft), false, say)?;
+    let (draft, damaged, own) = (first.join(DRAFT), first.join(DAMAGED), first.join(METADATA_DIR));
+    ignore_not_found(fs::remove_dir_all(&draft))
+        .and_then(|()| fs::create_dir(&draft))
+        .map_err(path_error(&draft))?;
+    let db = metadata::open(std::slice::from_ref(&draft), false, log)?;
     records.chunks(BATCH).try_for_each(|batch| db.write(batch.iter().cloned()))?;
     db.write(generations.records().chain([(MARK.to_vec(), Some(FORMAT.to_vec()))]))?;
-    db.sync_alone()?;
+    db.sync_now()?;
     db.close();
     drop(db);
-    gone(fs::remove_dir_all(&damaged))
-        .and_then(|()| gone(fs::rename(&own, &damaged)))
-        .map_err(at(&damaged))?;
-    fs::rename(draft.join(TABLES), &own).and_then(|()| File::open(first)?.sync_all()).map_err(at(&own))?;
-    fs::remove_dir_all(&draft).map_err(at(&draft))?;
+    ignore_not_found(fs::remove_dir_all(&damaged))
+        .and_then(|()| ignore_not_found(fs::rename(&own, &damaged)))
+        .map_err(path_error(&damaged))?;
+    fs::rename(draft.join(METADATA_DIR), &own)
+        .and_then(|()| File::open(first)?.sync_all())
+        .map_err(path_error(&own))?;
+    fs::remove_dir_all(&draft).map_err(path_error(&draft))?;
     Ok(records.len())
 }
 
 /// The shard directories on all disks, and in the memory tier if it is still mounted.
-fn shard_dirs(options: &Options, first: &Path) -> Result<Vec<(TierId, usize, PathBuf)>> {
-    let disks = listed(options)?;
-    let on_disk = disks.all().iter().flat_map(kos_rpc::disks::Disk::places);
+fn shard_dirs(options: &NodeOptions, first: &Path) -> Result<Vec<(TierId, usize, PathBuf)>> {
+    let disks = disk_list(options)?;
+    let on_disk = disks.all().iter().flat_map(kos_rpc::disks::Disk::shard_dirs);
     let in_memory =
         (0..).map(|place: usize| (TierId::Memory, place, first.join("ram").join(place.to_string())));
     let in_memory = in_memory.take_while(|(.., dir)| dir.exists());
@@ -136,7 +149,7 @@ fn shard_dirs(options: &Options, first: &Path) -> Result<Vec<(TierId, usize, Pat
 }
 
 /// Checks that the database is a shard index in the supported format. Marks a new, empty database as one.
-fn check_mark(db: &Db, options: &Options) -> Result<()> {
+fn check_mark(db: &MetadataStore, options: &NodeOptions) -> Result<()> {
     let refused = |what: &str| Err(Error::new(Kind::Invalid, format!("open: {what}")));
     match db.get(MARK)? {
         Some(mark) if mark == FORMAT => Ok(()),
@@ -145,19 +158,19 @@ fn check_mark(db: &Db, options: &Options) -> Result<()> {
             refused("this data directory holds a filesystem; start it with `kos up`")
         }
         // Without the index every shard would count as garbage.
-        None if options.places().iter().any(|place| place.join("lock").exists()) => {
+        None if options.shard_dirs().iter().any(|place| place.join("lock").exists()) => {
             Err(Error::new(Kind::Io, "open: the data directory has shards but no shard index"))
         }
         None => {
             db.write([(MARK.to_vec(), Some(FORMAT.to_vec()))])?;
-            db.sync_alone()
+            db.sync_now()
         }
     }
 }
 
 /// Returns the disks that the first data directory records, or else the configured disks.
-pub(super) fn listed(options: &Options) -> Result<Disks> {
-    let Some(first) = options.state.first() else { return Ok(Disks::default()) };
+pub(super) fn disk_list(options: &NodeOptions) -> Result<Disks> {
+    let Some(first) = options.data_dirs.first() else { return Ok(Disks::default()) };
     let listed = Disks::read(first).map_err(|e| Error::io("cannot read the list of disks", &e))?;
-    Ok(listed.map_or_else(|| Disks::begun(&options.state), |list| list.at(first)))
+    Ok(listed.map_or_else(|| Disks::initial(&options.data_dirs), |list| list.with_primary(first)))
 }

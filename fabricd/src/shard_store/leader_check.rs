@@ -1,12 +1,12 @@
 //! Decides whether the sender of a request may remove shards from this node.
 
-use kos_core::cluster::Record;
+use kos_core::cluster::ClusterState;
 use kos_rpc::RemovalEpoch;
 use kos_types::{Error, Kind, Result};
 
 /// Fails if `epoch` belongs to another cluster or to a deposed leader. `record` is the node's view of the
 /// cluster state, which is `None` while the node is joining.
-pub(super) fn check(epoch: RemovalEpoch, record: Option<&Record>) -> Result<()> {
+pub(super) fn check(epoch: RemovalEpoch, record: Option<&ClusterState>) -> Result<()> {
     match record {
         None => Err(refusal("this node has not joined the cluster yet")),
         Some(record) if record.id != epoch.cluster => {
@@ -25,14 +25,14 @@ fn refusal(why: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use kos_core::cluster::About;
+    use kos_core::cluster::MachineDetails;
     use kos_types::NodeId;
 
     use super::*;
 
     #[test]
     fn only_the_current_leader_of_the_nodes_cluster_may_remove_shards() {
-        let mut record = Record::new(7, NodeId(1), String::new(), About::default());
+        let mut record = ClusterState::new(7, NodeId(1), String::new(), MachineDetails::default());
         record.leader = Some((5, NodeId(1)));
         let verdict = |cluster, term, record| {
             check(RemovalEpoch { cluster, term, round: 0 }, record).map_err(|e| e.kind())

@@ -10,14 +10,14 @@
 //! - A deposed leader cannot remove shards (`leader_check`).
 //!
 //! `index` and `generation` open and validate the index, `disks` and `spill` move shards within the node, and
-//! `near` caches sealed files. `split` converts a standalone node into a cluster member.
+//! `sealed_cache` caches sealed files. `split` converts a standalone node into a cluster member.
 
 mod disks;
 mod generation;
+mod in_flight;
 mod index;
 mod leader_check;
-mod near;
-mod owed;
+mod sealed_cache;
 mod set_aside;
 mod spill;
 mod split;
@@ -33,134 +33,136 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use kos_code::shard::{self, HEADER_BYTES};
-use kos_copies::{Member as Copy, Role};
-use kos_rpc::backups::{self, BackupPiece};
+use kos_replication::{Replica, ReplicaRole};
+use kos_rpc::backups::{self, BackupChunk};
 use kos_rpc::{
-    Here, Identity, Lobby, MachinePart, NearFile, NearStatus, RemovalEpoch, ShardHost, ShardName,
-    ShardServer, ShardStatus, Shelf, TablesState, follow, followed, rack, serve_shards,
+    Identity, LegacyReplicaState, ListenerDispatch, MachinePart, PeerAnnouncement, RemovalEpoch,
+    SealedCacheAssignment, SealedCacheStatus, ShardIo, ShardName, ShardServer, ShardStatus, ShardStore, rack,
+    save_leader_addr, saved_leader_addr, serve_shards,
 };
 use kos_store::fault;
 use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, lock};
 
-use crate::events::Events;
+use crate::events::EventLog;
 use crate::gpus;
 use crate::machine;
 use crate::maintenance;
-use crate::metadata::db::{self, By, Db};
+use crate::metadata::cluster::{self, PeerConnections};
+use crate::metadata::db::{self, MetadataStore, WriteThread};
 use crate::metadata::group_sync::GroupSync;
-use crate::metadata::leading::{self, Ways};
-use crate::node::Options;
+use crate::node::NodeOptions;
 use crate::status::DiskStatus;
-use crate::storage::location::{ShardLocation, Target, TierId};
+use crate::storage::location::{ShardLocation, TargetTier, TierId};
 use crate::storage::lru::Lru;
-use crate::storage::nodes::Nodes;
-use crate::storage::shards::{self, Indexed, Shards};
-use crate::storage::tiers::{Tiers, Volatile};
-use crate::storage::writing::first_place;
+use crate::storage::nodes::RemoteNodes;
+use crate::storage::shards::{self, ShardIndexEntry, Shards};
+use crate::storage::tiers::{Tiers, VolatileStorage};
+use crate::storage::writing::placement_rotation;
 use crate::sync::thread::Worker;
 
-use self::near::Near;
-use self::owed::Owed;
-use self::unreadable::Unreadable;
+use self::in_flight::InFlightWrites;
+use self::sealed_cache::NodeSealedCache;
+use self::unreadable::UnreadableShards;
 
 /// The state that a shard node's request handlers and background workers share.
-struct Inner {
+struct ShardNodeState {
     shards: Shards,
-    db: Arc<Db>,
+    db: Arc<MetadataStore>,
     sync: GroupSync,
-    events: Arc<Events>,
-    moving: Mutex<disks::Moving>,
+    events: Arc<EventLog>,
+    migration: Mutex<disks::MigrationState>,
     /// For each shard directory, the highest segment number that holds shards from before this process
     /// started.
-    old: HashMap<usize, u64>,
+    inherited_segments: HashMap<usize, u64>,
     /// Requests that write or free shards take this lock shared. Background moves (spill, drain, rebalance)
     /// take it exclusively.
-    changing: RwLock<()>,
+    move_lock: RwLock<()>,
     /// Makes looking up and changing an index entry atomic. A retried request can race with the original, and
     /// freeing a location twice could destroy other shards.
-    indexing: Mutex<()>,
-    owed: Owed,
-    unreadable: Unreadable,
+    index_lock: Mutex<()>,
+    owed: InFlightWrites,
+    unreadable: UnreadableShards,
     /// The stripes that have unpinned shards in memory, which may be spilled to disk.
     lru: Lru,
     /// Changes whenever shards may have been lost, such as after a restart or a disk failure. The leader then
     /// reconciles the node's shards.
     generation: AtomicU64,
     /// This machine's metadata replica and its peer connections, once replication has started.
-    member: RwLock<Option<(Arc<Copy>, Arc<Ways>)>>,
+    member: RwLock<Option<(Arc<Replica>, Arc<PeerConnections>)>>,
     /// Another machine has reported that the cluster uses Raft, while this machine has no replica yet.
     is_met: AtomicBool,
     /// The first data directory.
     state: PathBuf,
     /// The cache of sealed files, or `None` if the node has no memory tier.
-    near: Option<Near>,
+    near: Option<NodeSealedCache>,
 }
 
 /// A node that stores shards for a cluster. [`Self::close`] shuts it down and releases its memory tier.
-pub struct ShardStore {
-    inner: Arc<Inner>,
+pub struct ShardNode {
+    inner: Arc<ShardNodeState>,
     workers: Vec<Worker>,
     server: Option<ShardServer>,
     /// Passes incoming connections that are meant for the leader to the leader in this process, if there is
     /// one.
-    lobby: Arc<Lobby>,
+    listener_dispatch: Arc<ListenerDispatch>,
 }
 
-impl fmt::Debug for ShardStore {
+impl fmt::Debug for ShardNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ShardStore").finish_non_exhaustive()
     }
 }
 
-impl ShardStore {
+impl ShardNode {
     /// Opens the node's data directories, and initializes them if they are new.
     ///
     /// # Errors
     /// `Busy` if another process is using them; `Invalid` if they belong to another kind of node; `Io`.
-    pub fn open(options: &Options) -> Result<Self> {
-        let Some(first) = options.state.first() else {
+    pub fn open(options: &NodeOptions) -> Result<Self> {
+        let Some(first) = options.data_dirs.first() else {
             return Err(Error::new(Kind::Invalid, "open: no data directory was given"));
         };
         std::fs::create_dir_all(first).map_err(|e| Error::io("cannot create the data directory", &e))?;
-        let events = Arc::new(Events::open(&first.join("log/events"))?);
+        let events = Arc::new(EventLog::open(&first.join("log/events"))?);
         let (db, index) = index::open(options, first, &events)?;
         let db = Arc::new(db);
-        let volatile = Volatile::attach(first, options.ram_bytes)?;
+        let volatile = VolatileStorage::attach(first, options.ram_bytes)?;
         let index = shards::without_lost(&db, index, &volatile, &events)?;
-        let live: Vec<_> = index.iter().map(|&(_, _, spot)| spot).collect();
+        let live: Vec<_> = index.iter().map(|&(_, _, location)| location).collect();
         let mut old = HashMap::new();
-        for spot in live.iter().filter(|spot| spot.tier == TierId::Disk) {
-            let last = old.entry(spot.place).or_insert(0);
-            *last = spot.location.segment.max(*last);
+        for location in live.iter().filter(|location| location.tier == TierId::Disk) {
+            let last = old.entry(location.shard_dir).or_insert(0);
+            *last = location.location.segment.max(*last);
         }
-        let disks = index::listed(options)?;
-        let tiers = Tiers::open(&disks, volatile, &live, Nodes::default())?;
+        let disks = index::disk_list(options)?;
+        let tiers = Tiers::open(&disks, volatile, &live, RemoteNodes::default())?;
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
         }
-        let has_memory = tiers.copies().is_some();
-        let near = has_memory.then(|| Near::open(kos_rpc::near::dir(first), Arc::clone(&events)));
+        let has_memory = tiers.cache_dir().is_some();
+        let cache = has_memory
+            .then(|| NodeSealedCache::open(kos_rpc::sealed_cache_paths::dir(first), Arc::clone(&events)));
         let lru = Lru::default();
-        shards::leaving(&db)?.into_iter().for_each(|id| lru.insert(id));
+        shards::spillable_stripes(&db)?.into_iter().for_each(|id| lru.insert(id));
         let generation = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
         let generation = (generation.tv_sec as u64) << 20 | (generation.tv_nsec as u64) >> 10;
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(ShardNodeState {
             shards: Shards::new(tiers, Arc::clone(&db)),
             db,
             sync: GroupSync::default(),
             events: Arc::clone(&events),
-            moving: Mutex::default(),
-            old,
-            changing: RwLock::default(),
-            indexing: Mutex::default(),
-            owed: Owed::default(),
-            unreadable: Unreadable::default(),
+            migration: Mutex::default(),
+            inherited_segments: old,
+            move_lock: RwLock::default(),
+            index_lock: Mutex::default(),
+            owed: InFlightWrites::default(),
+            unreadable: UnreadableShards::default(),
             lru,
             generation: AtomicU64::new(generation),
             member: RwLock::default(),
             is_met: AtomicBool::new(false),
             state: first.clone(),
-            near: near.transpose()?,
+            near: cache.transpose()?,
         });
         // Free truncated or missing shards now. They are left out of listings, so the leader would never free
         // them.
@@ -177,15 +179,15 @@ impl ShardStore {
         let own = Arc::clone(&inner);
         let workers = vec![
             spill::start(Arc::clone(&inner))?,
-            near::start(Arc::clone(&inner))?,
+            sealed_cache::start(Arc::clone(&inner))?,
             set_aside::start(&inner)?,
-            generation::start(&inner.shards.tiers.places(), move |raiser| {
-                raiser.raise(&own.db, own.shards.tiers.places(), || own.sync_index())
+            generation::start(&inner.shards.tiers.shard_dirs(), move |raiser| {
+                raiser.raise(&own.db, own.shards.tiers.shard_dirs(), || own.sync_index())
             })?,
             disks,
         ];
         events.add("start", &format!("this node stores {} shards", index.len() - lost.len()));
-        Ok(Self { inner, workers, server: None, lobby: Arc::default() })
+        Ok(Self { inner, workers, server: None, listener_dispatch: Arc::default() })
     }
 
     /// Converts a standalone node's data directory into a shard node with a metadata replica, if such a
@@ -193,7 +195,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// `Io`; the next call resumes the conversion.
-    pub fn split(options: &Options) -> Result<()> {
+    pub fn convert_standalone(options: &NodeOptions) -> Result<()> {
         split::run(options, (index::MARK.to_vec(), Some(index::FORMAT.to_vec())))
     }
 
@@ -202,8 +204,12 @@ impl ShardStore {
     /// # Errors
     /// `Invalid` if `identity` does not belong to a node; `Io`.
     pub fn serve(&mut self, listener: TcpListener, identity: &Identity) -> Result<()> {
-        self.server =
-            Some(serve_shards(listener, identity, Arc::clone(&self.inner), Arc::clone(&self.lobby))?);
+        self.server = Some(serve_shards(
+            listener,
+            identity,
+            Arc::clone(&self.inner),
+            Arc::clone(&self.listener_dispatch),
+        )?);
         Ok(())
     }
 
@@ -212,9 +218,13 @@ impl ShardStore {
     ///
     /// # Errors
     /// `Invalid` if `identity` does not belong to a node; `Io`.
-    pub fn join_copies(&self, identity: Identity, addr: SocketAddr) -> Result<(Arc<Copy>, Receiver<Role>)> {
-        let (member, ways, roles) = leading::start(&self.inner.state, identity, addr)?;
-        let own = Some((Arc::clone(&member), ways));
+    pub fn start_replica(
+        &self,
+        identity: Identity,
+        addr: SocketAddr,
+    ) -> Result<(Arc<Replica>, Receiver<ReplicaRole>)> {
+        let (member, peers, roles) = cluster::start(&self.inner.state, identity, addr)?;
+        let own = Some((Arc::clone(&member), peers));
         *self.inner.member.write().unwrap_or_else(PoisonError::into_inner) = own;
         Ok((member, roles))
     }
@@ -227,8 +237,8 @@ impl ShardStore {
 
     /// Returns the dispatcher from which a leader in this process receives its incoming connections.
     #[must_use]
-    pub fn lobby(&self) -> Arc<Lobby> {
-        Arc::clone(&self.lobby)
+    pub fn listener_dispatch(&self) -> Arc<ListenerDispatch> {
+        Arc::clone(&self.listener_dispatch)
     }
 
     /// Whether another machine has reported that the cluster uses Raft, while this machine has no replica
@@ -240,18 +250,18 @@ impl ShardStore {
 
     /// Whether the cluster has continued without this machine, which must therefore rejoin it.
     #[must_use]
-    pub fn is_left(&self) -> bool {
-        self.inner.ways().is_some_and(|ways| ways.is_left())
+    pub fn must_rejoin(&self) -> bool {
+        self.inner.peer_connections().is_some_and(|peers| peers.is_excluded())
     }
 
     /// Returns the last known address of another machine.
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<SocketAddr> {
-        self.inner.ways()?.address(node)
+        self.inner.peer_connections()?.address(node)
     }
 
     /// Stops serving requests and releases the metadata replica, so that the replica can shut down.
-    pub fn leave_copies(&mut self) {
+    pub fn stop_replica(&mut self) {
         self.server = None;
         self.inner.member.write().unwrap_or_else(PoisonError::into_inner).take();
     }
@@ -261,7 +271,7 @@ impl ShardStore {
     ///
     /// # Errors
     /// `Io`.
-    pub fn hand_over(self) -> Result<()> {
+    pub fn close_for_restart(self) -> Result<()> {
         drop(self.server);
         drop(self.workers);
         self.inner.sync_index()?;
@@ -281,31 +291,33 @@ impl ShardStore {
         inner.sync_index()?;
         // Delete the cached copies first. Otherwise one copy that an application still has open would keep
         // the memory of all of them allocated.
-        inner.near.as_ref().map_or(Ok(()), Near::end)?;
-        inner.shards.leave_memory()?;
+        inner.near.as_ref().map_or(Ok(()), NodeSealedCache::clear)?;
+        inner.shards.evacuate_memory()?;
         inner.db.close();
         Ok(())
     }
 }
 
-impl Inner {
+impl ShardNodeState {
     /// Blocks background moves of shards until the returned guard is dropped.
-    fn changing(&self) -> RwLockReadGuard<'_, ()> {
-        self.changing.read().unwrap_or_else(PoisonError::into_inner)
+    fn move_lock(&self) -> RwLockReadGuard<'_, ()> {
+        self.move_lock.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns this machine's metadata replica and its peer connections.
-    fn copy(&self) -> Result<(Arc<Copy>, Arc<Ways>)> {
+    fn replica_and_peers(&self) -> Result<(Arc<Replica>, Arc<PeerConnections>)> {
         let copy = self.member.read().unwrap_or_else(PoisonError::into_inner).clone();
         copy.ok_or_else(|| Error::new(Kind::Unsupported, "this node has no metadata replica"))
     }
 
-    fn ways(&self) -> Option<Arc<Ways>> {
-        self.copy().ok().map(|(_, ways)| ways)
+    fn peer_connections(&self) -> Option<Arc<PeerConnections>> {
+        self.replica_and_peers().ok().map(|(_, peers)| peers)
     }
 
     fn sync_index(&self) -> Result<()> {
-        self.sync.run(|| self.db.begin_sync(), |syncing| self.db.sync(syncing)).map_err(db::unanswered)
+        self.sync
+            .run(|| self.db.begin_sync(), |syncing| self.db.sync(syncing))
+            .map_err(db::timeout_as_io_error)
     }
 
     /// Returns a location of the shard that a sync will make durable, or `None` if the shard is missing or
@@ -314,61 +326,70 @@ impl Inner {
     /// A sync covers only this process's writes, and a power failure may have torn earlier ones. A shard from
     /// an earlier process is therefore verified and written again.
     fn syncable(&self, (id, index): ShardName) -> Result<Option<ShardLocation>> {
-        let is_old = |spot: &ShardLocation| {
-            spot.tier == TierId::Disk
-                && self.old.get(&spot.place).is_some_and(|&last| spot.location.segment <= last)
+        let is_old = |location: &ShardLocation| {
+            location.tier == TierId::Disk
+                && self
+                    .inherited_segments
+                    .get(&location.shard_dir)
+                    .is_some_and(|&last| location.location.segment <= last)
         };
-        let spot = self.shards.spot(id, index)?.filter(|spot| self.shards.tiers.holds(spot));
-        let Some(old) = spot.filter(is_old) else { return Ok(spot) };
+        let location = self.shards.locate(id, index)?.filter(|location| self.shards.tiers.holds(location));
+        let Some(old) = location.filter(is_old) else { return Ok(location) };
         if self.shards.check(id, index).is_err() {
             return Ok(None);
         }
         let mut bytes = vec![0; old.location.len as usize];
         self.shards.tiers.read(&old, 0, &mut bytes)?;
         self.put((id, index), (Class::Disk, Pin::None), &bytes)?;
-        self.shards.spot(id, index)
+        self.shards.locate(id, index)
     }
 
     /// Returns the other shards of the same stripe that this node stores.
-    fn beside(&self, (id, index): ShardName) -> Result<Vec<Indexed>> {
+    fn siblings(&self, (id, index): ShardName) -> Result<Vec<ShardIndexEntry>> {
         let mut all = shards::of_stripe(&self.db, id)?;
         all.retain(|shard| shard.1 != index);
         Ok(all)
     }
 }
 
-impl Shelf for Inner {
-    fn put(&self, name: ShardName, kept: (Class, Pin), bytes: &[u8]) -> Result<()> {
+impl ShardIo for ShardNodeState {
+    fn put(&self, name: ShardName, durability: (Class, Pin), bytes: &[u8]) -> Result<()> {
         let header =
             bytes.first_chunk::<HEADER_BYTES>().ok_or_else(|| Error::new(Kind::Invalid, "put: too short"))?;
         let header = shard::decode_header(header)?;
         if (header.stripe, header.index) != name {
             return Err(Error::new(Kind::Invalid, "put: the header belongs to another shard"));
         }
-        let _owing = self.owed.begin();
-        if let Some(near) = self.near.as_ref().filter(|_| Target::from(kept) != Target::Disk) {
-            near.make_way(self.shards.tiers.ram_usage()?, bytes.len() as u64);
+        let _in_flight = self.owed.begin();
+        if let Some(cache) = self.near.as_ref().filter(|_| TargetTier::from(durability) != TargetTier::Disk) {
+            cache.make_space_for_shard(self.shards.tiers.ram_usage()?, bytes.len() as u64);
         }
-        let _nothing_moves = self.changing();
-        let beside: Vec<ShardLocation> = self.beside(name)?.into_iter().map(|shard| shard.2).collect();
-        let new = self.shards.tiers.append(Target::from(kept), first_place(name), &beside, &[bytes])?;
-        let stays = new.tier == TierId::Memory && kept.1 == Pin::Ram;
-        let record = if stays { new.encode_pinned() } else { new.encode() };
+        let _move_guard = self.move_lock();
+        let siblings: Vec<ShardLocation> = self.siblings(name)?.into_iter().map(|shard| shard.2).collect();
+        let new = self.shards.tiers.append(
+            TargetTier::from(durability),
+            placement_rotation(name),
+            &siblings,
+            &[bytes],
+        )?;
+        let is_pinned = new.tier == TierId::Memory && durability.1 == Pin::Ram;
+        let record = if is_pinned { new.encode_pinned() } else { new.encode() };
         // Sync the replacement before the index points to it. The old shard may be the last good copy, so one
         // of the two must survive a power failure.
-        let replaces_durable = self.shards.spot(name.0, name.1)?.is_some_and(|old| old.tier == TierId::Disk);
+        let replaces_durable =
+            self.shards.locate(name.0, name.1)?.is_some_and(|old| old.tier == TierId::Disk);
         if replaces_durable && new.tier == TierId::Disk {
-            let synced = self.shards.tiers.sync(&BTreeSet::from([new.place]));
+            let synced = self.shards.tiers.sync(&BTreeSet::from([new.shard_dir]));
             synced.into_iter().try_for_each(|(_, synced)| synced)?;
         }
         let old = {
-            let _alone = lock(&self.indexing);
-            let old = self.shards.spot(name.0, name.1)?;
+            let _index_guard = lock(&self.index_lock);
+            let old = self.shards.locate(name.0, name.1)?;
             // If this write fails, the index may point to either copy, so both stay until the next start.
-            self.db.write_by(By::Caller, [(shards::key(name.0, name.1), record)])?;
+            self.db.write_by(WriteThread::Caller, [(shards::key(name.0, name.1), record)])?;
             old
         };
-        self.shards.forget(name.0, name.1);
+        self.shards.invalidate(name.0, name.1);
         self.unreadable.remove(name);
         if replaces_durable {
             self.sync_index()?;
@@ -376,65 +397,66 @@ impl Shelf for Inner {
         if let Some(old) = old {
             self.shards.tiers.free(&old)?;
         }
-        if new.tier == TierId::Memory && !stays {
+        if new.tier == TierId::Memory && !is_pinned {
             self.lru.insert(name.0);
         }
         Ok(())
     }
 
     fn read(&self, name: ShardName, at: u64, out: &mut [u8]) -> Result<()> {
-        self.shards.read_stored(name, at, out, |spot| {
-            if spot.tier == TierId::Memory {
-                self.lru.used_in_memory(name.0);
+        self.shards.read_stored(name, at, out, |location| {
+            if location.tier == TierId::Memory {
+                self.lru.touch_in_memory(name.0);
             }
         })
     }
 
-    fn first(&self) -> Option<SocketAddr> {
-        self.ways().map_or_else(|| followed(&self.state), |ways| ways.leader())
+    fn leader_addr(&self) -> Option<SocketAddr> {
+        self.peer_connections().map_or_else(|| saved_leader_addr(&self.state), |peers| peers.leader())
     }
 }
 
-impl ShardHost for Inner {
+impl ShardStore for ShardNodeState {
     fn sync(&self, shards: &[ShardName]) -> Result<Vec<ShardName>> {
         let (mut places, mut missing) = (BTreeSet::new(), Vec::new());
         let mut found = Vec::new();
         for &name in shards {
             match self.syncable(name)? {
-                Some(spot) => found.push((name, spot)),
+                Some(location) => found.push((name, location)),
                 None => missing.push(name),
             }
         }
-        let on_disk = found.iter().filter(|(_, spot)| spot.tier == TierId::Disk);
-        places.extend(on_disk.map(|(_, spot)| spot.place));
+        let on_disk = found.iter().filter(|(_, location)| location.tier == TierId::Disk);
+        places.extend(on_disk.map(|(_, location)| location.shard_dir));
         for (place, synced) in self.shards.tiers.sync(&places) {
             if synced.is_err() {
-                let lost = found.iter().filter(|(_, spot)| spot.at() == (TierId::Disk, place));
+                let lost =
+                    found.iter().filter(|(_, location)| location.destination() == (TierId::Disk, place));
                 missing.extend(lost.map(|(name, _)| *name));
             }
         }
         self.sync_index()?;
-        fault::at(fault::KEPT).map_err(|e| Error::io("sync", &e))?;
+        fault::at(fault::NODE_SYNCED).map_err(|e| Error::io("sync", &e))?;
         Ok(missing)
     }
 
     fn free(&self, shards: &[ShardName]) -> Result<()> {
-        let _nothing_moves = self.changing();
-        let mut spots = Vec::with_capacity(shards.len());
-        let alone = lock(&self.indexing);
+        let _move_guard = self.move_lock();
+        let mut locations = Vec::with_capacity(shards.len());
+        let index_guard = lock(&self.index_lock);
         for name in BTreeSet::from_iter(shards) {
-            spots.extend(self.shards.spot(name.0, name.1)?);
+            locations.extend(self.shards.locate(name.0, name.1)?);
         }
         self.db.write(shards.iter().map(|name| (shards::key(name.0, name.1), None)))?;
-        drop(alone);
+        drop(index_guard);
         for name in shards {
-            self.shards.forget(name.0, name.1);
+            self.shards.invalidate(name.0, name.1);
             self.unreadable.remove(*name);
-            if self.beside(*name)?.is_empty() {
+            if self.siblings(*name)?.is_empty() {
                 self.lru.remove(name.0);
             }
         }
-        spots.iter().try_for_each(|spot| self.shards.tiers.free(spot))
+        locations.iter().try_for_each(|location| self.shards.tiers.free(location))
     }
 
     fn set_aside(&self, shards: &[ShardName]) -> Result<()> {
@@ -442,7 +464,7 @@ impl ShardHost for Inner {
     }
 
     fn list_set_aside(&self) -> Vec<String> {
-        kos_copies::set_aside::describe_all(&self.state, kos_rpc::site::COPY)
+        kos_replication::set_aside::describe_all(&self.state, kos_rpc::cluster_files::REPLICA_DIR)
     }
 
     fn list(&self, after: Option<ShardName>, max: usize) -> Result<Vec<ShardName>> {
@@ -454,7 +476,7 @@ impl ShardHost for Inner {
             last = Some((id, index));
             // Leave out shards that are missing, unreadable or on a stalled disk, so that the leader rebuilds
             // them.
-            let is_there = |shard: &&Indexed| {
+            let is_there = |shard: &&ShardIndexEntry| {
                 self.shards.tiers.holds(&shard.2) && !self.unreadable.contains((shard.0, shard.1))
             };
             found.extend(page.iter().filter(is_there).map(|shard| (shard.0, shard.1)));
@@ -468,26 +490,27 @@ impl ShardHost for Inner {
 
     fn check_leader(&self, epoch: RemovalEpoch) -> Result<()> {
         // A node that is about to switch from the older protocol to Raft has no cluster state to check against.
-        self.copy().map_or(Ok(()), |(member, _)| leader_check::check(epoch, member.record().as_deref()))
+        self.replica_and_peers()
+            .map_or(Ok(()), |(member, _)| leader_check::check(epoch, member.cluster_state().as_deref()))
     }
 
     fn status(&self) -> Result<ShardStatus> {
-        let usage = self.shards.tiers.own_usage()?;
+        let usage = self.shards.tiers.local_usage()?;
         let (ram_used, ram_total) = self.shards.tiers.ram_usage()?;
         Ok(ShardStatus {
-            start: self.generation.load(Ordering::Relaxed),
+            incarnation: self.generation.load(Ordering::Relaxed),
             pid: std::process::id(),
             bytes_total: usage.bytes_total,
             bytes_free: usage.bytes_free,
             ram_total,
             ram_used,
             // The cast is safe: a store has at most 32 shard directories.
-            places_failed: self.shards.tiers.failed().len() as u32,
+            failed_dirs: self.shards.tiers.failed().len() as u32,
         })
     }
 
-    fn owed(&self) -> Duration {
-        self.owed.longest()
+    fn oldest_write_age(&self) -> Duration {
+        self.owed.oldest_age()
     }
 
     fn describe(&self, part: MachinePart) -> String {
@@ -495,8 +518,8 @@ impl ShardHost for Inner {
         match part {
             MachinePart::Cpu => machine::cpu(),
             MachinePart::Memory => machine::memory(tiers.ram_usage(), Vec::new()),
-            MachinePart::Disks => machine::disks(tiers.places()),
-            MachinePart::Gpus => gpus::now(&self.state),
+            MachinePart::Disks => machine::disks(tiers.shard_dirs()),
+            MachinePart::Gpus => gpus::usage_text(&self.state),
             MachinePart::Rack => rack(&self.state).unwrap_or_default(),
         }
     }
@@ -505,8 +528,8 @@ impl ShardHost for Inner {
         gpus::drain(&self.state, minor, drains)
     }
 
-    fn legacy_replica(&self) -> Result<TablesState> {
-        if self.ways().is_some() {
+    fn legacy_replica(&self) -> Result<LegacyReplicaState> {
+        if self.peer_connections().is_some() {
             return Err(Error::new(
                 Kind::Unsupported,
                 "this machine's metadata replica already uses the newer cluster protocol",
@@ -515,35 +538,37 @@ impl ShardHost for Inner {
         crate::migrate::describe_replica(&self.state)
     }
 
-    fn member(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)> {
-        self.copy()?.0.hear(message, data)
+    fn handle_replica_message(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)> {
+        self.replica_and_peers()?.0.handle_message(message, data)
     }
 
-    fn meet(&self, there: &Here) -> Result<Here> {
-        self.copy().map(|(_, ways)| ways.meet(there)).inspect_err(|_| {
+    fn exchange_peers(&self, peer: &PeerAnnouncement) -> Result<PeerAnnouncement> {
+        self.replica_and_peers().map(|(_, peers)| peers.exchange_announcement(peer)).inspect_err(|_| {
             // A sender that knows no cluster is only probing whether this version supports the protocol.
-            self.is_met.fetch_or(!there.clusters.is_empty(), Ordering::Relaxed);
+            self.is_met.fetch_or(!peer.clusters.is_empty(), Ordering::Relaxed);
         })
     }
 
-    fn follow(&self, first: SocketAddr) -> Result<()> {
-        follow(&self.state, first).map_err(|e| Error::io("cannot save the address of the leader", &e))
+    fn set_leader_addr(&self, first: SocketAddr) -> Result<()> {
+        save_leader_addr(&self.state, first)
+            .map_err(|e| Error::io("cannot save the address of the leader", &e))
     }
 
-    fn near(&self, files: Option<Vec<NearFile>>) -> Result<NearStatus> {
-        let near = self.near.as_ref();
-        let near =
-            near.ok_or_else(|| Error::new(Kind::Unsupported, "cache: this node has no memory tier"))?;
-        near.tell(files, self.shards.tiers.ram_usage()?)
+    fn update_sealed_cache(&self, files: Option<Vec<SealedCacheAssignment>>) -> Result<SealedCacheStatus> {
+        let cache = self.near.as_ref();
+        let cache =
+            cache.ok_or_else(|| Error::new(Kind::Unsupported, "cache: this node has no memory tier"))?;
+        cache.update(files, self.shards.tiers.ram_usage()?)
     }
 
-    fn piece(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
-        let near = self.near.as_ref();
-        near.ok_or_else(|| Error::new(Kind::NotFound, "cache: this node has no memory tier"))?
-            .piece(seal, at, out)
+    fn read_cache_chunk(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
+        let cache = self.near.as_ref();
+        cache
+            .ok_or_else(|| Error::new(Kind::NotFound, "cache: this node has no memory tier"))?
+            .read_block(seal, at, out)
     }
 
-    fn backup(&self, piece: BackupPiece, bytes: &[u8]) -> Result<()> {
+    fn backup(&self, piece: BackupChunk, bytes: &[u8]) -> Result<()> {
         backups::put(&self.state, piece, bytes)
     }
 }
@@ -553,23 +578,29 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     use kos_code::compress::Layout;
-    use kos_rpc::Cluster;
+    use kos_rpc::MemberList;
     use kos_types::{Geometry, StripeId};
     use tempfile::TempDir;
 
     use super::*;
 
-    fn options(dir: &TempDir) -> Options {
+    fn options(dir: &TempDir) -> NodeOptions {
         let state = vec![dir.path().to_owned()];
-        Options { state, ram_bytes: 0, resumes: false, accepts_loss: false, cluster: Cluster::default() }
+        NodeOptions {
+            data_dirs: state,
+            ram_bytes: 0,
+            resumes: false,
+            accepts_loss: false,
+            cluster: MemberList::default(),
+        }
     }
 
     /// Stores shard 0 of each stripe in `ids`. Consecutive ids go to different shard directories.
-    fn put(store: &ShardStore, ids: std::ops::Range<u64>) {
+    fn put(store: &ShardNode, ids: std::ops::Range<u64>) {
         let payload = vec![7; 4096];
         for id in ids.map(StripeId) {
             let (header, table) =
-                shard::seal(id, 0, Geometry::DEFAULT, &Layout::plain(4 * payload.len()), &payload)
+                shard::frame(id, 0, Geometry::DEFAULT, &Layout::plain(4 * payload.len()), &payload)
                     .expect("seals");
             let bytes = [&header[..], &payload, &table].concat();
             store.inner.put((id, 0), (Class::Disk, Pin::None), &bytes).expect("keeps");
@@ -580,21 +611,21 @@ mod tests {
     fn a_drained_disk_keeps_an_unreadable_shard_until_it_is_freed() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
         let state = dirs.iter().map(|dir| dir.path().to_owned()).collect();
-        let options = Options { state, ..options(&dirs[0]) };
-        let store = ShardStore::open(&options).expect("opens");
+        let options = NodeOptions { data_dirs: state, ..options(&dirs[0]) };
+        let store = ShardNode::open(&options).expect("opens");
         put(&store, 0..2);
-        let mut disks = kos_rpc::Disks::begun(&options.state);
-        let places: HashMap<_, _> = disks.all()[1].places().collect();
+        let mut disks = kos_rpc::Disks::initial(&options.data_dirs);
+        let places: HashMap<_, _> = disks.all()[1].shard_dirs().collect();
         let index = || shards::all(&store.inner.db).expect("the index");
-        let (id, _, spot) =
-            index().into_iter().find(|shard| places.contains_key(&shard.2.place)).expect("a shard");
-        let segment = places[&spot.place].join("seg-0000000000000000.kos");
+        let (id, _, location) =
+            index().into_iter().find(|shard| places.contains_key(&shard.2.shard_dir)).expect("a shard");
+        let segment = places[&location.shard_dir].join("seg-0000000000000000.kos");
         let file = std::fs::File::options().write(true).open(&segment).expect("a segment");
         file.write_all_at(&[0; 512], 5000).expect("damages it");
 
         let generation = || store.inner.generation.load(Ordering::Relaxed);
         let (before, began) = (generation(), std::time::Instant::now());
-        disks.leave(dirs[1].path());
+        disks.start_drain(dirs[1].path());
         disks.write().expect("writes");
         while generation() == before {
             assert!(began.elapsed() < Duration::from_mins(1), "the drain does not report the shard");
@@ -609,35 +640,35 @@ mod tests {
     }
 
     #[test]
-    fn a_list_goes_on_behind_what_is_gone() {
+    fn listing_continues_past_missing_shards() {
         let dir = tempfile::tempdir().expect("a directory");
         let options = options(&dir);
-        let store = ShardStore::open(&options).expect("opens");
+        let store = ShardNode::open(&options).expect("opens");
         put(&store, 0..4);
-        let list = |store: &ShardStore, after| store.inner.list(after, 2).expect("lists");
+        let list = |store: &ShardNode, after| store.inner.list(after, 2).expect("lists");
         let names = |ids: [u64; 2]| ids.map(|id| (StripeId(id), 0));
         assert_eq!(list(&store, None), names([0, 1]));
         assert_eq!(list(&store, None), names([0, 1]), "the same again");
         store.close().expect("closes");
         // Without its lock file, the shard directory looks like an unmounted disk.
-        std::fs::remove_file(options.places()[1].join("lock")).expect("removes");
-        let store = ShardStore::open(&options).expect("opens");
+        std::fs::remove_file(options.shard_dirs()[1].join("lock")).expect("removes");
+        let store = ShardNode::open(&options).expect("opens");
         assert_eq!(list(&store, None), names([0, 2]));
         assert_eq!(list(&store, Some((StripeId(2), 0))), [(StripeId(3), 0)]);
         store.close().expect("closes");
     }
 
     #[test]
-    fn shards_that_several_free_at_once_take_no_others_with_them() {
+    fn concurrent_frees_leave_other_shards_intact() {
         let dir = tempfile::tempdir().expect("a directory");
-        let store = ShardStore::open(&options(&dir)).expect("opens");
+        let store = ShardNode::open(&options(&dir)).expect("opens");
         put(&store, 0..1000);
         let names: Vec<ShardName> = (10..1000).map(|id| (StripeId(id), 0)).collect();
-        let all_are_there = std::sync::Barrier::new(4);
+        let barrier = std::sync::Barrier::new(4);
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
-                    all_are_there.wait();
+                    barrier.wait();
                     store.inner.free(&names).expect("frees");
                 });
             }
@@ -651,13 +682,13 @@ mod tests {
     fn a_damaged_or_missing_index_is_rebuilt_from_the_segments() {
         let dir = tempfile::tempdir().expect("a directory");
         let (options, index) = (options(&dir), dir.path().join("meta"));
-        let store = ShardStore::open(&options).expect("opens");
+        let store = ShardNode::open(&options).expect("opens");
         put(&store, 0..20);
         store.inner.free(&[(StripeId(3), 0)]).expect("frees");
         let names = store.inner.list(None, 100).expect("lists");
         store.close().expect("closes");
         let assert_whole = || {
-            let store = ShardStore::open(&options).expect("opens");
+            let store = ShardNode::open(&options).expect("opens");
             assert_eq!(store.inner.list(None, 100).expect("lists"), names);
             names.iter().for_each(|&(id, index)| _ = store.inner.shards.check(id, index).expect("intact"));
             store.close().expect("closes");
@@ -668,42 +699,42 @@ mod tests {
         assert_whole();
 
         // A disk that is not mounted stops the rebuild, and nothing is lost.
-        let (lock, away) = (options.places()[1].join("lock"), dir.path().join("away"));
+        let (lock, away) = (options.shard_dirs()[1].join("lock"), dir.path().join("away"));
         std::fs::remove_dir_all(&index).and_then(|()| std::fs::rename(&lock, &away)).expect("moves");
-        let refused = ShardStore::open(&options).expect_err("a disk is missing");
+        let refused = ShardNode::open(&options).expect_err("a disk is missing");
         assert!(refused.to_string().contains("mount its disk"), "{refused}");
         std::fs::rename(&away, &lock).expect("moves");
         assert_whole();
     }
 
     #[test]
-    fn what_a_power_cut_has_torn_is_given_back() {
+    fn truncated_shard_is_freed_at_startup() {
         let dir = tempfile::tempdir().expect("a directory");
         let options = options(&dir);
-        let store = ShardStore::open(&options).expect("opens");
+        let store = ShardNode::open(&options).expect("opens");
         put(&store, 0..2);
         store.close().expect("closes");
-        let torn = options.places()[0].join("seg-0000000000000000.kos");
+        let torn = options.shard_dirs()[0].join("seg-0000000000000000.kos");
         let file = std::fs::File::options().write(true).open(&torn).expect("a segment");
         file.set_len(file.metadata().expect("its size").len() - 1).expect("tears it");
-        let store = ShardStore::open(&options).expect("opens");
+        let store = ShardNode::open(&options).expect("opens");
         assert!(!torn.exists(), "nothing else was in it");
         assert_eq!(shards::all(&store.inner.db).expect("the index").len(), 1);
         store.close().expect("closes");
     }
 
     #[test]
-    fn a_sync_says_of_no_torn_shard_that_it_is_stable() {
+    fn sync_reports_torn_shard_as_missing() {
         let dir = tempfile::tempdir().expect("a directory");
         let options = options(&dir);
-        let store = ShardStore::open(&options).expect("opens");
+        let store = ShardNode::open(&options).expect("opens");
         put(&store, 0..2);
         drop(store);
         // Simulate a power failure that preserved the index and the file's size, but not all of its data.
-        let [torn, whole] = [0, 1].map(|place| options.places()[place].join("seg-0000000000000000.kos"));
+        let [torn, whole] = [0, 1].map(|place| options.shard_dirs()[place].join("seg-0000000000000000.kos"));
         let file = std::fs::File::options().write(true).open(torn).expect("a segment");
         file.write_all_at(&[0; 512], 5000).expect("tears it");
-        let store = ShardStore::open(&options).expect("opens");
+        let store = ShardNode::open(&options).expect("opens");
         let names = [0, 1].map(|id| (StripeId(id), 0));
         assert_eq!(store.inner.sync(&names).expect("syncs"), names[..1]);
         assert!(!whole.exists(), "it is in a file that was synced");
@@ -716,7 +747,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (options, index, image) = (options(&dir), dir.path().join("meta"), dir.path().join("image"));
         let run = |ids| {
-            let store = ShardStore::open(&options).expect("opens");
+            let store = ShardNode::open(&options).expect("opens");
             put(&store, ids);
             let count = store.inner.list(None, 100).expect("lists").len() as u64;
             (0..count).for_each(|id| _ = store.inner.shards.check(StripeId(id), 0).expect("intact"));
@@ -740,16 +771,17 @@ mod tests {
     fn unreadable_shard_stays_while_the_rest_of_its_batch_is_set_aside() {
         let dir = tempfile::tempdir().expect("a directory");
         let options = options(&dir);
-        let store = ShardStore::open(&options).expect("opens");
+        let store = ShardNode::open(&options).expect("opens");
         put(&store, 0..3);
-        let segment = options.places()[1].join("seg-0000000000000000.kos");
+        let segment = options.shard_dirs()[1].join("seg-0000000000000000.kos");
         std::fs::File::create(segment).expect("truncates the segment");
         let names = store.inner.list(None, 100).expect("lists");
         let error = store.inner.set_aside(&names).expect_err("one shard is unreadable");
         assert_eq!(error.kind(), Kind::Io, "{error}");
         assert_eq!(store.inner.list(None, 100).expect("lists"), [(StripeId(1), 0)]);
-        let items = kos_copies::set_aside::list(&dir.path().join(kos_rpc::site::COPY)).expect("lists");
-        let found = crate::rescue::shards::Shards::find(
+        let items = kos_replication::set_aside::list(&dir.path().join(kos_rpc::cluster_files::REPLICA_DIR))
+            .expect("lists");
+        let found = crate::rescue::shards::ScannedShards::scan(
             vec![items[0].path.join("seg-0000000000000000.kos")],
             &|_| (),
         );

@@ -4,23 +4,23 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::sync::Arc;
 
-use kos_copies::set_aside::{self, Space};
-use kos_rpc::{ShardHost as _, ShardName, site};
+use kos_replication::set_aside::{self, SpaceLevel};
+use kos_rpc::{ShardName, ShardStore as _, cluster_files};
 use kos_types::{Error, Kind, Result};
 
-use super::Inner;
+use super::ShardNodeState;
 use crate::maintenance::set_aside::{expire_in, space};
 use crate::sync::thread::Worker;
 
-impl Inner {
+impl ShardNodeState {
     /// Copies shards into a segment file of their own, then frees them. Nothing is freed unless the copy is durable.
     /// A shard that cannot be read stays in place, and is reported after the others have moved.
     pub(super) fn move_aside(&self, shards: &[ShardName]) -> Result<()> {
         let failed = |e: io::Error| Error::io("set shards aside", &e);
-        if space(&self.state).map_err(failed)? != Space::Enough {
+        if space(&self.state).map_err(failed)? != SpaceLevel::Enough {
             return Err(Error::new(Kind::NoSpace, "set shards aside: the disk is nearly full"));
         }
-        let dir = set_aside::shard_dir(&self.state.join(site::COPY)).map_err(failed)?;
+        let dir = set_aside::shard_dir(&self.state.join(cluster_files::REPLICA_DIR)).map_err(failed)?;
         let Some(&(first, index)) = shards.first() else { return Ok(()) };
         let path = dir.join(format!("seg-{:014x}{index:02x}.kos", first.0));
         // A request that is repeated after a timeout must not truncate the earlier copy.
@@ -29,10 +29,10 @@ impl Inner {
         file.set_len(end.next_multiple_of(kos_types::limits::BLOCK_BYTES as u64)).map_err(failed)?;
         let (mut copied, mut unreadable) = (Vec::new(), None);
         for &(id, index) in shards {
-            let _nothing_moves = self.changing();
-            let Some(spot) = self.shards.spot(id, index)? else { continue };
-            let mut bytes = vec![0; spot.location.len as usize];
-            if let Err(e) = self.shards.tiers.read(&spot, 0, &mut bytes) {
+            let _move_guard = self.move_lock();
+            let Some(location) = self.shards.locate(id, index)? else { continue };
+            let mut bytes = vec![0; location.location.len as usize];
+            if let Err(e) = self.shards.tiers.read(&location, 0, &mut bytes) {
                 unreadable =
                     Some(Error::new(Kind::Io, format!("cannot read shard {index} of stripe {}: {e}", id.0)));
                 continue;
@@ -46,6 +46,9 @@ impl Inner {
     }
 }
 
-pub(super) fn start(store: &Inner) -> Result<Worker> {
-    expire_in(vec![store.state.clone(), store.state.join(site::COPY)], Arc::clone(&store.events))
+pub(super) fn start(store: &ShardNodeState) -> Result<Worker> {
+    expire_in(
+        vec![store.state.clone(), store.state.join(cluster_files::REPLICA_DIR)],
+        Arc::clone(&store.events),
+    )
 }

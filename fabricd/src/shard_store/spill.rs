@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kos_types::Result;
 
-use super::Inner;
-use crate::storage::eviction::{HIGH, LOW};
+use super::ShardNodeState;
+use crate::storage::eviction::{HIGH_WATERMARK, LOW_WATERMARK};
 use crate::storage::shards;
 use crate::sync::thread::Worker;
 
@@ -16,7 +16,7 @@ const PERIOD: Duration = Duration::from_millis(200);
 /// batch.
 const STRIPES_MAX: usize = 32;
 
-pub(super) fn start(store: Arc<Inner>) -> Result<Worker> {
+pub(super) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
     Worker::start("spiller", move |stop| {
         while stop.sleep(PERIOD) {
             if let Err(e) = round(&store) {
@@ -28,32 +28,32 @@ pub(super) fn start(store: Arc<Inner>) -> Result<Worker> {
     })
 }
 
-fn round(store: &Inner) -> Result<()> {
+fn round(store: &ShardNodeState) -> Result<()> {
     let usage = || store.shards.tiers.ram_usage();
     let (mut used, total) = usage()?;
-    if used <= total / 100 * HIGH {
+    if used <= total / 100 * HIGH_WATERMARK {
         return Ok(());
     }
-    if let Some(near) = &store.near {
-        near.shrink(used - total / 100 * LOW);
+    if let Some(cache) = &store.near {
+        cache.shrink(used - total / 100 * LOW_WATERMARK);
         used = usage()?.0;
     }
-    while used > total / 100 * LOW {
+    while used > total / 100 * LOW_WATERMARK {
         let mut ids = store.lru.oldest(STRIPES_MAX, None);
         if ids.is_empty() {
             break;
         }
         ids.sort_unstable();
-        let nothing_changes = store.changing.write().unwrap_or_else(PoisonError::into_inner);
+        let exclusive = store.move_lock.write().unwrap_or_else(PoisonError::into_inner);
         let mut moving = Vec::new();
         for &id in &ids {
             moving.extend(shards::of_stripe(&store.db, id)?);
         }
-        let left = store.shards.to_disk(&moving)?;
-        drop(nothing_changes);
+        let old_locations = store.shards.to_disk(&moving)?;
+        drop(exclusive);
         // Free the copies in memory only after the updated index is durable.
         store.sync_index()?;
-        left.iter().try_for_each(|spot| store.shards.tiers.free(spot))?;
+        old_locations.iter().try_for_each(|location| store.shards.tiers.free(location))?;
         ids.iter().for_each(|&id| store.lru.remove(id));
         used = usage()?.0;
     }

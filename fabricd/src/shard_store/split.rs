@@ -6,19 +6,19 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use kos_core::{Tables as _, keys, read};
-use kos_rpc::site;
-use kos_types::state_files::TABLES;
-use kos_types::{Error, Pin, Result, gone};
+use kos_core::{MetadataRead as _, keys, read};
+use kos_rpc::cluster_files;
+use kos_types::state_files::METADATA_DIR;
+use kos_types::{Error, Pin, Result, ignore_not_found};
 
 use crate::metadata;
-use crate::metadata::recent::Change;
-use crate::node::Options;
+use crate::metadata::record_cache::Change;
+use crate::node::NodeOptions;
 use crate::storage::location::TierId;
 use crate::storage::shards;
 
 /// The number of index records per database write.
-const AT_ONCE: usize = 8192;
+const BATCH: usize = 8192;
 
 fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
@@ -26,16 +26,19 @@ fn sync(dir: &Path) -> io::Result<()> {
 
 /// Performs a pending conversion, or resumes an interrupted one. `mark` is the record that identifies the new
 /// database as a shard index.
-pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
+pub(super) fn run(options: &NodeOptions, mark: Change) -> Result<()> {
     let failed = |e: io::Error| Error::io("cannot create the metadata replica", &e);
-    let Some(state) = options.state.first() else { return Ok(()) };
-    let copy = state.join(site::COPY);
-    if !copy.join(site::BEGINS).exists() {
+    let Some(state) = options.data_dirs.first() else { return Ok(()) };
+    let replica_dir = state.join(cluster_files::REPLICA_DIR);
+    if !replica_dir.join(cluster_files::BOOTSTRAP).exists() {
         return Ok(());
     }
-    let (own, moved) = (state.join(TABLES), copy.join(TABLES));
+    let (own, moved) = (state.join(METADATA_DIR), replica_dir.join(METADATA_DIR));
     if !moved.exists() {
-        fs::rename(&own, &moved).and_then(|()| sync(&copy)).and_then(|()| sync(state)).map_err(failed)?;
+        fs::rename(&own, &moved)
+            .and_then(|()| sync(&replica_dir))
+            .and_then(|()| sync(state))
+            .map_err(failed)?;
     }
     // The epochs of the old mirrors are no longer needed: this database is complete, and the cluster state
     // tracks the replicas from now on.
@@ -45,8 +48,8 @@ pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
     }
     // Delete the metadata mirrors on the other disks. They are no longer updated, and could later be mistaken
     // for current metadata.
-    for other in super::index::listed(options)?.others() {
-        if let Err(e) = gone(fs::remove_dir_all(other.dir.join(TABLES))) {
+    for other in super::index::disk_list(options)?.secondaries() {
+        if let Err(e) = ignore_not_found(fs::remove_dir_all(other.dir.join(METADATA_DIR))) {
             kos_types::log!("fabricd: {}: cannot delete an old metadata mirror: {e}", other.dir.display());
         }
     }
@@ -56,21 +59,21 @@ pub(super) fn run(options: &Options, mark: Change) -> Result<()> {
         _ => fs::create_dir(&draft).map_err(failed)?,
     }
     let open = |dir: &Path| metadata::open(&[dir.to_owned()], false, |_| ());
-    let (from, to) = (Arc::new(open(&copy)?), open(&draft)?);
+    let (from, to) = (Arc::new(open(&replica_dir)?), open(&draft)?);
     let all = shards::all(&from)?;
-    for some in all.chunks(AT_ONCE) {
-        let record = |&(id, index, spot): &shards::Indexed| {
-            let is_pinned = spot.tier == TierId::Memory
+    for batch in all.chunks(BATCH) {
+        let record = |&(id, index, location): &shards::ShardIndexEntry| {
+            let is_pinned = location.tier == TierId::Memory
                 && read::stripe(&*from, id)?.is_some_and(|stripe| stripe.policy.pin == Pin::Ram);
-            Ok((shards::key(id, index), if is_pinned { spot.encode_pinned() } else { spot.encode() }))
+            Ok((shards::key(id, index), if is_pinned { location.encode_pinned() } else { location.encode() }))
         };
-        to.write(some.iter().map(record).collect::<Result<Vec<_>>>()?)?;
+        to.write(batch.iter().map(record).collect::<Result<Vec<_>>>()?)?;
     }
     to.write([mark])?;
-    to.sync_alone()?;
+    to.sync_now()?;
     to.close();
     debug_assert!(from.get(keys::STATE)?.is_some(), "the metadata stays where it was moved");
     drop((from, to));
-    fs::rename(draft.join(TABLES), &own).and_then(|()| sync(state)).map_err(failed)?;
+    fs::rename(draft.join(METADATA_DIR), &own).and_then(|()| sync(state)).map_err(failed)?;
     fs::remove_dir_all(&draft).map_err(failed)
 }

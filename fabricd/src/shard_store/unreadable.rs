@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use kos_rpc::ShardName;
-use kos_rpc::limits::SHARDS_NAMED_MAX;
+use kos_rpc::limits::SHARDS_PER_MESSAGE_MAX;
 use kos_types::lock;
 
-/// The set of unreadable shards, limited to [`SHARDS_NAMED_MAX`]. Further shards are added once the leader
+/// The set of unreadable shards, limited to [`SHARDS_PER_MESSAGE_MAX`]. Further shards are added once the leader
 /// has dealt with these.
 #[derive(Default)]
-pub(super) struct Unreadable(Mutex<BTreeSet<ShardName>>);
+pub(super) struct UnreadableShards(Mutex<BTreeSet<ShardName>>);
 
-impl Unreadable {
+impl UnreadableShards {
     /// Returns true if the shard was added.
     pub(super) fn insert(&self, name: ShardName) -> bool {
         let mut names = lock(&self.0);
-        names.len() < SHARDS_NAMED_MAX && names.insert(name)
+        names.len() < SHARDS_PER_MESSAGE_MAX && names.insert(name)
     }
 
     /// Returns true if the shard was listed.

@@ -4,22 +4,22 @@
 
 use std::time::Duration;
 
-use kos_copies::set_aside::now;
-use kos_copies::{Divergence, RECOVERY_TERMS};
-use kos_core::record::State;
-use kos_core::{Changes, Tables, keys, read};
+use kos_core::record::StateRecord;
+use kos_core::{Changes, MetadataRead, keys, read};
+use kos_replication::set_aside::now;
+use kos_replication::{Divergence, RECOVERY_TERMS};
 use kos_rpc::ShardName;
 use kos_types::{Kind, Result};
 
-use super::compare::Compared;
-use super::nodes::OtherNode;
+use super::nodes::RemoteNode;
+use super::reconcile::ReconcileOutcome;
 use super::stripes::Stripes;
-use crate::metadata::db::Db;
+use crate::metadata::db::MetadataStore;
 
 /// The key of the recovery record. Its value holds the last batch of stripe ids that the abandoned metadata
 /// may have used, the time of the recovery, and the id of the recovered cluster.
 const LAST_BATCH: &[u8] = b"r";
-/// The key of the record written at the start of the current [`kos_copies::Lineage`]. Its value holds the
+/// The key of the record written at the start of the current [`kos_replication::Lineage`]. Its value holds the
 /// last batch of stripe ids that was opened, the last batch that was skipped, the time, and the lineage's id.
 const LINEAGE: &[u8] = b"v";
 /// The number of stripe id batches that a recovery skips, to avoid reusing ids. A leader opens one batch when
@@ -31,28 +31,30 @@ const PLACEMENT_DOUBT_SECS: u64 = 7 * 24 * 3600;
 /// Maximum number of shards in one set-aside request. The node has to copy each of them.
 const SHARDS_MAX: usize = 32;
 
-fn fields<const N: usize>(tables: &impl Tables, key: &[u8]) -> Result<Option<[u64; N]>> {
+fn fields<const N: usize>(tables: &impl MetadataRead, key: &[u8]) -> Result<Option<[u64; N]>> {
     Ok(tables.get(key)?.map(|value| std::array::from_fn(|nth| keys::field(&value, 8 * nth))))
 }
 
 /// Returns the metadata changes that skip all stripe id batches up to `batch` and store `note` under `key`.
-fn skip_to(state: State, batch: u64, key: &[u8], note: &[u64]) -> Changes {
+fn skip_to(state: StateRecord, batch: u64, key: &[u8], note: &[u64]) -> Changes {
     let note = note.iter().flat_map(|field| field.to_be_bytes()).collect();
     Changes::from([
-        (keys::STATE.to_vec(), Some(State { batch, ..state }.encode())),
+        (keys::STATE.to_vec(), Some(StateRecord { batch, ..state }.encode())),
         (key.to_vec(), Some(note)),
     ])
 }
 
 /// The changes that record a recovery. They skip stripe ids, so that new shards cannot replace those of the abandoned metadata.
-pub(crate) fn recovery(state: State, skipped: u64, cluster: u64) -> Changes {
+pub(crate) fn recovery(state: StateRecord, skipped: u64, cluster: u64) -> Changes {
     let batch = state.batch + skipped;
     skip_to(state, batch, LAST_BATCH, &[batch, now(), cluster])
 }
 
 /// If this cluster was created by a recovery that no leader has recorded yet, records it and returns true.
-pub(crate) fn note_recovery(db: &Db) -> Result<bool> {
-    let Some(record) = db.leadership().and_then(kos_copies::Lead::record) else { return Ok(false) };
+pub(crate) fn record_recovery(db: &MetadataStore) -> Result<bool> {
+    let Some(record) = db.leadership().and_then(kos_replication::LeaderHandle::cluster_state) else {
+        return Ok(false);
+    };
     // Ignore a recovery by release 0.1.0, recognizable because it skipped no terms. It has already deleted
     // the abandoned shards.
     let is_recovered = !record.before.is_empty() && record.term(0) >= RECOVERY_TERMS;
@@ -67,9 +69,10 @@ pub(crate) fn note_recovery(db: &Db) -> Result<bool> {
 ///
 /// The number of skipped batches follows the clock. Two starts from the same disk image therefore use different batches, and a
 /// node that restarts in a loop uses at most one for each second.
-pub(crate) fn note_lineage(db: &Db) -> Result<()> {
+pub(crate) fn record_lineage(db: &MetadataStore) -> Result<()> {
     let Some(lead) = db.leadership() else { return Ok(()) };
-    let (id, [_, _, time, noted]) = (lead.tables()?.lineage()?.id, fields(db, LINEAGE)?.unwrap_or_default());
+    let (id, [_, _, time, noted]) =
+        (lead.replica_db()?.lineage()?.id, fields(db, LINEAGE)?.unwrap_or_default());
     if id == noted {
         return Ok(());
     }
@@ -84,10 +87,10 @@ impl Stripes {
     /// undecided.
     pub(super) fn release(
         &self,
-        node: &OtherNode,
+        node: &RemoteNode,
         shards: &[ShardName],
         limit: Duration,
-        compared: &mut Compared,
+        outcome: &mut ReconcileOutcome,
     ) -> Result<()> {
         let (db, current) = (&*self.db, read::state(&*self.db)?.batch);
         let (recovery, lineage) = (fields(db, LAST_BATCH)?, fields(db, LINEAGE)?);
@@ -108,8 +111,8 @@ impl Stripes {
             }
         }
         if let Some(lead) = db.leadership().filter(|_| !doubtful.is_empty()) {
-            let silent = self.tiers().nodes.silent();
-            match lead.divergence(|node| silent.contains(&node))? {
+            let unreachable = self.tiers().nodes.unreachable();
+            match lead.divergence(|node| unreachable.contains(&node))? {
                 Divergence::None => surplus.append(&mut doubtful),
                 Divergence::Found => abandoned.append(&mut doubtful),
                 Divergence::Unknown => {}
@@ -117,7 +120,7 @@ impl Stripes {
         }
         if !surplus.is_empty() {
             node.client.free(&surplus, limit)?;
-            compared.freed += surplus.len() as u64;
+            outcome.freed += surplus.len() as u64;
         }
         let mut failure = None;
         for shards in abandoned.chunks(SHARDS_MAX) {
@@ -126,7 +129,7 @@ impl Stripes {
                 // rebuilt. The next reconciliation tries again.
                 Err(e) if !matches!(e.kind(), Kind::TimedOut | Kind::Stale) => failure = Some(e),
                 Err(e) => return Err(e),
-                Ok(()) => compared.freed += shards.len() as u64,
+                Ok(()) => outcome.freed += shards.len() as u64,
             }
         }
         if let Some(e) = failure {
@@ -134,7 +137,7 @@ impl Stripes {
             let what = format!("{name} cannot set some shards aside, so they stay in place: {e}");
             self.events.add("set-aside", &what);
         }
-        compared.undecided.extend(doubtful);
+        outcome.undecided.extend(doubtful);
         Ok(())
     }
 }

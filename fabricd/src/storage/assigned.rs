@@ -12,41 +12,41 @@ use kos_rpc::ShardName;
 use kos_types::{Class, Error, Kind, NodeId, Pin, Policy, Result, StripeId, lock};
 
 use super::location::ShardLocation;
-use super::nodes::OtherNode;
+use super::nodes::RemoteNode;
 use super::safety::tolerates_a_loss;
 use super::stripes::Stripes;
-use super::writing::{Pending, first_place};
+use super::writing::{PendingStripe, placement_rotation};
 
 /// Maximum number of direct writes in progress. Beyond it, mounts send their stripes through the leader.
 const ASSIGNED_MAX: usize = 16 << 10;
 
 /// A stripe whose shards a mount is sending to the nodes.
-struct Stripe {
+struct AssignedStripe {
     since: Instant,
     policy: Policy,
     /// The assigned location of each shard. A shard assigned to this node is `None` until it arrives.
-    spots: Vec<Option<ShardLocation>>,
+    locations: Vec<Option<ShardLocation>>,
 }
 
 /// The stripes whose shards mounts are currently sending to the nodes.
 #[derive(Default)]
-pub(crate) struct Assigned(Mutex<HashMap<StripeId, Stripe>>);
+pub(crate) struct AssignedStripes(Mutex<HashMap<StripeId, AssignedStripe>>);
 
-fn gone() -> Error {
+fn stale_stripe() -> Error {
     Error::new(Kind::Stale, "this stripe was deleted, or was allocated before the daemon restarted")
 }
 
 impl Stripes {
-    fn refuse_alone(&self) -> Result<()> {
+    fn require_cluster(&self) -> Result<()> {
         let alone = || Error::new(Kind::Unsupported, "no other node stores shards");
-        if self.tiers().nodes.is_alone() { Err(alone()) } else { Ok(()) }
+        if self.tiers().nodes.is_standalone() { Err(alone()) } else { Ok(()) }
     }
 
     /// Chooses the node for each shard of a new stripe that a mount will write directly.
     pub(crate) fn assign(&self, id: StripeId, policy: Policy) -> Result<Vec<NodeId>> {
-        self.refuse_alone()?;
+        self.require_cluster()?;
         let nodes = &self.tiers().nodes;
-        let order = nodes.order((id, 0), &[]);
+        let order = nodes.placement_order((id, 0), &[]);
         // Only a write through the leader can fall back to the 2+2 erasure code.
         if tolerates_a_loss(policy.geometry, nodes.members())
             && !tolerates_a_loss(policy.geometry, order.len())
@@ -55,79 +55,82 @@ impl Stripes {
         }
         let order: Vec<_> = order.into_iter().cycle().take(policy.geometry.n()).collect();
         // The mount would wait a long time for the slow node, and then fall back to the leader anyway.
-        if order.iter().flatten().any(|node| nodes.find(*node).is_ok_and(OtherNode::is_behind)) {
+        if order.iter().flatten().any(|node| nodes.find(*node).is_ok_and(RemoteNode::is_lagging)) {
             return Err(Error::new(
                 Kind::Busy,
                 "a node is responding slowly, so stripes are written through the leader",
             ));
         }
-        let spot =
-            |(index, node): (u8, &Option<NodeId>)| node.map(|node| ShardLocation::on(node, (id, index)));
-        let spots = (0..).zip(&order).map(spot).collect();
+        let location =
+            |(index, node): (u8, &Option<NodeId>)| node.map(|node| ShardLocation::remote(node, (id, index)));
+        let locations = (0..).zip(&order).map(location).collect();
         let mut assigned = lock(&self.uncommitted.assigned.0);
         if assigned.len() >= ASSIGNED_MAX {
             return Err(Error::new(Kind::Busy, "too many stripes are being written at once"));
         }
         self.uncommitted.begin(nodes, id);
-        assigned.insert(id, Stripe { since: Instant::now(), policy, spots });
+        assigned.insert(id, AssignedStripe { since: Instant::now(), policy, locations });
         Ok(order.into_iter().map(|node| node.unwrap_or(NodeId::FIRST)).collect())
     }
 
     /// Stores a shard of a direct write that was assigned to this node.
-    pub(crate) fn take_in(&self, (id, index): ShardName, bytes: &[u8]) -> Result<()> {
+    pub(crate) fn receive_shard(&self, (id, index): ShardName, bytes: &[u8]) -> Result<()> {
         let header = shard::decode_header(bytes)?;
         if (header.stripe, header.index) != (id, index) {
             return Err(Error::new(Kind::Invalid, "put: the header belongs to another shard"));
         }
-        let (policy, beside) = {
+        let (policy, siblings) = {
             let assigned = lock(&self.uncommitted.assigned.0);
-            let own = assigned.get(&id).ok_or_else(gone)?;
-            if own.spots.get(usize::from(index)).is_none_or(Option::is_some) {
+            let entry = assigned.get(&id).ok_or_else(stale_stripe)?;
+            if entry.locations.get(usize::from(index)).is_none_or(Option::is_some) {
                 return Err(Error::new(
                     Kind::Invalid,
                     "put: the shard belongs on another node, or already exists",
                 ));
             }
-            (own.policy, own.spots.iter().flatten().copied().collect::<Vec<_>>())
+            (entry.policy, entry.locations.iter().flatten().copied().collect::<Vec<_>>())
         };
         let target = self.target(policy, bytes.len() as u64)?;
-        let spot = self.tiers().append(target, first_place((id, index)), &beside, &[bytes])?;
+        let location = self.tiers().append(target, placement_rotation((id, index)), &siblings, &[bytes])?;
         let mut assigned = lock(&self.uncommitted.assigned.0);
-        let place = assigned.get_mut(&id).and_then(|own| own.spots.get_mut(usize::from(index)));
-        let Some(place) = place.filter(|place| place.is_none()) else {
+        let slot = assigned.get_mut(&id).and_then(|entry| entry.locations.get_mut(usize::from(index)));
+        let Some(slot) = slot.filter(|slot| slot.is_none()) else {
             drop(assigned);
-            self.free(&[spot]);
-            return Err(gone());
+            self.free(&[location]);
+            return Err(stale_stripe());
         };
-        *place = Some(spot);
+        *slot = Some(location);
         Ok(())
     }
 
     /// Completes a direct write of `len` user bytes after the mount has delivered all shards. A commit may
     /// then reference the stripe.
-    pub(crate) fn keep(&self, id: StripeId, len: u64) -> Result<()> {
+    pub(crate) fn complete_assigned(&self, id: StripeId, len: u64) -> Result<()> {
         let mut pending = self.uncommitted.pending();
-        let Some(own) = lock(&self.uncommitted.assigned.0).remove(&id) else {
+        let Some(entry) = lock(&self.uncommitted.assigned.0).remove(&id) else {
             // This may be a retry of a request whose response was lost.
             return if pending.get(&id).is_some_and(|before| before.len == len) {
                 Ok(())
             } else {
-                Err(gone())
+                Err(stale_stripe())
             };
         };
-        let there: Vec<ShardLocation> = own.spots.iter().flatten().copied().collect();
-        if there.len() < own.spots.len() {
+        let delivered: Vec<ShardLocation> = entry.locations.iter().flatten().copied().collect();
+        if delivered.len() < entry.locations.len() {
             drop(pending);
-            self.free(&there);
+            self.free(&delivered);
             self.uncommitted.end(&self.tiers().nodes, id);
             return Err(Error::new(Kind::Invalid, "a shard of this stripe is missing"));
         }
-        self.count(id, own.policy, &there);
-        let bytes = shard::stored_len(stripe::shard_len(own.policy.geometry, len as usize));
-        for (node, _) in there.iter().filter_map(ShardLocation::elsewhere) {
-            self.tiers().nodes.was_sent(node, bytes as u64);
+        self.account_memory(id, entry.policy, &delivered);
+        let bytes = shard::stored_len(stripe::shard_len(entry.policy.geometry, len as usize));
+        for (node, _) in delivered.iter().filter_map(ShardLocation::as_remote) {
+            self.tiers().nodes.record_sent(node, bytes as u64);
         }
-        pending.insert(id, Pending { since: Instant::now(), policy: own.policy, len, spots: there });
+        pending.insert(
+            id,
+            PendingStripe { since: Instant::now(), policy: entry.policy, len, locations: delivered },
+        );
         self.counters.stripes_written.fetch_add(1, Ordering::Relaxed);
         self.counters.bytes_written.fetch_add(len, Ordering::Relaxed);
         self.counters.bytes_by_mounts.fetch_add(len, Ordering::Relaxed);
@@ -135,31 +138,31 @@ impl Stripes {
     }
 
     /// Abandons a direct write and frees the shards that were already delivered.
-    pub(super) fn give_up_assigned(&self, id: StripeId) {
-        let own = lock(&self.uncommitted.assigned.0).remove(&id);
-        if let Some(own) = own {
-            self.drop_assigned(id, own);
+    pub(super) fn abandon_assigned(&self, id: StripeId) {
+        let entry = lock(&self.uncommitted.assigned.0).remove(&id);
+        if let Some(entry) = entry {
+            self.drop_assigned(id, entry);
         }
     }
 
     /// Abandons the direct writes that have been in progress for longer than `age`.
-    pub(super) fn drop_assigned_before(&self, age: Duration) {
-        let is_over = |_: &StripeId, own: &mut Stripe| own.since.elapsed() > age;
+    pub(super) fn expire_assigned(&self, age: Duration) {
+        let is_over = |_: &StripeId, entry: &mut AssignedStripe| entry.since.elapsed() > age;
         let over: Vec<_> = lock(&self.uncommitted.assigned.0).extract_if(is_over).collect();
-        over.into_iter().for_each(|(id, own)| self.drop_assigned(id, own));
+        over.into_iter().for_each(|(id, entry)| self.drop_assigned(id, entry));
     }
 
-    fn drop_assigned(&self, id: StripeId, own: Stripe) {
-        self.free(&own.spots.into_iter().flatten().collect::<Vec<_>>());
+    fn drop_assigned(&self, id: StripeId, entry: AssignedStripe) {
+        self.free(&entry.locations.into_iter().flatten().collect::<Vec<_>>());
         self.uncommitted.end(&self.tiers().nodes, id);
     }
 
     /// Returns a stripe's record for a mount that reads the shards directly from the nodes.
     pub(crate) fn find(&self, id: StripeId) -> Result<record::Stripe> {
-        self.refuse_alone()?;
+        self.require_cluster()?;
         let record = self.record(id)?;
         if record.policy.class != Class::Disk && record.policy.pin == Pin::None {
-            self.lru.used(id);
+            self.lru.touch(id);
         }
         Ok(record)
     }

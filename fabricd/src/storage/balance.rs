@@ -5,10 +5,10 @@ use kos_core::read;
 use kos_rpc::ShardName;
 use kos_types::Result;
 
-use super::Log;
-use super::location::{TierId, WorkingPlaces};
-use super::redundancy::has_room;
-use super::repair::{HEAL_BYTES, Move};
+use super::StorageLog;
+use super::location::{PlacementView, TierId};
+use super::redundancy::can_place;
+use super::repair::{REPAIR_BATCH_BYTES, ShardMove};
 use super::shards;
 use super::stripes::Stripes;
 
@@ -16,7 +16,7 @@ use super::stripes::Stripes;
 const SHARDS_MAX: usize = 4096;
 
 /// The result of one rebalancing step.
-pub(crate) struct Evened {
+pub(crate) struct RebalanceProgress {
     /// Bytes read and written.
     pub(crate) bytes: u64,
     /// The last shard that was scanned, or `None` at the end of the index.
@@ -26,40 +26,44 @@ pub(crate) struct Evened {
 impl Stripes {
     /// Runs one rebalancing step, scanning the index after the entry `after`. Moves shards from the shard
     /// directories `from` to the directories `to` if their stripes stay evenly spread.
-    pub(crate) fn even(
+    pub(crate) fn rebalance(
         &self,
         (from, to): (&[usize], &[usize]),
         after: Option<ShardName>,
-        log: &dyn Log,
-    ) -> Result<Evened> {
-        let (mut moves, mut mine, mut evened) = (Vec::new(), Vec::new(), Evened { bytes: 0, last: None });
-        let live = &self.tiers().live();
-        for (id, index, spot) in shards::after(&self.db, after, SHARDS_MAX)? {
-            if evened.bytes >= HEAL_BYTES {
+        log: &dyn StorageLog,
+    ) -> Result<RebalanceProgress> {
+        let (mut moves, mut locked, mut progress) =
+            (Vec::new(), Vec::new(), RebalanceProgress { bytes: 0, last: None });
+        let live = &self.tiers().placement_view();
+        for (id, index, location) in shards::after(&self.db, after, SHARDS_MAX)? {
+            if progress.bytes >= REPAIR_BATCH_BYTES {
                 break;
             }
-            evened.last = Some((id, index));
+            progress.last = Some((id, index));
             // A stripe that is being repaired is left for the next pass.
-            if spot.tier == TierId::Disk && from.contains(&spot.place) && self.repairing().insert(id) {
-                mine.push(id);
-                if let Err(e) = self.prepare_move((id, index), (to, live), &mut moves, &mut evened.bytes) {
+            if location.tier == TierId::Disk
+                && from.contains(&location.shard_dir)
+                && self.repairing().insert(id)
+            {
+                locked.push(id);
+                if let Err(e) = self.prepare_move((id, index), (to, live), &mut moves, &mut progress.bytes) {
                     kos_types::log!("fabricd: cannot move stripe {:#x} off the fullest disk: {e}", id.0);
                 }
             }
         }
-        let put = self.put(moves, log);
+        let put = self.commit_moves(moves, log);
         let mut repairing = self.repairing();
-        for id in mine {
+        for id in locked {
             repairing.remove(&id);
         }
-        put.map(|()| evened)
+        put.map(|()| progress)
     }
 
     fn prepare_move(
         &self,
         (id, index): ShardName,
-        (to, live): (&[usize], &WorkingPlaces),
-        moves: &mut Vec<Move>,
+        (to, live): (&[usize], &PlacementView),
+        moves: &mut Vec<ShardMove>,
         bytes: &mut u64,
     ) -> Result<()> {
         let Some(record) = read::stripe(&*self.db, id)? else { return Ok(()) };
@@ -68,11 +72,12 @@ impl Stripes {
         if geometry.n().is_multiple_of(live.disk) {
             return Ok(());
         }
-        let good = self.good(id, geometry, self.defects.damaged(id))?;
+        let good = self.intact_locations(id, geometry, self.defects.damaged(id))?;
         let mut others = good.clone();
         others[usize::from(index)] = None;
-        let allowed =
-            |at| to.iter().any(|&place| at == (TierId::Disk, place)) && has_room(geometry, &others, live, at);
+        let allowed = |at| {
+            to.iter().any(|&place| at == (TierId::Disk, place)) && can_place(geometry, &others, live, at)
+        };
         // Leave stripes with missing shards to the rebuilder.
         if good.iter().any(Option::is_none) || !to.iter().any(|&place| allowed((TierId::Disk, place))) {
             return Ok(());

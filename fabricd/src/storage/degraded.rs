@@ -12,7 +12,7 @@ use super::stripes::Stripes;
 use super::writing::DurableStripes;
 
 const fn degraded(policy: Policy) -> Policy {
-    Policy { geometry: Geometry::OF_TWO, ..policy }
+    Policy { geometry: Geometry::FOR_TWO_DIRS, ..policy }
 }
 
 impl Stripes {
@@ -27,7 +27,7 @@ impl Stripes {
         let recode = || {
             // 2+2 takes more space than was reserved for the write, so it must not use up the reservations of
             // other writes.
-            if !self.has_room()? {
+            if !self.has_headroom()? {
                 return Err(Error::new(Kind::NoSpace, "less than 5% of the space is free"));
             }
             let new = next_id()?;
@@ -35,7 +35,7 @@ impl Stripes {
         };
         match recode() {
             Ok(new) => {
-                self.give_up(id);
+                self.abandon(id);
                 new
             }
             Err(e) => {
@@ -50,15 +50,15 @@ impl Stripes {
 
     /// Returns the policy of an uncommitted stripe if the stripe must be rewritten as 2+2.
     fn exposed_policy(&self, id: StripeId) -> Option<Policy> {
-        if self.tiers().nodes.is_alone() {
+        if self.tiers().nodes.is_standalone() {
             return None;
         }
-        let (policy, spots): (_, Vec<_>) = {
+        let (policy, locations): (_, Vec<_>) = {
             let pending = self.uncommitted.pending();
             let written = pending.get(&id)?;
-            (written.policy, written.spots.iter().copied().map(Some).collect())
+            (written.policy, written.locations.iter().copied().map(Some).collect())
         };
-        safety::needs_degraded_code(policy, &spots, &self.tiers().live()).then_some(policy)
+        safety::needs_degraded_code(policy, &locations, &self.tiers().placement_view()).then_some(policy)
     }
 
     /// Whether an uncommitted stripe was written as 2+2 although `requested` names the default code.
@@ -90,7 +90,7 @@ impl Stripes {
     /// of a node, unless the cluster is too small for that.
     pub(crate) fn make_replacement_durable(&self, stripe: (StripeId, Policy, u64)) -> Result<DurableStripes> {
         let durable = self.make_durable(&[stripe])?;
-        if durable.is_needlessly_exposed(&self.tiers().live()) {
+        if durable.is_needlessly_exposed(&self.tiers().placement_view()) {
             self.discard(&durable);
             return Err(Error::new(Kind::Io, "the new stripe would not survive the loss of a node"));
         }

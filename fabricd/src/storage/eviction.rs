@@ -8,46 +8,51 @@ use kos_code::shard;
 use kos_core::read;
 use kos_types::{Class, Kind, Pin, Policy, Result, Share, StripeId};
 
-use super::Log;
-use super::location::{ShardLocation, Target, TierId};
-use super::repair::Move;
+use super::StorageLog;
+use super::local_cache::LocalSealedCache;
+use super::location::{ShardLocation, TargetTier, TierId};
+use super::repair::ShardMove;
 use super::reservations::coded;
-use super::sealed_copies::SealedCopies;
 use super::stripes::Stripes;
-use super::writing::first_place;
+use super::writing::placement_rotation;
 
 /// The high watermark, in percent of the memory tier or of a share. Above it, cached copies of sealed files
 /// are evicted, and then stripes are spilled to disk.
-pub(crate) const HIGH: u64 = 90;
+pub(crate) const HIGH_WATERMARK: u64 = 90;
 /// The low watermark, in percent. Eviction stops when usage has fallen to this level.
-pub(crate) const LOW: u64 = 80;
+pub(crate) const LOW_WATERMARK: u64 = 80;
 /// Limits on the bytes and the stripes that are moved between two syncs.
 pub(crate) const BYTES_MAX: u64 = 32 << 20;
 const STRIPES_MAX: usize = 256;
 /// Pause before retrying when other threads are moving or repairing every stripe that could be spilled.
-const OTHERS: Duration = Duration::from_millis(5);
+const CONTENTION_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum time that a write waits for space in the memory tier.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Spills about `bytes` of the least recently used stripes of a share (of the whole tier for `Share::NONE`).
 /// Returns the bytes moved, or `None` if there is nothing left to spill.
-pub(crate) fn spill(stripes: &Stripes, log: &dyn Log, share: Share, bytes: u64) -> Result<Option<u64>> {
+pub(crate) fn spill(
+    stripes: &Stripes,
+    log: &dyn StorageLog,
+    share: Share,
+    bytes: u64,
+) -> Result<Option<u64>> {
     let of_share = (share != Share::NONE).then(|| stripes.tiers().shares.stripes(share));
     let ids = stripes.lru.oldest(STRIPES_MAX, of_share.as_deref());
-    let (moved, tried) = stripes.relocate(&ids, Target::Disk, bytes.min(BYTES_MAX), log)?;
+    let (moved, tried) = stripes.relocate(&ids, TargetTier::Disk, bytes.min(BYTES_MAX), log)?;
     stripes.counters.spilled_bytes.fetch_add(moved, Ordering::Relaxed);
     if tried == 0 && !ids.is_empty() {
-        thread::sleep(OTHERS);
+        thread::sleep(CONTENTION_PAUSE);
     }
     Ok((!ids.is_empty()).then_some(moved))
 }
 
 /// Tries to make `bytes` available in a share (in the whole tier for `Share::NONE`) by spilling unpinned
 /// stripes. Returns `Ok` even if it could not free enough.
-pub(crate) fn make_room(
+pub(crate) fn make_space(
     stripes: &Stripes,
-    copies: &SealedCopies,
-    log: &dyn Log,
+    copies: &LocalSealedCache,
+    log: &dyn StorageLog,
     share: Share,
     bytes: u64,
 ) -> Result<()> {
@@ -76,63 +81,69 @@ impl Stripes {
     pub(crate) fn relocate(
         &self,
         ids: &[StripeId],
-        to: Target,
+        to: TargetTier,
         bytes_max: u64,
-        log: &dyn Log,
+        log: &dyn StorageLog,
     ) -> Result<(u64, usize)> {
         // While the metadata rejects writes, every attempt would leak the shards that it writes.
-        self.db.take_changes_again()?;
-        let (mut moves, mut mine, mut bytes) = (Vec::new(), Vec::new(), 0);
+        self.db.check_writable()?;
+        let (mut moves, mut locked, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut gathered = Ok(());
         for &id in ids {
             if bytes >= bytes_max || gathered.is_err() {
                 break;
             }
             if self.repairing().insert(id) {
-                mine.push(id);
-                gathered = self.gather(id, to, &mut moves, &mut bytes);
+                locked.push(id);
+                gathered = self.copy_to_tier(id, to, &mut moves, &mut bytes);
             }
         }
-        let put = self.put(moves, log);
+        let put = self.commit_moves(moves, log);
         let mut repairing = self.repairing();
-        for id in &mine {
+        for id in &locked {
             repairing.remove(id);
         }
         drop(repairing);
         put?;
         // After an error, the last stripe is the one that failed. It stays in the LRU list for a retry.
-        let done = if gathered.is_ok() { &mine[..] } else { &mine[..mine.len() - 1] };
-        if to == Target::Disk {
+        let done = if gathered.is_ok() { &locked[..] } else { &locked[..locked.len() - 1] };
+        if to == TargetTier::Disk {
             for &id in done {
                 self.lru.remove(id);
             }
         }
-        gathered.map(|()| (bytes, mine.len()))
+        gathered.map(|()| (bytes, locked.len()))
     }
 
     /// Copies the stripe's local shards that are not yet in the tier `to` into that tier, and adds them to
     /// `moves`.
-    fn gather(&self, id: StripeId, to: Target, moves: &mut Vec<Move>, bytes: &mut u64) -> Result<()> {
+    fn copy_to_tier(
+        &self,
+        id: StripeId,
+        to: TargetTier,
+        moves: &mut Vec<ShardMove>,
+        bytes: &mut u64,
+    ) -> Result<()> {
         let Some(record) = read::stripe(&*self.db, id)? else { return Ok(()) };
         let Policy { geometry, pin, share, .. } = record.policy;
-        if record.policy.class == Class::Disk || (to == Target::Disk && pin == Pin::Ram) {
+        if record.policy.class == Class::Disk || (to == TargetTier::Disk && pin == Pin::Ram) {
             return Ok(());
         }
         // Promote an unpinned stripe only if its share stays below the low watermark. A pinned stripe was
         // already admitted when it was written.
         let (used, max) = self.tiers().shares.usage(share);
-        if to == Target::Pinned
+        if to == TargetTier::Pinned
             && pin == Pin::None
-            && used + coded(record.policy, record.len) > max / 100 * LOW
+            && used + coded(record.policy, record.len) > max / 100 * LOW_WATERMARK
         {
             return Ok(());
         }
         if share != Share::NONE {
             // Refresh the share's memory accounting, which an earlier failed move may have left stale.
-            self.rejudge(id, |damaged| damaged)?;
+            self.reassess(id, |damaged| damaged)?;
         }
-        let good = self.good(id, geometry, self.defects.damaged(id))?;
-        let mut beside: Vec<ShardLocation> = good.iter().flatten().copied().collect();
+        let good = self.intact_locations(id, geometry, self.defects.damaged(id))?;
+        let mut siblings: Vec<ShardLocation> = good.iter().flatten().copied().collect();
         for (index, old) in (0..).zip(good) {
             let Some(old) = old.filter(|old| old.tier != to.tier() && old.tier != TierId::Nodes) else {
                 continue;
@@ -143,16 +154,16 @@ impl Stripes {
                 Err(e) if e.kind() == Kind::TimedOut => return Err(e),
                 // Mark the shard as damaged. The rebuilder will recreate and report it.
                 Err(_) => {
-                    self.rejudge(id, |damaged| damaged | 1 << index)?;
+                    self.reassess(id, |damaged| damaged | 1 << index)?;
                     continue;
                 }
             };
-            let (header, table) = shard::seal(id, index, geometry, &layout, &payload)?;
-            let first = first_place((id, index));
-            let new = self.tiers().append(to, first, &beside, &[&header, &payload, &table])?;
+            let (header, table) = shard::frame(id, index, geometry, &layout, &payload)?;
+            let first = placement_rotation((id, index));
+            let new = self.tiers().append(to, first, &siblings, &[&header, &payload, &table])?;
             *bytes += old.location.len;
-            beside.push(new);
-            moves.push(Move { id, index, old: Some(old), new, repairs: false });
+            siblings.push(new);
+            moves.push(ShardMove { id, index, old: Some(old), new, is_repair: false });
         }
         Ok(())
     }

@@ -7,44 +7,46 @@ use kos_rpc::Disks;
 use kos_store::Disk;
 
 /// Thresholds for the difference in utilization between two disks, in thousandths. Rebalancing starts at
-/// `UNEVEN`, and continues until the difference is below `EVEN`.
-const UNEVEN: u64 = 100;
-const EVEN: u64 = 30;
+/// `REBALANCE_START`, and continues until the difference is below `REBALANCE_STOP`.
+const REBALANCE_START: u64 = 100;
+const REBALANCE_STOP: u64 = 30;
 
 /// The failure domains and the draining shard directories that follow from one disk list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Layout {
+pub(crate) struct DiskTopology {
     /// Maps each shard directory to the first shard directory in the same data directory. Empty if only one
     /// data directory is in use.
-    units: BTreeMap<usize, usize>,
+    failure_domains: BTreeMap<usize, usize>,
     /// The shard directories that are being drained.
-    left: BTreeSet<usize>,
+    draining: BTreeSet<usize>,
     /// The number of data directories that accept shards.
     dirs: usize,
 }
 
-impl Layout {
+impl DiskTopology {
     pub(crate) fn of(disks: &Disks) -> Self {
-        let (all, dirs) = (disks.all().iter(), disks.all().iter().filter(|disk| disk.is_used()).count());
-        let left = all.clone().filter(|disk| disk.leaves).flat_map(|disk| disk.places.clone()).collect();
-        let unit =
-            |&place| Some((place, *all.clone().find(|disk| disk.places.contains(&place))?.places.first()?));
-        let places = disks.all().iter().flat_map(|disk| &disk.places);
+        let (all, dirs) = (disks.all().iter(), disks.all().iter().filter(|disk| disk.is_active()).count());
+        let draining =
+            all.clone().filter(|disk| disk.is_draining).flat_map(|disk| disk.shard_dirs.clone()).collect();
+        let unit = |&place| {
+            Some((place, *all.clone().find(|disk| disk.shard_dirs.contains(&place))?.shard_dirs.first()?))
+        };
+        let places = disks.all().iter().flat_map(|disk| &disk.shard_dirs);
         // With a single data directory, each shard directory is its own failure domain, which still protects
         // against localized corruption.
-        let units = if dirs > 1 { places.filter_map(unit).collect() } else { BTreeMap::new() };
-        Self { units, left, dirs }
+        let failure_domains = if dirs > 1 { places.filter_map(unit).collect() } else { BTreeMap::new() };
+        Self { failure_domains, draining, dirs }
     }
 
     /// Returns the failure domain of a shard directory, identified by the first shard directory in that
     /// domain.
-    pub(crate) fn unit(&self, place: usize) -> usize {
-        self.units.get(&place).copied().unwrap_or(place)
+    pub(crate) fn failure_domain(&self, place: usize) -> usize {
+        self.failure_domains.get(&place).copied().unwrap_or(place)
     }
 
     /// Whether the shard directory is being drained.
-    pub(crate) fn is_left(&self, place: usize) -> bool {
-        self.left.contains(&place)
+    pub(crate) fn is_draining(&self, place: usize) -> bool {
+        self.draining.contains(&place)
     }
 
     /// The number of data directories that accept shards. Each is assumed to fail independently.
@@ -55,15 +57,16 @@ impl Layout {
 
 /// Returns the fullest and the emptiest disk if they differ enough to rebalance. The threshold is lower while
 /// rebalancing is already in progress.
-pub(super) fn uneven(disks: &[Disk], goes_on: bool) -> Option<(&Disk, &Disk)> {
+pub(super) fn find_imbalance(disks: &[Disk], in_progress: bool) -> Option<(&Disk, &Disk)> {
     let full = |disk: &&Disk| {
         let (free, total) = (u128::from(disk.usage.bytes_free), u128::from(disk.usage.bytes_total).max(1));
         // The cast is safe: free space does not exceed the total, so the quotient is at most 1000.
         1000_u64.saturating_sub((free * 1000 / total) as u64)
     };
-    let works = || disks.iter().filter(|disk| disk.takes_appends);
+    let works = || disks.iter().filter(|disk| disk.accepts_appends);
     let (from, to) = (works().max_by_key(full)?, works().min_by_key(full)?);
-    (full(&from) - full(&to) >= if goes_on { EVEN } else { UNEVEN }).then_some((from, to))
+    (full(&from) - full(&to) >= if in_progress { REBALANCE_STOP } else { REBALANCE_START })
+        .then_some((from, to))
 }
 
 #[cfg(test)]
@@ -75,76 +78,83 @@ mod tests {
     use kos_types::Geometry;
 
     use super::*;
-    use crate::storage::location::{ShardLocation, TierId, WorkingPlaces};
-    use crate::storage::redundancy::{excess, has_room, judge};
+    use crate::storage::location::{PlacementView, ShardLocation, TierId};
+    use crate::storage::redundancy::{assess, can_place, excess};
 
-    fn live(disks: &Disks) -> WorkingPlaces {
-        let layout = Arc::new(Layout::of(disks));
-        let used = disks.all().iter().filter(|disk| disk.is_used());
-        let units: BTreeSet<_> =
-            used.flat_map(|disk| &disk.places).map(|&place| layout.unit(place)).collect();
-        WorkingPlaces { disk: units.len(), apart: layout.dirs() > 1, layout, ..WorkingPlaces::default() }
+    fn live(disks: &Disks) -> PlacementView {
+        let layout = Arc::new(DiskTopology::of(disks));
+        let used = disks.all().iter().filter(|disk| disk.is_active());
+        let failure_domains: BTreeSet<_> =
+            used.flat_map(|disk| &disk.shard_dirs).map(|&place| layout.failure_domain(place)).collect();
+        PlacementView {
+            disk: failure_domains.len(),
+            has_multiple_disks: layout.dirs() > 1,
+            layout,
+            ..PlacementView::default()
+        }
     }
 
     /// Moves shards as the rebuilder would until the stripe is evenly spread. Returns each shard's final
     /// directory and the number of moves.
-    fn settle(disks: &Disks, from: [usize; 6]) -> ([usize; 6], usize) {
+    fn spread_evenly(disks: &Disks, from: [usize; 6]) -> ([usize; 6], usize) {
         let (live, geometry) = (live(disks), Geometry::DEFAULT);
         let location = Location { segment: 0, offset: 0, len: 4096 };
-        let mut good = from.map(|place| Some(ShardLocation { tier: TierId::Disk, place, location }));
+        let mut good =
+            from.map(|place| Some(ShardLocation { tier: TierId::Disk, shard_dir: place, location }));
         for moved in 0..10 {
             let Some(index) = excess(geometry, &good, &live) else {
-                assert!(judge(geometry, &good, 0, &live).is_none_or(|defect| !defect.crowded));
-                return (good.map(|spot| spot.expect("a shard").place), moved);
+                assert!(assess(geometry, &good, 0, &live).is_none_or(|defect| !defect.crowded));
+                return (good.map(|shard| shard.expect("a shard").shard_dir), moved);
             };
             let mut others = good;
             others[usize::from(index)] = None;
-            let places = disks.all().iter().flat_map(|disk| disk.places.iter().copied());
-            let to = places.rev().find(|&place| has_room(geometry, &others, &live, (TierId::Disk, place)));
-            good[usize::from(index)].as_mut().expect("a shard").place = to.expect("one has room");
+            let places = disks.all().iter().flat_map(|disk| disk.shard_dirs.iter().copied());
+            let to = places.rev().find(|&place| can_place(geometry, &others, &live, (TierId::Disk, place)));
+            good[usize::from(index)].as_mut().expect("a shard").shard_dir = to.expect("one has room");
         }
         panic!("it does not end");
     }
 
     #[test]
-    fn a_new_directory_takes_its_share_and_no_more_is_moved() {
-        let mut disks = Disks::begun(&["/a".into()]);
+    fn new_directory_gets_its_share_with_minimal_moves() {
+        let mut disks = Disks::initial(&["/a".into()]);
         assert!(disks.add(Path::new("/b")));
-        let (there, moved) = settle(&disks, [0, 1, 2, 3, 4, 5]);
-        assert_eq!((there.iter().filter(|place| **place == 6).count(), moved), (3, 3));
+        let (placed, moved) = spread_evenly(&disks, [0, 1, 2, 3, 4, 5]);
+        assert_eq!((placed.iter().filter(|place| **place == 6).count(), moved), (3, 3));
         assert!(disks.add(Path::new("/c")));
-        let (there, moved) = settle(&disks, there);
-        assert_eq!((there.iter().filter(|place| **place == 7).count(), moved), (2, 2));
+        let (placed, moved) = spread_evenly(&disks, placed);
+        assert_eq!((placed.iter().filter(|place| **place == 7).count(), moved), (2, 2));
     }
 
     #[test]
-    fn a_directory_that_is_to_go_is_left_by_all_and_the_last_one_has_places_enough() {
-        let mut disks = Disks::begun(&["/a".into(), "/b".into(), "/c".into()]);
-        disks.leave(Path::new("/b"));
-        let (there, moved) = settle(&disks, [0, 1, 2, 0, 1, 2]);
-        assert!(moved == 2 && !there.contains(&1), "{there:?}");
-        disks.leave(Path::new("/c"));
-        let (mut there, _) = settle(&disks, there);
-        there.sort_unstable();
-        assert_eq!(there, [0, 3, 4, 5, 6, 7], "one on each of the first directory");
+    fn drain_empties_directory_and_last_directory_holds_all_shards() {
+        let mut disks = Disks::initial(&["/a".into(), "/b".into(), "/c".into()]);
+        disks.start_drain(Path::new("/b"));
+        let (placed, moved) = spread_evenly(&disks, [0, 1, 2, 0, 1, 2]);
+        assert!(moved == 2 && !placed.contains(&1), "{placed:?}");
+        disks.start_drain(Path::new("/c"));
+        let (mut placed, _) = spread_evenly(&disks, placed);
+        placed.sort_unstable();
+        assert_eq!(placed, [0, 3, 4, 5, 6, 7], "one on each of the first directory");
     }
 
     #[test]
-    fn shards_go_from_the_fullest_disk_to_the_emptiest_until_they_are_alike() {
+    fn rebalancing_pairs_fullest_with_emptiest_until_balanced() {
         let disk = |place: usize, bytes_free: u64| Disk {
             device: place as u64,
-            places: vec![place],
-            takes_appends: true,
+            shard_dirs: vec![place],
+            accepts_appends: true,
             usage: Usage { bytes_total: 1 << 40, bytes_free: bytes_free << 30 },
         };
-        let found =
-            |disks: &[Disk], goes_on| uneven(disks, goes_on).map(|(from, to)| (from.places[0], to.places[0]));
+        let found = |disks: &[Disk], in_progress| {
+            find_imbalance(disks, in_progress).map(|(from, to)| (from.shard_dirs[0], to.shard_dirs[0]))
+        };
         let disks = [disk(0, 500), disk(1, 300), disk(2, 1000), disk(3, 600)];
         assert_eq!(found(&disks, false), Some((1, 2)));
-        let alike = [disk(0, 500), disk(1, 550)];
-        assert_eq!((found(&alike, false), found(&alike, true)), (None, Some((0, 1))));
-        assert_eq!((found(&alike[..1], true), found(&[], true)), (None, None));
-        let broken = Disk { takes_appends: false, ..disk(2, 1000) };
+        let similar = [disk(0, 500), disk(1, 550)];
+        assert_eq!((found(&similar, false), found(&similar, true)), (None, Some((0, 1))));
+        assert_eq!((found(&similar[..1], true), found(&[], true)), (None, None));
+        let broken = Disk { accepts_appends: false, ..disk(2, 1000) };
         assert_eq!(found(&[disk(0, 500), disk(1, 510), broken], false), None);
     }
 }

@@ -6,7 +6,7 @@ use kos_rpc::ShardName;
 use kos_store::Location;
 use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, StripeId};
 
-use super::layout::Layout;
+use super::layout::DiskTopology;
 
 /// Marks a shard in the memory tier in the first byte of an encoded location. The directory number needs only
 /// the low five bits.
@@ -15,7 +15,7 @@ const MEMORY_BIT: u8 = 0x80;
 /// Marks a shard that is pinned in memory. Only shard nodes need this bit, because they cannot look up the
 /// stripe's policy.
 const PINNED_BIT: u8 = 0x40;
-const PLACE_BITS: u8 = 0x1f;
+const SHARD_DIR_BITS: u8 = 0x1f;
 
 /// The storage tier that holds a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,11 +38,11 @@ impl TierId {
 }
 
 /// A destination for shards: a tier, with a shard directory number or, for a remote shard, a node id.
-pub(crate) type PlaceId = (TierId, usize);
+pub(crate) type Destination = (TierId, usize);
 
 /// The tier to which a new shard should be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Target {
+pub(crate) enum TargetTier {
     Disk,
     /// Memory, falling back to disk if the memory tier is full.
     Memory,
@@ -50,7 +50,7 @@ pub(crate) enum Target {
     Pinned,
 }
 
-impl Target {
+impl TargetTier {
     /// The tier that is tried first.
     pub(crate) const fn tier(self) -> TierId {
         match self {
@@ -60,9 +60,9 @@ impl Target {
     }
 }
 
-impl From<(Class, Pin)> for Target {
-    fn from(kept: (Class, Pin)) -> Self {
-        match kept {
+impl From<(Class, Pin)> for TargetTier {
+    fn from(durability: (Class, Pin)) -> Self {
+        match durability {
             (Class::Disk, _) => Self::Disk,
             (Class::Memory | Class::Scratch, Pin::None) => Self::Memory,
             (Class::Memory | Class::Scratch, Pin::Ram) => Self::Pinned,
@@ -70,7 +70,7 @@ impl From<(Class, Pin)> for Target {
     }
 }
 
-impl From<Policy> for Target {
+impl From<Policy> for TargetTier {
     fn from(policy: Policy) -> Self {
         (policy.class, policy.pin).into()
     }
@@ -80,7 +80,7 @@ impl From<Policy> for Target {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ShardLocation {
     pub(crate) tier: TierId,
-    pub(crate) place: usize,
+    pub(crate) shard_dir: usize,
     /// The shard's range in a segment file. For a remote shard, `segment` holds the stripe id and `offset`
     /// the shard index instead.
     pub(crate) location: Location,
@@ -88,21 +88,22 @@ pub(crate) struct ShardLocation {
 
 impl ShardLocation {
     /// Returns the location of a shard that another node stores.
-    pub(crate) fn on(node: NodeId, (stripe, index): ShardName) -> Self {
+    pub(crate) fn remote(node: NodeId, (stripe, index): ShardName) -> Self {
         let location = Location { segment: stripe.0, offset: index.into(), len: 0 };
-        Self { tier: TierId::Nodes, place: node.0.into(), location }
+        Self { tier: TierId::Nodes, shard_dir: node.0.into(), location }
     }
 
     /// Returns the tier and the shard directory (or node) that hold the shard.
-    pub(crate) const fn at(&self) -> PlaceId {
-        (self.tier, self.place)
+    pub(crate) const fn destination(&self) -> Destination {
+        (self.tier, self.shard_dir)
     }
 
     /// Returns the node and the name of a remote shard, or `None` for a local shard.
-    pub(crate) fn elsewhere(&self) -> Option<(NodeId, ShardName)> {
+    pub(crate) fn as_remote(&self) -> Option<(NodeId, ShardName)> {
         let Location { segment, offset, .. } = self.location;
         // The casts are lossless: a remote location is built from a `u16` node id and a `u8` shard index.
-        (self.tier == TierId::Nodes).then_some((NodeId(self.place as u16), (StripeId(segment), offset as u8)))
+        (self.tier == TierId::Nodes)
+            .then_some((NodeId(self.shard_dir as u16), (StripeId(segment), offset as u8)))
     }
 
     /// Encodes the location for the local shard index. Returns `None` for a remote shard, which has no index
@@ -114,7 +115,7 @@ impl ShardLocation {
             TierId::Nodes => return None,
         };
         // The cast is safe: a store has at most 32 shard directories.
-        let mut value = vec![self.place as u8 | tier];
+        let mut value = vec![self.shard_dir as u8 | tier];
         value.extend_from_slice(&self.location.to_bytes());
         Some(value)
     }
@@ -136,7 +137,7 @@ impl ShardLocation {
             value.split_first().ok_or_else(|| Error::new(Kind::Io, "shard record: too short"))?;
         Ok(Self {
             tier: if place & MEMORY_BIT == 0 { TierId::Disk } else { TierId::Memory },
-            place: usize::from(place & PLACE_BITS),
+            shard_dir: usize::from(place & SHARD_DIR_BITS),
             location: Location::from_bytes(location)?,
         })
     }
@@ -144,44 +145,44 @@ impl ShardLocation {
 
 /// A snapshot of the disks and nodes that currently accept shards. Placement decisions are based on it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct WorkingPlaces {
+pub(crate) struct PlacementView {
     /// The number of working failure domains on disk: data directories if there are several, and otherwise
     /// shard directories.
     pub(crate) disk: usize,
     pub(crate) memory: usize,
     /// Whether the node has several data directories, which can fail independently.
-    pub(crate) apart: bool,
+    pub(crate) has_multiple_disks: bool,
     /// The failure domains and draining directories of the disk tier.
-    pub(crate) layout: Arc<Layout>,
+    pub(crate) layout: Arc<DiskTopology>,
     /// The number of other nodes that accept shards.
-    pub(crate) others: usize,
+    pub(crate) remote_nodes: usize,
     /// Whether all shards must be placed on other nodes, and none in the local tiers.
-    pub(crate) only_others: bool,
+    pub(crate) remote_only: bool,
     /// The nodes that are being drained, and must not receive shards.
     pub(crate) drained: Vec<NodeId>,
     /// The nodes that are currently unreachable.
-    pub(crate) silent: Vec<NodeId>,
+    pub(crate) unreachable: Vec<NodeId>,
     /// The number of nodes that are meant to hold shards, whether they are reachable or not.
     pub(crate) members: usize,
 }
 
-impl WorkingPlaces {
+impl PlacementView {
     /// The number of nodes that take shards now, including this one.
     pub(crate) const fn nodes(&self) -> usize {
-        if self.only_others { self.others } else { 1 + self.others }
+        if self.remote_only { self.remote_nodes } else { 1 + self.remote_nodes }
     }
 
     /// Whether a shard is on an unreachable node.
-    pub(crate) fn is_silent(&self, spot: &ShardLocation) -> bool {
-        spot.elsewhere().is_some_and(|(node, _)| self.silent.contains(&node))
+    pub(crate) fn is_unreachable(&self, shard: &ShardLocation) -> bool {
+        shard.as_remote().is_some_and(|(node, _)| self.unreachable.contains(&node))
     }
 
     /// Returns how many shards of one stripe the destination's failure domain may hold. The limit enforces an
     /// even spread, so that one failure loses as few shards as possible.
-    pub(crate) fn limit(&self, geometry: Geometry, (tier, place): PlaceId) -> usize {
+    pub(crate) fn limit(&self, geometry: Geometry, (tier, place): Destination) -> usize {
         let places = match tier {
-            TierId::Disk | TierId::Memory if self.only_others => return 0,
-            TierId::Disk if self.disk > 0 && self.layout.is_left(place) => return 0,
+            TierId::Disk | TierId::Memory if self.remote_only => return 0,
+            TierId::Disk if self.disk > 0 && self.layout.is_draining(place) => return 0,
             TierId::Disk => self.disk,
             TierId::Memory => self.memory,
             TierId::Nodes if self.drained.iter().any(|node| usize::from(node.0) == place) => return 0,
@@ -192,10 +193,15 @@ impl WorkingPlaces {
     }
 
     /// Counts the shards of `good` that are in the same failure domain as the given destination.
-    pub(crate) fn held(&self, good: &[Option<ShardLocation>], (tier, place): PlaceId) -> usize {
-        let unit = |place| if tier == TierId::Disk { self.layout.unit(place) } else { place };
-        let is_there = |spot: &&ShardLocation| spot.tier == tier && unit(spot.place) == unit(place);
-        good.iter().flatten().filter(is_there).count()
+    pub(crate) fn shards_in_domain(
+        &self,
+        good: &[Option<ShardLocation>],
+        (tier, place): Destination,
+    ) -> usize {
+        let domain = |place| if tier == TierId::Disk { self.layout.failure_domain(place) } else { place };
+        let is_in_domain =
+            |shard: &&ShardLocation| shard.tier == tier && domain(shard.shard_dir) == domain(place);
+        good.iter().flatten().filter(is_in_domain).count()
     }
 
     /// Returns how many shards of one stripe a single node may hold when the stripe is spread evenly.

@@ -10,7 +10,7 @@ use kos_types::{StripeId, lock};
 const HOT_MAX: usize = 4096;
 
 #[derive(Default)]
-struct State {
+struct StripeLruState {
     /// The stripes in memory that may be spilled, each with the logical time of its last use.
     used: HashMap<StripeId, u64>,
     tick: u64,
@@ -20,7 +20,7 @@ struct State {
     hot: BTreeSet<StripeId>,
 }
 
-impl State {
+impl StripeLruState {
     fn tick(&mut self) -> u64 {
         self.tick += 1;
         self.tick
@@ -30,10 +30,10 @@ impl State {
 /// The LRU list of the memory tier. It needs about 40 bytes per stripe. A stripe of the default geometry
 /// occupies at least 48 KiB, so the overhead is less than 0.1% of the tier.
 #[derive(Default)]
-pub(crate) struct Lru(Mutex<State>);
+pub(crate) struct Lru(Mutex<StripeLruState>);
 
 impl Lru {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, StripeLruState> {
         lock(&self.0)
     }
 
@@ -46,7 +46,7 @@ impl Lru {
 
     /// Records a read. A stripe in memory becomes the most recently used, and a stripe on disk is queued for
     /// promotion.
-    pub(crate) fn used(&self, id: StripeId) {
+    pub(crate) fn touch(&self, id: StripeId) {
         let mut state = self.state();
         let tick = state.tick();
         if let Some(last) = state.used.get_mut(&id) {
@@ -58,7 +58,7 @@ impl Lru {
 
     /// Records a read without ever queuing a promotion. Shard nodes use this, because they do not promote
     /// shards.
-    pub(crate) fn used_in_memory(&self, id: StripeId) {
+    pub(crate) fn touch_in_memory(&self, id: StripeId) {
         let mut state = self.state();
         let tick = state.tick();
         if let Some(last) = state.used.get_mut(&id) {
@@ -67,7 +67,7 @@ impl Lru {
     }
 
     /// Queues a pinned stripe that has shards on disk for promotion to memory.
-    pub(crate) fn want(&self, id: StripeId) {
+    pub(crate) fn queue_pinned(&self, id: StripeId) {
         self.state().pinned.insert(id);
     }
 
@@ -97,9 +97,9 @@ impl Lru {
     }
 
     /// Dequeues up to `max` stripes to promote to memory, pinned stripes first.
-    pub(crate) fn take_wanted(&self, max: usize) -> Vec<StripeId> {
+    pub(crate) fn take_promotions(&self, max: usize) -> Vec<StripeId> {
         let mut state = self.state();
-        let take = |state: &mut State| state.pinned.pop_first().or_else(|| state.hot.pop_first());
+        let take = |state: &mut StripeLruState| state.pinned.pop_first().or_else(|| state.hot.pop_first());
         std::iter::from_fn(|| take(&mut state)).take(max).collect()
     }
 }
@@ -114,8 +114,8 @@ mod tests {
         for id in 1..=5 {
             recency.insert(StripeId(id));
         }
-        recency.used(StripeId(1));
-        recency.used(StripeId(3));
+        recency.touch(StripeId(1));
+        recency.touch(StripeId(3));
         assert_eq!(recency.oldest(3, None), [2, 4, 5].map(StripeId));
         recency.remove(StripeId(4));
         assert_eq!(recency.oldest(9, None), [2, 5, 1, 3].map(StripeId));
@@ -123,14 +123,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_on_disk_comes_back_after_what_is_pinned() {
+    fn pinned_stripes_are_promoted_before_read_ones() {
         let recency = Lru::default();
         for id in 1..=HOT_MAX as u64 + 10 {
-            recency.used(StripeId(id));
+            recency.touch(StripeId(id));
         }
-        recency.want(StripeId(u64::MAX));
-        assert_eq!(recency.take_wanted(2), [StripeId(u64::MAX), StripeId(1)]);
-        assert_eq!(recency.take_wanted(usize::MAX).len(), HOT_MAX - 1, "bounded");
+        recency.queue_pinned(StripeId(u64::MAX));
+        assert_eq!(recency.take_promotions(2), [StripeId(u64::MAX), StripeId(1)]);
+        assert_eq!(recency.take_promotions(usize::MAX).len(), HOT_MAX - 1, "bounded");
         assert!(recency.oldest(9, None).is_empty());
     }
 }

@@ -17,7 +17,7 @@ pub struct ShareUsage {
 }
 
 #[derive(Default)]
-struct Account {
+struct ShareAccount {
     /// The bytes that each of the share's stripes occupies in memory. An entry costs about 40 bytes.
     stripes: HashMap<StripeId, u64>,
     /// The total bytes of `stripes`, plus the reservations for pinned files.
@@ -28,15 +28,15 @@ struct Account {
 
 /// The memory accounts of all shares that have been configured or used.
 #[derive(Default)]
-pub(crate) struct MemoryShares(Mutex<BTreeMap<Share, Account>>);
+pub(crate) struct MemoryShares(Mutex<BTreeMap<Share, ShareAccount>>);
 
 impl MemoryShares {
-    fn accounts(&self) -> MutexGuard<'_, BTreeMap<Share, Account>> {
+    fn accounts(&self) -> MutexGuard<'_, BTreeMap<Share, ShareAccount>> {
         lock(&self.0)
     }
 
     /// Replaces the configured shares. Each entry holds a share's id, its name and its limit in bytes.
-    pub(crate) fn limit(&self, table: Vec<(Share, String, u64)>) {
+    pub(crate) fn set_limits(&self, table: Vec<(Share, String, u64)>) {
         let mut accounts = self.accounts();
         accounts.values_mut().for_each(|account| account.limit = None);
         for (share, name, bytes_max) in table {
@@ -45,7 +45,7 @@ impl MemoryShares {
     }
 
     /// Sets the number of bytes that a stripe occupies in memory. Zero removes the stripe from its share.
-    pub(crate) fn put(&self, share: Share, id: StripeId, bytes: u64) {
+    pub(crate) fn set_stripe_bytes(&self, share: Share, id: StripeId, bytes: u64) {
         if share == Share::NONE {
             return;
         }
@@ -56,7 +56,7 @@ impl MemoryShares {
     }
 
     /// Changes the reservation of a pinned file in `share` from `before` to `bytes`.
-    pub(crate) fn keep(&self, share: Share, before: u64, bytes: u64) {
+    pub(crate) fn update_reservation(&self, share: Share, before: u64, bytes: u64) {
         if share != Share::NONE {
             let mut accounts = self.accounts();
             let account = accounts.entry(share).or_default();
@@ -74,7 +74,7 @@ impl MemoryShares {
 
     /// Whether `bytes` more fit within the share's limit. Always true for `Share::NONE`, which only the size
     /// of the tier limits.
-    pub(crate) fn has_room(&self, share: Share, bytes: u64) -> bool {
+    pub(crate) fn has_space(&self, share: Share, bytes: u64) -> bool {
         share == Share::NONE || {
             let (used, max) = self.usage(share);
             used.saturating_add(bytes) <= max
@@ -88,7 +88,7 @@ impl MemoryShares {
 
     /// Returns the usage of every configured share.
     pub(crate) fn all(&self) -> Vec<(Share, ShareUsage)> {
-        let usage = |(share, account): (&Share, &Account)| {
+        let usage = |(share, account): (&Share, &ShareAccount)| {
             let (name, bytes_max) = account.limit.clone()?;
             Some((*share, ShareUsage { name, bytes_used: account.used, bytes_max }))
         };
@@ -101,30 +101,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_has_what_its_stripes_have_in_memory_and_what_is_set_aside() {
+    fn share_usage_includes_stripes_and_reservations() {
         let (shares, share, other) = (MemoryShares::default(), Share(2), Share(3));
-        shares.limit(vec![(share, "ai".into(), 100)]);
-        shares.put(share, StripeId(1), 40);
-        shares.put(share, StripeId(1), 50);
-        shares.put(share, StripeId(2), 20);
-        shares.put(other, StripeId(3), 1000);
-        shares.keep(share, 0, 30);
+        shares.set_limits(vec![(share, "ai".into(), 100)]);
+        shares.set_stripe_bytes(share, StripeId(1), 40);
+        shares.set_stripe_bytes(share, StripeId(1), 50);
+        shares.set_stripe_bytes(share, StripeId(2), 20);
+        shares.set_stripe_bytes(other, StripeId(3), 1000);
+        shares.update_reservation(share, 0, 30);
         assert_eq!(shares.usage(share), (100, 100));
-        assert!(shares.has_room(share, 0) && !shares.has_room(share, 1) && shares.has_room(other, 1 << 40));
-        shares.keep(share, 30, 10);
-        shares.put(share, StripeId(1), 0);
-        shares.put(share, StripeId(1), 0);
+        assert!(
+            shares.has_space(share, 0) && !shares.has_space(share, 1) && shares.has_space(other, 1 << 40)
+        );
+        shares.update_reservation(share, 30, 10);
+        shares.set_stripe_bytes(share, StripeId(1), 0);
+        shares.set_stripe_bytes(share, StripeId(1), 0);
         assert_eq!((shares.usage(share), shares.stripes(share)), ((30, 100), vec![StripeId(2)]));
-        shares.put(Share::NONE, StripeId(4), 1);
-        assert!(shares.has_room(Share::NONE, u64::MAX) && shares.stripes(Share::NONE).is_empty());
+        shares.set_stripe_bytes(Share::NONE, StripeId(4), 1);
+        assert!(shares.has_space(Share::NONE, u64::MAX) && shares.stripes(Share::NONE).is_empty());
     }
 
     #[test]
-    fn what_the_table_does_not_have_any_more_is_counted_and_not_bounded() {
+    fn removed_share_is_counted_but_unlimited() {
         let shares = MemoryShares::default();
-        shares.limit(vec![(Share(1), "old".into(), 10)]);
-        shares.put(Share(1), StripeId(1), 10);
-        shares.limit(vec![(Share(2), "new".into(), 10)]);
+        shares.set_limits(vec![(Share(1), "old".into(), 10)]);
+        shares.set_stripe_bytes(Share(1), StripeId(1), 10);
+        shares.set_limits(vec![(Share(2), "new".into(), 10)]);
         assert_eq!(shares.usage(Share(1)), (10, u64::MAX));
         let new = ShareUsage { name: "new".into(), bytes_used: 0, bytes_max: 10 };
         assert_eq!(shares.all(), [(Share(2), new)]);

@@ -6,7 +6,7 @@ use kos_types::{Error, Kind, Result};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 /// The number of shard directories in the memory tier: one per shard of the default geometry, as on disk.
-const RAM_PLACES: usize = 6;
+const RAM_SHARD_DIRS: usize = 6;
 /// The mount source of the memory tier, by which `kos down --wipe` recognizes it.
 const RAM_SOURCE: &str = "kosfs-ram";
 
@@ -15,7 +15,7 @@ const RAM_SOURCE: &str = "kosfs-ram";
 const HUGE: &str = ",huge=within_size";
 /// Mount options that not every kernel supports, in order of preference. `noswap` keeps the tier's data in
 /// RAM.
-const WISHES: [&str; 3] = [",huge=within_size,noswap", HUGE, ",noswap"];
+const OPTIONAL_MOUNT_OPTIONS: [&str; 3] = [",huge=within_size,noswap", HUGE, ",noswap"];
 
 /// The tmpfs that holds the memory tier. It survives a crash of the process. A clean shutdown unmounts it
 /// after moving its shards to disk.
@@ -44,23 +44,24 @@ impl RamDir {
         }
         if !mounted {
             let options = format!("size={budget},mode=700");
-            let wish = WISHES.iter().find(|wish| attach(dir, &format!("{options}{wish}")).is_ok());
-            if wish.is_none() {
+            let extra =
+                OPTIONAL_MOUNT_OPTIONS.iter().find(|extra| attach(dir, &format!("{options}{extra}")).is_ok());
+            if extra.is_none() {
                 attach(dir, &options)?;
             }
-            if wish.is_none_or(|wish| !wish.starts_with(HUGE)) {
+            if extra.is_none_or(|extra| !extra.starts_with(HUGE)) {
                 kos_types::log!("fabricd: the memory tier has pages of 4 KiB");
             }
         }
         Ok(Some(Self { dir: dir.to_path_buf(), fresh: !mounted }))
     }
 
-    pub(super) fn places(&self) -> Vec<PathBuf> {
-        (0..RAM_PLACES).map(|i| self.dir.join(i.to_string())).collect()
+    pub(super) fn shard_dirs(&self) -> Vec<PathBuf> {
+        (0..RAM_SHARD_DIRS).map(|i| self.dir.join(i.to_string())).collect()
     }
 
     /// Returns the directory of the cached copies of sealed files.
-    pub(super) fn copies(&self) -> PathBuf {
+    pub(super) fn cache_dir(&self) -> PathBuf {
         self.dir.join("copies")
     }
 

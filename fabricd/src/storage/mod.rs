@@ -13,32 +13,32 @@
 //! - Writing: `reservations`, `writing`, `assigned` and `degraded`.
 //! - Reading and freeing: `stripes` and `shards`.
 //! - Placement: `tiers`, `nodes`, `layout` and `location`.
-//! - Redundancy: `redundancy` and `safety` decide; `repair`, `compare` and `surplus` act.
+//! - Redundancy: `redundancy` and `safety` decide; `repair`, `reconcile` and `surplus` act.
 //! - Memory: `memory_tier`, `memory_shares`, `lru` and `eviction`.
-//! - Caching of sealed files: `sealed_copies` on this node, and `near` on the others.
+//! - Caching of sealed files: `local_cache` on this node, and `cache_coordinator` on the others.
 
 use kos_types::{NodeId, Result, StripeId};
 
 pub(crate) mod abandoned;
 pub(crate) mod assigned;
 pub(crate) mod balance;
-pub(crate) mod compare;
+pub(crate) mod cache_coordinator;
 mod degraded;
 pub(crate) mod eviction;
 pub(crate) mod layout;
+pub(crate) mod local_cache;
 pub(crate) mod location;
 pub(crate) mod lru;
 pub(crate) mod mapped_file;
 pub(crate) mod memory_shares;
 pub(crate) mod memory_tier;
-pub(crate) mod near;
 pub(crate) mod nodes;
 mod rebuild_delay;
+pub(crate) mod reconcile;
 pub(crate) mod redundancy;
 pub(crate) mod repair;
 pub(crate) mod reservations;
 pub(crate) mod safety;
-pub(crate) mod sealed_copies;
 pub(crate) mod shards;
 pub(crate) mod snapshots;
 mod stragglers;
@@ -52,13 +52,13 @@ pub(crate) mod writing;
 pub(crate) type IndexChanges = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// The operations that the storage layer needs from the metadata log.
-pub(crate) trait Log: Sync {
+pub(crate) trait StorageLog: Sync {
     /// Makes all earlier metadata changes durable.
     fn sync(&self) -> Result<()>;
 
     /// Confirms that this node is still the leader, so that no newer metadata can reference shards which are
     /// unreferenced here.
-    fn confirm_lead(&self) -> Result<()>;
+    fn confirm_leadership(&self) -> Result<()>;
 
     /// Commits the new node of each of `shards`, together with the changes to the local shard index.
     fn move_shards(&self, shards: Vec<(StripeId, u8, NodeId)>, index: IndexChanges) -> Result<()>;

@@ -14,37 +14,38 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_rpc::{
-    Asked, Identity, Leadership, MachinePart, Member, ShardClient, ShardName, ShardStatus, is_rack, rack,
+    ClusterTerm, Identity, MachinePart, MemberEntry, PendingShardResponse, ShardClient, ShardName,
+    ShardStatus, is_valid_rack, rack,
 };
 use kos_types::{Class, Error, Kind, NodeId, Policy, Result, lock};
 
-use super::location::{PlaceId, ShardLocation, TierId};
+use super::location::{Destination, ShardLocation, TierId};
 use super::rebuild_delay;
-use super::stragglers::{SYNC_LIMIT, Stragglers};
-use crate::status::Away;
+use super::stragglers::{SYNC_TIMEOUT, Stragglers};
+use crate::status::NodeOutage;
 
 /// Timeout for storing a shard on a node. It leaves time to wait for the node's metadata replica too, within
 /// the 5 s that a write may take.
-const PUT_LIMIT: Duration = Duration::from_secs(4);
+const PUT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The shorter timeout for storing a shard on a node whose metadata replica is lagging. Its disk may be
 /// stalled, and applications have already waited for it once.
-const BEHIND_LIMIT: Duration = Duration::from_secs(1);
+const LAGGING_PUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node whose oldest shard write has taken this long is stalled, and gets no new shards. The leader thus
 /// knows of the stall by the time a mount's direct write times out.
-const HANGS: Duration = Duration::from_secs(3);
+const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// A stalled node has recovered once none of its shard writes in progress is older than this.
-const HANGS_ON: Duration = Duration::from_millis(500);
+const STALL_CLEAR_THRESHOLD: Duration = Duration::from_millis(500);
 /// After a sync has given up on a node, later syncs skip waiting for it for this long, provided that the
 /// other nodes hold enough shards.
-const STALLED: Duration = Duration::from_secs(10);
+const STRAGGLER_PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for small requests, such as status polls.
-const SHORT_LIMIT: Duration = Duration::from_secs(2);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the first status poll of each node. It is short because the leader's startup waits for it.
-const FIRST_LIMIT: Duration = Duration::from_millis(500);
+const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the first status poll of a node that is already known to be unreachable.
-const SILENT_LIMIT: Duration = Duration::from_millis(10);
+const UNREACHABLE_POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// While a response is pending, the interval between checks of whether the node is still reachable.
-const LOOK: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A read falls back to other shards after this multiple of the node's average read latency, clamped to
 /// `SLOW_MIN..=SLOW_MAX`.
 const SLOW_TIMES: u32 = 32;
@@ -56,26 +57,26 @@ const SLOW_MAX: Duration = Duration::from_secs(2);
 const SCRATCH_GRACE: Duration = Duration::from_secs(12);
 
 /// The connection to another node that stores shards, and the leader's view of its health.
-pub(crate) struct OtherNode {
+pub(crate) struct RemoteNode {
     pub(crate) client: ShardClient,
     /// The device number of the node's data directory, if the node is on this machine. It prevents counting a
     /// shared disk twice.
     pub(crate) device: Option<u64>,
     /// Whether the node runs on the leader's machine.
-    pub(crate) is_here: bool,
-    answers: AtomicBool,
+    pub(crate) is_local: bool,
+    is_reachable: AtomicBool,
     /// The node has returned, and its shards have not yet been reconciled or its stripes reassessed.
-    is_new: AtomicBool,
+    is_unreconciled: AtomicBool,
     /// The node may store shards that it should have freed, so it must be reconciled.
-    has_more: AtomicBool,
+    reconcile_requested: AtomicBool,
     /// When a sync last gave up waiting for the node.
-    stalled: Mutex<Option<Instant>>,
+    straggled_at: Mutex<Option<Instant>>,
     /// Whether the node's metadata replica is lagging behind the leader.
-    is_behind: AtomicBool,
+    is_lagging: AtomicBool,
     /// A shard write on the node has timed out, and may still be blocked on its disk.
-    hangs: AtomicBool,
+    is_disk_stalled: AtomicBool,
     /// The node has been unreachable for longer than the rebuild delay, so its shards count as missing.
-    is_lost: AtomicBool,
+    is_out: AtomicBool,
     /// The node is out and all stripes have been reassessed accordingly, so nothing waits for it any more.
     pub(crate) is_written_off: AtomicBool,
     /// The node is being drained: its shards move to other nodes, and it gets no new ones.
@@ -85,12 +86,12 @@ pub(crate) struct OtherNode {
     /// No stripe's placement references the node. Only set while the node accepts no shards.
     is_unreferenced: AtomicBool,
     /// When the node last responded to a status poll, or when this leader started.
-    heard: Mutex<Instant>,
+    last_response: Mutex<Instant>,
     /// The node's shards are rebuilt elsewhere after it has been unreachable for this long.
     rebuild_delay: Duration,
-    away: Mutex<Option<Away>>,
+    outage: Mutex<Option<NodeOutage>>,
     /// The moving average of the node's read latency, in microseconds.
-    usual: AtomicU64,
+    read_latency_micros: AtomicU64,
     status: Mutex<ShardStatus>,
     /// The host name of the node's machine. Empty until the node has reported it.
     host: Mutex<String>,
@@ -106,7 +107,7 @@ type Rack = Option<Arc<str>>;
 /// Sorts `nodes` by preference for a stripe's next shards, given that its existing shards are on `have`.
 /// Nodes with the fewest of those shards come first. Ties alternate between racks, so that a rack failure
 /// loses as few shards as possible.
-fn spread(nodes: Vec<(Option<NodeId>, Rack)>, have: &[Option<NodeId>]) -> Vec<Option<NodeId>> {
+fn rank_nodes(nodes: Vec<(Option<NodeId>, Rack)>, have: &[Option<NodeId>]) -> Vec<Option<NodeId>> {
     let on = |node| have.iter().filter(|other| **other == node).count();
     let mut in_rack: BTreeMap<Arc<str>, usize> = BTreeMap::new();
     for (node, rack) in &nodes {
@@ -128,38 +129,38 @@ fn spread(nodes: Vec<(Option<NodeId>, Rack)>, have: &[Option<NodeId>]) -> Vec<Op
 
 /// The change in a node's health that a status poll has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum News {
+pub(crate) enum NodeHealthEvent {
     /// The node's health has not changed.
     None,
     /// The node is reachable again, has recovered from a stalled disk, or has restarted.
-    Back,
+    Returned,
     /// The node has become unreachable.
-    Silent,
+    Unreachable,
     /// The node has been unreachable for so long that its shards must be rebuilt.
-    Lost,
+    Out,
 }
 
-impl OtherNode {
-    fn new(member: &Member, identity: &Identity, leadership: Option<Leadership>) -> Result<Self> {
+impl RemoteNode {
+    fn new(member: &MemberEntry, identity: &Identity, leadership: Option<ClusterTerm>) -> Result<Self> {
         Ok(Self {
-            client: ShardClient::new(NodeId(member.id), member.addr, identity)?.of_leader(leadership),
+            client: ShardClient::new(NodeId(member.id), member.addr, identity)?.with_leader(leadership),
             device: member.state.as_ref().and_then(|state| Some(fs::metadata(state).ok()?.dev())),
-            is_here: member.state.is_some(),
-            answers: AtomicBool::new(false),
-            is_new: AtomicBool::new(false),
-            has_more: AtomicBool::new(false),
-            stalled: Mutex::default(),
-            is_behind: AtomicBool::new(false),
-            hangs: AtomicBool::new(false),
-            is_lost: AtomicBool::new(false),
+            is_local: member.state.is_some(),
+            is_reachable: AtomicBool::new(false),
+            is_unreconciled: AtomicBool::new(false),
+            reconcile_requested: AtomicBool::new(false),
+            straggled_at: Mutex::default(),
+            is_lagging: AtomicBool::new(false),
+            is_disk_stalled: AtomicBool::new(false),
+            is_out: AtomicBool::new(false),
             is_written_off: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
             is_empty: AtomicBool::new(false),
             is_unreferenced: AtomicBool::new(false),
-            heard: Mutex::new(Instant::now()),
+            last_response: Mutex::new(Instant::now()),
             rebuild_delay: rebuild_delay::configured()?,
-            away: Mutex::default(),
-            usual: AtomicU64::new(0),
+            outage: Mutex::default(),
+            read_latency_micros: AtomicU64::new(0),
             status: Mutex::default(),
             host: Mutex::default(),
             rack: Mutex::default(),
@@ -167,13 +168,13 @@ impl OtherNode {
         })
     }
 
-    pub(crate) fn answers(&self) -> bool {
-        self.answers.load(Ordering::Relaxed)
+    pub(crate) fn is_reachable(&self) -> bool {
+        self.is_reachable.load(Ordering::Relaxed)
     }
 
     /// Returns and clears the flag that requests a reconciliation of the node's shards.
-    pub(crate) fn take_has_more(&self) -> bool {
-        self.has_more.swap(false, Ordering::Relaxed)
+    pub(crate) fn take_reconcile_request(&self) -> bool {
+        self.reconcile_requested.swap(false, Ordering::Relaxed)
     }
 
     /// Starts draining the node, or cancels the drain if `drains` is false.
@@ -188,7 +189,7 @@ impl OtherNode {
     }
 
     /// Whether the node's drain is complete, so that it can be removed without losing any shard.
-    pub(crate) fn may_go(&self) -> bool {
+    pub(crate) fn is_removable(&self) -> bool {
         self.is_drained() && self.seems_empty() && self.is_unreferenced.load(Ordering::Relaxed)
     }
 
@@ -204,8 +205,8 @@ impl OtherNode {
     }
 
     /// Asks a drained node whether it still has shards.
-    pub(crate) fn look_for_shards(&self) -> Result<()> {
-        let is_empty = self.client.list(None, 1, SHORT_LIMIT)?.is_empty();
+    pub(crate) fn check_empty(&self) -> Result<()> {
+        let is_empty = self.client.list(None, 1, SHORT_TIMEOUT)?.is_empty();
         self.is_empty.store(is_empty, Ordering::Relaxed);
         // While the node has shards, reconciliation may adopt them and so reference the node again.
         self.is_unreferenced.fetch_and(is_empty, Ordering::Relaxed);
@@ -213,23 +214,23 @@ impl OtherNode {
     }
 
     /// Whether the node has a metadata replica that is lagging behind the leader.
-    pub(crate) fn is_behind(&self) -> bool {
-        self.is_behind.load(Ordering::Relaxed)
+    pub(crate) fn is_lagging(&self) -> bool {
+        self.is_lagging.load(Ordering::Relaxed)
     }
 
     /// Records whether the node's metadata replica is lagging behind the leader.
-    pub(crate) fn set_behind(&self, is_behind: bool) {
-        self.is_behind.store(is_behind, Ordering::Relaxed);
+    pub(crate) fn set_lagging(&self, is_behind: bool) {
+        self.is_lagging.store(is_behind, Ordering::Relaxed);
     }
 
     /// Whether new shards may be placed on the node.
-    pub(crate) fn takes_shards(&self) -> bool {
-        self.answers() && !self.is_drained() && !self.hangs()
+    pub(crate) fn accepts_shards(&self) -> bool {
+        self.is_reachable() && !self.is_drained() && !self.is_disk_stalled()
     }
 
     /// Whether the node's disk is stalled, although the node itself responds.
-    pub(crate) fn hangs(&self) -> bool {
-        self.hangs.load(Ordering::Relaxed)
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        self.is_disk_stalled.load(Ordering::Relaxed)
     }
 
     /// Returns the node's last reported status, with its free space reduced by the bytes sent since then.
@@ -250,273 +251,283 @@ impl OtherNode {
     }
 
     /// Polls the node's status and disk, and returns how its health has changed.
-    pub(crate) fn look(&self) -> News {
-        match self.look_for(SHORT_LIMIT) {
-            News::None if self.answers() => self.look_at_disk(),
-            news => news,
+    pub(crate) fn poll(&self) -> NodeHealthEvent {
+        match self.poll_status(SHORT_TIMEOUT) {
+            NodeHealthEvent::None if self.is_reachable() => self.poll_disk(),
+            event => event,
         }
     }
 
-    fn look_at_disk(&self) -> News {
-        let hung = self.hangs();
-        let limit = if hung { HANGS_ON } else { HANGS };
+    fn poll_disk(&self) -> NodeHealthEvent {
+        let hung = self.is_disk_stalled();
+        let limit = if hung { STALL_CLEAR_THRESHOLD } else { STALL_THRESHOLD };
         // An older version does not support this request. Such a node is assumed to have recovered, and gets
         // shards again.
-        if self.client.owed(SHORT_LIMIT).is_ok_and(|owed| owed >= limit) {
-            self.hangs.store(true, Ordering::SeqCst);
+        if self.client.oldest_write_age(SHORT_TIMEOUT).is_ok_and(|oldest_write| oldest_write >= limit) {
+            self.is_disk_stalled.store(true, Ordering::SeqCst);
         } else if hung {
             // Set this flag first, so that a thread that sees the node as recovered also sees that it is not
             // yet reconciled.
-            self.is_new.store(true, Ordering::SeqCst);
-            self.hangs.store(false, Ordering::SeqCst);
-            return News::Back;
+            self.is_unreconciled.store(true, Ordering::SeqCst);
+            self.is_disk_stalled.store(false, Ordering::SeqCst);
+            return NodeHealthEvent::Returned;
         }
-        News::None
+        NodeHealthEvent::None
     }
 
-    fn look_for(&self, limit: Duration) -> News {
+    fn poll_status(&self, limit: Duration) -> NodeHealthEvent {
         let sent = self.sent.load(Ordering::Relaxed);
         match self.client.status(limit) {
             Ok(status) => {
-                *lock(&self.heard) = Instant::now();
-                *lock(&self.away) = None;
+                *lock(&self.last_response) = Instant::now();
+                *lock(&self.outage) = None;
                 self.sent.fetch_sub(sent, Ordering::Relaxed);
                 let before = std::mem::replace(&mut *lock(&self.status), status);
-                let was_lost = self.is_lost.swap(false, Ordering::Relaxed);
+                let was_lost = self.is_out.swap(false, Ordering::Relaxed);
                 self.is_written_off.store(false, Ordering::Relaxed);
-                if self.answers() && !was_lost && before.start == status.start {
-                    return News::None;
+                if self.is_reachable() && !was_lost && before.incarnation == status.incarnation {
+                    return NodeHealthEvent::None;
                 }
                 // Older versions do not report their host name or rack.
-                if let Ok(host) = self.client.host(SHORT_LIMIT) {
+                if let Ok(host) = self.client.hostname(SHORT_TIMEOUT) {
                     *lock(&self.host) = host;
                 }
-                if let Ok(rack) = self.client.describe(MachinePart::Rack, SHORT_LIMIT) {
-                    *lock(&self.rack) = Some(rack).filter(|rack| is_rack(rack)).map(Arc::from);
+                if let Ok(rack) = self.client.describe(MachinePart::Rack, SHORT_TIMEOUT) {
+                    *lock(&self.rack) = Some(rack).filter(|rack| is_valid_rack(rack)).map(Arc::from);
                 }
                 self.is_unreferenced.store(false, Ordering::Relaxed);
                 // Set this flag first, so that a thread that sees the node as reachable also sees that it is
                 // not yet reconciled.
-                self.is_new.store(true, Ordering::SeqCst);
-                self.answers.store(true, Ordering::SeqCst);
-                News::Back
+                self.is_unreconciled.store(true, Ordering::SeqCst);
+                self.is_reachable.store(true, Ordering::SeqCst);
+                NodeHealthEvent::Returned
             }
             Err(e) => {
-                self.is_missed(&e);
-                let answered = self.answers.swap(false, Ordering::Relaxed);
-                self.client.hang_up();
-                if lock(&self.heard).elapsed() < self.rebuild_delay {
-                    return if answered { News::Silent } else { News::None };
+                self.record_outage(&e);
+                let answered = self.is_reachable.swap(false, Ordering::Relaxed);
+                self.client.close_connections();
+                if lock(&self.last_response).elapsed() < self.rebuild_delay {
+                    return if answered { NodeHealthEvent::Unreachable } else { NodeHealthEvent::None };
                 }
-                if self.is_lost.swap(true, Ordering::Relaxed) { News::None } else { News::Lost }
+                if self.is_out.swap(true, Ordering::Relaxed) {
+                    NodeHealthEvent::None
+                } else {
+                    NodeHealthEvent::Out
+                }
             }
         }
     }
 
-    fn is_missed(&self, e: &Error) {
-        let mut away = lock(&self.away);
+    fn record_outage(&self, e: &Error) {
+        let mut outage = lock(&self.outage);
         let now = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        let since = away.as_ref().map_or_else(now, |away| away.since);
+        let since = outage.as_ref().map_or_else(now, |outage| outage.since);
         // Strip the node number and the failed step from the message, leaving only the cause.
         let why = e.step().splitn(3, ": ").last().unwrap_or_default().to_owned();
-        *away = Some(Away { since, why });
+        *outage = Some(NodeOutage { since, why });
     }
 
     /// Returns since when and why the node is down, or `None` if it is reachable.
-    pub(crate) fn away(&self) -> Option<Away> {
-        lock(&self.away).clone()
+    pub(crate) fn outage(&self) -> Option<NodeOutage> {
+        lock(&self.outage).clone()
     }
 
     /// Records that the node's shards have been reconciled since it returned.
-    pub(crate) fn is_known(&self) {
-        self.is_new.store(false, Ordering::SeqCst);
+    pub(crate) fn mark_reconciled(&self) {
+        self.is_unreconciled.store(false, Ordering::SeqCst);
     }
 
     /// Records that all stripes have been reassessed for the node's current state. A node that is out is
     /// thereby written off.
-    pub(crate) fn is_judged(&self) {
-        self.is_written_off.store(self.is_lost.load(Ordering::Relaxed), Ordering::Relaxed);
+    pub(crate) fn mark_reassessed(&self) {
+        self.is_written_off.store(self.is_out.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// Waits for a response to start arriving. Fails with `TimedOut` if the node becomes unreachable or
     /// `limit` passes.
-    fn expect(&self, asked: &Asked<'_>, limit: impl Fn() -> Duration) -> Result<()> {
+    fn await_response(&self, request: &PendingShardResponse<'_>, limit: impl Fn() -> Duration) -> Result<()> {
         let begun = Instant::now();
-        while !asked.wait(LOOK.min(limit())) {
-            if !self.answers() || begun.elapsed() >= limit() {
+        while !request.wait(CHECK_INTERVAL.min(limit())) {
+            if !self.is_reachable() || begun.elapsed() >= limit() {
                 return Err(Error::new(Kind::TimedOut, format!("node {}: no answer", self.client.node().0)));
             }
         }
         Ok(())
     }
 
-    fn is_stalled(&self) -> bool {
-        self.hangs() || lock(&self.stalled).is_some_and(|since| since.elapsed() < STALLED)
+    fn is_straggler(&self) -> bool {
+        self.is_disk_stalled()
+            || lock(&self.straggled_at).is_some_and(|since| since.elapsed() < STRAGGLER_PERIOD)
     }
 
     /// Returns how long a read from this node may take before it falls back to other shards.
-    fn slow(&self) -> Duration {
-        (Duration::from_micros(self.usual.load(Ordering::Relaxed)) * SLOW_TIMES).clamp(SLOW_MIN, SLOW_MAX)
+    fn read_timeout(&self) -> Duration {
+        (Duration::from_micros(self.read_latency_micros.load(Ordering::Relaxed)) * SLOW_TIMES)
+            .clamp(SLOW_MIN, SLOW_MAX)
     }
 }
 
 /// A shard write that has been sent to a node but not yet acknowledged.
-pub(crate) struct Putting<'a> {
-    node: &'a OtherNode,
-    asked: Asked<'a>,
+pub(crate) struct PendingShardWrite<'a> {
+    node: &'a RemoteNode,
+    request: PendingShardResponse<'a>,
     name: ShardName,
     sent: Instant,
 }
 
-impl Putting<'_> {
+impl PendingShardWrite<'_> {
     /// Waits for the node's acknowledgement, and returns the shard's location.
-    pub(crate) fn done(self) -> Result<ShardLocation> {
+    pub(crate) fn wait(self) -> Result<ShardLocation> {
         // Measure the timeout from the send, so that the timeouts of several writes to one node do not add
         // up.
         let waited = self.sent.elapsed();
-        let limit = || match (self.node.hangs(), self.node.is_behind()) {
+        let limit = || match (self.node.is_disk_stalled(), self.node.is_lagging()) {
             (true, _) => Duration::ZERO,
-            (false, true) => BEHIND_LIMIT,
-            (false, false) => PUT_LIMIT,
+            (false, true) => LAGGING_PUT_TIMEOUT,
+            (false, false) => PUT_TIMEOUT,
         };
-        let answered = self.node.expect(&self.asked, || limit().saturating_sub(waited));
-        answered.inspect_err(|_| self.node.hangs.store(self.node.answers(), Ordering::Relaxed))?;
-        self.asked.done()?;
-        Ok(ShardLocation::on(self.node.client.node(), self.name))
+        let answered = self.node.await_response(&self.request, || limit().saturating_sub(waited));
+        answered
+            .inspect_err(|_| self.node.is_disk_stalled.store(self.node.is_reachable(), Ordering::Relaxed))?;
+        self.request.done()?;
+        Ok(ShardLocation::remote(self.node.client.node(), self.name))
     }
 }
 
 /// All other nodes that store shards, ordered by id. Empty on a standalone node.
 #[derive(Default)]
-pub(crate) struct Nodes {
-    all: Vec<OtherNode>,
+pub(crate) struct RemoteNodes {
+    all: Vec<RemoteNode>,
     /// The leader's directory is inside the data directory of a shard node. The leader then stores no shards
     /// itself, because they would share that node's failure domain.
-    is_beside: bool,
+    is_colocated: bool,
     /// Whether a shard node has the id `NodeId::FIRST`. Otherwise that id in a placement means the leader's
     /// own tiers.
-    have_first: bool,
+    first_id_is_remote: bool,
     /// The rack of this machine.
     rack: Rack,
 }
 
-impl Nodes {
+impl RemoteNodes {
     /// Creates a client for each of `members` and polls it once. `own` is the leader's data directory. A node
     /// that is already known to be unreachable is given almost no time to respond.
     pub(crate) fn new(
-        members: &[Member],
+        members: &[MemberEntry],
         own: &Path,
         identity: &Identity,
-        silent: Option<NodeId>,
-        leadership: Option<Leadership>,
+        unreachable: Option<NodeId>,
+        leadership: Option<ClusterTerm>,
     ) -> Result<Self> {
         let nodes = members
             .iter()
-            .map(|member| OtherNode::new(member, identity, leadership))
+            .map(|member| RemoteNode::new(member, identity, leadership))
             .collect::<Result<Vec<_>>>()?;
         // Poll in parallel, because some nodes may be down. The monitors soon poll slow nodes again.
         thread::scope(|scope| {
             for node in &nodes {
                 scope.spawn(|| {
-                    node.look_for(if silent == Some(node.client.node()) {
-                        SILENT_LIMIT
+                    node.poll_status(if unreachable == Some(node.client.node()) {
+                        UNREACHABLE_POLL_TIMEOUT
                     } else {
-                        FIRST_LIMIT
+                        FIRST_POLL_TIMEOUT
                     });
                     // Startup assesses all stripes anyway, so the node does not count as newly returned.
-                    node.is_known();
+                    node.mark_reconciled();
                 });
             }
         });
-        let is_beside = members
+        let is_colocated = members
             .iter()
             .any(|member| member.state.as_deref().is_some_and(|state| own.parent() == Some(state)));
-        let have_first = members.iter().any(|member| member.id == NodeId::FIRST.0);
+        let first_id_is_remote = members.iter().any(|member| member.id == NodeId::FIRST.0);
         let rack = rack(own).map(Arc::from);
-        Ok(Self { all: nodes, is_beside, have_first, rack })
+        Ok(Self { all: nodes, is_colocated, first_id_is_remote, rack })
     }
 
     /// Returns the nodes that are currently unreachable.
-    pub(crate) fn silent(&self) -> BTreeSet<NodeId> {
-        self.all.iter().filter(|node| !node.answers()).map(|node| node.client.node()).collect()
+    pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
+        self.all.iter().filter(|node| !node.is_reachable()).map(|node| node.client.node()).collect()
     }
 
     /// Marks nodes that hold no shards as out immediately, so that nothing waits for them. An example is a
     /// node that was drained and then switched off.
     pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {
         for node in self.all.iter().filter(|node| empty.contains(&node.client.node())) {
-            node.is_lost.store(true, Ordering::Relaxed);
+            node.is_out.store(true, Ordering::Relaxed);
             node.set_unreferenced();
-            node.is_judged();
+            node.mark_reassessed();
         }
     }
 
-    pub(crate) const fn is_alone(&self) -> bool {
+    pub(crate) const fn is_standalone(&self) -> bool {
         self.all.is_empty()
     }
 
-    pub(crate) fn all(&self) -> &[OtherNode] {
+    pub(crate) fn all(&self) -> &[RemoteNode] {
         &self.all
     }
 
-    pub(crate) fn find(&self, node: NodeId) -> Result<&OtherNode> {
+    pub(crate) fn find(&self, node: NodeId) -> Result<&RemoteNode> {
         let found = self.all.iter().find(|other| other.client.node() == node);
         found.ok_or_else(|| Error::new(Kind::TimedOut, format!("node {}: not a member", node.0)))
     }
 
     /// Returns the node with this id, or `TimedOut` if it is unreachable.
-    fn answering(&self, node: NodeId) -> Result<&OtherNode> {
-        let silent = || Error::new(Kind::TimedOut, format!("node {}: it does not answer", node.0));
-        Some(self.find(node)?).filter(|node| node.answers()).ok_or_else(silent)
+    fn find_reachable(&self, node: NodeId) -> Result<&RemoteNode> {
+        let unreachable = || Error::new(Kind::TimedOut, format!("node {}: it does not answer", node.0));
+        Some(self.find(node)?).filter(|node| node.is_reachable()).ok_or_else(unreachable)
     }
 
     /// Asks a node to describe one part of its machine, such as its CPUs or disks.
     pub(crate) fn describe(&self, node: NodeId, part: MachinePart) -> Result<String> {
-        self.answering(node)?.client.describe(part, SHORT_LIMIT)
+        self.find_reachable(node)?.client.describe(part, SHORT_TIMEOUT)
     }
 
     /// Asks a node to drain one of its GPUs, or to return the GPU to service.
     pub(crate) fn drain_gpu(&self, node: NodeId, minor: u32, drains: bool) -> Result<()> {
-        self.answering(node)?.client.drain_gpu(minor, drains, SHORT_LIMIT)
+        self.find_reachable(node)?.client.drain_gpu(minor, drains, SHORT_TIMEOUT)
     }
 
     /// Whether any node has returned and has not been reconciled yet.
-    pub(crate) fn has_new(&self) -> bool {
-        self.all.iter().any(|node| node.is_new.load(Ordering::SeqCst))
+    pub(crate) fn has_unreconciled(&self) -> bool {
+        self.all.iter().any(|node| node.is_unreconciled.load(Ordering::SeqCst))
     }
 
     /// The number of other nodes that are neither written off nor fully drained, whether they are reachable
     /// or not.
     pub(crate) fn counted(&self) -> usize {
-        self.all.iter().filter(|node| !node.is_written_off.load(Ordering::Relaxed) && !node.may_go()).count()
+        self.all
+            .iter()
+            .filter(|node| !node.is_written_off.load(Ordering::Relaxed) && !node.is_removable())
+            .count()
     }
 
     /// The number of other nodes that currently accept shards.
     pub(crate) fn working(&self) -> usize {
-        self.all.iter().filter(|node| node.takes_shards()).count()
+        self.all.iter().filter(|node| node.accepts_shards()).count()
     }
 
     /// Interprets a node id from a stripe's placement. Returns `None` if it means the local tiers or a
     /// missing shard, and the id itself for a remote node.
-    pub(crate) fn other(&self, node: NodeId) -> Option<NodeId> {
-        (node != NodeId::NOBODY && (node != NodeId::FIRST || self.have_first)).then_some(node)
+    pub(crate) fn remote_id(&self, node: NodeId) -> Option<NodeId> {
+        (node != NodeId::NONE && (node != NodeId::FIRST || self.first_id_is_remote)).then_some(node)
     }
 
     /// Whether the leader runs inside the data directory of a shard node, which stores this machine's shards.
-    pub(crate) const fn is_beside(&self) -> bool {
-        self.is_beside
+    pub(crate) const fn is_colocated(&self) -> bool {
+        self.is_colocated
     }
 
     /// The number of nodes that are meant to hold shards, whether they are reachable or not.
     pub(crate) fn members(&self) -> usize {
-        let own = usize::from(!self.is_beside);
+        let own = usize::from(!self.is_colocated);
         own + self.all.iter().filter(|node| !node.is_drained()).count()
     }
 
     /// Schedules a reconciliation of the node's shards with the metadata.
-    pub(crate) fn request_comparison(&self, node: NodeId) {
+    pub(crate) fn request_reconcile(&self, node: NodeId) {
         if let Ok(node) = self.find(node) {
-            node.has_more.store(true, Ordering::Relaxed);
+            node.reconcile_requested.store(true, Ordering::Relaxed);
         }
     }
 
@@ -524,19 +535,19 @@ impl Nodes {
     /// restarting.
     pub(crate) fn is_awaited(&self, node: NodeId, class: Class) -> bool {
         self.find(node).is_ok_and(|node| {
-            let may_return = class != Class::Scratch || lock(&node.heard).elapsed() < SCRATCH_GRACE;
-            node.answers() || may_return && !node.is_lost.load(Ordering::Relaxed)
+            let may_return = class != Class::Scratch || lock(&node.last_response).elapsed() < SCRATCH_GRACE;
+            node.is_reachable() || may_return && !node.is_out.load(Ordering::Relaxed)
         })
     }
 
     /// Whether new shards must go only to other nodes, and not to the leader's own tiers.
-    pub(crate) fn only_others(&self) -> bool {
-        self.is_beside && self.working() > 0
+    pub(crate) fn remote_only(&self) -> bool {
+        self.is_colocated && self.working() > 0
     }
 
     /// The number of nodes across which stripes are spread, including the leader if it stores shards itself.
-    pub(crate) const fn places(&self) -> usize {
-        self.all.len() + if self.is_beside { 0 } else { 1 }
+    pub(crate) const fn spread_width(&self) -> usize {
+        self.all.len() + if self.is_colocated { 0 } else { 1 }
     }
 
     /// Returns the nodes that are being drained.
@@ -547,16 +558,21 @@ impl Nodes {
     /// Returns the candidate nodes for a shard, best first; `None` stands for the local node. Prefers the
     /// nodes, and then the racks, with the fewest shards of the stripe. Ties rotate with the stripe id and
     /// the shard index.
-    pub(crate) fn order(&self, (stripe, index): ShardName, beside: &[ShardLocation]) -> Vec<Option<NodeId>> {
-        let others = self.all.iter().filter(|node| node.takes_shards());
+    pub(crate) fn placement_order(
+        &self,
+        (stripe, index): ShardName,
+        siblings: &[ShardLocation],
+    ) -> Vec<Option<NodeId>> {
+        let others = self.all.iter().filter(|node| node.accepts_shards());
         let others = others.map(|node| (Some(node.client.node()), node.rack()));
-        let here = (!self.only_others()).then(|| (None, self.rack.clone()));
-        let mut nodes: Vec<_> = here.into_iter().chain(others).collect();
+        let local = (!self.remote_only()).then(|| (None, self.rack.clone()));
+        let mut nodes: Vec<_> = local.into_iter().chain(others).collect();
         let first =
             (stripe.0 as usize).wrapping_add(usize::from(index)).checked_rem(nodes.len()).unwrap_or(0);
         nodes.rotate_left(first);
-        let have: Vec<_> = beside.iter().map(|spot| spot.elsewhere().map(|(node, _)| node)).collect();
-        spread(nodes, &have)
+        let have: Vec<_> =
+            siblings.iter().map(|location| location.as_remote().map(|(node, _)| node)).collect();
+        rank_nodes(nodes, &have)
     }
 
     /// Sends a shard to a node without waiting for the acknowledgement.
@@ -566,64 +582,66 @@ impl Nodes {
         name: ShardName,
         policy: Policy,
         parts: &[&[u8]],
-    ) -> Result<Putting<'_>> {
-        let node = self.answering(node)?;
+    ) -> Result<PendingShardWrite<'_>> {
+        let node = self.find_reachable(node)?;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         node.sent.fetch_add(bytes as u64, Ordering::Relaxed);
-        let asked = node.client.put(name, (policy.class, policy.pin), parts, PUT_LIMIT)?;
-        Ok(Putting { node, asked, name, sent: Instant::now() })
+        let request = node.client.put(name, (policy.class, policy.pin), parts, PUT_TIMEOUT)?;
+        Ok(PendingShardWrite { node, request, name, sent: Instant::now() })
     }
 
     /// Accounts for a shard that a mount has sent directly to `node`.
-    pub(crate) fn was_sent(&self, node: NodeId, bytes: u64) {
+    pub(crate) fn record_sent(&self, node: NodeId, bytes: u64) {
         if let Ok(node) = self.find(node) {
             node.sent.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
     /// Whether a remote shard is presumed to exist, which is the case until its node is marked out.
-    pub(crate) fn holds(&self, spot: &ShardLocation) -> bool {
-        let node = spot.elsewhere().and_then(|(node, _)| self.find(node).ok());
-        node.is_some_and(|node| !node.is_lost.load(Ordering::Relaxed))
+    pub(crate) fn holds(&self, location: &ShardLocation) -> bool {
+        let node = location.as_remote().and_then(|(node, _)| self.find(node).ok());
+        node.is_some_and(|node| !node.is_out.load(Ordering::Relaxed))
     }
 
     /// Fills `out` from offset `at` of a remote shard.
-    pub(crate) fn read(&self, spot: &ShardLocation, at: u64, out: &mut [u8]) -> Result<()> {
-        let Some((node, name)) = spot.elsewhere() else {
+    pub(crate) fn read(&self, location: &ShardLocation, at: u64, out: &mut [u8]) -> Result<()> {
+        let Some((node, name)) = location.as_remote() else {
             return Err(Error::new(Kind::Invalid, "read: the shard is local, not on another node"));
         };
-        let node = self.answering(node)?;
+        let node = self.find_reachable(node)?;
         let begun = Instant::now();
-        let asked = node.client.read(name, at, out.len(), SLOW_MAX)?;
-        let read = node.expect(&asked, || node.slow()).and_then(|()| asked.bytes(out));
+        let request = node.client.read(name, at, out.len(), SLOW_MAX)?;
+        let read = node.await_response(&request, || node.read_timeout()).and_then(|()| request.bytes(out));
         // Update the moving average with a weight of 1/8. Concurrent reads may lose a sample, which is
         // harmless.
-        let (usual, now) = (node.usual.load(Ordering::Relaxed), begun.elapsed().as_micros() as u64);
-        node.usual.store(usual - usual / 8 + now / 8, Ordering::Relaxed);
+        let (average, now) =
+            (node.read_latency_micros.load(Ordering::Relaxed), begun.elapsed().as_micros() as u64);
+        node.read_latency_micros.store(average - average / 8 + now / 8, Ordering::Relaxed);
         read
     }
 
     /// Frees the remote shards among the given locations. An unreachable node frees its shards when it
     /// returns and is reconciled.
-    pub(crate) fn free(&self, spots: &[ShardLocation]) {
+    pub(crate) fn free(&self, locations: &[ShardLocation]) {
         let mut shards: BTreeMap<NodeId, Vec<ShardName>> = BTreeMap::new();
-        for (node, name) in spots.iter().filter_map(ShardLocation::elsewhere) {
+        for (node, name) in locations.iter().filter_map(ShardLocation::as_remote) {
             shards.entry(node).or_default().push(name);
         }
         for (node, shards) in shards {
-            let Ok(node) = self.answering(node) else { continue };
-            let limit = if node.is_stalled() { LOOK } else { SHORT_LIMIT };
+            let Ok(node) = self.find_reachable(node) else { continue };
+            let limit = if node.is_straggler() { CHECK_INTERVAL } else { SHORT_TIMEOUT };
             if let Err(e) = node.client.free(&shards, limit) {
                 kos_types::log!("fabricd: {e}; the node will free {} shards when it is back", shards.len());
-                node.has_more.store(true, Ordering::Relaxed);
+                node.reconcile_requested.store(true, Ordering::Relaxed);
             }
         }
     }
 
     /// Makes sure that no delayed request removes these shards after this call. A sync then shows whether they are still there.
-    pub(super) fn fence(&self, spots: &[ShardLocation]) -> Result<()> {
-        let nodes: BTreeSet<_> = spots.iter().filter_map(|spot| Some(spot.elsewhere()?.0)).collect();
-        nodes.into_iter().try_for_each(|node| self.answering(node)?.client.fence(PUT_LIMIT))
+    pub(super) fn fence(&self, locations: &[ShardLocation]) -> Result<()> {
+        let nodes: BTreeSet<_> =
+            locations.iter().filter_map(|location| Some(location.as_remote()?.0)).collect();
+        nodes.into_iter().try_for_each(|node| self.find_reachable(node)?.client.fence(PUT_TIMEOUT))
     }
 
     /// Makes remote shards durable, and runs `meanwhile` while the nodes are syncing. Slow nodes are
@@ -640,10 +658,10 @@ impl Nodes {
         let (mut waiting, mut missing, mut error) = (Vec::new(), BTreeSet::new(), None);
         for (node, shards) in shards {
             match self
-                .answering(node)
-                .and_then(|node| Ok((node, node.client.sync(shards.clone(), SYNC_LIMIT)?)))
+                .find_reachable(node)
+                .and_then(|node| Ok((node, node.client.sync(shards.clone(), SYNC_TIMEOUT)?)))
             {
-                Ok((node, asked)) => waiting.push((node, asked, shards)),
+                Ok((node, request)) => waiting.push((node, request, shards)),
                 Err(e) => {
                     missing.extend(shards);
                     error = Some(e);
@@ -653,15 +671,17 @@ impl Nodes {
         let done = meanwhile();
         let (begun, mut stragglers) = (Instant::now(), Stragglers::default());
         while let Some((_, first, _)) = waiting.first() {
-            if !first.wait(LOOK) {
+            if !first.wait(CHECK_INTERVAL) {
                 let lacking = waiting.iter().flat_map(|(.., shards)| shards).chain(&missing);
-                stragglers.look(begun.elapsed(), can_lack(&done, &lacking.copied().collect()));
+                stragglers.update(begun.elapsed(), can_lack(&done, &lacking.copied().collect()));
             }
-            let is_over = |(node, asked, _): &mut (&OtherNode, Asked<'_>, _)| {
-                asked.wait(Duration::ZERO) || !node.answers() || !stragglers.is_awaited(node.is_stalled())
+            let is_over = |(node, request, _): &mut (&RemoteNode, PendingShardResponse<'_>, _)| {
+                request.wait(Duration::ZERO)
+                    || !node.is_reachable()
+                    || !stragglers.is_awaited(node.is_straggler())
             };
-            for (node, asked, shards) in waiting.extract_if(.., is_over) {
-                match node.expect(&asked, || Duration::ZERO).and_then(|()| asked.shards()) {
+            for (node, request, shards) in waiting.extract_if(.., is_over) {
+                match node.await_response(&request, || Duration::ZERO).and_then(|()| request.shards()) {
                     Ok(gone) if gone.is_empty() => {}
                     Ok(gone) => {
                         missing.extend(gone);
@@ -669,7 +689,7 @@ impl Nodes {
                     }
                     Err(e) => {
                         if stragglers.have_stalled() {
-                            *lock(&node.stalled) = Some(Instant::now());
+                            *lock(&node.straggled_at) = Some(Instant::now());
                         }
                         missing.extend(shards);
                         error = Some(e);
@@ -681,7 +701,7 @@ impl Nodes {
     }
 
     /// Returns the placement destination that represents `node`.
-    pub(crate) const fn place(node: NodeId) -> PlaceId {
+    pub(crate) const fn destination(node: NodeId) -> Destination {
         (TierId::Nodes, node.0 as usize)
     }
 }
@@ -691,25 +711,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_few_of_a_stripe_as_can_be_are_in_one_rack() {
+    fn placement_minimizes_shards_per_rack() {
         let node = |id: u16, rack: Option<&str>| ((id > 1).then_some(NodeId(id)), rack.map(Arc::from));
         let racks = ["a", "a", "a", "b", "b", "b", "c", "c", "c"].map(Some);
         let nodes: Vec<_> = (1..).zip(racks).map(|(id, rack)| node(id, rack)).collect();
         for first in 0..nodes.len() {
             let mut nodes = nodes.clone();
             nodes.rotate_left(first);
-            let chosen = spread(nodes.clone(), &[]);
+            let chosen = rank_nodes(nodes.clone(), &[]);
             for rack in ["a", "b", "c"] {
                 let is_in = |id: &Option<NodeId>| nodes.contains(&(*id, Some(Arc::from(rack))));
                 assert_eq!(chosen[..6].iter().filter(|id| is_in(id)).count(), 2, "{rack} of {chosen:?}");
             }
             // When one shard is lost, its replacement goes to a node that holds no other shard of the stripe.
             let rest = &chosen[1..6];
-            assert!(!rest.contains(&spread(nodes, rest)[0]));
+            assert!(!rest.contains(&rank_nodes(nodes, rest)[0]));
         }
         let alone = [node(2, None), node(3, Some("a")), node(4, None), node(5, Some("a"))];
         let ids = |ids: [u16; 4]| ids.map(|id| Some(NodeId(id))).to_vec();
-        assert_eq!(spread(alone.to_vec(), &[]), ids([2, 3, 4, 5]), "each has its own domain");
-        assert_eq!(spread(alone.to_vec(), &[Some(NodeId(3))]), ids([2, 4, 5, 3]));
+        assert_eq!(rank_nodes(alone.to_vec(), &[]), ids([2, 3, 4, 5]), "each has its own domain");
+        assert_eq!(rank_nodes(alone.to_vec(), &[Some(NodeId(3))]), ids([2, 4, 5, 3]));
     }
 }

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use kos_types::{Error, Kind, Result, patience};
+use kos_types::{Error, Kind, Result, scaled_timeout};
 
 /// The default rebuild delay, which is long enough for a node to reboot.
 const DEFAULT: Duration = Duration::from_mins(1);
@@ -16,7 +16,7 @@ pub(super) fn configured() -> Result<Duration> {
 }
 
 fn parse(value: Option<&OsStr>) -> Result<Duration> {
-    let Some(value) = value else { return Ok(patience(DEFAULT)) };
+    let Some(value) = value else { return Ok(scaled_timeout(DEFAULT)) };
     let max = DEFAULT.as_secs();
     let secs = value.to_str().and_then(|text| text.parse().ok()).filter(|secs| (1..=max).contains(secs));
     secs.map(Duration::from_secs).ok_or_else(|| {

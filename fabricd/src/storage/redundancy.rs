@@ -8,14 +8,14 @@ use std::sync::{Mutex, MutexGuard};
 
 use kos_types::{Geometry, Placement, StripeId, lock};
 
-use super::location::{PlaceId, ShardLocation, TierId, WorkingPlaces};
+use super::location::{Destination, PlacementView, ShardLocation, TierId};
 use super::safety;
 
 /// Describes how a stripe falls short of full redundancy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Defect {
     /// The number of shards that are missing or damaged.
-    pub(crate) lacking: u8,
+    pub(crate) missing: u8,
     /// The number of additional shards on unreachable nodes. They are not rebuilt until their node is marked
     /// out.
     pub(crate) unreachable: u8,
@@ -36,57 +36,57 @@ pub(crate) struct Defect {
 impl Defect {
     /// Whether the rebuilder can improve the stripe. It can recreate and move shards, but cannot change the
     /// erasure code.
-    const fn is_mendable(&self) -> bool {
-        self.lacking > 0 && !self.is_postponed || self.crowded
+    const fn is_repairable(&self) -> bool {
+        self.missing > 0 && !self.is_postponed || self.crowded
     }
 
     /// The sort key of the repair queue. Stripes that are closest to being lost come first, and stripes that
     /// are already lost come last.
     fn urgency(&self) -> (bool, bool, i8) {
-        (self.spare < 0, self.lacking == 0, self.spare)
+        (self.spare < 0, self.missing == 0, self.spare)
     }
 }
 
 /// Assesses a stripe from `good`, the locations of its intact shards by index. Returns `None` if the stripe
 /// is healthy.
-pub(crate) fn judge(
+pub(crate) fn assess(
     geometry: Geometry,
     good: &[Option<ShardLocation>],
     damaged: u32,
-    live: &WorkingPlaces,
+    live: &PlacementView,
 ) -> Option<Defect> {
     // The cast is safe: a stripe has at most 20 shards.
     let count = good.iter().flatten().count() as u8;
-    let lacking = geometry.n() as u8 - count;
+    let missing = geometry.n() as u8 - count;
     let crowded = excess(geometry, good, live).is_some();
     let spare = count.cast_signed() - geometry.k() as i8;
     let exposed = geometry.m() > 0 && is_exposed(geometry, good, live);
-    let unreachable = good.iter().flatten().filter(|spot| live.is_silent(spot)).count() as u8;
-    (lacking > 0 || unreachable > 0 || crowded || exposed).then(|| {
+    let unreachable = good.iter().flatten().filter(|shard| live.is_unreachable(shard)).count() as u8;
+    (missing > 0 || unreachable > 0 || crowded || exposed).then(|| {
         let nodes_spare = nodes_spare(good, spare);
-        Defect { lacking, unreachable, is_postponed: false, spare, nodes_spare, crowded, exposed, damaged }
+        Defect { missing, unreachable, is_postponed: false, spare, nodes_spare, crowded, exposed, damaged }
     })
 }
 
-/// Assesses a committed stripe like [`judge`]. Also decides whether to postpone its rebuild, based on the
+/// Assesses a committed stripe like [`assess`]. Also decides whether to postpone its rebuild, based on the
 /// nodes that hold the missing shards.
-pub(crate) fn judge_placed(
+pub(crate) fn assess_committed(
     geometry: Geometry,
     placement: &Placement,
     good: &[Option<ShardLocation>],
     damaged: u32,
-    live: &WorkingPlaces,
+    live: &PlacementView,
 ) -> Option<Defect> {
-    let defect = judge(geometry, good, damaged, live)?;
+    let defect = assess(geometry, good, damaged, live)?;
     Some(Defect { is_postponed: safety::is_rebuild_useless(geometry, placement, good, live), ..defect })
 }
 
 /// Returns how many remote nodes can fail if the stripe can lose `spare` shards, assuming that the nodes with
 /// the most shards fail first.
 fn nodes_spare(good: &[Option<ShardLocation>], spare: i8) -> u8 {
-    let elsewhere = good.iter().flatten().filter(|spot| spot.tier == TierId::Nodes);
-    let nodes: BTreeSet<_> = elsewhere.clone().map(|spot| spot.place).collect();
-    let of = |node| elsewhere.clone().filter(|spot| spot.place == node).count();
+    let remote = good.iter().flatten().filter(|shard| shard.tier == TierId::Nodes);
+    let nodes: BTreeSet<_> = remote.clone().map(|shard| shard.shard_dir).collect();
+    let of = |node| remote.clone().filter(|shard| shard.shard_dir == node).count();
     let mut held: Vec<_> = nodes.into_iter().map(of).collect();
     held.sort_unstable_by_key(|&held| Reverse(held));
     let mut spare = usize::try_from(spare).unwrap_or(0);
@@ -99,43 +99,51 @@ fn nodes_spare(good: &[Option<ShardLocation>], spare: i8) -> u8 {
 }
 
 /// Whether a single data directory or node holds more shards than the parity covers.
-fn is_exposed(geometry: Geometry, good: &[Option<ShardLocation>], live: &WorkingPlaces) -> bool {
-    let may_go = |spot: &ShardLocation| match spot.tier {
-        TierId::Disk => live.apart,
+fn is_exposed(geometry: Geometry, good: &[Option<ShardLocation>], live: &PlacementView) -> bool {
+    let can_fail = |shard: &ShardLocation| match shard.tier {
+        TierId::Disk => live.has_multiple_disks,
         TierId::Memory => false,
         TierId::Nodes => true,
     };
-    let is_here = live.others > 0 && held_here(good) > geometry.m();
-    is_here || good.iter().flatten().any(|spot| may_go(spot) && live.held(good, spot.at()) > geometry.m())
+    let is_exposed_locally = live.remote_nodes > 0 && local_shard_count(good) > geometry.m();
+    is_exposed_locally
+        || good
+            .iter()
+            .flatten()
+            .any(|shard| can_fail(shard) && live.shards_in_domain(good, shard.destination()) > geometry.m())
 }
 
 /// Returns the index of a shard to move off the most overloaded disk or node, or `None` if the stripe is
 /// evenly spread.
-pub(crate) fn excess(geometry: Geometry, good: &[Option<ShardLocation>], live: &WorkingPlaces) -> Option<u8> {
-    let here = held_here(good).saturating_sub(live.limit_of_node(geometry));
-    let over = |spot: &ShardLocation| {
-        let at_place = live.held(good, spot.at()).saturating_sub(live.limit(geometry, spot.at()));
-        if spot.tier == TierId::Nodes { at_place } else { at_place.max(here) }
+pub(crate) fn excess(geometry: Geometry, good: &[Option<ShardLocation>], live: &PlacementView) -> Option<u8> {
+    let local_excess = local_shard_count(good).saturating_sub(live.limit_of_node(geometry));
+    let over = |shard: &ShardLocation| {
+        let at_place = live
+            .shards_in_domain(good, shard.destination())
+            .saturating_sub(live.limit(geometry, shard.destination()));
+        if shard.tier == TierId::Nodes { at_place } else { at_place.max(local_excess) }
     };
-    let all = (0..).zip(good).filter_map(|(index, spot)| Some((over(spot.as_ref()?), index)));
+    let all = (0..).zip(good).filter_map(|(index, shard)| Some((over(shard.as_ref()?), index)));
     all.filter(|(over, _)| *over > 0).max().map(|(_, index)| index)
 }
 
 /// Whether the destination `at` can take one more shard, in addition to `good`, without making the spread
 /// uneven.
-pub(crate) fn has_room(
+pub(crate) fn can_place(
     geometry: Geometry,
     good: &[Option<ShardLocation>],
-    live: &WorkingPlaces,
-    at: PlaceId,
+    live: &PlacementView,
+    at: Destination,
 ) -> bool {
-    live.held(good, at) < live.limit(geometry, at)
-        && (live.others == 0 || at.0 == TierId::Nodes || held_here(good) < live.limit_of_node(geometry))
+    live.shards_in_domain(good, at) < live.limit(geometry, at)
+        && (live.remote_nodes == 0
+            || at.0 == TierId::Nodes
+            || local_shard_count(good) < live.limit_of_node(geometry))
 }
 
 /// Counts the shards that are in this node's own tiers.
-fn held_here(good: &[Option<ShardLocation>]) -> usize {
-    good.iter().flatten().filter(|spot| spot.tier != TierId::Nodes).count()
+fn local_shard_count(good: &[Option<ShardLocation>]) -> usize {
+    good.iter().flatten().filter(|shard| shard.tier != TierId::Nodes).count()
 }
 
 /// The numbers of stripes with each kind of redundancy problem.
@@ -171,7 +179,7 @@ impl fmt::Display for Redundancy {
 }
 
 #[derive(Default)]
-struct State {
+struct DefectTable {
     defects: BTreeMap<StripeId, Defect>,
     /// The stripes to repair, most urgent first.
     queue: BTreeSet<((bool, bool, i8), StripeId)>,
@@ -184,7 +192,7 @@ struct State {
     uncounted: BTreeSet<StripeId>,
 }
 
-impl State {
+impl DefectTable {
     fn set(&mut self, id: StripeId, defect: Option<Defect>) {
         if let Some(old) = self.defects.remove(&id) {
             self.queue.remove(&(old.urgency(), id));
@@ -193,7 +201,7 @@ impl State {
         }
         if let Some(new) = defect {
             self.defects.insert(id, new);
-            if new.is_mendable() {
+            if new.is_repairable() {
                 self.queue.insert((new.urgency(), id));
             }
             self.count(id, &new, |count, by| *count += by);
@@ -204,7 +212,7 @@ impl State {
         if defect.spare < 0 && self.uncounted.contains(&id) {
             return;
         }
-        let absent = defect.lacking + defect.unreachable;
+        let absent = defect.missing + defect.unreachable;
         change(&mut self.counts.under_replicated, u64::from(absent > 0));
         change(&mut self.counts.lost, u64::from(defect.spare < 0));
         change(&mut self.counts.under_spread, u64::from(defect.crowded));
@@ -218,10 +226,10 @@ impl State {
 
 /// The unhealthy stripes and their repair queue. Each entry takes about 100 bytes.
 #[derive(Default)]
-pub(crate) struct Defects(Mutex<State>);
+pub(crate) struct Defects(Mutex<DefectTable>);
 
 impl Defects {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, DefectTable> {
         lock(&self.0)
     }
 
@@ -231,7 +239,7 @@ impl Defects {
 
     /// Returns a histogram of the under-replicated stripes by how many more shards they can lose (at least
     /// two buckets), and the length of the repair queue.
-    pub(crate) fn standing(&self) -> (Vec<u64>, u64) {
+    pub(crate) fn backlog(&self) -> (Vec<u64>, u64) {
         let state = self.state();
         let mut by_spare = state.by_spare.clone();
         by_spare.resize(by_spare.len().max(2), 0);
@@ -245,7 +253,7 @@ impl Defects {
         // Ignore stripes whose only problem is an unreachable node, because the caller accounts for such
         // nodes.
         let counts =
-            |defect: &&Defect| defect.spare >= 0 && (defect.lacking > 0 || defect.crowded || defect.exposed);
+            |defect: &&Defect| defect.spare >= 0 && (defect.missing > 0 || defect.crowded || defect.exposed);
         state.defects.values().filter(counts).map(|defect| defect.nodes_spare).min()
     }
 
@@ -255,11 +263,11 @@ impl Defects {
     pub(crate) fn update<E>(
         &self,
         id: StripeId,
-        judge: impl FnOnce(u32) -> Result<Option<Defect>, E>,
+        evaluate: impl FnOnce(u32) -> Result<Option<Defect>, E>,
     ) -> Result<(), E> {
         let mut state = self.state();
         let damaged = state.defects.get(&id).map_or(0, |defect| defect.damaged);
-        let defect = judge(damaged)?;
+        let defect = evaluate(damaged)?;
         state.set(id, defect);
         Ok(())
     }
@@ -325,59 +333,60 @@ mod tests {
 
     use super::*;
 
-    fn spots(places: &[Option<usize>]) -> Vec<Option<ShardLocation>> {
+    fn locations(places: &[Option<usize>]) -> Vec<Option<ShardLocation>> {
         let location = Location { segment: 0, offset: 0, len: 4096 };
         places
             .iter()
-            .map(|place| place.map(|place| ShardLocation { tier: TierId::Disk, place, location }))
+            .map(|place| place.map(|place| ShardLocation { tier: TierId::Disk, shard_dir: place, location }))
             .collect()
     }
 
     fn of(places: &[Option<usize>], disk: usize) -> Option<Defect> {
-        judge(Geometry::DEFAULT, &spots(places), 0, &WorkingPlaces { disk, ..WorkingPlaces::default() })
+        assess(Geometry::DEFAULT, &locations(places), 0, &PlacementView { disk, ..PlacementView::default() })
     }
 
     #[test]
-    fn a_stripe_is_whole_with_all_shards_evenly_spread() {
+    fn complete_evenly_spread_stripe_is_healthy() {
         let on = |places: [usize; 6]| places.map(Some);
         assert_eq!(of(&on([0, 1, 2, 3, 4, 5]), 6), None);
         assert_eq!(of(&on([0, 1, 2, 0, 1, 2]), 3), None);
         assert_eq!(of(&on([0, 2, 2, 0, 0, 2]), 2), None, "three each, while one of three is lost");
         assert_eq!(of(&on([0; 6]), 0), None, "nothing takes shards");
         let crowded = of(&on([0, 2, 2, 0, 0, 2]), 3).expect("the third is back");
-        assert_eq!((crowded.lacking, crowded.spare, crowded.crowded), (0, 2, true));
-        let lacking = of(&[Some(0), None, Some(2), Some(3), None, Some(5)], 6).expect("two are missing");
-        assert_eq!((lacking.lacking, lacking.spare, lacking.crowded), (2, 0, false));
+        assert_eq!((crowded.missing, crowded.spare, crowded.crowded), (0, 2, true));
+        let missing = of(&[Some(0), None, Some(2), Some(3), None, Some(5)], 6).expect("two are missing");
+        assert_eq!((missing.missing, missing.spare, missing.crowded), (2, 0, false));
         assert_eq!(of(&[None; 6], 6).map(|defect| defect.spare), Some(-4));
     }
 
     #[test]
-    fn a_code_that_one_directory_can_lose_is_counted_and_left() {
-        let live = WorkingPlaces { disk: 2, apart: true, ..WorkingPlaces::default() };
-        let two = |k, m| (Geometry::new(k, m).expect("geometry"), spots(&[Some(0), Some(1)].repeat(3)));
-        let judge = |(geometry, good): (Geometry, Vec<_>)| judge(geometry, &good[..geometry.n()], 0, &live);
-        assert_eq!(judge(two(2, 2)), None);
-        assert_eq!(judge(two(4, 0)), None, "not exposed without parity");
-        let exposed = judge(two(4, 2)).expect("three of six are on each");
-        assert!(exposed.exposed && !exposed.is_mendable());
-        let standings = Defects::default();
-        standings.update(StripeId(1), |_| Ok::<_, ()>(Some(exposed))).expect("judges");
-        assert!(standings.counts().is_full() && standings.next(9).is_empty());
-        assert_eq!(standings.counts().exposed, 1);
+    fn exposed_stripe_is_counted_but_not_queued() {
+        let live = PlacementView { disk: 2, has_multiple_disks: true, ..PlacementView::default() };
+        let two = |k, m| (Geometry::new(k, m).expect("geometry"), locations(&[Some(0), Some(1)].repeat(3)));
+        let evaluate =
+            |(geometry, good): (Geometry, Vec<_>)| assess(geometry, &good[..geometry.n()], 0, &live);
+        assert_eq!(evaluate(two(2, 2)), None);
+        assert_eq!(evaluate(two(4, 0)), None, "not exposed without parity");
+        let exposed = evaluate(two(4, 2)).expect("three of six are on each");
+        assert!(exposed.exposed && !exposed.is_repairable());
+        let defects = Defects::default();
+        defects.update(StripeId(1), |_| Ok::<_, ()>(Some(exposed))).expect("judges");
+        assert!(defects.counts().is_full() && defects.next(9).is_empty());
+        assert_eq!(defects.counts().exposed, 1);
     }
 
     #[test]
     fn two_nodes_with_two_shards_each_may_not_both_fail() {
         let on = |nodes: [u16; 6]| {
             let place = |node| match node {
-                1 => spots(&[Some(0)])[0],
-                _ => Some(ShardLocation::on(NodeId(node), (StripeId(1), 0))),
+                1 => locations(&[Some(0)])[0],
+                _ => Some(ShardLocation::remote(NodeId(node), (StripeId(1), 0))),
             };
-            judge(
+            assess(
                 Geometry::DEFAULT,
                 &nodes.map(place),
                 0,
-                &WorkingPlaces { disk: 1, others: 5, ..WorkingPlaces::default() },
+                &PlacementView { disk: 1, remote_nodes: 5, ..PlacementView::default() },
             )
         };
         assert_eq!(on([1, 2, 3, 4, 5, 6]), None);
@@ -389,59 +398,59 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_drained_is_left_shard_by_shard() {
+    fn draining_node_is_emptied_shard_by_shard() {
         let live =
-            &WorkingPlaces { disk: 1, others: 3, drained: vec![NodeId(3)], ..WorkingPlaces::default() };
-        let on = |node| ShardLocation::on(NodeId(node), (StripeId(1), 0));
-        let mut good = spots(&[Some(0); 6]);
-        for (spot, node) in good.iter_mut().skip(1).zip([2, 3, 3, 4, 5]) {
-            *spot = Some(on(node));
+            &PlacementView { disk: 1, remote_nodes: 3, drained: vec![NodeId(3)], ..PlacementView::default() };
+        let on = |node| ShardLocation::remote(NodeId(node), (StripeId(1), 0));
+        let mut good = locations(&[Some(0); 6]);
+        for (shard, node) in good.iter_mut().skip(1).zip([2, 3, 3, 4, 5]) {
+            *shard = Some(on(node));
         }
-        assert!(judge(Geometry::DEFAULT, &good, 0, live).is_some_and(|defect| defect.crowded));
+        assert!(assess(Geometry::DEFAULT, &good, 0, live).is_some_and(|defect| defect.crowded));
         for _ in 0..2 {
             let index = usize::from(excess(Geometry::DEFAULT, &good, live).expect("one is there"));
             assert_eq!(good[index], Some(on(3)));
-            let room = |node: u16| has_room(Geometry::DEFAULT, &good, live, (TierId::Nodes, node.into()));
-            assert!(!room(3));
-            good[index] = [2, 4, 5].into_iter().find(|&node| room(node)).map(on);
+            let fits = |node: u16| can_place(Geometry::DEFAULT, &good, live, (TierId::Nodes, node.into()));
+            assert!(!fits(3));
+            good[index] = [2, 4, 5].into_iter().find(|&node| fits(node)).map(on);
         }
-        assert_eq!(judge(Geometry::DEFAULT, &good, 0, live), None);
+        assert_eq!(assess(Geometry::DEFAULT, &good, 0, live), None);
     }
 
     /// This is the situation of a leader that shares its machine with a shard node.
     #[test]
-    fn a_first_node_that_is_to_have_none_is_left_by_all_shards() {
-        let live = &WorkingPlaces { disk: 1, others: 3, only_others: true, ..WorkingPlaces::default() };
-        let on = |node: u16| ShardLocation::on(NodeId(node), (StripeId(1), 0));
-        let mut good = spots(&[Some(0); 6]);
-        for (spot, node) in good.iter_mut().skip(2).zip([2, 2, 3, 3]) {
-            *spot = Some(on(node));
+    fn remote_only_leader_gives_up_all_local_shards() {
+        let live = &PlacementView { disk: 1, remote_nodes: 3, remote_only: true, ..PlacementView::default() };
+        let on = |node: u16| ShardLocation::remote(NodeId(node), (StripeId(1), 0));
+        let mut good = locations(&[Some(0); 6]);
+        for (shard, node) in good.iter_mut().skip(2).zip([2, 2, 3, 3]) {
+            *shard = Some(on(node));
         }
         for _ in 0..2 {
             let index = usize::from(excess(Geometry::DEFAULT, &good, live).expect("one is here"));
-            assert_eq!(good[index].map(|spot| spot.tier), Some(TierId::Disk));
-            let room = |node: u16| has_room(Geometry::DEFAULT, &good, live, (TierId::Nodes, node.into()));
-            assert!(!room(2) && room(4) && !has_room(Geometry::DEFAULT, &good, live, (TierId::Disk, 0)));
+            assert_eq!(good[index].map(|shard| shard.tier), Some(TierId::Disk));
+            let fits = |node: u16| can_place(Geometry::DEFAULT, &good, live, (TierId::Nodes, node.into()));
+            assert!(!fits(2) && fits(4) && !can_place(Geometry::DEFAULT, &good, live, (TierId::Disk, 0)));
             good[index] = Some(on(4));
         }
-        assert_eq!(judge(Geometry::DEFAULT, &good, 0, live), None);
+        assert_eq!(assess(Geometry::DEFAULT, &good, 0, live), None);
     }
 
     #[test]
-    fn shards_on_a_silent_node_are_counted_but_not_rebuilt() {
-        let live = WorkingPlaces {
-            others: 2,
-            only_others: true,
-            silent: vec![NodeId(3)],
-            ..WorkingPlaces::default()
+    fn shards_on_unreachable_node_are_counted_but_not_rebuilt() {
+        let live = PlacementView {
+            remote_nodes: 2,
+            remote_only: true,
+            unreachable: vec![NodeId(3)],
+            ..PlacementView::default()
         };
-        let good = [1, 2, 3, 1, 2, 3].map(|node| Some(ShardLocation::on(NodeId(node), (StripeId(1), 0))));
+        let good = [1, 2, 3, 1, 2, 3].map(|node| Some(ShardLocation::remote(NodeId(node), (StripeId(1), 0))));
         let defects = Defects::default();
         defects
-            .update(StripeId(1), |_| Ok::<_, ()>(judge(Geometry::DEFAULT, &good, 0, &live)))
+            .update(StripeId(1), |_| Ok::<_, ()>(assess(Geometry::DEFAULT, &good, 0, &live)))
             .expect("judges");
         assert_eq!((defects.counts().under_replicated, defects.counts().lost), (1, 0));
-        assert_eq!(defects.standing(), (vec![1, 0], 0));
+        assert_eq!(defects.backlog(), (vec![1, 0], 0));
     }
 
     #[test]
@@ -460,25 +469,26 @@ mod tests {
     #[test]
     fn moving_the_excess_ends_and_spreads_evenly() {
         for places in 1..=6 {
-            let live = &WorkingPlaces { disk: places, ..WorkingPlaces::default() };
-            let mut good = spots(&[Some(0); 6]);
+            let live = &PlacementView { disk: places, ..PlacementView::default() };
+            let mut good = locations(&[Some(0); 6]);
             for _ in 0..6 {
                 let Some(index) = excess(Geometry::DEFAULT, &good, live) else { break };
-                let to = (0..places).find(|&p| has_room(Geometry::DEFAULT, &good, live, (TierId::Disk, p)));
-                good[usize::from(index)].as_mut().expect("it has a place").place = to.expect("one has room");
+                let to = (0..places).find(|&p| can_place(Geometry::DEFAULT, &good, live, (TierId::Disk, p)));
+                good[usize::from(index)].as_mut().expect("it has a place").shard_dir =
+                    to.expect("one has room");
             }
-            assert_eq!(judge(Geometry::DEFAULT, &good, 0, live), None, "{places} places");
+            assert_eq!(assess(Geometry::DEFAULT, &good, 0, live), None, "{places} places");
         }
     }
 
     #[test]
-    fn the_most_endangered_is_first_and_counts_follow() {
-        let standings = Defects::default();
-        let set = |id: u64, defect| standings.update(StripeId(id), |_| Ok::<_, ()>(defect)).expect("judges");
-        let defect = |lacking, spare| {
-            let crowded = lacking == 0;
+    fn queue_orders_by_urgency_and_counts_track_updates() {
+        let defects = Defects::default();
+        let set = |id: u64, defect| defects.update(StripeId(id), |_| Ok::<_, ()>(defect)).expect("judges");
+        let defect = |missing, spare| {
+            let crowded = missing == 0;
             Some(Defect {
-                lacking,
+                missing,
                 unreachable: 0,
                 is_postponed: false,
                 spare,
@@ -491,20 +501,20 @@ mod tests {
         for (id, state) in [(1, defect(0, 2)), (2, defect(1, 1)), (3, defect(3, -1)), (4, defect(2, 0))] {
             set(id, state);
         }
-        let counts = standings.counts();
+        let counts = defects.counts();
         assert_eq!((counts.under_replicated, counts.lost, counts.under_spread), (3, 1, 1));
-        assert_eq!(standings.next(9), [4, 2, 1, 3].map(StripeId));
-        standings.park(StripeId(4));
-        assert_eq!(standings.standing(), (vec![1, 1], 3));
-        assert_eq!(standings.next(1), [StripeId(2)]);
-        assert_eq!(standings.counts(), counts, "what is parked still counts");
-        standings.unpark();
-        assert_eq!(standings.next(1), [StripeId(4)]);
+        assert_eq!(defects.next(9), [4, 2, 1, 3].map(StripeId));
+        defects.park(StripeId(4));
+        assert_eq!(defects.backlog(), (vec![1, 1], 3));
+        assert_eq!(defects.next(1), [StripeId(2)]);
+        assert_eq!(defects.counts(), counts, "what is parked still counts");
+        defects.unpark();
+        assert_eq!(defects.next(1), [StripeId(4)]);
         for id in 1..=4 {
             set(id, None);
-            standings.forget(StripeId(id));
+            defects.forget(StripeId(id));
         }
-        assert!(standings.counts().is_full() && standings.next(9).is_empty());
-        assert_eq!(standings.standing(), (vec![0, 0], 0));
+        assert!(defects.counts().is_full() && defects.next(9).is_empty());
+        assert_eq!(defects.backlog(), (vec![0, 0], 0));
     }
 }

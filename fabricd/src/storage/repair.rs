@@ -10,32 +10,32 @@ use kos_core::{keys, read, record};
 use kos_rpc::ShardName;
 use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, StripeId};
 
-use super::location::{PlaceId, ShardLocation, TierId};
-use super::redundancy::{self, excess, has_room};
-use super::shards::{self, Indexed};
+use super::location::{Destination, ShardLocation, TierId};
+use super::redundancy::{self, can_place, excess};
+use super::shards::{self, ShardIndexEntry};
 use super::stripes::Stripes;
-use super::{IndexChanges, Log};
+use super::{IndexChanges, StorageLog};
 
-/// Bytes of shards that one [`Stripes::heal`] reads and writes before it syncs.
-pub(super) const HEAL_BYTES: u64 = 64 << 20;
+/// Bytes of shards that one [`Stripes::repair_batch`] reads and writes before it syncs.
+pub(super) const REPAIR_BATCH_BYTES: u64 = 64 << 20;
 
 /// A shard that has been written to a new location, to which the index does not point yet.
-pub(crate) struct Move {
+pub(crate) struct ShardMove {
     pub(crate) id: StripeId,
     pub(crate) index: u8,
     pub(crate) old: Option<ShardLocation>,
     pub(crate) new: ShardLocation,
     /// True if the old shard was missing or damaged, and false if it is only being relocated.
-    pub(crate) repairs: bool,
+    pub(crate) is_repair: bool,
 }
 
 /// The complete contents of a stripe, decoded from shards whose hashes were verified.
-pub(crate) struct Whole {
+pub(crate) struct VerifiedStripe {
     geometry: Geometry,
-    decoded: Decoded,
+    decoded: DecodedStripe,
 }
 
-impl Whole {
+impl VerifiedStripe {
     /// The total size of the stripe's data shards in bytes.
     pub(crate) fn len(&self) -> u64 {
         self.decoded
@@ -54,12 +54,12 @@ impl Whole {
 }
 
 /// The payloads of a stripe's shards, by index. Parity shards may be absent if no repair was needed.
-struct Decoded {
+struct DecodedStripe {
     payloads: Vec<Option<Vec<u8>>>,
     layout: Layout,
 }
 
-impl Decoded {
+impl DecodedStripe {
     /// Fills `out` with the stripe's user data, starting at offset `at`.
     fn read(&self, geometry: Geometry, at: usize, out: &mut [u8]) -> Result<()> {
         self.layout.read(at, out, |from, mut rest| {
@@ -77,7 +77,7 @@ impl Decoded {
 
 /// The outcome of repairing a batch of stripes.
 #[derive(Default)]
-pub(crate) struct Healed {
+pub(crate) struct RepairOutcome {
     /// Bytes read and written.
     pub(crate) bytes: u64,
     /// The stripes that could not be repaired, each with its error.
@@ -85,7 +85,7 @@ pub(crate) struct Healed {
 }
 
 /// Returns a bit mask of the listed shard indexes.
-fn bits(shards: &[(u8, Error)]) -> u32 {
+fn shard_mask(shards: &[(u8, Error)]) -> u32 {
     shards.iter().fold(0, |bits, (index, _)| bits | 1 << index)
 }
 
@@ -100,12 +100,12 @@ fn damaged(shards: &[(u8, Error)]) -> u32 {
 /// this node and the old copy is damaged anyway.
 struct NoLog;
 
-impl Log for NoLog {
+impl StorageLog for NoLog {
     fn sync(&self) -> Result<()> {
         Ok(())
     }
 
-    fn confirm_lead(&self) -> Result<()> {
+    fn confirm_leadership(&self) -> Result<()> {
         Ok(())
     }
 
@@ -117,8 +117,8 @@ impl Log for NoLog {
 impl Stripes {
     /// Assesses every stripe at startup, and initializes the LRU list and the memory accounting. `index` is
     /// the shard index, sorted by stripe id.
-    pub(crate) fn survey(&self, index: &[Indexed]) -> Result<()> {
-        let live = &self.tiers().live();
+    pub(crate) fn assess_all(&self, index: &[ShardIndexEntry]) -> Result<()> {
+        let live = &self.tiers().placement_view();
         let mut rest = index;
         self.db.each(keys::STRIPES, |key, value| {
             let id = StripeId(keys::field(key, 1));
@@ -127,63 +127,75 @@ impl Stripes {
             // Skip the index entries of dead stripes that have not been collected yet.
             rest = &rest[rest.partition_point(|shard| shard.0 < id)..];
             let mut good = vec![None; geometry.n()];
-            for &(_, index, spot) in rest.iter().take_while(|shard| shard.0 == id) {
-                if let Some(place) = good.get_mut(usize::from(index)) {
-                    *place = Some(spot).filter(|spot| self.tiers().holds(spot));
+            for &(_, index, location) in rest.iter().take_while(|shard| shard.0 == id) {
+                if let Some(slot) = good.get_mut(usize::from(index)) {
+                    *slot = Some(location).filter(|location| self.tiers().holds(location));
                 }
             }
-            for (index, place) in (0..).zip(&mut good).filter(|(_, place)| place.is_none()) {
-                let node = self.tiers().nodes.other(placement.node(index));
-                let spot = node.map(|node| ShardLocation::on(node, (id, index)));
-                *place = spot.filter(|spot| self.tiers().holds(spot));
+            for (index, slot) in (0..).zip(&mut good).filter(|(_, slot)| slot.is_none()) {
+                let node = self.tiers().nodes.remote_id(placement.node(index));
+                let location = node.map(|node| ShardLocation::remote(node, (id, index)));
+                *slot = location.filter(|location| self.tiers().holds(location));
             }
             if policy.pin == Pin::Ram && policy.class != Class::Disk {
-                if good.iter().flatten().any(|spot| spot.tier == TierId::Disk) {
-                    self.lru.want(id);
+                if good.iter().flatten().any(|location| location.tier == TierId::Disk) {
+                    self.lru.queue_pinned(id);
                 }
-            } else if good.iter().flatten().any(|spot| spot.tier == TierId::Memory) {
+            } else if good.iter().flatten().any(|location| location.tier == TierId::Memory) {
                 self.lru.insert(id);
             }
-            self.count(id, policy, good.iter().flatten());
-            self.defects.update(id, |_| Ok(redundancy::judge_placed(geometry, &placement, &good, 0, live)))
+            self.account_memory(id, policy, good.iter().flatten());
+            self.defects
+                .update(id, |_| Ok(redundancy::assess_committed(geometry, &placement, &good, 0, live)))
         })
     }
 
     /// Reassesses a stripe's redundancy and updates the repair queue. `damage` maps the old bit mask of
     /// damaged shards to the new one.
-    pub(crate) fn rejudge(&self, id: StripeId, damage: impl FnOnce(u32) -> u32) -> Result<()> {
+    pub(crate) fn reassess(&self, id: StripeId, damage: impl FnOnce(u32) -> u32) -> Result<()> {
         self.defects.update(id, |damaged| {
             let Some(record) = read::stripe(&*self.db, id)? else { return Ok(None) };
             let (geometry, damaged) = (record.policy.geometry, damage(damaged));
-            let good = self.good(id, geometry, damaged)?;
-            self.count(id, record.policy, good.iter().flatten());
-            Ok(redundancy::judge_placed(geometry, &record.placement, &good, damaged, &self.tiers().live()))
+            let good = self.intact_locations(id, geometry, damaged)?;
+            self.account_memory(id, record.policy, good.iter().flatten());
+            Ok(redundancy::assess_committed(
+                geometry,
+                &record.placement,
+                &good,
+                damaged,
+                &self.tiers().placement_view(),
+            ))
         })
     }
 
     /// Charges the stripe's shards that are in memory to its share of the memory tier, replacing the previous
     /// charge.
-    pub(crate) fn count<'a>(
+    pub(crate) fn account_memory<'a>(
         &self,
         id: StripeId,
         policy: Policy,
-        spots: impl IntoIterator<Item = &'a ShardLocation>,
+        locations: impl IntoIterator<Item = &'a ShardLocation>,
     ) {
-        let in_memory = spots.into_iter().filter(|spot| spot.tier == TierId::Memory);
-        self.tiers().shares.put(policy.share, id, in_memory.map(|spot| spot.location.len).sum());
+        let in_memory = locations.into_iter().filter(|location| location.tier == TierId::Memory);
+        self.tiers().shares.set_stripe_bytes(
+            policy.share,
+            id,
+            in_memory.map(|location| location.location.len).sum(),
+        );
     }
 
     /// Returns the location of each shard by index, or `None` for a shard that is missing or is in the bit
     /// mask `damaged`.
-    pub(crate) fn good(
+    pub(crate) fn intact_locations(
         &self,
         id: StripeId,
         geometry: Geometry,
         damaged: u32,
     ) -> Result<Vec<Option<ShardLocation>>> {
-        let good = |spot: &ShardLocation, index| damaged >> index & 1 == 0 && self.tiers().holds(spot);
-        let spot = |index| Ok(self.shards.spot(id, index)?.filter(|spot| good(spot, index)));
-        (0..).take(geometry.n()).map(spot).collect()
+        let good =
+            |location: &ShardLocation, index| damaged >> index & 1 == 0 && self.tiers().holds(location);
+        let location = |index| Ok(self.shards.locate(id, index)?.filter(|location| good(location, index)));
+        (0..).take(geometry.n()).map(location).collect()
     }
 
     /// Verifies every shard of a stripe, and queues damaged shards for rebuilding. Returns the bytes read.
@@ -204,10 +216,10 @@ impl Stripes {
         if bad.is_empty() || read::stripe(&*self.db, id)?.is_none() {
             return Ok(bytes);
         }
-        let new = bits(&bad) & !self.defects.damaged(id);
+        let new = shard_mask(&bad) & !self.defects.damaged(id);
         self.counters.scrub_bad.fetch_add(bad.len() as u64, Ordering::Relaxed);
         self.counters.shards_bad.fetch_add(u64::from(new.count_ones()), Ordering::Relaxed);
-        self.rejudge(id, |damaged| damaged | bits(&bad))?;
+        self.reassess(id, |damaged| damaged | shard_mask(&bad))?;
         for (index, error) in bad {
             self.events.add("damaged", &format!("stripe {:#x} shard {index}: {error}; found by scrub", id.0));
         }
@@ -216,18 +228,18 @@ impl Stripes {
 
     /// Decodes a stripe without using the shards in `bad`. Any other shard that cannot be read is added to
     /// `bad`.
-    fn decode(&self, id: StripeId, geometry: Geometry, bad: &mut Vec<(u8, Error)>) -> Result<Decoded> {
+    fn decode(&self, id: StripeId, geometry: Geometry, bad: &mut Vec<(u8, Error)>) -> Result<DecodedStripe> {
         let mut layout = None;
         let mut payloads = vec![None; geometry.n()];
         let mut good = 0;
         for (index, payload) in (0..).zip(&mut payloads) {
-            if good == geometry.k() || bits(bad) >> index & 1 != 0 {
+            if good == geometry.k() || shard_mask(bad) >> index & 1 != 0 {
                 continue;
             }
             match self.shards.read_whole(id, index) {
-                Ok((found, its)) => {
+                Ok((found, shard_layout)) => {
                     *payload = Some(found);
-                    layout = Some(its);
+                    layout = Some(shard_layout);
                     good += 1;
                 }
                 Err(e) => bad.push((index, e)),
@@ -238,38 +250,38 @@ impl Stripes {
             stripe::reconstruct(geometry, &mut payloads)?;
         }
         let layout = layout.ok_or_else(|| Error::new(Kind::Io, "decode: no shard"))?;
-        Ok(Decoded { payloads, layout })
+        Ok(DecodedStripe { payloads, layout })
     }
 
     /// Reads a whole stripe, and verifies the hash of every shard that it uses.
-    pub(crate) fn read_verified(&self, id: StripeId) -> Result<Whole> {
-        let geometry = self.alive(id)?.policy.geometry;
+    pub(crate) fn read_verified(&self, id: StripeId) -> Result<VerifiedStripe> {
+        let geometry = self.load_record(id)?.policy.geometry;
         let mut bad = Vec::new();
         let decoded = self.decode(id, geometry, &mut bad);
         if !bad.is_empty() {
-            self.alive(id)?;
-            self.rejudge(id, |known| known | damaged(&bad))?;
+            self.load_record(id)?;
+            self.reassess(id, |known| known | damaged(&bad))?;
         }
-        Ok(Whole { geometry, decoded: decoded? })
+        Ok(VerifiedStripe { geometry, decoded: decoded? })
     }
 
     /// Serves a read by reconstructing the stripe without the shard that failed. Damaged shards are repaired
     /// immediately on a standalone node, and queued for rebuilding in a cluster.
-    pub(crate) fn read_around(
+    pub(crate) fn read_degraded(
         &self,
         id: StripeId,
         at: usize,
         out: &mut [u8],
         failed: (u8, Error),
     ) -> Result<()> {
-        let record = self.alive(id)?;
+        let record = self.load_record(id)?;
         let geometry = record.policy.geometry;
         let mut bad = vec![failed];
         let decoded = match self.decode(id, geometry, &mut bad) {
             Ok(decoded) => decoded,
             Err(e) => {
-                self.alive(id)?;
-                if damaged(&bad) != bits(&bad) {
+                self.load_record(id)?;
+                if damaged(&bad) != shard_mask(&bad) {
                     // Some shards only timed out, so the stripe may become readable again and is not reported
                     // as lost.
                     return Err(Error::new(
@@ -280,7 +292,7 @@ impl Stripes {
                 self.counters.stripes_lost.fetch_add(1, Ordering::Relaxed);
                 let what = format!("stripe {:#x} is lost and cannot be read: {e}; bad shards: {bad:?}", id.0);
                 self.events.add("lost", &what);
-                self.rejudge(id, |known| known | damaged(&bad))?;
+                self.reassess(id, |known| known | damaged(&bad))?;
                 return Err(Error::new(Kind::Io, "read: more shards lost than parity covers"));
             }
         };
@@ -289,10 +301,10 @@ impl Stripes {
         if bad.is_empty() {
             return Ok(());
         }
-        if !self.tiers().nodes.is_alone() {
+        if !self.tiers().nodes.is_standalone() {
             // In a cluster, the repaired shard may go to another node, which needs a commit. Leave that to
             // the rebuilder.
-            return self.rejudge(id, |known| known | damaged(&bad));
+            return self.reassess(id, |known| known | damaged(&bad));
         }
         let fresh = self.repairing().insert(id);
         if fresh {
@@ -316,14 +328,14 @@ impl Stripes {
         id: StripeId,
         record: record::Stripe,
         bad: &[(u8, Error)],
-        decoded: &Decoded,
+        decoded: &DecodedStripe,
     ) -> Result<()> {
-        self.rejudge(id, |known| known | damaged(bad))?;
+        self.reassess(id, |known| known | damaged(bad))?;
         let mut moves = Vec::new();
         let written = self.rewrite(id, record, bad, decoded, &mut moves);
         // The index needs no sync: a power failure could only bring back entries for shards that were already
         // damaged.
-        self.put(moves, &NoLog)?;
+        self.commit_moves(moves, &NoLog)?;
         written
     }
 
@@ -333,40 +345,40 @@ impl Stripes {
         id: StripeId,
         record: record::Stripe,
         bad: &[(u8, Error)],
-        decoded: &Decoded,
-        moves: &mut Vec<Move>,
+        decoded: &DecodedStripe,
+        moves: &mut Vec<ShardMove>,
     ) -> Result<()> {
-        let good = self.good(id, record.policy.geometry, bits(bad))?;
-        let mut beside: Vec<ShardLocation> = good.into_iter().flatten().collect();
+        let good = self.intact_locations(id, record.policy.geometry, shard_mask(bad))?;
+        let mut siblings: Vec<ShardLocation> = good.into_iter().flatten().collect();
         for &(index, _) in bad {
             let Some(payload) = decoded.payloads.get(usize::from(index)).and_then(Option::as_ref) else {
                 continue;
             };
-            let old = self.shards.spot(id, index)?;
+            let old = self.shards.locate(id, index)?;
             // Ignore the pin: if memory is full, a shard on disk is better than a missing shard.
             let policy = Policy { pin: Pin::None, ..record.policy };
-            let new = self.append((id, index), policy, &decoded.layout, &beside, payload)?;
-            beside.push(new);
-            moves.push(Move { id, index, old, new, repairs: true });
+            let new = self.append((id, index), policy, &decoded.layout, &siblings, payload)?;
+            siblings.push(new);
+            moves.push(ShardMove { id, index, old, new, is_repair: true });
         }
         Ok(())
     }
 
     /// Commits shard moves in a crash-safe order: syncs the new shards, updates and syncs the index, and only
     /// then frees the old shards. New shards of stripes that were deleted in the meantime are freed.
-    pub(crate) fn put(&self, moves: Vec<Move>, log: &dyn Log) -> Result<()> {
+    pub(crate) fn commit_moves(&self, moves: Vec<ShardMove>, log: &dyn StorageLog) -> Result<()> {
         let new: Vec<ShardLocation> = moves.iter().map(|m| m.new).collect();
         if let Err(e) = self.tiers().nodes.fence(&new).and_then(|()| self.sync_all(&new)) {
-            new.into_iter().try_for_each(|spot| self.retire(spot))?;
+            new.into_iter().try_for_each(|location| self.retire(location))?;
             return Err(e);
         }
         // If this fails, only a restart shows whether the index points to the old or the new shards, so both
         // stay.
-        let dead = self.put_in_index(&moves, log)?;
+        let dead = self.update_index(&moves, log)?;
         // If the sync fails, the old shards stay until the next start finds them unreferenced.
         log.sync()?;
         let mut replaced = Vec::new();
-        for Move { id, index, old, new, repairs } in moves {
+        for ShardMove { id, index, old, new, is_repair: repairs } in moves {
             if dead.contains(&id) {
                 self.free(&[new]);
                 continue;
@@ -378,25 +390,25 @@ impl Stripes {
             }
             let count = if repairs { &self.counters.shards_repaired } else { &self.counters.shards_moved };
             count.fetch_add(1, Ordering::Relaxed);
-            self.rejudge(id, |damaged| damaged & !(1 << index))?;
+            self.reassess(id, |damaged| damaged & !(1 << index))?;
         }
-        replaced.into_iter().try_for_each(|spot| self.retire(spot))
+        replaced.into_iter().try_for_each(|location| self.retire(location))
     }
 
     /// Points the shard index and the placements to the new locations. Returns the stripes that were skipped
     /// because they have been deleted.
-    fn put_in_index(&self, moves: &[Move], log: &dyn Log) -> Result<BTreeSet<StripeId>> {
+    fn update_index(&self, moves: &[ShardMove], log: &dyn StorageLog) -> Result<BTreeSet<StripeId>> {
         let _collecting_waits = self.repairing();
         let mut dead = BTreeSet::new();
         let mut records = Vec::with_capacity(moves.len());
         let mut to_nodes = Vec::new();
-        for Move { id, index, new, .. } in moves {
+        for ShardMove { id, index, new, .. } in moves {
             let Some(record) = read::stripe(&*self.db, *id)? else {
                 dead.insert(*id);
                 continue;
             };
             records.push((shards::key(*id, *index), new.encode()));
-            let node = new.elsewhere().map_or(NodeId::FIRST, |(node, _)| node);
+            let node = new.as_remote().map_or(NodeId::FIRST, |(node, _)| node);
             if record.placement.node(*index) != node {
                 to_nodes.push((*id, *index, node));
             }
@@ -406,8 +418,8 @@ impl Stripes {
         } else {
             self.move_to_nodes(to_nodes, records, log)?;
         }
-        for Move { id, index, new, .. } in moves {
-            self.shards.forget(*id, *index);
+        for ShardMove { id, index, new, .. } in moves {
+            self.shards.invalidate(*id, *index);
             if new.tier == TierId::Memory && !dead.contains(id) {
                 self.lru.insert(*id);
             }
@@ -420,16 +432,16 @@ impl Stripes {
         &self,
         shards: Vec<(StripeId, u8, NodeId)>,
         index: IndexChanges,
-        log: &dyn Log,
+        log: &dyn StorageLog,
     ) -> Result<()> {
         log.move_shards(shards.clone(), index)?;
         let mut orphans = Vec::new();
         for (id, index, node) in shards {
-            self.forget(id);
+            self.invalidate(id);
             // If the stripe was deleted before the move committed, garbage collection knows only the old
             // node, so free the new remote shard here. It finds local shards through the index.
-            if self.tiers().nodes.other(node).is_some() && read::stripe(&*self.db, id)?.is_none() {
-                orphans.push(ShardLocation::on(node, (id, index)));
+            if self.tiers().nodes.remote_id(node).is_some() && read::stripe(&*self.db, id)?.is_none() {
+                orphans.push(ShardLocation::remote(node, (id, index)));
             }
         }
         self.free(&orphans);
@@ -438,12 +450,12 @@ impl Stripes {
 
     /// Rebuilds the missing shards of each stripe, or moves one shard if the stripe is only unevenly spread.
     /// A stripe that cannot be improved is parked for a later retry.
-    pub(crate) fn heal(&self, ids: &[StripeId], log: &dyn Log) -> Healed {
-        let mut healed = Healed::default();
+    pub(crate) fn repair_batch(&self, ids: &[StripeId], log: &dyn StorageLog) -> RepairOutcome {
+        let mut outcome = RepairOutcome::default();
         let mut moves = Vec::new();
-        let mut mine = Vec::new();
+        let mut locked = Vec::new();
         for &id in ids {
-            if healed.bytes >= HEAL_BYTES {
+            if outcome.bytes >= REPAIR_BATCH_BYTES {
                 break;
             }
             if !self.repairing().insert(id) {
@@ -451,35 +463,35 @@ impl Stripes {
                 self.defects.park(id);
                 continue;
             }
-            mine.push(id);
+            locked.push(id);
             let before = moves.len();
-            if let Err(e) = self.prepare(id, &mut moves, &mut healed.bytes) {
-                healed.failed.push((id, e));
+            if let Err(e) = self.prepare_repair(id, &mut moves, &mut outcome.bytes) {
+                outcome.failed.push((id, e));
             }
             if moves.len() == before {
                 self.defects.park(id);
             }
         }
-        if let Err(e) = self.put(moves, log) {
-            for &id in &mine {
+        if let Err(e) = self.commit_moves(moves, log) {
+            for &id in &locked {
                 self.defects.park(id);
-                healed.failed.push((id, e.clone()));
+                outcome.failed.push((id, e.clone()));
             }
         }
         let mut repairing = self.repairing();
-        for id in mine {
+        for id in locked {
             repairing.remove(&id);
         }
-        healed
+        outcome
     }
 
-    fn prepare(&self, id: StripeId, moves: &mut Vec<Move>, bytes: &mut u64) -> Result<()> {
+    fn prepare_repair(&self, id: StripeId, moves: &mut Vec<ShardMove>, bytes: &mut u64) -> Result<()> {
         let Some(record) = read::stripe(&*self.db, id)? else {
             self.defects.forget(id);
             return Ok(());
         };
         let geometry = record.policy.geometry;
-        let mut bad = self.bad(id, geometry)?;
+        let mut bad = self.bad_shards(id, geometry)?;
         if bad.is_empty() {
             return self.spread(id, geometry, moves, bytes);
         }
@@ -497,12 +509,12 @@ impl Stripes {
 
     /// Returns the stripe's missing and damaged shards. A shard that is marked as damaged is read again,
     /// because the error may have been transient.
-    fn bad(&self, id: StripeId, geometry: Geometry) -> Result<Vec<(u8, Error)>> {
+    fn bad_shards(&self, id: StripeId, geometry: Geometry) -> Result<Vec<(u8, Error)>> {
         let damaged = self.defects.damaged(id);
         let mut bad = Vec::new();
         let mut intact = 0;
-        for (index, spot) in (0..).zip(self.good(id, geometry, 0)?) {
-            if spot.is_none() {
+        for (index, location) in (0..).zip(self.intact_locations(id, geometry, 0)?) {
+            if location.is_none() {
                 bad.push((index, Error::new(Kind::Io, "shard: missing")));
             } else if damaged >> index & 1 != 0 {
                 match self.shards.read_whole(id, index) {
@@ -511,18 +523,24 @@ impl Stripes {
                 }
             }
         }
-        self.rejudge(id, |damaged| damaged & !intact)?;
+        self.reassess(id, |damaged| damaged & !intact)?;
         Ok(bad)
     }
 
     /// Copies one shard from an overloaded disk or node to one that can take it, and adds it to `moves`.
-    fn spread(&self, id: StripeId, geometry: Geometry, moves: &mut Vec<Move>, bytes: &mut u64) -> Result<()> {
-        let live = &self.tiers().live();
-        let good = self.good(id, geometry, 0)?;
+    fn spread(
+        &self,
+        id: StripeId,
+        geometry: Geometry,
+        moves: &mut Vec<ShardMove>,
+        bytes: &mut u64,
+    ) -> Result<()> {
+        let live = &self.tiers().placement_view();
+        let good = self.intact_locations(id, geometry, 0)?;
         let Some(index) = excess(geometry, &good, live) else { return Ok(()) };
         let mut others = good.clone();
         others[usize::from(index)] = None;
-        self.move_shard((id, index), &good, |at| has_room(geometry, &others, live, at), moves, bytes)
+        self.move_shard((id, index), &good, |at| can_place(geometry, &others, live, at), moves, bytes)
     }
 
     /// Copies a shard to a destination that `allowed` accepts, and adds it to `moves`. `good` holds the
@@ -531,29 +549,29 @@ impl Stripes {
         &self,
         (id, index): ShardName,
         good: &[Option<ShardLocation>],
-        allowed: impl Fn(PlaceId) -> bool,
-        moves: &mut Vec<Move>,
+        allowed: impl Fn(Destination) -> bool,
+        moves: &mut Vec<ShardMove>,
         bytes: &mut u64,
     ) -> Result<()> {
         let Some(old) = good.get(usize::from(index)).copied().flatten() else { return Ok(()) };
-        let record = self.alive(id)?;
+        let record = self.load_record(id)?;
         let (payload, layout) = match self.shards.read_whole(id, index) {
             Ok(whole) => whole,
             Err(e) => {
                 // Record the damage, so that the next attempt rebuilds the shard instead of moving it.
                 let found = [(index, e)];
-                self.rejudge(id, |known| known | damaged(&found))?;
+                self.reassess(id, |known| known | damaged(&found))?;
                 let [(_, e)] = found;
                 return Err(e);
             }
         };
-        let (header, table) = shard::seal(id, index, record.policy.geometry, &layout, &payload)?;
-        let beside: Vec<ShardLocation> = good.iter().flatten().copied().collect();
+        let (header, table) = shard::frame(id, index, record.policy.geometry, &layout, &payload)?;
+        let siblings: Vec<ShardLocation> = good.iter().flatten().copied().collect();
         let parts: [&[u8]; 3] = [&header, &payload, &table];
         let policy = record.policy;
-        let new = self.append_to((id, index), policy, policy.into(), &beside, &parts, allowed)?;
+        let new = self.append_to((id, index), policy, policy.into(), &siblings, &parts, allowed)?;
         *bytes += 2 * new.location.len;
-        moves.push(Move { id, index, old: Some(old), new, repairs: false });
+        moves.push(ShardMove { id, index, old: Some(old), new, is_repair: false });
         Ok(())
     }
 }

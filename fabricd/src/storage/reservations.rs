@@ -6,25 +6,25 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use kos_core::quota::{self, Account};
-use kos_core::{Tables, read};
+use kos_core::{MetadataRead, read};
 use kos_types::{Error, FileKind, Ino, Kind, Op, Pin, Policy, Reply, Result, Share, limits, lock, xattr};
 
-use super::location::Target;
+use super::location::TargetTier;
 use super::tiers::Tiers;
 use crate::metadata::policy_cache::PolicyCache;
 
 /// How long a measurement of free space is reused, so that not every write has to query all disks.
 const FREE_AGE_MAX: Duration = Duration::from_millis(20);
 /// The estimated overhead of one shard: its header, checksums and padding.
-const SHARD_BYTES: u64 = 8 << 10;
+const SHARD_OVERHEAD_BYTES: u64 = 8 << 10;
 
 /// How long a reservation uses its cached policy and quota accounts before it looks them up again.
-const ROOM_AGE_MAX: Duration = Duration::from_secs(1);
+const POLICY_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The reservation for the buffered writes of one file.
-struct Room {
+struct FileReservation {
     /// When the file's policy and quota accounts were looked up.
-    made: Instant,
+    refreshed_at: Instant,
     bytes: u64,
     /// The part of `bytes` by which the file will grow. Only this part counts against quotas.
     grows: u64,
@@ -36,8 +36,8 @@ struct Room {
 }
 
 #[derive(Default)]
-struct State {
-    files: HashMap<Ino, Room>,
+struct ReservationTable {
+    files: HashMap<Ino, FileReservation>,
     /// The total reserved bytes after erasure coding, for files on disk and for unpinned files in memory,
     /// which may overflow to disk.
     disk: u64,
@@ -54,23 +54,23 @@ struct State {
 /// The space reservations of all files with buffered writes.
 #[derive(Default)]
 pub(crate) struct Reservations {
-    state: Mutex<State>,
+    state: Mutex<ReservationTable>,
 }
 
 /// Estimates the space that `bytes` of user data take after erasure coding, assuming stripes of the maximum
 /// size.
 pub(crate) fn coded(policy: Policy, bytes: u64) -> u64 {
     let (n, k) = (policy.geometry.n() as u64, policy.geometry.k() as u64);
-    bytes.saturating_mul(n) / k + bytes.div_ceil(limits::STRIPE_BYTES_MAX as u64) * n * SHARD_BYTES
+    bytes.saturating_mul(n) / k + bytes.div_ceil(limits::STRIPE_BYTES_MAX as u64) * n * SHARD_OVERHEAD_BYTES
 }
 
 impl Reservations {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ReservationTable> {
         lock(&self.state)
     }
 
     /// Reserves space for `bytes` more buffered data of a file, of which `grows` bytes enlarge the file.
-    pub(crate) fn reserve<T: Tables>(
+    pub(crate) fn reserve<T: MetadataRead>(
         &self,
         tables: &T,
         tiers: &Tiers,
@@ -80,34 +80,38 @@ impl Reservations {
     ) -> Result<()> {
         let state = &mut *self.state();
         state.renew_outdated(tables, tiers, policies);
-        if state.files.get(&ino).is_some_and(|room| room.made.elapsed() > ROOM_AGE_MAX) {
+        if state
+            .files
+            .get(&ino)
+            .is_some_and(|reservation| reservation.refreshed_at.elapsed() > POLICY_AGE_MAX)
+        {
             // The file's owner, policy or quota may change while a continuous writer keeps the reservation
             // alive.
-            let new = Room::new(tables, policies, ino)?;
+            let new = FileReservation::new(tables, policies, ino)?;
             state.renew(tiers, ino, new);
         }
-        let room = match state.files.remove(&ino) {
-            Some(room) => room,
-            None => Room::new(tables, policies, ino)?,
+        let reservation = match state.files.remove(&ino) {
+            Some(reservation) => reservation,
+            None => FileReservation::new(tables, policies, ino)?,
         };
-        let result = state.admit(tables, tiers, &room, (bytes, grows));
-        let room = match result {
-            Ok(()) => state.change(tiers, room, |room| {
-                room.bytes += bytes;
-                room.grows += grows;
+        let result = state.admit(tables, tiers, &reservation, (bytes, grows));
+        let reservation = match result {
+            Ok(()) => state.change(tiers, reservation, |reservation| {
+                reservation.bytes += bytes;
+                reservation.grows += grows;
             }),
-            Err(_) => room,
+            Err(_) => reservation,
         };
-        if room.bytes > 0 {
-            state.files.insert(ino, room);
+        if reservation.bytes > 0 {
+            state.files.insert(ino, reservation);
         }
-        tiers.keep(state.pinned);
+        tiers.set_pinned_reservation(state.pinned);
         result
     }
 
     /// Returns an upper bound on how much a quota account's usage will grow when all buffered writes are
     /// committed.
-    pub(crate) fn growth<T: Tables>(
+    pub(crate) fn growth<T: MetadataRead>(
         &self,
         tables: &T,
         tiers: &Tiers,
@@ -122,8 +126,13 @@ impl Reservations {
     /// Returns the bytes that are reserved in the memory tier, by share.
     pub(crate) fn for_memory(&self) -> BTreeMap<Share, u64> {
         let mut all = BTreeMap::new();
-        for room in self.state().files.values().filter(|room| Target::from(room.policy) != Target::Disk) {
-            *all.entry(room.policy.share).or_default() += room.coded;
+        for reservation in self
+            .state()
+            .files
+            .values()
+            .filter(|reservation| TargetTier::from(reservation.policy) != TargetTier::Disk)
+        {
+            *all.entry(reservation.policy.share).or_default() += reservation.coded;
         }
         all
     }
@@ -139,7 +148,7 @@ impl Reservations {
             }
             _ => return,
         };
-        let State { files, outdated, .. } = &mut *self.state();
+        let ReservationTable { files, outdated, .. } = &mut *self.state();
         outdated.extend(files.keys().filter(|&&ino| one.is_none_or(|one| one == ino)));
     }
 
@@ -151,22 +160,22 @@ impl Reservations {
             return;
         }
         let state = &mut *self.state();
-        let Some(room) = state.files.remove(&ino) else { return };
-        let (coded, tier) = (room.coded, Target::from(room.policy));
-        let room = state.change(tiers, room, |room| {
-            room.bytes = room.bytes.saturating_sub(bytes);
-            room.grows = room.grows.min(room.bytes);
+        let Some(reservation) = state.files.remove(&ino) else { return };
+        let (coded, tier) = (reservation.coded, TargetTier::from(reservation.policy));
+        let reservation = state.change(tiers, reservation, |reservation| {
+            reservation.bytes = reservation.bytes.saturating_sub(bytes);
+            reservation.grows = reservation.grows.min(reservation.bytes);
         });
-        state.took(tier, coded - room.coded);
-        if room.bytes > 0 {
-            state.files.insert(ino, room);
+        state.deduct_free_space(tier, coded - reservation.coded);
+        if reservation.bytes > 0 {
+            state.files.insert(ino, reservation);
         }
-        tiers.keep(state.pinned);
+        tiers.set_pinned_reservation(state.pinned);
     }
 }
 
-impl Room {
-    fn new<T: Tables>(tables: &T, policies: &PolicyCache, ino: Ino) -> Result<Self> {
+impl FileReservation {
+    fn new<T: MetadataRead>(tables: &T, policies: &PolicyCache, ino: Ino) -> Result<Self> {
         let mut accounts = Vec::new();
         for account in quota::accounts(tables, &read::inode(tables, ino)?)? {
             let limited = quota::usage(tables, account)?.is_some_and(|usage| usage.is_limited());
@@ -175,24 +184,24 @@ impl Room {
             }
         }
         let policy = policies.of(tables, ino)?;
-        Ok(Self { made: Instant::now(), bytes: 0, grows: 0, coded: 0, policy, accounts })
+        Ok(Self { refreshed_at: Instant::now(), bytes: 0, grows: 0, coded: 0, policy, accounts })
     }
 }
 
-impl State {
-    fn admit<T: Tables>(
+impl ReservationTable {
+    fn admit<T: MetadataRead>(
         &mut self,
         tables: &T,
         tiers: &Tiers,
-        room: &Room,
+        reservation: &FileReservation,
         (bytes, grows): (u64, u64),
     ) -> Result<()> {
-        let needed = coded(room.policy, room.bytes + bytes) - room.coded;
-        let tier = Target::from(room.policy);
+        let needed = coded(reservation.policy, reservation.bytes + bytes) - reservation.coded;
+        let tier = TargetTier::from(reservation.policy);
         if !self.fits(tiers, tier, needed, FREE_AGE_MAX)?
             && !self.fits(tiers, tier, needed, Duration::ZERO)?
         {
-            if tier == Target::Pinned {
+            if tier == TargetTier::Pinned {
                 return Err(Error::new(
                     Kind::NoSpace,
                     "write: the file is pinned, and the memory tier is full",
@@ -200,16 +209,16 @@ impl State {
             }
             return Err(Error::new(Kind::NoSpace, "write: the pool is full"));
         }
-        if tier == Target::Pinned && !tiers.shares.has_room(room.policy.share, needed) {
+        if tier == TargetTier::Pinned && !tiers.shares.has_space(reservation.policy.share, needed) {
             return Err(Error::new(
                 Kind::NoSpace,
                 "write: the file is pinned, and its share of the memory tier is full",
             ));
         }
-        for account in &room.accounts {
+        for account in &reservation.accounts {
             let usage = quota::usage(tables, *account)?.unwrap_or_default();
-            let set_aside = self.accounts.get(account).copied().unwrap_or(0);
-            if grows > 0 && usage.bytes.saturating_add(set_aside).saturating_add(grows) > usage.bytes_max {
+            let reserved = self.accounts.get(account).copied().unwrap_or(0);
+            if grows > 0 && usage.bytes.saturating_add(reserved).saturating_add(grows) > usage.bytes_max {
                 return Err(Error::new(
                     Kind::QuotaExceeded,
                     format!("write: the quota of {account:?} is exceeded"),
@@ -219,7 +228,7 @@ impl State {
         Ok(())
     }
 
-    fn fits(&mut self, tiers: &Tiers, tier: Target, needed: u64, age: Duration) -> Result<bool> {
+    fn fits(&mut self, tiers: &Tiers, tier: TargetTier, needed: u64, age: Duration) -> Result<bool> {
         let (disk, memory) = match self.free {
             Some((when, disk, memory)) if when.elapsed() < age => (disk, memory),
             _ => {
@@ -232,9 +241,9 @@ impl State {
         let (wanted_disk, wanted_memory) = match tier {
             // Pinned data has priority in memory, so ignore unpinned reservations, which can overflow to
             // disk.
-            Target::Pinned => return Ok(self.pinned + needed <= memory),
-            Target::Disk => (self.disk + needed, self.memory),
-            Target::Memory => (self.disk, self.memory + needed),
+            TargetTier::Pinned => return Ok(self.pinned + needed <= memory),
+            TargetTier::Disk => (self.disk + needed, self.memory),
+            TargetTier::Memory => (self.disk, self.memory + needed),
         };
         // Data that does not fit in memory needs space on disk.
         Ok(wanted_disk + (wanted_memory + self.pinned).saturating_sub(memory) <= disk)
@@ -242,53 +251,59 @@ impl State {
 
     /// Subtracts up to `coded` newly stored bytes from the cached free space. Measuring every disk again
     /// would take longer than the rest of a small write.
-    fn took(&mut self, tier: Target, coded: u64) {
+    fn deduct_free_space(&mut self, tier: TargetTier, coded: u64) {
         let Some((_, disk, memory)) = &mut self.free else { return };
-        let in_memory = if tier == Target::Disk { 0 } else { coded.min(*memory) };
+        let in_memory = if tier == TargetTier::Disk { 0 } else { coded.min(*memory) };
         *memory -= in_memory;
         *disk = disk.saturating_sub(coded - in_memory);
     }
 
     /// Looks up the quota accounts of the files in `outdated` again.
-    fn renew_outdated<T: Tables>(&mut self, tables: &T, tiers: &Tiers, policies: &PolicyCache) {
+    fn renew_outdated<T: MetadataRead>(&mut self, tables: &T, tiers: &Tiers, policies: &PolicyCache) {
         for ino in std::mem::take(&mut self.outdated) {
             // Ignore a failed lookup: the reservation of a deleted file is released soon.
-            if let Ok(new) = Room::new(tables, policies, ino) {
+            if let Ok(new) = FileReservation::new(tables, policies, ino) {
                 self.renew(tiers, ino, new);
             }
         }
     }
 
     /// Transfers a file's reserved bytes to `new`, which has the file's current policy and quota accounts.
-    fn renew(&mut self, tiers: &Tiers, ino: Ino, new: Room) {
+    fn renew(&mut self, tiers: &Tiers, ino: Ino, new: FileReservation) {
         let Some(old) = self.files.remove(&ino) else { return };
         let (bytes, grows) = (old.bytes, old.grows);
-        self.change(tiers, old, |room| (room.bytes, room.grows) = (0, 0));
-        let room = self.change(tiers, new, |room| (room.bytes, room.grows) = (bytes, grows));
-        self.files.insert(ino, room);
+        self.change(tiers, old, |reservation| (reservation.bytes, reservation.grows) = (0, 0));
+        let reservation =
+            self.change(tiers, new, |reservation| (reservation.bytes, reservation.grows) = (bytes, grows));
+        self.files.insert(ino, reservation);
     }
 
     /// Applies `change` to a reservation, and updates the totals of its tier, share and quota accounts.
-    fn change(&mut self, tiers: &Tiers, mut room: Room, change: impl FnOnce(&mut Room)) -> Room {
-        let (coded_before, grows_before) = (room.coded, room.grows);
-        change(&mut room);
-        room.coded = coded(room.policy, room.bytes);
-        let sum = match Target::from(room.policy) {
-            Target::Disk => &mut self.disk,
-            Target::Memory => &mut self.memory,
-            Target::Pinned => &mut self.pinned,
+    fn change(
+        &mut self,
+        tiers: &Tiers,
+        mut reservation: FileReservation,
+        change: impl FnOnce(&mut FileReservation),
+    ) -> FileReservation {
+        let (coded_before, grows_before) = (reservation.coded, reservation.grows);
+        change(&mut reservation);
+        reservation.coded = coded(reservation.policy, reservation.bytes);
+        let sum = match TargetTier::from(reservation.policy) {
+            TargetTier::Disk => &mut self.disk,
+            TargetTier::Memory => &mut self.memory,
+            TargetTier::Pinned => &mut self.pinned,
         };
-        *sum = *sum - coded_before + room.coded;
-        if room.policy.pin == Pin::Ram {
-            tiers.shares.keep(room.policy.share, coded_before, room.coded);
+        *sum = *sum - coded_before + reservation.coded;
+        if reservation.policy.pin == Pin::Ram {
+            tiers.shares.update_reservation(reservation.policy.share, coded_before, reservation.coded);
         }
-        for account in &room.accounts {
+        for account in &reservation.accounts {
             let sum = self.accounts.entry(*account).or_default();
-            *sum = *sum - grows_before + room.grows;
+            *sum = *sum - grows_before + reservation.grows;
             if *sum == 0 {
                 self.accounts.remove(account);
             }
         }
-        room
+        reservation
     }
 }

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use kos_types::{Geometry, NodeId, Pin, Placement, Policy};
 
-use super::location::{ShardLocation, WorkingPlaces};
-use super::redundancy::{excess, has_room};
+use super::location::{PlacementView, ShardLocation};
+use super::redundancy::{can_place, excess};
 
 /// What to do with a surplus shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Surplus {
+pub(super) enum SurplusDecision {
     /// Free the shard: the stripe has full redundancy without it.
     Free,
     /// Change the stripe's placement to use this copy instead of the current one.
@@ -26,17 +26,18 @@ pub(super) fn decide_surplus(
     geometry: Geometry,
     good: &[Option<ShardLocation>],
     (index, surplus): (u8, ShardLocation),
-    live: &WorkingPlaces,
-) -> Surplus {
-    let mut reachable: Vec<_> = good.iter().map(|spot| spot.filter(|spot| !live.is_silent(spot))).collect();
+    live: &PlacementView,
+) -> SurplusDecision {
+    let mut reachable: Vec<_> =
+        good.iter().map(|location| location.filter(|location| !live.is_unreachable(location))).collect();
     let is_complete = reachable.iter().all(Option::is_some);
     if is_complete && excess(geometry, good, live).is_none() && !is_needlessly_exposed(geometry, good, live) {
-        return Surplus::Free;
+        return SurplusDecision::Free;
     }
-    let Some(slot) = reachable.get_mut(usize::from(index)) else { return Surplus::Keep };
-    let Some(placed) = slot.take() else { return Surplus::Adopt };
-    let fits = |spot: ShardLocation| has_room(geometry, &reachable, live, spot.at());
-    if !fits(placed) && fits(surplus) { Surplus::Adopt } else { Surplus::Keep }
+    let Some(slot) = reachable.get_mut(usize::from(index)) else { return SurplusDecision::Keep };
+    let Some(placed) = slot.take() else { return SurplusDecision::Adopt };
+    let fits = |location: ShardLocation| can_place(geometry, &reachable, live, location.destination());
+    if !fits(placed) && fits(surplus) { SurplusDecision::Adopt } else { SurplusDecision::Keep }
 }
 
 /// Whether the loss of one node would lose the stripe, although the cluster has enough members to prevent that.
@@ -44,9 +45,10 @@ pub(super) fn decide_surplus(
 pub(super) fn is_needlessly_exposed(
     geometry: Geometry,
     shards: &[Option<ShardLocation>],
-    live: &WorkingPlaces,
+    live: &PlacementView,
 ) -> bool {
-    let reachable: Vec<_> = shards.iter().map(|spot| spot.filter(|spot| !live.is_silent(spot))).collect();
+    let reachable: Vec<_> =
+        shards.iter().map(|location| location.filter(|location| !live.is_unreachable(location))).collect();
     let most = per_node(&reachable).into_values().max().unwrap_or(0);
     tolerates_a_loss(geometry, live.members) && reachable.iter().flatten().count() - most < geometry.k()
 }
@@ -55,7 +57,7 @@ pub(super) fn is_needlessly_exposed(
 pub(super) fn needs_degraded_code(
     policy: Policy,
     shards: &[Option<ShardLocation>],
-    live: &WorkingPlaces,
+    live: &PlacementView,
 ) -> bool {
     // Pinned data is excluded, because 2+2 would take more memory than was reserved for it.
     (policy.geometry, policy.pin) == (Geometry::DEFAULT, Pin::None)
@@ -74,11 +76,11 @@ pub(super) fn is_rebuild_useless(
     geometry: Geometry,
     placement: &Placement,
     good: &[Option<ShardLocation>],
-    live: &WorkingPlaces,
+    live: &PlacementView,
 ) -> bool {
-    let may_return = |node: NodeId| live.silent.contains(&node) && !live.drained.contains(&node);
+    let may_return = |node: NodeId| live.unreachable.contains(&node) && !live.drained.contains(&node);
     let missing: Vec<u8> =
-        (0..).zip(good).filter(|(_, spot)| spot.is_none()).map(|(index, _)| index).collect();
+        (0..).zip(good).filter(|(_, location)| location.is_none()).map(|(index, _)| index).collect();
     let Some(spare) = geometry.m().checked_sub(missing.len()) else { return false };
     if missing.is_empty() || !missing.iter().all(|&index| may_return(placement.node(index))) {
         return false;
@@ -86,8 +88,8 @@ pub(super) fn is_rebuild_useless(
     // The number of shards on each node before and after the rebuild.
     let (mut targets, mut others) = (Vec::new(), Vec::new());
     for (node, held) in per_node(good) {
-        let is_out = |node| live.silent.contains(&node) || live.drained.contains(&node);
-        if node.map_or(live.only_others, is_out) { &mut others } else { &mut targets }.push((held, held));
+        let is_out = |node| live.unreachable.contains(&node) || live.drained.contains(&node);
+        if node.map_or(live.remote_only, is_out) { &mut others } else { &mut targets }.push((held, held));
     }
     targets.resize(targets.len().max(live.nodes()), (0, 0));
     for _ in &missing {
@@ -109,8 +111,8 @@ pub(super) fn is_rebuild_useless(
 /// The number of shards on each node; `None` is the local node.
 fn per_node(shards: &[Option<ShardLocation>]) -> BTreeMap<Option<NodeId>, usize> {
     let mut held = BTreeMap::new();
-    for spot in shards.iter().flatten() {
-        *held.entry(spot.elsewhere().map(|(node, _)| node)).or_default() += 1;
+    for location in shards.iter().flatten() {
+        *held.entry(location.as_remote().map(|(node, _)| node)).or_default() += 1;
     }
     held
 }

@@ -7,19 +7,19 @@ use std::sync::Arc;
 
 use kos_code::compress::Layout;
 use kos_code::shard::{self, HEADER_BYTES, ShardHeader};
-use kos_code::stripe::Sealed;
-use kos_core::{Tables, keys, read, record};
+use kos_code::stripe::FramedShard;
+use kos_core::{MetadataRead, keys, read, record};
 use kos_rpc::ShardName;
 use kos_store::fault;
 use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Cache, Error, Kind, NodeId, Result, StripeId};
 
 use super::IndexChanges;
-use super::location::{PlaceId, ShardLocation, Target, TierId};
-use super::tiers::{Tiers, Volatile};
-use super::writing::first_place;
-use crate::events::Events;
-use crate::metadata::db::Db;
+use super::location::{Destination, ShardLocation, TargetTier, TierId};
+use super::tiers::{Tiers, VolatileStorage};
+use super::writing::placement_rotation;
+use crate::events::EventLog;
+use crate::metadata::db::MetadataStore;
 
 /// Capacity of the cache of shard headers and checksum tables. It holds up to twice this many entries, of
 /// about 1 KiB for a full-size shard.
@@ -28,9 +28,9 @@ const CACHED: usize = 16 << 10;
 /// collide with the keys of `kos_core`, which start with capital letters.
 const TABLE: u8 = b's';
 /// The number of index entries deleted per database write.
-const FORGOTTEN_AT_ONCE: usize = 8192;
+const DELETE_BATCH: usize = 8192;
 /// Page size for a scan of stripe records that often ends after the first few.
-const READ_AT_ONCE: usize = 256;
+const SCAN_PAGE: usize = 256;
 
 /// Bytes moved to disk between two syncs.
 const MOVE_BYTES: u64 = 64 << 20;
@@ -39,8 +39,8 @@ const MOVE_BYTES: u64 = 64 << 20;
 const MOVES_MAX: u32 = 3;
 
 /// A shard whose header and checksum table are intact.
-struct Shard {
-    spot: ShardLocation,
+struct OpenShard {
+    location: ShardLocation,
     header: ShardHeader,
     table: Vec<u32>,
 }
@@ -48,8 +48,8 @@ struct Shard {
 /// Locates and reads shards, and caches their headers and checksum tables.
 pub(crate) struct Shards {
     pub(crate) tiers: Tiers,
-    db: Arc<Db>,
-    cache: Cache<(StripeId, u8), Arc<Shard>>,
+    db: Arc<MetadataStore>,
+    cache: Cache<(StripeId, u8), Arc<OpenShard>>,
 }
 
 pub(crate) fn key(id: StripeId, index: u8) -> Vec<u8> {
@@ -61,34 +61,34 @@ pub(crate) fn key(id: StripeId, index: u8) -> Vec<u8> {
 }
 
 /// An entry of the shard index: the stripe id, the shard's index within the stripe, and its location.
-pub(crate) type Indexed = (StripeId, u8, ShardLocation);
+pub(crate) type ShardIndexEntry = (StripeId, u8, ShardLocation);
 
 /// Returns all entries of the shard index, sorted by stripe id.
-pub(crate) fn all(db: &Db) -> Result<Vec<Indexed>> {
+pub(crate) fn all(db: &MetadataStore) -> Result<Vec<ShardIndexEntry>> {
     let mut live = Vec::new();
     db.each(&[TABLE], |key, value| {
-        live.push(indexed(key, value)?);
+        live.push(decode_entry(key, value)?);
         Ok(())
     })?;
     Ok(live)
 }
 
 /// Durably deletes the given entries from the shard index.
-pub(crate) fn forget_all(db: &Db, index: &[Indexed]) -> Result<()> {
-    for some in index.chunks(FORGOTTEN_AT_ONCE) {
-        db.write(some.iter().map(|&(id, index, _)| (key(id, index), None)))?;
+pub(crate) fn delete_entries(db: &MetadataStore, index: &[ShardIndexEntry]) -> Result<()> {
+    for batch in index.chunks(DELETE_BATCH) {
+        db.write(batch.iter().map(|&(id, index, _)| (key(id, index), None)))?;
     }
-    db.sync_alone()
+    db.sync_now()
 }
 
 /// Returns the index entries of the stripe's local shards.
-pub(crate) fn of_stripe(db: &Db, id: StripeId) -> Result<Vec<Indexed>> {
+pub(crate) fn of_stripe(db: &MetadataStore, id: StripeId) -> Result<Vec<ShardIndexEntry>> {
     let pairs = db.scan(&key(id, 0), &key(id, u8::MAX), usize::from(u8::MAX))?;
-    pairs.iter().map(|(key, value)| indexed(key, value)).collect()
+    pairs.iter().map(|(key, value)| decode_entry(key, value)).collect()
 }
 
 /// Returns the stripes that have unpinned shards in memory, which may be spilled to disk.
-pub(crate) fn leaving(db: &Db) -> Result<BTreeSet<StripeId>> {
+pub(crate) fn spillable_stripes(db: &MetadataStore) -> Result<BTreeSet<StripeId>> {
     let mut ids = BTreeSet::new();
     db.each(&[TABLE], |key, value| {
         if ShardLocation::decode(value)?.tier == TierId::Memory && !ShardLocation::is_pinned(value) {
@@ -100,21 +100,24 @@ pub(crate) fn leaving(db: &Db) -> Result<BTreeSet<StripeId>> {
 }
 
 /// Whether the index has any shard in the given shard directories of the disk tier.
-pub(crate) fn any_in(db: &Db, places: &[usize]) -> Result<bool> {
+pub(crate) fn any_in(db: &MetadataStore, shard_dirs: &[usize]) -> Result<bool> {
     let mut found = false;
     db.each(&[TABLE], |_, value| {
-        let spot = ShardLocation::decode(value)?;
-        found |= spot.tier == TierId::Disk && places.contains(&spot.place);
+        let location = ShardLocation::decode(value)?;
+        found |= location.tier == TierId::Disk && shard_dirs.contains(&location.shard_dir);
         Ok(())
     })?;
     Ok(found)
 }
 
 /// Returns the members of `nodes` that no stripe's placement references.
-pub(crate) fn without_any(db: &Db, mut nodes: BTreeSet<NodeId>) -> Result<BTreeSet<NodeId>> {
-    let (mut next, end) = (keys::STRIPES.to_vec(), keys::end_of(keys::STRIPES));
+pub(crate) fn unreferenced_nodes(
+    db: &MetadataStore,
+    mut nodes: BTreeSet<NodeId>,
+) -> Result<BTreeSet<NodeId>> {
+    let (mut next, end) = (keys::STRIPES.to_vec(), keys::prefix_end(keys::STRIPES));
     while !nodes.is_empty() {
-        let stripes = db.scan(&next, &end, READ_AT_ONCE)?;
+        let stripes = db.scan(&next, &end, SCAN_PAGE)?;
         let Some((last, _)) = stripes.last() else { break };
         next = [last.as_slice(), &[0]].concat();
         for (_, value) in &stripes {
@@ -126,20 +129,24 @@ pub(crate) fn without_any(db: &Db, mut nodes: BTreeSet<NodeId>) -> Result<BTreeS
 }
 
 /// Returns up to `max` index entries that follow the shard `after`, or the first entries for `None`.
-pub(crate) fn after(db: &Db, after: Option<ShardName>, max: usize) -> Result<Vec<Indexed>> {
+pub(crate) fn after(
+    db: &MetadataStore,
+    after: Option<ShardName>,
+    max: usize,
+) -> Result<Vec<ShardIndexEntry>> {
     let from = after.map_or_else(|| vec![TABLE], |(id, index)| [key(id, index).as_slice(), &[0]].concat());
     let pairs = db.scan(&from, &[TABLE + 1], max)?;
-    pairs.iter().map(|(key, value)| indexed(key, value)).collect()
+    pairs.iter().map(|(key, value)| decode_entry(key, value)).collect()
 }
 
 /// Deletes the index entries of shards that were in memory and did not survive a reboot. Returns the
 /// remaining entries.
 pub(crate) fn without_lost(
-    db: &Db,
-    mut index: Vec<Indexed>,
-    volatile: &Volatile,
-    events: &Events,
-) -> Result<Vec<Indexed>> {
+    db: &MetadataStore,
+    mut index: Vec<ShardIndexEntry>,
+    volatile: &VolatileStorage,
+    events: &EventLog,
+) -> Result<Vec<ShardIndexEntry>> {
     let lost: Vec<_> = index
         .extract_if(.., |shard| volatile.lost(&shard.2))
         .map(|(id, index, _)| (key(id, index), None))
@@ -147,29 +154,29 @@ pub(crate) fn without_lost(
     if !lost.is_empty() {
         events.add("lost", &format!("{} shards in memory did not survive a reboot", lost.len()));
         db.write(lost)?;
-        db.sync_alone()?;
+        db.sync_now()?;
     }
     Ok(index)
 }
 
-fn indexed(key: &[u8], value: &[u8]) -> Result<Indexed> {
+fn decode_entry(key: &[u8], value: &[u8]) -> Result<ShardIndexEntry> {
     let index = *key.get(9).ok_or_else(|| Error::new(Kind::Io, "shard record: key too short"))?;
     Ok((StripeId(keys::field(key, 1)), index, ShardLocation::decode(value)?))
 }
 
 impl Shards {
-    pub(crate) fn new(tiers: Tiers, db: Arc<Db>) -> Self {
+    pub(crate) fn new(tiers: Tiers, db: Arc<MetadataStore>) -> Self {
         Self { tiers, db, cache: Cache::new(CACHED) }
     }
 
     /// Returns the location of a local or remote shard, or `None` if none is recorded.
-    pub(crate) fn spot(&self, id: StripeId, index: u8) -> Result<Option<ShardLocation>> {
-        self.spot_of(id, index, || read::stripe(&*self.db, id))
+    pub(crate) fn locate(&self, id: StripeId, index: u8) -> Result<Option<ShardLocation>> {
+        self.locate_with(id, index, || read::stripe(&*self.db, id))
     }
 
     /// Returns a shard's location. If the shard is not in the local index, calls `record` for the stripe's
     /// record, which says which node has it.
-    pub(crate) fn spot_of(
+    pub(crate) fn locate_with(
         &self,
         id: StripeId,
         index: u8,
@@ -178,62 +185,72 @@ impl Shards {
         if let Some(value) = self.db.get(&key(id, index))? {
             return ShardLocation::decode(&value).map(Some);
         }
-        if self.tiers.nodes.is_alone() {
+        if self.tiers.nodes.is_standalone() {
             return Ok(None);
         }
         let node = record()?.map(|record| record.placement.node(index));
-        let other = node.and_then(|node| self.tiers.nodes.other(node));
-        Ok(other.map(|node| ShardLocation::on(node, (id, index))))
+        let other = node.and_then(|node| self.tiers.nodes.remote_id(node));
+        Ok(other.map(|node| ShardLocation::remote(node, (id, index))))
     }
 
     /// Opens a shard and calls `act` on it. Retries if the shard was moved concurrently, because its old
     /// location then reads as zeros.
-    fn with<T>(&self, id: StripeId, index: u8, mut act: impl FnMut(&Shard) -> Result<T>) -> Result<T> {
+    fn with_shard<T>(
+        &self,
+        id: StripeId,
+        index: u8,
+        mut act: impl FnMut(&OpenShard) -> Result<T>,
+    ) -> Result<T> {
         let mut moves = 0;
         loop {
             let cached = self.cache.get((id, index));
-            let spot = match &cached {
-                Some(shard) => shard.spot,
-                None => self.spot(id, index)?.ok_or_else(|| Error::new(Kind::Io, "shard: no record"))?,
+            let location = match &cached {
+                Some(shard) => shard.location,
+                None => self.locate(id, index)?.ok_or_else(|| Error::new(Kind::Io, "shard: no record"))?,
             };
-            let shard = cached.map_or_else(|| self.open(id, index, spot), Ok);
+            let shard = cached.map_or_else(|| self.open(id, index, location), Ok);
             let error = match shard.and_then(|shard| act(&shard)) {
                 Ok(done) => return Ok(done),
                 Err(e) => e,
             };
-            self.forget(id, index);
+            self.invalidate(id, index);
             moves += 1;
-            if moves > MOVES_MAX || self.spot(id, index)? == Some(spot) {
+            if moves > MOVES_MAX || self.locate(id, index)? == Some(location) {
                 return Err(error);
             }
         }
     }
 
     /// Reads, verifies and caches a shard's header and checksum table.
-    fn open(&self, id: StripeId, index: u8, spot: ShardLocation) -> Result<Arc<Shard>> {
+    fn open(&self, id: StripeId, index: u8, location: ShardLocation) -> Result<Arc<OpenShard>> {
         let mut block = [0; HEADER_BYTES];
-        self.tiers.read(&spot, 0, &mut block)?;
+        self.tiers.read(&location, 0, &mut block)?;
         let header = shard::decode_header(&block)?;
         if (header.stripe, header.index) != (id, index) {
             return Err(Error::new(Kind::Io, "shard header: belongs to another shard"));
         }
         let payload_len = header.payload_len as usize;
         let mut bytes = vec![0; shard::table_len(payload_len)];
-        self.tiers.read(&spot, (HEADER_BYTES + payload_len) as u64, &mut bytes)?;
-        self.know(spot, header, &bytes)
+        self.tiers.read(&location, (HEADER_BYTES + payload_len) as u64, &mut bytes)?;
+        self.cache_header(location, header, &bytes)
     }
 
     /// Caches a shard's header and checksum table. For a remote shard, this saves two requests on each read.
-    fn know(&self, spot: ShardLocation, header: ShardHeader, table: &[u8]) -> Result<Arc<Shard>> {
+    fn cache_header(
+        &self,
+        location: ShardLocation,
+        header: ShardHeader,
+        table: &[u8],
+    ) -> Result<Arc<OpenShard>> {
         let (name, table) = ((header.stripe, header.index), shard::decode_table(&header, table)?);
-        let shard = Arc::new(Shard { spot, header, table });
+        let shard = Arc::new(OpenShard { location, header, table });
         self.cache.insert(name, Arc::clone(&shard));
         Ok(shard)
     }
 
     /// Caches the header and checksum table of a shard that was just written.
-    pub(crate) fn wrote(&self, spot: ShardLocation, sealed: &Sealed<'_>) -> Result<()> {
-        self.know(spot, shard::decode_header(&sealed.header)?, &sealed.table).map(drop)
+    pub(crate) fn cache_written(&self, location: ShardLocation, sealed: &FramedShard<'_>) -> Result<()> {
+        self.cache_header(location, shard::decode_header(&sealed.header)?, &sealed.table).map(drop)
     }
 
     /// Fills `out` with the raw bytes of a local shard, without verifying them. The offset `at` counts from
@@ -243,16 +260,16 @@ impl Shards {
         name: ShardName,
         at: u64,
         out: &mut [u8],
-        meet: impl Fn(&ShardLocation),
+        on_location: impl Fn(&ShardLocation),
     ) -> Result<()> {
-        let spot =
+        let location =
             || self.db.get(&key(name.0, name.1))?.map(|value| ShardLocation::decode(&value)).transpose();
         for _ in 0..=MOVES_MAX {
-            let found = spot()?.ok_or_else(|| Error::new(Kind::NotFound, "read: no such shard"))?;
-            meet(&found);
+            let found = location()?.ok_or_else(|| Error::new(Kind::NotFound, "read: no such shard"))?;
+            on_location(&found);
             let read = self.tiers.read(&found, at, out);
             // If the shard moved during the read, the data may be zeros, so read it again.
-            if spot()? == Some(found) {
+            if location()? == Some(found) {
                 return read;
             }
         }
@@ -261,13 +278,13 @@ impl Shards {
 
     /// Fills `out` from offset `at` of the shard's payload, and verifies the checksum of every block.
     pub(crate) fn read(&self, id: StripeId, index: u8, at: usize, out: &mut [u8]) -> Result<()> {
-        self.with(id, index, |shard| self.read_range(shard, at, out))
+        self.with_shard(id, index, |shard| self.read_range(shard, at, out))
     }
 
     /// Fills `out` with verified user data from offset `at` of the stripe, using only this shard. Returns
     /// false if the range is not entirely within the shard.
-    pub(crate) fn read_alone(&self, id: StripeId, index: u8, at: usize, out: &mut [u8]) -> Result<bool> {
-        self.with(id, index, |shard| {
+    pub(crate) fn read_user_data(&self, id: StripeId, index: u8, at: usize, out: &mut [u8]) -> Result<bool> {
+        self.with_shard(id, index, |shard| {
             let len = shard.header.payload_len as usize;
             let before = usize::from(index) * len;
             let read = shard.header.layout.read(at, out, |from, part| {
@@ -284,10 +301,10 @@ impl Shards {
 
     /// Returns the stripe's compression layout from the header of one of its shards.
     pub(crate) fn layout(&self, id: StripeId, index: u8) -> Result<Layout> {
-        self.with(id, index, |shard| Ok(shard.header.layout.clone()))
+        self.with_shard(id, index, |shard| Ok(shard.header.layout.clone()))
     }
 
-    fn read_range(&self, shard: &Shard, at: usize, out: &mut [u8]) -> Result<()> {
+    fn read_range(&self, shard: &OpenShard, at: usize, out: &mut [u8]) -> Result<()> {
         let head = (at.next_multiple_of(BLOCK_BYTES) - at).min(out.len());
         let body = (out.len() - head) / BLOCK_BYTES * BLOCK_BYTES;
         let (head, rest) = out.split_at_mut(head);
@@ -300,7 +317,7 @@ impl Shards {
     }
 
     /// Reads a range that is within one block. The whole block has to be read to verify it.
-    fn read_part(&self, shard: &Shard, at: usize, out: &mut [u8]) -> Result<()> {
+    fn read_part(&self, shard: &OpenShard, at: usize, out: &mut [u8]) -> Result<()> {
         if out.is_empty() {
             return Ok(());
         }
@@ -311,8 +328,8 @@ impl Shards {
         Ok(())
     }
 
-    fn read_blocks(&self, shard: &Shard, at: usize, out: &mut [u8]) -> Result<()> {
-        self.tiers.read(&shard.spot, (HEADER_BYTES + at) as u64, out)?;
+    fn read_blocks(&self, shard: &OpenShard, at: usize, out: &mut [u8]) -> Result<()> {
+        self.tiers.read(&shard.location, (HEADER_BYTES + at) as u64, out)?;
         if shard::verify_blocks(out, at / BLOCK_BYTES, &shard.table) {
             Ok(())
         } else {
@@ -322,9 +339,9 @@ impl Shards {
 
     /// Reads a shard's whole payload and verifies its hash. Also returns the stripe's compression layout.
     pub(crate) fn read_whole(&self, id: StripeId, index: u8) -> Result<(Vec<u8>, Layout)> {
-        self.with(id, index, |shard| {
+        self.with_shard(id, index, |shard| {
             let mut payload = vec![0; shard.header.payload_len as usize];
-            self.tiers.read(&shard.spot, HEADER_BYTES as u64, &mut payload)?;
+            self.tiers.read(&shard.location, HEADER_BYTES as u64, &mut payload)?;
             if shard::verify_whole(&shard.header, &payload) {
                 Ok((payload, shard.header.layout.clone()))
             } else {
@@ -335,14 +352,19 @@ impl Shards {
 
     /// Whether the shard at the given location is intact and belongs to `stripe`. This also works for a
     /// surplus copy that the placement does not reference.
-    pub(crate) fn is_intact_at(&self, name: ShardName, spot: ShardLocation, stripe: &record::Stripe) -> bool {
+    pub(crate) fn is_intact_at(
+        &self,
+        name: ShardName,
+        location: ShardLocation,
+        stripe: &record::Stripe,
+    ) -> bool {
         let mut block = [0; HEADER_BYTES];
-        let header = self.tiers.read(&spot, 0, &mut block).and_then(|()| shard::decode_header(&block));
+        let header = self.tiers.read(&location, 0, &mut block).and_then(|()| shard::decode_header(&block));
         header.is_ok_and(|header| {
             let mut payload = vec![0; header.payload_len as usize];
             ((header.stripe, header.index), header.geometry, header.layout.user_len as u64)
                 == (name, stripe.policy.geometry, stripe.len)
-                && self.tiers.read(&spot, HEADER_BYTES as u64, &mut payload).is_ok()
+                && self.tiers.read(&location, HEADER_BYTES as u64, &mut payload).is_ok()
                 && shard::verify_whole(&header, &payload)
         })
     }
@@ -351,12 +373,12 @@ impl Shards {
     /// is 0 for a remote shard.
     pub(crate) fn check(&self, id: StripeId, index: u8) -> Result<u64> {
         // Bypass the cache, so that the stored header and checksum table are verified too.
-        self.forget(id, index);
-        self.with(id, index, |shard| {
+        self.invalidate(id, index);
+        self.with_shard(id, index, |shard| {
             let mut payload = vec![0; shard.header.payload_len as usize];
             self.read_blocks(shard, 0, &mut payload)?;
             if shard::verify_whole(&shard.header, &payload) {
-                Ok(shard.spot.location.len)
+                Ok(shard.location.location.len)
             } else {
                 Err(Error::new(Kind::Io, "shard: hash mismatch"))
             }
@@ -365,63 +387,63 @@ impl Shards {
 
     /// Moves the in-memory shards among `shards`, which must be sorted by stripe, to disk and updates the
     /// index. Returns their old locations for the caller to free.
-    pub(crate) fn to_disk(&self, shards: &[Indexed]) -> Result<Vec<ShardLocation>> {
-        self.move_to_disks(shards, |spot| spot.tier == TierId::Memory, |_| true)
+    pub(crate) fn to_disk(&self, shards: &[ShardIndexEntry]) -> Result<Vec<ShardLocation>> {
+        self.move_to_disks(shards, |location| location.tier == TierId::Memory, |_| true)
     }
 
     /// Moves the shards that `moved` selects to disk directories that `allowed` accepts, and updates the
     /// index. Returns their old locations for the caller to free.
     pub(crate) fn move_to_disks(
         &self,
-        shards: &[Indexed],
+        shards: &[ShardIndexEntry],
         moved: impl Fn(&ShardLocation) -> bool,
-        allowed: impl Fn(PlaceId) -> bool,
+        allowed: impl Fn(Destination) -> bool,
     ) -> Result<Vec<ShardLocation>> {
         let mut records: IndexChanges = Vec::new();
-        let (mut places, mut bytes, mut left) = (BTreeSet::new(), 0, Vec::new());
+        let (mut shard_dirs, mut bytes, mut old_locations) = (BTreeSet::new(), 0, Vec::new());
         for stripe in shards.chunk_by(|a, b| a.0 == b.0) {
-            let (moving, mut beside): (Vec<_>, Vec<_>) =
+            let (moving, mut siblings): (Vec<_>, Vec<_>) =
                 stripe.iter().copied().partition(|shard| moved(&shard.2));
-            for (id, index, spot) in moving {
-                let len = spot.location.len;
+            for (id, index, location) in moving {
+                let len = location.location.len;
                 // The buffer is bounded: a shard has at most 4 MiB plus its header and checksum table.
                 let mut data = vec![0; len as usize];
-                self.tiers.read(&spot, 0, &mut data)?;
-                let others: Vec<ShardLocation> = beside.iter().map(|shard| shard.2).collect();
-                let first = first_place((id, index));
-                let moved = self.tiers.append_where(Target::Disk, first, &others, &[&data], &allowed)?;
-                beside.push((id, index, moved));
-                places.insert(moved.place);
+                self.tiers.read(&location, 0, &mut data)?;
+                let others: Vec<ShardLocation> = siblings.iter().map(|shard| shard.2).collect();
+                let first = placement_rotation((id, index));
+                let moved = self.tiers.append_where(TargetTier::Disk, first, &others, &[&data], &allowed)?;
+                siblings.push((id, index, moved));
+                shard_dirs.insert(moved.shard_dir);
                 records.push((key(id, index), moved.encode()));
-                left.push(spot);
+                old_locations.push(location);
                 bytes += len;
             }
             if bytes >= MOVE_BYTES {
-                self.sync_places(&mem::take(&mut places))?;
+                self.sync_dirs(&mem::take(&mut shard_dirs))?;
                 self.db.write(mem::take(&mut records))?;
                 bytes = 0;
             }
         }
-        self.sync_places(&places)?;
+        self.sync_dirs(&shard_dirs)?;
         self.db.write(records)?;
-        Ok(left)
+        Ok(old_locations)
     }
 
-    fn sync_places(&self, places: &BTreeSet<usize>) -> Result<()> {
-        self.tiers.sync(places).into_iter().try_for_each(|(_, synced)| synced)
+    fn sync_dirs(&self, shard_dirs: &BTreeSet<usize>) -> Result<()> {
+        self.tiers.sync(shard_dirs).into_iter().try_for_each(|(_, synced)| synced)
     }
 
     /// Moves all shards from the memory tier to disk and releases the tier, so that a reboot after a clean
     /// shutdown loses nothing.
-    pub(crate) fn leave_memory(&mut self) -> Result<()> {
+    pub(crate) fn evacuate_memory(&mut self) -> Result<()> {
         fault::at(fault::MOVE).map_err(|e| Error::io("move to disk", &e))?;
         self.to_disk(&all(&self.db)?)?;
-        self.db.sync_alone()?;
+        self.db.sync_now()?;
         self.tiers.close_ram()
     }
 
     /// Invalidates the cached header and location of a shard that was moved or freed.
-    pub(crate) fn forget(&self, id: StripeId, index: u8) {
+    pub(crate) fn invalidate(&self, id: StripeId, index: u8) {
         self.cache.remove((id, index));
     }
 }

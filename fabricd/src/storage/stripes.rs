@@ -20,10 +20,10 @@ use super::lru::Lru;
 use super::redundancy::Defects;
 use super::shards::{self, Shards};
 use super::tiers::Tiers;
-use super::writing::Uncommitted;
+use super::writing::UncommittedStripes;
 use crate::counters::Counters;
-use crate::events::Events;
-use crate::metadata::db::Db;
+use crate::events::EventLog;
+use crate::metadata::db::MetadataStore;
 
 /// Capacity of the cache of stripe records. It holds up to twice this many entries of 72 bytes.
 const CACHED: usize = 64 << 10;
@@ -33,16 +33,16 @@ const BUFFERS: usize = 8;
 const BUFFER_BYTES_MAX: usize = 2 << 20;
 
 /// How long a read keeps retrying slow or unreachable nodes when the other nodes have too few shards.
-const LATE_MAX: Duration = Duration::from_secs(20);
-const LATE_PAUSE: Duration = Duration::from_millis(50);
+const READ_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+const READ_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 pub(crate) struct Stripes {
     pub(crate) shards: Shards,
-    pub(crate) db: Arc<Db>,
+    pub(crate) db: Arc<MetadataStore>,
     cache: Cache<StripeId, record::Stripe>,
     /// Reusable buffers for encoding stripes.
     pub(crate) buffers: BufferPool,
-    pub(crate) uncommitted: Uncommitted,
+    pub(crate) uncommitted: UncommittedStripes,
     /// The stripes that are being repaired or moved, so that only one thread does so per stripe. Garbage
     /// collection also holds this mutex, so that a repair cannot index a shard of a stripe that is being
     /// freed.
@@ -51,17 +51,22 @@ pub(crate) struct Stripes {
     /// Which stripes are in memory, and when they were last used.
     pub(crate) lru: Lru,
     pub(crate) counters: Arc<Counters>,
-    pub(crate) events: Arc<Events>,
+    pub(crate) events: Arc<EventLog>,
 }
 
 impl Stripes {
-    pub(crate) fn new(tiers: Tiers, db: Arc<Db>, counters: Arc<Counters>, events: Arc<Events>) -> Self {
+    pub(crate) fn new(
+        tiers: Tiers,
+        db: Arc<MetadataStore>,
+        counters: Arc<Counters>,
+        events: Arc<EventLog>,
+    ) -> Self {
         Self {
             shards: Shards::new(tiers, Arc::clone(&db)),
             db,
             cache: Cache::new(CACHED),
             buffers: BufferPool::new(BUFFERS, BUFFER_BYTES_MAX),
-            uncommitted: Uncommitted::default(),
+            uncommitted: UncommittedStripes::default(),
             repairing: Mutex::default(),
             defects: Defects::default(),
             lru: Lru::default(),
@@ -88,22 +93,22 @@ impl Stripes {
 
     /// Whether there is enough free space for optional rewrites such as compaction. The last 5% is left for
     /// writes that have been accepted but not yet committed.
-    pub(crate) fn has_room(&self) -> Result<bool> {
+    pub(crate) fn has_headroom(&self) -> Result<bool> {
         self.space().map(|(total, free)| free >= total / 20)
     }
 
     /// Frees local and remote shards that are no longer referenced. Failures are only logged.
-    pub(crate) fn free(&self, spots: &[ShardLocation]) {
-        for spot in spots.iter().filter(|spot| spot.elsewhere().is_none()) {
-            if let Err(e) = self.tiers().free(spot) {
+    pub(crate) fn free(&self, locations: &[ShardLocation]) {
+        for location in locations.iter().filter(|location| location.as_remote().is_none()) {
+            if let Err(e) = self.tiers().free(location) {
                 kos_types::log!("fabricd: cannot free a shard: {e}; the next start reclaims its space");
             }
         }
-        self.tiers().nodes.free(spots);
+        self.tiers().nodes.free(locations);
     }
 
     /// Invalidates a stripe's cached record after its placement has changed.
-    pub(crate) fn forget(&self, id: StripeId) {
+    pub(crate) fn invalidate(&self, id: StripeId) {
         self.cache.remove(id);
     }
 
@@ -111,12 +116,12 @@ impl Stripes {
         if let Some(record) = self.cache.get(id) {
             return Ok(record);
         }
-        let record = self.alive(id)?;
+        let record = self.load_record(id)?;
         self.cache.insert(id, record);
         Ok(record)
     }
 
-    pub(crate) fn alive(&self, id: StripeId) -> Result<record::Stripe> {
+    pub(crate) fn load_record(&self, id: StripeId) -> Result<record::Stripe> {
         read::stripe(&*self.db, id)?.ok_or_else(|| Error::new(Kind::NotFound, "the stripe no longer exists"))
     }
 
@@ -124,21 +129,23 @@ impl Stripes {
     pub(crate) fn read(&self, id: StripeId, at: u64, out: &mut [u8]) -> Result<()> {
         let record = self.record(id)?;
         if record.policy.class != Class::Disk && record.policy.pin == Pin::None {
-            self.lru.used(id);
+            self.lru.touch(id);
         }
         if at.checked_add(out.len() as u64).is_none_or(|end| end > record.len) {
             return Err(Error::new(Kind::Invalid, "read: outside the stripe"));
         }
         let begun = Instant::now();
         while let Err((index, e)) = self.read_shards(id, record, at as usize, out) {
-            match self.read_around(id, at as usize, out, (index, e)) {
+            match self.read_degraded(id, at as usize, out, (index, e)) {
                 Err(e) if e.kind() == Kind::TimedOut && self.is_out_of_reach(id, index)? => {
                     let why = format!("read: stripe {:#x} needs shards of nodes that stay unreachable", id.0);
                     return Err(Error::new(Kind::Io, why));
                 }
                 // Each node gets only a short timeout, on the assumption that the others can replace it. Too
                 // many have timed out at once, so try again.
-                Err(e) if e.kind() == Kind::TimedOut && self.may_wait(begun) => thread::sleep(LATE_PAUSE),
+                Err(e) if e.kind() == Kind::TimedOut && self.may_wait(begun) => {
+                    thread::sleep(READ_RETRY_PAUSE)
+                }
                 read => return read,
             }
         }
@@ -149,11 +156,12 @@ impl Stripes {
     /// Whether waiting is pointless, because neither `shard` nor enough other shards to decode it are on
     /// nodes that are reachable or expected back.
     fn is_out_of_reach(&self, id: StripeId, shard: u8) -> Result<bool> {
-        let (record::Stripe { policy, placement, .. }, nodes) = (self.alive(id)?, &self.tiers().nodes);
+        let (record::Stripe { policy, placement, .. }, nodes) = (self.load_record(id)?, &self.tiers().nodes);
         let is_awaited = |index: &u8| match placement.node(*index) {
-            NodeId::NOBODY => false,
+            NodeId::NONE => false,
             node => {
-                nodes.is_alone() || nodes.other(node).is_none_or(|node| nodes.is_awaited(node, policy.class))
+                nodes.is_standalone()
+                    || nodes.remote_id(node).is_none_or(|node| nodes.is_awaited(node, policy.class))
             }
         };
         let awaited = (0..).take(policy.geometry.n()).filter(is_awaited).count();
@@ -162,7 +170,7 @@ impl Stripes {
 
     /// Whether a read that started at `begun` should retry nodes that are slow or restarting.
     fn may_wait(&self, begun: Instant) -> bool {
-        !self.tiers().nodes.is_alone() && begun.elapsed() < LATE_MAX
+        !self.tiers().nodes.is_standalone() && begun.elapsed() < READ_RETRY_TIMEOUT
     }
 
     /// Fills `out` from the data shards, without decoding the whole stripe. An error includes the index of
@@ -187,7 +195,7 @@ impl Stripes {
                 // The cast is safe: a stripe has at most 20 shards.
                 at_fault = piece.shard as u8;
                 if let Err(e) = self.shards.read(id, at_fault, piece.at, part) {
-                    self.derive(id, geometry, (at_fault, e), piece.at, part)?;
+                    self.reconstruct_range(id, geometry, (at_fault, e), piece.at, part)?;
                 }
                 rest = after;
             }
@@ -200,7 +208,7 @@ impl Stripes {
     /// other shards.
     fn layout(&self, id: StripeId, geometry: Geometry, shard: u8) -> Result<Layout> {
         let known = self.shards.layout(id, shard);
-        if known.is_ok() || self.tiers().nodes.is_alone() {
+        if known.is_ok() || self.tiers().nodes.is_standalone() {
             return known;
         }
         (0..).take(geometry.n()).find_map(|other| self.shards.layout(id, other).ok()).map_or(known, Ok)
@@ -208,7 +216,7 @@ impl Stripes {
 
     /// Reconstructs a range of an unreadable shard from the same range of other shards. On a standalone node,
     /// returns the error instead, so that the caller repairs the shard immediately.
-    fn derive(
+    fn reconstruct_range(
         &self,
         id: StripeId,
         geometry: Geometry,
@@ -216,12 +224,12 @@ impl Stripes {
         at: usize,
         out: &mut [u8],
     ) -> Result<()> {
-        if self.tiers().nodes.is_alone() {
+        if self.tiers().nodes.is_standalone() {
             return Err(error);
         }
         if error.kind() != Kind::TimedOut {
             self.counters.shards_bad.fetch_add(1, Ordering::Relaxed);
-            self.rejudge(id, |damaged| damaged | 1 << shard)?;
+            self.reassess(id, |damaged| damaged | 1 << shard)?;
         }
         let start = at / BLOCK_BYTES * BLOCK_BYTES;
         let len = (at + out.len()).next_multiple_of(BLOCK_BYTES) - start;
@@ -256,15 +264,15 @@ impl Stripes {
         dead: &[(u64, StripeId, record::Stripe)],
         write: impl FnOnce(IndexChanges) -> Result<()>,
     ) -> Result<()> {
-        let mut spots = Vec::new();
+        let mut locations = Vec::new();
         let mut records = Vec::new();
         {
             let _repairs_wait = self.repairing();
             for (_, id, record) in dead {
                 for index in (0..).take(record.policy.geometry.n()) {
-                    spots.extend(self.shards.spot_of(*id, index, || Ok(Some(*record)))?);
+                    locations.extend(self.shards.locate_with(*id, index, || Ok(Some(*record)))?);
                     records.push((shards::key(*id, index), None));
-                    self.shards.forget(*id, index);
+                    self.shards.invalidate(*id, index);
                 }
                 self.cache.remove(*id);
             }
@@ -274,23 +282,23 @@ impl Stripes {
             // The order matters: `forget` waits for a concurrent assessment, which could otherwise charge the
             // stripe's memory again after it is cleared.
             self.defects.forget(*id);
-            self.count(*id, record.policy, &[]);
+            self.account_memory(*id, record.policy, &[]);
             self.lru.remove(*id);
         }
         fault::at(fault::COLLECTED).map_err(|e| Error::io("collect", &e))?;
-        self.free(&spots);
+        self.free(&locations);
         self.counters.stripes_freed.fetch_add(dead.len() as u64, Ordering::Relaxed);
         Ok(())
     }
 }
 
 /// Allocates stripe ids from the current batch, a range of ids that is reserved in the metadata.
-pub(crate) struct Ids {
+pub(crate) struct StripeIdAllocator {
     /// The number of the current batch, and the next counter value within it.
     state: Mutex<(u64, u64)>,
 }
 
-impl Ids {
+impl StripeIdAllocator {
     pub(crate) fn new(batch: u64) -> Self {
         Self { state: Mutex::new((batch, 0)) }
     }

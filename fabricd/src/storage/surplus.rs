@@ -4,10 +4,10 @@ use kos_core::record;
 use kos_rpc::ShardName;
 use kos_types::{Kind, NodeId, Result};
 
-use super::Log;
+use super::StorageLog;
 use super::location::ShardLocation;
-use super::repair::Move;
-use super::safety::{self, Surplus};
+use super::repair::ShardMove;
+use super::safety::{self, SurplusDecision};
 use super::stripes::Stripes;
 
 impl Stripes {
@@ -18,12 +18,12 @@ impl Stripes {
         node: NodeId,
         name: ShardName,
         stripe: &record::Stripe,
-    ) -> Result<Surplus> {
+    ) -> Result<SurplusDecision> {
         let ((id, index), geometry) = (name, stripe.policy.geometry);
-        let good = self.good(id, geometry, self.defects.damaged(id))?;
-        let surplus = (index, ShardLocation::on(node, name));
-        Ok(match safety::decide_surplus(geometry, &good, surplus, &self.tiers().live()) {
-            Surplus::Free if !self.confirm_redundancy(name, stripe)? => Surplus::Keep,
+        let good = self.intact_locations(id, geometry, self.defects.damaged(id))?;
+        let surplus = (index, ShardLocation::remote(node, name));
+        Ok(match safety::decide_surplus(geometry, &good, surplus, &self.tiers().placement_view()) {
+            SurplusDecision::Free if !self.confirm_redundancy(name, stripe)? => SurplusDecision::Keep,
             decision => decision,
         })
     }
@@ -32,7 +32,7 @@ impl Stripes {
     /// the stripe's other shards exist.
     fn confirm_redundancy(&self, (id, index): ShardName, stripe: &record::Stripe) -> Result<bool> {
         for other in (0..).take(stripe.policy.geometry.n()) {
-            self.shards.forget(id, other);
+            self.shards.invalidate(id, other);
             let found = if other == index {
                 self.shards.check(id, other).map(drop)
             } else {
@@ -40,7 +40,7 @@ impl Stripes {
             };
             if let Err(e) = found {
                 if e.kind() != Kind::TimedOut {
-                    self.rejudge(id, |damaged| damaged | 1 << other)?;
+                    self.reassess(id, |damaged| damaged | 1 << other)?;
                 }
                 return Ok(false);
             }
@@ -55,19 +55,19 @@ impl Stripes {
         node: NodeId,
         name: ShardName,
         stripe: &record::Stripe,
-    ) -> Result<Option<Move>> {
-        let ((id, index), new) = (name, ShardLocation::on(node, name));
+    ) -> Result<Option<ShardMove>> {
+        let ((id, index), new) = (name, ShardLocation::remote(node, name));
         if !self.shards.is_intact_at(name, new, stripe) {
             return Ok(None);
         }
-        Ok(Some(Move { id, index, old: self.shards.spot(id, index)?, new, repairs: false }))
+        Ok(Some(ShardMove { id, index, old: self.shards.locate(id, index)?, new, is_repair: false }))
     }
 
     /// Commits moves that put surplus shards back into use, and logs an event.
-    pub(super) fn adopt(&self, moves: Vec<Move>, log: &dyn Log) -> Result<()> {
+    pub(super) fn adopt(&self, moves: Vec<ShardMove>, log: &dyn StorageLog) -> Result<()> {
         let count = moves.len();
         if count > 0 {
-            self.put(moves, log)?;
+            self.commit_moves(moves, log)?;
             self.events.add("adopted", &format!("{count} surplus shards were needed and are in use again"));
         }
         Ok(())
@@ -75,15 +75,15 @@ impl Stripes {
 
     /// Frees the old copy of a moved shard, or the new copy after a failed move. A remote copy is freed only
     /// if the stripe has full redundancy without it; otherwise the node's next reconciliation decides.
-    pub(super) fn retire(&self, spot: ShardLocation) -> Result<()> {
-        if let Some((node, name)) = spot.elsewhere()
+    pub(super) fn retire(&self, location: ShardLocation) -> Result<()> {
+        if let Some((node, name)) = location.as_remote()
             && let Some(stripe) = kos_core::read::stripe(&*self.db, name.0)?
             && (stripe.placement.node(name.1) == node
-                || self.decide_surplus(node, name, &stripe)? != Surplus::Free)
+                || self.decide_surplus(node, name, &stripe)? != SurplusDecision::Free)
         {
-            self.tiers().nodes.request_comparison(node);
+            self.tiers().nodes.request_reconcile(node);
         } else {
-            self.free(&[spot]);
+            self.free(&[location]);
         }
         Ok(())
     }

@@ -11,9 +11,9 @@ use kos_code::{shard, stripe};
 use kos_rpc::ShardName;
 use kos_types::{Class, Error, Kind, NodeId, Pin, Placement, Policy, Result, StripeId, lock};
 
-use super::assigned::Assigned;
-use super::location::{PlaceId, ShardLocation, Target, TierId, WorkingPlaces};
-use super::nodes::{Nodes, Putting};
+use super::assigned::AssignedStripes;
+use super::location::{Destination, PlacementView, ShardLocation, TargetTier, TierId};
+use super::nodes::{PendingShardWrite, RemoteNodes};
 use super::redundancy;
 use super::safety;
 use super::shards;
@@ -24,59 +24,59 @@ use super::{IndexChanges, tiers::Tiers};
 const UNCOMMITTED_MAX: Duration = Duration::from_mins(10);
 
 /// A stripe that is written and not committed.
-pub(super) struct Pending {
+pub(super) struct PendingStripe {
     pub(super) since: Instant,
     pub(super) policy: Policy,
     pub(super) len: u64,
-    pub(super) spots: Vec<ShardLocation>,
+    pub(super) locations: Vec<ShardLocation>,
 }
 
 /// The stripes that are being written or are waiting for their commit.
 #[derive(Default)]
-pub(crate) struct Uncommitted {
-    pending: Mutex<HashMap<StripeId, Pending>>,
+pub(crate) struct UncommittedStripes {
+    pending: Mutex<HashMap<StripeId, PendingStripe>>,
     /// The stripes that mounts are writing directly to the nodes, until all their shards have arrived.
-    pub(super) assigned: Assigned,
+    pub(super) assigned: AssignedStripes,
     /// Every stripe from the sending of its first shard until its commit ends. Reconciliation must not free
     /// these shards, although the metadata does not reference them yet. Unused on a standalone node.
-    under_way: Mutex<HashSet<StripeId>>,
+    in_flight: Mutex<HashSet<StripeId>>,
 }
 
-impl Uncommitted {
-    pub(super) fn pending(&self) -> MutexGuard<'_, HashMap<StripeId, Pending>> {
+impl UncommittedStripes {
+    pub(super) fn pending(&self) -> MutexGuard<'_, HashMap<StripeId, PendingStripe>> {
         lock(&self.pending)
     }
 
-    pub(super) fn begin(&self, nodes: &Nodes, id: StripeId) {
-        if !nodes.is_alone() {
-            lock(&self.under_way).insert(id);
+    pub(super) fn begin(&self, nodes: &RemoteNodes, id: StripeId) {
+        if !nodes.is_standalone() {
+            lock(&self.in_flight).insert(id);
         }
     }
 
-    pub(super) fn end(&self, nodes: &Nodes, id: StripeId) {
-        if !nodes.is_alone() {
-            lock(&self.under_way).remove(&id);
+    pub(super) fn end(&self, nodes: &RemoteNodes, id: StripeId) {
+        if !nodes.is_standalone() {
+            lock(&self.in_flight).remove(&id);
         }
     }
 
     /// Returns the stripes that are being written or committed, whose shards must not be freed as
     /// unreferenced.
-    pub(crate) fn under_way(&self) -> HashSet<StripeId> {
-        lock(&self.under_way).clone()
+    pub(crate) fn in_flight(&self) -> HashSet<StripeId> {
+        lock(&self.in_flight).clone()
     }
 }
 
 /// A stripe that a commit has claimed, with the locations of its shards.
-struct Taken {
+struct ClaimedStripe {
     id: StripeId,
     policy: Policy,
-    spots: Vec<Option<ShardLocation>>,
+    locations: Vec<Option<ShardLocation>>,
 }
 
 /// The stripes of one commit, made as durable as their class requires.
 #[derive(Default)]
 pub(crate) struct DurableStripes {
-    stripes: Vec<Taken>,
+    stripes: Vec<ClaimedStripe>,
     /// The unpinned stripes with shards in memory. They enter the LRU list after the commit.
     in_ram: Vec<StripeId>,
     /// The stripes that are missing shards or are unevenly spread. They are queued for repair after the
@@ -84,22 +84,24 @@ pub(crate) struct DurableStripes {
     defective: Vec<StripeId>,
     /// Whether placements must mark missing shards explicitly. This is necessary if the default,
     /// `NodeId::FIRST`, is a remote node, because the local index then cannot show that a shard is missing.
-    names_missing: bool,
+    marks_missing: bool,
 }
 
 impl DurableStripes {
     /// Whether the loss of one node would lose a stripe, although the cluster has enough members to prevent that.
-    pub(super) fn is_needlessly_exposed(&self, live: &WorkingPlaces) -> bool {
+    pub(super) fn is_needlessly_exposed(&self, live: &PlacementView) -> bool {
         self.stripes
             .iter()
-            .any(|taken| safety::is_needlessly_exposed(taken.policy.geometry, &taken.spots, live))
+            .any(|claimed| safety::is_needlessly_exposed(claimed.policy.geometry, &claimed.locations, live))
     }
 
     /// Returns the entries that the commit adds to the local shard index.
     pub(crate) fn index(&self) -> IndexChanges {
         let mut changes = Vec::new();
-        for Taken { id, spots, .. } in &self.stripes {
-            let own = (0..).zip(spots).filter_map(|(index, spot)| Some((index, spot.as_ref()?.encode()?)));
+        for ClaimedStripe { id, locations, .. } in &self.stripes {
+            let own = (0..)
+                .zip(locations)
+                .filter_map(|(index, location)| Some((index, location.as_ref()?.encode()?)));
             changes.extend(own.map(|(index, value)| (shards::key(*id, index), Some(value))));
         }
         changes
@@ -107,13 +109,13 @@ impl DurableStripes {
 
     /// Returns the placement of each stripe, omitting stripes whose shards are all on the default node,
     /// `NodeId::FIRST`.
-    pub(crate) fn placed(&self) -> Vec<(StripeId, Placement)> {
-        let placement = |Taken { id, spots, .. }: &Taken| {
+    pub(crate) fn placements(&self) -> Vec<(StripeId, Placement)> {
+        let placement = |ClaimedStripe { id, locations, .. }: &ClaimedStripe| {
             let mut placement = Placement::FIRST;
-            for (index, spot) in (0..).zip(spots) {
-                match spot.as_ref().map(ShardLocation::elsewhere) {
+            for (index, location) in (0..).zip(locations) {
+                match location.as_ref().map(ShardLocation::as_remote) {
                     Some(Some((node, _))) => placement.set(index, node),
-                    None if self.names_missing => placement.set(index, NodeId::NOBODY),
+                    None if self.marks_missing => placement.set(index, NodeId::NONE),
                     _ => {}
                 }
             }
@@ -129,14 +131,16 @@ impl Stripes {
         let (coded, layout) = stripe::pack(policy, data);
         let nodes = &self.tiers().nodes;
         self.uncommitted.begin(nodes, id);
-        let mut room = self.buffers.take();
-        let sealed = stripe::seal(id, policy.geometry, &layout, &coded, &mut room);
-        let spots = sealed.and_then(|sealed| self.append_all(id, policy, &sealed));
-        self.buffers.give(room);
-        let spots = spots.inspect_err(|_| self.uncommitted.end(nodes, id))?;
-        self.count(id, policy, &spots);
+        let mut scratch = self.buffers.take();
+        let sealed = stripe::encode_framed(id, policy.geometry, &layout, &coded, &mut scratch);
+        let locations = sealed.and_then(|sealed| self.append_all(id, policy, &sealed));
+        self.buffers.recycle(scratch);
+        let locations = locations.inspect_err(|_| self.uncommitted.end(nodes, id))?;
+        self.account_memory(id, policy, &locations);
         let len = data.len() as u64;
-        self.uncommitted.pending().insert(id, Pending { since: Instant::now(), policy, len, spots });
+        self.uncommitted
+            .pending()
+            .insert(id, PendingStripe { since: Instant::now(), policy, len, locations });
         self.counters.stripes_written.fetch_add(1, Ordering::Relaxed);
         self.counters.bytes_written.fetch_add(len, Ordering::Relaxed);
         self.counters.bytes_saved.fetch_add(len - coded.len() as u64, Ordering::Relaxed);
@@ -144,14 +148,14 @@ impl Stripes {
     }
 
     /// Chooses the tier for `bytes` of a new stripe.
-    pub(super) fn target(&self, policy: Policy, bytes: u64) -> Result<Target> {
+    pub(super) fn target(&self, policy: Policy, bytes: u64) -> Result<TargetTier> {
         let tiers = self.tiers();
         let target = policy.into();
         // A share over its limit is being written faster than the spiller can move data, so write to disk.
         // There are two exceptions: pinned data has reserved its memory, and a write may have been admitted
         // although only memory has space for it.
-        let is_late = target == Target::Memory && !tiers.shares.has_room(policy.share, 0);
-        Ok(if is_late && tiers.usage()?.bytes_free > bytes { Target::Disk } else { target })
+        let is_late = target == TargetTier::Memory && !tiers.shares.has_space(policy.share, 0);
+        Ok(if is_late && tiers.usage()?.bytes_free > bytes { TargetTier::Disk } else { target })
     }
 
     /// Write all shards of a new stripe, or none.
@@ -159,53 +163,57 @@ impl Stripes {
         &self,
         id: StripeId,
         policy: Policy,
-        sealed: &[stripe::Sealed<'_>],
+        sealed: &[stripe::FramedShard<'_>],
     ) -> Result<Vec<ShardLocation>> {
         let tiers = self.tiers();
         let target = self.target(policy, sealed.iter().map(|shard| shard.payload.len() as u64).sum())?;
-        let mut sent = if tiers.nodes.is_alone() { Vec::new() } else { self.scatter(id, policy, sealed) };
+        let mut sent = if tiers.nodes.is_standalone() {
+            Vec::new()
+        } else {
+            self.send_remote_shards(id, policy, sealed)
+        };
         sent.resize_with(sealed.len(), || None);
-        let mut spots: Vec<ShardLocation> = Vec::with_capacity(sealed.len());
-        let mut beside: Vec<ShardLocation> = sent.iter().flatten().copied().collect();
+        let mut locations: Vec<ShardLocation> = Vec::with_capacity(sealed.len());
+        let mut siblings: Vec<ShardLocation> = sent.iter().flatten().copied().collect();
         for (index, (shard, sent)) in (0..).zip(sealed.iter().zip(sent)) {
             let parts = [&shard.header, shard.payload, &shard.table];
-            let spot = sent
-                .map_or_else(|| self.append_to((id, index), policy, target, &beside, &parts, |_| true), Ok);
-            match spot {
-                Ok(spot) => {
+            let location = sent
+                .map_or_else(|| self.append_to((id, index), policy, target, &siblings, &parts, |_| true), Ok);
+            match location {
+                Ok(location) => {
                     if sent.is_none() {
-                        beside.push(spot);
+                        siblings.push(location);
                     }
-                    spots.push(spot);
+                    locations.push(location);
                 }
                 Err(e) => {
-                    self.free(&beside);
+                    self.free(&siblings);
                     return Err(e);
                 }
             }
         }
-        Ok(spots)
+        Ok(locations)
     }
 
     /// Sends the shards that belong on other nodes, in parallel. Returns each shard's location, or `None` for
     /// a shard that belongs on this node or could not be delivered.
-    fn scatter(
+    fn send_remote_shards(
         &self,
         id: StripeId,
         policy: Policy,
-        sealed: &[stripe::Sealed<'_>],
+        sealed: &[stripe::FramedShard<'_>],
     ) -> Vec<Option<ShardLocation>> {
         let nodes = &self.tiers().nodes;
-        let order = nodes.order((id, 0), &[]);
-        let put = |(index, (shard, node)): (u8, (&stripe::Sealed<'_>, &Option<NodeId>))| {
+        let order = nodes.placement_order((id, 0), &[]);
+        let put = |(index, (shard, node)): (u8, (&stripe::FramedShard<'_>, &Option<NodeId>))| {
             nodes.put((*node)?, (id, index), policy, &[&shard.header, shard.payload, &shard.table]).ok()
         };
-        let under_way: Vec<_> = (0..).zip(sealed.iter().zip(order.iter().cycle())).map(put).collect();
-        let done = |(put, shard): (Option<Putting<'_>>, &stripe::Sealed<'_>)| {
-            let spot = put?.done().ok()?;
-            self.shards.wrote(spot, shard).ok().map(|()| spot)
+        let in_flight: Vec<_> = (0..).zip(sealed.iter().zip(order.iter().cycle())).map(put).collect();
+        let done = |(put, shard): (Option<PendingShardWrite<'_>>, &stripe::FramedShard<'_>)| {
+            let location = put?.wait().ok()?;
+            self.shards.cache_written(location, shard).ok().map(|()| location)
         };
-        under_way.into_iter().zip(sealed).map(done).collect()
+        in_flight.into_iter().zip(sealed).map(done).collect()
     }
 
     /// Writes one encoded shard to a destination that `allowed` accepts. Prefers the node, and then the shard
@@ -214,28 +222,29 @@ impl Stripes {
         &self,
         name: ShardName,
         policy: Policy,
-        target: Target,
-        beside: &[ShardLocation],
+        target: TargetTier,
+        siblings: &[ShardLocation],
         parts: &[&[u8]],
-        allowed: impl Fn(PlaceId) -> bool,
+        allowed: impl Fn(Destination) -> bool,
     ) -> Result<ShardLocation> {
         let tiers = self.tiers();
-        let here = || tiers.append_where(target, first_place(name), beside, parts, &allowed);
-        if tiers.nodes.is_alone() {
-            return here();
+        let write_locally =
+            || tiers.append_where(target, placement_rotation(name), siblings, parts, &allowed);
+        if tiers.nodes.is_standalone() {
+            return write_locally();
         }
         let mut last = Error::new(Kind::NoSpace, "write: no node accepts the shard");
-        let last_resort = tiers.nodes.only_others().then_some(None);
-        for node in tiers.nodes.order(name, beside).into_iter().chain(last_resort) {
+        let last_resort = tiers.nodes.remote_only().then_some(None);
+        for node in tiers.nodes.placement_order(name, siblings).into_iter().chain(last_resort) {
             let written = match node {
-                None if tiers.places_here(target).any(&allowed) => here(),
-                Some(node) if allowed(Nodes::place(node)) => {
-                    tiers.nodes.put(node, name, policy, parts).and_then(|put| put.done())
+                None if tiers.local_destinations(target).any(&allowed) => write_locally(),
+                Some(node) if allowed(RemoteNodes::destination(node)) => {
+                    tiers.nodes.put(node, name, policy, parts).and_then(|put| put.wait())
                 }
                 _ => continue,
             };
             match written {
-                Ok(spot) => return Ok(spot),
+                Ok(location) => return Ok(location),
                 Err(e) => last = e,
             }
         }
@@ -249,20 +258,20 @@ impl Stripes {
         (id, index): ShardName,
         policy: Policy,
         layout: &Layout,
-        beside: &[ShardLocation],
+        siblings: &[ShardLocation],
         payload: &[u8],
     ) -> Result<ShardLocation> {
-        let (header, table) = shard::seal(id, index, policy.geometry, layout, payload)?;
+        let (header, table) = shard::frame(id, index, policy.geometry, layout, payload)?;
         let parts: [&[u8]; 3] = [&header, payload, &table];
-        self.append_to((id, index), policy, policy.into(), beside, &parts, |_| true)
+        self.append_to((id, index), policy, policy.into(), siblings, &parts, |_| true)
     }
 
     /// Claims written stripes for a commit, and makes them as durable as their class requires. If the commit
     /// is then rejected, the caller must call [`Self::discard`].
     pub(crate) fn make_durable(&self, stripes: &[(StripeId, Policy, u64)]) -> Result<DurableStripes> {
-        let names_missing = self.tiers().nodes.other(NodeId::FIRST).is_some();
-        let mut durable = DurableStripes { names_missing, ..DurableStripes::default() };
-        let result = self.take(stripes, &mut durable).and_then(|()| self.stabilise(&mut durable));
+        let marks_missing = self.tiers().nodes.remote_id(NodeId::FIRST).is_some();
+        let mut durable = DurableStripes { marks_missing, ..DurableStripes::default() };
+        let result = self.claim(stripes, &mut durable).and_then(|()| self.sync_claimed(&mut durable));
         if let Err(e) = result {
             self.discard(&durable);
             return Err(e);
@@ -270,45 +279,52 @@ impl Stripes {
         Ok(durable)
     }
 
-    fn take(&self, stripes: &[(StripeId, Policy, u64)], durable: &mut DurableStripes) -> Result<()> {
-        let live = &self.tiers().live();
+    fn claim(&self, stripes: &[(StripeId, Policy, u64)], durable: &mut DurableStripes) -> Result<()> {
+        let live = &self.tiers().placement_view();
         let mut pending = self.uncommitted.pending();
         for &(id, policy, len) in stripes {
             let found = pending.remove(&id).filter(|p| p.policy == policy && p.len == len);
             let found = found.ok_or_else(|| {
                 Error::new(Kind::Stale, "commit: the stripe was never written, or has been deleted")
             })?;
-            if policy.pin == Pin::None && found.spots.iter().any(|spot| spot.tier == TierId::Memory) {
+            if policy.pin == Pin::None
+                && found.locations.iter().any(|location| location.tier == TierId::Memory)
+            {
                 durable.in_ram.push(id);
             }
-            let spots: Vec<_> = found.spots.into_iter().map(Some).collect();
-            if redundancy::judge(policy.geometry, &spots, 0, live).is_some() {
+            let locations: Vec<_> = found.locations.into_iter().map(Some).collect();
+            if redundancy::assess(policy.geometry, &locations, 0, live).is_some() {
                 durable.defective.push(id);
             }
-            durable.stripes.push(Taken { id, policy, spots });
+            durable.stripes.push(ClaimedStripe { id, policy, locations });
         }
         Ok(())
     }
 
     /// Syncs the shards of `disk`-class stripes. Shards on unresponsive disks or nodes are dropped if the
     /// parity covers them, and the rebuilder recreates them later.
-    fn stabilise(&self, durable: &mut DurableStripes) -> Result<()> {
-        let lasting = durable.stripes.iter().filter(|taken| taken.policy.class == Class::Disk);
-        let lasting: Vec<_> = lasting.flat_map(|taken| taken.spots.iter().flatten()).copied().collect();
-        let can_lack =
-            |shards: &BTreeSet<ShardName>| durable.stripes.iter().all(|taken| taken.can_lack(shards));
-        let Unstable { places, shards, error: Some(error) } = sync_spots(self.tiers(), &lasting, can_lack)?
+    fn sync_claimed(&self, durable: &mut DurableStripes) -> Result<()> {
+        let to_sync = durable.stripes.iter().filter(|claimed| claimed.policy.class == Class::Disk);
+        let to_sync: Vec<_> =
+            to_sync.flat_map(|claimed| claimed.locations.iter().flatten()).copied().collect();
+        let can_lack = |shards: &BTreeSet<ShardName>| {
+            durable.stripes.iter().all(|claimed| claimed.is_readable_without(shards))
+        };
+        let SyncFailures { shard_dirs, shards, error: Some(error) } =
+            sync_shards(self.tiers(), &to_sync, can_lack)?
         else {
             return Ok(());
         };
-        let is_out = |spot: &ShardLocation| match spot.elsewhere() {
+        let is_out = |location: &ShardLocation| match location.as_remote() {
             Some((_, name)) => shards.contains(&name),
-            None => spot.tier == TierId::Disk && places.contains(&spot.place),
+            None => location.tier == TierId::Disk && shard_dirs.contains(&location.shard_dir),
         };
         let mut out = Vec::new();
-        for Taken { id, policy, spots } in &mut durable.stripes {
+        for ClaimedStripe { id, policy, locations } in &mut durable.stripes {
             let before = out.len();
-            out.extend(spots.iter_mut().filter_map(|spot| spot.take_if(|spot| is_out(spot))));
+            out.extend(
+                locations.iter_mut().filter_map(|location| location.take_if(|location| is_out(location))),
+            );
             match out.len() - before {
                 0 => {}
                 lacking if lacking <= policy.geometry.m() => durable.defective.push(*id),
@@ -323,35 +339,35 @@ impl Stripes {
     }
 
     /// Makes the given shards durable. Fails if any of them cannot be synced.
-    pub(crate) fn sync_all(&self, spots: &[ShardLocation]) -> Result<()> {
-        sync_spots(self.tiers(), spots, |_| false)?.error.map_or(Ok(()), Err)
+    pub(crate) fn sync_all(&self, locations: &[ShardLocation]) -> Result<()> {
+        sync_shards(self.tiers(), locations, |_| false)?.error.map_or(Ok(()), Err)
     }
 
     /// Discards a stripe that will never be committed, and frees its shards.
-    pub(crate) fn give_up(&self, id: StripeId) {
+    pub(crate) fn abandon(&self, id: StripeId) {
         let dropped = self.uncommitted.pending().remove(&id);
         if let Some(dropped) = dropped {
             self.drop_pending(id, &dropped);
         }
-        self.give_up_assigned(id);
+        self.abandon_assigned(id);
     }
 
-    fn drop_pending(&self, id: StripeId, dropped: &Pending) {
-        self.count(id, dropped.policy, &[]);
-        self.free(&dropped.spots);
+    fn drop_pending(&self, id: StripeId, dropped: &PendingStripe) {
+        self.account_memory(id, dropped.policy, &[]);
+        self.free(&dropped.locations);
         self.uncommitted.end(&self.tiers().nodes, id);
     }
 
     /// Updates the LRU list and the repair queue after the stripes have been committed.
     pub(crate) fn committed(&self, durable: &DurableStripes) {
-        for taken in &durable.stripes {
-            self.uncommitted.end(&self.tiers().nodes, taken.id);
+        for claimed in &durable.stripes {
+            self.uncommitted.end(&self.tiers().nodes, claimed.id);
         }
         for &id in &durable.in_ram {
             self.lru.insert(id);
         }
         for &id in &durable.defective {
-            if let Err(e) = self.rejudge(id, |damaged| damaged) {
+            if let Err(e) = self.reassess(id, |damaged| damaged) {
                 kos_types::log!(
                     "fabricd: cannot record that stripe {:#x} is under-replicated or under-spread: {e}",
                     id.0
@@ -362,37 +378,37 @@ impl Stripes {
 
     /// Frees the shards of stripes whose commit was rejected.
     pub(crate) fn discard(&self, durable: &DurableStripes) {
-        for Taken { id, policy, spots } in &durable.stripes {
-            self.count(*id, *policy, &[]);
-            self.free(&spots.iter().flatten().copied().collect::<Vec<_>>());
+        for ClaimedStripe { id, policy, locations } in &durable.stripes {
+            self.account_memory(*id, *policy, &[]);
+            self.free(&locations.iter().flatten().copied().collect::<Vec<_>>());
             self.uncommitted.end(&self.tiers().nodes, *id);
         }
     }
 
     /// Discards the stripes that have remained uncommitted for longer than `UNCOMMITTED_MAX`.
     pub(crate) fn expire(&self) {
-        let is_old = |_: &StripeId, pending: &mut Pending| pending.since.elapsed() > UNCOMMITTED_MAX;
+        let is_old = |_: &StripeId, pending: &mut PendingStripe| pending.since.elapsed() > UNCOMMITTED_MAX;
         let old: Vec<_> = self.uncommitted.pending().extract_if(is_old).collect();
         for (id, dropped) in old {
             self.drop_pending(id, &dropped);
         }
-        self.drop_assigned_before(UNCOMMITTED_MAX);
+        self.expire_assigned(UNCOMMITTED_MAX);
     }
 }
 
-impl Taken {
+impl ClaimedStripe {
     /// Whether the stripe remains readable without the given remote shards.
-    fn can_lack(&self, shards: &BTreeSet<ShardName>) -> bool {
-        let elsewhere = self.spots.iter().flatten().filter_map(ShardLocation::elsewhere);
-        elsewhere.filter(|(_, name)| shards.contains(name)).count() <= self.policy.geometry.m()
+    fn is_readable_without(&self, shards: &BTreeSet<ShardName>) -> bool {
+        let remote = self.locations.iter().flatten().filter_map(ShardLocation::as_remote);
+        remote.filter(|(_, name)| shards.contains(name)).count() <= self.policy.geometry.m()
     }
 }
 
 /// The parts of a sync that did not complete, and may therefore not survive a power failure.
 #[derive(Default)]
-struct Unstable {
+struct SyncFailures {
     /// The local shard directories whose sync timed out.
-    places: BTreeSet<usize>,
+    shard_dirs: BTreeSet<usize>,
     /// The remote shards that were not confirmed as durable.
     shards: BTreeSet<ShardName>,
     /// The error of one failed sync, or `None` if everything was synced.
@@ -401,40 +417,40 @@ struct Unstable {
 
 /// Syncs local and remote shards in parallel, and returns what could not be synced. Fails only if a local
 /// disk returns an error other than a timeout.
-fn sync_spots(
+fn sync_shards(
     tiers: &Tiers,
-    spots: &[ShardLocation],
+    locations: &[ShardLocation],
     can_lack: impl Fn(&BTreeSet<ShardName>) -> bool,
-) -> Result<Unstable> {
-    let (mut places, mut elsewhere) = (BTreeSet::new(), BTreeMap::<NodeId, Vec<ShardName>>::new());
-    for spot in spots {
-        match spot.elsewhere() {
-            Some((node, name)) => elsewhere.entry(node).or_default().push(name),
-            None if spot.tier == TierId::Disk => drop(places.insert(spot.place)),
+) -> Result<SyncFailures> {
+    let (mut shard_dirs, mut remote) = (BTreeSet::new(), BTreeMap::<NodeId, Vec<ShardName>>::new());
+    for location in locations {
+        match location.as_remote() {
+            Some((node, name)) => remote.entry(node).or_default().push(name),
+            None if location.tier == TierId::Disk => drop(shard_dirs.insert(location.shard_dir)),
             None => {}
         }
     }
     let (own, shards, error) = tiers.nodes.sync(
-        elsewhere,
-        || tiers.sync(&places),
+        remote,
+        || tiers.sync(&shard_dirs),
         |own, shards| own.iter().all(|(_, synced)| synced.is_ok()) && can_lack(shards),
     );
-    let mut unstable = Unstable { places: BTreeSet::new(), shards, error };
-    for (place, synced) in own {
+    let mut failures = SyncFailures { shard_dirs: BTreeSet::new(), shards, error };
+    for (shard_dir, synced) in own {
         match synced {
             Err(e) if e.kind() == Kind::TimedOut => {
-                unstable.places.insert(place);
-                unstable.error = Some(e);
+                failures.shard_dirs.insert(shard_dir);
+                failures.error = Some(e);
             }
             other => other?,
         }
     }
-    Ok(unstable)
+    Ok(failures)
 }
 
 /// Returns the starting point for choosing a shard's directory. It varies with the stripe id to spread the
 /// load.
-pub(crate) fn first_place((id, index): ShardName) -> usize {
+pub(crate) fn placement_rotation((id, index): ShardName) -> usize {
     (id.0 as usize).wrapping_add(usize::from(index))
 }
 
@@ -443,13 +459,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_that_was_left_out_is_given_to_nobody() {
+    fn dropped_shard_is_marked_missing_in_placement() {
         let id = StripeId(7);
-        let spots = [Some(1), None, Some(3)];
-        let spots = (0..).zip(spots).map(|(index, node)| Some(ShardLocation::on(NodeId(node?), (id, index))));
-        let stripes = vec![Taken { id, policy: Policy::default(), spots: spots.collect() }];
-        let durable = DurableStripes { stripes, names_missing: true, ..DurableStripes::default() };
-        let [(_, placement)] = durable.placed()[..] else { panic!("one stripe") };
-        assert_eq!([0, 1, 2].map(|index| placement.node(index)), [NodeId(1), NodeId::NOBODY, NodeId(3)]);
+        let locations = [Some(1), None, Some(3)];
+        let locations =
+            (0..).zip(locations).map(|(index, node)| Some(ShardLocation::remote(NodeId(node?), (id, index))));
+        let stripes = vec![ClaimedStripe { id, policy: Policy::default(), locations: locations.collect() }];
+        let durable = DurableStripes { stripes, marks_missing: true, ..DurableStripes::default() };
+        let [(_, placement)] = durable.placements()[..] else { panic!("one stripe") };
+        assert_eq!([0, 1, 2].map(|index| placement.node(index)), [NodeId(1), NodeId::NONE, NodeId(3)]);
     }
 }

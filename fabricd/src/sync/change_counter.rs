@@ -9,20 +9,20 @@ use kos_types::lock;
 /// A counter that can be waited on.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeCounter {
-    rung: Mutex<u64>,
-    heard: Condvar,
+    count: Mutex<u64>,
+    changed: Condvar,
 }
 
 impl ChangeCounter {
     pub(crate) fn increase(&self) {
-        *lock(&self.rung) += 1;
-        self.heard.notify_all();
+        *lock(&self.count) += 1;
+        self.changed.notify_all();
     }
 
     /// Waits up to `max` for the counter to differ from `seen`. Returns its current value.
     pub(crate) fn wait(&self, seen: u64, max: Duration) -> u64 {
-        let rung = lock(&self.rung);
-        let waited = self.heard.wait_timeout_while(rung, max, |rung| *rung == seen);
+        let count = lock(&self.count);
+        let waited = self.changed.wait_timeout_while(count, max, |count| *count == seen);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
 }

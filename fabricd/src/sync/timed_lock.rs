@@ -8,17 +8,17 @@ use kos_types::{Error, Kind, Result};
 use parking_lot::{ArcMutexGuard, Mutex, RawMutex};
 
 /// Maximum wait for the lock. It exceeds the time that any holder needs while the disk is responding.
-const LIMIT: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Interval between health checks while a thread is waiting.
-pub(super) const LOOK: Duration = Duration::from_millis(500);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Checks whether a thread that has been waiting since `began` should keep waiting.
 ///
 /// # Errors
 /// Any error of the health check; `TimedOut` after a minute.
-pub(super) fn goes_on(began: Instant, is_of_use: impl Fn() -> Result<()>) -> Result<()> {
-    is_of_use()?;
-    if began.elapsed() < LIMIT {
+pub(super) fn check_wait(began: Instant, health_check: impl Fn() -> Result<()>) -> Result<()> {
+    health_check()?;
+    if began.elapsed() < TIMEOUT {
         return Ok(());
     }
     Err(Error::new(Kind::TimedOut, "metadata: timed out waiting for earlier changes"))
@@ -29,24 +29,24 @@ pub(super) fn goes_on(began: Instant, is_of_use: impl Fn() -> Result<()>) -> Res
 pub(crate) struct TimedLock(Arc<Mutex<()>>);
 
 /// The guard of a `TimedLock`. It may be dropped on any thread.
-pub(crate) type Held = ArcMutexGuard<RawMutex, ()>;
+pub(crate) type TimedLockGuard = ArcMutexGuard<RawMutex, ()>;
 
 impl TimedLock {
     /// Acquires the lock. The health check is called first, and periodically while waiting.
     ///
     /// # Errors
     /// Any error of the health check; `TimedOut` if the lock is not acquired within a minute.
-    pub(crate) fn take(&self, is_of_use: impl Fn() -> Result<()>) -> Result<Held> {
-        is_of_use()?;
-        if let Some(held) = self.0.try_lock_arc() {
-            return Ok(held);
+    pub(crate) fn acquire(&self, health_check: impl Fn() -> Result<()>) -> Result<TimedLockGuard> {
+        health_check()?;
+        if let Some(guard) = self.0.try_lock_arc() {
+            return Ok(guard);
         }
         let began = Instant::now();
         loop {
-            if let Some(held) = self.0.try_lock_arc_for(LOOK) {
-                return Ok(held);
+            if let Some(guard) = self.0.try_lock_arc_for(CHECK_INTERVAL) {
+                return Ok(guard);
             }
-            goes_on(began, &is_of_use)?;
+            check_wait(began, &health_check)?;
         }
     }
 }
@@ -60,11 +60,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_has_it_at_a_time() {
+    fn lock_is_mutually_exclusive() {
         let (lock, count) = (TimedLock::default(), AtomicU64::new(0));
         let add = || {
             for _ in 0..10_000 {
-                let _held = lock.take(|| Ok(())).expect("taken");
+                let _held = lock.acquire(|| Ok(())).expect("taken");
                 let seen = count.load(Ordering::Relaxed);
                 hint::black_box(&lock);
                 count.store(seen + 1, Ordering::Relaxed);
@@ -75,28 +75,28 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_in_vain_goes_and_others_go_on() {
-        let (lock, is_of_use) = (TimedLock::default(), AtomicBool::new(true));
+    fn failed_health_check_releases_waiters_and_later_callers_succeed() {
+        let (lock, health_check) = (TimedLock::default(), AtomicBool::new(true));
         let useful = || {
             let error = || Error::new(Kind::TimedOut, "disk");
-            is_of_use.load(Ordering::SeqCst).then_some(()).ok_or_else(error)
+            health_check.load(Ordering::SeqCst).then_some(()).ok_or_else(error)
         };
         thread::scope(|scope| {
-            let held = lock.take(useful).expect("free");
-            let waiters: Vec<_> = (0..4).map(|_| scope.spawn(|| lock.take(useful).map(drop))).collect();
+            let guard = lock.acquire(useful).expect("free");
+            let waiters: Vec<_> = (0..4).map(|_| scope.spawn(|| lock.acquire(useful).map(drop))).collect();
             thread::sleep(Duration::from_millis(20));
-            is_of_use.store(false, Ordering::SeqCst);
+            health_check.store(false, Ordering::SeqCst);
             for waiter in waiters {
-                let told = waiter.join().expect("no panic").map_err(|e| e.kind());
-                assert_eq!(told, Err(Kind::TimedOut));
+                let result = waiter.join().expect("no panic").map_err(|e| e.kind());
+                assert_eq!(result, Err(Kind::TimedOut));
             }
-            assert!(lock.take(useful).is_err(), "fails without waiting");
-            is_of_use.store(true, Ordering::SeqCst);
-            let other = scope.spawn(|| lock.take(useful).map(drop));
+            assert!(lock.acquire(useful).is_err(), "fails without waiting");
+            health_check.store(true, Ordering::SeqCst);
+            let other = scope.spawn(|| lock.acquire(useful).map(drop));
             // Release the lock on a different thread from the one that acquired it.
-            scope.spawn(move || drop(held));
+            scope.spawn(move || drop(guard));
             other.join().expect("no panic").expect("free again");
         });
-        drop(lock.take(useful).expect("free"));
+        drop(lock.acquire(useful).expect("free"));
     }
 }

@@ -6,7 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fabricd::{Session, Sessions};
-use kos_rpc::{Address, Authority, Claim, Client, ControlInfo, Entrance, Host, Identity, Peer, Remote};
+use kos_rpc::{
+    Address, CertificateAuthority, Client, ControlInfo, Identity, MountPeer, NetworkListener, Remote,
+    RpcBackend, SessionClaim,
+};
 use kos_types::fabric::Files as _;
 use kos_types::lease::ClientClock;
 use kos_types::{Fabric as _, NodeId, Op, ROOT, Result, SetAttr, lock};
@@ -14,21 +17,21 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::{SocketHost, node};
 
-/// A `Host` that records the client clock of every request.
+/// A `RpcBackend` that records the client clock of every request.
 struct Recorder(SocketHost, Arc<Mutex<Vec<ClientClock>>>);
 
-impl Host for Recorder {
+impl RpcBackend for Recorder {
     type Session = Session;
 
-    fn join(&self, peer: &Peer, claim: Option<Claim>) -> Result<Arc<Session>> {
-        self.0.join(peer, claim)
+    fn open_session(&self, peer: &MountPeer, claim: Option<SessionClaim>) -> Result<Arc<Session>> {
+        self.0.open_session(peer, claim)
     }
 
-    fn led_at(&self, clock: ClientClock) -> bool {
-        self.may_show(Some(clock))
+    fn was_leader_at(&self, clock: ClientClock) -> bool {
+        self.may_serve_read(Some(clock))
     }
 
-    fn may_show(&self, clock: Option<ClientClock>) -> bool {
+    fn may_serve_read(&self, clock: Option<ClientClock>) -> bool {
         lock(&self.1).extend(clock);
         true
     }
@@ -55,18 +58,27 @@ fn now() -> u64 {
 fn reads_and_changes_carry_the_clients_clock() {
     let dir = tempfile::tempdir().expect("a directory");
     let (state, other) = (dir.path().join("leader"), dir.path().join("other"));
-    let (node, authority) = (node(&state), Authority::of(&state).expect("an authority"));
-    authority.admit(NodeId::FIRST, &state).and_then(|()| authority.admit(NodeId(2), &other)).expect("signs");
+    let (node, authority) =
+        (node(&state), CertificateAuthority::open_or_create(&state).expect("an authority"));
+    authority
+        .issue_credentials(NodeId::FIRST, &state)
+        .and_then(|()| authority.issue_credentials(NodeId(2), &other))
+        .expect("signs");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let (addr, clocks) = (listener.local_addr().expect("its address"), Arc::default());
     let host = Recorder(SocketHost(Sessions::new(Arc::clone(&node)).expect("sessions")), Arc::clone(&clocks));
-    let remote = Remote { state: state.clone(), shelf: node, has_new_node: Box::new(|| {}) };
-    let entrance = Some((Entrance::Port(listener), remote));
+    let remote = Remote { state: state.clone(), shard_io: node, on_new_node: Box::new(|| {}) };
+    let entrance = Some((NetworkListener::OwnPort(listener), remote));
     let server = kos_rpc::serve(&state.join("kos.sock"), entrance, 64, host).expect("serves");
-    let identity = Identity::of(&other).expect("an identity");
+    let identity = Identity::load(&other).expect("an identity");
     let (leader, patience) =
-        (Address::machine(&addr.to_string(), identity).expect("an address"), Duration::from_secs(60));
-    let options = kos_rpc::Options { server: leader, dir: "/mnt".into(), source: String::new(), patience };
+        (Address::cluster(&addr.to_string(), identity).expect("an address"), Duration::from_secs(60));
+    let options = kos_rpc::ClientOptions {
+        server: leader,
+        dir: "/mnt".into(),
+        source: String::new(),
+        timeout: patience,
+    };
     let client = Client::connect(options, patience).expect("connects");
 
     let before = now();

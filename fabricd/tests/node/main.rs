@@ -2,19 +2,19 @@
 //! directories, and calls them directly or over local sockets. The modules cover client clocks, the
 //! sealed-file cache, redundancy, sessions and batched changes.
 
+mod batches;
 mod clocks;
-mod near;
 mod redundancy;
+mod sealed_cache;
 mod sessions;
-mod together;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use fabricd::{Node, Options, Session, Sessions, Who};
-use kos_rpc::{Claim, Cluster, ControlInfo, Host, Peer};
+use fabricd::{MetadataServer, MountDescription, NodeOptions, Session, Sessions};
+use kos_rpc::{ControlInfo, MemberList, MountPeer, RpcBackend, SessionClaim};
 use kos_types::{Error, Kind, Result};
 
 /// Timeout for `wait_for`, far longer than any of these tests should need.
@@ -29,26 +29,26 @@ fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
 }
 
 /// Opens a standalone node, without a memory tier, in the data directory `state`.
-fn node(state: &Path) -> Arc<Node> {
-    let options = Options {
-        state: vec![state.to_owned()],
+fn node(state: &Path) -> Arc<MetadataServer> {
+    let options = NodeOptions {
+        data_dirs: vec![state.to_owned()],
         ram_bytes: 0,
         resumes: false,
         accepts_loss: false,
-        cluster: Cluster::default(),
+        cluster: MemberList::default(),
     };
-    Arc::new(Node::open(&options).expect("node"))
+    Arc::new(MetadataServer::open(&options).expect("node"))
 }
 
 /// A minimal RPC host that admits mounts and has no control files.
 struct SocketHost(Arc<Sessions>);
 
-impl Host for SocketHost {
+impl RpcBackend for SocketHost {
     type Session = Session;
 
-    fn join(&self, peer: &Peer, claim: Option<Claim>) -> Result<Arc<Session>> {
+    fn open_session(&self, peer: &MountPeer, claim: Option<SessionClaim>) -> Result<Arc<Session>> {
         let (pid, addr, node) = (peer.pid, peer.addr, peer.node);
-        let who = Who { pid, addr, node, dir: peer.dir.clone(), source: peer.source.clone() };
+        let who = MountDescription { pid, addr, node, dir: peer.dir.clone(), source: peer.source.clone() };
         self.0.join(who, claim, (&peer.lent, &peer.locks), peer.rights.as_ref())
     }
 

@@ -6,38 +6,44 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fabricd::{Node, Options, ShardStore};
-use kos_rpc::{Authority, Cluster, Disks, Identity, Member, Scattered, ShardClient};
+use fabricd::{MetadataServer, NodeOptions, ShardNode};
+use kos_rpc::{CertificateAuthority, Disks, Identity, MemberEntry, MemberList, ShardClient, StripeLocations};
 use kos_types::fabric::{Files as _, Stripes as _};
 use kos_types::{ExtentPut, Fabric, Geometry, Ino, Kind, NodeId, Op, Policy, Source, StripeId};
 use tempfile::TempDir;
 
-use crate::together::{create, ino};
+use crate::batches::{create, ino};
 use crate::wait_for;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const LEN: u64 = 300_000;
 
-fn options(state: &Path, cluster: Cluster) -> Options {
-    Options { state: vec![state.to_owned()], ram_bytes: 0, resumes: false, accepts_loss: false, cluster }
+fn options(state: &Path, cluster: MemberList) -> NodeOptions {
+    NodeOptions {
+        data_dirs: vec![state.to_owned()],
+        ram_bytes: 0,
+        resumes: false,
+        accepts_loss: false,
+        cluster,
+    }
 }
 
 fn data() -> Vec<u8> {
     (0..LEN).map(|at| (at % 251) as u8).collect()
 }
 
-fn start_store(state: &Path, addr: SocketAddr) -> (ShardStore, SocketAddr) {
-    let mut store = ShardStore::open(&options(state, Cluster::default())).expect("opens");
+fn start_store(state: &Path, addr: SocketAddr) -> (ShardNode, SocketAddr) {
+    let mut store = ShardNode::open(&options(state, MemberList::default())).expect("opens");
     let listener = TcpListener::bind(addr).expect("a port");
     let addr = listener.local_addr().expect("an address");
-    store.serve(listener, &Identity::of(state).expect("an identity")).expect("serves");
+    store.serve(listener, &Identity::load(state).expect("an identity")).expect("serves");
     (store, addr)
 }
 
 /// A cluster of three nodes. Node 1 is the leader and also stores shards.
 struct Trio {
-    leader: Node,
-    stores: [Option<ShardStore>; 2],
+    leader: MetadataServer,
+    stores: [Option<ShardNode>; 2],
     addrs: [SocketAddr; 2],
     dir: TempDir,
 }
@@ -45,20 +51,20 @@ struct Trio {
 impl Trio {
     fn start() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let first = dir.path().join("1");
-        let authority = Authority::of(&first).expect("an authority");
-        authority.admit(NodeId::FIRST, &first).expect("a certificate");
+        let leader_dir = dir.path().join("1");
+        let authority = CertificateAuthority::open_or_create(&leader_dir).expect("an authority");
+        authority.issue_credentials(NodeId::FIRST, &leader_dir).expect("a certificate");
         let started = [2, 3].map(|id| {
             let state = dir.path().join(id.to_string());
-            authority.admit(NodeId(id), &state).expect("a certificate");
+            authority.issue_credentials(NodeId(id), &state).expect("a certificate");
             // Other tests do not use this address, so the port stays free while the node is stopped.
             start_store(&state, SocketAddr::from(([127, 0, 53, 1], 0)))
         });
         let addrs = [started[0].1, started[1].1];
-        let members = (2..).zip(addrs).map(|(id, addr)| Member { id, addr, state: None }).collect();
-        let cluster = Cluster { members, ..Cluster::default() };
-        cluster.write(&first).expect("writes");
-        let leader = Node::open(&options(&first, cluster)).expect("a leader");
+        let members = (2..).zip(addrs).map(|(id, addr)| MemberEntry { id, addr, state: None }).collect();
+        let cluster = MemberList { members, ..MemberList::default() };
+        cluster.write(&leader_dir).expect("writes");
+        let leader = MetadataServer::open(&options(&leader_dir, cluster)).expect("a leader");
         let trio = Self { leader, stores: started.map(|(store, _)| Some(store)), addrs, dir };
         trio.await_nodes();
         trio
@@ -66,7 +72,8 @@ impl Trio {
 
     fn await_nodes(&self) {
         wait_for("all nodes", || {
-            self.leader.others().iter().all(|other| other.answers) && !self.leader.has_new_node()
+            self.leader.storage_nodes().iter().all(|other| other.is_reachable)
+                && !self.leader.has_unchecked_node()
         });
     }
 
@@ -84,7 +91,7 @@ impl Trio {
     }
 
     fn client(&self, node: NodeId) -> ShardClient {
-        let identity = Identity::of(&self.dir.path().join("1")).expect("an identity");
+        let identity = Identity::load(&self.dir.path().join("1")).expect("an identity");
         ShardClient::new(node, self.addrs[usize::from(node.0) - 2], &identity).expect("a client")
     }
 
@@ -100,13 +107,13 @@ impl Trio {
             inline: Vec::new(),
             size_min: 0,
             mtime: None,
-            promised: false,
+            may_exceed_quota: false,
         };
         self.leader.propose(commit).expect("commits");
         ino
     }
 
-    fn stripe(&self, file: Ino) -> Scattered {
+    fn stripe(&self, file: Ino) -> StripeLocations {
         let map = self.leader.extents(file, 0, LEN).expect("extents");
         let Source::Stripe(id, _) = map.extents[0].source else { panic!("{map:?}") };
         self.leader.find_stripe(id).expect("a stripe")
@@ -118,7 +125,7 @@ impl Trio {
         assert!(read == data());
     }
 
-    fn may_go(&self, node: u16) -> bool {
+    fn is_removable(&self, node: u16) -> bool {
         self.leader.drained().contains(&(NodeId(node), true))
     }
 }
@@ -127,7 +134,7 @@ const fn whole(stripe: StripeId) -> ExtentPut {
     ExtentPut { off: 0, len: LEN, stripe, at: 0 }
 }
 
-fn shards_on(stripe: &Scattered, node: u16) -> usize {
+fn shards_on(stripe: &StripeLocations, node: u16) -> usize {
     stripe.nodes.iter().filter(|(holder, _)| holder.0 == node).count()
 }
 
@@ -139,10 +146,13 @@ fn a_write_that_one_node_cannot_take_is_degraded_and_recoded_later() {
     let files = ["a", "b", "c"].map(|name| trio.write(name, Policy::default()));
     for file in files {
         let stripe = trio.stripe(file);
-        assert_eq!((stripe.geometry, shards_on(&stripe, 1), shards_on(&stripe, 2)), (Geometry::OF_TWO, 2, 2));
+        assert_eq!(
+            (stripe.geometry, shards_on(&stripe, 1), shards_on(&stripe, 2)),
+            (Geometry::FOR_TWO_DIRS, 2, 2)
+        );
         trio.assert_readable(file);
     }
-    wait_for("the outage to be detected", || !trio.leader.others()[1].answers);
+    wait_for("the outage to be detected", || !trio.leader.storage_nodes()[1].is_reachable);
     let direct = trio.leader.assign_stripe(Policy::default());
     assert_eq!(direct.map(drop).map_err(|e| e.kind()), Err(Kind::Busy), "a mount would place it 3+3");
 
@@ -171,14 +181,14 @@ fn compaction_does_not_commit_a_stripe_that_lacks_shards() {
 }
 
 #[test]
-fn a_drained_node_with_an_unmounted_disk_may_not_go() {
+fn draining_node_with_unmounted_disk_is_not_removable() {
     let mut trio = Trio::start();
     let policy = Policy { geometry: Geometry::new(1, 0).expect("a code"), ..Policy::default() };
     let files = ["a", "b", "c"].map(|name| trio.write(name, policy));
     assert_eq!(files.iter().map(|&file| shards_on(&trio.stripe(file), 3)).sum::<usize>(), 1);
     trio.stop_third();
-    let disks = Disks::begun(&[trio.third_state()]);
-    let mut places = disks.all()[0].places().map(|(_, dir)| dir);
+    let disks = Disks::initial(&[trio.third_state()]);
+    let mut places = disks.all()[0].shard_dirs().map(|(_, dir)| dir);
     let has_shards = |place: &PathBuf| {
         fs::metadata(place.join("seg-0000000000000000.kos")).is_ok_and(|segment| segment.len() > 0)
     };
@@ -187,18 +197,18 @@ fn a_drained_node_with_an_unmounted_disk_may_not_go() {
     fs::rename(&lock, &away).expect("moves");
     trio.start_third();
     wait_for("the missing shard", || trio.leader.redundancy().lost == 1);
-    assert_eq!(trio.client(NodeId(3)).list(None, 1, PATIENCE), Ok(Vec::new()));
+    assert_eq!(trio.client(NodeId(3)).list(None, 1, TIMEOUT), Ok(Vec::new()));
 
     // Node 2 has more shards to move. Once its drain is complete, node 3 has had enough time to be wrongly
     // reported as drained.
     [3, 2].into_iter().for_each(|node| trio.leader.drain(NodeId(node), true).expect("drains"));
-    wait_for("the drain of node 2", || trio.may_go(2));
-    assert!(!trio.may_go(3));
+    wait_for("the drain of node 2", || trio.is_removable(2));
+    assert!(!trio.is_removable(3));
 
     trio.stop_third();
     fs::rename(&away, &lock).expect("moves");
     trio.start_third();
-    wait_for("the drain of node 3", || trio.may_go(3));
+    wait_for("the drain of node 3", || trio.is_removable(3));
     trio.stop_third();
     files.into_iter().for_each(|file| trio.assert_readable(file));
 }
@@ -208,9 +218,9 @@ fn a_moved_shard_is_freed_only_after_the_other_shards_were_found() {
     let trio = Trio::start();
     let file = trio.write("file", Policy::default());
     let second = trio.client(NodeId(2));
-    let listed = || second.list(None, 9, PATIENCE).expect("lists");
-    second.free(&listed()[..1], PATIENCE).expect("loses a shard");
+    let listed = || second.list(None, 9, TIMEOUT).expect("lists");
+    second.free(&listed()[..1], TIMEOUT).expect("loses a shard");
     trio.leader.drain(NodeId(3), true).expect("drains");
-    wait_for("the drain", || trio.may_go(3));
+    wait_for("the drain", || trio.is_removable(3));
     assert_eq!(listed().len(), shards_on(&trio.stripe(file), 2));
 }

@@ -9,20 +9,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use fabricd::{KEPT, Session, Sessions, Who};
+use fabricd::{MountDescription, SESSION_RETENTION, Session, Sessions};
 use kos_rpc::limits::MOUNTS_MAX;
-use kos_rpc::{Address, Claim, Client, Numbered, Rights, Server};
-use kos_types::fabric::{Copies as _, Files as _, Locks as _};
+use kos_rpc::{Address, Client, ClientSession, GuestRights, Server, SessionClaim};
+use kos_types::fabric::{Files as _, Locks as _, SealedCacheAccess as _};
 use kos_types::{
-    Access, Cred, Fabric, FileKind, FileLock, Ino, Kind, LockAnswer, LockKind, Op, Policy, ROOT, Reply,
+    Access, Cred, Fabric, FileKind, FileLock, Ino, Kind, LockKind, LockOutcome, Op, Policy, ROOT, Reply,
     StripeId, XattrMode,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{SocketHost, node};
 
-fn who() -> Who {
-    Who { pid: 1, addr: None, node: None, dir: "/mnt".into(), source: "kos.sock".into() }
+fn test_mount() -> MountDescription {
+    MountDescription { pid: 1, addr: None, node: None, dir: "/mnt".into(), source: "kos.sock".into() }
 }
 
 fn mkdir(name: &str) -> Op {
@@ -38,63 +38,63 @@ fn mkdir(name: &str) -> Op {
     }
 }
 
-fn join(hub: &Arc<Sessions>, claim: Option<Claim>) -> Arc<Session> {
-    hub.join(who(), claim, (&[], &[]), None).expect("joins")
+fn join(sessions: &Arc<Sessions>, claim: Option<SessionClaim>) -> Arc<Session> {
+    sessions.join(test_mount(), claim, (&[], &[]), None).expect("joins")
 }
 
 #[test]
-fn a_session_is_kept_for_its_client_and_then_forgotten() {
+fn disconnected_session_is_retained_then_deleted() {
     let state = tempfile::tempdir().expect("temporary directory");
     let first = node(state.path());
-    let hub = Sessions::new(Arc::clone(&first)).expect("hub");
-    let session = join(&hub, None);
+    let sessions = Sessions::new(Arc::clone(&first)).expect("hub");
+    let session = join(&sessions, None);
     let claim = session.claim();
     let made = session.propose_numbered(1, 0, mkdir("a")).expect("made");
     let Reply::Attr(_) = made else { panic!("{made:?}") };
-    hub.expire(Instant::now() + 2 * KEPT).expect("expire");
+    sessions.expire(Instant::now() + 2 * SESSION_RETENTION).expect("expire");
     assert_eq!(
         first.sessions().expect("sessions"),
         [(claim.session, claim.epoch, false)],
         "the client is connected"
     );
     drop(session);
-    hub.expire(Instant::now()).expect("expire");
-    let session = join(&hub, Some(claim));
+    sessions.expire(Instant::now()).expect("expire");
+    let session = join(&sessions, Some(claim));
     assert_eq!(session.claim(), claim);
     assert_eq!(session.propose_numbered(1, 0, mkdir("a")), Ok(made.clone()), "done once");
-    drop((session, hub));
+    drop((session, sessions));
 
     // The session and its recorded replies also survive a restart.
     Arc::into_inner(first).expect("the only one").close().expect("close");
     let second = node(state.path());
-    let hub = Sessions::new(Arc::clone(&second)).expect("hub");
-    hub.expire(Instant::now()).expect("expire");
-    let session = join(&hub, Some(claim));
+    let sessions = Sessions::new(Arc::clone(&second)).expect("hub");
+    sessions.expire(Instant::now()).expect("expire");
+    let session = join(&sessions, Some(claim));
     assert_eq!(session.propose_numbered(1, 0, mkdir("a")), Ok(made), "done once");
     drop(session);
-    hub.expire(Instant::now() + KEPT).expect("expire");
+    sessions.expire(Instant::now() + SESSION_RETENTION).expect("expire");
     assert_eq!(second.sessions().expect("sessions"), []);
-    let session = join(&hub, Some(claim));
+    let session = join(&sessions, Some(claim));
     assert_ne!(session.claim(), claim, "a late client gets a new session");
     let again = session.propose_numbered(1, 0, mkdir("a")).expect_err("there already");
     assert_eq!(again.kind(), Kind::Exists);
     session.leave();
     drop(session);
     assert_eq!(second.sessions().expect("sessions"), [], "at once");
-    drop(hub);
+    drop(sessions);
     Arc::into_inner(second).expect("the only one").close().expect("close");
     assert_eq!(records(state.path()), 0);
 }
 
 /// After a restart, mounts may still be reading cached copies that the previous daemon lent them.
 #[test]
-fn nothing_is_unsealed_before_the_mounts_have_said_what_they_read() {
+fn unseal_after_restart_fails_until_mounts_report_their_loans() {
     let state = tempfile::tempdir().expect("temporary directory");
     let first = node(state.path());
-    let hub = Sessions::new(Arc::clone(&first)).expect("hub");
-    let session = join(&hub, None);
-    let (claim, kept) = (session.claim(), session.kept());
-    assert!(!kept, "a new session is not resumed");
+    let sessions = Sessions::new(Arc::clone(&first)).expect("hub");
+    let session = join(&sessions, None);
+    let (claim, was_resumed) = (session.claim(), session.was_resumed());
+    assert!(!was_resumed, "a new session is not resumed");
     let Op::Create { parent, mode, umask, cred, rdev, .. } = mkdir("") else { panic!("mkdir") };
     let (kind, target) = (FileKind::File, Vec::new());
     let made =
@@ -103,22 +103,22 @@ fn nothing_is_unsealed_before_the_mounts_have_said_what_they_read() {
     let (ino, name) = (file.ino, b"user.kos.seal".to_vec());
     let seal = Op::SetXattr { ino, name: name.clone(), value: b"1".into(), mode: XattrMode::Any };
     session.propose(seal).expect("sealed");
-    drop((session, hub));
+    drop((session, sessions));
     Arc::into_inner(first).expect("the only one").close().expect("close");
 
     let second = node(state.path());
-    let hub = Sessions::new(Arc::clone(&second)).expect("hub");
-    let local = hub.embed();
+    let sessions = Sessions::new(Arc::clone(&second)).expect("hub");
+    let local = sessions.embedded_session();
     let unseal = || local.propose(Op::RemoveXattr { ino, name: name.clone() }).map(drop);
     let busy = |why: &str| assert_eq!(unseal().expect_err(why).kind(), Kind::InUse, "{why}");
     busy("the mount has not reconnected");
-    let session = hub.join(who(), Some(claim), (&[ino], &[]), None).expect("joins");
-    assert!(session.kept());
+    let session = sessions.join(test_mount(), Some(claim), (&[ino], &[]), None).expect("joins");
+    assert!(session.was_resumed());
     busy("the mount holds a cached copy");
-    assert!(!join(&hub, Some(claim)).kept(), "once");
-    session.return_copy(ino);
+    assert!(!join(&sessions, Some(claim)).was_resumed(), "once");
+    session.return_cached(ino);
     unseal().expect("unsealed");
-    drop((session, local, hub));
+    drop((session, local, sessions));
     Arc::into_inner(second).expect("the only one").close().expect("close");
 }
 
@@ -127,9 +127,9 @@ fn nothing_is_unsealed_before_the_mounts_have_said_what_they_read() {
 fn a_seal_stays_while_a_mount_has_the_file_open() {
     let state = tempfile::tempdir().expect("temporary directory");
     let node = node(state.path());
-    let hub = Sessions::new(Arc::clone(&node)).expect("hub");
-    let (session, local) = (join(&hub, None), hub.embed());
-    let (ino, name) = (make(&session, 1), b"user.kos.seal".to_vec());
+    let sessions = Sessions::new(Arc::clone(&node)).expect("hub");
+    let (session, local) = (join(&sessions, None), sessions.embedded_session());
+    let (ino, name) = (create_unnamed(&session, 1), b"user.kos.seal".to_vec());
     let seal = Op::SetXattr { ino, name: name.clone(), value: b"1".into(), mode: XattrMode::Any };
     session.propose(seal).expect("sealed");
     let unseal = || local.propose(Op::RemoveXattr { ino, name: name.clone() }).map(drop);
@@ -138,28 +138,30 @@ fn a_seal_stays_while_a_mount_has_the_file_open() {
     assert!(session.attr(ino).expect("attributes").sealed);
     session.close(ino, Access::Read);
     unseal().expect("nobody has it open");
-    drop((session, local, hub));
+    drop((session, local, sessions));
     Arc::into_inner(node).expect("the only one").close().expect("close");
 }
 
 /// A read-only client, such as a node that fills its cache, gets no persisted session and does not delay
 /// shutdown.
 #[test]
-fn nobody_waits_for_who_only_reads() {
+fn read_only_client_has_no_persisted_session() {
     let state = tempfile::tempdir().expect("temporary directory");
     let node = node(state.path());
-    let hub = Sessions::new(Arc::clone(&node)).expect("hub");
-    let reader = hub.join(Who { dir: String::new(), ..who() }, None, (&[], &[]), None).expect("joins");
+    let sessions = Sessions::new(Arc::clone(&node)).expect("hub");
+    let reader = sessions
+        .join(MountDescription { dir: String::new(), ..test_mount() }, None, (&[], &[]), None)
+        .expect("joins");
     assert!(reader.attr(ROOT).is_ok());
     assert_eq!(reader.propose_numbered(1, 0, mkdir("a")).map_err(|e| e.kind()), Err(Kind::Fenced));
-    assert_eq!((hub.others(), node.sessions().expect("sessions")), (Vec::new(), Vec::new()));
-    hub.retire().expect("it holds nothing");
+    assert_eq!((sessions.external_mounts(), node.sessions().expect("sessions")), (Vec::new(), Vec::new()));
+    sessions.retire().expect("it holds nothing");
     reader.leave();
-    drop((reader, hub));
+    drop((reader, sessions));
     Arc::into_inner(node).expect("the only one").close().expect("close");
 }
 
-fn make(session: &Session, seq: u64) -> Ino {
+fn create_unnamed(session: &Session, seq: u64) -> Ino {
     let op = Op::CreateUnnamed { parent: ROOT, mode: 0o600, umask: 0, cred: Cred { uid: 0, gid: 0 } };
     match session.propose_numbered(seq, 0, op) {
         Ok(Reply::Attr(attr)) => attr.ino,
@@ -168,70 +170,70 @@ fn make(session: &Session, seq: u64) -> Ino {
 }
 
 #[test]
-fn what_a_mount_has_open_without_a_name_outlives_the_daemon() {
+fn open_unnamed_file_survives_restart() {
     let state = tempfile::tempdir().expect("temporary directory");
     let first = node(state.path());
-    let hub = Sessions::new(Arc::clone(&first)).expect("hub");
-    let session = join(&hub, None);
+    let sessions = Sessions::new(Arc::clone(&first)).expect("hub");
+    let session = join(&sessions, None);
     let claim = session.claim();
-    let files = [1, 2].map(|seq| make(&session, seq));
-    drop((session, hub));
+    let files = [1, 2].map(|seq| create_unnamed(&session, seq));
+    drop((session, sessions));
     Arc::into_inner(first).expect("the only one").close().expect("close");
 
     let second = node(state.path());
-    let hub = Sessions::new(Arc::clone(&second)).expect("hub");
-    let there = || files.map(|ino| second.attr(ino).is_ok());
-    hub.expire(Instant::now()).expect("expire");
-    assert_eq!(there(), [true; 2], "the mount has not reconnected");
-    let session = join(&hub, Some(claim));
+    let sessions = Sessions::new(Arc::clone(&second)).expect("hub");
+    let exists = || files.map(|ino| second.attr(ino).is_ok());
+    sessions.expire(Instant::now()).expect("expire");
+    assert_eq!(exists(), [true; 2], "the mount has not reconnected");
+    let session = join(&sessions, Some(claim));
     session.open(files[0], Access::Read).expect("open");
-    hub.expire(Instant::now() + Duration::from_secs(20)).expect("expire");
-    assert_eq!(there(), [true, false]);
+    sessions.expire(Instant::now() + Duration::from_secs(20)).expect("expire");
+    assert_eq!(exists(), [true, false]);
     session.close(files[0], Access::Read);
-    assert_eq!(there(), [false; 2]);
-    drop((session, hub));
+    assert_eq!(exists(), [false; 2]);
+    drop((session, sessions));
     Arc::into_inner(second).expect("the only one").close().expect("close");
 }
 
 /// A killed mount cannot request that its unnamed files be freed, so the node must free them, whether they
 /// were open or only just created.
 #[test]
-fn what_a_lost_mount_had_without_a_name_goes_unless_it_comes_back() {
+fn unnamed_files_of_lost_mount_are_freed_unless_it_returns() {
     let state = tempfile::tempdir().expect("temporary directory");
     let node = node(state.path());
-    let hub = Sessions::new(Arc::clone(&node)).expect("hub");
-    let session = join(&hub, None);
+    let sessions = Sessions::new(Arc::clone(&node)).expect("hub");
+    let session = join(&sessions, None);
     let claim = session.claim();
-    let [open, made, named, shared] = [1, 2, 3, 4].map(|seq| make(&session, seq));
-    let local = hub.embed();
+    let [open, made, named, shared] = [1, 2, 3, 4].map(|seq| create_unnamed(&session, seq));
+    let local = sessions.embedded_session();
     for ino in [open, named, shared] {
         session.open(ino, Access::Write).expect("open");
     }
     local.open(shared, Access::Read).expect("open");
     session.propose(Op::Link { ino: named, parent: ROOT, name: b"named".into() }).expect("link");
-    let there = || [open, made, named, shared].map(|ino| node.attr(ino).is_ok());
-    let after = |time| hub.expire(Instant::now() + time).expect("expire");
+    let exists = || [open, made, named, shared].map(|ino| node.attr(ino).is_ok());
+    let after = |time| sessions.expire(Instant::now() + time).expect("expire");
     drop(session);
     after(Duration::ZERO);
-    assert_eq!(there(), [true; 4], "it may come back at once");
-    let session = join(&hub, Some(claim));
+    assert_eq!(exists(), [true; 4], "it may come back at once");
+    let session = join(&sessions, Some(claim));
     session.open(open, Access::Write).expect("open");
     after(Duration::from_secs(600));
-    assert_eq!(there(), [true; 4], "the mount is connected");
+    assert_eq!(exists(), [true; 4], "the mount is connected");
     // A repeated request gets the recorded reply, and the new connection becomes responsible for the file.
-    assert_eq!(make(&session, 2), made);
+    assert_eq!(create_unnamed(&session, 2), made);
     drop(session);
     after(Duration::from_secs(600));
-    assert_eq!(there(), [false, false, true, true]);
+    assert_eq!(exists(), [false, false, true, true]);
     local.close(shared, Access::Read);
-    assert_eq!(there(), [false, false, true, true], "the file was not reopened, so no reap was requested");
+    assert_eq!(exists(), [false, false, true, true], "the file was not reopened, so no reap was requested");
     // When a mount leaves cleanly, its unnamed files are freed immediately.
-    let session = join(&hub, Some(claim));
-    let last = make(&session, 5);
+    let session = join(&sessions, Some(claim));
+    let last = create_unnamed(&session, 5);
     session.leave();
     drop(session);
     assert!(node.attr(last).is_err());
-    drop((local, hub));
+    drop((local, sessions));
     Arc::into_inner(node).expect("the only one").close().expect("close");
 }
 
@@ -244,30 +246,31 @@ fn records(state: &Path) -> usize {
 }
 
 #[test]
-fn more_than_are_kept_end_early() {
+fn sessions_beyond_retention_limit_end_early() {
     let state = tempfile::tempdir().expect("temporary directory");
     let node = node(state.path());
-    let hub = Sessions::new(Arc::clone(&node)).expect("hub");
+    let sessions = Sessions::new(Arc::clone(&node)).expect("hub");
     // The node retains `MOUNTS_MAX` + 256 sessions, so this is four too many.
-    let claims: Vec<_> = (0..MOUNTS_MAX + 260).map(|_| join(&hub, None).claim()).collect();
-    hub.expire(Instant::now()).expect("expire");
+    let claims: Vec<_> = (0..MOUNTS_MAX + 260).map(|_| join(&sessions, None).claim()).collect();
+    sessions.expire(Instant::now()).expect("expire");
     let left: Vec<_> = node.sessions().expect("sessions").into_iter().map(|(id, ..)| id).collect();
     assert_eq!(left, claims[4..].iter().map(|claim| claim.session).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_thousand_mounts_are_served_and_one_more_is_told_so() {
+fn mount_beyond_limit_is_refused() {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).expect("open files");
     let state = tempfile::tempdir().expect("temporary directory");
     let socket = state.path().join("kos.sock");
-    let hub = Sessions::new(node(state.path())).expect("hub");
-    let server = kos_rpc::serve(&socket, None, 2 * MOUNTS_MAX, SocketHost(Arc::clone(&hub))).expect("serve");
-    let options = kos_rpc::Options {
+    let sessions = Sessions::new(node(state.path())).expect("hub");
+    let server =
+        kos_rpc::serve(&socket, None, 2 * MOUNTS_MAX, SocketHost(Arc::clone(&sessions))).expect("serve");
+    let options = kos_rpc::ClientOptions {
         server: Address::Socket(socket),
         dir: "/mnt".into(),
         source: String::new(),
-        patience: Duration::from_secs(60),
+        timeout: Duration::from_secs(60),
     };
     let connect = || Client::connect(options.clone(), Duration::ZERO);
     let mut mounts: Vec<_> = (0..MOUNTS_MAX).map(|_| connect().expect("a session")).collect();
@@ -285,15 +288,15 @@ fn a_thousand_mounts_are_served_and_one_more_is_told_so() {
 }
 
 #[test]
-fn a_guest_has_no_part_in_the_stripes_of_others() {
+fn guest_is_refused_direct_stripe_access() {
     let state = tempfile::tempdir().expect("temporary directory");
-    let hub = Sessions::new(node(state.path())).expect("hub");
-    let rights = Rights { path: "/".into(), dir: ROOT.0, root: true };
-    let guest = hub.join(who(), None, (&[], &[]), Some(&rights)).expect("joins");
+    let sessions = Sessions::new(node(state.path())).expect("hub");
+    let rights = GuestRights { path: "/".into(), dir: ROOT.0, root: true };
+    let guest = sessions.join(test_mount(), None, (&[], &[]), Some(&rights)).expect("joins");
     let stripe = StripeId(256);
     let asked = [
         guest.assign_stripe(Policy::default()).map(drop),
-        guest.keep_stripe(stripe, 1),
+        guest.confirm_stripe(stripe, 1),
         guest.find_stripe(stripe).map(drop),
     ];
     for outcome in asked {
@@ -303,24 +306,24 @@ fn a_guest_has_no_part_in_the_stripes_of_others() {
 }
 
 #[test]
-fn a_client_that_was_away_for_too_long_gets_another_session() {
+fn client_with_expired_session_gets_new_session() {
     let state = tempfile::tempdir().expect("temporary directory");
     let socket = state.path().join("kos.sock");
     let node = node(state.path());
-    let hub = Sessions::new(Arc::clone(&node)).expect("hub");
-    let serve = || kos_rpc::serve(&socket, None, 64, SocketHost(Arc::clone(&hub))).expect("serve");
+    let sessions = Sessions::new(Arc::clone(&node)).expect("hub");
+    let serve = || kos_rpc::serve(&socket, None, 64, SocketHost(Arc::clone(&sessions))).expect("serve");
     let server = serve();
-    let options = kos_rpc::Options {
+    let options = kos_rpc::ClientOptions {
         server: Address::Socket(socket.clone()),
         dir: "/mnt".into(),
         source: String::new(),
-        patience: Duration::from_secs(60),
+        timeout: Duration::from_secs(60),
     };
     let client = Client::connect(options, Duration::from_secs(60)).expect("connects");
     client.propose(mkdir("a")).expect("made");
     Server::stop(server).expect("stop");
     let before = node.sessions().expect("sessions");
-    hub.expire(Instant::now() + KEPT).expect("expire");
+    sessions.expire(Instant::now() + SESSION_RETENTION).expect("expire");
     assert_eq!((before.len(), node.sessions().expect("sessions").len()), (1, 0));
     let server = serve();
     client.propose(mkdir("b")).expect("made in another session");
@@ -347,11 +350,11 @@ fn a_client_that_was_away_for_too_long_gets_another_session() {
         inline: vec![(0, b"old".to_vec())],
         size_min: 3,
         mtime: None,
-        promised: false,
+        may_exceed_quota: false,
     };
     client.lease_session().expect("a session");
     Server::stop(server).expect("stop");
-    hub.expire(Instant::now() + KEPT).expect("expire");
+    sessions.expire(Instant::now() + SESSION_RETENTION).expect("expire");
     let server = serve();
     for op in [commit(), mkdir("c")] {
         assert_eq!(client.propose(op).map_err(|e| e.kind()), Err(Kind::Fenced));
@@ -367,18 +370,23 @@ fn a_client_that_was_away_for_too_long_gets_another_session() {
 /// A mount that waits for a lock always has a connection in use. That connection must not carry requests into
 /// the old session after the mount has started a new one.
 #[test]
-fn nothing_is_asked_in_a_session_that_the_mount_has_lost_or_left() {
+fn lost_or_closed_session_receives_no_requests() {
     let state = tempfile::tempdir().expect("temporary directory");
     let (socket, node) = (state.path().join("kos.sock"), node(state.path()));
-    let hub = Sessions::new(Arc::clone(&node)).expect("hub");
-    let server = kos_rpc::serve(&socket, None, 64, SocketHost(Arc::clone(&hub))).expect("serve");
+    let sessions = Sessions::new(Arc::clone(&node)).expect("hub");
+    let server = kos_rpc::serve(&socket, None, 64, SocketHost(Arc::clone(&sessions))).expect("serve");
     let (patience, source) = (Duration::from_secs(60), String::new());
-    let options = kos_rpc::Options { server: Address::Socket(socket), dir: "/mnt".into(), source, patience };
+    let options = kos_rpc::ClientOptions {
+        server: Address::Socket(socket),
+        dir: "/mnt".into(),
+        source,
+        timeout: patience,
+    };
     let client = Client::connect(options, patience).expect("connects");
     let wanted = FileLock { owner: 1, kind: Some(LockKind::Write), start: 0, end: 1, pid: 1, flock: true };
     client.lease_session().expect("a session");
     assert!(client.suspend_session().is_some());
-    assert_eq!(client.set_lock(ROOT, &wanted, None), Ok(LockAnswer::Waiting));
+    assert_eq!(client.set_lock(ROOT, &wanted, None), Ok(LockOutcome::Waiting));
     thread::scope(|scope| {
         let seen = client.locks_changed(u64::MAX, Duration::ZERO).expect("a count");
         let client = &client;
@@ -386,13 +394,13 @@ fn nothing_is_asked_in_a_session_that_the_mount_has_lost_or_left() {
         thread::sleep(Duration::from_millis(100));
         client
             .leave()
-            .and_then(|()| client.renew_session())
+            .and_then(|()| client.replace_session())
             .and_then(|()| client.lease_session())
             .expect("the next");
     });
     client.reclaim_locks(&|lost| panic!("it had no lock: {lost:?}")).expect("an answer");
     client.propose(mkdir("a")).expect("made in the next session");
-    assert_eq!(client.set_lock(ROOT, &wanted, None), Ok(LockAnswer::Granted));
+    assert_eq!(client.set_lock(ROOT, &wanted, None), Ok(LockOutcome::Granted));
     client.leave().expect("leaves");
     Server::stop(server).expect("stop");
     assert_eq!(node.sessions().expect("sessions"), []);
@@ -400,7 +408,7 @@ fn nothing_is_asked_in_a_session_that_the_mount_has_lost_or_left() {
 
 /// Proxies connections from the socket `front` to `back`. When `loses` is set, the next connection loses its
 /// first response and is closed on the client's side only.
-fn pass_on(front: &Path, back: &Path, loses: &Arc<AtomicBool>) {
+fn start_proxy(front: &Path, back: &Path, loses: &Arc<AtomicBool>) {
     let listener = UnixListener::bind(front).expect("listen");
     let (back, loses) = (back.to_owned(), Arc::clone(loses));
     thread::spawn(move || {
@@ -426,7 +434,7 @@ fn pass_on(front: &Path, back: &Path, loses: &Arc<AtomicBool>) {
                 }
                 _ = client.shutdown(Shutdown::Both);
                 if is_lost {
-                    thread::sleep(KEPT);
+                    thread::sleep(SESSION_RETENTION);
                 }
             });
         }
@@ -434,37 +442,38 @@ fn pass_on(front: &Path, back: &Path, loses: &Arc<AtomicBool>) {
 }
 
 #[test]
-fn a_server_knows_what_is_open_also_where_its_first_answer_was_lost() {
+fn open_files_are_restored_even_if_first_response_is_lost() {
     let state = tempfile::tempdir().expect("temporary directory");
     let [front, back] = ["front.sock", "kos.sock"].map(|name| state.path().join(name));
     let loses = Arc::default();
-    pass_on(&front, &back, &loses);
-    let options = kos_rpc::Options {
+    start_proxy(&front, &back, &loses);
+    let options = kos_rpc::ClientOptions {
         server: Address::Socket(front),
         dir: "/mnt".into(),
         source: String::new(),
-        patience: Duration::from_secs(60),
+        timeout: Duration::from_secs(60),
     };
-    let serve =
-        |hub: &Arc<Sessions>| kos_rpc::serve(&back, None, 64, SocketHost(Arc::clone(hub))).expect("serve");
+    let serve = |sessions: &Arc<Sessions>| {
+        kos_rpc::serve(&back, None, 64, SocketHost(Arc::clone(sessions))).expect("serve")
+    };
     let first = node(state.path());
-    let hub = Sessions::new(Arc::clone(&first)).expect("hub");
-    let server = serve(&hub);
+    let sessions = Sessions::new(Arc::clone(&first)).expect("hub");
+    let server = serve(&sessions);
     let client = Client::connect(options, Duration::from_secs(60)).expect("connects");
     let op = Op::CreateUnnamed { parent: ROOT, mode: 0o600, umask: 0, cred: Cred { uid: 0, gid: 0 } };
     let Reply::Attr(made) = client.propose(op).expect("made") else { panic!("no attributes") };
     client.open(made.ino, Access::Read).expect("open");
     Server::stop(server).expect("stop");
-    drop(hub);
+    drop(sessions);
     Arc::into_inner(first).expect("the only one").close().expect("close");
 
     loses.store(true, Ordering::SeqCst);
     let second = node(state.path());
-    let hub = Sessions::new(Arc::clone(&second)).expect("hub");
-    let server = serve(&hub);
+    let sessions = Sessions::new(Arc::clone(&second)).expect("hub");
+    let server = serve(&sessions);
     assert_eq!(client.attr(made.ino).map(|attr| attr.nlink), Ok(0));
     assert!(!loses.load(Ordering::SeqCst), "one answer was lost");
-    hub.expire(Instant::now() + Duration::from_secs(20)).expect("expire");
+    sessions.expire(Instant::now() + Duration::from_secs(20)).expect("expire");
     assert_eq!(client.attr(made.ino).map(|attr| attr.nlink), Ok(0), "it is open");
     client.close(made.ino, Access::Read);
     assert!(client.attr(made.ino).is_err(), "nobody has it open any more");
@@ -473,15 +482,15 @@ fn a_server_knows_what_is_open_also_where_its_first_answer_was_lost() {
 }
 
 #[test]
-fn a_mount_that_is_back_first_gets_no_lock_that_another_one_still_has() {
+fn first_mount_to_reconnect_cannot_take_lock_of_another() {
     let state = tempfile::tempdir().expect("temporary directory");
     let first = node(state.path());
-    let hub = Sessions::new(Arc::clone(&first)).expect("hub");
-    let [holder, other] = [(); 2].map(|()| join(&hub, None).claim());
-    drop(hub);
+    let sessions = Sessions::new(Arc::clone(&first)).expect("hub");
+    let [holder, other] = [(); 2].map(|()| join(&sessions, None).claim());
+    drop(sessions);
     Arc::into_inner(first).expect("the only one").close().expect("close");
 
-    let hub = Sessions::new(node(state.path())).expect("hub");
+    let sessions = Sessions::new(node(state.path())).expect("hub");
     let lock = |start| FileLock {
         owner: 1,
         kind: Some(LockKind::Write),
@@ -490,10 +499,10 @@ fn a_mount_that_is_back_first_gets_no_lock_that_another_one_still_has() {
         pid: 1,
         flock: false,
     };
-    let other = join(&hub, Some(other));
-    assert_eq!(other.set_lock(ROOT, &lock(0), None), Ok(LockAnswer::Waiting));
-    assert_eq!(other.keep_lock(ROOT, &lock(5)), Ok(LockAnswer::Granted), "one that it had");
-    let _holder = hub.join(who(), Some(holder), (&[], &[(ROOT, lock(0))]), None).expect("joins");
-    assert_eq!(other.set_lock(ROOT, &lock(0), None), Ok(LockAnswer::Denied));
-    assert_eq!(other.set_lock(ROOT, &lock(1), None), Ok(LockAnswer::Granted));
+    let other = join(&sessions, Some(other));
+    assert_eq!(other.set_lock(ROOT, &lock(0), None), Ok(LockOutcome::Waiting));
+    assert_eq!(other.restore_lock(ROOT, &lock(5)), Ok(LockOutcome::Granted), "one that it had");
+    let _holder = sessions.join(test_mount(), Some(holder), (&[], &[(ROOT, lock(0))]), None).expect("joins");
+    assert_eq!(other.set_lock(ROOT, &lock(0), None), Ok(LockOutcome::Denied));
+    assert_eq!(other.set_lock(ROOT, &lock(1), None), Ok(LockOutcome::Granted));
 }

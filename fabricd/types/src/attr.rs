@@ -101,7 +101,7 @@ impl Attr {
     ///
     /// # Errors
     /// `NotPermitted` for writing to a sealed or immutable file.
-    pub fn opened(self, access: Access) -> Result<Self> {
+    pub fn check_open(self, access: Access) -> Result<Self> {
         if (self.sealed || self.mode & IMMUTABLE != 0) && access == Access::Write {
             return Err(Error::new(Kind::NotPermitted, "open: the file is sealed or immutable"));
         }
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_of_writing_goes_back_only_from_the_future() {
+    fn older_write_lowers_only_a_future_timestamp() {
         let at = |secs| Time { secs, nanos: 0 };
         for (was, wrote, is) in [(5, 7, 7), (7, 5, 7), (20, 7, 7), (10, 7, 10)] {
             assert_eq!(at(was).after_write(at(wrote), at(10)), at(is), "{was} {wrote}");

@@ -12,13 +12,13 @@ use crate::lock;
 /// entries go into the young map. When the young map is full, it replaces the old map, whose entries are
 /// evicted.
 #[derive(Debug)]
-pub struct Generations<K, V> {
+pub struct GenerationalCache<K, V> {
     generation: usize,
     young: HashMap<K, V>,
     old: HashMap<K, V>,
 }
 
-impl<K: Hash + Eq, V: Clone> Generations<K, V> {
+impl<K: Hash + Eq, V: Clone> GenerationalCache<K, V> {
     /// Creates a cache that retains at least the `generation` most recent values.
     #[must_use]
     pub fn new(generation: usize) -> Self {
@@ -61,8 +61,8 @@ impl<K: Hash + Eq, V: Clone> Generations<K, V> {
     }
 }
 
-/// A thread-safe wrapper around [`Generations`].
-pub struct Cache<K, V>(Mutex<Generations<K, V>>);
+/// A thread-safe wrapper around [`GenerationalCache`].
+pub struct Cache<K, V>(Mutex<GenerationalCache<K, V>>);
 
 impl<K, V> fmt::Debug for Cache<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -74,7 +74,7 @@ impl<K: Hash + Eq + Copy, V: Clone> Cache<K, V> {
     /// Creates a cache that retains at least the `generation` most recent values.
     #[must_use]
     pub fn new(generation: usize) -> Self {
-        Self(Mutex::new(Generations::new(generation)))
+        Self(Mutex::new(GenerationalCache::new(generation)))
     }
 
     pub fn get(&self, key: K) -> Option<V> {
@@ -95,7 +95,7 @@ mod tests {
     use super::Cache;
 
     #[test]
-    fn it_is_bounded_and_keeps_what_is_asked_for() {
+    fn cache_is_bounded_and_retains_hot_entries() {
         let cache = Cache::new(10);
         for key in 0..1000 {
             cache.insert(key, key);

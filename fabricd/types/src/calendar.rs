@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_are_those_of_the_calendar() {
+    fn dates_convert_to_and_from_unix_time() {
         for (secs, date, text) in [
             (-1, [1969, 12, 31, 23, 59, 59], "1969-12-31T23:59:59"),
             (0, [1970, 1, 1, 0, 0, 0], "1970-01-01T00:00:00"),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::Histogram;
 
-/// The path to which a mount writes its [`Calls`], as JSON, to report them to the leader. The path is not
+/// The path to which a mount writes its [`CallMetrics`], as JSON, to report them to the leader. The path is not
 /// listed as a control file. Older daemons return `NotFound`.
 pub const REPORT: &str = "calls";
 /// The control file with the throughput, latency and busy cores of the last hour.
@@ -14,14 +14,14 @@ pub const HISTORY: &str = "sys/history";
 /// failover. The path is not listed as a control file. Release 0.1.0 returns `NotFound`.
 pub const RESTORE_HISTORY: &str = "history";
 /// Calls that take at least this long are reported individually.
-pub const SLOW: Duration = Duration::from_millis(10);
+pub const SLOW_THRESHOLD: Duration = Duration::from_millis(10);
 /// The maximum number of individually reported calls. The slowest are kept.
 pub const SLOW_MAX: usize = 50;
 
 /// The categories of filesystem calls for which latency is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub enum Call {
+pub enum CallKind {
     Lookup,
     Getattr,
     Setattr,
@@ -38,7 +38,7 @@ pub enum Call {
     Other,
 }
 
-impl Call {
+impl CallKind {
     /// The display name of each variant, in declaration order.
     pub const NAMES: [&str; 14] = [
         "lookup", "getattr", "setattr", "open", "create", "remove", "rename", "list", "read", "write",
@@ -46,11 +46,11 @@ impl Call {
     ];
 }
 
-/// A filesystem call that took at least `SLOW`.
+/// A filesystem call that took at least `SLOW_THRESHOLD`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SlowCall {
-    pub call: Call,
+    pub call: CallKind,
     pub took: Duration,
     /// The user who made the call.
     pub uid: u32,
@@ -61,18 +61,18 @@ pub struct SlowCall {
 /// Metrics of the filesystem calls in one time interval.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(default))]
-pub struct Calls {
+pub struct CallMetrics {
     /// The host name of the machine that served the calls.
     pub host: String,
-    /// One latency histogram for each kind of call, indexed by `Call`.
-    pub times: [Histogram; Call::NAMES.len()],
+    /// One latency histogram for each kind of call, indexed by `CallKind`.
+    pub times: [Histogram; CallKind::NAMES.len()],
     pub read_bytes: u64,
     pub written_bytes: u64,
     /// The slowest calls, at most [`SLOW_MAX`].
     pub slow: Vec<SlowCall>,
 }
 
-impl Calls {
+impl CallMetrics {
     /// Returns the total number of calls of all kinds.
     #[must_use]
     pub fn count(&self) -> u64 {
@@ -93,4 +93,4 @@ pub fn keep_slowest<T>(all: &mut Vec<T>, took: impl Fn(&T) -> Duration) {
     all.truncate(SLOW_MAX);
 }
 
-const _: () = assert!(Call::Other as usize + 1 == Call::NAMES.len());
+const _: () = assert!(CallKind::Other as usize + 1 == CallKind::NAMES.len());

@@ -1,18 +1,18 @@
 //! Commands: every change to the metadata is one `Command`.
 //!
 //! An `Op` describes the change, and its `Origin` identifies the request, so that a retry is not applied
-//! twice. The leader applies each command atomically and returns a `Reply`. `Op::touches` describes an
+//! twice. The leader applies each command atomically and returns a `Reply`. `Op::effects` describes an
 //! operation's effects before it is applied.
 //!
 //! Operations are sent over the network in a positional encoding, so new variants must be added at the end.
 
+mod effects;
 mod reply;
-mod touches;
 
 use crate::{FileKind, Ino, JobOp, NodeId, Placement, Policy, Seq, SessionId, StripeId, Time};
 
+pub use effects::{JobChange, OpEffects, PolicyChange};
 pub use reply::Reply;
-pub use touches::{JobChange, PolicyChange, Touches};
 
 /// The user and group ID of the caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,14 +38,14 @@ pub struct Origin {
     pub answered: u64,
     /// Detects duplicates among requests from the daemon's own mount, which may be retried after the daemon
     /// is killed and restarted.
-    pub once: Option<Once>,
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
 /// Identifies a request, so that its command is applied only once even if the process is killed before it can
 /// reply and the request is retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Once {
+pub struct IdempotencyKey {
     /// The slot in which the reply is stored, overwriting the previous reply there. The slot is not reused
     /// until this request has been answered.
     pub slot: u32,
@@ -64,7 +64,7 @@ pub struct Command {
     pub op: Op,
     /// The shard placement of the stripes that this command introduces. Stripes stored entirely on node 1 are
     /// omitted.
-    pub placed: Vec<(StripeId, Placement)>,
+    pub placements: Vec<(StripeId, Placement)>,
 }
 
 /// The new value of a timestamp in a setattr call.
@@ -220,7 +220,7 @@ pub enum Op {
         mtime: Option<Time>,
         /// True if the write was already accepted from the application and can no longer fail. The data
         /// counts against quotas, but is committed even if it exceeds them.
-        promised: bool,
+        may_exceed_quota: bool,
     },
     /// Replaces several extents with one new stripe that holds the same data. The file's contents and
     /// timestamps do not change. Replies `Done`; fails with `Busy` if any of the extents has changed since it
@@ -286,7 +286,7 @@ pub enum Op {
         /// The new stripe, as (ID, storage policy, length of user data).
         stripe: (StripeId, Policy, u64),
         /// The inline extents that were copied into the stripe, sorted by inode and offset.
-        extents: Vec<Staged>,
+        extents: Vec<StagedExtent>,
     },
     /// Takes a scheduled snapshot if one is due, and deletes the snapshots that the schedule no longer
     /// retains. Replies `Snapshot`, or `Done` if none is due.
@@ -302,7 +302,7 @@ pub enum Op {
 /// An extent stored inline in the metadata, and the position of its data in the stripe that replaces it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Staged {
+pub struct StagedExtent {
     pub ino: Ino,
     /// The extent's offset in the file.
     pub off: u64,

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_made_with_those_above_and_again() {
+    fn make_dir_creates_parents_and_is_idempotent() {
         let root = std::env::temp_dir().join(format!("kos-dir-{}", std::process::id()));
         let dir = root.join("a/b");
         for _ in 0..2 {

@@ -9,12 +9,12 @@ use std::sync::OnceLock;
 use std::time::Duration;
 use std::{fmt, fs, io};
 
-use crate::{Error, Result, whole_file};
+use crate::{Error, Result, atomic_file};
 
 /// The file in the data directory that stores the setting.
 const FILE: &str = "failure-timeout";
 
-static OF_PROCESS: OnceLock<FailureTimeout> = OnceLock::new();
+static CURRENT: OnceLock<FailureTimeout> = OnceLock::new();
 
 /// How many seconds a machine may be unreachable before it is treated as failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,21 +22,21 @@ pub struct FailureTimeout(u32);
 
 impl Default for FailureTimeout {
     fn default() -> Self {
-        Self(Self::LEAST)
+        Self(Self::MIN_SECS)
     }
 }
 
 impl FailureTimeout {
     /// The minimum and default, in seconds. The failure-detection timeouts in the code assume this value, and
     /// are scaled up for larger settings.
-    const LEAST: u32 = 3;
+    const MIN_SECS: u32 = 3;
     /// The maximum, in seconds: half of the delay after which an unreachable machine's data is rebuilt.
-    const MOST: u32 = 30;
+    const MAX_SECS: u32 = 30;
 
     /// The value that this process has loaded, or the default.
     #[must_use]
     pub fn current() -> Self {
-        OF_PROCESS.get().copied().unwrap_or_default()
+        CURRENT.get().copied().unwrap_or_default()
     }
 
     /// Makes the value in a data directory the [current](Self::current) one. Only the first call has an effect.
@@ -45,7 +45,7 @@ impl FailureTimeout {
     /// As [`Self::read`].
     pub fn load(state: &Path) -> Result<()> {
         let stored = Self::read(state)?;
-        OF_PROCESS.get_or_init(|| stored);
+        CURRENT.get_or_init(|| stored);
         Ok(())
     }
 
@@ -68,26 +68,26 @@ impl FailureTimeout {
     /// # Errors
     /// If the file cannot be written.
     pub fn write(self, state: &Path) -> io::Result<()> {
-        whole_file::write(state, FILE, format!("{self}\n"))
+        atomic_file::write(state, FILE, format!("{self}\n"))
     }
 
     /// Scales a default failure-detection timeout, given in any unit, in proportion to this setting.
     #[must_use]
     pub const fn scale(self, time: u64) -> u64 {
-        time * self.0 as u64 / Self::LEAST as u64
+        time * self.0 as u64 / Self::MIN_SECS as u64
     }
 
     /// The inverse of [`Self::scale`].
     #[must_use]
     pub const fn unscale(self, time: u64) -> u64 {
-        time * Self::LEAST as u64 / self.0 as u64
+        time * Self::MIN_SECS as u64 / self.0 as u64
     }
 }
 
 /// Scales a default failure-detection timeout in proportion to this process's [`FailureTimeout`].
 #[must_use]
 pub fn detection_time(default: Duration) -> Duration {
-    default * FailureTimeout::current().0 / FailureTimeout::LEAST
+    default * FailureTimeout::current().0 / FailureTimeout::MIN_SECS
 }
 
 impl fmt::Display for FailureTimeout {
@@ -102,9 +102,15 @@ impl FromStr for FailureTimeout {
     fn from_str(text: &str) -> std::result::Result<Self, String> {
         let lower = text.trim().to_ascii_lowercase();
         let seconds = lower.strip_suffix('s').unwrap_or(&lower).trim_end().parse().ok();
-        seconds.filter(|seconds| (Self::LEAST..=Self::MOST).contains(seconds)).map(Self).ok_or_else(|| {
-            format!("{text:?} is not a whole number of seconds from {} to {}", Self::LEAST, Self::MOST)
-        })
+        seconds.filter(|seconds| (Self::MIN_SECS..=Self::MAX_SECS).contains(seconds)).map(Self).ok_or_else(
+            || {
+                format!(
+                    "{text:?} is not a whole number of seconds from {} to {}",
+                    Self::MIN_SECS,
+                    Self::MAX_SECS
+                )
+            },
+        )
     }
 }
 

@@ -32,7 +32,7 @@ impl Histogram {
     }
 
     /// Records one latency sample.
-    pub fn note(&mut self, took: Duration) {
+    pub fn record(&mut self, took: Duration) {
         self.counts[Self::bucket(took)] += 1;
         self.sum_ns = self.sum_ns.saturating_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
     }
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_is_in_its_bucket_and_more_is_in_the_next() {
+    fn bucket_upper_bounds_are_inclusive() {
         for bucket in 0..BUCKETS - 1 {
             let bound = Histogram::bound(bucket).expect("a bound");
             let buckets = [bound, bound + Duration::from_nanos(1)].map(Histogram::bucket);
@@ -81,13 +81,13 @@ mod tests {
     }
 
     #[test]
-    fn one_in_a_hundred_may_be_slower() {
+    fn p99_ignores_slowest_percent() {
         let mut times = Histogram::default();
         assert_eq!(times.p99(), None);
-        (0..99).for_each(|_| times.note(Duration::from_micros(20)));
-        times.note(Duration::from_mins(1));
+        (0..99).for_each(|_| times.record(Duration::from_micros(20)));
+        times.record(Duration::from_mins(1));
         assert_eq!(times.p99(), Some(Duration::from_micros(32)));
-        times.note(Duration::from_mins(1));
+        times.record(Duration::from_mins(1));
         assert_eq!(times.p99(), Histogram::bound(BUCKETS - 2));
         times.add(&times.clone());
         assert_eq!((times.count(), times.sum_ns), (202, 2 * (99 * 20_000 + 120_000_000_000)));

@@ -107,12 +107,12 @@ impl fmt::Display for JobState {
 /// A job's task counts, by state. A job that is not an array job has one task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Tasks {
+pub struct TaskCounts {
     pub total: u32,
     /// The number of tasks that have started at least once. Tasks start in index order.
-    pub begun: u32,
+    pub started: u32,
     /// The number of tasks that are waiting to be restarted.
-    pub again: u32,
+    pub requeued: u32,
     pub running: u32,
     /// The number of tasks that exited with status 0.
     pub done: u32,
@@ -147,7 +147,7 @@ pub struct Usage {
 impl Usage {
     /// Combines the usage of two attempts: sums the CPU time and I/O, and takes the higher memory peak.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn combine(self, other: Self) -> Self {
         Self {
             cpu_ms: self.cpu_ms.saturating_add(other.cpu_ms),
             mem_bytes: self.mem_bytes.max(other.mem_bytes),
@@ -168,13 +168,13 @@ pub struct Job {
     /// True if a pause was requested.
     pub pause: bool,
     /// The name of the submitted job file.
-    pub dropped: Vec<u8>,
+    pub file_name: Vec<u8>,
     /// The name given in the job's specification, or else the name of the job file.
     pub name: Vec<u8>,
     pub submitter: Submitter,
     /// The job's directory under `/kos/jobs`.
     pub dir: Ino,
-    pub tasks: Tasks,
+    pub tasks: TaskCounts,
     /// The jobs that must end before this job can start.
     pub after: Vec<JobId>,
     /// The attempt number of the most recently started task.
@@ -198,14 +198,14 @@ pub struct Job {
     /// The number of failed attempts across all tasks, excluding lost and preempted attempts.
     pub failures: u32,
     /// How many job IDs directly after `id` are reserved for the tasks of a Slurm array job.
-    pub numbers: u32,
+    pub reserved_ids: u32,
 }
 
 impl Job {
     /// Returns a task's job ID. Each task of a Slurm array job has its own ID; other tasks use the job's ID.
     #[must_use]
-    pub const fn number_of(&self, task: u32) -> JobId {
-        if task < self.numbers { JobId(self.id.0 + 1 + task as u64) } else { self.id }
+    pub const fn task_job_id(&self, task: u32) -> JobId {
+        if task < self.reserved_ids { JobId(self.id.0 + 1 + task as u64) } else { self.id }
     }
 }
 
@@ -239,11 +239,11 @@ pub struct JobTask {
 /// Why a task attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub enum Cause {
+pub enum EndCause {
     /// The program ended on its own. A failed attempt may be retried.
-    Itself,
+    Exited,
     /// The attempt exceeded its time limit.
-    Time,
+    TimeLimit,
     /// The worker that ran the attempt was lost.
     Lost,
     /// The attempt was stopped in favour of other jobs, and the task will be restarted.
@@ -265,7 +265,7 @@ pub enum JobOp {
     /// rejected.
     Submit {
         /// The name of the submitted job file.
-        dropped: Vec<u8>,
+        file_name: Vec<u8>,
         submitter: Submitter,
         /// The permission bits of the job file. Users who may read the file may inspect the job.
         mode: u32,
@@ -280,7 +280,7 @@ pub enum JobOp {
     /// Completes a submission after the last writer has closed the job file.
     Ready(JobId),
     /// Sets the job's number of tasks, unless a task has already started.
-    Divide(JobId, u32),
+    SetTaskCount(JobId, u32),
     /// An attempt of a task is about to begin.
     Start {
         id: JobId,
@@ -301,7 +301,7 @@ pub enum JobOp {
         exit: i32,
         /// A human-readable cause of failure. A non-empty reason marks the attempt as failed.
         reason: String,
-        cause: Cause,
+        cause: EndCause,
         usage: Usage,
     },
     /// Pauses (true) or resumes (false) a job. Does nothing if the job has ended.

@@ -34,7 +34,7 @@ pub struct GrantId {
 pub enum Lane {
     /// A byte range of a file's contents.
     Data,
-    /// The inode's metadata as stored by the leader. Used for read leases; see [`Want::keep`].
+    /// The inode's metadata as stored by the leader. Used for read leases; see [`LeaseSpec::read_lease`].
     Attr,
     /// A directory's entries, including the absence of a name.
     Names,
@@ -66,7 +66,7 @@ impl Span {
 
     /// Expands the range `off..off + len` to stripe boundaries.
     #[must_use]
-    pub const fn of_stripes(off: u64, len: u64) -> Self {
+    pub const fn stripe_aligned(off: u64, len: u64) -> Self {
         const STRIPE: u64 = STRIPE_BYTES_MAX as u64;
         let end = off.saturating_add(if len == 0 { 1 } else { len });
         let end = end.div_ceil(STRIPE).saturating_mul(STRIPE);
@@ -85,15 +85,15 @@ impl Span {
     }
 
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn intersection(self, other: Self) -> Self {
         Self { start: self.start.max(other.start), end: self.end.min(other.end) }
     }
 
     /// Returns the non-empty parts of this range before and after `other`.
     pub fn minus(self, other: Self) -> impl Iterator<Item = Self> {
         let before = Self { start: self.start, end: self.end.min(other.start) };
-        let behind = Self { start: self.start.max(other.end), end: self.end };
-        [before, behind].into_iter().filter(|span| span.start < span.end)
+        let after = Self { start: self.start.max(other.end), end: self.end };
+        [before, after].into_iter().filter(|span| span.start < span.end)
     }
 }
 
@@ -103,19 +103,19 @@ pub const TREE: Ino = Ino(0);
 
 /// The maximum number of read leases per mount: enough for a large source tree, or for the frequently used
 /// part of a Python environment.
-pub const KEEPS_MAX: usize = 16_384;
+pub const READ_LEASES_MAX: usize = 16_384;
 
 /// A pseudo-inode whose read lease covers all quotas and all settings that inodes inherit from their
 /// directories. No stored inode has this number.
 pub const POLICIES: Ino = Ino(1);
 
 /// A callback that is invoked when an inode's read lease ends.
-pub type Unkept = Box<dyn Fn(Ino) + Send>;
+pub type OnReadLeaseEnd = Box<dyn Fn(Ino) + Send>;
 
 /// Describes a lease that is requested or held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Want {
+pub struct LeaseSpec {
     pub ino: Ino,
     pub lane: Lane,
     /// The leased byte range. Leases on attributes or names use `Span::ALL`.
@@ -123,11 +123,11 @@ pub struct Want {
     pub mode: Mode,
 }
 
-impl Want {
+impl LeaseSpec {
     /// A lease on a range of a file's contents, expanded to stripe boundaries.
     #[must_use]
     pub const fn data(ino: Ino, off: u64, len: u64, mode: Mode) -> Self {
-        Self { ino, lane: Lane::Data, span: Span::of_stripes(off, len), mode }
+        Self { ino, lane: Lane::Data, span: Span::stripe_aligned(off, len), mode }
     }
 
     /// A lease on an inode's attributes, such as its size and timestamps.
@@ -143,14 +143,14 @@ impl Want {
     /// the full [`Self::attr`] lease. An older leader grants just the one byte, and the mount must then cache
     /// nothing.
     #[must_use]
-    pub const fn keep(ino: Ino) -> Self {
+    pub const fn read_lease(ino: Ino) -> Self {
         Self { ino, lane: Lane::Attr, span: Span { start: 0, end: 1 }, mode: Mode::Shared }
     }
 
-    /// Returns the inode if `wants` is a request for a [read lease](Self::keep).
+    /// Returns the inode if `wants` is a request for a [read lease](Self::read_lease).
     #[must_use]
-    pub fn kept_by(wants: &[Self]) -> Option<Ino> {
-        wants.first().map(|want| want.ino).filter(|&ino| wants == [Self::keep(ino)])
+    pub fn read_lease_inode(wants: &[Self]) -> Option<Ino> {
+        wants.first().map(|want| want.ino).filter(|&ino| wants == [Self::read_lease(ino)])
     }
 
     /// A lease on a directory's entries.
@@ -174,7 +174,7 @@ impl Want {
 /// The session and leases that a mount process hands over to its successor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Holdings {
+pub struct LeaseHandoff {
     pub session: SessionId,
     pub epoch: Epoch,
     /// The leader's term.
@@ -182,7 +182,7 @@ pub struct Holdings {
     /// When the last acknowledged renewal was sent, in microseconds of `CLOCK_BOOTTIME`.
     pub renewed: u64,
     /// All held leases, including those being recalled. The leader resends the recalls to the new process.
-    pub held: Vec<Want>,
+    pub held: Vec<LeaseSpec>,
 }
 
 /// A lease message from a client to the leader.
@@ -195,7 +195,7 @@ pub enum ToLeader {
         /// The send time on the client's clock.
         sent: u64,
         /// All leases that the session holds.
-        held: Vec<Want>,
+        held: Vec<LeaseSpec>,
     },
     /// A heartbeat that extends the session's lifetime.
     Renew {
@@ -204,10 +204,10 @@ pub enum ToLeader {
     },
     /// Requests a set of leases, to be granted atomically. Repeating a request with the same ID has no
     /// effect.
-    Ask {
+    Acquire {
         request: RequestId,
         /// All leases that the operation needs, including those that the session already holds.
-        wants: Vec<Want>,
+        wants: Vec<LeaseSpec>,
     },
     /// Withdraws a pending lease request.
     Cancel { request: RequestId },
@@ -267,7 +267,7 @@ pub enum ToClient {
         /// Orders this grant relative to other grants and recalls.
         id: GrantId,
         /// The granted leases, which may cover more than was requested.
-        grants: Vec<Want>,
+        grants: Vec<LeaseSpec>,
     },
     /// Asks the client to give up its leases on a range of an inode.
     Recall {
@@ -281,7 +281,7 @@ pub enum ToClient {
     /// The request exceeded a limit and was not queued.
     Refused { request: RequestId },
     /// The session has ended or was fenced, so its leases are no longer valid.
-    Gone,
+    SessionEnded,
     /// Asks the client to commit all buffered writes and dirty mapped pages, without giving up its leases.
     /// Sent only to mounts that support protocol version 2.
     Flush {
@@ -293,7 +293,7 @@ pub enum ToClient {
 /// The page-cache pages that the kernel holds for a FUSE request while the request waits for its leases. A
 /// recall cannot invalidate these pages until the request is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Holds {
+pub enum HeldPages {
     /// The request holds no pages that could block a recall.
     Nothing,
     /// The request holds the pages of this range, which a single lease covers. The kernel cannot evict them
@@ -303,32 +303,32 @@ pub enum Holds {
     Written(Span),
     /// The request holds pages that span several leases. It fails rather than block a recall, because two
     /// mounts that each held some of the leases would deadlock.
-    Several(Span),
+    AcrossLeases(Span),
 }
 
-impl Holds {
+impl HeldPages {
     /// Whether the request holds any page in `span`.
     #[must_use]
-    pub const fn has(self, span: Span) -> bool {
-        matches!(self, Self::Pages(own) | Self::Written(own) | Self::Several(own) if own.overlaps(span))
+    pub const fn overlaps(self, span: Span) -> bool {
+        matches!(self, Self::Pages(own) | Self::Written(own) | Self::AcrossLeases(own) if own.overlaps(span))
     }
 
     /// Returns the range whose pages cannot be read until the request is answered. A size change, which uses
     /// `Span::ALL`, has no such range because it blocks only writes.
     #[must_use]
-    pub fn unread(self) -> Option<Span> {
+    pub fn unreadable(self) -> Option<Span> {
         match self {
-            Self::Pages(own) | Self::Several(own) => Some(own).filter(|own| *own != Span::ALL),
+            Self::Pages(own) | Self::AcrossLeases(own) => Some(own).filter(|own| *own != Span::ALL),
             Self::Written(_) | Self::Nothing => None,
         }
     }
 }
 
 /// A callback that runs once its leases are granted, or with an error if they cannot be obtained.
-pub type Run = Box<dyn FnOnce(Result<Box<dyn Held>>) + Send>;
+pub type LeaseCallback = Box<dyn FnOnce(Result<Box<dyn LeaseGuard>>) + Send>;
 
 /// Keeps a running request's leases in use. Dropping the guard allows them to be recalled.
-pub trait Held: Send {
+pub trait LeaseGuard: Send {
     /// Returns the inode under recall, if [`Leases::admit`] let this request run during that recall. Anything
     /// that the request adds to the kernel's caches must be invalidated before the lease is returned.
     fn admitted(&self) -> Option<Ino>;
@@ -342,11 +342,11 @@ pub trait Held: Send {
 pub trait Leases: Send + Sync {
     /// Calls `run` once the leases are held: immediately on this thread if they already are, or else later on
     /// another thread. `run` must not wait for further leases.
-    fn when(&self, wants: &[Want], holds: Holds, patience: Duration, run: Run);
+    fn with_leases(&self, wants: &[LeaseSpec], holds: HeldPages, timeout: Duration, run: LeaseCallback);
 
     /// Unblocks the given recalls by running the waiting requests that hold pages in `span`, before the
     /// leases are returned. A request runs only if the mount still holds all leases that it needs; otherwise
-    /// a [`Holds::Several`] request fails. If the session has ended, all these requests fail. Returns the
+    /// a [`HeldPages::AcrossLeases`] request fails. If the session has ended, all these requests fail. Returns the
     /// number of requests admitted.
     fn admit(&self, recalls: &[GrantId], ino: Ino, span: Span) -> usize;
 
@@ -358,10 +358,10 @@ pub trait Leases: Send + Sync {
 /// The interface through which the lease client flushes and invalidates a mount's caches. [`TREE`] means all
 /// inodes. The methods are never called on a thread that serves requests, so they may wait for running
 /// requests.
-pub trait Cache: Send + Sync {
+pub trait LeasedCache: Send + Sync {
     /// Whether the mount cannot use a lease on only part of this file. If so, any recall returns all leases
     /// on the file's contents.
-    fn is_undivided(&self, ino: Ino) -> bool;
+    fn needs_whole_file_lease(&self, ino: Ino) -> bool;
 
     /// Commits the buffered writes in the range. Writes that cannot be committed are discarded, and the error
     /// is reported through the affected files.

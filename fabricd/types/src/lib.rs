@@ -7,9 +7,10 @@
 //!
 //! The crate depends on no other kosfs crate and contains no filesystem logic. Only a few small helpers
 //! perform I/O, such as [`log!`], [`linux_since`], [`make_dir`], [`caller`], [`FailureTimeout`] and
-//! [`whole_file`].
+//! [`atomic_file`].
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod atomic_file;
 mod attr;
 mod cache;
 mod calendar;
@@ -20,7 +21,6 @@ mod dir;
 mod error;
 pub mod fabric;
 mod failure_timeout;
-mod haste;
 pub mod histogram;
 mod ids;
 mod job;
@@ -36,36 +36,36 @@ mod policy;
 mod priority;
 pub mod state_files;
 mod text;
-pub mod whole_file;
+mod timeout_scale;
 pub mod xattr;
 
+pub use atomic_file::ignore_not_found;
 pub use attr::{APPEND_ONLY, Attr, Dirent, FileKind, IMMUTABLE, Snapshot, SpaceUsage, Time};
-pub use cache::{Cache, Generations};
+pub use cache::{Cache, GenerationalCache};
 pub use calendar::{utc, utc_secs};
 pub use command::{
-    Command, Cred, ExtentPut, JobChange, Once, Op, Origin, PolicyChange, RenameMode, Reply, SetAttr, SetSize,
-    Staged, TimeChange, Touches, XattrMode,
+    Command, Cred, ExtentPut, IdempotencyKey, JobChange, Op, OpEffects, Origin, PolicyChange, RenameMode,
+    Reply, SetAttr, SetSize, StagedExtent, TimeChange, XattrMode,
 };
 pub use dir::make_dir;
 pub use error::{Error, Kind, Result};
 pub use fabric::{Access, Extent, ExtentMap, Fabric, Source};
 pub use failure_timeout::{FailureTimeout, detection_time};
-pub use haste::{make_haste, patience};
 pub use histogram::Histogram;
 pub use ids::{Ino, ROOT, Seal, Seq, SessionId, StripeId, VIEWS};
 pub use job::{
-    Cause, HOMES, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp, JobState, JobTask,
-    KERNELS, Sandbox, Submitter, Tasks, Usage,
+    EndCause, HOMES, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp, JobState, JobTask,
+    KERNELS, Sandbox, Submitter, TaskCounts, Usage,
 };
 #[doc(hidden)]
 pub use linux::lacks_linux;
 pub use linux::linux_since;
-pub use lock::{FileLock, LockAnswer, LockKind};
-pub use log::{LogLevel, log_at, log_in_thread, log_line, log_written};
+pub use lock::{FileLock, LockKind, LockOutcome};
+pub use log::{LogLevel, flush_log, log_at, log_line, start_log_thread};
 pub use losses::{Loss, Losses};
 pub use mutex::lock;
 pub use placement::{NodeId, Placement};
 pub use policy::{Class, Compress, Consistency, Geometry, Pin, Policy, Share, Sharing};
 pub use priority::raise_thread_priority;
 pub use text::{plain_text, quoted, utf8_text};
-pub use whole_file::gone;
+pub use timeout_scale::{scaled_timeout, set_timeout_divisor};

@@ -21,12 +21,12 @@ pub const INLINE_BYTES_MAX: usize = 4096;
 /// The maximum inline data per commit, so that writing one commit to the log does not delay others.
 pub const INLINE_COMMIT_MAX: usize = 128 << 10;
 /// The maximum inline data per `ExtentMap`, so that the response fits in one message.
-pub const INLINE_ANSWER_MAX: usize = 128 << 10;
+pub const INLINE_RESPONSE_MAX: usize = 128 << 10;
 /// The minimum file size for the sealed cache. For smaller files it gains nothing over the page cache.
-pub const COPY_BYTES_MIN: u64 = 64 << 10;
+pub const SEALED_CACHE_FILE_BYTES_MIN: u64 = 64 << 10;
 /// The maximum number of shard directories per node. It exceeds the disks of a machine, and lets a set of
 /// directories fit in a u32 bitmask.
-pub const PLACES_MAX: usize = 32;
+pub const SHARD_DIRS_MAX: usize = 32;
 /// The size of the block that one checksum covers.
 pub const BLOCK_BYTES: usize = 4096;
 /// Bytes a mount buffers before writers wait for the flush.
@@ -66,7 +66,7 @@ pub const EXTENTS_MAX: usize = 4096;
 pub const XATTRS_MAX: usize = 1024;
 /// The maximum number of unacknowledged replies that the leader stores per session to answer retries. A
 /// client has far fewer requests in flight.
-pub const ANSWERS_MAX: u64 = 4096;
+pub const STORED_REPLIES_MAX: u64 = 4096;
 /// The exclusive upper bound of sequence numbers. It ensures that a sequence number encoded as a key starts
 /// with a zero byte.
 pub const SEQ_MAX: u64 = 1 << 56;

@@ -29,7 +29,7 @@ pub struct FileLock {
 /// The outcome of a lock request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub enum LockAnswer {
+pub enum LockOutcome {
     Granted,
     /// Another owner holds a conflicting lock (EAGAIN).
     Denied,

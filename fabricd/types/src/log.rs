@@ -11,17 +11,17 @@ use std::time::{Duration, UNIX_EPOCH};
 use crate::utc;
 
 /// The maximum number of queued log lines. Further lines are dropped and counted.
-const WAITING_MAX: usize = 1024;
+const QUEUED_LINES_MAX: usize = 1024;
 
 /// The queue of the writer thread, once that thread has been started.
-static WRITER: OnceLock<SyncSender<Item>> = OnceLock::new();
+static WRITER: OnceLock<SyncSender<LogItem>> = OnceLock::new();
 /// Lines that were dropped since the last one was written.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
-enum Item {
+enum LogItem {
     Line(String),
     /// A flush marker. The writer signals the channel after it has written all earlier lines.
-    Written(Sender<()>),
+    Flush(Sender<()>),
 }
 
 /// How much attention a log line needs.
@@ -83,7 +83,7 @@ fn stamped(since_epoch: Duration, level: LogLevel, message: &str) -> String {
 fn send(text: String) {
     let Some(writer) = WRITER.get() else { return write(&text) };
     // The queue is full only if the log's disk is stalled.
-    if writer.try_send(Item::Line(text)).is_err() {
+    if writer.try_send(LogItem::Line(text)).is_err() {
         DROPPED.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -102,16 +102,16 @@ fn report_dropped() {
 }
 
 /// Starts a background thread that writes the log, so that callers never block on the log's disk. Call
-/// [`log_written`] before the process exits.
-pub fn log_in_thread() {
-    let (writer, items) = mpsc::sync_channel(WAITING_MAX);
+/// [`flush_log`] before the process exits.
+pub fn start_log_thread() {
+    let (writer, items) = mpsc::sync_channel(QUEUED_LINES_MAX);
     let run = move || {
         for item in items {
             report_dropped();
             match item {
-                Item::Line(line) => write(&line),
+                LogItem::Line(line) => write(&line),
                 // The receiver may already have timed out.
-                Item::Written(done) => drop(done.send(())),
+                LogItem::Flush(done) => drop(done.send(())),
             }
         }
     };
@@ -122,10 +122,10 @@ pub fn log_in_thread() {
 }
 
 /// Waits up to one second for all queued lines to be written.
-pub fn log_written() {
+pub fn flush_log() {
     let Some(writer) = WRITER.get() else { return };
     let (done, written) = mpsc::channel();
-    if writer.try_send(Item::Written(done)).is_ok() {
+    if writer.try_send(LogItem::Flush(done)).is_ok() {
         // A timeout cannot be reported, because the log itself is stalled.
         let _ = written.recv_timeout(Duration::from_secs(1));
     }

@@ -9,7 +9,7 @@ impl NodeId {
     /// The node on which the filesystem was created. It is not necessarily the leader.
     pub const FIRST: Self = Self(1);
     /// Marks a missing shard in a [`Placement`].
-    pub const NOBODY: Self = Self(0);
+    pub const NONE: Self = Self(0);
 
     /// Returns the node's name, such as `node-2`, as used in /kos/nodes and by the scheduler.
     #[must_use]
@@ -19,7 +19,7 @@ impl NodeId {
 
     /// Parses a node name such as `node-2`.
     #[must_use]
-    pub fn of_name(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         name.strip_prefix("node-")?.parse().ok().map(Self)
     }
 }
@@ -43,8 +43,8 @@ impl Placement {
 
     /// Assigns a shard to a node.
     pub fn set(&mut self, shard: u8, node: NodeId) {
-        if let Some(place) = self.0.get_mut(usize::from(shard)) {
-            *place = node;
+        if let Some(slot) = self.0.get_mut(usize::from(shard)) {
+            *slot = node;
         }
     }
 }

@@ -41,7 +41,7 @@ pub struct Geometry {
 impl Geometry {
     pub const DEFAULT: Self = Self { k: 4, m: 2 };
     /// The erasure code for two shard directories, which tolerates the loss of either directory.
-    pub const OF_TWO: Self = Self { k: 2, m: 2 };
+    pub const FOR_TWO_DIRS: Self = Self { k: 2, m: 2 };
 
     /// # Errors
     /// `Invalid` unless 1 <= k <= 16 and m <= 4.

@@ -1,17 +1,17 @@
 //! The names of the metadata-related files that several components of a machine access.
 
 /// The directory of the metadata store, inside a data directory or a replica directory.
-pub const TABLES: &str = "meta";
+pub const METADATA_DIR: &str = "meta";
 /// The file in the replica directory that stores the cluster state agreed through Raft.
-pub const RECORD: &str = "raft.json";
+pub const RAFT_STATE_FILE: &str = "raft.json";
 /// The file in the replica directory that stores the packed cluster files (membership and certificates), as
 /// last received from a leader.
-pub const SITE: &str = "site";
+pub const CLUSTER_FILES: &str = "site";
 /// A marker file in the replica directory, which indicates that this machine is the leader.
-pub const LEADS: &str = "leads";
+pub const LEADER_MARKER: &str = "leads";
 /// A marker file that forces this machine to take over at its next start, without the agreement of the other
 /// machines.
-pub const WANTED: &str = "wanted";
+pub const FORCE_TAKEOVER_MARKER: &str = "wanted";
 /// A marker file, created in a standalone node's data directory when it first forms a cluster, that makes the
 /// cluster start at the newest protocol version. Without it the cluster starts at version 1, because it may
 /// include older machines.

@@ -10,11 +10,11 @@ use std::fmt::Write as _;
 /// For invalid UTF-16, returns the line number and a message for the user.
 pub fn plain_text(bytes: &[u8]) -> Result<Cow<'_, [u8]>, (usize, &'static str)> {
     let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => Cow::Owned(of_utf16(rest, u16::from_le_bytes)?),
-        [0xfe, 0xff, rest @ ..] => Cow::Owned(of_utf16(rest, u16::from_be_bytes)?),
+        [0xff, 0xfe, rest @ ..] => Cow::Owned(decode_utf16(rest, u16::from_le_bytes)?),
+        [0xfe, 0xff, rest @ ..] => Cow::Owned(decode_utf16(rest, u16::from_be_bytes)?),
         // Some editors write UTF-16 without a byte-order mark.
-        [1..=255, 0, 1..=255, 0, ..] => Cow::Owned(of_utf16(bytes, u16::from_le_bytes)?),
-        [0, 1..=255, 0, 1..=255, ..] => Cow::Owned(of_utf16(bytes, u16::from_be_bytes)?),
+        [1..=255, 0, 1..=255, 0, ..] => Cow::Owned(decode_utf16(bytes, u16::from_le_bytes)?),
+        [0, 1..=255, 0, 1..=255, ..] => Cow::Owned(decode_utf16(bytes, u16::from_be_bytes)?),
         _ => Cow::Borrowed(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)),
     };
     if !text.split_inclusive(|&byte| byte == b'\n').next().is_some_and(|first| first.ends_with(b"\r\n")) {
@@ -36,7 +36,7 @@ pub fn utf8_text(bytes: &[u8]) -> Result<String, (usize, &'static str)> {
     })
 }
 
-fn of_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, (usize, &'static str)> {
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, (usize, &'static str)> {
     let (pairs, rest) = bytes.as_chunks();
     let mut text = String::new();
     let broken =
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_says_the_same_however_it_was_saved() {
+    fn encodings_and_line_endings_are_normalized() {
         let text = "#!/bin/sh\necho ü🚀\n";
         let windows = text.replace('\n', "\r\n");
         let utf16 =

@@ -11,7 +11,7 @@ use kos_types::limits::{DIRTY_BYTES_MAX, STRIPE_BYTES_MAX};
 use kos_types::{Error, Ino, Kind, Result, Time, lock};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::{Arena, BUFFERS, HEADERS, PAGE_BYTES, Slot, Slots, Table, WORD_BYTES};
+use super::{Arena, ArenaSlot, BUFFERS, HEADERS, PAGE_BYTES, SlotTable, TableLayout, WORD_BYTES};
 
 /// Number of buffer size classes. Each class is four times as large as the previous one, so a range occupies
 /// at most four times its length unless it is tiny. Only pages that are touched use memory.
@@ -19,27 +19,27 @@ pub(super) const CLASSES: usize = 8;
 const SMALLEST: usize = 256;
 /// Limit on the total capacity of allocated buffers. It accommodates `DIRTY_BYTES_MAX` of data unless the
 /// ranges are tiny, in which case writers have to flush earlier.
-const TAKEN_BYTES_MAX: usize = 4 * DIRTY_BYTES_MAX;
-/// Extra space for FUSE request buffers, which may exceed `TAKEN_BYTES_MAX`. Each serving thread of this
+const ALLOCATED_BYTES_MAX: usize = 4 * DIRTY_BYTES_MAX;
+/// Extra space for FUSE request buffers, which may exceed `ALLOCATED_BYTES_MAX`. Each serving thread of this
 /// process and of the previous process needs one buffer.
 const REQUEST_BYTES_MAX: usize = 640 << 20;
 /// Address space for one size class. It is large enough that the limit on all buffers is reached first.
-pub(super) const REGION_BYTES: usize = TAKEN_BYTES_MAX + (64 << 20) + REQUEST_BYTES_MAX;
+pub(super) const REGION_BYTES: usize = ALLOCATED_BYTES_MAX + (64 << 20) + REQUEST_BYTES_MAX;
 /// The pseudo-inode that marks a buffer as holding a FUSE request instead of file data.
 const REQUESTS: Ino = Ino(u64::MAX);
 /// Limit on the free buffers that keep their pages for reuse, because faulting a page in costs more than
 /// filling it. The value is what one file buffers while it is written at full speed.
-const KEPT_BYTES_MAX: usize = 64 << 20;
+const CACHED_BYTES_MAX: usize = 64 << 20;
 /// A size class smaller than a page releases its memory only if it has grown to this many bytes.
-const SMALL_BYTES_KEPT: usize = 1 << 20;
+const SMALL_BYTES_CACHED: usize = 1 << 20;
 
 /// Length of a buffer header in 64-bit words. The following constants are indices into the header.
 const WORDS: usize = 8;
 const INO: usize = 0;
 const OFF: usize = 1;
 const LEN: usize = 2;
-const ORDER: usize = 3;
-const WRITTEN: usize = 4;
+const SEQUENCE: usize = 3;
+const MTIME: usize = 4;
 /// Number of low bits of the header's timestamp word that hold the nanoseconds.
 const NANOS_BITS: u32 = 30;
 
@@ -52,7 +52,7 @@ const _: () =
 const _: () = assert!(PAGE_BYTES.is_multiple_of(SMALLEST));
 
 /// Lays out one header table for each size class, following the table `after`.
-pub(super) const fn headers(after: Table) -> [Table; CLASSES] {
+pub(super) const fn headers(after: TableLayout) -> [TableLayout; CLASSES] {
     let mut tables = [after; CLASSES];
     let (mut last, mut class) = (after, 0);
     while class < CLASSES {
@@ -70,152 +70,154 @@ fn class_of(bytes: usize) -> usize {
 }
 
 /// Returns the byte offset of a buffer in the arena.
-const fn begin(class: usize, slot: Slot) -> usize {
-    BUFFERS + class * REGION_BYTES + slot.number() as usize * size_of(class)
+const fn buffer_offset(class: usize, slot: ArenaSlot) -> usize {
+    BUFFERS + class * REGION_BYTES + slot.index() as usize * size_of(class)
 }
 
 /// Encodes a write time as one word, so that it can be stored atomically. 0 means `None`.
-fn word_of(time: Option<Time>) -> u64 {
+fn encode_time(time: Option<Time>) -> u64 {
     time.map_or(0, |time| time.secs.cast_unsigned() << NANOS_BITS | u64::from(time.nanos))
 }
 
-fn time_of(word: u64) -> Option<Time> {
+fn decode_time(word: u64) -> Option<Time> {
     let nanos = (word & ((1 << NANOS_BITS) - 1)) as u32;
     (word != 0).then_some(Time { secs: (word >> NANOS_BITS).cast_signed(), nanos })
 }
 
 /// The buffer allocator of a mount.
 #[derive(Debug)]
-pub(crate) struct Buffers {
+pub(crate) struct BufferPool {
     arena: Arc<Arena>,
-    classes: [Slots<WORDS>; CLASSES],
+    classes: [SlotTable<WORDS>; CLASSES],
     /// The sequence number for the next buffer. A higher number means newer data.
-    order: AtomicU64,
+    next_sequence: AtomicU64,
     /// Total capacity of the allocated buffers, in bytes.
-    taken: AtomicUsize,
-    spare: Mutex<Spare>,
+    allocated_bytes: AtomicUsize,
+    spare: Mutex<FreeBuffers>,
     /// Buffers of the previous process that have not been recovered yet, as size class and slot.
-    left: Mutex<Vec<(usize, Slot)>>,
+    inherited: Mutex<Vec<(usize, ArenaSlot)>>,
 }
 
 /// Free buffers whose pages are still resident, by size class, with the most recently freed last.
 #[derive(Debug, Default)]
-struct Spare {
-    kept: [Vec<Slot>; CLASSES],
+struct FreeBuffers {
+    by_class: [Vec<ArenaSlot>; CLASSES],
     bytes: usize,
 }
 
 /// The file that a buffer belongs to, and the allocator that provides the buffer.
 #[derive(Debug, Clone)]
-pub(crate) struct Owner {
-    pub(crate) buffers: Arc<Buffers>,
+pub(crate) struct BufferOwner {
+    pub(crate) buffers: Arc<BufferPool>,
     pub(crate) ino: Ino,
 }
 
 /// A buffer that the previous process left in the arena, with its file and offset.
 #[derive(Debug)]
-pub(crate) struct Left {
+pub(crate) struct InheritedBuffer {
     pub(crate) ino: Ino,
     pub(crate) off: u64,
-    pub(crate) buf: Buf,
+    pub(crate) buf: ArenaBuf,
 }
 
-impl Buffers {
+impl BufferPool {
     pub(crate) fn new(arena: Arc<Arena>) -> Arc<Self> {
-        let classes = HEADERS.map(|table| Slots::new(Arc::clone(&arena), table));
-        let (mut order, mut taken, mut left) = (0, 0, Vec::new());
+        let classes = HEADERS.map(|table| SlotTable::new(Arc::clone(&arena), table));
+        let (mut order, mut taken, mut inherited) = (0, 0, Vec::new());
         for (class, slots) in classes.iter().enumerate() {
-            for (slot, words) in slots.taken() {
-                order = order.max(words[ORDER]);
+            for (slot, words) in slots.occupied() {
+                order = order.max(words[SEQUENCE]);
                 taken += size_of(class);
-                left.push((class, slot));
+                inherited.push((class, slot));
             }
         }
         let buffers = Self {
             arena,
             classes,
-            order: AtomicU64::new(order + 1),
-            taken: AtomicUsize::new(taken),
+            next_sequence: AtomicU64::new(order + 1),
+            allocated_bytes: AtomicUsize::new(taken),
             spare: Mutex::default(),
-            left: Mutex::new(left),
+            inherited: Mutex::new(inherited),
         };
         // Release the pages that the previous process had cached in its free buffers.
         for class in 0..CLASSES {
-            buffers.empty(class, buffers.classes[class].unused());
+            buffers.release_pages(class, buffers.classes[class].unused());
         }
         Arc::new(buffers)
     }
 
     /// Takes the file data that the previous process left, oldest first. Later calls return nothing.
-    pub(crate) fn left(self: &Arc<Self>) -> Vec<Left> {
-        self.left_of(|ino| ino != REQUESTS)
+    pub(crate) fn inherited(self: &Arc<Self>) -> Vec<InheritedBuffer> {
+        self.take_inherited(|ino| ino != REQUESTS)
     }
 
     /// Takes the request buffers of the previous process, which may hold unanswered requests. Later calls
     /// return nothing.
-    pub(crate) fn unanswered(self: &Arc<Self>) -> Vec<Left> {
-        self.left_of(|ino| ino == REQUESTS)
+    pub(crate) fn inherited_requests(self: &Arc<Self>) -> Vec<InheritedBuffer> {
+        self.take_inherited(|ino| ino == REQUESTS)
     }
 
-    fn left_of(self: &Arc<Self>, is_wanted: impl Fn(Ino) -> bool) -> Vec<Left> {
-        let ino = |&mut (class, slot): &mut (usize, Slot)| Ino(self.classes[class].word(slot, INO));
-        let mut left: Vec<_> = {
-            let mut all = lock(&self.left);
-            all.extract_if(.., |left| is_wanted(ino(left))).collect()
+    fn take_inherited(self: &Arc<Self>, is_wanted: impl Fn(Ino) -> bool) -> Vec<InheritedBuffer> {
+        let ino = |&mut (class, slot): &mut (usize, ArenaSlot)| Ino(self.classes[class].word(slot, INO));
+        let mut inherited: Vec<_> = {
+            let mut all = lock(&self.inherited);
+            all.extract_if(.., |inherited| is_wanted(ino(inherited))).collect()
         };
-        left.sort_by_key(|&(class, slot)| self.classes[class].word(slot, ORDER));
-        let buf = |(class, slot): (usize, Slot)| {
+        inherited.sort_by_key(|&(class, slot)| self.classes[class].word(slot, SEQUENCE));
+        let buf = |(class, slot): (usize, ArenaSlot)| {
             let words = self.classes[class].get(slot);
             let len = (words[LEN] as usize).min(size_of(class));
-            let buf = Buf { buffers: Arc::clone(self), class, slot, len };
-            Left { ino: Ino(words[INO]), off: words[OFF], buf }
+            let buf = ArenaBuf { buffers: Arc::clone(self), class, slot, len };
+            InheritedBuffer { ino: Ino(words[INO]), off: words[OFF], buf }
         };
-        left.into_iter().map(buf).collect()
+        inherited.into_iter().map(buf).collect()
     }
 
-    fn spare(&self) -> MutexGuard<'_, Spare> {
+    fn spare(&self) -> MutexGuard<'_, FreeBuffers> {
         lock(&self.spare)
     }
 
     /// Total capacity of the allocated buffers, in bytes.
     #[cfg(test)]
-    pub(crate) fn taken(&self) -> usize {
-        self.taken.load(Ordering::Relaxed)
+    pub(crate) fn allocated_bytes(&self) -> usize {
+        self.allocated_bytes.load(Ordering::Relaxed)
     }
 
     /// Allocates a buffer that can hold `bytes`, and returns its size class and slot.
-    fn claim(&self, ino: u64, bytes: usize) -> Result<(usize, Slot)> {
+    fn allocate(&self, ino: u64, bytes: usize) -> Result<(usize, ArenaSlot)> {
         let class = class_of(bytes);
         let full = || Error::new(Kind::NoSpace, "all buffers are in use");
         // The check is not atomic, so concurrent writers may exceed the limit by one buffer each.
-        if ino != REQUESTS.0 && self.taken.load(Ordering::Relaxed) + size_of(class) > TAKEN_BYTES_MAX {
+        if ino != REQUESTS.0
+            && self.allocated_bytes.load(Ordering::Relaxed) + size_of(class) > ALLOCATED_BYTES_MAX
+        {
             return Err(full());
         }
         let kept = {
             let mut spare = self.spare();
-            let kept = spare.kept[class].pop();
+            let kept = spare.by_class[class].pop();
             spare.bytes -= kept.map_or(0, |_| size_of(class));
             kept
         };
-        let slot = kept.or_else(|| self.classes[class].claim()).ok_or_else(full)?;
-        self.taken.fetch_add(size_of(class), Ordering::Relaxed);
+        let slot = kept.or_else(|| self.classes[class].reserve()).ok_or_else(full)?;
+        self.allocated_bytes.fetch_add(size_of(class), Ordering::Relaxed);
         Ok((class, slot))
     }
 
-    fn free(&self, class: usize, slot: Slot) {
+    fn free(&self, class: usize, slot: ArenaSlot) {
         self.classes[class].set(slot, INO, 0);
-        self.taken.fetch_sub(size_of(class), Ordering::Relaxed);
+        self.allocated_bytes.fetch_sub(size_of(class), Ordering::Relaxed);
         if size_of(class) >= PAGE_BYTES {
             let mut spare = self.spare();
-            if spare.bytes + size_of(class) <= KEPT_BYTES_MAX {
+            if spare.bytes + size_of(class) <= CACHED_BYTES_MAX {
                 spare.bytes += size_of(class);
-                spare.kept[class].push(slot);
+                spare.by_class[class].push(slot);
                 return;
             }
             drop(spare);
-            self.empty(class, vec![slot]);
+            self.release_pages(class, vec![slot]);
         }
-        self.classes[class].put_back(slot);
+        self.classes[class].remove(slot);
     }
 
     /// Releases the pages of half of the free buffers. Called every second, so that an idle mount soon holds
@@ -226,33 +228,33 @@ impl Buffers {
                 // Small buffers share pages, so their memory is released only when the whole class is free,
                 // typically after a flush. Until then the class stays at its peak size, which the limit on
                 // buffered data bounds.
-                let least = SMALL_BYTES_KEPT / size_of(class);
-                self.classes[class].restart(least, |used| {
-                    self.punch(headers.begin, used * WORDS * WORD_BYTES);
-                    self.punch(begin(class, Slot::at(0)), used * size_of(class));
+                let least = SMALL_BYTES_CACHED / size_of(class);
+                self.classes[class].reset_if_empty(least, |used| {
+                    self.punch(headers.offset, used * WORDS * WORD_BYTES);
+                    self.punch(buffer_offset(class, ArenaSlot::at(0)), used * size_of(class));
                 });
                 continue;
             }
-            let old: Vec<Slot> = {
+            let old: Vec<ArenaSlot> = {
                 let mut spare = self.spare();
-                let kept = &mut spare.kept[class];
+                let kept = &mut spare.by_class[class];
                 let old: Vec<_> = kept.drain(..kept.len().div_ceil(2)).collect();
                 spare.bytes -= old.len() * size_of(class);
                 old
             };
-            self.empty(class, old.clone());
-            old.into_iter().for_each(|slot| self.classes[class].put_back(slot));
+            self.release_pages(class, old.clone());
+            old.into_iter().for_each(|slot| self.classes[class].remove(slot));
         }
     }
 
     /// Releases the pages of free buffers, with one system call for each run of adjacent slots.
-    fn empty(&self, class: usize, mut slots: Vec<Slot>) {
+    fn release_pages(&self, class: usize, mut slots: Vec<ArenaSlot>) {
         if size_of(class) < PAGE_BYTES {
             return;
         }
-        slots.sort_unstable_by_key(|slot| slot.number());
-        for run in slots.chunk_by(|a, b| a.number() + 1 == b.number()) {
-            self.punch(begin(class, run[0]), run.len() * size_of(class));
+        slots.sort_unstable_by_key(|slot| slot.index());
+        for run in slots.chunk_by(|a, b| a.index() + 1 == b.index()) {
+            self.punch(buffer_offset(class, run[0]), run.len() * size_of(class));
         }
     }
 
@@ -270,62 +272,67 @@ impl Buffers {
     }
 
     /// Returns a pointer to a buffer's memory.
-    fn bytes(&self, class: usize, slot: Slot) -> *mut [u8] {
-        let end = begin(class, slot) + size_of(class);
+    fn bytes(&self, class: usize, slot: ArenaSlot) -> *mut [u8] {
+        let end = buffer_offset(class, slot) + size_of(class);
         assert!(end <= BUFFERS + (class + 1) * REGION_BYTES, "buffer exceeds its region");
-        let first = self.arena.map.as_mut_ptr().wrapping_add(begin(class, slot));
+        let first = self.arena.map.as_mut_ptr().wrapping_add(buffer_offset(class, slot));
         std::ptr::slice_from_raw_parts_mut(first, size_of(class))
     }
 }
 
 /// An allocated buffer, with exclusive access to its memory. Dropping it frees the buffer.
 #[derive(Debug)]
-pub(crate) struct Buf {
-    buffers: Arc<Buffers>,
+pub(crate) struct ArenaBuf {
+    buffers: Arc<BufferPool>,
     class: usize,
-    slot: Slot,
+    slot: ArenaSlot,
     len: usize,
 }
 
-impl Buf {
-    /// Allocates a buffer of at least `room` bytes and fills it with `data`, which belongs at `off` in the
+impl ArenaBuf {
+    /// Allocates a buffer of at least `capacity` bytes and fills it with `data`, which belongs at `off` in the
     /// owner's file.
     ///
     /// # Errors
     /// `NoSpace` if no buffer is available.
-    pub(crate) fn new(owner: &Owner, off: u64, data: &[u8], room: usize) -> Result<Self> {
-        let order = owner.buffers.order.fetch_add(1, Ordering::Relaxed);
-        Self::filled(&owner.buffers, [owner.ino.0, off, 0, order, 0, 0, 0, 0], data, room)
+    pub(crate) fn new(owner: &BufferOwner, off: u64, data: &[u8], capacity: usize) -> Result<Self> {
+        let order = owner.buffers.next_sequence.fetch_add(1, Ordering::Relaxed);
+        Self::with_header(&owner.buffers, [owner.ino.0, off, 0, order, 0, 0, 0, 0], data, capacity)
     }
 
     /// Allocates a buffer with a copy of `data`, in which a FUSE request starts at offset `begin`.
     ///
     /// # Errors
     /// `NoSpace` if no buffer is available.
-    pub(crate) fn of_request(buffers: &Arc<Buffers>, begin: usize, data: &[u8]) -> Result<Self> {
-        Self::filled(buffers, [REQUESTS.0, begin as u64, 0, 0, 0, 0, 0, 0], data, 0)
+    pub(crate) fn for_request(buffers: &Arc<BufferPool>, begin: usize, data: &[u8]) -> Result<Self> {
+        Self::with_header(buffers, [REQUESTS.0, begin as u64, 0, 0, 0, 0, 0, 0], data, 0)
     }
 
     /// Returns the contents for modification in place.
     pub(crate) fn bytes(&mut self) -> &mut [u8] {
         let len = self.len;
-        &mut self.room()[..len]
+        &mut self.storage_mut()[..len]
     }
 
     /// Allocates a buffer that holds `data`. Its header is `words`, with the length replaced by that of
     /// `data`.
-    fn filled(buffers: &Arc<Buffers>, mut words: [u64; WORDS], data: &[u8], room: usize) -> Result<Self> {
-        let (class, slot) = buffers.claim(words[INO], room.max(data.len()))?;
+    fn with_header(
+        buffers: &Arc<BufferPool>,
+        mut words: [u64; WORDS],
+        data: &[u8],
+        capacity: usize,
+    ) -> Result<Self> {
+        let (class, slot) = buffers.allocate(words[INO], capacity.max(data.len()))?;
         let mut new = Self { buffers: Arc::clone(buffers), class, slot, len: data.len() };
-        copy(&mut new.room()[..data.len()], data);
+        copy(&mut new.storage_mut()[..data.len()], data);
         words[LEN] = data.len() as u64;
         buffers.classes[class].fill(slot, words);
         Ok(new)
     }
 
-    fn room(&mut self) -> &mut [u8] {
+    fn storage_mut(&mut self) -> &mut [u8] {
         #[expect(unsafe_code, reason = "the buffer is in shared memory")]
-        // SAFETY: The slice is inside the mapping, which `self.buffers` keeps alive. Only this `Buf` owns the
+        // SAFETY: The slice is inside the mapping, which `self.buffers` keeps alive. Only this `ArenaBuf` owns the
         // slot, it cannot be cloned, and it stays mutably borrowed while the slice lives. The previous
         // process has exited.
         unsafe {
@@ -333,7 +340,7 @@ impl Buf {
         }
     }
 
-    const fn size(&self) -> usize {
+    const fn capacity(&self) -> usize {
         size_of(self.class)
     }
 
@@ -351,8 +358,8 @@ impl Buf {
     }
 
     /// Returns how many bytes can be appended without reallocating.
-    pub(crate) const fn spare(&self) -> usize {
-        self.size() - self.len
+    pub(crate) const fn spare_capacity(&self) -> usize {
+        self.capacity() - self.len
     }
 
     /// Appends `data`. The total length must not exceed one stripe.
@@ -360,12 +367,12 @@ impl Buf {
     /// # Errors
     /// `NoSpace` if a larger buffer is needed and none is available. The contents are then unchanged.
     pub(crate) fn extend(&mut self, data: &[u8]) -> Result<()> {
-        if data.len() > self.spare() {
+        if data.len() > self.spare_capacity() {
             // Crash-safe: until the old buffer is freed, both buffers exist with the same contents.
-            *self = Self::filled(&self.buffers, self.header(), self, self.len + data.len())?;
+            *self = Self::with_header(&self.buffers, self.header(), self, self.len + data.len())?;
         }
         let (from, to) = (self.len, self.len + data.len());
-        copy(&mut self.room()[from..to], data);
+        copy(&mut self.storage_mut()[from..to], data);
         self.set_len(to);
         Ok(())
     }
@@ -373,7 +380,7 @@ impl Buf {
     /// Overwrites existing bytes with `data`, starting at offset `at` in the buffer.
     pub(crate) fn overwrite(&mut self, at: usize, data: &[u8]) {
         let len = self.len;
-        copy(&mut self.room()[..len][at..at + data.len()], data);
+        copy(&mut self.storage_mut()[..len][at..at + data.len()], data);
     }
 
     /// Keep only the first `len` bytes.
@@ -383,7 +390,7 @@ impl Buf {
         // Move to a smaller size class. Otherwise each fragment of a split range would keep the capacity of
         // the whole range.
         if class_of(len) < self.class
-            && let Ok(smaller) = Self::filled(&self.buffers, self.header(), self, len)
+            && let Ok(smaller) = Self::with_header(&self.buffers, self.header(), self, len)
         {
             *self = smaller;
         }
@@ -396,20 +403,20 @@ impl Buf {
     pub(crate) fn tail(&self, at: usize) -> Result<Self> {
         let mut words = self.header();
         words[OFF] += at as u64;
-        Self::filled(&self.buffers, words, &self[at..], 0)
+        Self::with_header(&self.buffers, words, &self[at..], 0)
     }
 
     /// Returns the time of the last write to this buffer, unless the file's mtime has been set since.
-    pub(crate) fn written(&self) -> Option<Time> {
-        time_of(self.buffers.classes[self.class].word(self.slot, WRITTEN))
+    pub(crate) fn mtime(&self) -> Option<Time> {
+        decode_time(self.buffers.classes[self.class].word(self.slot, MTIME))
     }
 
-    pub(crate) fn set_written(&self, time: Option<Time>) {
-        self.set(WRITTEN, word_of(time));
+    pub(crate) fn set_mtime(&self, time: Option<Time>) {
+        self.set(MTIME, encode_time(time));
     }
 }
 
-impl Deref for Buf {
+impl Deref for ArenaBuf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -420,7 +427,7 @@ impl Deref for Buf {
     }
 }
 
-impl Drop for Buf {
+impl Drop for ArenaBuf {
     fn drop(&mut self) {
         self.buffers.free(self.class, self.slot);
     }
@@ -450,41 +457,42 @@ mod tests {
 
     use super::*;
 
-    fn owner() -> Owner {
-        Owner { buffers: Buffers::new(Arena::new().expect("arena")), ino: Ino(1) }
+    fn owner() -> BufferOwner {
+        BufferOwner { buffers: BufferPool::new(Arena::new().expect("arena")), ino: Ino(1) }
     }
 
     /// Returns the bytes of memory that the whole arena occupies.
-    fn memory(owner: &Owner) -> usize {
+    fn memory(owner: &BufferOwner) -> usize {
         fstat(owner.buffers.arena.memory()).expect("stat").st_blocks as usize * 512
     }
 
     #[test]
-    fn free_buffers_are_used_again_and_their_memory_is_bounded_and_goes() {
+    fn free_buffers_are_reused_bounded_and_trimmed() {
         let owner = owner();
         let stripe = vec![1; STRIPE_BYTES_MAX];
-        let first = Buf::new(&owner, 0, &stripe, 0).expect("room");
+        let first = ArenaBuf::new(&owner, 0, &stripe, 0).expect("room");
         let slot = first.slot;
         drop(first);
-        assert_eq!(Buf::new(&owner, 0, &stripe, 0).expect("room").slot, slot, "the last one freed");
-        let all: Vec<_> = (0..30).map(|_| Buf::new(&owner, 0, &stripe, 0).expect("room")).collect();
+        assert_eq!(ArenaBuf::new(&owner, 0, &stripe, 0).expect("room").slot, slot, "the last one freed");
+        let all: Vec<_> = (0..30).map(|_| ArenaBuf::new(&owner, 0, &stripe, 0).expect("room")).collect();
         assert!(memory(&owner) >= 30 * STRIPE_BYTES_MAX);
         drop(all);
         let tables = 1 << 20;
-        assert!(memory(&owner) <= KEPT_BYTES_MAX + tables, "{}", memory(&owner));
+        assert!(memory(&owner) <= CACHED_BYTES_MAX + tables, "{}", memory(&owner));
         owner.buffers.trim();
-        assert!(memory(&owner) <= KEPT_BYTES_MAX / 2 + tables, "{}", memory(&owner));
+        assert!(memory(&owner) <= CACHED_BYTES_MAX / 2 + tables, "{}", memory(&owner));
         for _ in 0..5 {
             owner.buffers.trim();
         }
         assert!(memory(&owner) <= tables, "{}", memory(&owner));
-        assert_eq!(owner.buffers.taken(), 0);
+        assert_eq!(owner.buffers.allocated_bytes(), 0);
     }
 
     #[test]
-    fn the_memory_of_small_ones_goes_when_all_are_free() {
+    fn small_buffers_release_memory_when_all_are_free() {
         let owner = owner();
-        let mut all: Vec<_> = (0..50_000).map(|_| Buf::new(&owner, 0, &[1; 200], 0).expect("room")).collect();
+        let mut all: Vec<_> =
+            (0..50_000).map(|_| ArenaBuf::new(&owner, 0, &[1; 200], 0).expect("room")).collect();
         all.truncate(1);
         owner.buffers.trim();
         assert!(memory(&owner) > 12 << 20);
@@ -492,60 +500,61 @@ mod tests {
         all.clear();
         owner.buffers.trim();
         assert!(memory(&owner) <= 1 << 20, "{}", memory(&owner));
-        let again = Buf::new(&owner, 0, &[1; 200], 0).expect("room");
-        assert_eq!((again.slot, owner.buffers.taken()), (Slot::at(0), 256));
+        let again = ArenaBuf::new(&owner, 0, &[1; 200], 0).expect("room");
+        assert_eq!((again.slot, owner.buffers.allocated_bytes()), (ArenaSlot::at(0), 256));
     }
 
     #[test]
-    fn one_that_grows_and_shrinks_keeps_its_bytes_and_its_age() {
+    fn resized_buffer_keeps_data_and_sequence_number() {
         let owner = owner();
-        let mut buf = Buf::new(&owner, 5, &[], 0).expect("room");
-        let newer = Buf::new(&owner, 6, &[], 0).expect("room");
+        let mut buf = ArenaBuf::new(&owner, 5, &[], 0).expect("room");
+        let newer = ArenaBuf::new(&owner, 6, &[], 0).expect("room");
         let bytes: Vec<u8> = (0..STRIPE_BYTES_MAX).map(|i| (i % 251) as u8).collect();
         for part in bytes.chunks(99_999) {
             buf.extend(part).expect("room");
         }
-        assert!(*buf == bytes && buf.spare() == 0);
+        assert!(*buf == bytes && buf.spare_capacity() == 0);
         let time = Time { secs: 1_800_000_000, nanos: 999_999_999 };
-        buf.set_written(Some(time));
+        buf.set_mtime(Some(time));
         let tail = buf.tail(1_000_000).expect("room");
         assert!(*tail == bytes[1_000_000..]);
         buf.truncate(1000);
-        assert_eq!((&*buf, buf.size()), (&bytes[..1000], 1024));
-        assert_eq!((buf.written(), tail.written(), newer.written()), (Some(time), Some(time), None));
-        assert!(buf.header()[ORDER] < newer.header()[ORDER]);
-        assert_eq!((buf.header()[ORDER], tail.header()[OFF]), (tail.header()[ORDER], 1_000_005));
+        assert_eq!((&*buf, buf.capacity()), (&bytes[..1000], 1024));
+        assert_eq!((buf.mtime(), tail.mtime(), newer.mtime()), (Some(time), Some(time), None));
+        assert!(buf.header()[SEQUENCE] < newer.header()[SEQUENCE]);
+        assert_eq!((buf.header()[SEQUENCE], tail.header()[OFF]), (tail.header()[SEQUENCE], 1_000_005));
     }
 
     #[test]
-    fn what_one_left_is_found_once_and_what_it_freed_has_no_memory() {
+    fn restart_recovers_buffers_once_and_releases_free_ones() {
         let owner = owner();
         let memory = owner.buffers.arena.memory().try_clone_to_owned().expect("clone");
-        let kept =
-            [3, 200_000, 4000].map(|len| Buf::new(&owner, len, &vec![7; len as usize], 0).expect("room"));
-        drop((0..10).map(|_| Buf::new(&owner, 0, &[0; 4096], STRIPE_BYTES_MAX)).collect::<Vec<_>>());
+        let kept = [3, 200_000, 4000]
+            .map(|len| ArenaBuf::new(&owner, len, &vec![7; len as usize], 0).expect("room"));
+        drop((0..10).map(|_| ArenaBuf::new(&owner, 0, &[0; 4096], STRIPE_BYTES_MAX)).collect::<Vec<_>>());
         super::super::kill::after(0, || drop((kept, owner)));
-        let next = Buffers::new(Arena::adopt(memory).expect("adopt"));
-        let left = next.left();
-        let found: Vec<_> = left.iter().map(|left| (left.ino.0, left.off, left.buf.len())).collect();
+        let next = BufferPool::new(Arena::adopt(memory).expect("adopt"));
+        let inherited = next.inherited();
+        let found: Vec<_> =
+            inherited.iter().map(|inherited| (inherited.ino.0, inherited.off, inherited.buf.len())).collect();
         assert_eq!(found, [(1, 3, 3), (1, 200_000, 200_000), (1, 4000, 4000)]);
-        assert!(left.iter().all(|left| left.buf.iter().all(|&byte| byte == 7)));
-        let newest = left[2].buf.header()[ORDER];
-        assert!(next.left().is_empty());
-        let owner = Owner { buffers: next, ino: Ino(1) };
+        assert!(inherited.iter().all(|inherited| inherited.buf.iter().all(|&byte| byte == 7)));
+        let newest = inherited[2].buf.header()[SEQUENCE];
+        assert!(next.inherited().is_empty());
+        let owner = BufferOwner { buffers: next, ino: Ino(1) };
         assert!(self::memory(&owner) <= 1 << 20);
-        assert!(Buf::new(&owner, 0, &[1], 0).expect("room").header()[ORDER] > newest);
-        drop(left);
-        assert_eq!(owner.buffers.taken(), 0);
+        assert!(ArenaBuf::new(&owner, 0, &[1], 0).expect("room").header()[SEQUENCE] > newest);
+        drop(inherited);
+        assert_eq!(owner.buffers.allocated_bytes(), 0);
     }
 
     #[test]
-    fn all_of_any_size_may_be_taken_and_no_more() {
+    fn each_size_class_allocates_up_to_the_limit() {
         let owner = owner();
         for size in [STRIPE_BYTES_MAX, 256 << 10, 16 << 10] {
-            let all: Vec<_> = (0..).map_while(|at| Buf::new(&owner, at, &[], size).ok()).collect();
-            assert_eq!(all.len(), TAKEN_BYTES_MAX / size);
+            let all: Vec<_> = (0..).map_while(|at| ArenaBuf::new(&owner, at, &[], size).ok()).collect();
+            assert_eq!(all.len(), ALLOCATED_BYTES_MAX / size);
         }
-        assert!(Buf::new(&owner, 0, &[], STRIPE_BYTES_MAX).is_ok());
+        assert!(ArenaBuf::new(&owner, 0, &[], STRIPE_BYTES_MAX).is_ok());
     }
 }

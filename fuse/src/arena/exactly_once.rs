@@ -10,9 +10,9 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use kos_types::{Once, lock};
+use kos_types::{IdempotencyKey, lock};
 
-use super::{Arena, Slot, Slots};
+use super::{Arena, ArenaSlot, SlotTable};
 
 /// Word indices in a slot: the FUSE request ID, and the append offset plus one (0 if none is recorded).
 const REQUEST: usize = 0;
@@ -20,65 +20,72 @@ const OFFSET: usize = 1;
 
 /// The requests in progress of one mount.
 #[derive(Debug)]
-pub(crate) struct Table {
-    slots: Slots<2>,
+pub(crate) struct RequestTracker {
+    slots: SlotTable<2>,
     mount: u64,
     /// Requests in progress when an earlier process was killed.
-    left: Mutex<HashMap<u64, Slot>>,
+    inherited: Mutex<HashMap<u64, ArenaSlot>>,
     /// Whether the warning about a full table has been logged.
-    full: AtomicBool,
+    warned_full: AtomicBool,
 }
 
 /// A request in progress. Dropping the last clone frees its slot, so a clone must be held until the reply is
 /// sent.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Request(Option<Arc<Begun>>);
+pub(crate) struct TrackedRequest(Option<Arc<RequestSlot>>);
 
 #[derive(Debug)]
-struct Begun {
-    all: Arc<Table>,
-    slot: Slot,
+struct RequestSlot {
+    tracker: Arc<RequestTracker>,
+    slot: ArenaSlot,
     request: u64,
     /// Whether a previous process had already started this request.
-    is_again: bool,
+    is_replay: bool,
 }
 
 /// Clears the calling thread's current request when dropped.
 #[derive(Debug)]
-pub(crate) struct Doing;
+pub(crate) struct CurrentRequestGuard;
 
 thread_local! {
-    static DOING: RefCell<Request> = const { RefCell::new(Request(None)) };
+    static CURRENT: RefCell<TrackedRequest> = const { RefCell::new(TrackedRequest(None)) };
 }
 
-impl Table {
+impl RequestTracker {
     pub(crate) fn new(arena: &Arc<Arena>) -> Self {
         let slots = arena.requests();
-        let left = slots.taken().into_iter().map(|(slot, words)| (words[REQUEST], slot)).collect();
-        Self { slots, mount: arena.nonce(), left: Mutex::new(left), full: AtomicBool::new(false) }
+        let inherited = slots.occupied().into_iter().map(|(slot, words)| (words[REQUEST], slot)).collect();
+        Self {
+            slots,
+            mount: arena.nonce(),
+            inherited: Mutex::new(inherited),
+            warned_full: AtomicBool::new(false),
+        }
     }
 
-    fn left(&self) -> MutexGuard<'_, HashMap<u64, Slot>> {
-        lock(&self.left)
+    fn inherited(&self) -> MutexGuard<'_, HashMap<u64, ArenaSlot>> {
+        lock(&self.inherited)
     }
 
     /// Starts tracking a request. A replayed request gets the slot that it had in the previous process.
-    pub(crate) fn begin(self: &Arc<Self>, request: u64) -> Request {
-        let left = self.left().remove(&request);
-        let is_again = left.is_some();
-        let slot = left.or_else(|| self.take(request));
-        Request(slot.map(|slot| Arc::new(Begun { all: Arc::clone(self), slot, request, is_again })))
+    pub(crate) fn begin(self: &Arc<Self>, request: u64) -> TrackedRequest {
+        let inherited = self.inherited().remove(&request);
+        let is_replay = inherited.is_some();
+        let slot = inherited.or_else(|| self.take(request));
+        TrackedRequest(
+            slot.map(|slot| Arc::new(RequestSlot { tracker: Arc::clone(self), slot, request, is_replay })),
+        )
     }
 
-    fn take(&self, request: u64) -> Option<Slot> {
+    fn take(&self, request: u64) -> Option<ArenaSlot> {
         let words = [request, 0];
-        let slot = self.slots.take(words).or_else(|| {
+        let slot = self.slots.insert(words).or_else(|| {
             // The table is full, so free the inherited slots. Pending requests have been replayed by now, and
             // the remaining ones were answered just before their process was killed.
-            self.left().drain().for_each(|(_, slot)| self.slots.put_back(slot));
-            self.slots.take(words)
+            self.inherited().drain().for_each(|(_, slot)| self.slots.remove(slot));
+            self.slots.insert(words)
         });
-        if slot.is_none() && !self.full.swap(true, Ordering::Relaxed) {
+        if slot.is_none() && !self.warned_full.swap(true, Ordering::Relaxed) {
             kos_types::log!(
                 "kos-fuse: too many concurrent requests to track: if this process is \
                  killed, some may be executed twice"
@@ -88,55 +95,59 @@ impl Table {
     }
 }
 
-impl Request {
+impl TrackedRequest {
     /// Makes this the calling thread's current request until the returned guard is dropped.
-    pub(crate) fn doing(&self) -> Doing {
-        DOING.set(self.clone());
-        Doing
+    pub(crate) fn enter(&self) -> CurrentRequestGuard {
+        CURRENT.set(self.clone());
+        CurrentRequestGuard
     }
 }
 
-impl Drop for Doing {
+impl Drop for CurrentRequestGuard {
     fn drop(&mut self) {
-        DOING.set(Request(None));
+        CURRENT.set(TrackedRequest(None));
     }
 }
 
-impl Drop for Begun {
+impl Drop for RequestSlot {
     fn drop(&mut self) {
-        self.all.slots.put_back(self.slot);
+        self.tracker.slots.remove(self.slot);
     }
 }
 
-fn with<R>(look: impl FnOnce(&Begun) -> R) -> Option<R> {
-    DOING.with_borrow(|doing| doing.0.as_deref().map(look))
+fn with_current<R>(read: impl FnOnce(&RequestSlot) -> R) -> Option<R> {
+    CURRENT.with_borrow(|current| current.0.as_deref().map(read))
 }
 
 /// Returns the deduplication ID of the calling thread's current request.
-pub(crate) fn request_id() -> Option<Once> {
-    with(|begun| Once { slot: begun.slot.number(), mount: begun.all.mount, request: begun.request })
+pub(crate) fn request_id() -> Option<IdempotencyKey> {
+    with_current(|tracked| IdempotencyKey {
+        slot: tracked.slot.index(),
+        mount: tracked.tracker.mount,
+        request: tracked.request,
+    })
 }
 
 /// Returns the offset for the current request's append. The first attempt records `end`, and later attempts
 /// reuse that offset.
 pub(crate) fn append_at(end: u64) -> u64 {
-    let decide = |begun: &Begun| match begun.all.slots.get(begun.slot)[OFFSET] {
+    let decide = |tracked: &RequestSlot| match tracked.tracker.slots.get(tracked.slot)[OFFSET] {
         0 => {
-            begun.all.slots.set(begun.slot, OFFSET, end + 1);
+            tracked.tracker.slots.set(tracked.slot, OFFSET, end + 1);
             end
         }
         decided => decided - 1,
     };
-    with(decide).unwrap_or(end)
+    with_current(decide).unwrap_or(end)
 }
 
 /// Clears the recorded offset after an append that wrote nothing, because other appends may precede the
 /// retry. A replayed request keeps its offset, because the previous process may already have written the data
 /// there.
 pub(crate) fn append_failed() {
-    with(|begun| {
-        if !begun.is_again {
-            begun.all.slots.set(begun.slot, OFFSET, 0);
+    with_current(|tracked| {
+        if !tracked.is_replay {
+            tracked.tracker.slots.set(tracked.slot, OFFSET, 0);
         }
     });
 }
@@ -146,28 +157,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_again_is_known_by_the_next_process() {
+    fn replayed_request_keeps_id_and_append_offset() {
         let arena = Arena::new().expect("arena");
-        let first = Arc::new(Table::new(&arena));
+        let first = Arc::new(RequestTracker::new(&arena));
         let (killed, done) = (first.begin(10), first.begin(12));
-        let doing = killed.doing();
+        let current = killed.enter();
         let before = request_id().expect("an id");
         assert_eq!(append_at(50), 50);
         append_failed();
         assert_eq!((append_at(100), append_at(200)), (100, 100));
-        drop((doing, done));
+        drop((current, done));
         assert_eq!(request_id(), None);
         assert_eq!(append_at(300), 300);
 
-        let next = Arc::new(Table::new(&arena));
+        let next = Arc::new(RequestTracker::new(&arena));
         let other = next.begin(14);
         let again = next.begin(10);
         {
-            let _doing = again.doing();
+            let _current = again.enter();
             append_failed();
             assert_eq!((request_id(), append_at(500)), (Some(before), 100));
         }
-        let _doing = other.doing();
+        let _current = other.enter();
         assert_ne!(request_id().expect("an id").slot, before.slot);
         assert_eq!(append_at(500), 500);
         // A killed process runs no destructors.
@@ -175,13 +186,13 @@ mod tests {
     }
 
     #[test]
-    fn the_last_words_of_processes_do_not_fill_the_table() {
+    fn full_table_evicts_inherited_slots() {
         let arena = Arena::new().expect("arena");
-        let first = Arc::new(Table::new(&arena));
+        let first = Arc::new(RequestTracker::new(&arena));
         let all: Vec<_> =
-            (1..).map(|unique| first.begin(unique)).take_while(|begun| begun.0.is_some()).collect();
+            (1..).map(|unique| first.begin(unique)).take_while(|tracked| tracked.0.is_some()).collect();
         assert!(all.len() > 1000);
-        let next = Arc::new(Table::new(&arena));
+        let next = Arc::new(RequestTracker::new(&arena));
         assert!(next.begin(1 << 40).0.is_some());
         std::mem::forget(all);
     }

@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use kos_types::{Ino, Seal, lock};
 
-use super::{Arena, Slot, Slots};
+use super::{Arena, ArenaSlot, SlotTable};
 
 /// Number of independently locked shards. Every lookup uses the table, so a single lock would be contended.
 const SHARDS: usize = 16;
 
 /// Which version of a file's data the kernel's page cache may hold.
 #[derive(Debug, Clone, Copy)]
-enum Pages {
+enum CachedPages {
     /// No pages: the file has not been opened since the kernel cached the inode.
     None,
     /// Only pages that were read while the file had this seal.
@@ -24,11 +24,11 @@ enum Pages {
 }
 
 #[derive(Debug)]
-struct Inode {
+struct KernelInode {
     /// The FUSE lookup count: replies that returned this inode, minus those that the kernel has forgotten.
     lookups: u64,
     /// The arena slot from which the next process recovers this entry. `None` if the table was full.
-    slot: Option<Slot>,
+    slot: Option<ArenaSlot>,
     /// Whether the inode's last link has been removed.
     orphan: bool,
     /// Whether a previous process also answered lookups of this inode, in which case `lookups` may be too
@@ -36,47 +36,47 @@ struct Inode {
     inherited: bool,
     /// A lower bound on the file size that the kernel has cached. Set only once the kernel may have ignored
     /// the size in a reply.
-    size_least: Option<u64>,
-    pages: Pages,
+    size_min: Option<u64>,
+    pages: CachedPages,
 }
 
 /// The inodes that the kernel has cached for one mount.
 #[derive(Debug)]
 pub(crate) struct KernelInodes {
-    shards: [Mutex<HashMap<Ino, Inode>>; SHARDS],
-    slots: Slots<1>,
+    shards: [Mutex<HashMap<Ino, KernelInode>>; SHARDS],
+    slots: SlotTable<1>,
 }
 
 impl KernelInodes {
     pub(crate) fn new(arena: &Arc<Arena>) -> Self {
         let inodes = Self { shards: Default::default(), slots: arena.kernel_inodes() };
-        for (slot, [ino]) in inodes.slots.taken() {
+        for (slot, [ino]) in inodes.slots.occupied() {
             // Neither the lookup count nor the size that the kernel has cached is known after a restart.
-            let inherited = Inode {
+            let inherited = KernelInode {
                 lookups: 0,
                 slot: Some(slot),
                 orphan: false,
                 inherited: true,
-                size_least: Some(0),
-                pages: Pages::Any,
+                size_min: Some(0),
+                pages: CachedPages::Any,
             };
             inodes.shard(Ino(ino)).insert(Ino(ino), inherited);
         }
         inodes
     }
 
-    fn shard(&self, ino: Ino) -> MutexGuard<'_, HashMap<Ino, Inode>> {
+    fn shard(&self, ino: Ino) -> MutexGuard<'_, HashMap<Ino, KernelInode>> {
         lock(&self.shards[(ino.0 % SHARDS as u64) as usize])
     }
 
     /// Increments the lookup count. Call this before sending a reply that returns the inode.
     pub(crate) fn looked_up(&self, ino: Ino) {
-        self.shard(ino).entry(ino).or_insert_with(|| self.new_one(ino)).lookups += 1;
+        self.shard(ino).entry(ino).or_insert_with(|| self.new_entry(ino)).lookups += 1;
     }
 
     /// Marks the lookup count of a newly created inode as exact. A previous process may have recorded the
     /// inode but was killed before it replied, so the kernel has not seen the inode yet.
-    pub(crate) fn made(&self, ino: Ino) {
+    pub(crate) fn mark_created(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.inherited = false;
         }
@@ -84,22 +84,29 @@ impl KernelInodes {
 
     /// Records that the kernel is using the inode. This restores an inherited entry that a delayed FORGET
     /// removed too early.
-    pub(crate) fn used(&self, ino: Ino) {
-        self.shard(ino).entry(ino).or_insert_with(|| Inode {
+    pub(crate) fn mark_in_use(&self, ino: Ino) {
+        self.shard(ino).entry(ino).or_insert_with(|| KernelInode {
             lookups: 1,
-            pages: Pages::Any,
-            ..self.new_one(ino)
+            pages: CachedPages::Any,
+            ..self.new_entry(ino)
         });
     }
 
-    fn new_one(&self, ino: Ino) -> Inode {
-        let slot = self.slots.take([ino.0]);
-        Inode { lookups: 0, slot, orphan: false, inherited: false, size_least: None, pages: Pages::None }
+    fn new_entry(&self, ino: Ino) -> KernelInode {
+        let slot = self.slots.insert([ino.0]);
+        KernelInode {
+            lookups: 0,
+            slot,
+            orphan: false,
+            inherited: false,
+            size_min: None,
+            pages: CachedPages::None,
+        }
     }
 
     /// Handles a FORGET of `times` lookups. The count may stay positive, because a new lookup can overtake
     /// the FORGET. Returns true if the inode is now unlinked and unused, and should be freed.
-    pub(crate) fn forgot(&self, ino: Ino, times: u64) -> bool {
+    pub(crate) fn forget(&self, ino: Ino, times: u64) -> bool {
         let mut shard = self.shard(ino);
         let Entry::Occupied(mut entry) = shard.entry(ino) else { return false };
         let inode = entry.get_mut();
@@ -110,14 +117,14 @@ impl KernelInodes {
             return false;
         }
         inode.lookups = inode.lookups.saturating_sub(times);
-        inode.lookups == 0 && self.gone(entry.remove())
+        inode.lookups == 0 && self.evict(entry.remove())
     }
 
     /// Frees the slot of an inode that the kernel has evicted. Returns true if the inode is unlinked and
     /// should be freed.
-    fn gone(&self, inode: Inode) -> bool {
+    fn evict(&self, inode: KernelInode) -> bool {
         if let Some(slot) = inode.slot {
-            self.slots.put_back(slot);
+            self.slots.remove(slot);
         }
         inode.orphan
     }
@@ -129,7 +136,7 @@ impl KernelInodes {
 
     /// Records that the inode's last link was removed. Returns true if the kernel does not hold the inode,
     /// which can then be freed immediately.
-    pub(crate) fn unnamed(&self, ino: Ino) -> bool {
+    pub(crate) fn mark_unlinked(&self, ino: Ino) -> bool {
         match self.shard(ino).get_mut(&ino) {
             Some(inode) => {
                 inode.orphan = true;
@@ -140,7 +147,7 @@ impl KernelInodes {
     }
 
     /// Records that the inode has a link, for example after an `O_TMPFILE` file was linked into a directory.
-    pub(crate) fn named(&self, ino: Ino) {
+    pub(crate) fn mark_linked(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.orphan = false;
         }
@@ -150,14 +157,14 @@ impl KernelInodes {
     /// attributes in replies to earlier requests.
     pub(crate) fn invalidated(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
-            inode.size_least.get_or_insert(0);
+            inode.size_min.get_or_insert(0);
         }
     }
 
     /// Records that a reply is about to report `size`. Returns false if the kernel may ignore the reply and
     /// keep a smaller size.
-    pub(crate) fn sized(&self, ino: Ino, size: u64) -> bool {
-        match self.shard(ino).get_mut(&ino).and_then(|inode| inode.size_least.as_mut()) {
+    pub(crate) fn note_size(&self, ino: Ino, size: u64) -> bool {
+        match self.shard(ino).get_mut(&ino).and_then(|inode| inode.size_min.as_mut()) {
             Some(least) if *least < size => false,
             Some(least) => {
                 *least = size;
@@ -169,7 +176,7 @@ impl KernelInodes {
 
     /// Records that the kernel's cached file size was forced up to at least `size`.
     pub(crate) fn enlarged(&self, ino: Ino, size: u64) {
-        if let Some(least) = self.shard(ino).get_mut(&ino).and_then(|inode| inode.size_least.as_mut()) {
+        if let Some(least) = self.shard(ino).get_mut(&ino).and_then(|inode| inode.size_min.as_mut()) {
             *least = size.max(*least);
         }
     }
@@ -177,16 +184,16 @@ impl KernelInodes {
     /// Checks at open whether the page cache may hold stale pages of the file, which the caller must then
     /// invalidate. `seal` is the file's current seal, if it has one and other mounts exist. If no pages are
     /// stale, records `seal` for the next check.
-    pub(crate) fn has_old_pages(&self, ino: Ino, seal: Option<Seal>) -> bool {
+    pub(crate) fn has_stale_pages(&self, ino: Ino, seal: Option<Seal>) -> bool {
         let mut shard = self.shard(ino);
         let Some(inode) = shard.get_mut(&ino) else { return seal.is_some() };
         let old = match inode.pages {
-            Pages::None => false,
-            Pages::Sealed(before) => Some(before) != seal,
-            Pages::Any => seal.is_some(),
+            CachedPages::None => false,
+            CachedPages::Sealed(before) => Some(before) != seal,
+            CachedPages::Any => seal.is_some(),
         };
         if !old {
-            inode.pages = seal.map_or(Pages::Any, Pages::Sealed);
+            inode.pages = seal.map_or(CachedPages::Any, CachedPages::Sealed);
         }
         old
     }
@@ -194,13 +201,13 @@ impl KernelInodes {
     /// Whether all cached pages of the file were read under one seal. Each open checks that this seal is
     /// still current.
     pub(crate) fn is_sealed(&self, ino: Ino) -> bool {
-        self.shard(ino).get(&ino).is_some_and(|inode| matches!(inode.pages, Pages::Sealed(_)))
+        self.shard(ino).get(&ino).is_some_and(|inode| matches!(inode.pages, CachedPages::Sealed(_)))
     }
 
     /// Records that the file has no cached pages, and that future pages are read under `seal`.
-    pub(crate) fn has_pages_of(&self, ino: Ino, seal: Option<Seal>) {
+    pub(crate) fn set_pages_seal(&self, ino: Ino, seal: Option<Seal>) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
-            inode.pages = seal.map_or(Pages::Any, Pages::Sealed);
+            inode.pages = seal.map_or(CachedPages::Any, CachedPages::Sealed);
         }
     }
 
@@ -211,9 +218,9 @@ impl KernelInodes {
     }
 
     /// Clears the table after an unmount, and returns the unlinked inodes that should now be freed.
-    pub(crate) fn end(&self) -> Vec<Ino> {
+    pub(crate) fn drain_orphans(&self) -> Vec<Ino> {
         let all = self.shards.iter().flat_map(|shard| std::mem::take(&mut *lock(shard)));
-        all.filter_map(|(ino, inode)| self.gone(inode).then_some(ino)).collect()
+        all.filter_map(|(ino, inode)| self.evict(inode).then_some(ino)).collect()
     }
 }
 
@@ -234,31 +241,31 @@ mod tests {
         let arena = Arena::new().expect("arena");
         let first = KernelInodes::new(&arena);
         [FILE, FILE, Ino(78), Ino(79)].into_iter().for_each(|ino| first.looked_up(ino));
-        assert!(!first.forgot(Ino(79), 1));
+        assert!(!first.forget(Ino(79), 1));
         drop(first);
 
         let next = KernelInodes::new(&arena);
         let mut all = next.all();
         all.sort_unstable();
         assert_eq!(all, [FILE, Ino(78)]);
-        assert!(!next.unnamed(FILE), "the kernel knows it");
+        assert!(!next.mark_unlinked(FILE), "the kernel knows it");
         next.looked_up(FILE);
-        assert!(!next.forgot(FILE, 1), "forgets only one unused reply");
+        assert!(!next.forget(FILE, 1), "forgets only one unused reply");
         next.looked_up(FILE);
-        assert!(next.forgot(FILE, 3), "all lookups are forgotten");
-        assert!(!next.sized(Ino(78), 5), "the kernel may have cached another size");
+        assert!(next.forget(FILE, 3), "all lookups are forgotten");
+        assert!(!next.note_size(Ino(78), 5), "the kernel may have cached another size");
     }
 
     #[test]
-    fn what_an_earlier_process_made_and_did_not_tell_is_forgotten_at_once() {
+    fn replayed_create_has_exact_lookup_count() {
         let arena = Arena::new().expect("arena");
         let first = KernelInodes::new(&arena);
         first.looked_up(FILE);
         drop(first);
         let next = KernelInodes::new(&arena);
-        next.made(FILE);
+        next.mark_created(FILE);
         next.looked_up(FILE);
-        assert!(!next.unnamed(FILE) && next.forgot(FILE, 1));
+        assert!(!next.mark_unlinked(FILE) && next.forget(FILE, 1));
     }
 
     #[test]
@@ -269,86 +276,86 @@ mod tests {
         drop(first);
         let next = KernelInodes::new(&arena);
         next.looked_up(FILE);
-        assert!(!next.forgot(FILE, 3), "forgets the old lookups after a new one");
-        next.used(FILE);
-        assert!(!next.unnamed(FILE));
-        assert!(next.forgot(FILE, 1));
+        assert!(!next.forget(FILE, 3), "forgets the old lookups after a new one");
+        next.mark_in_use(FILE);
+        assert!(!next.mark_unlinked(FILE));
+        assert!(next.forget(FILE, 1));
     }
 
     #[test]
-    fn a_size_is_sure_until_something_is_invalidated() {
+    fn size_is_accepted_until_invalidation() {
         let inodes = inodes();
         inodes.invalidated(FILE);
-        assert!(inodes.sized(FILE, 5), "the kernel does not know it");
+        assert!(inodes.note_size(FILE, 5), "the kernel does not know it");
         inodes.looked_up(FILE);
-        assert!(inodes.sized(FILE, 9));
+        assert!(inodes.note_size(FILE, 9));
         inodes.invalidated(FILE);
-        assert!(!inodes.sized(FILE, 9));
+        assert!(!inodes.note_size(FILE, 9));
         inodes.enlarged(FILE, 9);
         inodes.invalidated(FILE);
-        assert!(inodes.sized(FILE, 9) && !inodes.sized(FILE, 10));
-        assert!(inodes.sized(FILE, 4), "the file was truncated");
-        assert!(!inodes.sized(FILE, 5), "and longer again");
+        assert!(inodes.note_size(FILE, 9) && !inodes.note_size(FILE, 10));
+        assert!(inodes.note_size(FILE, 4), "the file was truncated");
+        assert!(!inodes.note_size(FILE, 5), "and longer again");
         inodes.enlarged(FILE, 5);
-        assert!(inodes.sized(FILE, 5));
-        inodes.forgot(FILE, 1);
+        assert!(inodes.note_size(FILE, 5));
+        inodes.forget(FILE, 1);
         inodes.looked_up(FILE);
-        assert!(inodes.sized(FILE, 99));
+        assert!(inodes.note_size(FILE, 99));
     }
 
     #[test]
-    fn pages_stay_as_long_as_the_seal() {
+    fn pages_stay_valid_until_seal_changes() {
         let inodes = inodes();
         let [first, second] = [5, 6].map(|since| Some(Seal { ino: FILE, since: Seq(since) }));
         inodes.looked_up(FILE);
-        assert!(!inodes.has_old_pages(FILE, first), "nobody has read it");
-        assert!(!inodes.has_old_pages(FILE, first));
+        assert!(!inodes.has_stale_pages(FILE, first), "nobody has read it");
+        assert!(!inodes.has_stale_pages(FILE, first));
         assert!(
-            inodes.has_old_pages(FILE, second) && inodes.has_old_pages(FILE, second),
+            inodes.has_stale_pages(FILE, second) && inodes.has_stale_pages(FILE, second),
             "until invalidated"
         );
-        inodes.has_pages_of(FILE, second);
-        assert!(!inodes.has_old_pages(FILE, second));
-        assert!(inodes.has_old_pages(FILE, None), "others may have changed it since");
-        inodes.has_pages_of(FILE, None);
-        assert!(!inodes.has_old_pages(FILE, None) && inodes.has_old_pages(FILE, second));
-        inodes.forgot(FILE, 1);
-        inodes.used(FILE);
-        assert!(inodes.has_old_pages(FILE, second), "the kernel still has the inode");
+        inodes.set_pages_seal(FILE, second);
+        assert!(!inodes.has_stale_pages(FILE, second));
+        assert!(inodes.has_stale_pages(FILE, None), "others may have changed it since");
+        inodes.set_pages_seal(FILE, None);
+        assert!(!inodes.has_stale_pages(FILE, None) && inodes.has_stale_pages(FILE, second));
+        inodes.forget(FILE, 1);
+        inodes.mark_in_use(FILE);
+        assert!(inodes.has_stale_pages(FILE, second), "the kernel still has the inode");
     }
 
     #[test]
-    fn an_orphan_goes_with_its_last_lookup() {
+    fn orphan_is_freed_at_last_forget() {
         let inodes = inodes();
         inodes.looked_up(FILE);
         inodes.looked_up(FILE);
-        assert!(!inodes.forgot(FILE, 1), "it has a name");
-        assert!(!inodes.unnamed(FILE), "the kernel knows it");
+        assert!(!inodes.forget(FILE, 1), "it has a name");
+        assert!(!inodes.mark_unlinked(FILE), "the kernel knows it");
         inodes.looked_up(FILE);
-        assert!(!inodes.forgot(FILE, 1), "an old forget that came late");
-        assert!(inodes.forgot(FILE, 1));
-        assert!(!inodes.forgot(FILE, 1), "once");
-        assert!(inodes.unnamed(FILE), "the kernel has evicted the inode");
+        assert!(!inodes.forget(FILE, 1), "an old forget that came late");
+        assert!(inodes.forget(FILE, 1));
+        assert!(!inodes.forget(FILE, 1), "once");
+        assert!(inodes.mark_unlinked(FILE), "the kernel has evicted the inode");
     }
 
     #[test]
-    fn what_gets_its_first_name_stays() {
+    fn linked_tmpfile_is_not_freed() {
         let inodes = inodes();
         inodes.looked_up(FILE);
-        assert!(!inodes.unnamed(FILE));
-        inodes.named(FILE);
-        assert!(!inodes.forgot(FILE, 1));
-        inodes.named(FILE);
-        assert!(inodes.unnamed(FILE), "uncached inodes are not tracked");
+        assert!(!inodes.mark_unlinked(FILE));
+        inodes.mark_linked(FILE);
+        assert!(!inodes.forget(FILE, 1));
+        inodes.mark_linked(FILE);
+        assert!(inodes.mark_unlinked(FILE), "uncached inodes are not tracked");
     }
 
     #[test]
-    fn orphans_go_with_the_mount() {
+    fn orphans_are_freed_at_unmount() {
         let inodes = inodes();
         inodes.looked_up(FILE);
         inodes.looked_up(Ino(78));
-        assert!(!inodes.unnamed(FILE));
-        assert_eq!(inodes.end(), [FILE]);
-        assert!(inodes.end().is_empty());
+        assert!(!inodes.mark_unlinked(FILE));
+        assert_eq!(inodes.drain_orphans(), [FILE]);
+        assert!(inodes.drain_orphans().is_empty());
     }
 }

@@ -6,7 +6,7 @@ use std::panic::{self, AssertUnwindSafe};
 
 thread_local! {
     /// Arena writes that remain before the simulated crash, or `None` if no crash is scheduled.
-    static LEFT: Cell<Option<usize>> = const { Cell::new(None) };
+    static REMAINING: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 /// The panic payload of a simulated crash.
@@ -15,12 +15,12 @@ struct Killed;
 /// Called before each arena write, and returns whether to perform it. Starts unwinding when the simulated
 /// crash is due.
 pub(crate) fn is_alive() -> bool {
-    match LEFT.get() {
+    match REMAINING.get() {
         None => true,
         Some(0) if std::thread::panicking() => false,
         Some(0) => panic::resume_unwind(Box::new(Killed)),
         Some(left) => {
-            LEFT.set(Some(left - 1));
+            REMAINING.set(Some(left - 1));
             true
         }
     }
@@ -28,15 +28,15 @@ pub(crate) fn is_alive() -> bool {
 
 /// Makes the simulated crash happen at the next arena write. Call this only inside [`after`].
 pub(crate) fn now() {
-    LEFT.set(Some(0));
+    REMAINING.set(Some(0));
 }
 
 /// Runs `work` and simulates a crash after `changes` arena writes. Values that are dropped after the crash
 /// leave the arena unchanged. Returns true if `work` finished without crashing.
 pub(crate) fn after(changes: usize, work: impl FnOnce()) -> bool {
-    LEFT.set(Some(changes));
+    REMAINING.set(Some(changes));
     let result = panic::catch_unwind(AssertUnwindSafe(work));
-    LEFT.set(None);
+    REMAINING.set(None);
     match result {
         Ok(()) => true,
         Err(why) if why.is::<Killed>() => false,

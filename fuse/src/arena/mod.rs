@@ -26,10 +26,10 @@ use memmap2::{MmapOptions, MmapRaw};
 use rustix::fs::{MemfdFlags, fstat, ftruncate, memfd_create};
 use rustix::rand::{GetRandomFlags, getrandom};
 
-pub(crate) use self::buffers::{Buf, Buffers, Left, Owner};
+pub(crate) use self::buffers::{ArenaBuf, BufferOwner, BufferPool, InheritedBuffer};
 pub(crate) use self::kernel_inodes::KernelInodes;
 pub(crate) use self::lock_records::LockRecords;
-pub(crate) use self::slots::{Slot, Slots};
+pub(crate) use self::slots::{ArenaSlot, SlotTable};
 
 /// The arena's magic number, whose last byte is the layout version. A process takes over only an arena with
 /// the same layout.
@@ -44,52 +44,52 @@ const NONCE_AT: usize = 1;
 /// Header word that holds the expiry time of the mount's session with the leader.
 const VALID_AT: usize = 2;
 /// Header word that counts how often the arena has been adopted, including by a watchdog.
-const PROCESS_AT: usize = 3;
+const GENERATION_AT: usize = 3;
 /// Header word with the PID of the serving process in the high half and the FUSE connection number in the low
 /// half. 0 if unknown.
 const SERVER_AT: usize = 4;
 /// Start of the header words that hold, for each table, the number of slots that were ever used.
 const USED_AT: usize = 8;
 /// Start of the header words that hold the parameters negotiated in FUSE INIT.
-const TERMS_AT: usize = 64;
+const INIT_PARAMS_AT: usize = 64;
 /// Number of words that the negotiated FUSE parameters occupy.
-pub(crate) const TERMS: usize = 8;
+pub(crate) const INIT_PARAM_WORDS: usize = 8;
 
 /// A table of slots of equal size. Slots that are never touched take no memory.
 #[derive(Debug, Clone, Copy)]
-struct Table {
+struct TableLayout {
     /// Byte offset of the table in the arena.
-    begin: usize,
+    offset: usize,
     /// Slot size in 64-bit words.
     words: usize,
     slots: usize,
     /// The table's index, which selects its usage counter in the header page.
-    number: usize,
+    index: usize,
 }
 
-impl Table {
+impl TableLayout {
     const fn end(self) -> usize {
-        self.begin + (self.words * self.slots * WORD_BYTES).next_multiple_of(PAGE_BYTES)
+        self.offset + (self.words * self.slots * WORD_BYTES).next_multiple_of(PAGE_BYTES)
     }
 
     /// Lays out the table that follows this one, with `slots` slots of `words` words each.
     const fn then(self, words: usize, slots: usize) -> Self {
-        Self { begin: self.end(), words, slots, number: self.number + 1 }
+        Self { offset: self.end(), words, slots, index: self.index + 1 }
     }
 }
 
 /// Open files.
-const HANDLES: Table = Table { begin: PAGE_BYTES, words: 5, slots: 1 << 20, number: 0 };
+const HANDLES: TableLayout = TableLayout { offset: PAGE_BYTES, words: 5, slots: 1 << 20, index: 0 };
 /// Inodes that the kernel knows.
-const KERNEL_INODES: Table = HANDLES.then(1, 1 << 24);
+const KERNEL_INODES: TableLayout = HANDLES.then(1, 1 << 24);
 /// Requests in progress that a replay must not execute twice.
-const REQUESTS: Table = KERNEL_INODES.then(2, 1 << 12);
+const REQUESTS: TableLayout = KERNEL_INODES.then(2, 1 << 12);
 /// Locks that programs of the mount hold.
-const LOCKS: Table = REQUESTS.then(6, 1 << 16);
+const LOCKS: TableLayout = REQUESTS.then(6, 1 << 16);
 /// Passthrough backing files that are registered with the kernel.
-const COPIES: Table = LOCKS.then(1, 1 << 20);
+const COPIES: TableLayout = LOCKS.then(1, 1 << 20);
 /// The tables of buffer headers, one for each size class.
-const HEADERS: [Table; buffers::CLASSES] = buffers::headers(COPIES);
+const HEADERS: [TableLayout; buffers::CLASSES] = buffers::headers(COPIES);
 /// Byte offset of the data buffers. Each size class starts on a page boundary.
 const BUFFERS: usize = HEADERS[buffers::CLASSES - 1].end();
 const BYTES: usize = BUFFERS + buffers::CLASSES * buffers::REGION_BYTES;
@@ -135,13 +135,13 @@ impl Arena {
         if arena.word(MAGIC_AT).load(Ordering::Acquire) != MAGIC {
             return Err(other());
         }
-        arena.word(PROCESS_AT).fetch_add(1, Ordering::AcqRel);
+        arena.word(GENERATION_AT).fetch_add(1, Ordering::AcqRel);
         Ok(Arc::new(arena))
     }
 
     /// Returns a counter that increases each time a process adopts the arena.
-    pub(crate) fn process(&self) -> u64 {
-        self.word(PROCESS_AT).load(Ordering::Acquire)
+    pub(crate) fn generation(&self) -> u64 {
+        self.word(GENERATION_AT).load(Ordering::Acquire)
     }
 
     fn map(memory: OwnedFd) -> io::Result<Self> {
@@ -161,14 +161,14 @@ impl Arena {
 
     /// Returns the parameters negotiated in FUSE INIT, or `None` before the handshake, when the first word is
     /// still 0.
-    pub(crate) fn terms(&self) -> Option<[u64; TERMS]> {
-        let words = std::array::from_fn(|at| self.word(TERMS_AT + at).load(Ordering::Acquire));
+    pub(crate) fn init_params(&self) -> Option<[u64; INIT_PARAM_WORDS]> {
+        let words = std::array::from_fn(|at| self.word(INIT_PARAMS_AT + at).load(Ordering::Acquire));
         (words[0] != 0).then_some(words)
     }
 
-    pub(crate) fn set_terms(&self, words: [u64; TERMS]) {
-        for at in (0..TERMS).rev() {
-            self.word(TERMS_AT + at).store(words[at], Ordering::Release);
+    pub(crate) fn set_init_params(&self, words: [u64; INIT_PARAM_WORDS]) {
+        for at in (0..INIT_PARAM_WORDS).rev() {
+            self.word(INIT_PARAMS_AT + at).store(words[at], Ordering::Release);
         }
     }
 
@@ -218,8 +218,8 @@ macro_rules! tables {
     ($($table:ident: $name:ident, $words:literal;)*) => {
         impl Arena {
             $(
-                pub(crate) fn $name(self: &Arc<Self>) -> Slots<$words> {
-                    Slots::new(Arc::clone(self), $table)
+                pub(crate) fn $name(self: &Arc<Self>) -> SlotTable<$words> {
+                    SlotTable::new(Arc::clone(self), $table)
                 }
             )*
         }
@@ -239,20 +239,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_one_left_the_next_one_finds() {
+    fn adopted_arena_keeps_its_contents() {
         let first = Arena::new().expect("arena");
-        assert_eq!(first.terms(), None);
-        first.set_terms([1, 2, 3, 4, 5, 6, 7, 8]);
-        let kept = first.memory().try_clone_to_owned().expect("clone");
+        assert_eq!(first.init_params(), None);
+        first.set_init_params([1, 2, 3, 4, 5, 6, 7, 8]);
+        let memfd = first.memory().try_clone_to_owned().expect("clone");
         let nonce = first.nonce();
         drop(first);
-        let next = Arena::adopt(kept).expect("adopt");
-        assert_eq!((next.nonce(), next.terms()), (nonce, Some([1, 2, 3, 4, 5, 6, 7, 8])));
+        let next = Arena::adopt(memfd).expect("adopt");
+        assert_eq!((next.nonce(), next.init_params()), (nonce, Some([1, 2, 3, 4, 5, 6, 7, 8])));
         assert_ne!(Arena::new().expect("arena").nonce(), nonce);
     }
 
     #[test]
-    fn what_is_no_arena_is_refused() {
+    fn invalid_memfd_is_rejected() {
         let small = memfd_create(c"small", MemfdFlags::CLOEXEC).expect("memfd");
         assert!(Arena::adopt(small).is_err());
         let empty = memfd_create(c"empty", MemfdFlags::CLOEXEC).expect("memfd");

@@ -15,28 +15,28 @@ const RECHECK: Duration = Duration::from_secs(1);
 /// The time at which a request stops waiting.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Deadline {
-    began: Instant,
-    patience: Duration,
+    started: Instant,
+    timeout: Duration,
 }
 
 impl Deadline {
-    pub(crate) fn after(patience: Duration) -> Self {
-        Self { began: Instant::now(), patience }
+    pub(crate) fn after(timeout: Duration) -> Self {
+        Self { started: Instant::now(), timeout }
     }
 
-    fn left(self) -> Duration {
-        self.patience.saturating_sub(self.began.elapsed())
+    fn remaining(self) -> Duration {
+        self.timeout.saturating_sub(self.started.elapsed())
     }
 
     /// Whether a request may continue to wait for others: the deadline has not passed, and its program was not killed.
     pub(crate) fn allows_waiting(self) -> bool {
-        !self.left().is_zero() && !caller::is_abandoned(self.began.elapsed())
+        !self.remaining().is_zero() && !caller::is_abandoned(self.started.elapsed())
     }
 
     /// # Errors
     /// `TimedOut`, with the message `what`, if the deadline has passed.
     pub(crate) fn check(self, what: &'static str) -> Result<()> {
-        if self.left().is_zero() { Err(Error::new(Kind::TimedOut, what)) } else { Ok(()) }
+        if self.remaining().is_zero() { Err(Error::new(Kind::TimedOut, what)) } else { Ok(()) }
     }
 }
 
@@ -61,7 +61,7 @@ impl TimedLock {
     pub(crate) fn lock(&self, deadline: Deadline) -> Result<TimedLockGuard<'_>> {
         let mut held = self.held();
         while *held && deadline.allows_waiting() {
-            let waited = self.free.wait_timeout(held, deadline.left().min(RECHECK));
+            let waited = self.free.wait_timeout(held, deadline.remaining().min(RECHECK));
             held = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         if *held {

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Result, Time};
 
-use crate::arena::{Buf, Owner};
+use crate::arena::{ArenaBuf, BufferOwner};
 
 /// Disjoint ranges of a file and their bytes, at most a stripe each.
 #[derive(Debug, Default)]
-pub(crate) struct Dirty {
-    ranges: BTreeMap<u64, Buf>,
+pub(crate) struct DirtyRanges {
+    ranges: BTreeMap<u64, ArenaBuf>,
     bytes: usize,
 }
 
-impl Dirty {
+impl DirtyRanges {
     /// Returns the total length of all ranges.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
@@ -38,27 +38,27 @@ impl Dirty {
     ///
     /// # Errors
     /// `NoSpace` if no buffer is available. The map is then unchanged.
-    pub(crate) fn insert(&mut self, owner: &Owner, off: u64, data: &[u8]) -> Result<()> {
+    pub(crate) fn insert(&mut self, owner: &BufferOwner, off: u64, data: &[u8]) -> Result<()> {
         if data.is_empty() {
             return Ok(());
         }
         let end = off + data.len() as u64;
         // A write within a range overwrites it in place.
-        if let Some((at, here)) = self.around(off, end) {
-            here.overwrite(at, data);
+        if let Some((at, existing)) = self.containing(off, end) {
+            existing.overwrite(at, data);
             return Ok(());
         }
         // Ranges that overlap either end of the write are reused. The preceding range is extended, which
         // makes appends fast.
-        let lapped = self.lapped(off, end);
+        let straddling = self.straddling_end(off, end);
         let before = self.ranges.range(..off).next_back().map(|(&start, before)| (start, before.len()));
         let before = before.filter(|&(start, len)| start + len as u64 >= off);
-        let (begin, room) =
+        let (begin, capacity) =
             before.map_or((off, 0), |(start, len)| (start + len as u64, STRIPE_BYTES_MAX - len));
-        let end = lapped.unwrap_or(end);
+        let end = straddling.unwrap_or(end);
         let (over, own) = data.split_at((begin - off) as usize);
         let (own, tail) = own.split_at((end - begin) as usize);
-        let (head, rest) = own.split_at(own.len().min(room));
+        let (head, rest) = own.split_at(own.len().min(capacity));
         // Allocate all buffers first, so that a failed write changes nothing. A crash during the write leaves
         // each byte either old or new.
         let (mut at, mut fresh) = (begin + head.len() as u64, Vec::new());
@@ -66,8 +66,8 @@ impl Dirty {
             // A write that continues after a full stripe is probably sequential, so allocate a whole stripe
             // for it.
             let follows = before.is_some() || !fresh.is_empty();
-            let room = if follows { STRIPE_BYTES_MAX } else { part.len() };
-            fresh.push((at, Buf::new(owner, at, part, room)?));
+            let capacity = if follows { STRIPE_BYTES_MAX } else { part.len() };
+            fresh.push((at, ArenaBuf::new(owner, at, part, capacity)?));
             at += part.len() as u64;
         }
         if let Some((start, len)) = before
@@ -76,7 +76,7 @@ impl Dirty {
             before.extend(head)?;
             before.overwrite(len - over.len(), over);
         }
-        if let Some(range) = lapped.and_then(|start| self.ranges.get_mut(&start)) {
+        if let Some(range) = straddling.and_then(|start| self.ranges.get_mut(&start)) {
             range.overwrite(0, tail);
         }
         self.clear(begin, end);
@@ -86,19 +86,19 @@ impl Dirty {
     }
 
     /// Returns the position of `off` within the range that contains all of `off..end`, and that range.
-    fn around(&mut self, off: u64, end: u64) -> Option<(usize, &mut Buf)> {
+    fn containing(&mut self, off: u64, end: u64) -> Option<(usize, &mut ArenaBuf)> {
         let (start, range) = self.ranges.range_mut(..=off).next_back()?;
         (start + range.len() as u64 >= end).then_some(((off - start) as usize, range))
     }
 
     /// Returns the start of the range that begins within `off..end` and extends beyond `end`, if any.
-    fn lapped(&self, off: u64, end: u64) -> Option<u64> {
+    fn straddling_end(&self, off: u64, end: u64) -> Option<u64> {
         let (&start, range) = self.ranges.range(off..end).next_back()?;
         (start + range.len() as u64 > end).then_some(start)
     }
 
     /// Truncates the range that spans `off`, so that it ends there.
-    fn end_at(&mut self, off: u64) {
+    fn truncate_at(&mut self, off: u64) {
         if let Some((&start, range)) = self.ranges.range_mut(..off).next_back() {
             // The ranges are held in memory, so their lengths fit usize.
             let keep = (off - start) as usize;
@@ -122,7 +122,7 @@ impl Dirty {
     ///
     /// # Errors
     /// `NoSpace` if no buffer is available. The map is then unchanged.
-    pub(crate) fn cut(&mut self, at: u64) -> Result<()> {
+    pub(crate) fn split_at(&mut self, at: u64) -> Result<()> {
         if let Some((&start, range)) = self.ranges.range_mut(..at).next_back() {
             let keep = (at - start) as usize;
             if keep < range.len() {
@@ -137,7 +137,7 @@ impl Dirty {
     /// Removes the bytes in `off..end`. The caller must first split any range that spans `end`.
     pub(crate) fn remove(&mut self, off: u64, end: u64) {
         if off < end {
-            self.end_at(off);
+            self.truncate_at(off);
             self.clear(off, end);
         }
     }
@@ -159,38 +159,38 @@ impl Dirty {
     /// Adds all ranges of `newer`, which take precedence where they overlap.
     pub(crate) fn merge(&mut self, newer: Self) {
         for (off, range) in newer.ranges {
-            self.lay(off, range);
+            self.insert_buffer(off, range);
         }
     }
 
     /// Adds a buffer whose bytes take precedence over existing ranges. This needs no additional memory, and
     /// the newer bytes survive a crash at any point.
-    pub(crate) fn lay(&mut self, off: u64, mut newer: Buf) {
+    pub(crate) fn insert_buffer(&mut self, off: u64, mut newer: ArenaBuf) {
         if newer.is_empty() {
             return;
         }
         let end = off + newer.len() as u64;
-        if let Some((at, here)) = self.around(off, end) {
-            here.overwrite(at, &newer);
-            here.set_written(here.written().max(newer.written()));
+        if let Some((at, existing)) = self.containing(off, end) {
+            existing.overwrite(at, &newer);
+            existing.set_mtime(existing.mtime().max(newer.mtime()));
             return;
         }
-        if let Some(start) = self.lapped(off, end)
+        if let Some(start) = self.straddling_end(off, end)
             && let Some(range) = self.ranges.get_mut(&start)
         {
             range.overwrite(0, &newer[(start - off) as usize..]);
-            range.set_written(range.written().max(newer.written()));
+            range.set_mtime(range.mtime().max(newer.mtime()));
             newer.truncate((start - off) as usize);
         }
-        self.end_at(off);
+        self.truncate_at(off);
         self.clear(off, off + newer.len() as u64);
         self.bytes += newer.len();
         if let Some((start, before)) = self.ranges.range_mut(..off).next_back()
             && start + before.len() as u64 == off
-            && newer.len() <= before.spare()
+            && newer.len() <= before.spare_capacity()
             && before.extend(&newer).is_ok()
         {
-            before.set_written(before.written().max(newer.written()));
+            before.set_mtime(before.mtime().max(newer.mtime()));
             return;
         }
         self.ranges.insert(off, newer);
@@ -199,19 +199,19 @@ impl Dirty {
     /// Sets the modification time of the range that contains `off`.
     pub(crate) fn touch(&mut self, off: u64, time: Time) {
         if let Some((_, range)) = self.ranges.range(..=off).next_back() {
-            range.set_written(Some(time));
+            range.set_mtime(Some(time));
         }
     }
 
     /// Returns the latest modification time of any range.
-    pub(crate) fn written(&self) -> Option<Time> {
-        self.ranges.values().filter_map(Buf::written).max()
+    pub(crate) fn mtime(&self) -> Option<Time> {
+        self.ranges.values().filter_map(ArenaBuf::mtime).max()
     }
 
     /// Clears the ranges' modification times, because the file's committed mtime has superseded them.
-    pub(crate) fn forget_written(&mut self) {
-        let written = self.ranges.values().filter(|range| range.written().is_some());
-        written.for_each(|range| range.set_written(None));
+    pub(crate) fn clear_mtime(&mut self) {
+        let written = self.ranges.values().filter(|range| range.mtime().is_some());
+        written.for_each(|range| range.set_mtime(None));
     }
 }
 
@@ -219,12 +219,12 @@ impl Dirty {
 pub(super) mod tests {
     use kos_types::Ino;
 
-    use super::{Buf, Dirty, Owner, STRIPE_BYTES_MAX};
-    use crate::arena::{Arena, Buffers};
+    use super::{ArenaBuf, BufferOwner, DirtyRanges, STRIPE_BYTES_MAX};
+    use crate::arena::{Arena, BufferPool};
 
     /// Returns the buffer owner for a test file in a new arena.
-    pub(in crate::file) fn owner() -> Owner {
-        Owner { buffers: Buffers::new(Arena::new().expect("arena")), ino: Ino(7) }
+    pub(in crate::file) fn owner() -> BufferOwner {
+        BufferOwner { buffers: BufferPool::new(Arena::new().expect("arena")), ino: Ino(7) }
     }
 
     /// Returns a pseudorandom number below `n`, using xorshift.
@@ -236,11 +236,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn random_changes_equal_a_vector() {
+    fn random_changes_match_model() {
         let owner = owner();
         for seed in 1..300_u64 {
             let mut rng = seed;
-            let mut dirty = Dirty::default();
+            let mut dirty = DirtyRanges::default();
             let mut model: Vec<Option<u8>> = vec![None; 200];
             for step in 0..100 {
                 let off = below(&mut rng, 180) as usize;
@@ -252,7 +252,7 @@ pub(super) mod tests {
                         model[at] = Some(byte);
                     }
                 } else {
-                    dirty.cut((off + len) as u64).expect("room");
+                    dirty.split_at((off + len) as u64).expect("room");
                     dirty.remove(off as u64, (off + len) as u64);
                     model[off..off + len].fill(None);
                 }
@@ -269,37 +269,37 @@ pub(super) mod tests {
     }
 
     /// Returns the total capacity of the ranges' buffers.
-    fn room(dirty: &Dirty) -> usize {
-        dirty.ranges.values().map(|range| range.len() + range.spare()).sum()
+    fn capacity(dirty: &DirtyRanges) -> usize {
+        dirty.ranges.values().map(|range| range.len() + range.spare_capacity()).sum()
     }
 
     #[test]
-    fn a_range_that_is_cut_up_takes_no_more_memory() {
-        let (owner, mut dirty) = (owner(), Dirty::default());
+    fn split_range_uses_bounded_memory() {
+        let (owner, mut dirty) = (owner(), DirtyRanges::default());
         dirty.insert(&owner, 0, &vec![1; STRIPE_BYTES_MAX]).expect("room");
         for off in (100..STRIPE_BYTES_MAX as u64).step_by(4096) {
             dirty.insert(&owner, off, &[2; 10]).expect("room");
         }
         assert_eq!(dirty.ranges.len(), 1, "overwritten in place");
         for off in (100..STRIPE_BYTES_MAX as u64).step_by(65_536) {
-            dirty.cut(off + 10).expect("room");
+            dirty.split_at(off + 10).expect("room");
             dirty.remove(off, off + 10);
         }
         assert!(dirty.ranges.len() > 60);
-        assert!(room(&dirty) <= 2 * dirty.bytes(), "{} for {}", room(&dirty), dirty.bytes());
+        assert!(capacity(&dirty) <= 2 * dirty.bytes(), "{} for {}", capacity(&dirty), dirty.bytes());
         let ranges = dirty.ranges.len();
         dirty.insert(&owner, STRIPE_BYTES_MAX as u64 - 5, &[3; 10]).expect("room");
         assert_eq!(dirty.ranges.len(), ranges, "the last range was extended");
     }
 
     #[test]
-    fn a_stream_of_any_step_fills_whole_stripes() {
+    fn sequential_writes_of_any_size_fill_whole_stripes() {
         let owner = owner();
         for step in
             [4096, 1_000_000, 1 << 20, 3 << 20, STRIPE_BYTES_MAX - 1, STRIPE_BYTES_MAX, 2 * STRIPE_BYTES_MAX]
         {
             let bytes: Vec<u8> = (0..step).map(|i| (i % 253) as u8).collect();
-            let (mut dirty, mut end) = (Dirty::default(), 0);
+            let (mut dirty, mut end) = (DirtyRanges::default(), 0);
             while end < 5 * STRIPE_BYTES_MAX {
                 dirty.insert(&owner, end as u64, &bytes).expect("room");
                 end += step;
@@ -317,13 +317,13 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_newer_wins_a_merge() {
+    fn merge_prefers_newer_data() {
         let owner = owner();
         for seed in 1..300_u64 {
             let mut rng = seed;
-            let (mut both, mut model) = (Dirty::default(), [0; 120]);
+            let (mut both, mut model) = (DirtyRanges::default(), [0; 120]);
             for round in 1..4 {
-                let mut newer = Dirty::default();
+                let mut newer = DirtyRanges::default();
                 for _ in 0..below(&mut rng, 8) {
                     let (off, len) = (below(&mut rng, 100) as usize, below(&mut rng, 20) as usize);
                     newer.insert(&owner, off as u64, &vec![round; len]).expect("room");
@@ -336,21 +336,21 @@ pub(super) mod tests {
                 assert_eq!(both.bytes(), model.iter().filter(|&&byte| byte > 0).count(), "seed {seed}");
             }
         }
-        assert_eq!(owner.buffers.taken(), 0);
+        assert_eq!(owner.buffers.allocated_bytes(), 0);
     }
 
     #[test]
     fn a_write_that_finds_no_buffer_changes_nothing() {
-        let (owner, mut dirty) = (owner(), Dirty::default());
+        let (owner, mut dirty) = (owner(), DirtyRanges::default());
         dirty.insert(&owner, 0, &[1; 200]).expect("room");
         // Exhaust the pool with large buffers that touch only one page each.
-        let others = (0..).map_while(|at| Buf::new(&owner, at, &[2], STRIPE_BYTES_MAX).ok());
+        let others = (0..).map_while(|at| ArenaBuf::new(&owner, at, &[2], STRIPE_BYTES_MAX).ok());
         let mut others: Vec<_> = others.collect();
-        while let Ok(other) = Buf::new(&owner, 0, &[2], 1) {
+        while let Ok(other) = ArenaBuf::new(&owner, 0, &[2], 1) {
             others.push(other);
         }
         dirty.insert(&owner, 100, &[3; 300]).expect_err("full");
-        dirty.cut(50).expect_err("full");
+        dirty.split_at(50).expect_err("full");
         let mut out = [0; 400];
         dirty.overlay(0, &mut out);
         assert_eq!((dirty.bytes(), &out[..200], out[200]), (200, &[1; 200][..], 0));

@@ -7,21 +7,21 @@ use kos_types::limits::{GROUP_MAX, INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
 use kos_types::{Attr, Class, Error, Fabric, Ino, Kind, Op, Pin, Policy, Reply, Result, StripeId};
 
 use super::deadline::{Deadline, TimedLockGuard};
-use super::dirty::Dirty;
-use super::open_file::{OpenFile, Taken};
-use super::pack::{HOLE_BYTES, Packed, pack};
+use super::dirty::DirtyRanges;
+use super::open_file::{FlushData, OpenFile};
+use super::pack::{HOLE_BYTES, PackedStripe, pack};
 
 /// The largest flush that is stored inline in the metadata for the `memory` and `scratch` classes. These need
 /// no sync, so for more data an in-memory stripe is faster.
 const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
 /// Number of stripes that one flush encodes and writes in parallel.
-const STRIPES_AT_ONCE: usize = 4;
-const SLOW: &str = "flush: timed out waiting for the nodes; the data stays buffered";
+const PARALLEL_STRIPES: usize = 4;
+const TIMEOUT_MESSAGE: &str = "flush: timed out waiting for the nodes; the data stays buffered";
 
 /// One file of a flush.
-struct Job<'a> {
+struct FileFlush<'a> {
     file: &'a OpenFile,
-    taken: Taken,
+    data: FlushData,
     policy: Policy,
     /// Whether the file is small enough to be stored inline in the metadata.
     inline: bool,
@@ -39,9 +39,9 @@ pub(crate) fn flush<'a, F: Fabric>(
     files: impl Iterator<Item = &'a OpenFile>,
     deadline: Deadline,
 ) -> (usize, Vec<(&'a OpenFile, Error)>) {
-    let mut jobs: Vec<Job<'a>> = Vec::new();
+    let mut jobs: Vec<FileFlush<'a>> = Vec::new();
     let mut failed = Vec::new();
-    let mut gone = 0;
+    let mut released = 0;
     for file in files {
         let guard = match file.lock_flush(deadline) {
             Ok(guard) => guard,
@@ -57,16 +57,16 @@ pub(crate) fn flush<'a, F: Fabric>(
             ));
             continue;
         }
-        let Some(taken) = file.take() else { continue };
+        let Some(taken) = file.begin_flush() else { continue };
         let how = fabric.policy(file.ino()).and_then(|policy| {
             let inline = is_small(fabric, file.ino(), &taken)?;
             Ok((policy, inline))
         });
         match how {
-            Ok((policy, inline)) => jobs.push(Job { file, taken, policy, inline, _lock: guard }),
+            Ok((policy, inline)) => jobs.push(FileFlush { file, data: taken, policy, inline, _lock: guard }),
             Err(e) => {
-                let (left, error) = finish(fabric, file, taken, Err(e));
-                gone += left;
+                let (freed, error) = finish(fabric, file, taken, Err(e));
+                released += freed;
                 failed.extend(error.map(|e| (file, e)));
             }
         }
@@ -79,23 +79,23 @@ pub(crate) fn flush<'a, F: Fabric>(
         // Retry once on `Stale`, which can mean that a stripe is missing: a restarted daemon loses
         // uncommitted stripes, and a refused commit does not register the stripes that it shares with other
         // files.
-        let (stale, jobs): (Vec<usize>, Vec<&Job<'_>>) =
+        let (stale, jobs): (Vec<usize>, Vec<&FileFlush<'_>>) =
             same.iter().enumerate().filter(|(at, _)| is_stale(&results[*at])).unzip();
         for (at, result) in stale.into_iter().zip(write(fabric, policy, &jobs, deadline)) {
             results[at] = result;
         }
         for (job, result) in same.into_iter().zip(results) {
-            let (left, error) = finish(fabric, job.file, job.taken, result);
-            gone += left;
+            let (freed, error) = finish(fabric, job.file, job.data, result);
+            released += freed;
             failed.extend(error.map(|e| (job.file, e)));
         }
     }
-    (gone, failed)
+    (released, failed)
 }
 
 /// Whether the whole file will fit inline in the metadata after this flush. If another mount extends the file
 /// meanwhile, its first bytes stay inline.
-fn is_small<F: Fabric>(fabric: &F, ino: Ino, taken: &Taken) -> Result<bool> {
+fn is_small<F: Fabric>(fabric: &F, ino: Ino, taken: &FlushData) -> Result<bool> {
     let max = INLINE_BYTES_MAX as u64;
     let end = taken.dirty.iter().last().map_or(0, |(off, bytes)| off + bytes.len() as u64);
     // Check the local sizes first, because fetching the committed size may need a request to the daemon.
@@ -105,10 +105,10 @@ fn is_small<F: Fabric>(fabric: &F, ino: Ino, taken: &Taken) -> Result<bool> {
 /// Whether the flush is small enough to commit inline in the metadata, which costs one write instead of six
 /// shards and one sync instead of seven. The node moves the data into stripes later. Ranges long enough to
 /// contain a hole are excluded, because only packing detects holes.
-fn are_few(policy: Policy, jobs: &[&Job<'_>]) -> bool {
+fn commits_inline(policy: Policy, jobs: &[&FileFlush<'_>]) -> bool {
     let max = if policy.class == Class::Disk { INLINE_COMMIT_MAX } else { INLINE_WITHOUT_SYNC_MAX };
-    let bytes = jobs.iter().map(|job| job.taken.dirty.bytes()).sum::<usize>();
-    let mut runs = jobs.iter().flat_map(|job| job.taken.dirty.iter());
+    let bytes = jobs.iter().map(|job| job.data.dirty.bytes()).sum::<usize>();
+    let mut runs = jobs.iter().flat_map(|job| job.data.dirty.iter());
     policy.pin == Pin::None && bytes <= max && runs.all(|(_, run)| run.len() < HOLE_BYTES)
 }
 
@@ -116,19 +116,20 @@ fn are_few(policy: Policy, jobs: &[&Job<'_>]) -> bool {
 fn finish<F: Fabric>(
     fabric: &F,
     file: &OpenFile,
-    taken: Taken,
+    taken: FlushData,
     result: Result<Attr>,
 ) -> (usize, Option<Error>) {
     let error = result.as_ref().err().cloned();
     // If the inode itself is stale, another mount has deleted the file.
     let removed = is_stale(&result) && is_stale(&fabric.attr(file.ino()));
-    let gone = if removed { file.finish_flush_of_removed(&taken) } else { file.finish_flush(taken, result) };
-    fabric.release(file.ino(), gone as u64);
+    let released =
+        if removed { file.finish_flush_of_removed(&taken) } else { file.finish_flush(taken, result) };
+    fabric.release(file.ino(), released as u64);
     let error = error.filter(|_| !removed);
     if let Some(e) = &error {
         report(fabric, file, e);
     }
-    (gone, error)
+    (released, error)
 }
 
 /// Reports a flush failure to the node. Flushes are retried, so only the first of consecutive failures is
@@ -148,20 +149,25 @@ fn is_stale<T>(result: &Result<T>) -> bool {
 }
 
 /// Writes and commits files that share a storage policy. Returns one result for each file.
-fn write<F: Fabric>(fabric: &F, policy: Policy, jobs: &[&Job<'_>], deadline: Deadline) -> Vec<Result<Attr>> {
-    let none = Dirty::default();
-    let few = are_few(policy, jobs);
-    let is_inline = |job: &Job<'_>| few || job.inline;
+fn write<F: Fabric>(
+    fabric: &F,
+    policy: Policy,
+    jobs: &[&FileFlush<'_>],
+    deadline: Deadline,
+) -> Vec<Result<Attr>> {
+    let none = DirtyRanges::default();
+    let all_inline = commits_inline(policy, jobs);
+    let is_inline = |job: &FileFlush<'_>| all_inline || job.inline;
     let dirty: Vec<_> =
-        jobs.iter().map(|job| if is_inline(job) { &none } else { &*job.taken.dirty }).collect();
+        jobs.iter().map(|job| if is_inline(job) { &none } else { &*job.data.dirty }).collect();
     let plan = pack(&dirty);
     let packed = &plan.stripes;
     let ids = write_stripes(fabric, policy, packed, deadline);
     // For each stripe, the file whose commit registers it. The commits of other files only refer to the
     // stripe.
-    let mut brought_by = vec![None; packed.len()];
+    let mut registered_by = vec![None; packed.len()];
     let mut ops = Vec::with_capacity(jobs.len());
-    let mut commit = |file: usize, job: &Job<'_>| {
+    let mut commit = |file: usize, job: &FileFlush<'_>| {
         let (mut stripes, mut extents) = (Vec::new(), Vec::new());
         for (at, (packed, id)) in packed.iter().zip(&ids).enumerate() {
             let mut own = packed.extents(file, StripeId(0)).peekable();
@@ -170,16 +176,25 @@ fn write<F: Fabric>(fabric: &F, policy: Policy, jobs: &[&Job<'_>], deadline: Dea
             }
             let id = id.clone()?;
             extents.extend(packed.extents(file, id));
-            if *brought_by[at].get_or_insert(file) == file {
+            if *registered_by[at].get_or_insert(file) == file {
                 stripes.push((id, policy, packed.data.len() as u64));
             }
         }
         let holes = plan.holes(file);
-        let own = is_inline(job).then(|| job.taken.dirty.iter().map(|(off, bytes)| (off, bytes.to_vec())));
+        let own = is_inline(job).then(|| job.data.dirty.iter().map(|(off, bytes)| (off, bytes.to_vec())));
         let inline = own.into_iter().flatten().collect();
-        let (ino, size_min, mtime) = (job.file.ino(), job.taken.size.unwrap_or(0), job.taken.mtime);
-        let promised = job.taken.promised;
-        ops.push(Op::Commit { ino, stripes, holes, extents, inline, size_min, mtime, promised });
+        let (ino, size_min, mtime) = (job.file.ino(), job.data.size.unwrap_or(0), job.data.mtime);
+        let promised = job.data.overcommitted;
+        ops.push(Op::Commit {
+            ino,
+            stripes,
+            holes,
+            extents,
+            inline,
+            size_min,
+            mtime,
+            may_exceed_quota: promised,
+        });
         Ok(())
     };
     let built: Vec<Result<()>> = jobs.iter().enumerate().map(|(file, job)| commit(file, job)).collect();
@@ -190,7 +205,7 @@ fn write<F: Fabric>(fabric: &F, policy: Policy, jobs: &[&Job<'_>], deadline: Dea
     let results: Vec<Result<Attr>> = built.into_iter().map(answer).collect();
     // Free the stripes whose commits failed, because a retry writes new ones.
     let is_in = |by: Option<usize>| by.is_some_and(|file: usize| results[file].is_ok());
-    let given_up = ids.iter().zip(&brought_by).filter(|(_, by)| !is_in(**by));
+    let given_up = ids.iter().zip(&registered_by).filter(|(_, by)| !is_in(**by));
     given_up.filter_map(|(id, _)| id.as_ref().ok()).for_each(|&id| fabric.drop_stripe(id));
     results
 }
@@ -200,7 +215,7 @@ fn propose<F: Fabric>(fabric: &F, mut ops: Vec<Op>, deadline: Deadline) -> Vec<R
     let mut replies = Vec::with_capacity(ops.len());
     while !ops.is_empty() {
         let rest = ops.split_off(ops.len().min(GROUP_MAX));
-        match deadline.check(SLOW) {
+        match deadline.check(TIMEOUT_MESSAGE) {
             Ok(()) => replies.extend(fabric.propose_all(ops)),
             Err(e) => replies.extend(ops.iter().map(|_| Err(e.clone()))),
         }
@@ -213,7 +228,7 @@ fn propose<F: Fabric>(fabric: &F, mut ops: Vec<Op>, deadline: Deadline) -> Vec<R
 fn write_stripes<F: Fabric>(
     fabric: &F,
     policy: Policy,
-    packed: &[Packed<'_>],
+    packed: &[PackedStripe<'_>],
     deadline: Deadline,
 ) -> Vec<Result<StripeId>> {
     let next = AtomicUsize::new(0);
@@ -222,13 +237,13 @@ fn write_stripes<F: Fabric>(
         loop {
             let at = next.fetch_add(1, Ordering::Relaxed);
             let Some(packed) = packed.get(at) else { return written };
-            let id = deadline.check(SLOW).and_then(|()| fabric.write_stripe(policy, &packed.data));
+            let id = deadline.check(TIMEOUT_MESSAGE).and_then(|()| fabric.write_stripe(policy, &packed.data));
             written.push((at, id));
         }
     };
     let mut ids = vec![Err(Error::new(Kind::Io, "the flush thread panicked")); packed.len()];
     std::thread::scope(|scope| {
-        let others: Vec<_> = (1..STRIPES_AT_ONCE.min(packed.len())).map(|_| scope.spawn(work)).collect();
+        let others: Vec<_> = (1..PARALLEL_STRIPES.min(packed.len())).map(|_| scope.spawn(work)).collect();
         let own = work();
         let written = others.into_iter().filter_map(|other| other.join().ok()).flatten().chain(own);
         written.for_each(|(at, id)| ids[at] = id);

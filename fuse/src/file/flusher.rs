@@ -8,57 +8,57 @@ use std::time::Duration;
 use kos_types::limits::DIRTY_AGE_SECS_MAX;
 use kos_types::{Error, Fabric, Result};
 
-use super::{Files, OpenFile};
+use super::{FileTable, OpenFile};
 
 /// How often the flusher checks for buffers that have been dirty for too long.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// A command to the flusher thread.
-pub(super) enum Order {
+pub(super) enum FlusherCommand {
     Flush,
-    End,
+    Stop,
 }
 
 /// The thread that flushes old and large buffers; it ends when this is dropped.
 pub(crate) struct Flusher {
-    orders: SyncSender<Order>,
+    commands: SyncSender<FlusherCommand>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Flusher {
-    pub(crate) fn start<F: Fabric + 'static>(files: Arc<Files<F>>) -> Result<Self> {
-        let (orders, received) = mpsc::sync_channel(1);
+    pub(crate) fn start<F: Fabric + 'static>(files: Arc<FileTable<F>>) -> Result<Self> {
+        let (commands, received) = mpsc::sync_channel(1);
         let old = Duration::from_secs(DIRTY_AGE_SECS_MAX);
         // A mount has one flusher.
-        files.flusher.get_or_init(|| orders.clone());
+        files.flusher.get_or_init(|| commands.clone());
         let run = move || {
             loop {
                 match received.recv_timeout(PERIOD) {
-                    Ok(Order::Flush) => (),
+                    Ok(FlusherCommand::Flush) => (),
                     Err(RecvTimeoutError::Timeout) => files.buffers.trim(),
-                    Ok(Order::End) | Err(RecvTimeoutError::Disconnected) => break,
+                    Ok(FlusherCommand::Stop) | Err(RecvTimeoutError::Disconnected) => break,
                 }
                 let due = |file: &OpenFile| {
                     let state = file.state();
-                    state.since.is_some_and(|since| since.elapsed() >= old) || state.is_large()
+                    state.dirty_since.is_some_and(|since| since.elapsed() >= old) || state.is_large()
                 };
                 files.reap();
                 // Each error is reported where it happened and kept for the file's descriptors.
-                drop(files.flush_those(due, |_| true));
+                drop(files.flush_matching(due, |_| true));
             }
         };
         let thread = thread::Builder::new()
             .name("flusher".into())
             .spawn(run)
             .map_err(|e| Error::io("cannot start the flush thread", &e))?;
-        Ok(Self { orders, thread: Some(thread) })
+        Ok(Self { commands, thread: Some(thread) })
     }
 }
 
 impl Drop for Flusher {
     fn drop(&mut self) {
         // The send fails only if the thread has already exited.
-        let _ = self.orders.send(Order::End);
+        let _ = self.commands.send(FlusherCommand::Stop);
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             kos_types::log!("kos-fuse: the flusher panicked");
         }

@@ -17,7 +17,7 @@ const LISTED_MAX: usize = 100;
 const PATH_BYTES_MAX: usize = 512;
 
 #[derive(Debug, Default)]
-pub(crate) struct Losses {
+pub(crate) struct LossLog {
     unsynced: HashSet<Ino>,
     /// The latest losses, oldest first.
     listed: VecDeque<(Instant, String)>,
@@ -26,7 +26,7 @@ pub(crate) struct Losses {
     reported: (u64, u64),
 }
 
-impl Losses {
+impl LossLog {
     pub(crate) fn add(&mut self, ino: Ino, path: Option<String>) {
         if self.unsynced.len() < UNSYNCED_MAX {
             self.unsynced.insert(ino);
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn each_loss_fails_one_fsync_of_the_file_and_one_of_the_mount() {
-        let mut losses = Losses::default();
+        let mut losses = LossLog::default();
         assert_eq!(losses.check_mount(), Ok(()));
         (0..2 * LISTED_MAX as u64).for_each(|nth| losses.add(Ino(nth), Some("é".repeat(PATH_BYTES_MAX))));
         assert!(losses.check_file(Ino(0)).is_err() && losses.check_file(Ino(0)).is_ok());

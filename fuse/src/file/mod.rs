@@ -1,6 +1,6 @@
 //! Write buffering, and the table of files that are open or dirty.
 //!
-//! `Files` holds one `OpenFile` for each such inode. A write reserves space and is stored in the file's dirty
+//! `FileTable` holds one `OpenFile` for each such inode. A write reserves space and is stored in the file's dirty
 //! ranges (`dirty`), which are in the arena so that they survive a crash. A flush (`flush`) packs the ranges
 //! into stripes (`pack`) and commits them, either on demand or in the background (`flusher`). A read fetches
 //! the committed data and overlays the buffered data.
@@ -39,17 +39,17 @@ use kos_types::{
 };
 
 use deadline::{Deadline, TimedLock};
-use losses::Losses;
+use losses::LossLog;
 
-use crate::arena::{Buffers, Owner, exactly_once};
+use crate::arena::{BufferOwner, BufferPool, exactly_once};
 use crate::kernel_cache::Backing;
 pub(crate) use flusher::Flusher;
-use flusher::Order;
+use flusher::FlusherCommand;
 pub(crate) use open_file::OpenFile;
-pub(crate) use opens::{Access, Way};
-pub(crate) use read::Read;
+pub(crate) use opens::{IoMode, OpenAccess};
+pub(crate) use read::ReadData;
 use read_cache::ReadCache;
-pub(crate) use state::{Users, now};
+pub(crate) use state::{FileUsers, now};
 
 /// A buffer of this size is flushed at once: several stripes share one commit and one round of syncs.
 const FLUSH_BYTES: usize = 32 << 20;
@@ -62,50 +62,50 @@ const FLUSHERS: usize = 4;
 /// The timeout of a single wait within a request. A request on several files may wait this long for each. The
 /// kernel reports tasks that are blocked for longer as hung, and the time suffices to flush a full buffer at
 /// 1 MB/s.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long to wait for a FUSE RELEASE that may be in flight. close(2) returns before the mount receives the
 /// RELEASE, so operations that depend on the file being closed have to wait for it.
-pub(crate) const RELEASE_MAX: Duration = Duration::from_millis(100);
+pub(crate) const RELEASE_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The open and dirty files of one mount.
-pub(crate) struct Files<F> {
+pub(crate) struct FileTable<F> {
     fabric: Arc<F>,
-    patience: Duration,
+    timeout: Duration,
     /// The allocator for the write buffers.
-    pub(crate) buffers: Arc<Buffers>,
+    pub(crate) buffers: Arc<BufferPool>,
     table: Mutex<HashMap<Ino, Arc<OpenFile>>>,
     /// Total buffered bytes of all files.
     dirty: AtomicUsize,
-    flusher: OnceLock<SyncSender<Order>>,
+    flusher: OnceLock<SyncSender<FlusherCommand>>,
     /// Unlinked inodes that are no longer in use, queued to be freed in a batch.
-    reaps: Mutex<Vec<Ino>>,
+    reap_queue: Mutex<Vec<Ino>>,
     /// Held while a batch of unlinked inodes is being freed.
     reaping: Mutex<()>,
     /// Counts removals from the table. If it changes while attributes are being fetched, they may predate a
     /// flush and are fetched again.
-    left: AtomicU64,
+    evictions: AtomicU64,
     read_cache: ReadCache,
     /// Whether the mount has ever been fenced. Until then no buffer can be suspended, and requests skip that
     /// check.
     was_fenced: AtomicBool,
     /// Held while the mount decides whether to resume or discard a buffer that was suspended by a fence.
     resolving: TimedLock,
-    pub(crate) losses: Mutex<Losses>,
+    pub(crate) losses: Mutex<LossLog>,
 }
 
-impl<F: Fabric> Files<F> {
-    pub(crate) fn new(fabric: Arc<F>, patience: Duration, buffers: Arc<Buffers>) -> Self {
+impl<F: Fabric> FileTable<F> {
+    pub(crate) fn new(fabric: Arc<F>, timeout: Duration, buffers: Arc<BufferPool>) -> Self {
         Self {
             fabric,
-            patience,
+            timeout,
             buffers,
             table: Mutex::default(),
             dirty: AtomicUsize::new(0),
             flusher: OnceLock::new(),
-            reaps: Mutex::default(),
+            reap_queue: Mutex::default(),
             reaping: Mutex::default(),
-            left: AtomicU64::new(0),
+            evictions: AtomicU64::new(0),
             read_cache: ReadCache::default(),
             was_fenced: AtomicBool::new(false),
             resolving: TimedLock::default(),
@@ -114,13 +114,13 @@ impl<F: Fabric> Files<F> {
     }
 
     /// Returns the timeout of a single wait within a request.
-    pub(crate) const fn patience(&self) -> Duration {
-        self.patience
+    pub(crate) const fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     /// Returns the deadline for a request that starts now.
     pub(crate) fn deadline(&self) -> Deadline {
-        Deadline::after(self.patience)
+        Deadline::after(self.timeout)
     }
 
     fn table(&self) -> MutexGuard<'_, HashMap<Ino, Arc<OpenFile>>> {
@@ -132,8 +132,8 @@ impl<F: Fabric> Files<F> {
     }
 
     /// Returns the table entry for `ino`, and creates it if necessary. The file need not be open.
-    pub(crate) fn file(&self, ino: Ino) -> Arc<OpenFile> {
-        let new = || Arc::new(OpenFile::new(Owner { buffers: Arc::clone(&self.buffers), ino }));
+    pub(crate) fn get_or_insert(&self, ino: Ino) -> Arc<OpenFile> {
+        let new = || Arc::new(OpenFile::new(BufferOwner { buffers: Arc::clone(&self.buffers), ino }));
         Arc::clone(self.table().entry(ino).or_insert_with(new))
     }
 
@@ -146,10 +146,10 @@ impl<F: Fabric> Files<F> {
     pub(crate) fn open(
         &self,
         (ino, sealed): (Ino, Option<(Seal, Attr)>),
-        (access, cacheable, consistency): (Access, bool, Consistency),
+        (access, cacheable, consistency): (OpenAccess, bool, Consistency),
         lend: impl FnOnce() -> Option<Backing>,
-    ) -> (Arc<OpenFile>, Way, Option<Backing>) {
-        let file = self.file(ino);
+    ) -> (Arc<OpenFile>, IoMode, Option<Backing>) {
+        let file = self.get_or_insert(ino);
         let mut unused = None;
         let mut state = file.state();
         if !state.opens.any() {
@@ -164,34 +164,37 @@ impl<F: Fabric> Files<F> {
         }
         state.users.sealed = sealed;
         let backing = state.users.backing.clone();
-        let way =
-            if backing.is_some() { state.opens.open_in_place() } else { state.opens.open(access, cacheable) };
-        state.users.writers += u32::from(access != Access::Read);
+        let io_mode = if backing.is_some() {
+            state.opens.open_passthrough()
+        } else {
+            state.opens.open(access, cacheable)
+        };
+        state.users.writers += u32::from(access != OpenAccess::Read);
         drop(state);
         if unused.take().is_some() {
-            self.fabric.return_copy(ino);
+            self.fabric.return_cached(ino);
         }
-        (file, way, backing)
+        (file, io_mode, backing)
     }
 
     /// Unregisters a descriptor. Returns the passthrough backing file, if any, when the last descriptor
     /// closes.
-    pub(crate) fn close(&self, ino: Ino, way: Way, writes: bool) -> Option<Backing> {
-        let ended = self.find(ino).and_then(|file| file.close(way, writes));
-        self.leave(ino);
+    pub(crate) fn close(&self, ino: Ino, io_mode: IoMode, writes: bool) -> Option<Backing> {
+        let ended = self.find(ino).and_then(|file| file.close(io_mode, writes));
+        self.evict_if_idle(ino);
         ended
     }
 
     /// Records a close(2) of a writable descriptor, which means that a FUSE RELEASE may follow.
-    pub(crate) fn quiet(&self, ino: Ino) {
+    pub(crate) fn note_close(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
-            file.state().users.quiet = true;
+            file.state().users.closed_since_write = true;
         }
     }
 
     /// Whether the file has a writable descriptor that bypasses the page cache.
-    pub(crate) fn is_written_past(&self, ino: Ino) -> bool {
-        self.find(ino).is_some_and(|file| file.state().opens.any_writes_past())
+    pub(crate) fn has_direct_writer(&self, ino: Ino) -> bool {
+        self.find(ino).is_some_and(|file| file.state().opens.any_direct_writer())
     }
 
     /// Returns the seal that the file had at its last open. It is recorded only while other mounts, which
@@ -201,7 +204,7 @@ impl<F: Fabric> Files<F> {
     }
 
     /// Returns the attributes from the last open of a sealed file, if the file is being read by passthrough.
-    pub(crate) fn attr_in_place(&self, ino: Ino) -> Option<Attr> {
+    pub(crate) fn passthrough_attr(&self, ino: Ino) -> Option<Attr> {
         let file = self.find(ino)?;
         let users = &file.state().users;
         users.sealed.as_ref().filter(|_| users.backing.is_some()).map(|(_, attr)| attr.clone())
@@ -220,24 +223,24 @@ impl<F: Fabric> Files<F> {
 
     /// Returns a known lower bound on an open file's size. It is reliable only under a lease, because other
     /// mounts could otherwise truncate the file.
-    pub(crate) fn size_least(&self, ino: Ino) -> Option<u64> {
-        self.find(ino).and_then(|file| file.state().size_least)
+    pub(crate) fn size_min(&self, ino: Ino) -> Option<u64> {
+        self.find(ino).and_then(|file| file.state().size_min)
     }
 
     /// Returns a lower bound on the file's size, and fetches the size if none is known. The caller must hold
     /// a lease on part of the file, which prevents truncation.
-    pub(crate) fn learn_size(&self, ino: Ino) -> Result<u64> {
-        let file = self.file(ino);
-        let known = file.state().size_least;
+    pub(crate) fn fetch_size_min(&self, ino: Ino) -> Result<u64> {
+        let file = self.get_or_insert(ino);
+        let known = file.state().size_min;
         let size = known.map_or_else(|| file.attr(&*self.fabric).map(|attr| attr.size), Ok)?;
-        file.state().size_least.get_or_insert(size);
+        file.state().size_min.get_or_insert(size);
         Ok(size)
     }
 
     /// Forgets the known size when a data lease is returned, because other mounts may then truncate the file.
     pub(crate) fn forget_size(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
-            file.state().size_least = None;
+            file.state().size_min = None;
         }
     }
 
@@ -262,14 +265,14 @@ impl<F: Fabric> Files<F> {
     }
 
     /// Removes a file from the table if it is clean, closed and not in use by a request.
-    pub(crate) fn leave(&self, ino: Ino) {
+    pub(crate) fn evict_if_idle(&self, ino: Ino) {
         if let Entry::Occupied(entry) = self.table().entry(ino) {
             let state = entry.get().state();
             let idle = !state.opens.any() && state.is_clean() && state.bytes() == 0;
             drop(state);
             // One reference in the table and no other: nobody is using it.
             if idle && Arc::strong_count(entry.get()) == 1 {
-                self.left.fetch_add(1, Ordering::SeqCst);
+                self.evictions.fetch_add(1, Ordering::SeqCst);
                 entry.remove();
             }
         }
@@ -277,12 +280,15 @@ impl<F: Fabric> Files<F> {
 
     /// Attributes as stat shows them.
     pub(crate) fn attr(&self, ino: Ino) -> Result<Attr> {
-        self.find(ino).map_or_else(|| self.fresh(|| self.fabric.attr(ino)), |file| file.attr(&*self.fabric))
+        self.find(ino).map_or_else(
+            || self.attr_with_buffered(|| self.fabric.attr(ino)),
+            |file| file.attr(&*self.fabric),
+        )
     }
 
     /// Fetches committed attributes with `get`, and overlays the size and mtime of any buffered writes.
-    pub(crate) fn fresh(&self, get: impl Fn() -> Result<Attr>) -> Result<Attr> {
-        let left = self.left.load(Ordering::SeqCst);
+    pub(crate) fn attr_with_buffered(&self, get: impl Fn() -> Result<Attr>) -> Result<Attr> {
+        let evictions = self.evictions.load(Ordering::SeqCst);
         let attr = get()?;
         if attr.kind != FileKind::File {
             return Ok(attr);
@@ -290,25 +296,27 @@ impl<F: Fabric> Files<F> {
         if let Some(file) = self.find(attr.ino) {
             return file.attr(&*self.fabric);
         }
-        if self.left.load(Ordering::SeqCst) == left {
+        if self.evictions.load(Ordering::SeqCst) == evictions {
             return Ok(attr);
         }
         // The file may have been flushed and removed from the table after `get` returned, so `attr` may be
         // stale.
-        let again = self.file(attr.ino).attr(&*self.fabric);
-        self.leave(attr.ino);
+        let again = self.get_or_insert(attr.ino).attr(&*self.fabric);
+        self.evict_if_idle(attr.ino);
         again
     }
 
     /// Reads into `out` from offset `off`. Returns the number of bytes read, which is short only at the end
     /// of the file.
     pub(crate) fn read(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<usize> {
-        self.file(ino).read((&*self.fabric, None), off, out, self.deadline()).map(|read| read.fill(out))
+        self.get_or_insert(ino)
+            .read((&*self.fabric, None), off, out, self.deadline())
+            .map(|read| read.fill(out))
     }
 
     /// Reads through this process's read cache, for descriptors that bypass the kernel's page cache.
-    pub(crate) fn read_cached(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<Read> {
-        self.file(ino).read((&*self.fabric, Some(&self.read_cache)), off, out, self.deadline())
+    pub(crate) fn read_cached(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<ReadData> {
+        self.get_or_insert(ino).read((&*self.fabric, Some(&self.read_cache)), off, out, self.deadline())
     }
 
     /// Whether a write to a file with `own` buffered bytes must flush first. This throttles writers that
@@ -318,18 +326,18 @@ impl<F: Fabric> Files<F> {
     }
 
     /// Whether a write to the file would currently have to wait for a flush.
-    pub(crate) fn holds_writers_up(&self, ino: Ino) -> bool {
+    pub(crate) fn throttles_writes(&self, ino: Ino) -> bool {
         self.is_full(self.find(ino).map_or(0, |file| file.state().bytes()))
     }
 
     /// Buffers a write at `off`, or an append if `off` is `None`. Returns the offset that was written.
     pub(crate) fn write(&self, ino: Ino, off: Option<u64>, data: &[u8]) -> Result<u64> {
-        let file = self.file(ino);
+        let file = self.get_or_insert(ino);
         let own = file.state().bytes();
         if self.is_full(own) {
             // If the flush fails, refuse the write. Otherwise a program that keeps retrying would exhaust the
             // memory.
-            self.flush_node(&file)?;
+            self.flush_file(&file)?;
         }
         self.reserve(ino, off, data.len() as u64)?;
         let written = match file.write(&*self.fabric, off, data) {
@@ -353,8 +361,8 @@ impl<F: Fabric> Files<F> {
 
     /// Buffers pages that the kernel writes back from a memory mapping. Write-back cannot fail the
     /// application, so it may exceed space and quota limits as long as memory is available.
-    pub(crate) fn store(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
-        let stored = self.buffer_store(ino, off, data);
+    pub(crate) fn write_mapped(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
+        let stored = self.buffer_mapped(ino, off, data);
         self.note_writer(ino, writers::UNKNOWN);
         stored
     }
@@ -373,18 +381,18 @@ impl<F: Fabric> Files<F> {
             .is_some_and(|writers| writers.are_others_than(thread))
     }
 
-    fn buffer_store(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
-        let file = self.file(ino);
-        if !file.is_beyond() {
+    fn buffer_mapped(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
+        let file = self.get_or_insert(ino);
+        if !file.is_overcommitted() {
             match self.write(ino, Some(off), data) {
                 // If only the quota is exceeded, the data will still be committed, so no error needs to be
                 // reported.
-                Err(e) if e.kind() == Kind::QuotaExceeded => file.go_beyond(e, false),
-                Err(e) if e.kind() == Kind::NoSpace => file.go_beyond(e, true),
+                Err(e) if e.kind() == Kind::QuotaExceeded => file.overcommit(e, false),
+                Err(e) if e.kind() == Kind::NoSpace => file.overcommit(e, true),
                 // The leader is out of reach, so the bytes are buffered without a reservation.
                 Err(e)
                     if matches!(e.kind(), Kind::Fenced | Kind::Io | Kind::TimedOut)
-                        && !self.holds_writers_up(ino) => {}
+                        && !self.throttles_writes(ino) => {}
                 result => return result,
             }
         }
@@ -398,7 +406,7 @@ impl<F: Fabric> Files<F> {
         if let Some(flusher) = self.flusher.get() {
             // The send fails if a wake-up is already queued, or if the mount is stopping and flushes
             // everything anyway.
-            let _ = flusher.try_send(Order::Flush);
+            let _ = flusher.try_send(FlusherCommand::Flush);
         }
     }
 
@@ -424,20 +432,20 @@ impl<F: Fabric> Files<F> {
         Ok(len - mapped)
     }
 
-    fn shrunk(&self, ino: Ino, bytes: usize) {
+    fn release_buffered(&self, ino: Ino, bytes: usize) {
         self.dirty.fetch_sub(bytes, Ordering::Relaxed);
         self.fabric.release(ino, bytes as u64);
     }
 
-    fn flush_node(&self, file: &OpenFile) -> Result<()> {
-        let (gone, failed) = flush::flush(&*self.fabric, std::iter::once(file), self.deadline());
-        self.dirty.fetch_sub(gone, Ordering::Relaxed);
+    fn flush_file(&self, file: &OpenFile) -> Result<()> {
+        let (released, failed) = flush::flush(&*self.fabric, std::iter::once(file), self.deadline());
+        self.dirty.fetch_sub(released, Ordering::Relaxed);
         failed.into_iter().next().map_or(Ok(()), |(_, e)| Err(e))
     }
 
     /// Commits a file's buffered writes.
     pub(crate) fn flush(&self, ino: Ino) -> Result<()> {
-        self.find(ino).map_or(Ok(()), |file| self.flush_node(&file))
+        self.find(ino).map_or(Ok(()), |file| self.flush_file(&file))
     }
 
     /// Discards a file's buffer, and reports the loss to the file's users and to the leader.
@@ -447,7 +455,7 @@ impl<F: Fabric> Files<F> {
         if let Some(bytes) = self.find(ino).and_then(|file| file.discard(why, self.deadline())) {
             losses.add(ino, self.fabric.report_loss(ino, &why.to_string()));
             drop(losses);
-            self.shrunk(ino, bytes);
+            self.release_buffered(ino, bytes);
         }
     }
 
@@ -469,19 +477,19 @@ impl<F: Fabric> Files<F> {
 
     /// Flushes every file, even if some fail, and returns the first error. If a user ID is given, only errors
     /// of that user's files are returned.
-    pub(crate) fn flush_all(&self, whose: Option<u32>) -> Result<()> {
-        let is_told = |file: &OpenFile| {
-            whose.is_none_or(|uid| self.fabric.attr(file.ino()).map_or(true, |attr| attr.uid == uid))
+    pub(crate) fn flush_all(&self, user: Option<u32>) -> Result<()> {
+        let reports_error = |file: &OpenFile| {
+            user.is_none_or(|uid| self.fabric.attr(file.ino()).map_or(true, |attr| attr.uid == uid))
         };
-        self.flush_those(|_| true, is_told)
+        self.flush_matching(|_| true, reports_error)
     }
 
-    /// Flushes the files that `wanted` selects. Returns the first error among the files that `is_told`
+    /// Flushes the files that `wanted` selects. Returns the first error among the files that `reports_error`
     /// selects.
-    fn flush_those(
+    fn flush_matching(
         &self,
         wanted: impl Fn(&OpenFile) -> bool,
-        is_told: impl Fn(&OpenFile) -> bool + Sync,
+        reports_error: impl Fn(&OpenFile) -> bool + Sync,
     ) -> Result<()> {
         let all: Vec<(Ino, Arc<OpenFile>)> =
             self.table().iter().map(|(&ino, file)| (ino, Arc::clone(file))).collect();
@@ -495,9 +503,9 @@ impl<F: Fabric> Files<F> {
                 scope.spawn(|| {
                     while let Some(batch) = batches.get(next.fetch_add(1, Ordering::Relaxed)) {
                         let files = batch.iter().map(|(_, file)| &**file);
-                        let (gone, failed) = flush::flush(&*self.fabric, files, self.deadline());
-                        self.dirty.fetch_sub(gone, Ordering::Relaxed);
-                        for (_, e) in failed.into_iter().filter(|(file, _)| is_told(file)) {
+                        let (released, failed) = flush::flush(&*self.fabric, files, self.deadline());
+                        self.dirty.fetch_sub(released, Ordering::Relaxed);
+                        for (_, e) in failed.into_iter().filter(|(file, _)| reports_error(file)) {
                             let mut first = lock(&first);
                             if first.is_ok() {
                                 *first = Err(e);
@@ -510,30 +518,30 @@ impl<F: Fabric> Files<F> {
         drop(batches);
         for (ino, file) in due.into_iter().chain(idle) {
             drop(file);
-            self.leave(ino);
+            self.evict_if_idle(ino);
         }
         first.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn set_attr(&self, ino: Ino, set: SetAttr) -> Result<Attr> {
-        let file = self.file(ino);
+        let file = self.get_or_insert(ino);
         let change = || file.set_attr(&*self.fabric, set.clone(), self.deadline());
-        let (attr, gone) = match change() {
+        let (attr, released) = match change() {
             Err(e) if e.kind() == Kind::QuotaExceeded => {
                 self.reap();
                 change()
             }
             result => result,
         }?;
-        self.shrunk(ino, gone);
+        self.release_buffered(ino, released);
         drop(file);
-        self.leave(ino);
+        self.evict_if_idle(ino);
         Ok(attr)
     }
 
     pub(crate) fn punch(&self, ino: Ino, off: u64, len: u64, size_min: Option<u64>) -> Result<()> {
-        let gone = self.file(ino).punch(&*self.fabric, off, len, size_min, self.deadline())?;
-        self.shrunk(ino, gone);
+        let released = self.get_or_insert(ino).punch(&*self.fabric, off, len, size_min, self.deadline())?;
+        self.release_buffered(ino, released);
         Ok(())
     }
 
@@ -550,20 +558,20 @@ impl<F: Fabric> Files<F> {
         self.flush(to)?;
         let op = Op::Clone { from, from_off, to, to_off, len };
         let range = (to_off, to_off.saturating_add(len));
-        let gone = self.file(to).replace(range, || self.propose(op), self.deadline())?;
-        self.shrunk(to, gone);
+        let released = self.get_or_insert(to).replace(range, || self.propose(op), self.deadline())?;
+        self.release_buffered(to, released);
         Ok(())
     }
 
     /// Queues an unlinked, unused inode to be freed within a second. Inodes are freed in batches, because
     /// freeing one separately costs as much as unlinking it.
-    pub(crate) fn abandon(&self, ino: Ino) {
+    pub(crate) fn queue_reap(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
-            self.shrunk(ino, file.drop_buffer(self.deadline()));
+            self.release_buffered(ino, file.drop_buffer(self.deadline()));
         }
-        self.leave(ino);
+        self.evict_if_idle(ino);
         let waiting = {
-            let mut reaps = lock(&self.reaps);
+            let mut reaps = lock(&self.reap_queue);
             reaps.push(ino);
             reaps.len()
         };
@@ -574,15 +582,15 @@ impl<F: Fabric> Files<F> {
 
     /// Returns the inodes that are queued to be freed, or `None` during a [`Self::reap`], when the list would
     /// be incomplete.
-    pub(crate) fn abandoned(&self) -> Option<Vec<Ino>> {
+    pub(crate) fn queued_reaps(&self) -> Option<Vec<Ino>> {
         let _not_reaping = self.reaping.try_lock().ok()?;
-        Some(lock(&self.reaps).clone())
+        Some(lock(&self.reap_queue).clone())
     }
 
     /// Frees all unlinked inodes that were queued before this call.
     pub(crate) fn reap(&self) {
         let _one_at_a_time = lock(&self.reaping);
-        let inodes = std::mem::take(&mut *lock(&self.reaps));
+        let inodes = std::mem::take(&mut *lock(&self.reap_queue));
         for group in inodes.chunks(GROUP_MAX) {
             let replies = self.fabric.propose_all(group.iter().map(|&ino| Op::Reap { ino }).collect());
             for (ino, reply) in group.iter().zip(replies) {
@@ -596,12 +604,12 @@ impl<F: Fabric> Files<F> {
     /// Proposes a change that needs space or quota. If either is exhausted, frees the queued unlinked inodes
     /// and retries.
     pub(crate) fn propose(&self, op: Op) -> Result<Reply> {
-        self.with_room(|| self.fabric.propose_once(op.clone(), exactly_once::request_id()))
+        self.retry_after_reap(|| self.fabric.propose_once(op.clone(), exactly_once::request_id()))
     }
 
     /// Runs `apply`. If it fails for lack of space or quota, frees the queued unlinked inodes and retries
     /// once.
-    pub(crate) fn with_room<R>(&self, apply: impl Fn() -> Result<R>) -> Result<R> {
+    pub(crate) fn retry_after_reap<R>(&self, apply: impl Fn() -> Result<R>) -> Result<R> {
         match apply() {
             Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => {
                 self.reap();

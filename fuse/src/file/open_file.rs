@@ -9,36 +9,36 @@ use kos_types::{
 };
 
 use super::deadline::{Deadline, TimedLock, TimedLockGuard};
-use super::dirty::Dirty;
-use super::opens::Way;
-use super::read::Read;
+use super::dirty::DirtyRanges;
+use super::opens::IoMode;
+use super::read::ReadData;
 use super::read_cache::ReadCache;
-use super::state::{State, Users, now};
-use crate::arena::{Left, Owner, exactly_once};
+use super::state::{FileState, FileUsers, now};
+use crate::arena::{BufferOwner, InheritedBuffer, exactly_once};
 use crate::kernel_cache::Backing;
 
 /// Maximum attempts of a read that is restarted because of concurrent flushes or commits.
 const READ_TRIES: usize = 16;
 /// Read attempts that run without the flush lock. Later attempts take the lock, because on a busy machine a
 /// flush could invalidate every attempt.
-const READ_TRIES_BESIDE: usize = 3;
+const READ_TRIES_UNLOCKED: usize = 3;
 
 /// The data, size and mtime that a flush in progress commits.
 #[derive(Debug)]
-pub(crate) struct Taken {
-    pub(crate) dirty: Arc<Dirty>,
+pub(crate) struct FlushData {
+    pub(crate) dirty: Arc<DirtyRanges>,
     pub(crate) size: Option<u64>,
     pub(crate) mtime: Option<Time>,
     /// Whether some of the data was accepted beyond a space or quota limit, so that the commit must not
     /// enforce the quota.
-    pub(crate) promised: bool,
+    pub(crate) overcommitted: bool,
 }
 
 /// The write buffer and usage state of a file that is open or dirty.
 #[derive(Debug)]
 pub(crate) struct OpenFile {
-    owner: Owner,
-    state: Mutex<State>,
+    owner: BufferOwner,
+    state: Mutex<FileState>,
     /// Held by flushes and by changes of committed bytes; taken before `state`.
     flush: TimedLock,
     /// Notified when a writer closes the file, or when sealing or a truncation finishes.
@@ -48,31 +48,31 @@ pub(crate) struct OpenFile {
 /// Blocks reads and writes during a truncation, hole punch or clone, which changes the committed data first
 /// and then the buffer. Holding the state mutex instead would stall access to the whole file table during a
 /// slow call to the node.
-struct Cut<'a>(&'a OpenFile);
+struct TruncateGuard<'a>(&'a OpenFile);
 
-impl Drop for Cut<'_> {
+impl Drop for TruncateGuard<'_> {
     fn drop(&mut self) {
-        self.0.state().cutting = false;
+        self.0.state().truncating = false;
         self.0.closed.notify_all();
     }
 }
 
 impl OpenFile {
-    pub(crate) fn new(owner: Owner) -> Self {
+    pub(crate) fn new(owner: BufferOwner) -> Self {
         Self { owner, state: Mutex::default(), flush: TimedLock::default(), closed: Condvar::new() }
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, FileState> {
         lock(&self.state)
     }
 
     /// Locks the state, after waiting for any truncation, hole punch or clone to finish.
-    fn uncut(&self) -> Result<MutexGuard<'_, State>> {
+    fn state_after_truncate(&self) -> Result<MutexGuard<'_, FileState>> {
         let state = self.state();
-        if !state.cutting {
+        if !state.truncating {
             return Ok(state);
         }
-        let waited = self.closed.wait_timeout_while(state, super::PATIENCE, |state| state.cutting);
+        let waited = self.closed.wait_timeout_while(state, super::REQUEST_TIMEOUT, |state| state.truncating);
         let (state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {
             return Err(Error::new(Kind::TimedOut, "timed out changing the size of the file"));
@@ -81,9 +81,9 @@ impl OpenFile {
     }
 
     /// Blocks reads and writes until the returned guard is dropped. The caller must hold the flush lock.
-    fn cut(&self) -> Cut<'_> {
-        self.state().cutting = true;
-        Cut(self)
+    fn begin_truncate(&self) -> TruncateGuard<'_> {
+        self.state().truncating = true;
+        TruncateGuard(self)
     }
 
     pub(crate) const fn ino(&self) -> Ino {
@@ -92,12 +92,12 @@ impl OpenFile {
 
     /// Unregisters a descriptor. Returns the passthrough backing file, if any, when the last descriptor
     /// closes.
-    pub(crate) fn close(&self, way: Way, writes: bool) -> Option<Backing> {
+    pub(crate) fn close(&self, io_mode: IoMode, writes: bool) -> Option<Backing> {
         let mut state = self.state();
-        state.opens.close(way);
+        state.opens.close(io_mode);
         if writes {
             state.users.writers = state.users.writers.saturating_sub(1);
-            state.users.leaving = state.users.leaving.saturating_sub(1);
+            state.users.closing = state.users.closing.saturating_sub(1);
             self.closed.notify_all();
         }
         if state.opens.any() { None } else { state.users.backing.take() }
@@ -112,7 +112,7 @@ impl OpenFile {
     }
 
     /// Waits up to `time` for `done` to become true. Returns false on timeout.
-    pub(crate) fn await_close(&self, time: Duration, done: impl Fn(&Users) -> bool) -> bool {
+    pub(crate) fn await_close(&self, time: Duration, done: impl Fn(&FileUsers) -> bool) -> bool {
         let state = self.closed.wait_timeout_while(self.state(), time, |state| !done(&state.users));
         !state.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
@@ -124,16 +124,16 @@ impl OpenFile {
 
     /// What stat shows: the committed attributes with the buffer's size and time.
     pub(crate) fn attr<F: Fabric>(&self, fabric: &F) -> Result<Attr> {
-        self.shown(fabric).map(|(_, attr)| attr)
+        self.state_and_attr(fabric).map(|(_, attr)| attr)
     }
 
     /// Returns the attributes including buffered writes, together with the matching locked state. The node is
     /// queried without the lock, because it may wait for a close, which needs the lock.
-    fn shown<F: Fabric>(&self, fabric: &F) -> Result<(MutexGuard<'_, State>, Attr)> {
+    fn state_and_attr<F: Fabric>(&self, fabric: &F) -> Result<(MutexGuard<'_, FileState>, Attr)> {
         loop {
-            let flushes = self.uncut()?.flushes;
+            let flushes = self.state_after_truncate()?.flushes;
             let attr = fabric.attr(self.ino())?;
-            let state = self.uncut()?;
+            let state = self.state_after_truncate()?;
             // If a flush finished meanwhile, its changes may be in neither `attr` nor the buffer, so try
             // again.
             if state.flushes == flushes {
@@ -146,11 +146,11 @@ impl OpenFile {
     /// Buffers a write at `off`, or an append if `off` is `None`. Returns the offset written and the growth
     /// of the buffer in bytes.
     pub(crate) fn write<F: Fabric>(&self, fabric: &F, off: Option<u64>, data: &[u8]) -> Result<(u64, usize)> {
-        let (mut state, off) = match (off, self.uncut()?) {
+        let (mut state, off) = match (off, self.state_after_truncate()?) {
             (Some(off), state) => (state, off),
             (None, state) => {
                 drop(state);
-                let (state, attr) = self.shown(fabric)?;
+                let (state, attr) = self.state_and_attr(fabric)?;
                 (state, exactly_once::append_at(attr.size))
             }
         };
@@ -159,49 +159,49 @@ impl OpenFile {
             .filter(|&end| end <= limits::FILE_BYTES_MAX)
             .ok_or_else(|| Error::new(Kind::TooLarge, "write"))?;
         let before = state.dirty.bytes();
-        state.users.quiet = false;
+        state.users.closed_since_write = false;
         state.dirty.insert(&self.owner, off, data).inspect_err(|_| exactly_once::append_failed())?;
         let written = now();
         state.dirty.touch(off, written);
         state.size = Some(state.size.unwrap_or(0).max(end));
-        state.size_least = state.size_least.map(|least| least.max(end));
+        state.size_min = state.size_min.map(|least| least.max(end));
         state.mtime = Some(written);
-        state.since.get_or_insert_with(Instant::now);
+        state.dirty_since.get_or_insert_with(Instant::now);
         Ok((off, state.dirty.bytes() - before))
     }
 
     /// Whether the buffer holds data that was accepted beyond a space or quota limit.
-    pub(crate) fn is_beyond(&self) -> bool {
-        self.state().beyond.is_some()
+    pub(crate) fn is_overcommitted(&self) -> bool {
+        self.state().overcommit_error.is_some()
     }
 
-    /// Starts to accept data although a reservation failed with `why`. If `untold` is true, no program has
+    /// Starts to accept data although a reservation failed with `why`. If `unreported` is true, no program has
     /// seen the error, and the next open reports it.
-    pub(crate) fn go_beyond(&self, why: Error, untold: bool) {
+    pub(crate) fn overcommit(&self, why: Error, unreported: bool) {
         let mut state = self.state();
-        state.untold |= untold;
-        state.beyond = Some(why);
+        state.error_unreported |= unreported;
+        state.overcommit_error = Some(why);
     }
 
     /// Returns the space error that no program has seen yet, if any, and marks it as reported.
-    pub(crate) fn tell_untold(&self) -> Result<()> {
+    pub(crate) fn take_unreported_error(&self) -> Result<()> {
         let mut state = self.state();
-        let untold = std::mem::take(&mut state.untold);
-        state.beyond.clone().filter(|_| untold).map_or(Ok(()), Err)
+        let unreported = std::mem::take(&mut state.error_unreported);
+        state.overcommit_error.clone().filter(|_| unreported).map_or(Ok(()), Err)
     }
 
     /// Restores the previous process's buffers, which must be ordered oldest first. Returns the number of
     /// bytes added.
-    pub(crate) fn recover(&self, left: Vec<Left>) -> usize {
+    pub(crate) fn recover(&self, inherited: Vec<InheritedBuffer>) -> usize {
         let mut state = self.state();
         let before = state.dirty.bytes();
-        for Left { off, buf, .. } in left {
-            state.dirty.lay(off, buf);
+        for InheritedBuffer { off, buf, .. } in inherited {
+            state.dirty.insert_buffer(off, buf);
         }
         if !state.dirty.is_empty() {
             state.size = state.size.max(state.dirty.end());
-            state.mtime = state.mtime.max(state.dirty.written());
-            state.since.get_or_insert_with(Instant::now);
+            state.mtime = state.mtime.max(state.dirty.mtime());
+            state.dirty_since.get_or_insert_with(Instant::now);
         }
         state.dirty.bytes() - before
     }
@@ -213,56 +213,56 @@ impl OpenFile {
         off: u64,
         out: &mut [u8],
         deadline: Deadline,
-    ) -> Result<Read> {
-        if let Some(read) = self.read_copy(fabric, off, out) {
-            return Ok(Read::Filled(read));
+    ) -> Result<ReadData> {
+        if let Some(read) = self.read_sealed_cache(fabric, off, out) {
+            return Ok(ReadData::Filled(read));
         }
         let mut done = 0;
         while done < out.len() {
-            let (read, is_all) =
-                self.read_mapped((fabric, cache), off + done as u64, &mut out[done..], deadline)?;
-            if is_all && done == 0 {
+            let (read, is_complete) =
+                self.read_extents((fabric, cache), off + done as u64, &mut out[done..], deadline)?;
+            if is_complete && done == 0 {
                 return Ok(read);
             }
             done += read.fill(&mut out[done..]);
-            if is_all {
+            if is_complete {
                 break;
             }
         }
-        Ok(Read::Filled(done))
+        Ok(ReadData::Filled(done))
     }
 
     /// Reads a sealed file from the cached copy that this machine is still building. Returns `None` if the
     /// range is not available there.
-    fn read_copy<F: Fabric>(&self, fabric: &F, off: u64, out: &mut [u8]) -> Option<usize> {
+    fn read_sealed_cache<F: Fabric>(&self, fabric: &F, off: u64, out: &mut [u8]) -> Option<usize> {
         let size = self.state().users.sealed.as_ref().map(|(_, attr)| attr.size);
-        let size = size.filter(|&size| size >= limits::COPY_BYTES_MIN)?;
+        let size = size.filter(|&size| size >= limits::SEALED_CACHE_FILE_BYTES_MIN)?;
         let len = size.saturating_sub(off).min(out.len() as u64) as usize;
-        (len > 0 && fabric.read_copy(self.ino(), off, &mut out[..len])).then_some(len)
+        (len > 0 && fabric.read_cached(self.ino(), off, &mut out[..len])).then_some(len)
     }
 
     /// Reads as much as one extent query covers. Also returns whether the read is complete.
-    fn read_mapped<F: Fabric>(
+    fn read_extents<F: Fabric>(
         &self,
         (fabric, cache): (&F, Option<&ReadCache>),
         off: u64,
         out: &mut [u8],
         deadline: Deadline,
-    ) -> Result<(Read, bool)> {
+    ) -> Result<(ReadData, bool)> {
         let len = out.len() as u64;
-        let mut gone = false;
+        let mut stripe_missing = false;
         for nth in 0..READ_TRIES {
-            let _no_flush = (nth >= READ_TRIES_BESIDE).then(|| self.lock_flush(deadline)).transpose()?;
-            let flushes = self.uncut()?.flushes;
+            let _no_flush = (nth >= READ_TRIES_UNLOCKED).then(|| self.lock_flush(deadline)).transpose()?;
+            let flushes = self.state_after_truncate()?.flushes;
             let map = fabric.extents(self.ino(), off, len)?;
-            if let Some(kept) = cache.and_then(|cache| kept_whole(cache, &map, out.len())) {
-                let state = self.uncut()?;
+            if let Some(kept) = cache.and_then(|cache| cached_slice(cache, &map, out.len())) {
+                let state = self.state_after_truncate()?;
                 if state.flushes == flushes && state.flushing.is_empty() && state.dirty.is_empty() {
                     return Ok((kept, true));
                 }
             }
             let mut end = off;
-            gone = false;
+            stripe_missing = false;
             for extent in &map.extents {
                 let part = &mut out[(extent.off - off) as usize..(extent.off - off + extent.len) as usize];
                 end = extent.off + extent.len;
@@ -277,14 +277,14 @@ impl OpenFile {
                             None => ask(part),
                         };
                         match read {
-                            Err(e) if e.kind() == Kind::NotFound => gone = true,
+                            Err(e) if e.kind() == Kind::NotFound => stripe_missing = true,
                             other => other?,
                         }
                     }
                 }
             }
-            let state = self.uncut()?;
-            if gone || state.flushes != flushes {
+            let state = self.state_after_truncate()?;
+            if stripe_missing || state.flushes != flushes {
                 continue;
             }
             let size = map.size.max(state.size.unwrap_or(0));
@@ -299,9 +299,9 @@ impl OpenFile {
             }
             state.flushing.overlay(off, out);
             state.dirty.overlay(off, out);
-            return Ok((Read::Filled(out.len()), complete));
+            return Ok((ReadData::Filled(out.len()), complete));
         }
-        if gone {
+        if stripe_missing {
             return Err(Error::new(Kind::Io, "read: bytes of the file are lost"));
         }
         Err(Error::new(Kind::TimedOut, "read: the file changes faster than it can be read"))
@@ -309,20 +309,20 @@ impl OpenFile {
 
     /// Starts a flush by taking the dirty data, or returns `None` if there is nothing to flush. The caller
     /// must hold the flush lock.
-    pub(crate) fn take(&self) -> Option<Taken> {
+    pub(crate) fn begin_flush(&self) -> Option<FlushData> {
         let mut state = self.state();
-        if state.is_clean() || state.dropped {
+        if state.is_clean() || state.deleted {
             return None;
         }
         state.flushing = Arc::new(std::mem::take(&mut state.dirty));
-        state.since = None;
-        let (size, mtime, promised) = (state.size, state.mtime, state.beyond.is_some());
-        Some(Taken { dirty: Arc::clone(&state.flushing), size, mtime, promised })
+        state.dirty_since = None;
+        let (size, mtime, promised) = (state.size, state.mtime, state.overcommit_error.is_some());
+        Some(FlushData { dirty: Arc::clone(&state.flushing), size, mtime, overcommitted: promised })
     }
 
     /// Ends a flush, and returns the number of buffered bytes released. After an error the data stays
     /// buffered. The caller must hold the flush lock.
-    pub(crate) fn finish_flush(&self, taken: Taken, result: Result<Attr>) -> usize {
+    pub(crate) fn finish_flush(&self, taken: FlushData, result: Result<Attr>) -> usize {
         let mut state = self.state();
         state.flushing = Arc::default();
         let bytes = taken.dirty.bytes();
@@ -331,14 +331,14 @@ impl OpenFile {
                 state.flushes += 1;
                 (state.failing, state.missed_unlock) = (false, false);
                 if state.dirty.is_empty() {
-                    (state.beyond, state.untold) = (None, false);
+                    (state.overcommit_error, state.error_unreported) = (None, false);
                     state.writers.clear();
                 }
                 state.size = state.size.filter(|&size| size > attr.size);
                 state.mtime = state.mtime.filter(|&time| Some(time) != taken.mtime);
                 bytes
             }
-            Err(_) if state.dropped => bytes,
+            Err(_) if state.deleted => bytes,
             Err(e) => {
                 // Put the data back for a later flush. Writes made since this flush began take precedence.
                 let both = bytes + state.dirty.bytes();
@@ -347,7 +347,7 @@ impl OpenFile {
                 };
                 kept.merge(std::mem::take(&mut state.dirty));
                 state.dirty = kept;
-                state.since.get_or_insert_with(Instant::now);
+                state.dirty_since.get_or_insert_with(Instant::now);
                 // Being fenced loses no data by itself. If the buffer is discarded later, the error is
                 // reported then.
                 if e.kind() != Kind::Fenced {
@@ -361,10 +361,10 @@ impl OpenFile {
 
     /// Ends the flush of a deleted file by discarding its buffer. Returns the number of buffered bytes
     /// released.
-    pub(crate) fn finish_flush_of_removed(&self, taken: &Taken) -> usize {
+    pub(crate) fn finish_flush_of_removed(&self, taken: &FlushData) -> usize {
         let mut state = self.state();
         let bytes = taken.dirty.bytes() + state.dirty.bytes();
-        *state = State { opens: state.opens, dropped: true, ..State::default() };
+        *state = FileState { opens: state.opens, deleted: true, ..FileState::default() };
         bytes
     }
 
@@ -378,13 +378,13 @@ impl OpenFile {
     ) -> Result<(Attr, usize)> {
         let _no_flush = self.lock_flush(deadline)?;
         let (size, mtime) = (set.size, set.mtime);
-        let _cut = size.is_some().then(|| self.cut());
+        let _truncating = size.is_some().then(|| self.begin_truncate());
         let attr = fabric.propose(Op::SetAttr { ino: self.ino(), set })?.into_attr()?;
         let mut state = self.state();
         let before = state.dirty.bytes();
         if let Some(SetSize { size }) = size {
             state.dirty.remove(size, u64::MAX);
-            (state.size, state.size_least) = (None, None);
+            (state.size, state.size_min) = (None, None);
             state.flushes += 1;
         }
         if size.is_some() || mtime.is_some() {
@@ -406,11 +406,11 @@ impl OpenFile {
         deadline: Deadline,
     ) -> Result<usize> {
         let _no_flush = self.lock_flush(deadline)?;
-        let _cut = self.cut();
+        let _truncating = self.begin_truncate();
         let end = off.saturating_add(len);
         let size_min = {
             let mut state = self.state();
-            state.dirty.cut(end)?;
+            state.dirty.split_at(end)?;
             // Commit the buffered size too, because the hole may remove the buffered range that extends the
             // file.
             size_min.max(state.size)
@@ -426,7 +426,7 @@ impl OpenFile {
                 inline: Vec::new(),
                 size_min,
                 mtime: Some(now()),
-                promised: false,
+                may_exceed_quota: false,
             },
         };
         fabric.propose(change)?.into_attr()?;
@@ -448,8 +448,8 @@ impl OpenFile {
         deadline: Deadline,
     ) -> Result<usize> {
         let _no_flush = self.lock_flush(deadline)?;
-        let _cut = self.cut();
-        self.state().dirty.cut(end)?;
+        let _truncating = self.begin_truncate();
+        self.state().dirty.split_at(end)?;
         change()?.into_attr()?;
         let mut state = self.state();
         state.flushes += 1;
@@ -469,8 +469,8 @@ impl OpenFile {
             return None;
         }
         let bytes = state.dirty.bytes();
-        state.dirty = Dirty::default();
-        (state.size, state.size_least, state.mtime, state.since) = (None, None, None, None);
+        state.dirty = DirtyRanges::default();
+        (state.size, state.size_min, state.mtime, state.dirty_since) = (None, None, None, None);
         (state.suspended, state.has_lost, state.missed_unlock) = (None, true, false);
         state.flushes += 1;
         state.errors += 1;
@@ -486,7 +486,7 @@ impl OpenFile {
         let mut state = self.state();
         let bytes = state.dirty.bytes();
         let users = std::mem::take(&mut state.users);
-        *state = State { users, dropped: true, ..State::default() };
+        *state = FileState { users, deleted: true, ..FileState::default() };
         bytes
     }
 
@@ -514,8 +514,8 @@ impl OpenFile {
 
 /// Returns the data without copying it, if `map` is a single extent of `len` bytes that one cache entry
 /// covers.
-fn kept_whole(cache: &ReadCache, map: &ExtentMap, len: usize) -> Option<Read> {
+fn cached_slice(cache: &ReadCache, map: &ExtentMap, len: usize) -> Option<ReadData> {
     let [extent] = &map.extents[..] else { return None };
     let Source::Stripe(id, at) = extent.source else { return None };
-    (extent.len == len as u64).then(|| cache.whole((id, at), len))?
+    (extent.len == len as u64).then(|| cache.get_contiguous((id, at), len))?
 }

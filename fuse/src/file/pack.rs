@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{ExtentPut, StripeId};
 
-use super::dirty::Dirty;
+use super::dirty::DirtyRanges;
 use super::zeros::is_zero;
 
 /// Aligned all-zero blocks of this size are stored as holes. The size is small enough for sparse images, and
@@ -14,7 +14,7 @@ pub(super) const HOLE_BYTES: usize = 64 << 10;
 
 /// A range of a file and where its bytes are in the stripe.
 #[derive(Debug)]
-struct Range {
+struct PackedRange {
     /// Index of the file in the list that is being packed.
     file: usize,
     off: u64,
@@ -24,12 +24,12 @@ struct Range {
 
 /// The bytes of one new stripe and the file ranges in it.
 #[derive(Debug, Default)]
-pub(crate) struct Packed<'a> {
+pub(crate) struct PackedStripe<'a> {
     pub(crate) data: Cow<'a, [u8]>,
-    ranges: Vec<Range>,
+    ranges: Vec<PackedRange>,
 }
 
-impl Packed<'_> {
+impl PackedStripe<'_> {
     /// Returns the extents that the file with index `file` has in this stripe, given the stripe's ID.
     pub(crate) fn extents(&self, file: usize, stripe: StripeId) -> impl Iterator<Item = ExtentPut> {
         let own = self.ranges.iter().filter(move |range| range.file == file);
@@ -39,13 +39,13 @@ impl Packed<'_> {
 
 /// The stripes and holes that a flush writes.
 #[derive(Debug, Default)]
-pub(crate) struct Plan<'a> {
-    pub(crate) stripes: Vec<Packed<'a>>,
+pub(crate) struct FlushPlan<'a> {
+    pub(crate) stripes: Vec<PackedStripe<'a>>,
     /// All-zero ranges that become holes, as file index, offset and length.
     holes: Vec<(usize, u64, u64)>,
 }
 
-impl Plan<'_> {
+impl FlushPlan<'_> {
     /// Returns the offset and length of each hole in the file with index `file`.
     pub(crate) fn holes(&self, file: usize) -> Vec<(u64, u64)> {
         self.holes.iter().filter(|hole| hole.0 == file).map(|&(_, off, len)| (off, len)).collect()
@@ -54,7 +54,7 @@ impl Plan<'_> {
 
 /// Returns the longest prefix of `bytes` that consists only of hole blocks or only of data blocks, and
 /// whether it is a hole. `off` is the file offset of `bytes`.
-fn run(off: u64, bytes: &[u8]) -> (&[u8], bool) {
+fn next_run(off: u64, bytes: &[u8]) -> (&[u8], bool) {
     let block = |at: usize| {
         let to_boundary = HOLE_BYTES - (off as usize + at) % HOLE_BYTES;
         &bytes[at..bytes.len().min(at + to_boundary)]
@@ -69,13 +69,13 @@ fn run(off: u64, bytes: &[u8]) -> (&[u8], bool) {
 
 /// Long runs fill stripes of their own, the rest is packed together in the order of files and
 /// offsets.
-pub(crate) fn pack<'a>(files: &[&'a Dirty]) -> Plan<'a> {
-    let mut plan = Plan::default();
-    let mut rest = Packed::default();
+pub(crate) fn pack<'a>(files: &[&'a DirtyRanges]) -> FlushPlan<'a> {
+    let mut plan = FlushPlan::default();
+    let mut rest = PackedStripe::default();
     let ranges = files.iter().enumerate().flat_map(|(i, dirty)| dirty.iter().map(move |(o, b)| (i, o, b)));
     for (file, mut off, mut bytes) in ranges {
         while !bytes.is_empty() {
-            let (run, zeros) = run(off, bytes);
+            let (run, zeros) = next_run(off, bytes);
             if zeros {
                 plan.holes.push((file, off, run.len() as u64));
                 (off, bytes) = (off + run.len() as u64, &bytes[run.len()..]);
@@ -83,17 +83,17 @@ pub(crate) fn pack<'a>(files: &[&'a Dirty]) -> Plan<'a> {
             }
             // A run that fills a whole stripe is borrowed instead of copied.
             let whole = run.len() >= STRIPE_BYTES_MAX;
-            let room = if whole { STRIPE_BYTES_MAX } else { STRIPE_BYTES_MAX - rest.data.len() };
-            let (head, _) = run.split_at(run.len().min(room));
+            let available = if whole { STRIPE_BYTES_MAX } else { STRIPE_BYTES_MAX - rest.data.len() };
+            let (head, _) = run.split_at(run.len().min(available));
             let (len, at) = (head.len() as u64, rest.data.len() as u64);
             if whole {
-                let ranges = vec![Range { file, off, len, at: 0 }];
-                plan.stripes.push(Packed { data: Cow::Borrowed(head), ranges });
+                let ranges = vec![PackedRange { file, off, len, at: 0 }];
+                plan.stripes.push(PackedStripe { data: Cow::Borrowed(head), ranges });
             } else {
                 match rest.ranges.last_mut() {
                     // Merge ranges that are adjacent in the file into one extent.
                     Some(last) if last.file == file && last.off + last.len == off => last.len += len,
-                    _ => rest.ranges.push(Range { file, off, len, at }),
+                    _ => rest.ranges.push(PackedRange { file, off, len, at }),
                 }
                 rest.data.to_mut().extend_from_slice(head);
                 if rest.data.len() == STRIPE_BYTES_MAX {
@@ -119,7 +119,7 @@ mod tests {
         let owner = owner();
         let bytes: Vec<u8> = (0..2 * STRIPE_BYTES_MAX + 999).map(|i| (i % 251) as u8).collect();
         let file = |ranges: &[(u64, usize)]| {
-            let mut dirty = Dirty::default();
+            let mut dirty = DirtyRanges::default();
             for &(off, len) in ranges {
                 dirty.insert(&owner, off, &bytes[..len]).expect("room");
             }
@@ -134,9 +134,9 @@ mod tests {
         let packed = pack(&files.each_ref()).stripes;
         assert!(packed.iter().all(|p| !p.data.is_empty() && p.data.len() <= STRIPE_BYTES_MAX));
         let stored: usize = packed.iter().map(|p| p.data.len()).sum();
-        assert_eq!(stored, files.iter().map(Dirty::bytes).sum::<usize>());
+        assert_eq!(stored, files.iter().map(DirtyRanges::bytes).sum::<usize>());
         for (number, dirty) in files.iter().enumerate() {
-            let mut found = Dirty::default();
+            let mut found = DirtyRanges::default();
             for stripe in &packed {
                 for put in stripe.extents(number, StripeId(1)) {
                     let data = &stripe.data[put.at as usize..(put.at + put.len) as usize];
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn whole_blocks_of_zeros_are_holes() {
         let block = HOLE_BYTES as u64;
-        let (owner, mut dirty) = (owner(), Dirty::default());
+        let (owner, mut dirty) = (owner(), DirtyRanges::default());
         let mut insert = |off, data: &[u8]| dirty.insert(&owner, off, data).expect("room");
         // These zeros start mid-block: they cover half a block, two whole blocks and half of the next.
         insert(block / 2, &vec![0; 3 * HOLE_BYTES]);

@@ -6,18 +6,18 @@ use std::sync::Arc;
 
 /// Where the data of a completed read is.
 #[derive(Debug)]
-pub(crate) enum Read {
+pub(crate) enum ReadData {
     /// This many bytes were written to the start of the caller's buffer.
     Filled(usize),
     /// The data is this range of a cache entry. The caller's buffer was not filled.
-    Kept(Arc<[u8]>, Range<usize>),
+    Cached(Arc<[u8]>, Range<usize>),
 }
 
-impl Read {
+impl ReadData {
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Filled(len) => *len,
-            Self::Kept(_, range) => range.len(),
+            Self::Cached(_, range) => range.len(),
         }
     }
 
@@ -25,13 +25,13 @@ impl Read {
     pub(crate) fn bytes<'a>(&'a self, out: &'a [u8]) -> &'a [u8] {
         match self {
             Self::Filled(len) => &out[..*len],
-            Self::Kept(piece, range) => &piece[range.clone()],
+            Self::Cached(piece, range) => &piece[range.clone()],
         }
     }
 
     /// Copies the data into `out` unless it is already there, and returns its length.
     pub(crate) fn fill(self, out: &mut [u8]) -> usize {
-        if let Self::Kept(piece, range) = &self {
+        if let Self::Cached(piece, range) = &self {
             out[..range.len()].copy_from_slice(&piece[range.clone()]);
         }
         self.len()

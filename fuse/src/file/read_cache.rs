@@ -8,72 +8,72 @@ use std::sync::{Arc, Mutex};
 
 use kos_types::{Result, StripeId, lock};
 
-use super::Read;
+use super::ReadData;
 
 /// The cache capacity of one mount.
 const BYTES_MAX: u64 = 256 << 20;
 /// The bookkeeping overhead that is charged for each entry.
-const PIECE_BYTES: u64 = 192;
+const ENTRY_OVERHEAD_BYTES: u64 = 192;
 
 /// A stripe and a byte offset within it.
-type Place = (StripeId, u64);
+type StripeOffset = (StripeId, u64);
 
-struct Piece<T> {
+struct LruRange<T> {
     len: u64,
     /// The logical time of the entry's last use, for LRU eviction.
-    turn: u64,
+    last_used: u64,
     value: T,
 }
 
 /// Non-overlapping ranges of stripes. The least recently used ranges are evicted when the capacity is
 /// exceeded.
-struct Pieces<T> {
-    pieces: BTreeMap<Place, Piece<T>>,
-    order: BTreeMap<u64, Place>,
-    turns: u64,
+struct RangeLru<T> {
+    entries: BTreeMap<StripeOffset, LruRange<T>>,
+    order: BTreeMap<u64, StripeOffset>,
+    clock: u64,
     bytes: u64,
     bytes_max: u64,
 }
 
-impl<T: Clone> Pieces<T> {
+impl<T: Clone> RangeLru<T> {
     const fn new(bytes_max: u64) -> Self {
-        Self { pieces: BTreeMap::new(), order: BTreeMap::new(), turns: 0, bytes: 0, bytes_max }
+        Self { entries: BTreeMap::new(), order: BTreeMap::new(), clock: 0, bytes: 0, bytes_max }
     }
 
     /// Returns the entries that cover a range, in order and with their start offsets, or `None` if there is a
     /// gap.
-    fn cover(&mut self, (stripe, at): Place, len: u64) -> Option<Vec<(u64, T)>> {
+    fn cover(&mut self, (stripe, at): StripeOffset, len: u64) -> Option<Vec<(u64, T)>> {
         let (mut found, mut next) = (Vec::new(), at);
         while next < at + len {
-            let (&place, piece) = self.pieces.range_mut((stripe, 0)..=(stripe, next)).next_back()?;
-            next = Some(place.1 + piece.len).filter(|&end| end > next)?;
-            self.turns += 1;
-            self.order.remove(&std::mem::replace(&mut piece.turn, self.turns));
-            self.order.insert(self.turns, place);
-            found.push((place.1, piece.value.clone()));
+            let (&position, piece) = self.entries.range_mut((stripe, 0)..=(stripe, next)).next_back()?;
+            next = Some(position.1 + piece.len).filter(|&end| end > next)?;
+            self.clock += 1;
+            self.order.remove(&std::mem::replace(&mut piece.last_used, self.clock));
+            self.order.insert(self.clock, position);
+            found.push((position.1, piece.value.clone()));
         }
         Some(found)
     }
 
     /// Inserts an entry, and removes any entries that it overlaps.
-    fn insert(&mut self, (stripe, at): Place, len: u64, value: T) {
-        let before = self.pieces.range((stripe, 0)..(stripe, at + len)).rev();
+    fn insert(&mut self, (stripe, at): StripeOffset, len: u64, value: T) {
+        let before = self.entries.range((stripe, 0)..(stripe, at + len)).rev();
         let overlapped =
-            before.take_while(|(place, piece)| place.1 + piece.len > at).map(|(&place, _)| place);
-        overlapped.collect::<Vec<_>>().into_iter().for_each(|place| self.remove(place));
-        self.turns += 1;
-        self.pieces.insert((stripe, at), Piece { len, turn: self.turns, value });
-        self.order.insert(self.turns, (stripe, at));
-        self.bytes += len + PIECE_BYTES;
+            before.take_while(|(position, piece)| position.1 + piece.len > at).map(|(&position, _)| position);
+        overlapped.collect::<Vec<_>>().into_iter().for_each(|position| self.remove(position));
+        self.clock += 1;
+        self.entries.insert((stripe, at), LruRange { len, last_used: self.clock, value });
+        self.order.insert(self.clock, (stripe, at));
+        self.bytes += len + ENTRY_OVERHEAD_BYTES;
         while let Some((_, &oldest)) = self.order.first_key_value().filter(|_| self.bytes > self.bytes_max) {
             self.remove(oldest);
         }
     }
 
-    fn remove(&mut self, place: Place) {
-        if let Some(piece) = self.pieces.remove(&place) {
-            self.order.remove(&piece.turn);
-            self.bytes -= piece.len + PIECE_BYTES;
+    fn remove(&mut self, position: StripeOffset) {
+        if let Some(piece) = self.entries.remove(&position) {
+            self.order.remove(&piece.last_used);
+            self.bytes -= piece.len + ENTRY_OVERHEAD_BYTES;
         }
     }
 }
@@ -81,8 +81,8 @@ impl<T: Clone> Pieces<T> {
 /// The stripe data cache of one mount.
 pub(super) struct ReadCache {
     /// Recently read ranges, without their data. A range is admitted to the cache if it is found here.
-    seen: Mutex<Pieces<()>>,
-    kept: Mutex<Pieces<Arc<[u8]>>>,
+    seen: Mutex<RangeLru<()>>,
+    cached: Mutex<RangeLru<Arc<[u8]>>>,
 }
 
 impl Default for ReadCache {
@@ -93,29 +93,29 @@ impl Default for ReadCache {
 
 impl ReadCache {
     const fn new(bytes_max: u64) -> Self {
-        Self { seen: Mutex::new(Pieces::new(bytes_max)), kept: Mutex::new(Pieces::new(bytes_max)) }
+        Self { seen: Mutex::new(RangeLru::new(bytes_max)), cached: Mutex::new(RangeLru::new(bytes_max)) }
     }
 
     /// Returns `len` bytes without copying them, if a single entry contains them all.
-    pub(super) fn whole(&self, place: Place, len: usize) -> Option<Read> {
-        let [(start, piece)] = <[_; 1]>::try_from(lock(&self.kept).cover(place, len as u64)?).ok()?;
-        let from = (place.1 - start) as usize;
-        Some(Read::Kept(piece, from..from + len))
+    pub(super) fn get_contiguous(&self, position: StripeOffset, len: usize) -> Option<ReadData> {
+        let [(start, piece)] = <[_; 1]>::try_from(lock(&self.cached).cover(position, len as u64)?).ok()?;
+        let from = (position.1 - start) as usize;
+        Some(ReadData::Cached(piece, from..from + len))
     }
 
     /// Fills `out` from the cache, or calls `read` on a miss.
     pub(super) fn read(
         &self,
-        place: Place,
+        position: StripeOffset,
         out: &mut [u8],
         read: impl FnOnce(&mut [u8]) -> Result<()>,
     ) -> Result<()> {
         let len = out.len() as u64;
-        let found = lock(&self.kept).cover(place, len);
+        let found = lock(&self.cached).cover(position, len);
         if let Some(pieces) = found {
             let mut done = 0;
             for (start, bytes) in pieces {
-                let bytes = &bytes[(place.1 + done as u64 - start) as usize..];
+                let bytes = &bytes[(position.1 + done as u64 - start) as usize..];
                 let more = bytes.len().min(out.len() - done);
                 out[done..done + more].copy_from_slice(&bytes[..more]);
                 done += more;
@@ -124,13 +124,13 @@ impl ReadCache {
         }
         read(out)?;
         let mut seen = lock(&self.seen);
-        if seen.cover(place, len).is_none() {
-            seen.insert(place, len, ());
+        if seen.cover(position, len).is_none() {
+            seen.insert(position, len, ());
             return Ok(());
         }
         drop(seen);
         let bytes = Arc::from(&*out);
-        lock(&self.kept).insert(place, len, bytes);
+        lock(&self.cached).insert(position, len, bytes);
         Ok(())
     }
 }
@@ -152,7 +152,7 @@ mod tests {
             out.copy_from_slice(&expected);
             Ok(())
         };
-        let whole = cache.whole((StripeId(stripe), at), expected.len());
+        let whole = cache.get_contiguous((StripeId(stripe), at), expected.len());
         assert!(whole.is_none_or(|whole| whole.bytes(&[]) == expected), "{len} bytes at {at} in one piece");
         cache.read((StripeId(stripe), at), &mut out, read).expect("read");
         assert!(out == expected, "{len} bytes at {at} of stripe {stripe}");
@@ -160,13 +160,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_twice_is_there_in_any_pieces() {
+    fn range_read_twice_is_cached_and_survives_scan() {
         let cache = ReadCache::new(10_000);
         for _ in 0..2 {
             assert!(!is_hit(&cache, 1, 0, 1000) && !is_hit(&cache, 1, 1000, 1000));
         }
         assert!(is_hit(&cache, 1, 0, 2000) && is_hit(&cache, 1, 999, 2));
-        assert_eq!([998, 999].map(|at| cache.whole((StripeId(1), at), 2).is_some()), [true, false]);
+        assert_eq!([998, 999].map(|at| cache.get_contiguous((StripeId(1), at), 2).is_some()), [true, false]);
         assert!(!is_hit(&cache, 1, 1999, 2) && !is_hit(&cache, 2, 0, 1));
         for _ in 0..3 {
             assert!((10..30).all(|stripe| !is_hit(&cache, stripe, 0, 1000)), "more than the budget");
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn any_reads_get_their_bytes_within_the_budget() {
+    fn random_reads_are_correct_and_within_capacity() {
         const BUDGET: u64 = 6000;
         let (cache, mut state, mut hits) = (ReadCache::new(BUDGET), 1_u64, 0);
         let mut below = |n: u64| {
@@ -184,9 +184,10 @@ mod tests {
         };
         for _ in 0..20_000 {
             hits += u32::from(is_hit(&cache, below(3), 50 * below(40), 50 + 50 * below(4)));
-            let kept = lock(&cache.kept);
-            let bytes: u64 = kept.pieces.values().map(|piece| piece.value.len() as u64 + PIECE_BYTES).sum();
-            assert!(bytes == kept.bytes && bytes <= BUDGET && kept.order.len() == kept.pieces.len());
+            let cached = lock(&cache.cached);
+            let bytes: u64 =
+                cached.entries.values().map(|piece| piece.value.len() as u64 + ENTRY_OVERHEAD_BYTES).sum();
+            assert!(bytes == cached.bytes && bytes <= BUDGET && cached.order.len() == cached.entries.len());
         }
         assert!(hits > 1000, "{hits}");
     }

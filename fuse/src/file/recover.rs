@@ -4,22 +4,22 @@ use std::sync::atomic::Ordering;
 
 use kos_types::{Fabric, Kind};
 
-use super::Files;
+use super::FileTable;
 
-impl<F: Fabric> Files<F> {
+impl<F: Fabric> FileTable<F> {
     /// Restores the previous process's buffered writes, and returns their size in bytes. Must run before any
     /// new write. Data that was committed but not yet released is written again.
     pub(crate) fn recover(&self) -> usize {
-        let mut left = self.buffers.left();
+        let mut inherited = self.buffers.inherited();
         // The sort is stable, so each inode's ranges stay ordered oldest first.
-        left.sort_by_key(|range| range.ino);
+        inherited.sort_by_key(|range| range.ino);
         let mut all = 0;
-        while let Some(ino) = left.last().map(|range| range.ino) {
-            let own = left.split_off(left.partition_point(|range| range.ino < ino));
+        while let Some(ino) = inherited.last().map(|range| range.ino) {
+            let own = inherited.split_off(inherited.partition_point(|range| range.ino < ino));
             if self.fabric.attr(ino).is_err_and(|e| matches!(e.kind(), Kind::Stale | Kind::NotFound)) {
                 continue;
             }
-            let bytes = self.file(ino).recover(own);
+            let bytes = self.get_or_insert(ino).recover(own);
             // Renew the previous process's reservation. Keep the data even if that fails, because the writes
             // were already acknowledged.
             if let Err(e) = self.fabric.reserve(ino, bytes as u64, bytes as u64) {
@@ -27,10 +27,10 @@ impl<F: Fabric> Files<F> {
                     "kos-fuse: inode {}: cannot reserve space for {bytes} buffered bytes: {e}",
                     ino.0
                 );
-                self.file(ino).go_beyond(e, false);
+                self.get_or_insert(ino).overcommit(e, false);
             }
             self.dirty.fetch_add(bytes, Ordering::Relaxed);
-            self.leave(ino);
+            self.evict_if_idle(ino);
             all += bytes;
         }
         all
@@ -43,8 +43,8 @@ mod tests {
 
     use kos_types::Ino;
 
-    use crate::arena::{Arena, Buffers, Owner, kill};
-    use crate::file::dirty::Dirty;
+    use crate::arena::{Arena, BufferOwner, BufferPool, kill};
+    use crate::file::dirty::DirtyRanges;
     use crate::tests::Rng;
 
     const BYTES: usize = 9000;
@@ -52,8 +52,8 @@ mod tests {
     /// The buffered state of the test file.
     #[derive(Default)]
     struct Buffered {
-        dirty: Dirty,
-        flushing: Dirty,
+        dirty: DirtyRanges,
+        flushing: DirtyRanges,
     }
 
     #[derive(Debug, Clone)]
@@ -90,16 +90,16 @@ mod tests {
             }
         }
 
-        fn run(&self, file: &mut Buffered, owner: &Owner) {
+        fn run(&self, file: &mut Buffered, owner: &BufferOwner) {
             match self {
                 Self::Write(off, data) => file.dirty.insert(owner, *off as u64, data).expect("room"),
                 Self::Remove(off, end) => {
-                    file.dirty.cut(*end as u64).expect("room");
+                    file.dirty.split_at(*end as u64).expect("room");
                     file.dirty.remove(*off as u64, *end as u64);
                 }
                 Self::Take if file.flushing.is_empty() => file.flushing = std::mem::take(&mut file.dirty),
                 Self::Take => (),
-                Self::Commit => file.flushing = Dirty::default(),
+                Self::Commit => file.flushing = DirtyRanges::default(),
                 Self::Fail => {
                     let mut kept = std::mem::take(&mut file.flushing);
                     kept.merge(std::mem::take(&mut file.dirty));
@@ -109,14 +109,18 @@ mod tests {
         }
     }
 
-    fn owner(memory: &OwnedFd) -> Owner {
+    fn owner(memory: &OwnedFd) -> BufferOwner {
         let arena = Arena::adopt(memory.try_clone().expect("clone")).expect("adopt");
-        Owner { buffers: Buffers::new(arena), ino: Ino(7) }
+        BufferOwner { buffers: BufferPool::new(arena), ino: Ino(7) }
     }
 
-    fn recover(owner: &Owner) -> Buffered {
+    fn recover(owner: &BufferOwner) -> Buffered {
         let mut file = Buffered::default();
-        owner.buffers.left().into_iter().for_each(|left| file.dirty.lay(left.off, left.buf));
+        owner
+            .buffers
+            .inherited()
+            .into_iter()
+            .for_each(|inherited| file.dirty.insert_buffer(inherited.off, inherited.buf));
         file
     }
 
@@ -128,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn whenever_it_is_killed_every_byte_is_as_it_was_told() {
+    fn acknowledged_writes_survive_crash_at_any_point() {
         let mut rng = Rng::seeded(1);
         let (mut cut_off, mut cut_off_again) = (0, 0);
         for _ in 0..150 {
@@ -185,7 +189,7 @@ mod tests {
                 expected = found;
             }
             drop(file);
-            assert_eq!(owner_now.buffers.taken(), 0);
+            assert_eq!(owner_now.buffers.allocated_bytes(), 0);
         }
         assert!(cut_off > 1000 && cut_off_again > 100, "{cut_off} {cut_off_again}");
     }

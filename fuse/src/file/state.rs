@@ -5,8 +5,8 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use kos_types::{Attr, Consistency, Error, Seal, SessionId, Time};
 
-use super::dirty::Dirty;
-use super::opens::Opens;
+use super::dirty::DirtyRanges;
+use super::opens::DescriptorCounts;
 use super::writers::Writers;
 use crate::kernel_cache::Backing;
 
@@ -19,19 +19,19 @@ pub(crate) fn now() -> Time {
 
 /// The state of an `OpenFile` that its mutex protects.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct FileState {
     /// Written since the last flush began.
-    pub(super) dirty: Dirty,
+    pub(super) dirty: DirtyRanges,
     /// The data of the flush in progress. `dirty` is newer where the two overlap.
-    pub(super) flushing: Arc<Dirty>,
+    pub(super) flushing: Arc<DirtyRanges>,
     /// The file size implied by buffered writes, if it may exceed the committed size.
     pub(super) size: Option<u64>,
     /// A lower bound on the file size, valid until a data lease on the file is returned.
-    pub(crate) size_least: Option<u64>,
+    pub(crate) size_min: Option<u64>,
     /// The time of the last write, if it is not committed yet.
     pub(super) mtime: Option<Time>,
     /// When the file became dirty, or `None` if it is clean.
-    pub(crate) since: Option<Instant>,
+    pub(crate) dirty_since: Option<Instant>,
     /// Counts flushes and other changes to the committed file. A read restarts if the count changes while it
     /// runs.
     pub(super) flushes: u64,
@@ -52,28 +52,28 @@ pub(crate) struct State {
     pub(super) failing: bool,
     /// The space or quota error that was overridden to buffer data that could not be refused, such as
     /// write-back of mapped pages.
-    pub(super) beyond: Option<Error>,
+    pub(super) overcommit_error: Option<Error>,
     /// Whether the next open must report the error in `beyond`. The program that wrote the data may have
     /// exited.
-    pub(super) untold: bool,
-    pub(crate) opens: Opens,
-    pub(crate) users: Users,
+    pub(super) error_unreported: bool,
+    pub(crate) opens: DescriptorCounts,
+    pub(crate) users: FileUsers,
     /// The file is unlinked and unused: nothing is to be written.
-    pub(super) dropped: bool,
+    pub(super) deleted: bool,
     /// Whether a truncation, hole punch or clone is in progress. The committed data and the buffer may
     /// disagree, so reads and writes must wait.
-    pub(super) cutting: bool,
+    pub(super) truncating: bool,
 }
 
 /// The state that a file's descriptors share, including the counts that opens and seal operations wait on.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Users {
+pub(crate) struct FileUsers {
     /// Number of descriptors that are open for writing.
     pub(crate) writers: u32,
     /// Number of writable descriptors whose release is in progress.
-    pub(crate) leaving: u32,
+    pub(crate) closing: u32,
     /// A descriptor was closed since the last write.
-    pub(crate) quiet: bool,
+    pub(crate) closed_since_write: bool,
     /// Number of operations in progress that may seal the file. Opens for writing wait until it is zero.
     pub(crate) sealing: u32,
     /// The passthrough backing file that all descriptors read, if any.
@@ -85,7 +85,7 @@ pub(crate) struct Users {
     pub(crate) sealed: Option<(Seal, Attr)>,
 }
 
-impl State {
+impl FileState {
     /// Bytes held in memory.
     pub(crate) fn bytes(&self) -> usize {
         self.dirty.bytes() + self.flushing.bytes()
@@ -98,13 +98,13 @@ impl State {
     }
 
     pub(crate) const fn is_clean(&self) -> bool {
-        self.since.is_none()
+        self.dirty_since.is_none()
     }
 
     /// Discards the buffered mtime, including its record in the arena, because the committed mtime is newer.
     pub(super) fn forget_mtime(&mut self) {
         self.mtime = None;
-        self.dirty.forget_written();
+        self.dirty.clear_mtime();
     }
 
     /// What stat shows: committed attributes with the buffer's size and time over them.
@@ -121,7 +121,7 @@ impl State {
     /// Mark the file clean if a change has left nothing to flush.
     pub(super) fn clean_if_empty(&mut self) {
         if self.dirty.is_empty() && self.size.is_none() && self.mtime.is_none() {
-            (self.since, self.suspended) = (None, None);
+            (self.dirty_since, self.suspended) = (None, None);
         }
     }
 }

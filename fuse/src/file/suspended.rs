@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering;
 
 use kos_types::{Error, Fabric, Ino, Kind, Result, SessionId};
 
-use super::Files;
+use super::FileTable;
 
-impl<F: Fabric> Files<F> {
+impl<F: Fabric> FileTable<F> {
     /// Suspends every buffer. A buffer that is already suspended keeps its earlier session.
     pub(crate) fn suspend_all(&self, fenced: SessionId) {
         self.was_fenced.store(true, Ordering::SeqCst);

@@ -3,7 +3,7 @@
 use kos_types::{Attr, Fabric, Ino, Result, SetAttr};
 
 use super::Fs;
-use super::place::{Place, fixed};
+use super::domain::{InodeDomain, virtual_inode_error};
 use crate::control::WriteControl;
 
 /// Whether `set` only truncates, as a shell redirection does. The kernel may add the mtime and, for
@@ -15,24 +15,24 @@ pub(super) fn is_truncation(set: &SetAttr) -> bool {
 
 impl<F: Fabric> Fs<F> {
     pub(crate) fn attr(&self, ino: Ino) -> Result<Attr> {
-        match Place::of(ino) {
-            Place::Stored | Place::Snapshot => self.files.attr(ino),
-            Place::Control | Place::Snapshots => self.control.attr(ino),
-            Place::Job(id, file) => self.job_file_attr(id, file),
+        match InodeDomain::of(ino) {
+            InodeDomain::Stored | InodeDomain::Snapshot => self.files.attr(ino),
+            InodeDomain::Control | InodeDomain::SnapshotDir => self.control.attr(ino),
+            InodeDomain::Job(id, file) => self.job_file_attr(id, file),
         }
     }
 
     pub(crate) fn set_attr(&self, ino: Ino, set: SetAttr) -> Result<Attr> {
-        match Place::of(ino) {
-            Place::Stored | Place::Snapshot => {}
-            Place::Control | Place::Snapshots => return self.truncate_control(ino, &set),
-            Place::Job(id, file) => return self.job_file_set(id, file, &set),
+        match InodeDomain::of(ino) {
+            InodeDomain::Stored | InodeDomain::Snapshot => {}
+            InodeDomain::Control | InodeDomain::SnapshotDir => return self.truncate_control(ino, &set),
+            InodeDomain::Job(id, file) => return self.job_file_set(id, file, &set),
         }
         if set.size.is_some() {
             self.await_seal(ino)?;
         }
-        self.job_settled(ino);
-        if let Some(attr) = self.drops.left.set(ino, &set) {
+        self.await_submission(ino);
+        if let Some(attr) = self.submissions.recent.set(ino, &set) {
             // A tool such as cp is setting attributes of a job file that was already submitted. Report
             // success.
             return Ok(attr);
@@ -52,7 +52,7 @@ impl<F: Fabric> Fs<F> {
                 }
                 self.control.attr(ino)
             }
-            _ => Err(fixed()),
+            _ => Err(virtual_inode_error()),
         }
     }
 }

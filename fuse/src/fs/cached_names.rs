@@ -4,30 +4,30 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use kos_types::lease::{Lane, Mode, Want};
+use kos_types::lease::{Lane, LeaseSpec, Mode};
 use kos_types::{Attr, Error, Fabric, FileKind, Ino, JOBS, Kind, ROOT, Result};
 
 use super::Fs;
 use crate::jobs;
-use crate::leases::{OwnedName, Version, whole};
+use crate::leases::{DirVersion, OwnedName, whole_file};
 
 /// A directory with fewer entries than this is cached completely after repeated lookups of missing names.
 /// Listing it costs only as much as a few lookups.
-const WHOLE_MAX: usize = 256;
+const FULL_LISTING_MAX: usize = 256;
 
 /// The outcome of a lookup in a directory whose entries may be cached.
-pub(crate) enum Found {
-    Nothing,
+pub(crate) enum LookupOutcome {
+    Missing,
     /// The name exists, and these are its inode's current attributes.
     Attr(Attr),
     /// The name exists, but reading its inode's attributes requires this lease.
-    Inode(Want),
+    NeedsLease(LeaseSpec),
 }
 
 impl<F: Fabric> Fs<F> {
     /// Runs a namespace change under exclusive leases on `dirs`. `names` are entries that the change moves or
     /// removes, whose inodes need leases too.
-    pub(crate) fn under_names(
+    pub(crate) fn with_name_leases(
         self: &Arc<Self>,
         (dirs, thread): (Vec<Ino>, u32),
         names: Vec<OwnedName>,
@@ -35,39 +35,39 @@ impl<F: Fabric> Fs<F> {
     ) where
         F: 'static,
     {
-        if let Some(_alone) = self.alone() {
+        if let Some(_sole_mount) = self.sole_mount() {
             return run(self, Ok(()));
         }
-        self.changes_names(&dirs, thread);
-        let wants = match self.wants_of_names(&dirs, &names) {
+        self.note_dir_changes(&dirs, thread);
+        let wants = match self.leases_for_names(&dirs, &names) {
             Ok(wants) => wants,
             Err(e) => return run(self, Err(e)),
         };
-        self.ask(wants.clone(), move |fs, leased| {
+        self.acquire(wants.clone(), move |fs, leased| {
             // Another mount may have replaced a name meanwhile.
-            let same = names.is_empty() || fs.wants_of_names(&dirs, &names).is_ok_and(|now| now == wants);
+            let same = names.is_empty() || fs.leases_for_names(&dirs, &names).is_ok_and(|now| now == wants);
             if leased.is_ok() && !same {
-                return fs.under_names((dirs, thread), names, run);
+                return fs.with_name_leases((dirs, thread), names, run);
             }
             run(fs, leased.and_then(|()| fs.locks.check_process(thread)));
-            dirs.iter().for_each(|&dir| fs.leases.sweeps.soon(dir));
+            dirs.iter().for_each(|&dir| fs.leases.sweeps.schedule(dir));
         });
     }
 
-    fn wants_of_names(&self, dirs: &[Ino], names: &[OwnedName]) -> Result<Vec<Want>> {
-        let mut wants: Vec<Want> = Vec::new();
-        let mut add = |want: Want| {
+    fn leases_for_names(&self, dirs: &[Ino], names: &[OwnedName]) -> Result<Vec<LeaseSpec>> {
+        let mut wants: Vec<LeaseSpec> = Vec::new();
+        let mut add = |want: LeaseSpec| {
             if !wants.contains(&want) {
                 wants.push(want);
             }
         };
-        dirs.iter().for_each(|&dir| add(Want::names(dir, Mode::Exclusive)));
+        dirs.iter().for_each(|&dir| add(LeaseSpec::names(dir, Mode::Exclusive)));
         for (dir, name) in names {
             match self.lookup((*dir, name)) {
-                Ok(attr) if attr.kind == FileKind::Dir => add(Want::names(attr.ino, Mode::Exclusive)),
+                Ok(attr) if attr.kind == FileKind::Dir => add(LeaseSpec::names(attr.ino, Mode::Exclusive)),
                 // A file is flushed before it replaces another one. The lease makes other mounts flush their
                 // writes to it too.
-                Ok(attr) if attr.kind == FileKind::File => add(whole(attr.ino, Mode::Shared)),
+                Ok(attr) if attr.kind == FileKind::File => add(whole_file(attr.ino, Mode::Shared)),
                 Ok(_) => {}
                 // The operation itself will report this error.
                 Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotDir) => {}
@@ -79,88 +79,91 @@ impl<F: Fabric> Fs<F> {
 
     /// Starts caching a directory, or returns `None` for job directories, which the daemon changes without
     /// taking a lease.
-    fn begin_keeping(&self, dir: Ino) -> Result<Option<Version>> {
-        let kept = &self.leases.names;
-        let may = !jobs::is_ours(dir) && (kept.has(dir) || dir == ROOT || self.fabric.parent(dir)? != JOBS);
-        Ok(may.then(|| kept.begin(dir)))
+    fn begin_caching(&self, dir: Ino) -> Result<Option<DirVersion>> {
+        let cache = &self.leases.names;
+        let may = !jobs::is_shared_job_dir(dir)
+            && (cache.has(dir) || dir == ROOT || self.fabric.parent(dir)? != JOBS);
+        Ok(may.then(|| cache.begin(dir)))
     }
 
     /// Returns the lease needed to cache a directory's entries and attributes, or `None` while caching is
     /// paused because of frequent recalls.
-    pub(crate) fn to_keep(&self, dir: Ino) -> Option<Want> {
-        (!self.leases.names.bounces(Instant::now(), dir)).then(|| Want::names(dir, Mode::Shared))
+    pub(crate) fn lease_for_caching(&self, dir: Ino) -> Option<LeaseSpec> {
+        (!self.leases.names.is_paused(Instant::now(), dir)).then(|| LeaseSpec::names(dir, Mode::Shared))
     }
 
     /// Looks up a name. The name cache is used and filled only if `is_leased`, meaning that the caller holds
     /// a shared lease on the directory.
-    pub(crate) fn find(&self, (dir, name): (Ino, &[u8]), is_leased: bool) -> Result<Found> {
-        let kept = &self.leases.names;
-        match kept.target(dir, name).filter(|_| is_leased) {
-            Some(None) => return Ok(Found::Nothing),
-            Some(Some((ino, FileKind::Dir))) => match self.to_keep(ino) {
-                Some(want) => return Ok(Found::Inode(want)),
-                None => return self.still_there(ino).map(Found::Attr),
+    pub(crate) fn lookup_cached(&self, (dir, name): (Ino, &[u8]), is_leased: bool) -> Result<LookupOutcome> {
+        let cache = &self.leases.names;
+        match cache.target(dir, name).filter(|_| is_leased) {
+            Some(None) => return Ok(LookupOutcome::Missing),
+            Some(Some((ino, FileKind::Dir))) => match self.lease_for_caching(ino) {
+                Some(want) => return Ok(LookupOutcome::NeedsLease(want)),
+                None => return self.attr_or_not_found(ino).map(LookupOutcome::Attr),
             },
-            Some(Some((ino, _))) => return Ok(Found::Inode(whole(ino, Mode::Shared))),
+            Some(Some((ino, _))) => return Ok(LookupOutcome::NeedsLease(whole_file(ino, Mode::Shared))),
             None => {}
         }
-        if !is_leased && kept.asked(dir) {
-            kept.seen(&self.attr(dir)?);
+        if !is_leased && cache.note_uncached_lookup(dir) {
+            cache.resume_if_unchanged(&self.attr(dir)?);
         }
-        let version = if is_leased { self.begin_keeping(dir)? } else { None };
+        let version = if is_leased { self.begin_caching(dir)? } else { None };
         let found = match self.lookup((dir, name)) {
             Err(e) if e.kind() == Kind::NotFound => None,
             other => Some(other?),
         };
         let target = found.as_ref().map(|attr| (attr.ino, attr.kind));
-        if let Some(version) = version.filter(|&version| kept.keep_name(version, name, target)) {
+        if let Some(version) = version.filter(|&version| cache.insert_name(version, name, target)) {
             // Ignore errors: a guest may be allowed to traverse a directory but not to list it, and then
             // looks up each name separately.
-            drop(self.keep_whole(dir, version));
+            drop(self.cache_listing(dir, version));
         }
         Ok(match found {
-            None => Found::Nothing,
-            Some(attr) if attr.kind == FileKind::File => Found::Inode(whole(attr.ino, Mode::Shared)),
-            Some(attr) => Found::Attr(attr),
+            None => LookupOutcome::Missing,
+            Some(attr) if attr.kind == FileKind::File => {
+                LookupOutcome::NeedsLease(whole_file(attr.ino, Mode::Shared))
+            }
+            Some(attr) => LookupOutcome::Attr(attr),
         })
     }
 
-    fn keep_whole(&self, dir: Ino, version: Version) -> Result<()> {
-        let entries = self.fabric.list(dir, 0, WHOLE_MAX)?;
+    fn cache_listing(&self, dir: Ino, version: DirVersion) -> Result<()> {
+        let entries = self.fabric.list(dir, 0, FULL_LISTING_MAX)?;
         let is_last = |cookie| self.fabric.list(dir, cookie, 1).map(|more| more.is_empty());
-        if entries.len() < WHOLE_MAX && entries.last().map_or(Ok(true), |last| is_last(last.cookie))? {
-            self.leases.names.keep_all(version, entries);
+        if entries.len() < FULL_LISTING_MAX && entries.last().map_or(Ok(true), |last| is_last(last.cookie))? {
+            self.leases.names.insert_listing(version, entries);
         }
         Ok(())
     }
 
     /// Returns the attributes of an inode found by `find`. The caller must hold the lease that `find`
     /// returned.
-    pub(crate) fn found(&self, Want { ino, lane, .. }: Want) -> Result<Attr> {
+    pub(crate) fn leased_attr(&self, LeaseSpec { ino, lane, .. }: LeaseSpec) -> Result<Attr> {
         if lane != Lane::Names {
-            return self.still_there(ino);
+            return self.attr_or_not_found(ino);
         }
         if let Some(attr) = self.leases.names.attr(ino) {
             return Ok(attr);
         }
-        let version = self.begin_keeping(ino).map_err(not_found)?;
-        let attr = self.still_there(ino)?;
-        version.into_iter().for_each(|version| self.leases.names.keep_attr(version, attr.clone()));
+        let version = self.begin_caching(ino).map_err(not_found)?;
+        let attr = self.attr_or_not_found(ino)?;
+        version.into_iter().for_each(|version| self.leases.names.insert_attr(version, attr.clone()));
         Ok(attr)
     }
 
-    fn still_there(&self, ino: Ino) -> Result<Attr> {
+    fn attr_or_not_found(&self, ino: Ino) -> Result<Attr> {
         self.attr(ino).map_err(not_found)
     }
 
     /// Returns a directory's attributes, from the cache if possible. The caller must hold a shared lease on
     /// its names.
-    pub(crate) fn kept_or_asked(&self, ino: Ino) -> Result<Attr> {
+    pub(crate) fn cached_or_fetched_attr(&self, ino: Ino) -> Result<Attr> {
         self.leases.names.attr(ino).map_or_else(|| self.attr(ino), Ok)
     }
 
     /// Whether the attributes of a directory are cached.
-    pub(crate) fn keeps(&self, dir: Ino) -> bool {
+    pub(crate) fn has_cached_attr(&self, dir: Ino) -> bool {
         self.leases.names.attr(dir).is_some()
     }
 }

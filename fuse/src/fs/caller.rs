@@ -21,12 +21,12 @@ const UNKNOWN: u32 = u32::MAX;
 const NOBODY: u32 = 65534;
 /// Programs whose environment a submitted job inherits, because it is that of the invoking user. For a shell
 /// or an interpreter, /proc shows only the environment at its start, which may be outdated.
-const COPIERS: &[&str] = &["kos", "sbatch", "cp", "mv", "ln", "install", "rsync", "dd", "tee"];
+const COPY_TOOLS: &[&str] = &["kos", "sbatch", "cp", "mv", "ln", "install", "rsync", "dd", "tee"];
 
 impl Caller {
     /// Returns the caller's user ID. On an ID-mapped mount the kernel omits it, so it is read from /proc.
     pub(crate) fn uid(self) -> u32 {
-        if self.cred.uid == UNKNOWN { acts_as(&self.status()).uid } else { self.cred.uid }
+        if self.cred.uid == UNKNOWN { fs_credentials(&self.status()).uid } else { self.cred.uid }
     }
 
     /// Reads the caller's /proc status, or returns an empty string if the process is not visible. The caller
@@ -40,21 +40,21 @@ impl Caller {
     ///
     /// On an ID-mapped mount the request names the new file's owner instead of the caller, so the credentials
     /// are read from /proc.
-    pub(crate) fn submitter(self, shifts_users: bool) -> Submitter {
+    pub(crate) fn submitter(self, idmapped: bool) -> Submitter {
         let status = self.status();
-        let cred = if shifts_users { acts_as(&status) } else { self.cred };
+        let cred = if idmapped { fs_credentials(&status) } else { self.cred };
         let groups = ids(&status, "Groups:").collect();
         let cwd = fs::read_link(format!("/proc/{}/cwd", self.pid)).unwrap_or_default();
         let cwd = cwd.into_os_string().into_vec();
         Submitter { uid: cred.uid, gid: cred.gid, groups, cwd, env: self.environment(&status, cred.uid) }
     }
 
-    /// Returns the caller's environment if it is one of `COPIERS` and all its user IDs equal `uid`, and
+    /// Returns the caller's environment if it is one of `COPY_TOOLS` and all its user IDs equal `uid`, and
     /// otherwise nothing. Without the ID check, a user could inject variables into another user's job through
     /// a setuid program.
     fn environment(self, status: &str, uid: u32) -> Vec<u8> {
         let is_copier = status.lines().find_map(|line| line.strip_prefix("Name:\t"));
-        let is_copier = is_copier.is_some_and(|name| COPIERS.contains(&name));
+        let is_copier = is_copier.is_some_and(|name| COPY_TOOLS.contains(&name));
         let mut env = Vec::new();
         if is_copier && ids(status, "Uid:").all(|id| id == uid) {
             let max = limits::JOB_ENV_BYTES_MAX as u64 + 1;
@@ -67,7 +67,7 @@ impl Caller {
 }
 
 /// Returns the filesystem user and group IDs from a process's /proc status.
-fn acts_as(status: &str) -> Cred {
+fn fs_credentials(status: &str) -> Cred {
     let id = |key| ids(status, key).nth(3).unwrap_or(NOBODY);
     Cred { uid: id("Uid:"), gid: id("Gid:") }
 }

@@ -4,56 +4,58 @@ use std::sync::Arc;
 
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, SetAttr, Source, limits};
 
-use super::handles::{Handle, Opened};
-use super::place::{Place, fixed};
+use super::domain::{InodeDomain, virtual_inode_error};
+use super::handles::{Handle, StoredHandle};
 use super::{Allocate, Fs, SUID_SGID, is_privileged};
 use crate::control::WriteControl;
-use crate::file::{Read, Way};
+use crate::file::{IoMode, ReadData};
 
 const CAPABILITY: &[u8] = b"security.capability";
 
 impl<F: Fabric> Fs<F> {
     /// Reads `out.len()` bytes from offset `off`. The result is short only at the end of the file.
-    pub(crate) fn read(&self, ino: Ino, handle: u64, off: u64, out: &mut [u8]) -> Result<Read> {
+    pub(crate) fn read(&self, ino: Ino, handle: u64, off: u64, out: &mut [u8]) -> Result<ReadData> {
         self.locks.check(handle)?;
-        if Place::of(ino).is_stored() {
-            let is_past = |opened: Opened| opened.way != Way::Cached && opened.flags & libc::O_DIRECT == 0;
-            let caches = self.fabric.shared() && self.handles.file(handle).is_some_and(is_past);
+        if InodeDomain::of(ino).is_stored() {
+            let is_direct =
+                |opened: StoredHandle| opened.io_mode != IoMode::Cached && opened.flags & libc::O_DIRECT == 0;
+            let caches = self.fabric.shared() && self.handles.file(handle).is_some_and(is_direct);
             return if caches {
                 self.files.read_cached(ino, off, out)
             } else {
-                self.files.read(ino, off, out).map(Read::Filled)
+                self.files.read(ino, off, out).map(ReadData::Filled)
             };
         }
-        let Some(Handle::Control(kept)) = self.handles.get(handle) else {
+        let Some(Handle::Control(snapshot)) = self.handles.get(handle) else {
             return Err(Error::new(Kind::Stale, "read: control file"));
         };
-        let contents = kept.map_or_else(|| self.contents(ino), Ok)?;
+        let contents = snapshot.map_or_else(|| self.contents(ino), Ok)?;
         let from = usize::try_from(off).unwrap_or(usize::MAX).min(contents.len());
         let len = out.len().min(contents.len() - from);
         out[..len].copy_from_slice(&contents[from..from + len]);
-        Ok(Read::Filled(len))
+        Ok(ReadData::Filled(len))
     }
 
     /// Generates the current contents of a control file or a job's virtual file.
     fn contents(&self, ino: Ino) -> Result<Arc<[u8]>> {
-        match Place::of(ino) {
-            Place::Job(id, file) => self.job_file_open(id, file, libc::O_RDONLY),
+        match InodeDomain::of(ino) {
+            InodeDomain::Job(id, file) => self.job_file_open(id, file, libc::O_RDONLY),
             _ => self.control.read(ino).map(Arc::from),
         }
     }
 
     /// Writes at `off`, or appends if `off` is `None`, and returns the offset written. An append finds the
-    /// end of the file under the file's lock, because the kernel's cached size may be stale. `kill` clears
+    /// end of the file under the file's lock, because the kernel's cached size may be stale. `kill_suidgid` clears
     /// setuid and setgid, which the kernel requests for unprivileged writers.
-    pub(crate) fn write(&self, ino: Ino, off: Option<u64>, data: &[u8], kill: bool) -> Result<u64> {
-        match Place::of(ino) {
-            Place::Stored | Place::Snapshot => {
-                self.change_bytes(ino, kill, || self.files.write(ino, off, data))
+    pub(crate) fn write(&self, ino: Ino, off: Option<u64>, data: &[u8], kill_suidgid: bool) -> Result<u64> {
+        match InodeDomain::of(ino) {
+            InodeDomain::Stored | InodeDomain::Snapshot => {
+                self.change_bytes(ino, kill_suidgid, || self.files.write(ino, off, data))
             }
-            Place::Control | Place::Snapshots => {
+            InodeDomain::Control | InodeDomain::SnapshotDir => {
                 let file = self.control.file(ino)?;
-                let WriteControl::Commands(write) = file.write.as_ref().ok_or_else(fixed)? else {
+                let WriteControl::Commands(write) = file.write.as_ref().ok_or_else(virtual_inode_error)?
+                else {
                     return Err(Error::new(
                         Kind::Stale,
                         "the mount restarted while this settings file was open",
@@ -64,14 +66,14 @@ impl<F: Fabric> Fs<F> {
                 self.files.reap();
                 write(data, &|| self.flush_all(None)).map(|()| off.unwrap_or(0))
             }
-            Place::Job(id, file) => self.job_file_write(id, file, data).map(|()| off.unwrap_or(0)),
+            InodeDomain::Job(id, file) => self.job_file_write(id, file, data).map(|()| off.unwrap_or(0)),
         }
     }
 
     /// Buffers dirty pages that the kernel writes back from a memory mapping.
-    pub(crate) fn store(&self, ino: Ino, off: u64, data: &[u8], kill: bool) -> Result<u64> {
-        Place::of(ino).check_stored()?;
-        let stored = self.change_bytes(ino, kill, || self.files.store(ino, off, data));
+    pub(crate) fn write_mapped(&self, ino: Ino, off: u64, data: &[u8], kill_suidgid: bool) -> Result<u64> {
+        InodeDomain::of(ino).check_stored()?;
+        let stored = self.change_bytes(ino, kill_suidgid, || self.files.write_mapped(ino, off, data));
         // The kernel drops the pages even if the write fails, so a failure means lost data.
         stored.inspect_err(|e| {
             self.files
@@ -81,20 +83,20 @@ impl<F: Fabric> Fs<F> {
 
     /// Runs a change to a file's contents. Removes the file's privileges beforehand, and afterwards marks a
     /// job file for revalidation.
-    fn change_bytes<T>(&self, ino: Ino, kill: bool, change: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.strip(ino, kill)?;
+    fn change_bytes<T>(&self, ino: Ino, kill_suidgid: bool, change: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.remove_privileges(ino, kill_suidgid)?;
         let changed = change()?;
         self.job_written(ino);
         Ok(changed)
     }
 
-    /// Removes the privileges that a write revokes: setuid and setgid if `kill` is set, and file
+    /// Removes the privileges that a write revokes: setuid and setgid if `kill_suidgid` is set, and file
     /// capabilities. The kernel removes capabilities itself, except for writes that bypass the page cache.
-    fn strip(&self, ino: Ino, kill: bool) -> Result<()> {
-        if kill && self.fabric.attr(ino)?.mode & SUID_SGID != 0 {
+    fn remove_privileges(&self, ino: Ino, kill_suidgid: bool) -> Result<()> {
+        if kill_suidgid && self.fabric.attr(ino)?.mode & SUID_SGID != 0 {
             self.files.set_attr(ino, SetAttr { kill_suidgid: true, ..SetAttr::default() })?;
         }
-        if !self.files.is_written_past(ino) {
+        if !self.files.has_direct_writer(ino) {
             return Ok(());
         }
         let is_none = |e: &Error| e.kind() == Kind::NoAttr;
@@ -108,13 +110,13 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Implements fallocate(2). `by` is the caller's user ID.
-    pub(crate) fn allocate(&self, ino: Ino, off: u64, len: u64, mode: Allocate, by: u32) -> Result<()> {
+    /// Implements fallocate(2). `uid` is the caller's user ID.
+    pub(crate) fn allocate(&self, ino: Ino, off: u64, len: u64, mode: Allocate, uid: u32) -> Result<()> {
         let end = off
             .checked_add(len)
             .filter(|&end| end <= limits::FILE_BYTES_MAX)
             .ok_or_else(|| Error::new(Kind::TooLarge, "fallocate"))?;
-        self.strip(ino, !is_privileged(by))?;
+        self.remove_privileges(ino, !is_privileged(uid))?;
         match mode {
             Allocate::Extend | Allocate::Reserve => {
                 // Stripes are never overwritten in place, so space cannot be preallocated for a range. Only
@@ -140,7 +142,7 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn seek(&self, ino: Ino, off: u64, data: bool) -> Result<Option<u64>> {
         // Generated files report no blocks, so cp(1) probes them for holes. The error makes it read them
         // normally.
-        if !Place::of(ino).is_stored() {
+        if !InodeDomain::of(ino).is_stored() {
             return Err(Error::new(Kind::Unsupported, "lseek: not supported on generated files"));
         }
         self.files.flush(ino)?;
@@ -163,15 +165,15 @@ impl<F: Fabric> Fs<F> {
     }
 
     /// Implements copy_file_range(2), and returns the number of bytes copied, which is short at the end of
-    /// the source. `by` is the caller's user ID.
-    pub(crate) fn copy(&self, from: (Ino, u64), to: (Ino, u64), len: u64, by: u32) -> Result<u64> {
-        if !Place::of(from.0).is_stored() || !Place::of(to.0).is_stored() {
+    /// the source. `uid` is the caller's user ID.
+    pub(crate) fn copy(&self, from: (Ino, u64), to: (Ino, u64), len: u64, uid: u32) -> Result<u64> {
+        if !InodeDomain::of(from.0).is_stored() || !InodeDomain::of(to.0).is_stored() {
             return Err(Error::new(Kind::Unsupported, "copy_file_range: not supported on generated files"));
         }
         let size = self.attr(from.0)?.size;
         let len = len.min(size.saturating_sub(from.1));
         if len > 0 {
-            self.change_bytes(to.0, !is_privileged(by), || self.files.clone_range(from, to, len))?;
+            self.change_bytes(to.0, !is_privileged(uid), || self.files.clone_range(from, to, len))?;
         }
         Ok(len)
     }

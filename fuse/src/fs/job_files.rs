@@ -9,12 +9,12 @@ use kos_types::{
 };
 
 use super::attributes::is_truncation;
-use super::{Fs, Name, Place};
+use super::{Fs, InodeDomain, Name};
 use crate::jobs::{COOKIE_BASE, JobFile, is_output, not_permitted, status};
 use crate::waiting::{Deliver, Requester, exit_status};
 
 /// The usage text for a job's `ctl` file.
-const CTL: &str = "expected kill, suspend, resume or requeue; kill N and requeue N act on \
+const CTL_USAGE: &str = "expected kill, suspend, resume or requeue; kill N and requeue N act on \
      task N, as numbered in the file tasks";
 
 impl<F: Fabric> Fs<F> {
@@ -25,17 +25,17 @@ impl<F: Fabric> Fs<F> {
     /// Returns the job and virtual file that a name refers to, if `parent` is a job's directory.
     pub(crate) fn job_file(&self, (parent, name): Name<'_>) -> Result<Option<(JobId, JobFile)>> {
         let Some(file) = JobFile::named(name) else { return Ok(None) };
-        if !Place::of(parent).is_stored() {
+        if !InodeDomain::of(parent).is_stored() {
             return Ok(None);
         }
         Ok(self.fabric.job_of(parent)?.map(|id| (id, file)))
     }
 
     pub(crate) fn job_file_attr(&self, id: JobId, file: JobFile) -> Result<Attr> {
-        self.attr_of(&self.job_kept(id)?, file)
+        self.attr_of(&self.job_or_stale(id)?, file)
     }
 
-    fn job_kept(&self, id: JobId) -> Result<Job> {
+    fn job_or_stale(&self, id: JobId) -> Result<Job> {
         self.fabric.job(id).map_err(|e| match e.kind() {
             Kind::NotFound => Error::new(Kind::Stale, "the job was removed"),
             _ => e,
@@ -55,7 +55,7 @@ impl<F: Fabric> Fs<F> {
         match file {
             JobFile::Spec => self.fabric.job_spec(job.id),
             JobFile::Status => Ok(status::text(job).into_bytes()),
-            JobFile::Ctl => Ok(format!("{CTL}\n").into_bytes()),
+            JobFile::Ctl => Ok(format!("{CTL_USAGE}\n").into_bytes()),
             // While the job runs, the file appears empty and reads of it block.
             JobFile::Wait if job.state.is_ended() => Ok(exit_status(job)),
             JobFile::Wait => Ok(Vec::new()),
@@ -109,7 +109,7 @@ impl<F: Fabric> Fs<F> {
                 let op = match words {
                     Some(("kill", task)) => JobOp::CancelTask(id, task),
                     Some(("requeue", task)) => JobOp::Requeue(id, Some(task)),
-                    _ => return Err(Error::new(Kind::Invalid, format!("ctl: {CTL}"))),
+                    _ => return Err(Error::new(Kind::Invalid, format!("ctl: {CTL_USAGE}"))),
                 };
                 self.job_op(op).map(drop)
             }
@@ -133,13 +133,15 @@ impl<F: Fabric> Fs<F> {
 
     /// Whether reads of this inode wait for the end of a job.
     pub(crate) fn is_wait(&self, ino: Ino) -> bool {
-        matches!(Place::of(ino), Place::Job(_, JobFile::Wait))
+        matches!(InodeDomain::of(ino), InodeDomain::Job(_, JobFile::Wait))
     }
 
     /// Answer a read of a `wait` file, now or when the job has ended.
-    pub(crate) fn wait(&self, ino: Ino, who: Requester, off: u64, deliver: Deliver<Vec<u8>>) {
-        match Place::of(ino) {
-            Place::Job(id, JobFile::Wait) => self.job_ends.read(&*self.fabric, id, who, off, deliver),
+    pub(crate) fn wait(&self, ino: Ino, requester: Requester, off: u64, deliver: Deliver<Vec<u8>>) {
+        match InodeDomain::of(ino) {
+            InodeDomain::Job(id, JobFile::Wait) => {
+                self.job_waiters.read(&*self.fabric, id, requester, off, deliver)
+            }
             _ => deliver(Err(Error::new(Kind::Stale, "wait: no such file"))),
         }
     }
@@ -156,7 +158,7 @@ impl<F: Fabric> Fs<F> {
             return Ok(false);
         }
         let Some(id) = self.fabric.job_of(dir)? else { return Ok(false) };
-        let job = self.job_kept(id)?;
+        let job = self.job_or_stale(id)?;
         for (cookie, (file, name, _)) in (COOKIE_BASE..).zip(JobFile::ALL) {
             if cookie > after {
                 let attr = self.attr_of(&job, file)?;

@@ -4,7 +4,7 @@
 use kos_types::{Cred, Fabric, FileKind, Ino, JOBS, JOBS_REJECTED, Kind, Op, Result, Submitter, limits};
 
 use super::Fs;
-use crate::jobs::is_ignored;
+use crate::jobs::is_temporary_name;
 
 /// Maximum number of entries in `rejected/`. The oldest are removed first.
 const REJECTED_MAX: usize = 512;
@@ -16,21 +16,22 @@ fn error_name(name: &[u8]) -> Vec<u8> {
 impl<F: Fabric> Fs<F> {
     /// Writes the reason for a rejection to `rejected/NAME.error`. If that fails, the error is logged and the
     /// file is still rejected.
-    pub(super) fn refuse(&self, name: &[u8], submitter: &Submitter, why: &str) {
-        let written = self.clear(&error_name(name)).and_then(|()| self.bound_rejected()).and_then(|()| {
-            let cred = Cred { uid: submitter.uid, gid: submitter.gid };
-            let made = self.create_rejected(&error_name(name), 0o644, cred)?;
-            self.files.write(made, Some(0), format!("{why}\n").as_bytes()).map(drop)
-        });
+    pub(super) fn record_rejection(&self, name: &[u8], submitter: &Submitter, why: &str) {
+        let written =
+            self.remove_rejected(&error_name(name)).and_then(|()| self.prune_rejected()).and_then(|()| {
+                let cred = Cred { uid: submitter.uid, gid: submitter.gid };
+                let made = self.create_rejected(&error_name(name), 0o644, cred)?;
+                self.files.write(made, Some(0), format!("{why}\n").as_bytes()).map(drop)
+            });
         if let Err(e) = written {
             kos_types::log!("kos-fuse: cannot write rejected/{}.error: {e}", String::from_utf8_lossy(name));
         }
     }
 
     /// Removes a name's entries from `rejected/`, after a later file of that name was accepted.
-    pub(super) fn unrefuse(&self, name: &[u8]) {
+    pub(super) fn clear_rejection(&self, name: &[u8]) {
         for entry in [error_name(name), name.to_vec()] {
-            if let Err(e) = self.clear(&entry) {
+            if let Err(e) = self.remove_rejected(&entry) {
                 kos_types::log!("kos-fuse: cannot remove rejected/{}: {e}", String::from_utf8_lossy(&entry));
             }
         }
@@ -39,26 +40,26 @@ impl<F: Fabric> Fs<F> {
     /// Moves a rejected file's contents to `rejected/`, so that they are not lost. The file is copied instead
     /// of renamed, because the kernel still caches its name in `jobs/`, and the next submission of that name
     /// must be a different file.
-    pub(super) fn keep_refused(&self, name: &[u8], ino: Ino) -> Result<()> {
+    pub(super) fn move_to_rejected(&self, name: &[u8], ino: Ino) -> Result<()> {
         let attr = match self.fabric.lookup(JOBS, name) {
             Ok(attr) if attr.ino == ino => attr,
             // An earlier close has already moved the file.
             _ => {
                 if let Ok(attr) = self.fabric.attr(ino) {
-                    self.drop_unused(&attr);
+                    self.free_if_unused(&attr);
                 }
                 return Ok(());
             }
         };
-        self.clear(name)?;
-        self.bound_rejected()?;
+        self.remove_rejected(name)?;
+        self.prune_rejected()?;
         let size = self.attr(ino)?.size;
         let copy = self.create_rejected(name, attr.mode, Cred { uid: attr.uid, gid: attr.gid })?;
         if size > 0 {
             self.files.clone_range((ino, 0), (copy, 0), size)?;
         }
-        self.drops.left.add(name, attr);
-        self.drop_name((JOBS, name))
+        self.submissions.recent.add(name, attr);
+        self.unlink_internal((JOBS, name))
     }
 
     fn create_rejected(&self, name: &[u8], mode: u32, cred: Cred) -> Result<Ino> {
@@ -75,23 +76,23 @@ impl<F: Fabric> Fs<F> {
         self.fabric.propose(op)?.into_attr().map(|made| made.ino)
     }
 
-    fn clear(&self, name: &[u8]) -> Result<()> {
+    fn remove_rejected(&self, name: &[u8]) -> Result<()> {
         match self.fabric.lookup(JOBS_REJECTED, name) {
-            Ok(_) => self.drop_name((JOBS_REJECTED, name)),
+            Ok(_) => self.unlink_internal((JOBS_REJECTED, name)),
             Err(e) if e.kind() == Kind::NotFound => Ok(()),
             Err(e) => Err(e),
         }
     }
 
-    fn bound_rejected(&self) -> Result<()> {
+    fn prune_rejected(&self) -> Result<()> {
         let entries = self.fabric.list(JOBS_REJECTED, 0, limits::LIST_ENTRIES_MAX)?;
         let surplus = (entries.len() + 1).saturating_sub(REJECTED_MAX);
-        entries.iter().take(surplus).try_for_each(|entry| self.drop_name((JOBS_REJECTED, &entry.name)))
+        entries.iter().take(surplus).try_for_each(|entry| self.unlink_internal((JOBS_REJECTED, &entry.name)))
     }
 
     /// Handles job files that were still being written when the node stopped. They are rejected, unless this
     /// process took over the running mount (`resumes`), in which case their submission continues.
-    pub(crate) fn job_leftovers(&self, resumes: bool) -> Result<()> {
+    pub(crate) fn recover_submissions(&self, resumes: bool) -> Result<()> {
         let mut after = 0;
         match self.fabric.attr(JOBS) {
             // This node has no jobs directory.
@@ -103,19 +104,19 @@ impl<F: Fabric> Fs<F> {
             let Some(last) = entries.last() else { return Ok(()) };
             after = last.cookie;
             for entry in entries {
-                if entry.attr.kind == FileKind::File && !is_ignored(&entry.name) {
+                if entry.attr.kind == FileKind::File && !is_temporary_name(&entry.name) {
                     let (uid, gid) = (entry.attr.uid, entry.attr.gid);
                     let owner = Submitter { uid, gid, ..Submitter::default() };
                     if resumes {
-                        self.job_goes_on(&entry, owner)?;
+                        self.resume_submission(&entry, owner)?;
                         continue;
                     }
-                    self.refuse(
+                    self.record_rejection(
                         &entry.name,
                         &owner,
                         "the node stopped before the job file was closed; submit it again",
                     );
-                    self.keep_refused(&entry.name, entry.attr.ino)?;
+                    self.move_to_rejected(&entry.name, entry.attr.ino)?;
                 }
             }
         }

@@ -10,178 +10,184 @@ use kos_types::{
 
 use super::{Caller, Fs, Name};
 use crate::jobs::{
-    Dropped, KEPT, Verdict, check_file, check_name, check_place, is_ignored, is_ours, not_permitted,
+    PendingSubmission, SUBMITTED_TTL, SubmitVerdict, check_create, check_file, check_name, is_shared_job_dir,
+    is_temporary_name, not_permitted,
 };
 
-fn has_left() -> Error {
+fn already_submitted() -> Error {
     Error::new(Kind::Stale, "this job file was already submitted or rejected")
 }
 
 impl<F: Fabric> Fs<F> {
     /// Checks a create against the rules for the `jobs/` tree, and returns the permitted mode bits.
-    pub(crate) fn job_create(&self, (parent, name): Name<'_>, kind: FileKind, mode: u32) -> Result<u32> {
+    pub(crate) fn check_job_create(
+        &self,
+        (parent, name): Name<'_>,
+        kind: FileKind,
+        mode: u32,
+    ) -> Result<u32> {
         if self.job_file((parent, name))?.is_some() {
             return Err(Error::new(Kind::Exists, "create: the name is reserved for a job's control file"));
         }
-        let mode = check_place(parent, kind, mode)?;
-        if is_ours(parent) {
+        let mode = check_create(parent, kind, mode)?;
+        if is_shared_job_dir(parent) {
             check_name(name)?;
-            self.drops.check_room(|ino| self.fabric.attr(ino).is_err())?;
+            self.submissions.check_capacity(|ino| self.fabric.attr(ino).is_err())?;
         }
         Ok(mode)
     }
 
     /// Checks an `O_TMPFILE` create against the rules for the `jobs/` tree, and returns the permitted mode
     /// bits. Such a file becomes a job only when it is linked into `jobs/`.
-    pub(crate) fn job_create_unnamed(dir: Ino, mode: u32) -> Result<u32> {
-        check_place(dir, FileKind::File, mode)
+    pub(crate) fn check_job_tmpfile(dir: Ino, mode: u32) -> Result<u32> {
+        check_create(dir, FileKind::File, mode)
     }
 
     /// Starts tracking a newly created file as a submission, if it is a job file in `jobs/`.
-    pub(crate) fn job_created(&self, (parent, name): Name<'_>, ino: Ino, who: Caller) {
-        if parent == JOBS && !is_ignored(name) {
-            self.drops.begin(ino, name, who.submitter(self.shifts_users));
+    pub(crate) fn job_created(&self, (parent, name): Name<'_>, ino: Ino, caller: Caller) {
+        if parent == JOBS && !is_temporary_name(name) {
+            self.submissions.begin(ino, name, caller.submitter(self.idmapped));
         }
     }
 
     pub(crate) fn job_opened(&self, ino: Ino, handle: u64, flags: i32) {
         if flags & libc::O_ACCMODE != libc::O_RDONLY {
-            self.drops.opened(ino, handle);
+            self.submissions.opened(ino, handle);
         }
     }
 
     /// Runs before a lookup, and waits for a finishing submission of that name. Returns the former attributes
     /// of a just-submitted file if `thread` is trying to set its attributes by name, as copy tools do after
     /// closing.
-    pub(crate) fn job_awaited(&self, (parent, name): Name<'_>, thread: u32) -> Option<Attr> {
+    pub(crate) fn job_before_lookup(&self, (parent, name): Name<'_>, thread: u32) -> Option<Attr> {
         if parent != JOBS {
             return None;
         }
-        self.drops.await_leaving(|_, leaving| leaving == name);
-        if is_ignored(name) {
+        self.submissions.await_closing(|_, leaving| leaving == name);
+        if is_temporary_name(name) {
             return None;
         }
         match self.fabric.lookup(JOBS, name) {
             Ok(Attr { ino, kind: FileKind::File, uid, gid, .. }) => {
-                self.drops.meet(ino, name, Submitter { uid, gid, ..Submitter::default() });
+                self.submissions.note_foreign(ino, name, Submitter { uid, gid, ..Submitter::default() });
                 None
             }
-            Err(e) if e.kind() == Kind::NotFound => self.drops.left.named(name, thread),
+            Err(e) if e.kind() == Kind::NotFound => self.submissions.recent.lookup_for_setattr(name, thread),
             _ => None,
         }
     }
 
     /// If the job file was just closed, waits for its RELEASE to complete the submission.
-    pub(super) fn job_settled(&self, ino: Ino) {
-        self.drops.await_leaving(|leaving, _| leaving == ino);
+    pub(super) fn await_submission(&self, ino: Ino) {
+        self.submissions.await_closing(|leaving, _| leaving == ino);
     }
 
     /// Runs before getattr, which may reach a just-submitted file through a name that the kernel still
     /// caches. Returns the former attributes while a copy tool is setting them, and otherwise fails with
     /// `Stale` to make the kernel repeat the lookup. Returns `None` for other files and for open ones.
-    pub(crate) fn job_found(&self, ino: Ino) -> Result<Option<Attr>> {
-        self.job_settled(ino);
-        if !self.drops.left.has(ino) || self.is_open(ino) {
+    pub(crate) fn job_before_getattr(&self, ino: Ino) -> Result<Option<Attr>> {
+        self.await_submission(ino);
+        if !self.submissions.recent.has(ino) || self.is_open(ino) {
             return Ok(None);
         }
-        self.drops.left.being_set(ino).map(Some).ok_or_else(has_left)
+        self.submissions.recent.being_set(ino).map(Some).ok_or_else(already_submitted)
     }
 
     /// Runs before open. Fails with `Stale` for a just-submitted job file, which makes the kernel repeat the
     /// lookup.
-    pub(crate) fn job_opening(&self, ino: Ino) -> Result<()> {
-        self.job_settled(ino);
-        if self.drops.left.has(ino) { Err(has_left()) } else { Ok(()) }
+    pub(crate) fn job_before_open(&self, ino: Ino) -> Result<()> {
+        self.await_submission(ino);
+        if self.submissions.recent.has(ino) { Err(already_submitted()) } else { Ok(()) }
     }
 
     /// Returns how long the kernel may cache the name of a newly created job file, or `None` for other files.
     pub(crate) fn job_name_ttl(&self, ino: Ino) -> Option<Duration> {
-        self.drops.find(ino).map(|_| KEPT)
+        self.submissions.find(ino).map(|_| SUBMITTED_TTL)
     }
 
     /// Waits for the submissions of all closed job files to complete, so that a following sync includes them.
-    pub(crate) fn jobs_awaited(&self) {
-        self.drops.await_leaving(|_, _| true);
+    pub(crate) fn await_submissions(&self) {
+        self.submissions.await_closing(|_, _| true);
     }
 
     pub(crate) fn job_written(&self, ino: Ino) {
-        self.drops.written(ino);
+        self.submissions.written(ino);
     }
 
     /// Validates and submits a job file's current contents at close(2), so that the close can report a
     /// rejection.
     pub(crate) fn job_flushed(&self, ino: Ino, handle: u64) -> Result<()> {
-        let Some(dropped) = self.drops.find(ino) else { return Ok(()) };
+        let Some(dropped) = self.submissions.find(ino) else { return Ok(()) };
         let mut dropped = lock(&dropped);
         if !dropped.writers.contains(&handle) {
             return Ok(());
         }
         if !dropped.written {
-            return if let Verdict::Bad(e) = &dropped.verdict { Err(e.clone()) } else { Ok(()) };
+            return if let SubmitVerdict::Rejected(e) = &dropped.verdict { Err(e.clone()) } else { Ok(()) };
         }
-        let judged = self.judge(ino, &mut dropped);
-        if judged.is_err() && dropped.writers.len() == 1 {
+        let validated = self.validate_submission(ino, &mut dropped);
+        if validated.is_err() && dropped.writers.len() == 1 {
             // Move the file to `rejected/` now, because the kernel sends RELEASE only after close(2) has
             // returned.
-            self.keep(ino, &dropped);
-            self.drops.leaves(ino);
-        } else if judged.is_ok() {
-            self.drops.leaves(ino);
+            self.apply_verdict(ino, &dropped);
+            self.submissions.mark_closing(ino);
+        } else if validated.is_ok() {
+            self.submissions.mark_closing(ino);
         }
-        judged
+        validated
     }
 
     /// Completes a submission when the job file's last writable handle is released.
     pub(crate) fn job_released(&self, ino: Ino, handle: u64) {
-        let Some(found) = self.drops.find(ino) else { return };
+        let Some(found) = self.submissions.find(ino) else { return };
         let mut dropped = lock(&found);
         if dropped.writers.remove(&handle) && dropped.writers.is_empty() {
-            self.leave(ino, &mut dropped);
+            self.finish_submission(ino, &mut dropped);
         }
     }
 
     /// Completes the submission of a job file that has no writers left.
-    fn leave(&self, ino: Ino, dropped: &mut Dropped) {
+    fn finish_submission(&self, ino: Ino, dropped: &mut PendingSubmission) {
         if dropped.written {
             // Mapped pages can be written back after the close. No program waits for this result, so an error
             // appears only in `rejected/`.
-            let _ = self.judge(ino, dropped);
+            let _ = self.validate_submission(ino, dropped);
         }
         // A file that was never written stays in `jobs/`, so that it can be written later.
-        if dropped.verdict != Verdict::None {
-            self.keep(ino, dropped);
-            self.drops.take(ino);
+        if dropped.verdict != SubmitVerdict::None {
+            self.apply_verdict(ino, dropped);
+            self.submissions.take(ino);
         }
     }
 
     /// Resumes a submission that was in progress when the mount's previous process was killed. The
     /// submitter's supplementary groups are known only if the job had already been created.
-    pub(super) fn job_goes_on(&self, entry: &Dirent, owner: Submitter) -> Result<()> {
+    pub(super) fn resume_submission(&self, entry: &Dirent, owner: Submitter) -> Result<()> {
         let (ino, name) = (entry.attr.ino, &entry.name);
         // This size includes buffered writes, unlike the one in `entry`.
         let is_empty = self.attr(ino)?.size == 0;
-        let before = if is_empty { None } else { self.accepted(name)? };
+        let before = if is_empty { None } else { self.pending_job(name)? };
         let submitter = before.as_ref().map_or(owner, |job| job.submitter.clone());
-        self.drops.begin(ino, name, submitter);
+        self.submissions.begin(ino, name, submitter);
         let writers = self.writers_of(ino);
         for &handle in &writers {
-            self.drops.opened(ino, handle);
+            self.submissions.opened(ino, handle);
         }
-        let Some(found) = self.drops.find(ino) else { return Ok(()) };
+        let Some(found) = self.submissions.find(ino) else { return Ok(()) };
         let mut dropped = lock(&found);
         dropped.written = !is_empty;
-        dropped.verdict = before.map_or(Verdict::None, |job| Verdict::Good(job.id));
-        if writers.is_empty() && dropped.verdict != Verdict::None {
+        dropped.verdict = before.map_or(SubmitVerdict::None, |job| SubmitVerdict::Accepted(job.id));
+        if writers.is_empty() && dropped.verdict != SubmitVerdict::None {
             // The last close was interrupted, so finish it. A file that was not accepted yet is left alone,
             // because another mount may be writing it.
-            self.leave(ino, &mut dropped);
+            self.finish_submission(ino, &mut dropped);
         }
         Ok(())
     }
 
     /// Returns the job that was created from a file of this name, if it is still waiting for the file's last
     /// close.
-    fn accepted(&self, name: &[u8]) -> Result<Option<Job>> {
+    fn pending_job(&self, name: &[u8]) -> Result<Option<Job>> {
         let link = match self.fabric.lookup(JOBS_BY_NAME, name) {
             Ok(link) => self.fabric.readlink(link.ino)?,
             Err(e) if e.kind() == Kind::NotFound => return Ok(None),
@@ -195,11 +201,13 @@ impl<F: Fabric> Fs<F> {
 
     /// Removes a validated file from `jobs/`. An accepted job becomes ready to run, and a rejected file moves
     /// to `rejected/`.
-    fn keep(&self, ino: Ino, dropped: &Dropped) {
+    fn apply_verdict(&self, ino: Ino, dropped: &PendingSubmission) {
         let done = match dropped.verdict {
-            Verdict::None => Ok(()),
-            Verdict::Good(id) => self.leave_jobs(&dropped.name, ino).and_then(|()| self.ready(id)),
-            Verdict::Bad(_) => self.keep_refused(&dropped.name, ino),
+            SubmitVerdict::None => Ok(()),
+            SubmitVerdict::Accepted(id) => {
+                self.unlink_submitted(&dropped.name, ino).and_then(|()| self.mark_job_ready(id))
+            }
+            SubmitVerdict::Rejected(_) => self.move_to_rejected(&dropped.name, ino),
         };
         if let Err(e) = done {
             kos_types::log!("kos-fuse: job {}: {e}", String::from_utf8_lossy(&dropped.name));
@@ -213,11 +221,11 @@ impl<F: Fabric> Fs<F> {
             return;
         }
         let Ok(attr) = self.fabric.lookup(JOBS, name) else { return };
-        let Some(found) = self.drops.find(attr.ino) else { return };
+        let Some(found) = self.submissions.find(attr.ino) else { return };
         let mut dropped = lock(&found);
-        if let Verdict::Good(id) = dropped.verdict {
-            self.withdraw(id);
-            (dropped.verdict, dropped.written) = (Verdict::None, true);
+        if let SubmitVerdict::Accepted(id) = dropped.verdict {
+            self.withdraw_job(id);
+            (dropped.verdict, dropped.written) = (SubmitVerdict::None, true);
         }
     }
 
@@ -226,38 +234,38 @@ impl<F: Fabric> Fs<F> {
         if parent != JOBS {
             return;
         }
-        let Some(dropped) = self.drops.take(ino) else { return };
-        if let Verdict::Good(id) = lock(&dropped).verdict {
-            self.withdraw(id);
+        let Some(dropped) = self.submissions.take(ino) else { return };
+        if let SubmitVerdict::Accepted(id) = lock(&dropped).verdict {
+            self.withdraw_job(id);
         }
     }
 
-    fn ready(&self, id: JobId) -> Result<()> {
+    fn mark_job_ready(&self, id: JobId) -> Result<()> {
         self.job_op(JobOp::Ready(id)).map(drop)
     }
 
-    fn withdraw(&self, id: JobId) {
+    fn withdraw_job(&self, id: JobId) {
         if let Err(e) = self.job_op(JobOp::Withdraw(id)) {
             kos_types::log!("kos-fuse: cannot withdraw job {}: {e}", id.0);
         }
     }
 
-    fn judge(&self, ino: Ino, dropped: &mut Dropped) -> Result<()> {
+    fn validate_submission(&self, ino: Ino, dropped: &mut PendingSubmission) -> Result<()> {
         dropped.written = false;
         let again = match dropped.verdict {
-            Verdict::Good(id) => Some(id),
-            Verdict::None | Verdict::Bad(_) => None,
+            SubmitVerdict::Accepted(id) => Some(id),
+            SubmitVerdict::None | SubmitVerdict::Rejected(_) => None,
         };
         match self.submit(&dropped.name, ino, &dropped.submitter, again) {
             Ok(id) => {
-                dropped.verdict = Verdict::Good(id);
+                dropped.verdict = SubmitVerdict::Accepted(id);
                 Ok(())
             }
             Err(e) => {
                 if let Some(id) = again {
-                    self.withdraw(id);
+                    self.withdraw_job(id);
                 }
-                dropped.verdict = Verdict::Bad(e.clone());
+                dropped.verdict = SubmitVerdict::Rejected(e.clone());
                 Err(e)
             }
         }
@@ -272,46 +280,46 @@ impl<F: Fabric> Fs<F> {
             let len = self.files.read(ino, 0, &mut text)?;
             text.truncate(len);
             let (dropped, submitter, mode) = (name.to_vec(), submitter.clone(), attr.mode);
-            self.job_op(JobOp::Submit { dropped, submitter, mode, text, again })
+            self.job_op(JobOp::Submit { file_name: dropped, submitter, mode, text, again })
         });
         match submitted {
             Ok(job) => {
-                self.unrefuse(name);
+                self.clear_rejection(name);
                 Ok(job.id)
             }
             Err(e) => {
-                self.refuse(name, submitter, e.step());
+                self.record_rejection(name, submitter, e.step());
                 Err(e)
             }
         }
     }
 
     /// Unlinks a submitted file from `jobs/`. Its inode is freed once it is no longer open.
-    fn leave_jobs(&self, name: &[u8], ino: Ino) -> Result<()> {
+    fn unlink_submitted(&self, name: &[u8], ino: Ino) -> Result<()> {
         let attr = match self.fabric.lookup(JOBS, name) {
             Ok(attr) if attr.ino == ino => attr,
             Err(e) if e.kind() != Kind::NotFound => return Err(e),
             // The file was already removed, or replaced by a rename.
             _ => return Ok(()),
         };
-        self.drops.left.add(name, attr);
-        self.drop_name((JOBS, name))
+        self.submissions.recent.add(name, attr);
+        self.unlink_internal((JOBS, name))
     }
 
     /// Unlink a name that the kernel did not ask to unlink.
-    pub(super) fn drop_name(&self, (parent, name): Name<'_>) -> Result<()> {
+    pub(super) fn unlink_internal(&self, (parent, name): Name<'_>) -> Result<()> {
         let removed = self.fabric.propose(Op::Unlink { parent, name: name.to_vec() });
         self.leases.names.changed((parent, name), None);
         let attr = removed?.into_unlinked()?;
         self.unlinked(&attr);
-        self.drop_unused(&attr);
+        self.free_if_unused(&attr);
         Ok(())
     }
 
     /// Frees an inode immediately if it has no links and is not open.
-    pub(super) fn drop_unused(&self, attr: &Attr) {
+    pub(super) fn free_if_unused(&self, attr: &Attr) {
         if attr.nlink == 0 && !self.is_open(attr.ino) {
-            self.files.abandon(attr.ino);
+            self.files.queue_reap(attr.ino);
             // Do not wait for the next batch, because the kernel could still reach the inode through a cached
             // name.
             self.files.reap();
@@ -325,20 +333,20 @@ impl<F: Fabric> Fs<F> {
         from: Name<'_>,
         to: Name<'_>,
         mode: RenameMode,
-        who: Caller,
+        caller: Caller,
     ) -> Result<bool> {
         if self.job_file(from)?.is_some() || self.job_file(to)?.is_some() {
             return Err(not_permitted("rename: a job's control file cannot be renamed or replaced"));
         }
-        if !is_ours(from.0) && !is_ours(to.0) {
+        if !is_shared_job_dir(from.0) && !is_shared_job_dir(to.0) {
             return Ok(false);
         }
         let source = self.attr(self.fabric.lookup(from.0, from.1)?.ino)?;
         let leaves_nothing = matches!(mode, RenameMode::Replace | RenameMode::NoReplace);
-        if !leaves_nothing || source.kind != FileKind::File || is_ours(to.0) && to.0 != JOBS {
+        if !leaves_nothing || source.kind != FileKind::File || is_shared_job_dir(to.0) && to.0 != JOBS {
             return Err(not_permitted("rename: only regular files can be submitted, directly into jobs/"));
         }
-        if to.0 != JOBS || is_ignored(to.1) {
+        if to.0 != JOBS || is_temporary_name(to.1) {
             self.job_unlinked(from.0, source.ino);
             return Ok(false);
         }
@@ -353,26 +361,26 @@ impl<F: Fabric> Fs<F> {
         // Wait for a pending RELEASE. If the file still counted as open, it would stay visible under its new
         // name.
         self.await_release(source.ino);
-        let submitted = self.submit(to.1, source.ino, &who.submitter(self.shifts_users), None);
+        let submitted = self.submit(to.1, source.ino, &caller.submitter(self.idmapped), None);
         let id = submitted.map_err(|e| match e.kind() {
             Kind::Invalid => Error::new(Kind::NoJob, e.step()),
             _ => e,
         })?;
-        let moved = self.drop_name(from).and_then(|()| self.replace(to.1));
+        let moved = self.unlink_internal(from).and_then(|()| self.remove_replaced_job_file(to.1));
         if let Err(e) = moved {
-            self.withdraw(id);
+            self.withdraw_job(id);
             return Err(after_submission(e));
         }
-        self.ready(id).map_err(after_submission)?;
+        self.mark_job_ready(id).map_err(after_submission)?;
         Ok(true)
     }
 
     /// Removes an unfinished job file that the rename replaces, if there is one.
-    fn replace(&self, name: &[u8]) -> Result<()> {
+    fn remove_replaced_job_file(&self, name: &[u8]) -> Result<()> {
         match self.fabric.lookup(JOBS, name) {
             Ok(attr) => {
                 self.job_unlinked(JOBS, attr.ino);
-                self.drop_name((JOBS, name))
+                self.unlink_internal((JOBS, name))
             }
             Err(e) if e.kind() == Kind::NotFound => Ok(()),
             Err(e) => Err(e),
@@ -381,11 +389,11 @@ impl<F: Fabric> Fs<F> {
 
     /// Handles a link(2) that involves the `jobs/` tree. Returns the inode's attributes if it was submitted
     /// as a job, and `None` if the caller must create an ordinary link.
-    pub(crate) fn job_linked(&self, ino: Ino, to: Name<'_>, who: Caller) -> Result<Option<Attr>> {
+    pub(crate) fn job_linked(&self, ino: Ino, to: Name<'_>, caller: Caller) -> Result<Option<Attr>> {
         if self.job_file(to)?.is_some() {
             return Err(Error::new(Kind::Exists, "link: a job's control file cannot be linked or replaced"));
         }
-        if !is_ours(to.0) {
+        if !is_shared_job_dir(to.0) {
             return Ok(None);
         }
         let attr = self.attr(ino)?;
@@ -393,14 +401,14 @@ impl<F: Fabric> Fs<F> {
             return Err(not_permitted("link: only regular files can be submitted, directly into jobs/"));
         }
         check_name(to.1)?;
-        if is_ignored(to.1) {
+        if is_temporary_name(to.1) {
             return Ok(None);
         }
         if self.fabric.lookup(JOBS, to.1).is_ok() {
             return Err(Error::new(Kind::Exists, "link"));
         }
-        let id = self.submit(to.1, ino, &who.submitter(self.shifts_users), None)?;
-        self.ready(id).and_then(|()| self.attr(ino)).map(Some).map_err(after_submission)
+        let id = self.submit(to.1, ino, &caller.submitter(self.idmapped), None)?;
+        self.mark_job_ready(id).and_then(|()| self.attr(ino)).map(Some).map_err(after_submission)
     }
 }
 

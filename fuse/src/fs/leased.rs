@@ -3,12 +3,12 @@
 
 use std::sync::{Arc, Weak};
 
-use kos_types::lease::{Holds, Mode, Span, Want};
+use kos_types::lease::{HeldPages, LeaseSpec, Mode, Span};
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 
-use super::{Fs, Place};
-use crate::file::PATIENCE;
-use crate::leases::{Alone, Range, Tell, Touched, bytes, whole};
+use super::{Fs, InodeDomain};
+use crate::file::REQUEST_TIMEOUT;
+use crate::leases::{AccessedRange, KernelNotification, OffsetLen, SoleMountGuard, to_span, whole_file};
 
 /// Maximum number of inodes that one directory listing leases at once.
 pub(crate) const LISTED_MAX: usize = 32;
@@ -20,53 +20,53 @@ const TRIES: u32 = 3;
 impl<F: Fabric> Fs<F> {
     /// Starts a request without leases if this is the only mount. A second mount cannot join until the
     /// returned guard is dropped.
-    pub(crate) fn alone(&self) -> Option<Alone<'_>> {
+    pub(crate) fn sole_mount(&self) -> Option<SoleMountGuard<'_>> {
         self.leases.gate.enter(|| self.fabric.shared())
     }
 
     /// Waits for the requests that started without leases, when a second mount joins.
     pub(crate) fn drain(&self) -> Result<()> {
-        self.leases.gate.drain(PATIENCE)
+        self.leases.gate.drain(REQUEST_TIMEOUT)
     }
 
     /// Calls `run` under the leases from `wants`, either immediately or later on another thread. `run`
     /// receives an error if a lease was not granted. The only mount of a filesystem skips the leases.
-    pub(crate) fn under(
+    pub(crate) fn with_leases(
         self: &Arc<Self>,
-        wants: impl FnOnce() -> Vec<Want>,
+        wants: impl FnOnce() -> Vec<LeaseSpec>,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
         F: 'static,
     {
-        if let Some(_alone) = self.alone() {
+        if let Some(_sole_mount) = self.sole_mount() {
             return run(self, Ok(()));
         }
-        self.ask(wants(), run);
+        self.acquire(wants(), run);
     }
 
     /// Acquires `wants` and then calls `run`, for callers that already know that other mounts exist.
-    pub(crate) fn ask(
+    pub(crate) fn acquire(
         self: &Arc<Self>,
-        wants: Vec<Want>,
+        wants: Vec<LeaseSpec>,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
         F: 'static,
     {
-        self.ask_for(wants, Holds::Nothing, None, run);
+        self.acquire_holding_pages(wants, HeldPages::Nothing, None, run);
     }
 
     /// Acquires `wants` and then calls `run`. `holds` describes the pages that the kernel keeps locked while
     /// the request waits, and `range` the bytes that the request may add to the page cache.
-    pub(crate) fn ask_for(
+    pub(crate) fn acquire_holding_pages(
         self: &Arc<Self>,
-        mut wants: Vec<Want>,
-        holds: Holds,
-        range: Option<Range>,
+        mut wants: Vec<LeaseSpec>,
+        holds: HeldPages,
+        range: Option<OffsetLen>,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
         F: 'static,
     {
-        wants.retain(|want| Place::of(want.ino).is_shared() && !self.is_relaxed(want.ino));
+        wants.retain(|want| InodeDomain::of(want.ino).is_shared() && !self.is_relaxed(want.ino));
         if wants.is_empty() {
             return run(self, Ok(()));
         }
@@ -75,58 +75,58 @@ impl<F: Fabric> Fs<F> {
         };
         self.widen_for_suspended(&mut wants);
         let (fs, mut leased) = (Arc::clone(self), wants.clone());
-        let run = move |held: Result<Box<dyn kos_types::lease::Held>>| match held {
+        let run = move |held: Result<Box<dyn kos_types::lease::LeaseGuard>>| match held {
             Ok(held) => {
                 let admitted = held.admitted();
                 // The session may have been fenced while the request was parked.
                 if fs.widen_for_suspended(&mut leased) {
-                    fs.ask_for(leased, holds, range, run);
+                    fs.acquire_holding_pages(leased, holds, range, run);
                 } else {
                     run(&fs, fs.resolve_suspended(&leased));
                 }
                 if let Some(ino) = admitted {
                     fs.files.forget_size(ino);
-                    fs.leases.pages.ended(ino, range);
+                    fs.leases.pages.admitted_request_done(ino, range);
                 }
                 // If the session was lost, its buffered writes are dealt with separately, and any loss is
                 // reported to their files.
-                let _kept = held.end();
+                let _still_valid = held.end();
             }
             Err(e) => run(&fs, Err(e)),
         };
-        leases.when(&wants, holds, PATIENCE, Box::new(run));
+        leases.with_leases(&wants, holds, REQUEST_TIMEOUT, Box::new(run));
     }
 
     /// Returns a lease request for the stripes that cover a range, or for the whole file if it uses the page
     /// cache.
-    fn part(&self, ino: Ino, (off, len): Range, mode: Mode) -> Want {
-        if self.files.is_cached(ino) { whole(ino, mode) } else { Want::data(ino, off, len, mode) }
+    fn range_lease(&self, ino: Ino, (off, len): OffsetLen, mode: Mode) -> LeaseSpec {
+        if self.files.is_cached(ino) { whole_file(ino, mode) } else { LeaseSpec::data(ino, off, len, mode) }
     }
 
     /// Runs a read under a lease on its range, which also stops other mounts from moving the end of the file
     /// within that range.
-    pub(crate) fn read_under(
+    pub(crate) fn with_lease_for_read(
         self: &Arc<Self>,
         ino: Ino,
-        touched: Touched,
+        touched: AccessedRange,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
         F: 'static,
     {
-        let mode = self.leases.to_fill(ino);
-        let want = self.part(ino, touched.range, mode);
+        let mode = self.leases.page_fill_mode(ino);
+        let want = self.range_lease(ino, touched.range, mode);
         // A read that spans several stripes may be failed to break a deadlock. The kernel then requests each
         // page separately.
         let holds = match want.span {
-            _ if !touched.pages => Holds::Nothing,
-            span if span == Span::ALL || span.is_one_stripe() => Holds::Pages(bytes(touched.range)),
-            _ => Holds::Several(bytes(touched.range)),
+            _ if !touched.locks_pages => HeldPages::Nothing,
+            span if span == Span::ALL || span.is_one_stripe() => HeldPages::Pages(to_span(touched.range)),
+            _ => HeldPages::AcrossLeases(to_span(touched.range)),
         };
-        self.ask_for(vec![want], holds, Some(touched.range), move |fs, leased| {
+        self.acquire_holding_pages(vec![want], holds, Some(touched.range), move |fs, leased| {
             // The file may have been opened for writing meanwhile, in which case filling pages needs an
             // exclusive lease.
             if leased.is_ok() && mode == Mode::Shared && fs.leases.is_writable(ino) {
-                return fs.read_under(ino, touched, run);
+                return fs.with_lease_for_read(ino, touched, run);
             }
             run(fs, leased);
         });
@@ -134,46 +134,51 @@ impl<F: Fabric> Fs<F> {
 
     /// Runs a write of `len` bytes under an exclusive lease. `at` is `None` for an append. `range` is what
     /// the write may add to the page cache.
-    pub(crate) fn write_under(
+    pub(crate) fn with_lease_for_write(
         self: &Arc<Self>,
         ino: Ino,
         (at, len): (Option<u64>, u64),
-        range: Range,
+        range: OffsetLen,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
         F: 'static,
     {
-        self.try_write_under(ino, (at, len), range, TRIES, run);
+        self.try_lease_for_write(ino, (at, len), range, TRIES, run);
     }
 
-    fn try_write_under(
+    fn try_lease_for_write(
         self: &Arc<Self>,
         ino: Ino,
         (at, len): (Option<u64>, u64),
-        range: Range,
+        range: OffsetLen,
         tries: u32,
         run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) where
         F: 'static,
     {
-        let want = if tries == 0 { Ok(whole(ino, Mode::Exclusive)) } else { self.to_write(ino, at, len) };
+        let want = if tries == 0 {
+            Ok(whole_file(ino, Mode::Exclusive))
+        } else {
+            self.lease_for_write(ino, at, len)
+        };
         let want = match want {
             Ok(want) => want,
             Err(e) => return run(self, Err(e)),
         };
         // A write that bypasses the page cache locks no pages.
-        let holds = if self.files.is_cached(ino) { Holds::Written(bytes(range)) } else { Holds::Nothing };
-        self.ask_for(vec![want], holds, Some(range), move |fs, leased| {
-            match leased.and_then(|()| fs.is_enough(&want, at, len)) {
-                Ok(false) => fs.try_write_under(ino, (at, len), range, tries.saturating_sub(1), run),
+        let holds =
+            if self.files.is_cached(ino) { HeldPages::Written(to_span(range)) } else { HeldPages::Nothing };
+        self.acquire_holding_pages(vec![want], holds, Some(range), move |fs, leased| {
+            match leased.and_then(|()| fs.lease_covers_write(&want, at, len)) {
+                Ok(false) => fs.try_lease_for_write(ino, (at, len), range, tries.saturating_sub(1), run),
                 other => run(fs, other.map(drop)),
             }
         });
     }
 
     /// The lease that a write needs, as far as the file's size is known.
-    fn to_write(&self, ino: Ino, at: Option<u64>, len: u64) -> Result<Want> {
-        let known = self.files.size_least(ino);
+    fn lease_for_write(&self, ino: Ino, at: Option<u64>, len: u64) -> Result<LeaseSpec> {
+        let known = self.files.size_min(ino);
         let size = match (at, known) {
             // Assume that the write does not extend the file. This is verified once the lease is held.
             (Some(off), None) => off.saturating_add(len),
@@ -183,32 +188,32 @@ impl<F: Fabric> Fs<F> {
         let off = at.unwrap_or(size);
         let is_inside = at.is_some() && off.saturating_add(len) <= size;
         let range = if is_inside { (off, len) } else { (off.min(size), u64::MAX) };
-        Ok(self.part(ino, range, Mode::Exclusive))
+        Ok(self.range_lease(ino, range, Mode::Exclusive))
     }
 
     /// Whether the lease `want` suffices for a write. An extending write needs everything from the current
     /// end of the file onwards, so that no other mount can move the end.
-    fn is_enough(&self, want: &Want, at: Option<u64>, len: u64) -> Result<bool> {
-        if want.span == Span::ALL || !Place::of(want.ino).is_shared() || self.is_relaxed(want.ino) {
+    fn lease_covers_write(&self, want: &LeaseSpec, at: Option<u64>, len: u64) -> Result<bool> {
+        if want.span == Span::ALL || !InodeDomain::of(want.ino).is_shared() || self.is_relaxed(want.ino) {
             return Ok(true);
         }
-        let size = self.files.learn_size(want.ino)?;
+        let size = self.files.fetch_size_min(want.ino)?;
         let is_inside = at.is_some_and(|off| off.saturating_add(len) <= size);
         Ok(is_inside || want.span.end == u64::MAX && want.span.start <= size)
     }
 
     /// Schedules an invalidation if an append was written at `at` but the kernel cached it at `off`. The
     /// kernel keeps those pages locked until the reply, so they are invalidated afterwards.
-    pub(crate) fn landed(&self, ino: Ino, (off, len): Range, at: u64) {
+    pub(crate) fn invalidate_misplaced_append(&self, ino: Ino, (off, len): OffsetLen, at: u64) {
         if at != off && self.files.is_cached(ino) {
-            self.leases.pages.wrong(ino, (off, len));
+            self.leases.pages.invalidate_later(ino, (off, len));
         }
     }
 
     /// Invalidates the file's pages and updates the kernel's cached size after a direct append, and then
     /// calls `then`. Descriptors that use the page cache would otherwise continue from the old end of the
     /// file.
-    pub(crate) fn told_of_end(self: &Arc<Self>, ino: Ino, then: impl FnOnce() + Send + 'static)
+    pub(crate) fn after_direct_append(self: &Arc<Self>, ino: Ino, then: impl FnOnce() + Send + 'static)
     where
         F: 'static,
     {
@@ -217,13 +222,14 @@ impl<F: Fabric> Fs<F> {
             return then();
         }
         let fs = Arc::clone(self);
-        let enlarge = move || fs.leases.after(ino, Tell::Enlarge(size), Box::new(then));
-        self.leases.after(ino, Tell::Drop, Box::new(enlarge));
+        let enlarge =
+            move || fs.leases.notify_then(ino, KernelNotification::ExtendSize(size), Box::new(then));
+        self.leases.notify_then(ino, KernelNotification::Invalidate, Box::new(enlarge));
     }
 
     /// The leases for attributes of files in a listing.
-    pub(crate) fn wants_of_listing(&self, dir: Ino, after: u64) -> Result<Vec<Want>> {
-        if !Place::of(dir).is_shared() {
+    pub(crate) fn leases_for_listing(&self, dir: Ino, after: u64) -> Result<Vec<LeaseSpec>> {
+        if !InodeDomain::of(dir).is_shared() {
             return Ok(Vec::new());
         }
         let entries = match self.fabric.list(dir, after, LISTED_MAX) {
@@ -232,6 +238,6 @@ impl<F: Fabric> Fs<F> {
             other => other?,
         };
         let files = entries.into_iter().filter(|entry| entry.attr.kind == kos_types::FileKind::File);
-        Ok(files.map(|entry| whole(entry.attr.ino, Mode::Shared)).collect())
+        Ok(files.map(|entry| whole_file(entry.attr.ino, Mode::Shared)).collect())
     }
 }

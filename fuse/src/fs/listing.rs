@@ -3,8 +3,8 @@
 use kos_types::{Dirent, Fabric, FileKind, Ino, Kind, ROOT, Result};
 
 use super::Fs;
-use super::place::Place;
-use crate::control::{SNAP, TOP, TREES};
+use super::domain::InodeDomain;
+use crate::control::{MOUNT_ROOT, SNAP, TREES};
 
 /// The readdir cookies of `.` and `..`.
 const DOT: u64 = 1;
@@ -28,10 +28,10 @@ impl<F: Fabric> Fs<F> {
         if after < DOTDOT && add(&self.dirent(DOTDOT, b"..", self.parent(dir)?)?) {
             return Ok(());
         }
-        match Place::of(dir) {
-            Place::Stored | Place::Snapshot => self.list_stored(dir, after, sizes, add),
-            Place::Snapshots => self.list_snapshots(after, add),
-            Place::Control | Place::Job(..) => {
+        match InodeDomain::of(dir) {
+            InodeDomain::Stored | InodeDomain::Snapshot => self.list_stored(dir, after, sizes, add),
+            InodeDomain::SnapshotDir => self.list_snapshots(after, add),
+            InodeDomain::Control | InodeDomain::Job(..) => {
                 for (cookie, name, ino) in self.control.list(dir, after)? {
                     if add(&self.dirent(cookie, name.as_bytes(), ino)?) {
                         break;
@@ -48,11 +48,13 @@ impl<F: Fabric> Fs<F> {
 
     /// Returns the inode that `..` refers to in `dir`.
     pub(super) fn parent(&self, dir: Ino) -> Result<Ino> {
-        match Place::of(dir) {
-            Place::Stored if TREES.iter().any(|&(_, tree)| tree == dir) => Ok(TOP),
-            Place::Snapshot if dir == ROOT.in_view(dir.view()) => Ok(SNAP),
-            Place::Stored | Place::Snapshot => self.fabric.parent(dir),
-            Place::Control | Place::Snapshots | Place::Job(..) => self.control.parent(dir),
+        match InodeDomain::of(dir) {
+            InodeDomain::Stored if TREES.iter().any(|&(_, tree)| tree == dir) => Ok(MOUNT_ROOT),
+            InodeDomain::Snapshot if dir == ROOT.in_view(dir.view()) => Ok(SNAP),
+            InodeDomain::Stored | InodeDomain::Snapshot => self.fabric.parent(dir),
+            InodeDomain::Control | InodeDomain::SnapshotDir | InodeDomain::Job(..) => {
+                self.control.parent(dir)
+            }
         }
     }
 

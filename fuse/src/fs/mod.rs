@@ -1,11 +1,11 @@
 //! Filesystem semantics, independent of the FUSE wire protocol.
 //!
 //! `Fs` holds all state of a mount, and each submodule adds one group of methods to it. An operation first
-//! classifies its inode as stored or virtual (`place`), and then calls the node or generates the result.
+//! classifies its inode as stored or virtual (`domain`), and then calls the node or generates the result.
 //! While other mounts exist, the caller must hold the leases that the operation needs.
 //!
 //! - POSIX operations: `names`, `listing`, `attributes`, `xattrs`, `open`, `data` and `sync`.
-//! - Coherence between mounts: `leased`, `cached_names`, `kernel_times`, `recall` and `relaxed`.
+//! - Coherence between mounts: `leased`, `cached_names`, `kernel_ttls`, `recall` and `relaxed`.
 //! - Recovery: `reclaim` after a fence, `recover` after a crash, and `hand_over` for an upgrade.
 //! - Sealed files and jobs: `seal`, `job_submit`, `job_rejected` and `job_files`.
 
@@ -13,17 +13,17 @@ mod attributes;
 mod cached_names;
 mod caller;
 mod data;
+mod domain;
 mod hand_over;
 mod handles;
 mod job_files;
 mod job_rejected;
 mod job_submit;
-mod kernel_times;
+mod kernel_ttls;
 mod leased;
 mod listing;
 mod names;
 mod open;
-mod place;
 mod recall;
 mod reclaim;
 mod recover;
@@ -40,19 +40,19 @@ use std::time::Duration;
 use kos_types::xattr::USAGE;
 use kos_types::{Attr, Fabric, FileKind, Ino, ROOT, Result, SpaceUsage};
 
-pub(crate) use self::cached_names::Found;
+pub(crate) use self::cached_names::LookupOutcome;
 pub(crate) use self::caller::Caller;
+pub(crate) use self::domain::InodeDomain;
 use self::handles::Handles;
-pub(crate) use self::place::Place;
 pub(crate) use self::recall::{CacheThreads, MountCache, TrackedCaches};
-pub(crate) use self::reclaim::{ATTEMPTS_MAX, PAUSE, should_retry};
-use crate::arena::{Arena, Buffers, KernelInodes, exactly_once};
-use crate::control::{ControlFile, Tree};
-use crate::file::{Files, now};
-use crate::jobs::{Confined, Drops, Outputs};
+pub(crate) use self::reclaim::{ATTEMPTS_MAX, FENCE_RETRY_DELAY, should_retry};
+use crate::arena::{Arena, BufferPool, KernelInodes, exactly_once};
+use crate::control::{ControlFile, ControlTree};
+use crate::file::{FileTable, now};
+use crate::jobs::{ConfinedJobs, OutputHandles, PendingSubmissions};
 use crate::leases::LeaseState;
-use crate::pause::Pause;
-use crate::waiting::{JobEnds, Locks, Signals};
+use crate::pause::RequestPause;
+use crate::waiting::{InterruptTracker, JobWaiters, MountLocks};
 
 const SUID_SGID: u32 = 0o6000;
 
@@ -61,7 +61,7 @@ const SUID_SGID: u32 = 0o6000;
 pub(crate) const TTL: Duration = Duration::from_secs(1);
 
 /// Parses the [`USAGE`] attribute into `(used, limit)` pairs, first for bytes and then for inodes.
-fn limits_in(text: &[u8]) -> Option<[(u64, u64); 2]> {
+fn parse_usage(text: &[u8]) -> Option<[(u64, u64); 2]> {
     let mut pairs = str::from_utf8(text).ok()?.split(' ').map(|word| {
         let (used, max) = word.split_once('=')?.1.split_once('/')?;
         Some((used.parse().ok()?, if max == "-" { u64::MAX } else { max.parse().ok()? }))
@@ -91,40 +91,40 @@ pub(crate) struct Fs<F> {
     /// Shared memory with the state that survives a restart of this process.
     pub(crate) arena: Arc<Arena>,
     /// Requests in progress that a replay must not execute twice.
-    requests: Arc<exactly_once::Table>,
-    pub(crate) files: Arc<Files<F>>,
-    pub(crate) control: Tree,
+    requests: Arc<exactly_once::RequestTracker>,
+    pub(crate) files: Arc<FileTable<F>>,
+    pub(crate) control: ControlTree,
     /// Job files that are being written in `jobs/`.
-    drops: Drops,
-    pub(crate) outputs: Outputs,
-    pub(crate) job_ends: Arc<JobEnds>,
+    submissions: PendingSubmissions,
+    pub(crate) outputs: OutputHandles,
+    pub(crate) job_waiters: Arc<JobWaiters>,
     handles: Handles,
     pub(crate) kernel_inodes: KernelInodes,
     pub(crate) leases: LeaseState,
-    pub(crate) locks: Arc<Locks>,
-    pub(crate) signals: Arc<Signals>,
-    pub(crate) confined: Confined,
-    pub(crate) pause: Arc<Pause>,
+    pub(crate) locks: Arc<MountLocks>,
+    pub(crate) interrupts: Arc<InterruptTracker>,
+    pub(crate) confined: ConfinedJobs,
+    pub(crate) pause: Arc<RequestPause>,
     /// Read-locked while an inode moves from `kernel_inodes` to the queue of inodes to free, so that a
     /// handover cannot miss it.
     forgetting: RwLock<()>,
     /// Whether write-only descriptors may bypass the page cache. This needs a kernel that can mmap direct-I/O
     /// files and does not split 1 MiB writes.
-    pub(crate) streams: AtomicBool,
+    pub(crate) direct_writes: AtomicBool,
     /// Whether this is a client mount, which runs in a different process from the leader.
     pub(crate) is_remote: bool,
     /// Whether another process may take over this mount, after a crash or in an upgrade.
-    pub(crate) outlives: AtomicBool,
+    pub(crate) is_resumable: AtomicBool,
     /// Whether the leader manages file locks for all mounts, instead of the local kernel.
     pub(crate) share_locks: bool,
-    /// See [`crate::MountOptions::shifts_users`].
-    pub(crate) shifts_users: bool,
-    /// See [`crate::MountOptions::wanted_on_gpus`].
-    pub(crate) wanted_on_gpus: Option<SyncSender<Ino>>,
+    /// See [`crate::MountOptions::idmapped`].
+    pub(crate) idmapped: bool,
+    /// See [`crate::MountOptions::gpu_prefetch`].
+    pub(crate) gpu_prefetch: Option<SyncSender<Ino>>,
     /// Whether a file with `release` or `eventual` consistency has been opened while other mounts existed.
     pub(crate) was_shared: AtomicBool,
     /// Whether FUSE passthrough is available for sealed files.
-    pub(crate) in_place: AtomicBool,
+    pub(crate) passthrough: AtomicBool,
     /// Whether the kernel can expire a cached name without treating it as deleted (`EXPIRE_ONLY`).
     pub(crate) expires_names: AtomicBool,
 }
@@ -138,74 +138,78 @@ pub(crate) const fn is_privileged(user: u32) -> bool {
 impl<F: Fabric> Fs<F> {
     #[cfg(test)]
     pub(crate) fn new(fabric: Arc<F>, control: Vec<ControlFile>, arena: Arc<Arena>) -> Self {
-        Self::with_patience(fabric, control, arena, crate::file::PATIENCE)
+        Self::with_timeout(fabric, control, arena, crate::file::REQUEST_TIMEOUT)
     }
 
-    /// Creates the mount's state. `patience` limits each single wait within a request.
-    pub(crate) fn with_patience(
+    /// Creates the mount's state. `timeout` limits each single wait within a request.
+    pub(crate) fn with_timeout(
         fabric: Arc<F>,
         control: Vec<ControlFile>,
         arena: Arc<Arena>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Self {
-        let control = Tree::new(control, now(), |ino| ino == ROOT || fabric.attr(ino).is_ok());
-        let signals = Arc::<Signals>::default();
+        let control = ControlTree::new(control, now(), |ino| ino == ROOT || fabric.attr(ino).is_ok());
+        let signals = Arc::<InterruptTracker>::default();
         Self {
-            files: Arc::new(Files::new(Arc::clone(&fabric), patience, Buffers::new(Arc::clone(&arena)))),
+            files: Arc::new(FileTable::new(
+                Arc::clone(&fabric),
+                timeout,
+                BufferPool::new(Arc::clone(&arena)),
+            )),
             fabric,
             control,
-            drops: Drops::default(),
-            outputs: Outputs::default(),
-            job_ends: Arc::new(JobEnds::new(Arc::clone(&signals))),
+            submissions: PendingSubmissions::default(),
+            outputs: OutputHandles::default(),
+            job_waiters: Arc::new(JobWaiters::new(Arc::clone(&signals))),
             handles: Handles::new(&arena),
-            requests: Arc::new(exactly_once::Table::new(&arena)),
+            requests: Arc::new(exactly_once::RequestTracker::new(&arena)),
             kernel_inodes: KernelInodes::new(&arena),
             leases: LeaseState::default(),
-            locks: Arc::new(Locks::new(Arc::clone(&signals), &arena)),
-            signals,
-            confined: Confined::default(),
+            locks: Arc::new(MountLocks::new(Arc::clone(&signals), &arena)),
+            interrupts: signals,
+            confined: ConfinedJobs::default(),
             pause: Arc::default(),
             forgetting: RwLock::default(),
-            streams: AtomicBool::new(false),
+            direct_writes: AtomicBool::new(false),
             is_remote: false,
             share_locks: false,
-            shifts_users: false,
-            wanted_on_gpus: None,
+            idmapped: false,
+            gpu_prefetch: None,
             was_shared: AtomicBool::new(false),
-            in_place: AtomicBool::new(false),
+            passthrough: AtomicBool::new(false),
             expires_names: AtomicBool::new(false),
-            outlives: AtomicBool::new(false),
+            is_resumable: AtomicBool::new(false),
             arena,
         }
     }
 
     /// Starts tracking a request that a replay must not execute twice. Client mounts skip this, because their
     /// RPC layer deduplicates requests.
-    pub(crate) fn exactly_once(&self, unique: u64) -> exactly_once::Request {
-        if self.is_remote { exactly_once::Request::default() } else { self.requests.begin(unique) }
+    pub(crate) fn exactly_once(&self, unique: u64) -> exactly_once::TrackedRequest {
+        if self.is_remote { exactly_once::TrackedRequest::default() } else { self.requests.begin(unique) }
     }
 
     /// Returns how long the kernel may cache attributes that no read lease covers.
     pub(crate) fn ttl(&self, attr: &Attr) -> Duration {
         // Control directories, including the mount's root, have fixed attributes and are needed for every
         // path walk.
-        if attr.kind != FileKind::File && Place::of(attr.ino) == Place::Control {
+        if attr.kind != FileKind::File && InodeDomain::of(attr.ino) == InodeDomain::Control {
             return TTL;
         }
-        if self.changes_unasked(attr) || self.fabric.shared() { Duration::ZERO } else { TTL }
+        if self.has_volatile_attrs(attr) || self.fabric.shared() { Duration::ZERO } else { TTL }
     }
 
     /// Whether a file's attributes can change without the kernel noticing. This applies to generated files,
     /// to just-submitted job files, and to setuid and setgid files, whose mode the kernel does not refresh
     /// after a write has cleared those bits.
-    fn changes_unasked(&self, attr: &Attr) -> bool {
-        let changes = attr.mode & SUID_SGID != 0 || !Place::of(attr.ino).is_stored();
-        attr.kind == FileKind::File && changes || self.drops.left.has(attr.ino)
+    fn has_volatile_attrs(&self, attr: &Attr) -> bool {
+        let changes = attr.mode & SUID_SGID != 0 || !InodeDomain::of(attr.ino).is_stored();
+        attr.kind == FileKind::File && changes || self.submissions.recent.has(attr.ino)
     }
 
     /// Increments an inode's FUSE lookup count. Call this before sending a reply that returns the inode.
     pub(crate) fn looked_up(&self, ino: Ino) {
-        if Place::of(ino).is_stored() {
+        if InodeDomain::of(ino).is_stored() {
             self.kernel_inodes.looked_up(ino);
         }
     }
@@ -213,14 +217,14 @@ impl<F: Fabric> Fs<F> {
     /// Handles a FORGET of `times` lookups, and frees the inode if it is now unlinked and unused.
     pub(crate) fn forget(&self, ino: Ino, times: u64) {
         let _moving = self.forgetting.read().unwrap_or_else(PoisonError::into_inner);
-        if self.kernel_inodes.forgot(ino, times) {
-            self.files.abandon(ino);
+        if self.kernel_inodes.forget(ino, times) {
+            self.files.queue_reap(ino);
         }
     }
 
     /// Handles a FORGET that the previous process received but did not finish. It applies only to unlinked
     /// files, because others may have been looked up again since.
-    pub(crate) fn forget_unnamed(&self, ino: Ino) {
+    pub(crate) fn forget_orphan(&self, ino: Ino) {
         if self.kernel_inodes.is_orphan(ino) && !self.is_open(ino) {
             self.forget(ino, u64::MAX);
         }
@@ -230,19 +234,19 @@ impl<F: Fabric> Fs<F> {
     /// last user has closed it.
     pub(crate) fn unlinked(&self, attr: &Attr) {
         if attr.nlink == 0 {
-            self.lost_its_names(attr.ino);
+            self.mark_orphan(attr.ino);
         }
     }
 
-    fn lost_its_names(&self, ino: Ino) {
-        if self.kernel_inodes.unnamed(ino) {
-            self.files.abandon(ino);
+    fn mark_orphan(&self, ino: Ino) {
+        if self.kernel_inodes.mark_unlinked(ino) {
+            self.files.queue_reap(ino);
         }
     }
 
     /// Frees all unlinked files after the unmount, when none can be in use any more.
-    pub(crate) fn end(&self) {
-        self.kernel_inodes.end().into_iter().for_each(|ino| self.files.abandon(ino));
+    pub(crate) fn free_orphans(&self) {
+        self.kernel_inodes.drain_orphans().into_iter().for_each(|ino| self.files.queue_reap(ino));
         self.files.reap();
     }
 
@@ -250,8 +254,8 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn usage(&self, at: Ino) -> Result<SpaceUsage> {
         self.files.reap();
         let pool = self.fabric.usage()?;
-        let quota = if Place::of(at).is_stored() { self.fabric.xattr(at, USAGE).ok() } else { None };
-        let Some([bytes, inodes]) = quota.as_deref().and_then(limits_in) else { return Ok(pool) };
+        let quota = if InodeDomain::of(at).is_stored() { self.fabric.xattr(at, USAGE).ok() } else { None };
+        let Some([bytes, inodes]) = quota.as_deref().and_then(parse_usage) else { return Ok(pool) };
         let free = bytes.1.saturating_sub(bytes.0).min(pool.bytes_free);
         let is_limited = bytes.1 < u64::MAX;
         Ok(SpaceUsage {

@@ -1,32 +1,32 @@
 //! Namespace operations: lookup, create, link, unlink and rename. In `snap/`, mkdir and rmdir create and
 //! delete snapshots.
 
-use kos_types::fabric::Changed;
+use kos_types::fabric::DirOpReply;
 use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, Op, ROOT, RenameMode, Reply, Result};
 
-use super::place::Place;
+use super::domain::InodeDomain;
 use super::{Caller, Fs, Name};
 use crate::arena::exactly_once;
 
 impl<F: Fabric> Fs<F> {
     pub(crate) fn lookup(&self, (parent, name): Name<'_>) -> Result<Attr> {
-        match Place::of(parent) {
-            Place::Stored | Place::Snapshot => match self.job_file((parent, name))? {
+        match InodeDomain::of(parent) {
+            InodeDomain::Stored | InodeDomain::Snapshot => match self.job_file((parent, name))? {
                 Some((id, file)) => self.job_file_attr(id, file),
-                None => self.files.fresh(|| self.fabric.lookup(parent, name)),
+                None => self.files.attr_with_buffered(|| self.fabric.lookup(parent, name)),
             },
-            Place::Snapshots => {
+            InodeDomain::SnapshotDir => {
                 let found = self.fabric.snapshots()?.into_iter().find(|snapshot| snapshot.name == name);
                 let found = found.ok_or_else(|| Error::new(Kind::NotFound, "lookup: no such snapshot"))?;
                 self.fabric.attr(ROOT.in_view(found.view))
             }
-            Place::Control | Place::Job(..) => self.attr(self.control.lookup(parent, name)?),
+            InodeDomain::Control | InodeDomain::Job(..) => self.attr(self.control.lookup(parent, name)?),
         }
     }
 
     /// Handles lookups of `.` and `..`, which the kernel sends to resolve an exported file handle whose inode
     /// it no longer caches. Returns `None` for other names.
-    pub(crate) fn by_handle(&self, (ino, name): Name<'_>) -> Option<Result<Attr>> {
+    pub(crate) fn lookup_for_export(&self, (ino, name): Name<'_>) -> Option<Result<Attr>> {
         match name {
             b"." => Some(self.attr(ino)),
             b".." => Some(self.parent(ino).and_then(|dir| self.attr(dir))),
@@ -36,8 +36,9 @@ impl<F: Fabric> Fs<F> {
 
     /// Returns the stored directory, such as `mem`, that a name in the control tree refers to.
     pub(crate) fn control_target(&self, (parent, name): Name<'_>) -> Option<Ino> {
-        let found = if Place::of(parent).is_stored() { None } else { self.control.lookup(parent, name).ok() };
-        found.filter(|&ino| Place::of(ino).is_shared())
+        let found =
+            if InodeDomain::of(parent).is_stored() { None } else { self.control.lookup(parent, name).ok() };
+        found.filter(|&ino| InodeDomain::of(ino).is_shared())
     }
 
     pub(crate) fn create(
@@ -45,39 +46,41 @@ impl<F: Fabric> Fs<F> {
         name: Name<'_>,
         kind: FileKind,
         bits: (u32, u32, u32),
-        who: Caller,
+        caller: Caller,
         target: &[u8],
     ) -> Result<Attr> {
-        self.make(name, (kind, target), bits, who, None).map(|(attr, _)| attr)
+        self.create_and_open(name, (kind, target), bits, caller, None).map(|(attr, _)| attr)
     }
 
     /// Creates an inode. If `opens` is set, asks the node to open it in the same call. Also returns whether
     /// the node did open it.
-    pub(crate) fn make(
+    pub(crate) fn create_and_open(
         &self,
         (parent, name): Name<'_>,
         (kind, target): (FileKind, &[u8]),
         (mode, umask, rdev): (u32, u32, u32),
-        who: Caller,
+        caller: Caller,
         opens: Option<Access>,
     ) -> Result<(Attr, bool)> {
-        match Place::of(parent) {
-            Place::Snapshots if kind == FileKind::Dir => return Ok((self.take_snapshot(name)?, false)),
-            place => place.check_stored()?,
+        match InodeDomain::of(parent) {
+            InodeDomain::SnapshotDir if kind == FileKind::Dir => {
+                return Ok((self.take_snapshot(name)?, false));
+            }
+            domain => domain.check_stored()?,
         }
-        let mode = self.job_create((parent, name), kind, mode)?;
-        let (cred, target, own) = (who.cred, target.to_vec(), name.to_vec());
+        let mode = self.check_job_create((parent, name), kind, mode)?;
+        let (cred, target, own) = (caller.cred, target.to_vec(), name.to_vec());
         let op = Op::Create { parent, name: own, kind, mode, umask, cred, rdev, target };
-        let made = self.files.with_room(|| self.change_name((parent, name), op.clone(), opens))?;
-        let is_open = made.opened.is_some();
-        let attr = made.opened.map_or_else(|| made.reply.into_attr(), Ok)?;
-        self.kernel_inodes.made(attr.ino);
-        self.job_created((parent, name), attr.ino, who);
+        let created = self.files.retry_after_reap(|| self.change_name((parent, name), op.clone(), opens))?;
+        let is_open = created.opened.is_some();
+        let attr = created.opened.map_or_else(|| created.reply.into_attr(), Ok)?;
+        self.kernel_inodes.mark_created(attr.ino);
+        self.job_created((parent, name), attr.ino, caller);
         Ok((attr, is_open))
     }
 
     /// Applies an operation on one name, and updates the cache of its directory.
-    fn change_name(&self, name: Name<'_>, op: Op, opens: Option<Access>) -> Result<Changed> {
+    fn change_name(&self, name: Name<'_>, op: Op, opens: Option<Access>) -> Result<DirOpReply> {
         let mut changed = self.fabric.propose_in(op, exactly_once::request_id(), name.0, opens);
         self.leases.names.changed(name, changed.as_mut().ok().and_then(|changed| changed.dir.take()));
         changed
@@ -86,23 +89,28 @@ impl<F: Fabric> Fs<F> {
     /// Creates a file for `O_TMPFILE`, which is freed like an unlinked file unless it is linked later. The
     /// caller must pass the attributes to [`Fs::unlinked`] after counting the kernel's lookup, or after the
     /// request has failed.
-    pub(crate) fn create_unnamed(&self, parent: Ino, (mode, umask): (u32, u32), who: Caller) -> Result<Attr> {
-        Place::of(parent).check_stored()?;
-        let mode = Self::job_create_unnamed(parent, mode)?;
-        let create = Op::CreateUnnamed { parent, mode, umask, cred: who.cred };
+    pub(crate) fn create_tmpfile(
+        &self,
+        parent: Ino,
+        (mode, umask): (u32, u32),
+        caller: Caller,
+    ) -> Result<Attr> {
+        InodeDomain::of(parent).check_stored()?;
+        let mode = Self::check_job_tmpfile(parent, mode)?;
+        let create = Op::CreateUnnamed { parent, mode, umask, cred: caller.cred };
         let attr = self.files.propose(create)?.into_attr()?;
-        self.kernel_inodes.made(attr.ino);
+        self.kernel_inodes.mark_created(attr.ino);
         Ok(attr)
     }
 
-    pub(crate) fn link(&self, ino: Ino, (parent, name): Name<'_>, who: Caller) -> Result<Attr> {
-        Place::of(parent).check_stored()?;
-        Place::of(ino).check_stored()?;
-        if let Some(attr) = self.job_linked(ino, (parent, name), who)? {
+    pub(crate) fn link(&self, ino: Ino, (parent, name): Name<'_>, caller: Caller) -> Result<Attr> {
+        InodeDomain::of(parent).check_stored()?;
+        InodeDomain::of(ino).check_stored()?;
+        if let Some(attr) = self.job_linked(ino, (parent, name), caller)? {
             return Ok(attr);
         }
         self.change_name((parent, name), Op::Link { ino, parent, name: name.to_vec() }, None)?;
-        self.kernel_inodes.named(ino);
+        self.kernel_inodes.mark_linked(ino);
         self.attr(ino)
     }
 
@@ -114,7 +122,7 @@ impl<F: Fabric> Fs<F> {
     }
 
     pub(crate) fn rmdir(&self, (parent, name): Name<'_>) -> Result<()> {
-        if Place::of(parent) == Place::Snapshots {
+        if InodeDomain::of(parent) == InodeDomain::SnapshotDir {
             let drop_snapshot = Op::DropSnapshot { name: name.to_vec() };
             return self.fabric.propose_once(drop_snapshot, exactly_once::request_id()).map(drop);
         }
@@ -122,7 +130,7 @@ impl<F: Fabric> Fs<F> {
     }
 
     fn remove(&self, (parent, name): Name<'_>, op: Op) -> Result<()> {
-        Place::of(parent).check_stored()?;
+        InodeDomain::of(parent).check_stored()?;
         self.job_unlinking((parent, name));
         let attr = self.change_name((parent, name), op, None)?.reply.into_unlinked()?;
         self.leases.names.forget(attr.ino);
@@ -131,10 +139,16 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    pub(crate) fn rename(&self, from: Name<'_>, to: Name<'_>, mode: RenameMode, who: Caller) -> Result<()> {
-        Place::of(from.0).check_stored()?;
-        Place::of(to.0).check_stored()?;
-        if self.job_renamed(from, to, mode, who)? {
+    pub(crate) fn rename(
+        &self,
+        from: Name<'_>,
+        to: Name<'_>,
+        mode: RenameMode,
+        caller: Caller,
+    ) -> Result<()> {
+        InodeDomain::of(from.0).check_stored()?;
+        InodeDomain::of(to.0).check_stored()?;
+        if self.job_renamed(from, to, mode, caller)? {
             return Ok(());
         }
         self.check_moved(from, to, mode)?;
@@ -156,16 +170,16 @@ impl<F: Fabric> Fs<F> {
         };
         let renamed = self.files.propose(op).and_then(Reply::into_renamed);
         // The moved or replaced inode may be a directory, whose cached state must be dropped too.
-        let kept = &self.leases.names;
+        let cache = &self.leases.names;
         match &renamed {
             Ok((moved, replaced)) if mode != RenameMode::Exchange => {
-                [from, to].into_iter().for_each(|name| kept.changed(name, None));
-                replaced.iter().chain([moved]).for_each(|attr| kept.forget(attr.ino));
+                [from, to].into_iter().for_each(|name| cache.changed(name, None));
+                replaced.iter().chain([moved]).for_each(|attr| cache.forget(attr.ino));
             }
-            _ => kept.forget_all(),
+            _ => cache.forget_all(),
         }
         let (_, replaced) = renamed?;
-        self.renames(from, to, mode);
+        self.note_rename(from, to, mode);
         if let Some(replaced) = replaced {
             self.unlinked(&replaced);
         }
@@ -182,7 +196,7 @@ impl<F: Fabric> Fs<F> {
         if !self.is_remote {
             self.write_back_mappings();
         }
-        self.across_fences(|| self.files.flush_all(None))?;
+        self.retry_while_fenced(|| self.files.flush_all(None))?;
         // Free unlinked files first, or the snapshot would retain their space.
         self.files.reap();
         let take = Op::TakeSnapshot { name: name.to_vec() };

@@ -8,27 +8,27 @@ use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use kos_types::lease::{Cache, GrantId, Lane, Leases, Mode, Span, TREE};
+use kos_types::lease::{GrantId, Lane, LeasedCache, Leases, Mode, Span, TREE};
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 
 use super::Fs;
-use super::relaxed::Seen;
-use crate::kernel_cache::Caches;
-use crate::leases::{Pages, drop_free, range};
+use super::relaxed::FileVersions;
+use crate::kernel_cache::KernelCache;
+use crate::leases::{PageInvalidator, invalidate_unlocked, to_range};
 
 /// The delay between flush attempts during a recall.
-const PAUSE: Duration = Duration::from_millis(200);
+const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a recall retries a failing flush. The buffer is then discarded, because another mount is waiting
 /// for the lease.
-const TRIED: Duration = Duration::from_secs(8);
+const FLUSH_RETRY_LIMIT: Duration = Duration::from_secs(8);
 
 /// Lets the lease client flush the mount's buffers and invalidate its caches.
 pub(crate) struct MountCache<F> {
     pub(crate) fs: Arc<Fs<F>>,
-    pub(crate) kernel: Arc<dyn Caches>,
+    pub(crate) kernel: Arc<dyn KernelCache>,
 }
 
-fn told(ino: Ino, dropped: io::Result<()>) {
+fn log_invalidation_error(ino: Ino, dropped: io::Result<()>) {
     if let Err(e) = dropped {
         kos_types::log!(
             "kos-fuse: cannot invalidate the page cache of inode {}, so reads may return stale data: {e}",
@@ -54,17 +54,17 @@ impl<F: Fabric> MountCache<F> {
             if e.kind() == Kind::Fenced {
                 return;
             }
-            if start.elapsed() > TRIED {
+            if start.elapsed() > FLUSH_RETRY_LIMIT {
                 let why = Error::new(e.kind(), format!("{e}; another mount was waiting for the file"));
                 return self.fs.files.discard(ino, &why);
             }
-            thread::sleep(PAUSE);
+            thread::sleep(FLUSH_RETRY_DELAY);
         }
     }
 
     /// Clears the names and sizes cached in this process. Returns the open files, whose pages the kernel may
     /// have cached.
-    fn forget(&self) -> Vec<Ino> {
+    fn clear_local_caches(&self) -> Vec<Ino> {
         self.fs.leases.names.forget_all();
         let files = self.fs.files.open_files();
         files.iter().for_each(|&ino| self.fs.files.forget_size(ino));
@@ -72,19 +72,19 @@ impl<F: Fabric> MountCache<F> {
     }
 
     /// Empty every cache.
-    fn empty(&self) {
-        self.forget().into_iter().for_each(|ino| self.drop_pages(None, ino, Span::ALL));
+    fn clear_all_caches(&self) {
+        self.clear_local_caches().into_iter().for_each(|ino| self.drop_pages(None, ino, Span::ALL));
     }
 
     fn drop_pages(&self, recall: Option<GrantId>, ino: Ino, span: Span) {
-        told(ino, self.fs.leases.pages.drop_all(&*self.kernel, recall, (ino, span)));
+        log_invalidation_error(ino, self.fs.leases.pages.invalidate(&*self.kernel, recall, (ino, span)));
     }
 }
 
-impl<F: Fabric + 'static> Cache for MountCache<F> {
+impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
     /// A file that uses the page cache is leased as a whole. A cached write keeps its pages locked until the
     /// reply and may span two lease ranges, so two mounts with one range each could deadlock.
-    fn is_undivided(&self, ino: Ino) -> bool {
+    fn needs_whole_file_lease(&self, ino: Ino) -> bool {
         self.fs.leases.recovery.try_read().is_err() || self.fs.files.is_cached(ino)
     }
 
@@ -118,7 +118,7 @@ impl<F: Fabric + 'static> Cache for MountCache<F> {
             self.fs.leases.names.forget_all();
             // Other mounts may now buffer writes to any file, so revoke all TTLs, including those of closed
             // files.
-            self.fs.leases.sweeps.take_back(|times, now| times.unkept(now, TREE));
+            self.fs.leases.sweeps.revoke(|ttls, now| ttls.read_lease_ended(now, TREE));
         }
         let start = Instant::now();
         for ino in self.files(ino) {
@@ -126,9 +126,9 @@ impl<F: Fabric + 'static> Cache for MountCache<F> {
             // A file that is open for writing caches pages only under an exclusive lease, so a shared recall
             // has none to drop. Trying could deadlock with a request that has locked a page and is waiting
             // for the exclusive lease.
-            let is_written = mode == Mode::Shared && self.fs.leases.to_fill(ino) == Mode::Exclusive;
-            if is_written || self.fs.has_lasting_pages(ino) {
-                if let Err(e) = self.kernel.drop_attributes(ino) {
+            let is_written = mode == Mode::Shared && self.fs.leases.page_fill_mode(ino) == Mode::Exclusive;
+            if is_written || self.fs.pages_survive_recall(ino) {
+                if let Err(e) = self.kernel.invalidate_attributes(ino) {
                     kos_types::log!(
                         "kos-fuse: cannot invalidate the cached attributes of \
                          inode {}, so they may be stale: {e}",
@@ -153,20 +153,20 @@ impl<F: Fabric + 'static> Cache for MountCache<F> {
         // Only a client mount skips locked pages. The daemon's own mount may have to hand over to another
         // process, and could not exit while one of its threads is still blocked in an invalidation.
         let leases = self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_remote);
-        let Some(leases) = leases else { return self.empty() };
+        let Some(leases) = leases else { return self.clear_all_caches() };
         let kernel = Arc::clone(&self.kernel);
         let drop = move |(ino, span)| {
-            let (off, len) = range(span);
-            told(ino, kernel.drop_range(ino, off, len));
+            let (off, len) = to_range(span);
+            log_invalidation_error(ino, kernel.invalidate_range(ino, off, len));
         };
-        drop_free(&self.forget(), |ino| leases.pages_held(ino), drop);
+        invalidate_unlocked(&self.clear_local_caches(), |ino| leases.pages_held(ino), drop);
     }
 
     fn abandon(&self) {
         self.await_recovery();
         let fenced = self.fs.fabric.suspend_session();
         self.fs.files.forget_seals();
-        self.empty();
+        self.clear_all_caches();
         self.fs.suspend(fenced);
     }
 
@@ -180,26 +180,26 @@ impl<F: Fabric + 'static> Cache for MountCache<F> {
 /// Forwards invalidations to the kernel, and records them in the table of the kernel's inodes.
 pub(crate) struct TrackedCaches<F> {
     pub(crate) fs: Arc<Fs<F>>,
-    pub(crate) kernel: Arc<dyn Caches>,
+    pub(crate) kernel: Arc<dyn KernelCache>,
 }
 
-impl<F: Fabric> Caches for TrackedCaches<F> {
-    fn drop_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
+impl<F: Fabric> KernelCache for TrackedCaches<F> {
+    fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
         self.fs.kernel_inodes.invalidated(file);
-        self.kernel.drop_range(file, off, len)
+        self.kernel.invalidate_range(file, off, len)
     }
 
-    fn drop_attributes(&self, file: Ino) -> io::Result<()> {
+    fn invalidate_attributes(&self, file: Ino) -> io::Result<()> {
         self.fs.kernel_inodes.invalidated(file);
-        self.kernel.drop_attributes(file)
+        self.kernel.invalidate_attributes(file)
     }
 
-    fn drop_name(&self, name: (Ino, &[u8]), stays: bool) -> io::Result<()> {
-        self.kernel.drop_name(name, stays)
+    fn invalidate_entry(&self, name: (Ino, &[u8]), stays: bool) -> io::Result<()> {
+        self.kernel.invalidate_entry(name, stays)
     }
 
-    fn enlarge(&self, file: Ino, size: u64) -> io::Result<()> {
-        self.kernel.enlarge(file, size)?;
+    fn extend_size(&self, file: Ino, size: u64) -> io::Result<()> {
+        self.kernel.extend_size(file, size)?;
         self.fs.kernel_inodes.enlarged(file, size);
         Ok(())
     }
@@ -209,39 +209,39 @@ impl<F: Fabric> Caches for TrackedCaches<F> {
 /// requests that block a page invalidation, one invalidates pages outside of recalls, and on a client mount a
 /// third invalidates stale names.
 pub(crate) struct CacheThreads {
-    pages: Arc<Pages>,
+    pages: Arc<PageInvalidator>,
     threads: Vec<JoinHandle<()>>,
-    end_times: Box<dyn Fn() + Send + Sync>,
+    revoke_ttls: Box<dyn Fn() + Send + Sync>,
 }
 
 impl CacheThreads {
     pub(crate) fn start<F: Fabric + 'static>(
         fs: &Arc<Fs<F>>,
         leases: Arc<dyn Leases>,
-        kernel: Arc<dyn Caches>,
+        kernel: Arc<dyn KernelCache>,
     ) -> Result<Self> {
         let pages = Arc::clone(&fs.leases.pages);
         let (fabric, sweeps) = (Arc::clone(&fs.fabric), Arc::clone(&fs.leases.sweeps));
-        let end_times = Box::new(move || {
-            fabric.on_unkept(None);
-            sweeps.take_back(|times, now| times.unkept(now, TREE));
+        let revoke_ttls = Box::new(move || {
+            fabric.on_read_lease_end(None);
+            sweeps.revoke(|ttls, now| ttls.read_lease_ended(now, TREE));
             sweeps.set_kernel(None);
         });
-        let mut threads = Self { pages: Arc::clone(&pages), threads: Vec::new(), end_times };
+        let mut threads = Self { pages: Arc::clone(&pages), threads: Vec::new(), revoke_ttls };
         if fs.is_remote {
-            let [runs, hears] = [(); 2].map(|()| Arc::clone(&fs.leases.sweeps));
-            runs.set_kernel(Some(Arc::clone(&kernel)));
-            threads.spawn("sweeps", move || runs.run())?;
-            let hear = move |ino| hears.take_back(|times, now| times.unkept(now, ino));
-            fs.fabric.on_unkept(Some(Box::new(hear)));
+            let [runner, listener] = [(); 2].map(|()| Arc::clone(&fs.leases.sweeps));
+            runner.set_kernel(Some(Arc::clone(&kernel)));
+            threads.spawn("sweeps", move || runner.run())?;
+            let on_lease_end = move |ino| listener.revoke(|ttls, now| ttls.read_lease_ended(now, ino));
+            fs.fabric.on_read_lease_end(Some(Box::new(on_lease_end)));
         }
         let own = Arc::clone(&pages);
         threads
             .spawn("lease-watch", move || own.watch(|recalls, ino, span| leases.admit(recalls, ino, span)))?;
-        let (fs, mut seen) = (Arc::clone(fs), Seen::new());
+        let (fs, mut seen) = (Arc::clone(fs), FileVersions::new());
         threads.spawn("pages", move || {
-            pages.tell_for_others(&*kernel, || {
-                fs.refresh(&*kernel, &mut seen);
+            pages.run_notifier(&*kernel, || {
+                fs.revalidate_eventual(&*kernel, &mut seen);
                 fs.commit_suspended();
             });
         })?;
@@ -257,7 +257,7 @@ impl CacheThreads {
 
 impl Drop for CacheThreads {
     fn drop(&mut self) {
-        (self.end_times)();
+        (self.revoke_ttls)();
         self.pages.stop();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {

@@ -13,14 +13,14 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
-use kos_types::lease::{Lane, Mode, Want};
+use kos_types::lease::{Lane, LeaseSpec, Mode};
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 
 use super::Fs;
-use crate::leases::whole;
+use crate::leases::whole_file;
 
 /// The delay before retrying an operation that failed because the session was fenced.
-pub(crate) const PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const FENCE_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Maximum attempts of a request that fails with `Fenced`. The mount notices the fence within a few attempts,
 /// and the next attempt then waits for a lease in the new session.
 pub(crate) const ATTEMPTS_MAX: u32 = 50;
@@ -31,7 +31,7 @@ const RESOLVING_MAX: usize = 256;
 pub(crate) fn should_retry<T>(result: &Result<T>, attempts: u32) -> bool {
     let retries = attempts > 1 && result.as_ref().is_err_and(|e| e.kind() == Kind::Fenced);
     if retries {
-        thread::sleep(PAUSE);
+        thread::sleep(FENCE_RETRY_DELAY);
     }
     retries
 }
@@ -51,7 +51,7 @@ impl<F: Fabric> Fs<F> {
     /// a lock was lost.
     pub(super) fn resume(&self) -> Result<()> {
         self.fabric.reclaim_locks(&|lost| {
-            self.locks.lose(lost);
+            self.locks.mark_lost(lost);
             self.files.discard_all(&Error::new(Kind::Io, "the mount lost a lock while it was fenced"));
         })?;
         // Files with relaxed consistency have no leases: the later flush wins, as it does without an outage.
@@ -61,10 +61,10 @@ impl<F: Fabric> Fs<F> {
     }
 
     /// Adds the leases that the suspended files among `wants` need. Returns whether any was missing.
-    pub(super) fn widen_for_suspended(&self, wants: &mut [Want]) -> bool {
+    pub(super) fn widen_for_suspended(&self, wants: &mut [LeaseSpec]) -> bool {
         let mut was_narrow = false;
         for want in wants.iter_mut().filter(|want| want.lane == Lane::Data) {
-            let needed = whole(want.ino, Mode::Exclusive);
+            let needed = whole_file(want.ino, Mode::Exclusive);
             if *want != needed && self.files.suspended_by(want.ino).is_some() {
                 (*want, was_narrow) = (needed, true);
             }
@@ -73,7 +73,7 @@ impl<F: Fabric> Fs<F> {
     }
 
     /// Resumes or discards the suspended files among `held`, which the caller holds exclusively.
-    pub(super) fn resolve_suspended(&self, held: &[Want]) -> Result<()> {
+    pub(super) fn resolve_suspended(&self, held: &[LeaseSpec]) -> Result<()> {
         let files = held.iter().filter(|want| want.lane == Lane::Data);
         files.into_iter().try_for_each(|want| self.files.resolve(want.ino))
     }
@@ -88,7 +88,7 @@ impl<F: Fabric> Fs<F> {
         }
         for ino in self.files.suspended().into_iter().take(RESOLVING_MAX) {
             self.leases.resolving.fetch_add(1, Ordering::SeqCst);
-            self.ask(vec![whole(ino, Mode::Exclusive)], move |fs, resolved| {
+            self.acquire(vec![whole_file(ino, Mode::Exclusive)], move |fs, resolved| {
                 // After an error the file is still suspended or dirty, and a later pass or flush tries again.
                 if let Err(e) = resolved.and_then(|()| fs.files.flush(ino)) {
                     kos_types::log!("kos-fuse: cannot commit inode {} after an outage yet: {e}", ino.0);
@@ -100,12 +100,12 @@ impl<F: Fabric> Fs<F> {
 
     /// Runs a flush, and repeats it while a fence holds it up. The caller must hold no lease: the next session waits for all
     /// requests that do.
-    pub(super) fn across_fences(&self, flush: impl Fn() -> Result<()>) -> Result<()> {
+    pub(super) fn retry_while_fenced(&self, flush: impl Fn() -> Result<()>) -> Result<()> {
         let deadline = self.files.deadline();
         loop {
             match flush() {
                 Err(e) if e.kind() == Kind::Fenced && self.is_remote && deadline.allows_waiting() => {
-                    thread::sleep(PAUSE);
+                    thread::sleep(FENCE_RETRY_DELAY);
                 }
                 flushed => return flushed,
             }
@@ -115,13 +115,13 @@ impl<F: Fabric> Fs<F> {
     /// Commits a file before a lock on it is released or weakened. The lock is given up even if that fails: the error stays with
     /// the file for its next fsync or close, and the buffer can no longer be reclaimed after a fence.
     pub(crate) fn commit_before_unlock(&self, ino: Ino) {
-        if self.release_to_others(ino).is_err() {
+        if self.commit_on_release(ino).is_err() {
             self.files.forbid_reclaim(ino);
         }
     }
 
     /// Commits a file's buffer, for a caller that holds no lease.
     pub(crate) fn commit(&self, ino: Ino) -> Result<()> {
-        self.across_fences(|| self.files.flush(ino))
+        self.retry_while_fenced(|| self.files.flush(ino))
     }
 }

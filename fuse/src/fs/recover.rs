@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use kos_types::{Access, Fabric, Ino, Result};
 
 use super::Fs;
-use super::handles::Opened;
-use crate::kernel_cache::{Backing, Caches};
+use super::handles::StoredHandle;
+use crate::kernel_cache::{Backing, KernelCache};
 
 impl<F: Fabric> Fs<F> {
     /// Restores buffers, open files and locks before any request is served. Passthrough backing files that no
@@ -14,16 +14,16 @@ impl<F: Fabric> Fs<F> {
     ///
     /// # Errors
     /// Fails if the node does not respond.
-    pub(crate) fn recover(&self, mut copies: HashMap<u32, Backing>) -> Result<()> {
+    pub(crate) fn recover(&self, mut backings: HashMap<u32, Backing>) -> Result<()> {
         let bytes = self.files.recover();
         let files = self.handles.files();
         for &(number, opened) in &files {
-            if let Err(e) = self.reopen(opened, &mut copies) {
+            if let Err(e) = self.reopen(opened, &mut backings) {
                 kos_types::log!("kos-fuse: cannot reopen inode {} after the restart: {e}", opened.ino.0);
                 self.handles.remove(number);
             }
         }
-        drop(copies);
+        drop(backings);
         self.fabric.reopened();
         self.locks.recover(&*self.fabric);
         // The stored confinement records describe namespaces on the daemon's machine, so client mounts ignore
@@ -31,7 +31,7 @@ impl<F: Fabric> Fs<F> {
         if !self.is_remote {
             self.confined.recover(&*self.fabric)?;
         }
-        self.fabric.unnamed()?.into_iter().for_each(|ino| self.lost_its_names(ino));
+        self.fabric.unnamed()?.into_iter().for_each(|ino| self.mark_orphan(ino));
         kos_types::log!(
             "kos-fuse: taken over from the previous process: {bytes} bytes \
              to flush, {} open files, {} inodes",
@@ -41,22 +41,22 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    fn reopen(&self, opened: Opened, copies: &mut HashMap<u32, Backing>) -> Result<()> {
-        let Opened { ino, way, writes, flags, copy: id, .. } = opened;
+    fn reopen(&self, opened: StoredHandle, backings: &mut HashMap<u32, Backing>) -> Result<()> {
+        let StoredHandle { ino, io_mode, writes, flags, backing_id: id, .. } = opened;
         self.fabric.open(ino, if writes { Access::Write } else { Access::Read })?;
         let consistency = self.consistency_of(ino)?;
-        let file = self.files.file(ino);
+        let file = self.files.get_or_insert(ino);
         {
             let mut state = file.state();
-            state.opens.reopen(way);
+            state.opens.reopen(io_mode);
             state.users.writers += u32::from(writes);
             state.users.consistency = consistency;
             if id > 0 && state.users.backing.is_none() {
-                state.users.backing = copies.remove(&id);
+                state.users.backing = backings.remove(&id);
                 drop(state);
                 // The kernel is still reading the cached copy. Borrowing the copy again prevents the file
                 // from being unsealed.
-                drop(self.fabric.lend_copy(ino));
+                drop(self.fabric.borrow_cached(ino));
             }
         }
         self.leases.opened(ino, flags);
@@ -71,12 +71,12 @@ impl<F: Fabric> Fs<F> {
 
     /// Invalidates the page cache and commits all buffers, because the previous process's leases no longer
     /// protect them. This must finish before other mounts are granted leases. Requests are served meanwhile.
-    pub(crate) fn forget_leases_before(&self, kernel: &dyn Caches) {
+    pub(crate) fn flush_inherited_caches(&self, kernel: &dyn KernelCache) {
         if !self.fabric.shared() {
             return;
         }
         for ino in self.kernel_inodes.all() {
-            if let Err(e) = kernel.drop_pages(ino) {
+            if let Err(e) = kernel.invalidate_pages(ino) {
                 kos_types::log!(
                     "kos-fuse: cannot invalidate the page cache of inode {}, so \
                      reads may return stale data: {e}",
@@ -95,8 +95,8 @@ impl<F: Fabric> Fs<F> {
 
     /// Closes the handle that the previous process opened for request `unique` but never returned to the
     /// kernel.
-    pub(crate) fn forget_opened(&self, unique: u64) {
-        if let Some(handle) = self.handles.left_by(unique) {
+    pub(crate) fn close_unreturned_handle(&self, unique: u64) {
+        if let Some(handle) = self.handles.take_inherited(unique) {
             self.release(handle);
         }
     }

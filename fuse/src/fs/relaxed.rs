@@ -5,20 +5,20 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 
-use kos_types::{Consistency, Fabric, Ino, LockAnswer, Result, Time};
+use kos_types::{Consistency, Fabric, Ino, LockOutcome, Result, Time};
 
-use super::{Fs, Place};
-use crate::kernel_cache::{Caches, Caching};
-use crate::leases::Tell;
+use super::{Fs, InodeDomain};
+use crate::kernel_cache::{CacheMode, KernelCache};
+use crate::leases::KernelNotification;
 
 /// For each file, its times and size when its pages were last known to be current.
-pub(crate) type Seen = HashMap<Ino, (Time, Time, u64)>;
+pub(crate) type FileVersions = HashMap<Ino, (Time, Time, u64)>;
 
 impl<F: Fabric> Fs<F> {
     /// Returns the consistency mode of a file that is about to be opened.
     pub(crate) fn consistency_of(&self, ino: Ino) -> Result<Consistency> {
-        if Place::of(ino).is_shared() {
-            self.fabric.sharing(ino).map(|said| said.consistency)
+        if InodeDomain::of(ino).is_shared() {
+            self.fabric.sharing(ino).map(|sharing| sharing.consistency)
         } else {
             Ok(Consistency::Strong)
         }
@@ -26,7 +26,7 @@ impl<F: Fabric> Fs<F> {
 
     /// Returns the consistency mode that a new file in `dir` inherits.
     pub(crate) fn consistency_in(&self, dir: Ino) -> Result<Consistency> {
-        self.fabric.sharing_in(dir).map(|said| said.consistency)
+        self.fabric.sharing_in(dir).map(|sharing| sharing.consistency)
     }
 
     /// Returns the consistency mode that an open file had at its first open on this mount.
@@ -40,19 +40,19 @@ impl<F: Fabric> Fs<F> {
     }
 
     /// Decides whether an open that uses the page cache keeps or invalidates the file's cached pages.
-    pub(crate) fn cached(&self, consistency: Consistency) -> Caching {
+    pub(crate) fn page_cache_mode(&self, consistency: Consistency) -> CacheMode {
         let shared = self.fabric.shared() || self.was_shared.load(Ordering::Relaxed);
         if !shared || consistency == Consistency::Strong {
-            return Caching::Keep;
+            return CacheMode::Keep;
         }
         // Remember this, because stale pages can remain after the other mounts have disconnected.
         self.was_shared.store(true, Ordering::Relaxed);
-        Caching::Fresh
+        CacheMode::Invalidate
     }
 
     /// Commits a file at a close or before the release of a lock. A mount that can be fenced always does: otherwise the file
     /// would depend on this machine, and a late commit could land inside the next lock holder's transaction.
-    pub(crate) fn release_to_others(&self, ino: Ino) -> Result<()> {
+    pub(crate) fn commit_on_release(&self, ino: Ino) -> Result<()> {
         if self.is_remote || self.fabric.shared() && self.consistency(ino) == Consistency::Release {
             return self.commit(ino);
         }
@@ -61,22 +61,22 @@ impl<F: Fabric> Fs<F> {
 
     /// Delivers the result of a lock request. With `release` consistency, a granted lock first invalidates
     /// the file's pages, so that the new holder reads the previous holder's writes.
-    pub(crate) fn acquire_from_others(
+    pub(crate) fn invalidate_on_acquire(
         &self,
         ino: Ino,
-        answer: Result<LockAnswer>,
-        tell: impl FnOnce(Result<LockAnswer>) + Send + 'static,
+        answer: Result<LockOutcome>,
+        reply: impl FnOnce(Result<LockOutcome>) + Send + 'static,
     ) {
-        let granted = matches!(answer, Ok(LockAnswer::Granted));
+        let granted = matches!(answer, Ok(LockOutcome::Granted));
         if granted && self.fabric.shared() && self.consistency(ino) == Consistency::Release {
-            self.leases.after(ino, Tell::Drop, Box::new(move || tell(answer)));
+            self.leases.notify_then(ino, KernelNotification::Invalidate, Box::new(move || reply(answer)));
         } else {
-            tell(answer);
+            reply(answer);
         }
     }
 
     /// Drop the pages of open files with eventual consistency that others have changed. Called each second.
-    pub(crate) fn refresh(&self, kernel: &dyn Caches, seen: &mut Seen) {
+    pub(crate) fn revalidate_eventual(&self, kernel: &dyn KernelCache, seen: &mut FileVersions) {
         let open = if self.fabric.shared() { self.files.eventual_files() } else { HashSet::new() };
         seen.retain(|ino, _| open.contains(ino));
         for ino in open {
@@ -86,7 +86,7 @@ impl<F: Fabric> Fs<F> {
             // only the mtime.
             let now = (attr.mtime, attr.ctime, attr.size);
             if seen.insert(ino, now).is_some_and(|before| before != now)
-                && let Err(e) = kernel.drop_pages(ino)
+                && let Err(e) = kernel.invalidate_pages(ino)
             {
                 kos_types::log!(
                     "kos-fuse: cannot invalidate the page cache of inode {}, so \

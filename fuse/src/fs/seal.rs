@@ -7,15 +7,15 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_types::limits::COPY_BYTES_MIN;
+use kos_types::limits::SEALED_CACHE_FILE_BYTES_MIN;
 use kos_types::xattr::{SEAL, SEALED};
 use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, Op, Result, XattrMode};
 
 use super::Fs;
 use crate::arena::exactly_once;
-use crate::file::{RELEASE_MAX, Users, Way};
-use crate::kernel_cache::{Backing, Register};
-use crate::leases::Tell;
+use crate::file::{FileUsers, IoMode, RELEASE_WAIT_MAX};
+use crate::kernel_cache::{Backing, RegisterBacking};
+use crate::leases::KernelNotification;
 
 const RELEASE_PAUSE: Duration = Duration::from_millis(2);
 
@@ -30,15 +30,18 @@ impl<F: Fabric> Fs<F> {
 
     /// Borrows the node's cached copy of a sealed file at its first open, and registers the copy for
     /// passthrough. Returns `None` if passthrough is not possible.
-    pub(crate) fn lend(&self, attr: &Attr, register: Register<'_>) -> Option<Backing> {
-        if !attr.sealed || attr.size < COPY_BYTES_MIN || !self.in_place.load(Ordering::Relaxed) {
+    pub(crate) fn borrow_backing(&self, attr: &Attr, register: RegisterBacking<'_>) -> Option<Backing> {
+        if !attr.sealed
+            || attr.size < SEALED_CACHE_FILE_BYTES_MIN
+            || !self.passthrough.load(Ordering::Relaxed)
+        {
             return None;
         }
-        let copy = self.fabric.lend_copy(attr.ino)?;
+        let copy = self.fabric.borrow_cached(attr.ino)?;
         let backing = register(&copy);
         if let Err(e) = &backing {
-            self.fabric.return_copy(attr.ino);
-            if self.in_place.swap(false, Ordering::Relaxed) {
+            self.fabric.return_cached(attr.ino);
+            if self.passthrough.swap(false, Ordering::Relaxed) {
                 kos_types::log!(
                     "kos-fuse: passthrough is unavailable, so sealed files are \
                      read through the page cache: {e}"
@@ -50,55 +53,58 @@ impl<F: Fabric> Fs<F> {
 
     /// Replies to an open by calling `answer`, after invalidating any pages that were cached before the
     /// file's seal last changed.
-    pub(crate) fn without_old_pages(self: &Arc<Self>, ino: Ino, answer: impl FnOnce() + Send + 'static)
-    where
+    pub(crate) fn after_dropping_stale_pages(
+        self: &Arc<Self>,
+        ino: Ino,
+        answer: impl FnOnce() + Send + 'static,
+    ) where
         F: 'static,
     {
         let seal = self.files.seal(ino);
-        if !self.kernel_inodes.has_old_pages(ino, seal) {
+        if !self.kernel_inodes.has_stale_pages(ino, seal) {
             return answer();
         }
         let fs = Arc::clone(self);
         let then = move || {
-            fs.kernel_inodes.has_pages_of(ino, seal);
+            fs.kernel_inodes.set_pages_seal(ino, seal);
             answer();
         };
-        self.leases.after(ino, Tell::Drop, Box::new(then));
+        self.leases.notify_then(ino, KernelNotification::Invalidate, Box::new(then));
     }
 
     /// Whether a file's cached pages can survive a recall. This holds if they were read under a seal that is
     /// still in force, or if the file is closed, because the next open verifies the seal.
-    pub(crate) fn has_lasting_pages(&self, ino: Ino) -> bool {
+    pub(crate) fn pages_survive_recall(&self, ino: Ino) -> bool {
         self.kernel_inodes.is_sealed(ino) && (self.files.seal(ino).is_some() || !self.is_open(ino))
     }
 
     /// Returns a passthrough file's attributes from its last open, but only while the mount has no valid
     /// session. This lets stat succeed while the leader is unreachable.
-    pub(crate) fn attr_unasked(&self, ino: Ino) -> Option<Attr> {
-        let is_alone = self.fabric.shared() && self.arena.valid_until() == 0;
-        if is_alone { self.files.attr_in_place(ino) } else { None }
+    pub(crate) fn attr_while_disconnected(&self, ino: Ino) -> Option<Attr> {
+        let is_disconnected = self.fabric.shared() && self.arena.valid_until() == 0;
+        if is_disconnected { self.files.passthrough_attr(ino) } else { None }
     }
 
-    pub(crate) fn reader_closed(&self, ino: Ino, way: Way) {
-        if let Some(backing) = self.files.close(ino, way, false) {
+    pub(crate) fn reader_closed(&self, ino: Ino, io_mode: IoMode) {
+        if let Some(backing) = self.files.close(ino, io_mode, false) {
             // Unregister the copy from the kernel first, because the node may evict it as soon as it is
             // returned.
             drop(backing);
-            self.fabric.return_copy(ino);
+            self.fabric.return_cached(ino);
         }
         self.fabric.close(ino, Access::Read);
     }
 
-    pub(crate) fn writer_closed(&self, ino: Ino, way: Way) {
-        let file = self.files.file(ino);
+    pub(crate) fn writer_closed(&self, ino: Ino, io_mode: IoMode) {
+        let file = self.files.get_or_insert(ino);
         let is_last = {
             let mut state = file.state();
             // Block opens for writing until it is known whether this close seals the file.
             state.users.sealing += 1;
-            state.users.leaving += 1;
-            state.users.writers == state.users.leaving
+            state.users.closing += 1;
+            state.users.writers == state.users.closing
         };
-        let seals = is_last && self.is_due(ino);
+        let seals = is_last && self.prepare_seal_on_close(ino);
         self.fabric.close(ino, Access::Write);
         if seals {
             self.seal_closed(ino);
@@ -106,7 +112,7 @@ impl<F: Fabric> Fs<F> {
         file.end_sealing();
         drop(file);
         // There is no backing file to return, because a file that is open for writing is not sealed.
-        drop(self.files.close(ino, way, true));
+        drop(self.files.close(ino, io_mode, true));
     }
 
     /// Returns the effective value of `user.kos.seal`. For a directory, the value applies to the files in it.
@@ -128,40 +134,40 @@ impl<F: Fabric> Fs<F> {
     }
 
     pub(crate) fn set_seal(&self, ino: Ino, value: &[u8], mode: XattrMode) -> Result<()> {
-        let file = self.files.file(ino);
+        let file = self.files.get_or_insert(ino);
         // Block opens for writing until the seal is set. Buffered writes are flushed first, so that the seal
         // covers them.
         file.state().users.sealing += 1;
-        let released = file.await_close(RELEASE_MAX, |users| users.writers == 0);
+        let released = file.await_close(RELEASE_WAIT_MAX, |users| users.writers == 0);
         let sealed = if released || value != b"1" {
-            self.files.flush(ino).and_then(|()| self.set(ino, value, mode))
+            self.files.flush(ino).and_then(|()| self.propose_seal(ino, value, mode))
         } else {
             Err(Error::new(Kind::InUse, "seal: the file is open for writing"))
         };
         file.end_sealing();
         drop(file);
-        self.files.leave(ino);
+        self.files.evict_if_idle(ino);
         sealed
     }
 
-    fn set(&self, ino: Ino, value: &[u8], mode: XattrMode) -> Result<()> {
+    fn propose_seal(&self, ino: Ino, value: &[u8], mode: XattrMode) -> Result<()> {
         let (name, value) = (SEAL.to_vec(), value.to_vec());
         let seals = value == SEALED;
-        self.patiently(&Op::SetXattr { ino, name, value, mode })?;
+        self.propose_retrying_in_use(&Op::SetXattr { ino, name, value, mode })?;
         if seals {
-            self.want_on_gpu(ino);
+            self.prefetch_to_gpu(ino);
         }
         // This is harmless if the value did not seal the file, because the node caches only sealed files.
-        if self.in_place.load(Ordering::Relaxed) {
-            self.fabric.want_copy(ino);
+        if self.passthrough.load(Ordering::Relaxed) {
+            self.fabric.prefetch_sealed(ino);
         }
         Ok(())
     }
 
     /// Requests that a sealed file be loaded into GPU memory, if its attributes ask for that. If the queue is
     /// full, the file is loaded on first use instead.
-    pub(super) fn want_on_gpu(&self, ino: Ino) {
-        if let Some(wanted) = &self.wanted_on_gpus
+    pub(super) fn prefetch_to_gpu(&self, ino: Ino) {
+        if let Some(wanted) = &self.gpu_prefetch
             && self.fabric.sharing(ino).is_ok_and(|sharing| sharing.on_gpu)
         {
             _ = wanted.try_send(ino);
@@ -171,15 +177,15 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn remove_seal(&self, ino: Ino) -> Result<()> {
         // A close(2) that has already returned must be handled under the old setting.
         self.await_release(ino);
-        self.patiently(&Op::RemoveXattr { ino, name: SEAL.to_vec() })
+        self.propose_retrying_in_use(&Op::RemoveXattr { ino, name: SEAL.to_vec() })
     }
 
     /// Proposes `op`, and retries briefly while the file is in use, because its RELEASE may be in flight.
-    fn patiently(&self, op: &Op) -> Result<()> {
+    fn propose_retrying_in_use(&self, op: &Op) -> Result<()> {
         let start = Instant::now();
         loop {
             match self.fabric.propose_once(op.clone(), exactly_once::request_id()) {
-                Err(e) if e.kind() == Kind::InUse && start.elapsed() < RELEASE_MAX => {
+                Err(e) if e.kind() == Kind::InUse && start.elapsed() < RELEASE_WAIT_MAX => {
                     thread::sleep(RELEASE_PAUSE)
                 }
                 other => return other.map(drop),
@@ -188,14 +194,14 @@ impl<F: Fabric> Fs<F> {
     }
 
     /// Whether a file is to be sealed at its last close in this mount. Its buffer is committed first.
-    fn is_due(&self, ino: Ino) -> bool {
+    fn prepare_seal_on_close(&self, ino: Ino) -> bool {
         let asked = self.fabric.sharing(ino).map(|sharing| sharing.seal_on_close);
         match asked.and_then(|seals| if seals { self.files.flush(ino).map(|()| true) } else { Ok(false) }) {
             Ok(seals) => seals,
             // The file's directory has been removed.
             Err(e) if e.kind() == Kind::Stale => false,
             Err(e) => {
-                self.unsealed(ino, &e);
+                self.report_seal_failure(ino, &e);
                 false
             }
         }
@@ -209,17 +215,17 @@ impl<F: Fabric> Fs<F> {
             if attr.size == 0 || attr.nlink == 0 || attr.sealed {
                 return Ok(());
             }
-            self.set(ino, b"1", XattrMode::Any)
+            self.propose_seal(ino, b"1", XattrMode::Any)
         };
         match seal() {
             // Either the file was deleted, or another mount is still writing it and will seal it on close.
             Err(e) if matches!(e.kind(), Kind::InUse | Kind::Stale) => (),
-            Err(e) => self.unsealed(ino, &e),
+            Err(e) => self.report_seal_failure(ino, &e),
             Ok(()) => (),
         }
     }
 
-    fn unsealed(&self, ino: Ino, e: &Error) {
+    fn report_seal_failure(&self, ino: Ino, e: &Error) {
         self.fabric.report("unsealed", &format!("cannot seal inode {} on close: {e}", ino.0));
     }
 
@@ -227,23 +233,23 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn await_release(&self, ino: Ino) {
         if let Some(file) = self.files.find(ino) {
             // This times out where a duplicate of the descriptor is still open.
-            file.await_close(RELEASE_MAX, |users| users.writers == 0 || !users.quiet);
+            file.await_close(RELEASE_WAIT_MAX, |users| users.writers == 0 || !users.closed_since_write);
         }
     }
 
     /// Wait until closes that have returned have sealed the file. Called before what depends on the seal.
     pub(crate) fn await_seal(&self, ino: Ino) -> Result<()> {
         let Some(file) = self.files.find(ino) else { return Ok(()) };
-        let idle = |users: &Users| users.sealing == 0;
-        let closed = |users: &Users| idle(users) && (users.writers == 0 || !users.quiet);
+        let idle = |users: &FileUsers| users.sealing == 0;
+        let closed = |users: &FileUsers| idle(users) && (users.writers == 0 || !users.closed_since_write);
         if closed(&file.state().users) {
             return Ok(());
         }
         if self.fabric.sharing(ino)?.seal_on_close {
             // This times out where a duplicate of the descriptor is still open.
-            file.await_close(RELEASE_MAX, closed);
+            file.await_close(RELEASE_WAIT_MAX, closed);
         }
-        if file.await_close(self.files.patience(), idle) {
+        if file.await_close(self.files.timeout(), idle) {
             return Ok(());
         }
         Err(Error::new(Kind::TimedOut, "open: the file is being sealed"))

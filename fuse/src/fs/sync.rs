@@ -2,21 +2,21 @@
 
 use kos_types::{Class, Fabric, Ino, Kind, Result, lock};
 
-use super::{Fs, Place};
-use crate::control::TOP;
-use crate::file::Way;
+use super::{Fs, InodeDomain};
+use crate::control::MOUNT_ROOT;
+use crate::file::IoMode;
 
 impl<F: Fabric> Fs<F> {
     /// Handles close(2) of one descriptor. A background flush error is returned but not cleared, so that
     /// fsync reports it again. Otherwise a forked child that closes an inherited descriptor would consume the
     /// error.
-    pub(crate) fn closing(&self, ino: Ino, handle: u64, (owner, thread): (u64, u32)) -> Result<()> {
+    pub(crate) fn close_descriptor(&self, ino: Ino, handle: u64, (owner, thread): (u64, u32)) -> Result<()> {
         let writes = self.handles.file(handle).is_some_and(|opened| opened.writes);
         if writes {
-            self.files.quiet(ino);
+            self.files.note_close(ino);
         }
         let commits = writes && !self.files.is_written_by_others(ino, thread);
-        let committed = if commits { self.release_to_others(ino) } else { Ok(()) };
+        let committed = if commits { self.commit_on_release(ino) } else { Ok(()) };
         // Closing any descriptor releases the process's POSIX locks on the file.
         match (self.locks.is_held_by(ino, owner), &committed) {
             (false, _) => {}
@@ -35,14 +35,14 @@ impl<F: Fabric> Fs<F> {
         (self.files.unseen_error(opened.ino, &mut seen), seen)
     }
 
-    fn tell_error(&self, handle: u64) -> Result<()> {
-        let (told, seen) = self.unseen_error(handle);
+    fn take_flush_error(&self, handle: u64) -> Result<()> {
+        let (reported, seen) = self.unseen_error(handle);
         self.handles.set_errors_seen(handle, seen);
-        told
+        reported
     }
 
     pub(crate) fn fsync(&self, ino: Ino, handle: u64) -> Result<()> {
-        if !Place::of(ino).is_stored() {
+        if !InodeDomain::of(ino).is_stored() {
             return Ok(());
         }
         let flushed = self.files.flush(ino);
@@ -52,8 +52,8 @@ impl<F: Fabric> Fs<F> {
         }
         // This also marks an error of the flush above as reported.
         let lost = lock(&self.files.losses).check_file(ino);
-        let told = self.tell_error(handle).and(lost);
-        flushed.and(told).and_then(|()| self.locks.check(handle))?;
+        let reported = self.take_flush_error(handle).and(lost);
+        flushed.and(reported).and_then(|()| self.locks.check(handle))?;
         // The `memory` and `scratch` classes only have to survive a process crash, which needs no disk sync.
         match self.fabric.policy(ino)?.class {
             Class::Disk => self.fabric.sync(),
@@ -64,8 +64,8 @@ impl<F: Fabric> Fs<F> {
     /// Make a write by a descriptor with O_DSYNC durable before it is answered. For writes through the page cache the
     /// kernel sends an fsync itself.
     pub(crate) fn write_through(&self, ino: Ino, handle: u64, flags: i32) -> Result<()> {
-        let is_past = || self.handles.file(handle).is_some_and(|opened| opened.way != Way::Cached);
-        if flags & libc::O_DSYNC != 0 && is_past() { self.fsync(ino, handle) } else { Ok(()) }
+        let is_direct = || self.handles.file(handle).is_some_and(|opened| opened.io_mode != IoMode::Cached);
+        if flags & libc::O_DSYNC != 0 && is_direct() { self.fsync(ino, handle) } else { Ok(()) }
     }
 
     /// Handles fsync(2) of a directory. Namespace changes are not buffered, so a stored directory needs only
@@ -74,38 +74,44 @@ impl<F: Fabric> Fs<F> {
     /// On the mount's root, all mounts are flushed. That case must not run on a thread that serves requests,
     /// because the other mounts' flushes may need those threads.
     pub(crate) fn fsync_dir(&self, ino: Ino) -> Result<()> {
-        let flushed = if Place::of(ino).is_stored() { Ok(()) } else { self.flush_everywhere() };
-        self.jobs_awaited();
+        let flushed = if InodeDomain::of(ino).is_stored() { Ok(()) } else { self.flush_all_mounts() };
+        self.await_submissions();
         // If one file fails, the others are made durable all the same.
         let synced = self.fabric.sync().and(flushed);
-        if ino == TOP { lock(&self.files.losses).check_mount().and(synced) } else { synced }
+        if ino == MOUNT_ROOT { lock(&self.files.losses).check_mount().and(synced) } else { synced }
     }
 
-    pub(crate) fn flush_everywhere(&self) -> Result<()> {
-        let flushed = self.across_fences(|| self.files.flush_all(None));
+    pub(crate) fn flush_all_mounts(&self) -> Result<()> {
+        let flushed = self.retry_while_fenced(|| self.files.flush_all(None));
         self.fabric.flush_mounts().and(flushed)
     }
 
     /// Makes the kernel write back the dirty pages of all memory mappings, and waits for it.
     pub(crate) fn write_back_mappings(&self) {
         let (done, all_done) = std::sync::mpsc::channel::<()>();
-        for ino in self.leases.mappable_files().into_iter().filter(|&ino| self.leases.may_have_stores(ino)) {
+        for ino in
+            self.leases.mappable_files().into_iter().filter(|&ino| self.leases.may_have_dirty_pages(ino))
+        {
             let done = done.clone();
-            self.leases.after(ino, crate::leases::Tell::Drop, Box::new(move || drop(done)));
+            self.leases.notify_then(
+                ino,
+                crate::leases::KernelNotification::Invalidate,
+                Box::new(move || drop(done)),
+            );
         }
         drop(done);
         // Nothing is ever sent: the channel closes when the last file is done.
-        if all_done.recv_timeout(self.files.patience()) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+        if all_done.recv_timeout(self.files.timeout()) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
             kos_types::log!("kos-fuse: the kernel has not written all mapped pages back in time");
         }
     }
 
     /// Flushes all files and makes them durable. If a user ID is given, only flush errors of that user's
     /// files are returned.
-    pub(crate) fn flush_all(&self, whose: Option<u32>) -> Result<()> {
+    pub(crate) fn flush_all(&self, user: Option<u32>) -> Result<()> {
         self.files.reap();
-        let flushed = self.files.flush_all(whose);
-        self.jobs_awaited();
+        let flushed = self.files.flush_all(user);
+        self.await_submissions();
         self.fabric.sync().and(flushed)
     }
 }

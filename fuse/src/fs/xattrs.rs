@@ -4,7 +4,7 @@
 use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, LOSSES, PIN, SEAL, TIER, TYPE};
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, XattrMode};
 
-use super::place::Place;
+use super::domain::InodeDomain;
 use super::{Fs, is_privileged};
 use crate::arena::exactly_once;
 
@@ -22,10 +22,10 @@ fn may_pin(name: &[u8], user: u32) -> Result<()> {
 
 impl<F: Fabric> Fs<F> {
     pub(crate) fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
-        if ino == crate::control::TOP && name == LOSSES {
+        if ino == crate::control::MOUNT_ROOT && name == LOSSES {
             return Ok(kos_types::lock(&self.files.losses).report().to_string().into_bytes());
         }
-        if !Place::of(ino).is_stored() {
+        if !InodeDomain::of(ino).is_stored() {
             return Err(Error::new(Kind::NoAttr, "xattr"));
         }
         // Return the effective setting, which may be inherited from an ancestor directory.
@@ -43,7 +43,7 @@ impl<F: Fabric> Fs<F> {
     }
 
     pub(crate) fn xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
-        if !Place::of(ino).is_stored() {
+        if !InodeDomain::of(ino).is_stored() {
             return Ok(Vec::new());
         }
         let mut names = self.fabric.xattrs(ino)?;
@@ -55,16 +55,16 @@ impl<F: Fabric> Fs<F> {
         Ok(names)
     }
 
-    /// Sets an extended attribute. `by` is the caller's user ID.
+    /// Sets an extended attribute. `uid` is the caller's user ID.
     pub(crate) fn set_xattr(
         &self,
         ino: Ino,
         name: &[u8],
         (value, mode): (&[u8], XattrMode),
-        by: u32,
+        uid: u32,
     ) -> Result<()> {
-        Place::of(ino).check_stored()?;
-        if self.drops.left.has(ino) {
+        InodeDomain::of(ino).check_stored()?;
+        if self.submissions.recent.has(ino) {
             // A tool such as cp is setting attributes of a job file that was already submitted. Report
             // success.
             return Ok(());
@@ -73,7 +73,7 @@ impl<F: Fabric> Fs<F> {
             return self.set_seal(ino, value, mode);
         }
         if value != b"none" {
-            may_pin(name, by)?;
+            may_pin(name, uid)?;
         }
         let op = Op::SetXattr { ino, name: name.to_vec(), value: value.to_vec(), mode };
         let set = self.fabric.propose_once(op, exactly_once::request_id());
@@ -85,19 +85,19 @@ impl<F: Fabric> Fs<F> {
             self.fabric.report("attribute", &format!("{}: {e}", String::from_utf8_lossy(name)));
         }
         if name == TIER && set.is_ok() && self.fabric.attr(ino).is_ok_and(|attr| attr.sealed) {
-            self.want_on_gpu(ino);
+            self.prefetch_to_gpu(ino);
         }
         set.map(drop)
     }
 
-    /// Removes an extended attribute. `by` is the caller's user ID.
-    pub(crate) fn remove_xattr(&self, ino: Ino, name: &[u8], by: u32) -> Result<()> {
-        Place::of(ino).check_stored()?;
+    /// Removes an extended attribute. `uid` is the caller's user ID.
+    pub(crate) fn remove_xattr(&self, ino: Ino, name: &[u8], uid: u32) -> Result<()> {
+        InodeDomain::of(ino).check_stored()?;
         if name == SEAL {
             return self.remove_seal(ino);
         }
         // Removing the attribute can pin the file, by letting it inherit the setting of a pinned directory.
-        may_pin(name, by)?;
+        may_pin(name, uid)?;
         let remove = Op::RemoveXattr { ino, name: name.to_vec() };
         let removed = self.fabric.propose_once(remove, exactly_once::request_id());
         self.leases.names.forget(ino);

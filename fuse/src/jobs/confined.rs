@@ -19,27 +19,27 @@ use crate::control;
 pub(crate) const CONFINE: &[u8] = b"user.kos.confine";
 /// The prefix of the attributes on `jobs/` that record confined jobs, so that confinement survives a restart
 /// of the mount.
-const KEPT: &str = "trusted.kosfs.confined.";
+const XATTR_PREFIX: &str = "trusted.kosfs.confined.";
 /// Maximum number of writable files and directories that one job may list.
-const REGIONS_MAX: usize = 1024;
+const WRITABLE_MAX: usize = 1024;
 /// Maximum number of ancestor directories that a permission check visits.
 const DEPTH_MAX: usize = 4096;
 
 /// The confined jobs of a mount, by their namespaces.
 #[derive(Debug, Default)]
-pub(crate) struct Confined {
+pub(crate) struct ConfinedJobs {
     /// Whether any job is confined. If not, checks skip the lookup of the process in /proc.
     any: AtomicBool,
-    jobs: RwLock<HashMap<u64, Job>>,
+    jobs: RwLock<HashMap<u64, ConfinedJob>>,
     /// Serializes additions to `jobs`.
     adding: Mutex<()>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Job {
+struct ConfinedJob {
     /// The PID of the job's first process. The namespace is considered gone when this process exits.
-    first: u32,
-    own: Vec<Ino>,
+    root_pid: u32,
+    writable: Vec<Ino>,
 }
 
 /// Returns the ID of a process's mount namespace, or `None` if the process has exited.
@@ -48,87 +48,87 @@ fn namespace(pid: u32) -> Option<u64> {
 }
 
 /// Returns the name of the attribute that records the confinement of `namespace`.
-fn kept(namespace: u64) -> Vec<u8> {
-    format!("{KEPT}{namespace}").into_bytes()
+fn xattr_name(namespace: u64) -> Vec<u8> {
+    format!("{XATTR_PREFIX}{namespace}").into_bytes()
 }
 
-impl Job {
+impl ConfinedJob {
     fn to_text(&self) -> String {
-        self.own.iter().fold(self.first.to_string(), |text, ino| format!("{text} {}", ino.0))
+        self.writable.iter().fold(self.root_pid.to_string(), |text, ino| format!("{text} {}", ino.0))
     }
 
-    fn of_text(text: &[u8]) -> Option<Self> {
+    fn from_text(text: &[u8]) -> Option<Self> {
         let mut numbers = std::str::from_utf8(text).ok()?.split(' ').map(|word| word.parse::<u64>().ok());
-        let first = u32::try_from(numbers.next()??).ok()?;
-        Some(Self { first, own: numbers.map(|ino| ino.map(Ino)).collect::<Option<_>>()? })
+        let root_pid = u32::try_from(numbers.next()??).ok()?;
+        Some(Self { root_pid, writable: numbers.map(|ino| ino.map(Ino)).collect::<Option<_>>()? })
     }
 
     /// Whether the job's first process still runs in `namespace`. Both are checked, because PIDs and
     /// namespace IDs are reused.
-    fn lives(&self, namespace: u64) -> bool {
-        self::namespace(self.first) == Some(namespace)
+    fn is_alive(&self, namespace: u64) -> bool {
+        self::namespace(self.root_pid) == Some(namespace)
     }
 }
 
-impl Confined {
-    fn jobs(&self) -> HashMap<u64, Job> {
+impl ConfinedJobs {
+    fn jobs(&self) -> HashMap<u64, ConfinedJob> {
         self.jobs.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set(&self, jobs: HashMap<u64, Job>) {
+    fn set(&self, jobs: HashMap<u64, ConfinedJob>) {
         self.any.store(!jobs.is_empty(), Ordering::SeqCst);
         *self.jobs.write().unwrap_or_else(PoisonError::into_inner) = jobs;
     }
 
     /// Returns the files and directories that a process may change, or `None` if it is not confined.
-    fn own(&self, pid: u32) -> Option<Vec<Ino>> {
+    fn writable_by(&self, pid: u32) -> Option<Vec<Ino>> {
         if !self.any.load(Ordering::SeqCst) {
             return None;
         }
         let namespace = namespace(pid)?;
         let job = self.jobs.read().unwrap_or_else(PoisonError::into_inner).get(&namespace)?.clone();
-        job.lives(namespace).then_some(job.own)
+        job.is_alive(namespace).then_some(job.writable)
     }
 
-    /// Confines the mount namespace of process `pid` to the inodes listed in `regions`, on behalf of user
+    /// Confines the mount namespace of process `pid` to the inodes listed in `inodes`, on behalf of user
     /// `uid`.
     ///
-    /// If `keeps` is set, the confinement is stored in the metadata for the mount's next process. Client
+    /// If `persist` is set, the confinement is stored in the metadata for the mount's next process. Client
     /// mounts must not store it, because namespace IDs are not unique across machines.
     pub(crate) fn add<F: Fabric>(
         &self,
         fabric: &F,
         (uid, pid): (u32, u32),
-        regions: &[u8],
-        keeps: bool,
+        inodes: &[u8],
+        persist: bool,
     ) -> Result<()> {
         let bad = || Error::new(Kind::Invalid, "confine: invalid process or list of inode numbers");
         let refused = |why: &str| Err(Error::new(Kind::NotPermitted, format!("confine: {why}")));
         if uid != 0 && uid != rustix::process::geteuid().as_raw() {
             return refused("only root and the mount's owner may confine a job");
         }
-        let text = std::str::from_utf8(regions).map_err(|_| bad())?;
-        let own =
+        let text = std::str::from_utf8(inodes).map_err(|_| bad())?;
+        let writable =
             text.split(' ').map(|ino| ino.parse().map(Ino).map_err(|_| bad())).collect::<Result<Vec<_>>>()?;
-        let namespace = namespace(pid).filter(|_| own.len() <= REGIONS_MAX).ok_or_else(bad)?;
+        let namespace = namespace(pid).filter(|_| writable.len() <= WRITABLE_MAX).ok_or_else(bad)?;
         if Some(namespace) == self::namespace(std::process::id()) {
             return refused("the process is not in a job's namespace");
         }
         let _one_at_a_time = lock(&self.adding);
         let mut jobs = self.jobs();
-        for (ended, _) in jobs.extract_if(|&namespace, job| !job.lives(namespace)) {
-            let name = kept(ended);
+        for (ended, _) in jobs.extract_if(|&namespace, job| !job.is_alive(namespace)) {
+            let name = xattr_name(ended);
             // A failed removal is harmless: the job has ended, and the next recovery deletes its record.
-            if keeps {
+            if persist {
                 drop(fabric.propose(Op::RemoveXattr { ino: JOBS, name }));
             }
         }
         if jobs.contains_key(&namespace) {
             return refused("the job is already confined");
         }
-        let job = Job { first: pid, own };
-        let (name, value) = (kept(namespace), job.to_text().into_bytes());
-        if keeps {
+        let job = ConfinedJob { root_pid: pid, writable };
+        let (name, value) = (xattr_name(namespace), job.to_text().into_bytes());
+        if persist {
             fabric.propose(Op::SetXattr { ino: JOBS, name, value, mode: XattrMode::Any })?;
         }
         jobs.insert(namespace, job);
@@ -140,10 +140,12 @@ impl Confined {
     pub(crate) fn recover<F: Fabric>(&self, fabric: &F) -> Result<()> {
         let mut jobs = HashMap::new();
         for name in fabric.xattrs(JOBS)? {
-            let namespace =
-                std::str::from_utf8(&name).ok().and_then(|name| name.strip_prefix(KEPT)?.parse().ok());
+            let namespace = std::str::from_utf8(&name)
+                .ok()
+                .and_then(|name| name.strip_prefix(XATTR_PREFIX)?.parse().ok());
             let Some(namespace) = namespace else { continue };
-            let job = Job::of_text(&fabric.xattr(JOBS, &name)?).filter(|job| job.lives(namespace));
+            let job =
+                ConfinedJob::from_text(&fabric.xattr(JOBS, &name)?).filter(|job| job.is_alive(namespace));
             match job {
                 Some(job) => drop(jobs.insert(namespace, job)),
                 None => drop(fabric.propose(Op::RemoveXattr { ino: JOBS, name })?),
@@ -154,7 +156,7 @@ impl Confined {
     }
 
     /// Serializes each job as a line of text for [`Self::inherit`].
-    pub(crate) fn in_words(&self) -> Vec<String> {
+    pub(crate) fn serialize(&self) -> Vec<String> {
         self.jobs().iter().map(|(namespace, job)| format!("{namespace} {}", job.to_text())).collect()
     }
 
@@ -162,7 +164,7 @@ impl Confined {
     pub(crate) fn inherit(&self, words: &str) -> Option<()> {
         let (namespace, job) = words.split_once(' ')?;
         let mut jobs = self.jobs();
-        jobs.insert(namespace.parse().ok()?, Job::of_text(job.as_bytes())?);
+        jobs.insert(namespace.parse().ok()?, ConfinedJob::from_text(job.as_bytes())?);
         self.set(jobs);
         Some(())
     }
@@ -172,13 +174,13 @@ impl Confined {
     /// # Errors
     /// `NotPermitted` if the process is confined and the inode is outside its writable set.
     pub(crate) fn check<F: Fabric>(&self, fabric: &F, ino: Ino, pid: u32) -> Result<()> {
-        let Some(own) = self.own(pid) else { return Ok(()) };
+        let Some(writable) = self.writable_by(pid) else { return Ok(()) };
         if control::owns(ino) {
             return Ok(());
         }
         let mut at = ino;
         for _ in 0..DEPTH_MAX {
-            if own.contains(&at) {
+            if writable.contains(&at) {
                 return Ok(());
             }
             let above = fabric.parent(at)?;
@@ -200,10 +202,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_is_read_again() {
-        let job = Job { first: 7, own: vec![Ino(3), Ino(u64::MAX)] };
-        assert_eq!(Job::of_text(job.to_text().as_bytes()), Some(job));
-        assert_eq!(Job::of_text(b"1 x"), None);
-        assert!(!Job { first: u32::MAX, own: Vec::new() }.lives(1));
+    fn confinement_record_round_trips() {
+        let job = ConfinedJob { root_pid: 7, writable: vec![Ino(3), Ino(u64::MAX)] };
+        assert_eq!(ConfinedJob::from_text(job.to_text().as_bytes()), Some(job));
+        assert_eq!(ConfinedJob::from_text(b"1 x"), None);
+        assert!(!ConfinedJob { root_pid: u32::MAX, writable: Vec::new() }.is_alive(1));
     }
 }

@@ -1,25 +1,25 @@
 //! The mount's state and rules for jobs. The file operations that use them are in the `fs` module.
 //!
 //! A user submits a job by writing a file into `jobs/`. `tree` defines which files are accepted: a job file
-//! must belong to its submitter and be writable by nobody else. `drops` tracks the file until its last close,
-//! and `left` for a few seconds afterwards. `files` and `status` generate the virtual files in a job's
+//! must belong to its submitter and be writable by nobody else. `submissions` tracks the file until its last close,
+//! and `recent` for a few seconds afterwards. `files` and `status` generate the virtual files in a job's
 //! directory. For running jobs, `confined` restricts attribute changes, and `outputs` protects output files
 //! from truncation.
 
 mod confined;
-mod drops;
 mod files;
-mod left;
 mod outputs;
+mod recent;
 pub(crate) mod status;
+mod submissions;
 mod tree;
 
-pub(crate) use self::confined::{CONFINE, Confined};
-pub(crate) use self::drops::{Dropped, Drops, Verdict};
+pub(crate) use self::confined::{CONFINE, ConfinedJobs};
 pub(crate) use self::files::{COOKIE_BASE, JobFile, file_of};
-pub(crate) use self::left::KEPT;
-pub(crate) use self::outputs::{Outputs, is_output};
-pub use self::status::{found_table, jobs_table};
+pub(crate) use self::outputs::{OutputHandles, is_output};
+pub(crate) use self::recent::SUBMITTED_TTL;
+pub use self::status::{jobs_table, search_table};
+pub(crate) use self::submissions::{PendingSubmission, PendingSubmissions, SubmitVerdict};
 pub(crate) use self::tree::{
-    check_file, check_name, check_place, is_ignored, is_ours, names_ttl, not_permitted,
+    check_create, check_file, check_name, is_shared_job_dir, is_temporary_name, names_ttl, not_permitted,
 };

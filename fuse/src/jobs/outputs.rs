@@ -18,13 +18,13 @@ pub(crate) fn is_output(ino: Ino, pid: u32) -> bool {
 
 /// Handles of reopened job output, which append although they were opened without `O_APPEND`.
 #[derive(Debug, Default)]
-pub(crate) struct Outputs {
+pub(crate) struct OutputHandles {
     handles: Mutex<HashSet<u64>>,
     /// The number of handles, so that writes can skip the lock while there are none.
     count: AtomicUsize,
 }
 
-impl Outputs {
+impl OutputHandles {
     pub(crate) fn add(&self, handle: u64) {
         let mut handles = lock(&self.handles);
         handles.insert(handle);

@@ -23,7 +23,7 @@ pub fn jobs_table(jobs: &[(Job, String)]) -> String {
 /// Formats search results like `jobs_table`, but in the given order and with a `why_kind` column, which
 /// `kind` derives from the waiting reason.
 #[must_use]
-pub fn found_table(jobs: &[(Job, String)], kind: fn(&str) -> Option<&'static str>) -> String {
+pub fn search_table(jobs: &[(Job, String)], kind: fn(&str) -> Option<&'static str>) -> String {
     let more = |why| [("why", quoted(why)), ("why_kind", quoted(kind(why).unwrap_or("")))];
     rows(jobs.iter().map(|(job, why)| (job, more(why))))
 }
@@ -48,7 +48,7 @@ fn rows<'a, const N: usize>(jobs: impl Iterator<Item = (&'a Job, [(&'static str,
 fn fields(job: &Job) -> [(&'static str, String); 18] {
     let empty = || "\"\"".to_owned();
     let tasks = job.tasks;
-    let ended = tasks.begun - tasks.running - tasks.again;
+    let ended = tasks.started - tasks.running - tasks.requeued;
     let time = |at: Option<Time>| at.map_or_else(empty, rfc3339);
     [
         ("id", job.id.0.to_string()),
@@ -68,7 +68,7 @@ fn fields(job: &Job) -> [(&'static str, String); 18] {
         ("started", time(job.started)),
         ("ended", time(job.ended)),
         ("data", quoted(&job.data)),
-        ("first_task_id", if job.numbers > 0 { job.number_of(0).0.to_string() } else { empty() }),
+        ("first_task_id", if job.reserved_ids > 0 { job.task_job_id(0).0.to_string() } else { empty() }),
     ]
 }
 
@@ -133,12 +133,12 @@ fn rfc3339(time: Time) -> String {
 
 #[cfg(test)]
 mod tests {
-    use kos_types::{Ino, JobId, Submitter, Tasks, Usage};
+    use kos_types::{Ino, JobId, Submitter, TaskCounts, Usage};
 
     use super::*;
 
     #[test]
-    fn times_are_the_calendars() {
+    fn timestamps_format_as_rfc3339() {
         for (secs, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_399, "2000-02-28T23:59:59.000Z"),
@@ -157,12 +157,12 @@ mod tests {
             state: JobState::Ready,
             cancel: false,
             pause: false,
-            tasks: Tasks { total: 9, begun: 5, again: 1, running: 1, done: 2 },
+            tasks: TaskCounts { total: 9, started: 5, requeued: 1, running: 1, done: 2 },
             after: Vec::new(),
             usage: Usage { cpu_ms: 1234, ..Usage::default() },
             failures: 0,
-            numbers: 0,
-            dropped: b"x".to_vec(),
+            reserved_ids: 0,
+            file_name: b"x".to_vec(),
             name: b"a \"b\"\\\n".to_vec(),
             submitter: Submitter { uid: 1, gid: 2, groups: Vec::new(), cwd: Vec::new(), env: Vec::new() },
             dir: Ino(99),
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_is_there() {
+    fn status_contains_every_key() {
         let text = text(&job());
         assert!(text.contains("tasks = 9\n") && text.contains("tasks_failed = 1\n"), "{text}");
         assert!(
@@ -186,7 +186,7 @@ mod tests {
         );
         assert!(text.contains("name = \"a \\\"b\\\"\\\\\\u000A\"\n"), "{text}");
         assert!(text.ends_with("first_task_id = \"\"\n"), "{text}");
-        assert!(super::text(&Job { numbers: 9, ..job() }).ends_with("first_task_id = 8\n"));
+        assert!(super::text(&Job { reserved_ids: 9, ..job() }).ends_with("first_task_id = 8\n"));
     }
 
     #[test]
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn times_between_are_seconds() {
+    fn durations_format_as_seconds() {
         let at = |secs, millis: u32| Time { secs, nanos: millis * 1_000_000 };
         let job = Job { submitted: at(10, 900), started: Some(at(12, 100)), ..job() };
         let text = metrics(&job);

@@ -17,16 +17,16 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 /// Returns the TTL for names in `dir`: zero in the shared job directories, which the node changes itself, and
 /// otherwise `ttl`.
 pub(crate) fn names_ttl(dir: Ino, ttl: Duration) -> Duration {
-    if is_ours(dir) { Duration::ZERO } else { ttl }
+    if is_shared_job_dir(dir) { Duration::ZERO } else { ttl }
 }
 
 /// Whether `dir` is `jobs/` or one of its subdirectories that all users share.
-pub(crate) fn is_ours(dir: Ino) -> bool {
+pub(crate) fn is_shared_job_dir(dir: Ino) -> bool {
     matches!(dir, JOBS | JOBS_BY_NAME | JOBS_REJECTED) || JOBS_VIEWS.iter().any(|&(_, view)| view == dir)
 }
 
 /// Whether `name` looks like the temporary file of an editor or copy tool, which is not submitted.
-pub(crate) fn is_ignored(name: &[u8]) -> bool {
+pub(crate) fn is_temporary_name(name: &[u8]) -> bool {
     name.starts_with(b".") || [&b"~"[..], b".tmp", b".part"].iter().any(|end| name.ends_with(end))
 }
 
@@ -35,8 +35,8 @@ pub(crate) fn not_permitted(why: &str) -> Error {
 }
 
 /// Checks that an inode of this kind and mode may be created in `dir`, and returns the permitted mode bits.
-pub(crate) fn check_place(dir: Ino, kind: FileKind, mode: u32) -> Result<u32> {
-    if !is_ours(dir) {
+pub(crate) fn check_create(dir: Ino, kind: FileKind, mode: u32) -> Result<u32> {
+    if !is_shared_job_dir(dir) {
         return Ok(mode);
     }
     if dir != JOBS || kind != FileKind::File || mode & SUID_SGID != 0 {

@@ -11,22 +11,22 @@ use kos_types::{Error, Kind, Result};
 /// Number of counters. Threads use different counters to avoid contending for a cache line.
 const SLOTS: usize = 16;
 /// The polling interval while waiting for requests to finish.
-const PAUSE: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Slot(AtomicUsize);
+struct PaddedCounter(AtomicUsize);
 
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
-    slots: [Slot; SLOTS],
+pub(crate) struct SoleMountGate {
+    slots: [PaddedCounter; SLOTS],
 }
 
 /// A request that runs without leases.
 #[derive(Debug)]
-pub(crate) struct Alone<'a>(&'a Slot);
+pub(crate) struct SoleMountGuard<'a>(&'a PaddedCounter);
 
-impl Drop for Alone<'_> {
+impl Drop for SoleMountGuard<'_> {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Ordering::SeqCst);
     }
@@ -46,20 +46,20 @@ fn slot() -> usize {
     })
 }
 
-impl Gate {
+impl SoleMountGate {
     /// Starts a request without leases, or returns `None` if `shared` reports that other mounts exist.
-    pub(crate) fn enter(&self, shared: impl FnOnce() -> bool) -> Option<Alone<'_>> {
+    pub(crate) fn enter(&self, shared: impl FnOnce() -> bool) -> Option<SoleMountGuard<'_>> {
         let slot = &self.slots[slot()];
         slot.0.fetch_add(1, Ordering::SeqCst);
-        let alone = Alone(slot);
+        let guard = SoleMountGuard(slot);
         // Check after incrementing. A joining mount sets the flag before it reads the counters, so one side
         // always sees the other.
-        (!shared()).then_some(alone)
+        (!shared()).then_some(guard)
     }
 
     /// Wait for all requests that began before leases were needed.
-    pub(crate) fn drain(&self, patience: Duration) -> Result<()> {
-        let until = Instant::now() + patience;
+    pub(crate) fn drain(&self, timeout: Duration) -> Result<()> {
+        let until = Instant::now() + timeout;
         for slot in &self.slots {
             while slot.0.load(Ordering::SeqCst) > 0 {
                 if Instant::now() > until {
@@ -68,7 +68,7 @@ impl Gate {
                         "leases: timed out waiting for a running request",
                     ));
                 }
-                thread::sleep(PAUSE);
+                thread::sleep(POLL_INTERVAL);
             }
         }
         Ok(())
@@ -82,14 +82,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_alone_after_a_drain() {
-        let (gate, shared) = (Gate::default(), AtomicBool::new(false));
+    fn drain_waits_for_unleased_requests() {
+        let (gate, shared) = (SoleMountGate::default(), AtomicBool::new(false));
         let inside = AtomicUsize::new(0);
         thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
                     loop {
-                        let Some(_alone) = gate.enter(|| shared.load(Ordering::SeqCst)) else { return };
+                        let Some(_guard) = gate.enter(|| shared.load(Ordering::SeqCst)) else { return };
                         inside.fetch_add(1, Ordering::SeqCst);
                         thread::yield_now();
                         inside.fetch_sub(1, Ordering::SeqCst);
@@ -101,8 +101,8 @@ mod tests {
             gate.drain(Duration::from_secs(60)).expect("they end");
             assert_eq!(inside.load(Ordering::SeqCst), 0);
         });
-        let alone = gate.enter(|| false);
+        let guard = gate.enter(|| false);
         assert!(gate.drain(Duration::from_millis(5)).is_err());
-        drop(alone);
+        drop(guard);
     }
 }

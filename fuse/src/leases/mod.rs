@@ -1,43 +1,43 @@
 //! Tracks what a mount and its kernel have cached under leases, so that it can be invalidated when a lease is
 //! recalled.
 //!
-//! `name_cache` holds directory entries in this process. `times` records which names and attributes the
-//! kernel may cache, and `sweeps` invalidates them. `pages` and `free_pages` invalidate the page cache
+//! `name_cache` holds directory entries in this process. `ttls` records which names and attributes the
+//! kernel may cache, and `sweeps` invalidates them. `pages` and `unlocked_pages` invalidate the page cache
 //! without deadlocking against requests that have locked pages. `gate` counts the requests that run without
 //! leases while there is only one mount.
 //!
 //! No program may see a cached item that became stale after its lease was returned. The lease protocol itself
 //! is in the kos-lease crate, and the design is in docs/design/leases.md.
 
-mod free_pages;
 mod gate;
-mod just_made;
+mod just_created;
 mod name_cache;
 mod pages;
 mod progress;
 mod sweeps;
-mod times;
+mod ttls;
+mod unlocked_pages;
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 
-use kos_types::lease::{Lane, Leases, Mode, Span, Want};
+use kos_types::lease::{Lane, LeaseSpec, Leases, Mode, Span};
 use kos_types::{Ino, lock};
 
-pub(crate) use self::free_pages::drop_free;
-pub(crate) use self::gate::Alone;
-use self::gate::Gate;
-use self::just_made::JustMade;
-pub(crate) use self::name_cache::{NameCache, OwnedName, Version};
-use self::pages::Then;
-pub(crate) use self::pages::{Pages, Range, Tell, bytes, range};
-pub(crate) use self::sweeps::{SWEEPER, Sweeps};
-pub(crate) use self::times::{Loose, TIME, Times};
+use self::gate::SoleMountGate;
+pub(crate) use self::gate::SoleMountGuard;
+use self::just_created::JustCreated;
+pub(crate) use self::name_cache::{DirVersion, NameCache, OwnedName};
+use self::pages::AfterNotify;
+pub(crate) use self::pages::{KernelNotification, OffsetLen, PageInvalidator, to_range, to_span};
+pub(crate) use self::sweeps::{DentrySweeper, SWEEPER};
+pub(crate) use self::ttls::{TTL_MAX, TtlTracker, UnleasedName};
+pub(crate) use self::unlocked_pages::invalidate_unlocked;
 
 /// Counts the writable descriptors of an inode.
 #[derive(Default)]
-struct Writable {
+struct WriterCounts {
     opens: u32,
     /// Number of `O_RDWR` descriptors, which allow writable memory mappings.
     mappable: u32,
@@ -48,14 +48,14 @@ struct Writable {
 pub(crate) struct LeaseState {
     /// The lease client. The reference is weak because the client holds the mount in order to handle recalls.
     pub(crate) client: OnceLock<Weak<dyn Leases>>,
-    pub(crate) gate: Gate,
-    pub(crate) pages: Arc<Pages>,
+    pub(crate) gate: SoleMountGate,
+    pub(crate) pages: Arc<PageInvalidator>,
     pub(crate) names: NameCache,
-    pub(crate) just_made: JustMade,
-    pub(crate) sweeps: Arc<Sweeps>,
+    pub(crate) just_created: JustCreated,
+    pub(crate) sweeps: Arc<DentrySweeper>,
     /// Inodes that are open for writing. Their pages are filled only under an exclusive lease, because a
     /// mapping modifies pages without a request, and a write keeps pages locked while it waits for its lease.
-    writable: Mutex<HashMap<Ino, Writable>>,
+    writable: Mutex<HashMap<Ino, WriterCounts>>,
     /// Leases that the background pass over suspended files is waiting for.
     pub(crate) resolving: AtomicUsize,
     /// Write-locked while the previous process's state is recovered. Recalls wait meanwhile, but the session
@@ -64,7 +64,7 @@ pub(crate) struct LeaseState {
 }
 
 /// Whether the open(2) `flags` allow writing.
-pub(crate) const fn may_change(flags: i32) -> bool {
+pub(crate) const fn is_write_access(flags: i32) -> bool {
     flags & libc::O_ACCMODE != libc::O_RDONLY
 }
 
@@ -74,47 +74,47 @@ fn is_mappable(flags: i32) -> bool {
 
 /// The part of a file that a request accesses.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Touched {
-    pub(crate) range: Range,
+pub(crate) struct AccessedRange {
+    pub(crate) range: OffsetLen,
     /// Whether the kernel keeps the range's pages locked until the reply.
-    pub(crate) pages: bool,
+    pub(crate) locks_pages: bool,
 }
 
 /// Returns a lease request for a whole file: its data, size and timestamps.
-pub(crate) const fn whole(ino: Ino, mode: Mode) -> Want {
-    Want { ino, lane: Lane::Data, span: Span::ALL, mode }
+pub(crate) const fn whole_file(ino: Ino, mode: Mode) -> LeaseSpec {
+    LeaseSpec { ino, lane: Lane::Data, span: Span::ALL, mode }
 }
 
 impl LeaseState {
     /// Installs the lease client, after which requests can acquire leases.
-    pub(crate) fn begin(&self, leases: &Arc<dyn Leases>) {
+    pub(crate) fn set_client(&self, leases: &Arc<dyn Leases>) {
         // Set once, when the mount begins.
         drop(self.client.set(Arc::downgrade(leases)));
     }
 
     pub(crate) fn opened(&self, ino: Ino, flags: i32) {
-        if may_change(flags) {
+        if is_write_access(flags) {
             let mut writable = lock(&self.writable);
-            let of = writable.entry(ino).or_default();
-            of.opens += 1;
-            of.mappable += u32::from(is_mappable(flags));
+            let counts = writable.entry(ino).or_default();
+            counts.opens += 1;
+            counts.mappable += u32::from(is_mappable(flags));
         }
     }
 
     /// Queues a notification about `ino` for the kernel, and calls `then` once it has been sent.
-    pub(crate) fn after(&self, ino: Ino, tell: Tell, then: Then) {
-        self.pages.tell_then(ino, tell, then);
+    pub(crate) fn notify_then(&self, ino: Ino, notification: KernelNotification, then: AfterNotify) {
+        self.pages.notify_then(ino, notification, then);
     }
 
     pub(crate) fn released(&self, ino: Ino, flags: i32) {
-        self.just_made.forget(ino);
+        self.just_created.forget(ino);
         let mut writable = lock(&self.writable);
-        if may_change(flags)
-            && let Some(of) = writable.get_mut(&ino)
+        if is_write_access(flags)
+            && let Some(counts) = writable.get_mut(&ino)
         {
-            of.opens -= 1;
-            of.mappable -= u32::from(is_mappable(flags));
-            if of.opens == 0 {
+            counts.opens -= 1;
+            counts.mappable -= u32::from(is_mappable(flags));
+            if counts.opens == 0 {
                 writable.remove(&ino);
             }
         }
@@ -126,17 +126,18 @@ impl LeaseState {
 
     /// Whether a mapping may have dirtied pages of the file, and the thread that triggers their write-back
     /// exists.
-    pub(crate) fn may_have_stores(&self, ino: Ino) -> bool {
-        self.client.get().is_some() && lock(&self.writable).get(&ino).is_some_and(|of| of.mappable > 0)
+    pub(crate) fn may_have_dirty_pages(&self, ino: Ino) -> bool {
+        self.client.get().is_some()
+            && lock(&self.writable).get(&ino).is_some_and(|counts| counts.mappable > 0)
     }
 
     /// All files in whose mappings programs may have stored bytes that the kernel has not written back.
     pub(crate) fn mappable_files(&self) -> Vec<Ino> {
-        lock(&self.writable).iter().filter(|(_, of)| of.mappable > 0).map(|(&ino, _)| ino).collect()
+        lock(&self.writable).iter().filter(|(_, counts)| counts.mappable > 0).map(|(&ino, _)| ino).collect()
     }
 
     /// Returns the lease mode that is needed to read the file's data into the page cache.
-    pub(crate) fn to_fill(&self, ino: Ino) -> Mode {
+    pub(crate) fn page_fill_mode(&self, ino: Ino) -> Mode {
         if self.is_writable(ino) { Mode::Exclusive } else { Mode::Shared }
     }
 }

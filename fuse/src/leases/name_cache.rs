@@ -13,40 +13,40 @@ use kos_types::{Attr, Dirent, FileKind, Ino, Time, lock};
 const NAMES_MAX: usize = 65_536;
 /// Number of lookups of missing names after which the whole directory is fetched. Programs that create files
 /// or search for modules tend to look up many more.
-const MISSES: u32 = 4;
+const MISSES_BEFORE_LISTING: u32 = 4;
 /// Number of cache hits that make a lease worth the cost of its recall.
-const WORTH: u32 = 16;
+const USEFUL_HITS: u32 = 16;
 /// Caching of a directory is paused if its lease is recalled twice within this time, each time with too few
 /// hits.
-const BOUNCE: Duration = Duration::from_secs(1);
+const BOUNCE_WINDOW: Duration = Duration::from_secs(1);
 /// Length of the first pause in caching a directory. Each further pause doubles, up to `PAUSE_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// A pause in caching ends early if the directory stays unchanged for this many lookups.
-const QUIET: u32 = 256;
+const QUIET_LOOKUPS: u32 = 256;
 /// Maximum number of directories whose recent recalls are tracked.
 const BOUNCES_MAX: usize = 4096;
 
 /// A name in a directory.
 pub(crate) type OwnedName = (Ino, Vec<u8>);
 /// The inode and file type that a name refers to, or `None` if the name does not exist.
-pub(crate) type Target = Option<(Ino, FileKind)>;
+pub(crate) type NameTarget = Option<(Ino, FileKind)>;
 
 /// The version of a directory's cache before a query to the leader. The response is cached only if the
 /// version is unchanged.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Version(Ino, u64);
+pub(crate) struct DirVersion(Ino, u64);
 
 /// The cached entries and attributes of one directory.
 #[derive(Default)]
-struct Dir {
+struct CachedDir {
     version: u64,
     attr: Option<Attr>,
     /// The cached entries. `Some(None)` is a name known to be missing, and `None` a name whose state is
     /// unknown.
-    names: HashMap<Vec<u8>, Option<Target>>,
+    names: HashMap<Vec<u8>, Option<NameTarget>>,
     /// Whether `names` is a complete listing, so that any other name is known to be missing.
-    is_whole: bool,
+    is_complete: bool,
     misses: u32,
     hits: u32,
 }
@@ -58,13 +58,13 @@ struct Bounce {
     until: Instant,
     pause: Duration,
     /// Uncached lookups since the directory's ctime was last checked.
-    questions: u32,
+    lookups: u32,
     ctime: Option<Time>,
 }
 
 #[derive(Default)]
-struct State {
-    dirs: HashMap<Ino, Dir>,
+struct NameCacheState {
+    dirs: HashMap<Ino, CachedDir>,
     names: usize,
     versions: u64,
     bounces: HashMap<Ino, Bounce>,
@@ -73,16 +73,20 @@ struct State {
 /// The names and attributes of directories that a mount caches.
 #[derive(Default)]
 pub(crate) struct NameCache {
-    state: Mutex<State>,
+    state: Mutex<NameCacheState>,
 }
 
-impl State {
-    fn forget(&mut self, dir: Ino) -> Option<Dir> {
+impl NameCacheState {
+    fn forget(&mut self, dir: Ino) -> Option<CachedDir> {
         self.dirs.remove(&dir).inspect(|gone| self.names -= gone.names.len())
     }
 
     /// Updates a cached directory, unless its version has changed.
-    fn change<R>(&mut self, Version(dir, version): Version, how: impl FnOnce(&mut Dir) -> R) -> Option<R> {
+    fn change<R>(
+        &mut self,
+        DirVersion(dir, version): DirVersion,
+        how: impl FnOnce(&mut CachedDir) -> R,
+    ) -> Option<R> {
         let dir = self.dirs.get_mut(&dir).filter(|dir| dir.version == version)?;
         let before = dir.names.len();
         let result = how(dir);
@@ -92,27 +96,27 @@ impl State {
 }
 
 impl NameCache {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, NameCacheState> {
         lock(&self.state)
     }
 
     /// Starts or continues caching a directory, and returns its version. The caller must hold the directory's
     /// lease.
-    pub(crate) fn begin(&self, dir: Ino) -> Version {
+    pub(crate) fn begin(&self, dir: Ino) -> DirVersion {
         let state = &mut *self.state();
         if state.names + state.dirs.len() >= NAMES_MAX {
             (state.dirs, state.names) = (HashMap::new(), 0);
         }
         state.versions += 1;
-        let new = || Dir { version: state.versions, ..Dir::default() };
-        Version(dir, state.dirs.entry(dir).or_insert_with(new).version)
+        let new = || CachedDir { version: state.versions, ..CachedDir::default() };
+        DirVersion(dir, state.dirs.entry(dir).or_insert_with(new).version)
     }
 
     /// Looks up a name. Returns `None` on a cache miss, and `Some(None)` if the name is known not to exist.
-    pub(crate) fn target(&self, dir: Ino, name: &[u8]) -> Option<Target> {
+    pub(crate) fn target(&self, dir: Ino, name: &[u8]) -> Option<NameTarget> {
         let mut state = self.state();
         let dir = state.dirs.get_mut(&dir)?;
-        let is_missing = dir.is_whole && name.len() <= NAME_BYTES_MAX;
+        let is_missing = dir.is_complete && name.len() <= NAME_BYTES_MAX;
         let target = dir.names.get(name).copied().unwrap_or_else(|| is_missing.then_some(None))?;
         dir.hits = dir.hits.saturating_add(1);
         Some(target)
@@ -129,23 +133,23 @@ impl NameCache {
     }
 
     /// Caches the result of a lookup. Returns true if the caller should now fetch the whole directory.
-    pub(crate) fn keep_name(&self, dir: Version, name: &[u8], target: Target) -> bool {
-        let keep = |dir: &mut Dir| {
+    pub(crate) fn insert_name(&self, dir: DirVersion, name: &[u8], target: NameTarget) -> bool {
+        let keep = |dir: &mut CachedDir| {
             dir.names.insert(name.to_vec(), Some(target));
             dir.misses = dir.misses.saturating_add(u32::from(target.is_none()));
-            target.is_none() && dir.misses == MISSES && !dir.is_whole
+            target.is_none() && dir.misses == MISSES_BEFORE_LISTING && !dir.is_complete
         };
         self.state().change(dir, keep) == Some(true)
     }
 
     /// Caches a directory's complete listing.
-    pub(crate) fn keep_all(&self, dir: Version, entries: Vec<Dirent>) {
+    pub(crate) fn insert_listing(&self, dir: DirVersion, entries: Vec<Dirent>) {
         let target = |entry: Dirent| (entry.name, Some(Some((entry.attr.ino, entry.attr.kind))));
         let names = entries.into_iter().map(target).collect();
-        self.state().change(dir, |dir| (dir.names, dir.is_whole) = (names, true));
+        self.state().change(dir, |dir| (dir.names, dir.is_complete) = (names, true));
     }
 
-    pub(crate) fn keep_attr(&self, dir: Version, attr: Attr) {
+    pub(crate) fn insert_attr(&self, dir: DirVersion, attr: Attr) {
         self.state().change(dir, |dir| dir.attr = Some(attr));
     }
 
@@ -159,9 +163,9 @@ impl NameCache {
         }
         state.versions += 1;
         let next = state.versions;
-        state.change(Version(dir, version), |dir| {
+        state.change(DirVersion(dir, version), |dir| {
             (dir.version, dir.attr) = (next, attr);
-            if dir.is_whole { dir.names.insert(name.to_vec(), None) } else { dir.names.remove(name) }
+            if dir.is_complete { dir.names.insert(name.to_vec(), None) } else { dir.names.remove(name) }
         });
     }
 
@@ -179,28 +183,28 @@ impl NameCache {
     /// come too often.
     pub(crate) fn recalled(&self, now: Instant, dir: Ino) {
         let state = &mut *self.state();
-        let before = state.bounces.remove(&dir).filter(|before| now < before.until + BOUNCE);
-        if state.forget(dir).is_some_and(|gone| gone.hits >= WORTH) {
+        let before = state.bounces.remove(&dir).filter(|before| now < before.until + BOUNCE_WINDOW);
+        if state.forget(dir).is_some_and(|gone| gone.hits >= USEFUL_HITS) {
             return;
         }
         if state.bounces.len() >= BOUNCES_MAX {
             state.bounces.clear();
         }
         let pause = before.map_or(Duration::ZERO, |before| (2 * before.pause).clamp(PAUSE_FIRST, PAUSE_MAX));
-        state.bounces.insert(dir, Bounce { until: now + pause, pause, questions: 0, ctime: None });
+        state.bounces.insert(dir, Bounce { until: now + pause, pause, lookups: 0, ctime: None });
     }
 
     /// Counts a lookup made while caching is paused. Returns true if the caller should check whether the
     /// directory is still changing.
-    pub(crate) fn asked(&self, dir: Ino) -> bool {
+    pub(crate) fn note_uncached_lookup(&self, dir: Ino) -> bool {
         self.state().bounces.get_mut(&dir).is_some_and(|bounce| {
-            bounce.questions = (bounce.questions + 1) % QUIET;
-            bounce.questions == 1
+            bounce.lookups = (bounce.lookups + 1) % QUIET_LOOKUPS;
+            bounce.lookups == 1
         })
     }
 
     /// Resumes caching of a directory if its ctime is the same as at the previous check.
-    pub(crate) fn seen(&self, dir: &Attr) {
+    pub(crate) fn resume_if_unchanged(&self, dir: &Attr) {
         let bounces = &mut self.state().bounces;
         if bounces.get_mut(&dir.ino).and_then(|bounce| bounce.ctime.replace(dir.ctime)) == Some(dir.ctime) {
             bounces.remove(&dir.ino);
@@ -209,7 +213,7 @@ impl NameCache {
 
     /// Whether caching of a directory is paused, so that other mounts can change it without waiting for a
     /// recall.
-    pub(crate) fn bounces(&self, now: Instant, dir: Ino) -> bool {
+    pub(crate) fn is_paused(&self, now: Instant, dir: Ino) -> bool {
         self.state().bounces.get(&dir).is_some_and(|bounce| now < bounce.until)
     }
 }
@@ -221,7 +225,7 @@ mod tests {
     use super::*;
 
     const DIR: Ino = Ino(50);
-    const FILE: Target = Some((Ino(51), FileKind::File));
+    const FILE: NameTarget = Some((Ino(51), FileKind::File));
 
     fn listed() -> Vec<Dirent> {
         let attr =
@@ -230,40 +234,41 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_says_what_is_missing_but_for_names_that_were_changed_since() {
+    fn complete_listing_answers_misses_except_changed_names() {
         let cache = NameCache::default();
-        let lists = [b"a", b"b", b"c", b"d", b"e"].map(|name| cache.keep_name(cache.begin(DIR), name, None));
+        let lists =
+            [b"a", b"b", b"c", b"d", b"e"].map(|name| cache.insert_name(cache.begin(DIR), name, None));
         assert_eq!(lists, [false, false, false, true, false]);
         let overtaken = cache.begin(DIR);
         cache.changed((DIR, b"a"), None);
-        cache.keep_all(overtaken, listed());
+        cache.insert_listing(overtaken, listed());
         assert_eq!([b"a", b"b", b"z"].map(|name| cache.target(DIR, name)), [None, Some(None), None]);
-        cache.keep_all(cache.begin(DIR), listed());
+        cache.insert_listing(cache.begin(DIR), listed());
         cache.changed((DIR, b"new"), None);
         let names: [&[u8]; 4] = [b"there", b"z", b"new", &[b'z'; NAME_BYTES_MAX + 1]];
         assert_eq!(names.map(|name| cache.target(DIR, name)), [Some(FILE), Some(None), None, None]);
         let overtaken = cache.begin(DIR);
         cache.forget(DIR);
         cache.begin(DIR);
-        cache.keep_name(overtaken, b"there", FILE);
+        cache.insert_name(overtaken, b"there", FILE);
         assert_eq!(cache.target(DIR, b"there"), None);
     }
 
     #[test]
-    fn a_lease_that_is_recalled_before_it_is_of_use_is_not_asked_for_ever_longer() {
-        let (cache, mut now, tenth) = (NameCache::default(), Instant::now(), BOUNCE / 10);
+    fn bouncing_lease_backs_off_exponentially() {
+        let (cache, mut now, tenth) = (NameCache::default(), Instant::now(), BOUNCE_WINDOW / 10);
         for pause in [0, 5, 10, 20, 40, 60, 60].map(Duration::from_secs) {
             cache.recalled(now, DIR);
-            assert_eq!(cache.bounces(now + pause.saturating_sub(tenth), DIR), !pause.is_zero());
+            assert_eq!(cache.is_paused(now + pause.saturating_sub(tenth), DIR), !pause.is_zero());
             now += pause + tenth;
-            assert!(!cache.bounces(now, DIR));
+            assert!(!cache.is_paused(now, DIR));
         }
-        cache.keep_name(cache.begin(DIR), b"there", FILE);
-        (0..WORTH).for_each(|_| assert_eq!(cache.target(DIR, b"there"), Some(FILE)));
+        cache.insert_name(cache.begin(DIR), b"there", FILE);
+        (0..USEFUL_HITS).for_each(|_| assert_eq!(cache.target(DIR, b"there"), Some(FILE)));
         cache.recalled(now, DIR);
         cache.recalled(now + tenth, DIR);
-        cache.recalled(now + 2 * BOUNCE, DIR);
-        assert!(!cache.bounces(now + 2 * BOUNCE, DIR));
+        cache.recalled(now + 2 * BOUNCE_WINDOW, DIR);
+        assert!(!cache.is_paused(now + 2 * BOUNCE_WINDOW, DIR));
     }
 
     #[test]
@@ -273,9 +278,9 @@ mod tests {
         let changed_at =
             |secs| Attr::new(DIR, FileKind::Dir, 0o755, Cred { uid: 0, gid: 0 }, Time { secs, nanos: 0 });
         for (secs, bounces) in [(1, true), (2, true), (3, true), (3, false)] {
-            assert_eq!((0..QUIET).filter(|_| cache.asked(DIR)).count(), 1);
-            cache.seen(&changed_at(secs));
-            assert_eq!(cache.bounces(now, DIR), bounces);
+            assert_eq!((0..QUIET_LOOKUPS).filter(|_| cache.note_uncached_lookup(DIR)).count(), 1);
+            cache.resume_if_unchanged(&changed_at(secs));
+            assert_eq!(cache.is_paused(now, DIR), bounces);
         }
     }
 }

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use kos_types::lease::{GrantId, Span};
 use kos_types::{Ino, lock};
 
-use crate::kernel_cache::Caches;
+use crate::kernel_cache::KernelCache;
 
 /// An invalidation that takes this long is assumed to be blocked by a request. It normally takes microseconds
 /// per page.
-pub(crate) const STUCK: Duration = Duration::from_millis(5);
+pub(crate) const BLOCKED_AFTER: Duration = Duration::from_millis(5);
 /// Maximum ranges tracked per file before the whole file is invalidated instead. It matches the number of
 /// requests that can be parked, so that each round of invalidation is smaller than the last.
 const RANGES_MAX: usize = 1024;
@@ -24,33 +24,33 @@ const RANGES_MAX: usize = 1024;
 const IDLE: Duration = Duration::from_secs(1);
 
 /// An offset and a length. A length of 0 means to the end of the file.
-pub(crate) type Range = (u64, u64);
-const WHOLE: Range = (0, 0);
+pub(crate) type OffsetLen = (u64, u64);
+const WHOLE: OffsetLen = (0, 0);
 
 /// The chunk size for invalidating pages that were refilled during a recall. While the kernel writes back a
 /// chunk's last page, a program can read the earlier pages again but not that one, so each round shrinks.
-const PIECE: u64 = 64 << 10;
+const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Converts an offset and length into a span.
-pub(crate) const fn bytes((off, len): Range) -> Span {
+pub(crate) const fn to_span((off, len): OffsetLen) -> Span {
     Span { start: off, end: if len == 0 { u64::MAX } else { off.saturating_add(len) } }
 }
 
 /// Converts a span into an offset and length.
-pub(crate) const fn range(span: Span) -> Range {
+pub(crate) const fn to_range(span: Span) -> OffsetLen {
     (span.start, if span.end == u64::MAX { 0 } else { span.end - span.start })
 }
 
 /// Clips `ranges` to `all`, removes overlaps, and splits the result into chunks.
-fn pieces(mut ranges: Vec<Range>, all: Span) -> impl Iterator<Item = Span> {
+fn chunks(mut ranges: Vec<OffsetLen>, all: Span) -> impl Iterator<Item = Span> {
     ranges.sort_unstable();
     let mut next = all.start;
     ranges.into_iter().flat_map(move |touched| {
-        let span = bytes(touched).and(all);
+        let span = to_span(touched).intersection(all);
         let start = span.start.max(next);
         next = next.max(span.end);
         // An open-ended range is not split.
-        let step = if span.end == u64::MAX { u64::MAX } else { PIECE };
+        let step = if span.end == u64::MAX { u64::MAX } else { CHUNK_BYTES };
         let mut left = Span { start, end: span.end };
         std::iter::from_fn(move || {
             let piece = Span { start: left.start, end: left.start.saturating_add(step).min(left.end) };
@@ -61,22 +61,26 @@ fn pieces(mut ranges: Vec<Range>, all: Span) -> impl Iterator<Item = Span> {
 }
 
 /// A callback that runs after the kernel has been notified.
-pub(crate) type Then = Box<dyn FnOnce() + Send>;
+pub(crate) type AfterNotify = Box<dyn FnOnce() + Send>;
 
 /// Adds a range to a list. A full list is first replaced by a range that covers the whole file.
-fn add(ranges: &mut Vec<Range>, range: Option<Range>) {
+fn add(ranges: &mut Vec<OffsetLen>, range: Option<OffsetLen>) {
     if ranges.len() == RANGES_MAX {
         *ranges = vec![WHOLE];
     }
     ranges.extend(range);
 }
 
-fn wait_for<'a>(wake: &Condvar, state: MutexGuard<'a, State>, time: Duration) -> MutexGuard<'a, State> {
+fn wait_for<'a>(
+    wake: &Condvar,
+    state: MutexGuard<'a, InvalidatorState>,
+    time: Duration,
+) -> MutexGuard<'a, InvalidatorState> {
     wake.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
 }
 
 #[derive(Debug)]
-struct Round {
+struct InvalidationRound {
     /// The recall that this invalidation serves, if any, and the recalls that are queued behind it for the
     /// same inode.
     recalls: Vec<GrantId>,
@@ -88,60 +92,64 @@ struct Round {
     /// some finish before they are counted.
     running: i64,
     /// The ranges that requests accessed during this round, which must be invalidated again.
-    ranges: Vec<Range>,
+    ranges: Vec<OffsetLen>,
 }
 
 /// A notification that the kernel gets before a request is answered.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Tell {
+pub(crate) enum KernelNotification {
     /// Write back and invalidate all pages of the file.
-    Drop,
+    Invalidate,
     /// Raise the cached file size to at least this many bytes.
-    Enlarge(u64),
+    ExtendSize(u64),
 }
 
 #[derive(Default)]
-struct State {
-    rounds: HashMap<Ino, Round>,
+struct InvalidatorState {
+    rounds: HashMap<Ino, InvalidationRound>,
     /// Ranges to invalidate because the kernel cached an append at the wrong offset.
-    wrong: HashMap<Ino, Vec<Range>>,
+    misplaced: HashMap<Ino, Vec<OffsetLen>>,
     /// Queued notifications, each with the callback that then replies to its request.
-    waiting: Vec<(Ino, Tell, Then)>,
+    waiting: Vec<(Ino, KernelNotification, AfterNotify)>,
     stopping: bool,
 }
 
 /// Coordinates the page cache invalidations of a mount.
 #[derive(Default)]
-pub(crate) struct Pages {
-    state: Mutex<State>,
+pub(crate) struct PageInvalidator {
+    state: Mutex<InvalidatorState>,
     changed: Condvar,
     /// Notified when an invalidation starts while no other is running.
     begun: Condvar,
 }
 
-impl Pages {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl PageInvalidator {
+    fn state(&self) -> MutexGuard<'_, InvalidatorState> {
         lock(&self.state)
     }
 
-    fn wait<'a>(&self, state: MutexGuard<'a, State>, time: Duration) -> MutexGuard<'a, State> {
+    fn wait<'a>(
+        &self,
+        state: MutexGuard<'a, InvalidatorState>,
+        time: Duration,
+    ) -> MutexGuard<'a, InvalidatorState> {
         wait_for(&self.changed, state, time)
     }
 
     /// Invalidates all pages in a range of a file, including those that are filled during the call.
-    pub(crate) fn drop_all(
+    pub(crate) fn invalidate(
         &self,
-        kernel: &dyn Caches,
+        kernel: &dyn KernelCache,
         recall: Option<GrantId>,
         (ino, all): (Ino, Span),
     ) -> io::Result<()> {
         self.claim(recall, ino);
-        let throw_out = |span| {
+        let invalidate = |span| {
             self.begin(ino, span);
-            let (off, len) = range(span);
-            kernel.drop_range(ino, off, len)
+            let (off, len) = to_range(span);
+            kernel.invalidate_range(ino, off, len)
         };
-        let mut result = throw_out(all);
+        let mut result = invalidate(all);
         // Repeat for pages that were filled meanwhile. Pages outside `all` are covered by other leases and
         // can stay.
         loop {
@@ -149,7 +157,7 @@ impl Pages {
             if result.is_err() || touched.is_empty() {
                 break;
             }
-            result = pieces(touched, all).try_for_each(&throw_out);
+            result = chunks(touched, all).try_for_each(&invalidate);
         }
         self.state().rounds.remove(&ino);
         self.changed.notify_all();
@@ -163,7 +171,7 @@ impl Pages {
             round.recalls.extend(recall.filter(|recall| !round.recalls.contains(recall)));
             state = self.wait(state, IDLE);
         }
-        let round = Round {
+        let round = InvalidationRound {
             recalls: recall.into_iter().collect(),
             since: None,
             admitting: false,
@@ -187,7 +195,7 @@ impl Pages {
 
     /// Waits for the requests that were started to unblock the invalidation, and returns the ranges that they
     /// accessed.
-    fn end(&self, ino: Ino) -> Vec<Range> {
+    fn end(&self, ino: Ino) -> Vec<OffsetLen> {
         let mut state = self.state();
         loop {
             let Some(round) = state.rounds.get_mut(&ino) else { return Vec::new() };
@@ -201,7 +209,7 @@ impl Pages {
     }
 
     /// Records the completion of a request that was started to unblock an invalidation.
-    pub(crate) fn ended(&self, ino: Ino, range: Option<Range>) {
+    pub(crate) fn admitted_request_done(&self, ino: Ino, range: Option<OffsetLen>) {
         if let Some(round) = self.state().rounds.get_mut(&ino) {
             round.running -= 1;
             add(&mut round.ranges, range);
@@ -210,23 +218,23 @@ impl Pages {
     }
 
     /// Queues the invalidation of a range in which the kernel cached an append at a stale end of the file.
-    pub(crate) fn wrong(&self, ino: Ino, range: Range) {
-        add(self.state().wrong.entry(ino).or_default(), Some(range));
+    pub(crate) fn invalidate_later(&self, ino: Ino, range: OffsetLen) {
+        add(self.state().misplaced.entry(ino).or_default(), Some(range));
         self.changed.notify_all();
     }
 
     /// Queues a notification for the background thread, which may block on the file's pages, and which then
     /// calls `then`.
-    pub(crate) fn tell_then(&self, ino: Ino, tell: Tell, then: Then) {
-        self.state().waiting.push((ino, tell, then));
+    pub(crate) fn notify_then(&self, ino: Ino, notification: KernelNotification, then: AfterNotify) {
+        self.state().waiting.push((ino, notification, then));
         self.changed.notify_all();
     }
 
     /// Sends queued notifications to the kernel until [`Self::stop`] is called. Also calls `each` once a
     /// second.
-    pub(crate) fn tell_for_others(&self, kernel: &dyn Caches, mut each: impl FnMut()) {
-        let drop_ranges = |ino: Ino, ranges: &[Range]| {
-            let dropped = ranges.iter().try_for_each(|&(off, len)| kernel.drop_range(ino, off, len));
+    pub(crate) fn run_notifier(&self, kernel: &dyn KernelCache, mut each: impl FnMut()) {
+        let drop_ranges = |ino: Ino, ranges: &[OffsetLen]| {
+            let dropped = ranges.iter().try_for_each(|&(off, len)| kernel.invalidate_range(ino, off, len));
             if let Err(e) = dropped {
                 kos_types::log!(
                     "kos-fuse: cannot invalidate the page cache of inode {}, so \
@@ -238,18 +246,19 @@ impl Pages {
         let mut last = Instant::now();
         let mut state = self.state();
         while !state.stopping {
-            let (wrong, waiting) = (std::mem::take(&mut state.wrong), std::mem::take(&mut state.waiting));
-            if wrong.is_empty() && waiting.is_empty() && last.elapsed() < IDLE {
+            let (misplaced, waiting) =
+                (std::mem::take(&mut state.misplaced), std::mem::take(&mut state.waiting));
+            if misplaced.is_empty() && waiting.is_empty() && last.elapsed() < IDLE {
                 state = self.wait(state, IDLE);
                 continue;
             }
             drop(state);
-            wrong.into_iter().for_each(|(ino, ranges)| drop_ranges(ino, &ranges));
-            for (ino, tell, then) in waiting {
-                match tell {
-                    Tell::Drop => drop_ranges(ino, &[WHOLE]),
-                    Tell::Enlarge(size) => {
-                        if let Err(e) = kernel.enlarge(ino, size) {
+            misplaced.into_iter().for_each(|(ino, ranges)| drop_ranges(ino, &ranges));
+            for (ino, notification, then) in waiting {
+                match notification {
+                    KernelNotification::Invalidate => drop_ranges(ino, &[WHOLE]),
+                    KernelNotification::ExtendSize(size) => {
+                        if let Err(e) = kernel.extend_size(ino, size) {
                             kos_types::log!(
                                 "kos-fuse: cannot update the size of inode {}, so memory \
                                  mappings may see a shorter file: {e}",
@@ -277,11 +286,12 @@ impl Pages {
     pub(crate) fn watch(&self, admit: impl Fn(&[GrantId], Ino, Span) -> usize) {
         let mut state = self.state();
         while !state.stopping {
-            let stuck = |round: &Round| round.since.filter(|(since, _)| since.elapsed() >= STUCK);
+            let stuck =
+                |round: &InvalidationRound| round.since.filter(|(since, _)| since.elapsed() >= BLOCKED_AFTER);
             let found = state.rounds.iter_mut().find_map(|(&ino, round)| Some((ino, stuck(round)?.1, round)));
             let Some((ino, span, round)) = found else {
                 let busy = state.rounds.values().any(|round| round.since.is_some());
-                state = wait_for(&self.begun, state, if busy { STUCK } else { IDLE });
+                state = wait_for(&self.begun, state, if busy { BLOCKED_AFTER } else { IDLE });
                 continue;
             };
             round.admitting = true;
@@ -317,59 +327,59 @@ mod tests {
     const RECALL: GrantId = GrantId { term: 1, counter: 1 };
 
     #[test]
-    fn what_was_let_in_goes_in_pieces_and_once() {
+    fn refilled_ranges_are_chunked_without_overlap() {
         let touched =
             vec![(20 * PAGE, 2 * PAGE), (0, 17 * PAGE), (20 * PAGE, 17 * PAGE), (39 * PAGE, 9 * PAGE)];
-        let found = pieces(touched, SPAN).map(range).map(|(off, len)| (off / PAGE, len / PAGE));
+        let found = chunks(touched, SPAN).map(to_range).map(|(off, len)| (off / PAGE, len / PAGE));
         let found: Vec<_> = found.collect();
         assert_eq!(found, [(16, 1), (20, 2), (22, 15), (39, 1)]);
-        assert_eq!(pieces(vec![WHOLE], bytes(WHOLE)).map(range).collect::<Vec<_>>(), [WHOLE]);
-        assert_eq!(pieces(vec![WHOLE], SPAN).map(|piece| range(piece).1).sum::<u64>(), 24 * PAGE);
+        assert_eq!(chunks(vec![WHOLE], to_span(WHOLE)).map(to_range).collect::<Vec<_>>(), [WHOLE]);
+        assert_eq!(chunks(vec![WHOLE], SPAN).map(|piece| to_range(piece).1).sum::<u64>(), 24 * PAGE);
     }
 
     /// A mock kernel with slow write-back, during which a program can reread every page of the range except
     /// the last.
-    struct Slow<'a> {
-        pages: &'a Pages,
+    struct SlowKernel<'a> {
+        pages: &'a PageInvalidator,
         rounds: AtomicU32,
     }
 
-    impl Caches for Slow<'_> {
-        fn drop_range(&self, _file: Ino, _off: u64, _len: u64) -> io::Result<()> {
+    impl KernelCache for SlowKernel<'_> {
+        fn invalidate_range(&self, _file: Ino, _off: u64, _len: u64) -> io::Result<()> {
             self.rounds.fetch_add(1, Ordering::SeqCst);
-            thread::sleep(4 * STUCK);
+            thread::sleep(4 * BLOCKED_AFTER);
             Ok(())
         }
 
-        fn drop_attributes(&self, _file: Ino) -> io::Result<()> {
+        fn invalidate_attributes(&self, _file: Ino) -> io::Result<()> {
             unreachable!("not called in this test")
         }
 
-        fn drop_name(&self, _name: (Ino, &[u8]), _stays: bool) -> io::Result<()> {
+        fn invalidate_entry(&self, _name: (Ino, &[u8]), _expire_only: bool) -> io::Result<()> {
             unreachable!("not called in this test")
         }
 
-        fn enlarge(&self, _file: Ino, _size: u64) -> io::Result<()> {
+        fn extend_size(&self, _file: Ino, _size: u64) -> io::Result<()> {
             unreachable!("not called in this test")
         }
     }
 
     #[test]
-    fn a_recall_ends_though_programs_want_its_pages_again() {
-        let pages = Pages::default();
-        let kernel = Slow { pages: &pages, rounds: AtomicU32::new(0) };
+    fn recall_finishes_despite_rereads() {
+        let pages = PageInvalidator::default();
+        let kernel = SlowKernel { pages: &pages, rounds: AtomicU32::new(0) };
         thread::scope(|scope| {
             scope.spawn(|| {
                 pages.watch(|recalls, ino, span| {
                     assert_eq!((recalls, ino), (&[RECALL][..], Ino(7)));
                     let rest = span.end - span.start - PAGE;
                     if rest > 0 {
-                        kernel.pages.ended(ino, Some((span.start, rest)));
+                        kernel.pages.admitted_request_done(ino, Some((span.start, rest)));
                     }
                     usize::from(rest > 0)
                 });
             });
-            pages.drop_all(&kernel, Some(RECALL), (Ino(7), bytes((0, 8 * PAGE)))).expect("no error");
+            pages.invalidate(&kernel, Some(RECALL), (Ino(7), to_span((0, 8 * PAGE)))).expect("no error");
             pages.stop();
         });
         assert!((2..=8).contains(&kernel.rounds.into_inner()), "each round must shrink");

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::fs;
 
-use super::times::Unheard;
+use super::ttls::UnconfirmedReply;
 
 /// The CPU time, in clock ticks, that proves that a thread has processed its reply. Two ticks include one
 /// full tick, which is far more than needed.
@@ -12,11 +12,11 @@ const TICKS: u64 = 2;
 
 /// The CPU time, in clock ticks, of each thread when it was first seen runnable after its reply.
 #[derive(Default)]
-pub(super) struct Progress(HashMap<Unheard, u64>);
+pub(super) struct ThreadProgress(HashMap<UnconfirmedReply, u64>);
 
 /// Returns a thread's CPU time in ticks if it is runnable. A reply wakes its thread, so a thread that is
 /// asleep or has exited has already processed the reply.
-fn runnable(thread: u32) -> Option<u64> {
+fn ticks_if_runnable(thread: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
     // Parse from the end of the thread's name, which may contain any character.
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
@@ -24,16 +24,16 @@ fn runnable(thread: u32) -> Option<u64> {
     (fields[0] == "R").then_some(user + system)
 }
 
-impl Progress {
+impl ThreadProgress {
     /// Returns the threads that have run since their reply. The others are remembered for the next call.
-    pub(super) fn have_run(&mut self, unheard: Vec<Unheard>) -> Vec<Unheard> {
+    pub(super) fn have_run(&mut self, unconfirmed: Vec<UnconfirmedReply>) -> Vec<UnconfirmedReply> {
         let before = std::mem::take(&mut self.0);
-        let has_run = |one: &Unheard| {
-            let Some(ticks) = runnable(one.thread) else { return true };
-            let first = *self.0.entry(*one).or_insert_with(|| before.get(one).copied().unwrap_or(ticks));
+        let has_run = |reply: &UnconfirmedReply| {
+            let Some(ticks) = ticks_if_runnable(reply.thread) else { return true };
+            let first = *self.0.entry(*reply).or_insert_with(|| before.get(reply).copied().unwrap_or(ticks));
             ticks >= first + TICKS
         };
-        unheard.into_iter().filter(has_run).collect()
+        unconfirmed.into_iter().filter(has_run).collect()
     }
 }
 
@@ -44,28 +44,32 @@ mod tests {
 
     use super::*;
 
-    fn until_it_has_run(progress: &mut Progress, thread: u32) {
-        let (one, began) = (Unheard { thread, count: 1 }, Instant::now());
-        while progress.have_run(vec![one]).is_empty() {
+    fn until_it_has_run(progress: &mut ThreadProgress, thread: u32) {
+        let (reply, began) = (UnconfirmedReply { thread, sequence: 1 }, Instant::now());
+        while progress.have_run(vec![reply]).is_empty() {
             assert!(began.elapsed() < Duration::from_secs(60), "thread {thread} has not run");
         }
     }
 
     #[test]
-    fn one_that_wants_a_processor_has_run_once_it_has_had_one() {
+    fn runnable_thread_has_run_after_using_cpu() {
         let (mut progress, thread) =
-            (Progress::default(), rustix::thread::gettid().as_raw_pid().cast_unsigned());
-        assert_eq!(progress.have_run(vec![Unheard { thread, count: 1 }]), []);
+            (ThreadProgress::default(), rustix::thread::gettid().as_raw_pid().cast_unsigned());
+        assert_eq!(progress.have_run(vec![UnconfirmedReply { thread, sequence: 1 }]), []);
         until_it_has_run(&mut progress, thread);
-        assert_eq!(progress.have_run(vec![Unheard { thread, count: 2 }]), [], "that was before this answer");
+        assert_eq!(
+            progress.have_run(vec![UnconfirmedReply { thread, sequence: 2 }]),
+            [],
+            "that was before this answer"
+        );
     }
 
     #[test]
-    fn one_that_sleeps_or_has_ended_has_run() {
+    fn sleeping_or_exited_thread_has_run() {
         let mut sleeps = Command::new("sleep").arg("600").spawn().expect("sleep");
-        until_it_has_run(&mut Progress::default(), sleeps.id());
+        until_it_has_run(&mut ThreadProgress::default(), sleeps.id());
         sleeps.kill().and_then(|()| sleeps.wait()).expect("it ends");
-        let gone = vec![Unheard { thread: sleeps.id(), count: 1 }];
-        assert_eq!(Progress::default().have_run(gone.clone()), gone);
+        let gone = vec![UnconfirmedReply { thread: sleeps.id(), sequence: 1 }];
+        assert_eq!(ThreadProgress::default().have_run(gone.clone()), gone);
     }
 }

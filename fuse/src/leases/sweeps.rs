@@ -1,4 +1,4 @@
-//! Sends the kernel the invalidations that [`Times`] calls for.
+//! Sends the kernel the invalidations that [`TtlTracker`] calls for.
 //!
 //! Invalidating attributes never blocks, so it happens before a recall is acknowledged. Invalidating names,
 //! called a *sweep*, needs the directory's lock, whose holder may be blocked indefinitely. Each directory is
@@ -12,69 +12,72 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Ino, lock};
 
-use super::pages::Then;
-use super::progress::Progress;
-use super::times::{Loose, TIME, Times};
-use crate::kernel_cache::Caches;
+use super::pages::AfterNotify;
+use super::progress::ThreadProgress;
+use super::ttls::{TTL_MAX, TtlTracker, UnleasedName};
+use crate::kernel_cache::KernelCache;
 
 /// The name of the threads that invalidate directory entries. The watchdog recognizes them by it.
 pub(crate) const SWEEPER: &str = "sweep";
 /// Maximum number of directories whose entries are invalidated concurrently.
 const SWEEPS_MAX: usize = 64;
 /// Invalidating a directory's entries costs about as much as this many path walks that each need a GETATTR.
-const WALKS_A_SWEEP: u32 = 16;
+const WALKS_PER_SWEEP: u32 = 16;
 /// How often to check whether the names that block a path walk have expired.
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A path walk that waits for stale names in a directory to be invalidated. Each application thread has at
 /// most one.
-struct Walk {
+struct BlockedWalk {
     dir: Ino,
     thread: Option<u32>,
-    wrong: Vec<Loose>,
-    then: Then,
+    stale: Vec<UnleasedName>,
+    then: AfterNotify,
 }
 
 #[derive(Default)]
-struct State {
-    times: Times,
+struct SweeperState {
+    ttls: TtlTracker,
     /// The kernel's caches. `None` before startup and after shutdown, when no TTLs may be granted.
-    kernel: Option<Arc<dyn Caches>>,
-    walks: Vec<Walk>,
-    swept: HashSet<Ino>,
-    /// Counts path walks that found no stale name, modulo `WALKS_A_SWEEP`.
-    compared: u32,
+    kernel: Option<Arc<dyn KernelCache>>,
+    walks: Vec<BlockedWalk>,
+    sweeping: HashSet<Ino>,
+    /// Counts path walks that found no stale name, modulo `WALKS_PER_SWEEP`.
+    valid_walks: u32,
 }
 
 /// Tracks and invalidates the names and attributes that the kernel caches while other mounts exist.
 #[derive(Default)]
-pub(crate) struct Sweeps {
-    state: Mutex<State>,
+pub(crate) struct DentrySweeper {
+    state: Mutex<SweeperState>,
     changed: Condvar,
 }
 
-impl Sweeps {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl DentrySweeper {
+    fn state(&self) -> MutexGuard<'_, SweeperState> {
         lock(&self.state)
     }
 
     /// Sets the target of invalidations. Passing `None` makes [`Self::run`] return.
-    pub(crate) fn set_kernel(&self, kernel: Option<Arc<dyn Caches>>) {
+    pub(crate) fn set_kernel(&self, kernel: Option<Arc<dyn KernelCache>>) {
         self.state().kernel = kernel;
         self.changed.notify_all();
     }
 
     /// Calls `act` with the locked TTL tracker and the current time.
-    pub(crate) fn with<R>(&self, act: impl FnOnce(&mut Times, Instant) -> R) -> R {
-        act(&mut self.state().times, Instant::now())
+    pub(crate) fn with_ttls<R>(&self, act: impl FnOnce(&mut TtlTracker, Instant) -> R) -> R {
+        act(&mut self.state().ttls, Instant::now())
     }
 
     /// Calls `act` on the TTL tracker, and invalidates the attributes of the inodes that it returns. Both
     /// happen under one lock, so later callers can rely on the kernel having been notified.
-    pub(crate) fn take_back<I: IntoIterator<Item = Ino>>(&self, act: impl FnOnce(&mut Times, Instant) -> I) {
+    pub(crate) fn revoke<I: IntoIterator<Item = Ino>>(
+        &self,
+        act: impl FnOnce(&mut TtlTracker, Instant) -> I,
+    ) {
         let state = &mut *self.state();
-        for ino in act(&mut state.times, Instant::now()) {
-            if let Some(Err(e)) = state.kernel.as_ref().map(|kernel| kernel.drop_attributes(ino)) {
+        for ino in act(&mut state.ttls, Instant::now()) {
+            if let Some(Err(e)) = state.kernel.as_ref().map(|kernel| kernel.invalidate_attributes(ino)) {
                 kos_types::log!(
                     "kos-fuse: cannot invalidate the cached attributes of \
                      inode {}, so they may be stale: {e}",
@@ -85,24 +88,29 @@ impl Sweeps {
     }
 
     /// Delays the reply `then` until the given stale names have been invalidated or have expired.
-    pub(crate) fn without(&self, (dir, thread): (Ino, u32), wrong: Vec<Loose>, then: Then) {
+    pub(crate) fn reply_after_sweep(
+        &self,
+        (dir, thread): (Ino, u32),
+        stale: Vec<UnleasedName>,
+        then: AfterNotify,
+    ) {
         let mut state = self.state();
         // If the mount is stopping, `then` is dropped, which replies with EIO.
         if state.kernel.is_some() {
-            state.walks.push(Walk { dir, thread: Some(thread), wrong, then });
+            state.walks.push(BlockedWalk { dir, thread: Some(thread), stale, then });
             self.changed.notify_all();
         }
     }
 
     /// Schedules the invalidation of a directory's unleased names before a path walk needs it. The next walk
     /// might hold the directory's lock, which would block the invalidation.
-    pub(crate) fn soon(&self, dir: Ino) {
+    pub(crate) fn schedule(&self, dir: Ino) {
         let state = &mut *self.state();
-        if state.times.has_loose(dir) && !state.swept.contains(&dir) {
-            let mut names = state.times.loose(Instant::now(), dir);
-            names.retain(|loose| !loose.is_under_way);
+        if state.ttls.has_unleased(dir) && !state.sweeping.contains(&dir) {
+            let mut names = state.ttls.unleased(Instant::now(), dir);
+            names.retain(|loose| !loose.has_reply_in_flight);
             if !names.is_empty() && state.walks.iter().all(|walk| walk.dir != dir) {
-                state.walks.push(Walk { dir, thread: None, wrong: names, then: Box::new(|| ()) });
+                state.walks.push(BlockedWalk { dir, thread: None, stale: names, then: Box::new(|| ()) });
                 self.changed.notify_all();
             }
         }
@@ -110,23 +118,23 @@ impl Sweeps {
 
     /// Records a path walk that found a directory's unleased names still valid. After many such walks the
     /// names are invalidated anyway, so that the kernel may cache the directory's attributes again.
-    pub(crate) fn were_right(&self, dir: Ino) {
+    pub(crate) fn note_valid_walk(&self, dir: Ino) {
         let mut state = self.state();
-        state.compared = (state.compared + 1) % WALKS_A_SWEEP;
-        if state.compared == 0 {
+        state.valid_walks = (state.valid_walks + 1) % WALKS_PER_SWEEP;
+        if state.valid_walks == 0 {
             drop(state);
-            self.soon(dir);
+            self.schedule(dir);
         }
     }
 
     /// Runs until shutdown, starting invalidation threads and resuming the path walks whose stale names are
     /// gone.
     pub(crate) fn run(self: &Arc<Self>) {
-        let (mut tidied, mut progress) = (Instant::now(), Progress::default());
+        let (mut pruned, mut progress) = (Instant::now(), ThreadProgress::default());
         loop {
-            if tidied.elapsed() >= TIME {
-                self.tidy(&mut progress);
-                tidied = Instant::now();
+            if pruned.elapsed() >= TTL_MAX {
+                self.prune(&mut progress);
+                pruned = Instant::now();
             }
             let mut guard = self.state();
             let (state, now) = (&mut *guard, Instant::now());
@@ -136,22 +144,25 @@ impl Sweeps {
                 return drop(unanswered);
             };
             for walk in &mut state.walks {
-                walk.wrong.retain(|name| state.times.lasts(now, walk.dir, name));
-                if !walk.wrong.is_empty() && state.swept.len() < SWEEPS_MAX && state.swept.insert(walk.dir) {
-                    let wanted: HashSet<&[u8]> = walk.wrong.iter().map(|loose| &loose.name[..]).collect();
+                walk.stale.retain(|name| state.ttls.is_cached(now, walk.dir, name));
+                if !walk.stale.is_empty()
+                    && state.sweeping.len() < SWEEPS_MAX
+                    && state.sweeping.insert(walk.dir)
+                {
+                    let wanted: HashSet<&[u8]> = walk.stale.iter().map(|loose| &loose.name[..]).collect();
                     // Fetch the current records, because invalidating a name with an outdated serial number
                     // would not clear its record.
-                    let mut names = state.times.loose(now, walk.dir);
+                    let mut names = state.ttls.unleased(now, walk.dir);
                     names.retain(|loose| wanted.contains(&loose.name[..]));
-                    if !self.begin(Arc::clone(&kernel), walk.dir, names) {
-                        state.swept.remove(&walk.dir);
+                    if !self.spawn_sweep(Arc::clone(&kernel), walk.dir, names) {
+                        state.sweeping.remove(&walk.dir);
                     }
                 }
             }
-            let free: Vec<Walk> = state.walks.extract_if(.., |walk| walk.wrong.is_empty()).collect();
+            let free: Vec<BlockedWalk> = state.walks.extract_if(.., |walk| walk.stale.is_empty()).collect();
             if free.is_empty() {
-                let rest = if state.walks.is_empty() { TIME } else { PAUSE };
-                drop(self.changed.wait_timeout(guard, rest).unwrap_or_else(PoisonError::into_inner));
+                let timeout = if state.walks.is_empty() { TTL_MAX } else { POLL_INTERVAL };
+                drop(self.changed.wait_timeout(guard, timeout).unwrap_or_else(PoisonError::into_inner));
             } else {
                 drop(guard);
                 free.into_iter().for_each(|walk| (walk.then)());
@@ -160,43 +171,48 @@ impl Sweeps {
     }
 
     /// Checks which replies the kernel has processed, and removes expired records.
-    fn tidy(&self, progress: &mut Progress) {
-        let unheard = {
+    fn prune(&self, progress: &mut ThreadProgress) {
+        let unconfirmed = {
             let state = self.state();
             // Skip threads with a delayed path walk: they are asleep because their reply has not been sent
             // yet.
             let waiting: HashSet<u32> = state.walks.iter().filter_map(|walk| walk.thread).collect();
-            let mut unheard = state.times.unheard(Instant::now());
-            unheard.retain(|one| !waiting.contains(&one.thread));
-            unheard
+            let mut unconfirmed = state.ttls.unconfirmed(Instant::now());
+            unconfirmed.retain(|reply| !waiting.contains(&reply.thread));
+            unconfirmed
         };
-        let have_run = progress.have_run(unheard);
-        self.with(|times, now| {
-            have_run.into_iter().for_each(|one| times.has_run(now, one));
-            times.tidy(now);
+        let have_run = progress.have_run(unconfirmed);
+        self.with_ttls(|ttls, now| {
+            have_run.into_iter().for_each(|reply| ttls.confirm(now, reply));
+            ttls.prune(now);
         });
     }
 
     /// Starts a thread that invalidates `names`. Returns false if that fails, in which case the names still
     /// expire eventually.
-    fn begin(self: &Arc<Self>, kernel: Arc<dyn Caches>, dir: Ino, names: Vec<Loose>) -> bool {
+    fn spawn_sweep(
+        self: &Arc<Self>,
+        kernel: Arc<dyn KernelCache>,
+        dir: Ino,
+        names: Vec<UnleasedName>,
+    ) -> bool {
         let sweeps = Arc::clone(self);
         let sweep = move || {
             for loose in names {
-                match kernel.drop_name((dir, &loose.name), !loose.is_under_way) {
-                    Ok(()) => sweeps.with(|times, _| times.swept(dir, loose)),
+                match kernel.invalidate_entry((dir, &loose.name), !loose.has_reply_in_flight) {
+                    Ok(()) => sweeps.with_ttls(|ttls, _| ttls.swept(dir, loose)),
                     Err(e) => {
                         kos_types::log!(
                             "kos-fuse: cannot invalidate the cached entries of directory inode \
                              {}: {e}; waiting for them to expire",
                             dir.0
                         );
-                        thread::sleep(TIME);
+                        thread::sleep(TTL_MAX);
                         break;
                     }
                 }
             }
-            sweeps.state().swept.remove(&dir);
+            sweeps.state().sweeping.remove(&dir);
             sweeps.changed.notify_all();
         };
         thread::Builder::new().name(SWEEPER.into()).spawn(sweep).is_ok()
@@ -210,21 +226,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loose_name_that_is_right_is_swept_once_many_have_walked_past_it() {
-        let (sweeps, dir, file) = (Sweeps::default(), Ino(50), Ino(51));
+    fn valid_unleased_name_is_swept_after_many_walks() {
+        let (sweeps, dir, file) = (DentrySweeper::default(), Ino(50), Ino(51));
         let attr =
             Attr::new(file, FileKind::File, 0o644, Cred { uid: 0, gid: 0 }, Time { secs: 0, nanos: 0 });
         // Use a future time, so that the name cannot expire during the test.
         let now = Instant::now() + Duration::from_secs(3600);
-        sweeps.with(|times, _| {
-            (0..3).for_each(|_| times.answers(now, 1, &attr, true));
-            assert!(times.time_name(now, 1, (dir, b"name".to_vec()), file));
-            times.heard(now, 1);
-            assert_eq!(times.unkept(now, file), []);
+        sweeps.with_ttls(|ttls, _| {
+            (0..3).for_each(|_| ttls.note_reply(now, 1, &attr, true));
+            assert!(ttls.grant_entry_ttl(now, 1, (dir, b"name".to_vec()), file));
+            ttls.note_request(now, 1);
+            assert_eq!(ttls.read_lease_ended(now, file), []);
         });
-        (1..WALKS_A_SWEEP).for_each(|_| sweeps.were_right(dir));
+        (1..WALKS_PER_SWEEP).for_each(|_| sweeps.note_valid_walk(dir));
         assert!(sweeps.state().walks.is_empty());
-        sweeps.were_right(dir);
-        assert_eq!(sweeps.state().walks[0].wrong[0].name, b"name");
+        sweeps.note_valid_walk(dir);
+        assert_eq!(sweeps.state().walks[0].stale[0].name, b"name");
     }
 }

@@ -30,23 +30,23 @@ use rustix::net::{
 use rustix::process::{getegid, geteuid};
 
 use super::loop_device;
-use super::options::{MountOptions, SessionKind};
+use super::options::{FuseBackendKind, MountOptions};
 
 const DEVICE: &str = "/dev/fuse";
 const PROGRAM: &str = "fusermount3";
 /// Directories that are searched for fusermount3 in addition to PATH.
 const DIRS: [&str; 2] = ["/bin", "/usr/bin"];
 /// The environment variable that tells fusermount3 which descriptor is its socket.
-const COMM: &str = "_FUSE_COMMFD";
+const COMMFD_VARIABLE: &str = "_FUSE_COMMFD";
 /// The configuration file in which the administrator sets what fusermount3 allows.
 const SETTINGS: &str = "/etc/fuse.conf";
 /// fusermount3 ignores configuration lines of this length or longer.
 const SETTING_BYTES_MAX: usize = 256;
 /// The timeout for fusermount3, which only has to make a few system calls.
-const LIMIT: Duration = Duration::from_secs(10);
+const HELPER_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(2);
 /// Maximum number of bytes read from fusermount3's error output.
-const WORDS_MAX: u64 = 1000;
+const STDERR_BYTES_MAX: u64 = 1000;
 /// The usual mount point of fusectl, through which users can abort their own connections.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
@@ -55,22 +55,23 @@ const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 /// # Errors
 /// `Io` if the kernel or fusermount3 refuses. The error includes fusermount3's message.
 pub(crate) fn attach(options: &MountOptions, read_bytes_max: u32) -> Result<OwnedFd> {
-    attach_ourselves(options, read_bytes_max).or_else(|(step, e)| {
+    attach_by_syscall(options, read_bytes_max).or_else(|(step, e)| {
         if !is_denied(&e) {
             return Err(Error::io(&step, &e));
         }
         let step = format!("mount {}", options.dir.display());
-        attach_by(&program().map_err(|e| Error::io(&step, &e))?, options, read_bytes_max)
+        attach_by_helper(&program().map_err(|e| Error::io(&step, &e))?, options, read_bytes_max)
             .map_err(|e| Error::io(&step, &e))
     })
 }
 
-fn attach_ourselves(
+fn attach_by_syscall(
     options: &MountOptions,
     read_bytes_max: u32,
 ) -> std::result::Result<OwnedFd, (String, io::Error)> {
     // The fuser backend cannot handle the SYNCFS requests that a `fuseblk` mount receives.
-    if geteuid().is_root() && options.session != SessionKind::Fuser && loop_device::is_of_use() {
+    if geteuid().is_root() && options.backend != FuseBackendKind::Fuser && loop_device::kernel_forwards_sync()
+    {
         match attach_as(options, read_bytes_max, loop_device::mount) {
             Err((step, e)) => {
                 kos_types::log!(
@@ -113,25 +114,25 @@ fn is_denied(e: &io::Error) -> bool {
 }
 
 /// Mounts through fusermount3, which returns the FUSE descriptor over an inherited socket.
-fn attach_by(program: &Path, options: &MountOptions, read_bytes_max: u32) -> io::Result<OwnedFd> {
+fn attach_by_helper(program: &Path, options: &MountOptions, read_bytes_max: u32) -> io::Result<OwnedFd> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)
         .map_err(io::Error::from)?;
     let settings = fs::read(SETTINGS).unwrap_or_default();
-    let words = words(options, read_bytes_max, others_allowed(&settings));
+    let words = helper_options(options, read_bytes_max, others_allowed(&settings));
     let mut command = Command::new(program);
     command.arg("-o").arg(words).arg("--").arg(&options.dir);
     // Pass the socket as standard input, so that no other child process can inherit it.
-    command.env(COMM, "0").stdin(Stdio::from(theirs));
-    run(&mut command, LIMIT)?;
+    command.env(COMMFD_VARIABLE, "0").stdin(Stdio::from(theirs));
+    run(&mut command, HELPER_TIMEOUT)?;
     drop(command);
     receive(&ours).inspect_err(|_| {
         // Remove the mount, which cannot be served without its descriptor.
-        let _ = detach_by(program, &options.dir, true);
+        let _ = detach_by_helper(program, &options.dir, true);
     })
 }
 
 /// Builds the option string for fusermount3, which adds `nosuid` and `nodev` itself.
-fn words(options: &MountOptions, read_bytes_max: u32, others: bool) -> OsString {
+fn helper_options(options: &MountOptions, read_bytes_max: u32, others: bool) -> OsString {
     let mut words = OsString::from("fsname=");
     for &byte in options.source.as_bytes() {
         if matches!(byte, b',' | b'\\') {
@@ -160,8 +161,8 @@ fn words(options: &MountOptions, read_bytes_max: u32, others: bool) -> OsString 
 /// The parsing matches fusermount3: `#` starts a comment, and overlong or unterminated lines are ignored.
 fn others_allowed(settings: &[u8]) -> bool {
     let says = |line: &[u8]| {
-        let said = line.split(|&byte| byte == b'#').next().unwrap_or_default();
-        said.trim_ascii() == b"user_allow_other"
+        let output = line.split(|&byte| byte == b'#').next().unwrap_or_default();
+        output.trim_ascii() == b"user_allow_other"
     };
     let lines = settings.split_inclusive(|&byte| byte == b'\n');
     lines.filter(|line| line.ends_with(b"\n") && line.len() < SETTING_BYTES_MAX).any(says)
@@ -209,7 +210,7 @@ pub(crate) fn detach(dir: &Path, how: Detach) -> io::Result<()> {
         other => return other,
     };
     let Ok(program) = program() else { return Err(denied) };
-    detach_by(&program, dir, how != Detach::Unused)
+    detach_by_helper(&program, dir, how != Detach::Unused)
 }
 
 /// Detaches a mount that no process serves any more. Files that are still open on it remain unusable.
@@ -220,10 +221,10 @@ pub fn detach_dead(dir: &Path) -> io::Result<()> {
     detach(dir, Detach::Dead)
 }
 
-fn detach_by(program: &Path, dir: &Path, lazy: bool) -> io::Result<()> {
+fn detach_by_helper(program: &Path, dir: &Path, lazy: bool) -> io::Result<()> {
     let mut command = Command::new(program);
     command.arg("-u").args(lazy.then_some("-z")).arg("--").arg(dir).stdin(Stdio::null());
-    run(&mut command, LIMIT).map_err(|e| {
+    run(&mut command, HELPER_TIMEOUT).map_err(|e| {
         // fusermount3 prints strerror(3) messages and never sets a locale, so the text is always English.
         let busy = e.to_string().contains("Device or resource busy");
         if busy { Errno::BUSY.into() } else { e }
@@ -236,28 +237,29 @@ fn detach_by(program: &Path, dir: &Path, lazy: bool) -> io::Result<()> {
 /// # Errors
 /// `ENOENT` if the connection has already ended.
 pub(crate) fn abort(connection: u32) -> io::Result<()> {
-    Abort::open(connection)?.now()
+    AbortHandle::open(connection)?.abort()
 }
 
 /// An open `abort` file of a FUSE connection. Unlike a connection number, which the kernel reuses, it can
 /// never refer to another mount.
 #[derive(Debug)]
-pub(super) struct Abort(OwnedFd);
+pub(super) struct AbortHandle(OwnedFd);
 
-impl Abort {
+impl AbortHandle {
     pub(super) fn open(connection: u32) -> io::Result<Self> {
         let path = format!("{connection}/abort");
-        let list = list().or_else(|e| if is_denied(&e) { mounted_list() } else { Err(e) })?;
+        let list = open_private_fusectl()
+            .or_else(|e| if is_denied(&e) { open_mounted_fusectl() } else { Err(e) })?;
         Ok(Self(rustix::fs::openat(&list, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?))
     }
 
     /// Aborts the connection, unless it has already ended.
-    pub(super) fn now(&self) -> io::Result<()> {
+    pub(super) fn abort(&self) -> io::Result<()> {
         Ok(rustix::io::write(&self.0, b"1").map(drop)?)
     }
 }
 
-fn mounted_list() -> io::Result<OwnedFd> {
+fn open_mounted_fusectl() -> io::Result<OwnedFd> {
     if Path::new(CONNECTIONS).read_dir()?.next().is_none() {
         let what = format!(
             "programs still use the mount, and it cannot be aborted because \
@@ -268,7 +270,7 @@ fn mounted_list() -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(CONNECTIONS, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-fn list() -> io::Result<OwnedFd> {
+fn open_private_fusectl() -> io::Result<OwnedFd> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(context.as_fd())?;
     Ok(fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
@@ -313,13 +315,13 @@ fn run(command: &mut Command, limit: Duration) -> io::Result<()> {
     if status.success() {
         return Ok(());
     }
-    let mut said = Vec::new();
+    let mut output = Vec::new();
     if let Some(stderr) = child.stderr.take() {
-        stderr.take(WORDS_MAX).read_to_end(&mut said)?;
+        stderr.take(STDERR_BYTES_MAX).read_to_end(&mut output)?;
     }
-    let said = String::from_utf8_lossy(&said);
-    let said = said.trim().trim_start_matches("fusermount3: ").replace('\n', "; ");
-    Err(failed(if said.is_empty() { status.to_string() } else { said }))
+    let output = String::from_utf8_lossy(&output);
+    let output = output.trim().trim_start_matches("fusermount3: ").replace('\n', "; ");
+    Err(failed(if output.is_empty() { status.to_string() } else { output }))
 }
 
 #[cfg(test)]
@@ -331,30 +333,33 @@ mod tests {
             dir: "/mnt".into(),
             source: source.into(),
             threads: 1,
-            first: false,
+            recovers_submissions: false,
             flags,
             remote: false,
             leader_wait: Duration::ZERO,
             share_locks: false,
-            shifts_users: false,
-            wanted_on_gpus: None,
-            session: SessionKind::default(),
+            idmapped: false,
+            gpu_prefetch: None,
+            backend: FuseBackendKind::default(),
         }
     }
 
     #[test]
-    fn options_become_words_of_fusermount3() {
-        let said = words(&options(r"/a,b\c/kos.sock", MountFlags::RDONLY | MountFlags::NOEXEC), 4096, true);
+    fn options_are_formatted_for_fusermount3() {
+        let output =
+            helper_options(&options(r"/a,b\c/kos.sock", MountFlags::RDONLY | MountFlags::NOEXEC), 4096, true);
         let text =
             r"fsname=/a\,b\\c/kos.sock,subtype=kosfs,default_permissions,max_read=4096,ro,noexec,allow_other";
-        assert_eq!(said, *text);
+        assert_eq!(output, *text);
         assert!(
-            !words(&options("s", MountFlags::empty()), 4096, false).to_string_lossy().contains("allow_other")
+            !helper_options(&options("s", MountFlags::empty()), 4096, false)
+                .to_string_lossy()
+                .contains("allow_other")
         );
     }
 
     #[test]
-    fn only_a_line_of_its_own_lets_others_in() {
+    fn user_allow_other_needs_its_own_line() {
         for settings in [
             "# comment\nuser_allow_other \nmount_max = 7\n",
             "user_allow_other # for the lab\n",
@@ -375,19 +380,19 @@ mod tests {
     }
 
     #[test]
-    fn what_fusermount3_says_is_the_error() {
-        let said = shell("echo 'fusermount3: no write access' >&2; exit 1", LIMIT);
-        assert_eq!(said, "/bin/sh: no write access");
-        assert_eq!(shell("exit 3", LIMIT), "/bin/sh: exit status: 3");
-        let silent = attach_by("/bin/true".as_ref(), &options("s", MountFlags::empty()), 4096);
+    fn fusermount3_stderr_becomes_the_error() {
+        let output = shell("echo 'fusermount3: no write access' >&2; exit 1", HELPER_TIMEOUT);
+        assert_eq!(output, "/bin/sh: no write access");
+        assert_eq!(shell("exit 3", HELPER_TIMEOUT), "/bin/sh: exit status: 3");
+        let silent = attach_by_helper("/bin/true".as_ref(), &options("s", MountFlags::empty()), 4096);
         assert!(
             silent.expect_err("nothing was sent").to_string().contains("did not return the FUSE connection")
         );
     }
 
     #[test]
-    fn a_fusermount3_that_hangs_is_ended() {
-        let said = shell("exec sleep 600", Duration::from_millis(50));
-        assert!(said.contains("no answer") && said.contains("the process was killed"), "{said}");
+    fn hung_fusermount3_is_killed() {
+        let output = shell("exec sleep 600", Duration::from_millis(50));
+        assert!(output.contains("no answer") && output.contains("the process was killed"), "{output}");
     }
 }

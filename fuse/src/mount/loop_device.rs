@@ -34,7 +34,7 @@ const AUTOCLEAR: u32 = 4;
 struct LoopConfig {
     fd: u32,
     block_bytes: u32,
-    places: [u64; 5],
+    backing_info: [u64; 5],
     numbers: [u32; 3],
     flags: u32,
     names: [u8; 160],
@@ -55,7 +55,7 @@ const ATTRIBUTES: [(MountFlags, MountAttrFlags); 7] = [
 
 /// Whether this kernel forwards sync(2) to `fuseblk` mounts. On older kernels the type has only a drawback:
 /// unmounting waits for a reply.
-pub(crate) fn is_of_use() -> bool {
+pub(crate) fn kernel_forwards_sync() -> bool {
     kos_types::linux_since(SINCE)
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn mount(options: &MountOptions, data: &str) -> io::Result<()> {
         .try_for_each(|(_, word)| fsconfig_set_flag(&context, *word))?;
     let number = device.metadata()?.rdev();
     thread::scope(|scope| {
-        let created = scope.spawn(|| create(&context, Path::new(&options.source), number));
+        let created = scope.spawn(|| create_superblock(&context, Path::new(&options.source), number));
         created.join().unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
     })?;
     let attributes =
@@ -97,7 +97,7 @@ fn device() -> io::Result<File> {
     let config = LoopConfig {
         fd: page.as_raw_fd().cast_unsigned(),
         block_bytes: 0,
-        places: [0; 5],
+        backing_info: [0; 5],
         numbers: [0; 3],
         flags: AUTOCLEAR,
         names: [0; 160],
@@ -128,7 +128,7 @@ fn device() -> io::Result<File> {
 /// Creates the superblock. The kernel treats `source` as the path of the block device, so this moves the
 /// calling thread into a private root directory with the device at that path. The thread must exit
 /// afterwards.
-fn create(context: &OwnedFd, source: &Path, device: u64) -> io::Result<()> {
+fn create_superblock(context: &OwnedFd, source: &Path, device: u64) -> io::Result<()> {
     let memory = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&memory)?;
     let root = fsmount(&memory, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;

@@ -20,27 +20,29 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, PoisonError};
 use std::thread;
 
-use kos_types::lease::{Cache, Leases};
+use kos_types::lease::{LeasedCache, Leases};
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{major, minor};
 
 use crate::arena::Arena;
+use crate::backend::{
+    FuseBackend, FuserBackend, NativeBackend, READ_BYTES_MAX, WRITE_BYTES_MAX, raise_max_pages,
+};
 use crate::control::ControlFile;
-use crate::file::{Flusher, PATIENCE};
+use crate::file::{Flusher, REQUEST_TIMEOUT};
 use crate::fs::{CacheThreads, Fs, MountCache, TrackedCaches};
-use crate::kernel_cache::Caches;
-use crate::session::{Fuser, Own, READ_BYTES_MAX, Session, WRITE_BYTES_MAX, raise_pages};
-use crate::supervisor::{Kept, Link};
-use crate::waiting::Answerer;
+use crate::kernel_cache::KernelCache;
+use crate::supervisor::{Inherited, SupervisorLink};
+use crate::waiting::WaiterThread;
 
 pub(crate) use self::attach::{Detach, abort, attach, detach};
 pub use self::attach::{detach_dead, program as fusermount};
 #[cfg(test)]
 pub(crate) use self::loop_device::SINCE as LOOP_DEVICE_SINCE;
 use self::mounted::HandOver;
-pub use self::mounted::{AddControl, Mounted, Recall};
-pub use self::options::{MountFlags, MountOptions, SessionKind};
+pub use self::mounted::{AddControl, MountRecall, Mounted};
+pub use self::options::{FuseBackendKind, MountFlags, MountOptions};
 
 /// The readahead size. The kernel's default is 128 KiB, but sequential reads get faster up to this value.
 const READAHEAD_KIB: u32 = 4096;
@@ -59,26 +61,32 @@ const READAHEAD_KIB: u32 = 4096;
 pub fn mount<F: Fabric + 'static>(
     fabric: Arc<F>,
     options: &MountOptions,
-    supervised: Option<(&Link, Kept)>,
+    supervised: Option<(&SupervisorLink, Inherited)>,
     control: Vec<ControlFile>,
-    lease: impl FnOnce(Arc<dyn Cache>) -> Result<Option<Arc<dyn Leases>>>,
+    lease: impl FnOnce(Arc<dyn LeasedCache>) -> Result<Option<Arc<dyn Leases>>>,
     ended: impl FnOnce() + Send + 'static,
 ) -> Result<Mounted> {
-    match options.session {
-        SessionKind::Fuser => mount_by::<F, Fuser<F>>(fabric, options, supervised, control, lease, ended),
-        SessionKind::Dev => mount_by::<F, Own<F, false>>(fabric, options, supervised, control, lease, ended),
-        SessionKind::Uring => mount_by::<F, Own<F, true>>(fabric, options, supervised, control, lease, ended),
+    match options.backend {
+        FuseBackendKind::Fuser => {
+            mount_with_backend::<F, FuserBackend<F>>(fabric, options, supervised, control, lease, ended)
+        }
+        FuseBackendKind::Dev => mount_with_backend::<F, NativeBackend<F, false>>(
+            fabric, options, supervised, control, lease, ended,
+        ),
+        FuseBackendKind::Uring => mount_with_backend::<F, NativeBackend<F, true>>(
+            fabric, options, supervised, control, lease, ended,
+        ),
     }
 }
 
 /// Attaches a new mount and performs the FUSE INIT handshake.
-fn begin<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, options: &MountOptions) -> Result<S> {
-    if let Err(e) = raise_pages(WRITE_BYTES_MAX) {
+fn start_new<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, options: &MountOptions) -> Result<S> {
+    if let Err(e) = raise_max_pages(WRITE_BYTES_MAX) {
         kos_types::log!("kos-fuse: {e}; write-only files will use the page cache");
     }
     S::before_mount();
     let device = attach(options, READ_BYTES_MAX)?;
-    S::begin(Arc::clone(fs), device, options.threads).map_err(|e| {
+    S::init(Arc::clone(fs), device, options.threads).map_err(|e| {
         // Remove the mount, because without a server every access would fail with ENOTCONN.
         let _ = detach(&options.dir, Detach::Forced);
         Error::io("mount: handshake with the kernel", &e)
@@ -94,8 +102,13 @@ pub(crate) fn namespace() -> Result<File> {
 }
 
 /// Sends the arena and the FUSE descriptors to the supervisor or watchdog.
-fn keep<F: Fabric, S: Session<F>>(link: &Link, arena: &Arena, session: &S) -> io::Result<()> {
-    let devices = if link.watches() { session.notifier().into_iter().collect() } else { session.devices() };
+fn send_to_supervisor<F: Fabric, S: FuseBackend<F>>(
+    link: &SupervisorLink,
+    arena: &Arena,
+    backend: &S,
+) -> io::Result<()> {
+    let devices =
+        if link.is_watchdog() { backend.notifier().into_iter().collect() } else { backend.devices() };
     if devices.is_empty() {
         return Err(io::Error::new(
             io::ErrorKind::Unsupported,
@@ -103,72 +116,76 @@ fn keep<F: Fabric, S: Session<F>>(link: &Link, arena: &Arena, session: &S) -> io
         ));
     }
     // Send the arena first, because the descriptors are useless without it.
-    link.keep_memory(arena.memory())?;
-    devices.iter().try_for_each(|device| link.keep_device(device.as_fd()))
+    link.store_arena(arena.memory())?;
+    devices.iter().try_for_each(|device| link.store_device(device.as_fd()))
 }
 
 /// Whether the kernel has ended a connection.
-fn is_over(device: &OwnedFd) -> bool {
+fn is_disconnected(device: &OwnedFd) -> bool {
     let mut polled = [PollFd::new(device, PollFlags::empty())];
     let asked = poll(&mut polled, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
     asked.is_ok() && polled[0].revents().contains(PollFlags::ERR)
 }
 
-fn mount_by<F: Fabric + 'static, S: Session<F>>(
+fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     fabric: Arc<F>,
     options: &MountOptions,
-    supervised: Option<(&Link, Kept)>,
+    supervised: Option<(&SupervisorLink, Inherited)>,
     control: Vec<ControlFile>,
-    lease: impl FnOnce(Arc<dyn Cache>) -> Result<Option<Arc<dyn Leases>>>,
+    lease: impl FnOnce(Arc<dyn LeasedCache>) -> Result<Option<Arc<dyn Leases>>>,
     ended: impl FnOnce() + Send + 'static,
 ) -> Result<Mounted> {
-    let (link, kept) = supervised.map_or_else(|| (None, Kept::default()), |(link, kept)| (Some(link), kept));
-    let arena = kept.memory.map_or_else(Arena::new, Arena::adopt);
+    let (link, inherited) =
+        supervised.map_or_else(|| (None, Inherited::default()), |(link, inherited)| (Some(link), inherited));
+    let arena = inherited.memory.map_or_else(Arena::new, Arena::adopt);
     let arena = arena
         .map_err(|e| Error::io("mount: cannot set up the memory that is shared with the next process", &e))?;
-    let resumes = !kept.devices.is_empty();
-    let mut fs = Fs::with_patience(fabric, control, arena, PATIENCE + options.leader_wait);
-    fs.outlives.store(options.remote || link.is_some_and(|link| !link.watches()), Ordering::Relaxed);
+    let resumes = !inherited.devices.is_empty();
+    let mut fs = Fs::with_timeout(fabric, control, arena, REQUEST_TIMEOUT + options.leader_wait);
+    fs.is_resumable.store(options.remote || link.is_some_and(|link| !link.is_watchdog()), Ordering::Relaxed);
     fs.share_locks = options.share_locks;
-    fs.shifts_users = options.shifts_users;
-    fs.wanted_on_gpus = options.wanted_on_gpus.clone();
+    fs.idmapped = options.idmapped;
+    fs.gpu_prefetch = options.gpu_prefetch.clone();
     fs.is_remote = options.remote;
     let fs = Arc::new(fs);
-    let session =
-        if resumes { resume(&fs, kept.devices, options.threads)? } else { begin::<F, S>(&fs, options)? };
+    let backend = if resumes {
+        resume(&fs, inherited.devices, options.threads)?
+    } else {
+        start_new::<F, S>(&fs, options)?
+    };
     if let Some(link) = link.filter(|_| !resumes)
-        && let Err(e) = keep(link, &fs.arena, &session)
+        && let Err(e) = send_to_supervisor(link, &fs.arena, &backend)
     {
         kos_types::log!(
             "kos-fuse: cannot pass the mount to the supervisor: {e}; the mount will not outlive this process"
         );
     }
 
-    let caches: Arc<dyn Caches> = session.caches().into();
-    let tracked: Arc<dyn Caches> =
+    let caches: Arc<dyn KernelCache> = backend.caches().into();
+    let tracked: Arc<dyn KernelCache> =
         Arc::new(TrackedCaches { fs: Arc::clone(&fs), kernel: Arc::clone(&caches) });
     let cache = MountCache { fs: Arc::clone(&fs), kernel: Arc::clone(&tracked) };
     let lease = || lease(Arc::new(cache));
     let leases = if resumes {
-        recover(&fs, &session, &kept.note, lease)?
+        recover(&fs, &backend, &inherited.handover_state, lease)?
     } else {
         // Only a new mount is removed on failure. An inherited mount stays for the next process.
         lease().inspect_err(|_| drop(detach(&options.dir, Detach::Forced)))?
     };
-    if options.first {
-        fs.job_leftovers(resumes)?;
+    if options.recovers_submissions {
+        fs.recover_submissions(resumes)?;
     }
     let mut threads = None;
     if let Some(leases) = &leases {
-        fs.leases.begin(leases);
+        fs.leases.set_client(leases);
         threads = Some(CacheThreads::start(&fs, Arc::clone(leases), Arc::clone(&tracked))?);
     }
     if resumes {
-        session.serve_unanswered();
+        backend.replay_unanswered();
     }
-    let was_gone = resumes && session.devices().iter().any(|device| is_over(device));
-    let hand_over = hand_over(&fs, &session);
-    let session_ended = serve(session, ended)?;
+    let was_gone = resumes && backend.devices().iter().any(|device| is_disconnected(device));
+    let hand_over = hand_over(&fs, &backend);
+    let backend_ended = serve(backend, ended)?;
     let connection = match fs.arena.server() {
         // This process served the mount before an exec. Reuse the number, because the mount may have been
         // moved or covered since.
@@ -177,27 +194,27 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
     };
     fs.arena.set_server(std::process::id(), connection);
     let flusher = Flusher::start(Arc::clone(&fs.files))?;
-    let answerers = (
-        Answerer::start(&fs.fabric, &fs.job_ends, F::jobs_changed)?,
-        Answerer::start(&fs.fabric, &fs.locks, F::locks_changed)?,
+    let waiter_threads = (
+        WaiterThread::start(&fs.fabric, &fs.job_waiters, F::jobs_changed)?,
+        WaiterThread::start(&fs.fabric, &fs.locks, F::locks_changed)?,
     );
     Ok(Mounted {
         dir: options.dir.clone(),
         connection,
-        abort: attach::Abort::open(connection).ok(),
+        abort: attach::AbortHandle::open(connection).ok(),
         write_back: Arc::new({
             let (fs, caches) = (Arc::clone(&fs), Arc::clone(&caches));
             move || write_back(&*caches, &fs.leases.mappable_files())
         }),
-        end: Box::new({
+        free_orphans: Box::new({
             let fs = Arc::clone(&fs);
-            move || fs.end()
+            move || fs.free_orphans()
         }),
-        forget_leases_before: Box::new({
+        flush_inherited_caches: Box::new({
             let fs = Arc::clone(&fs);
             move || {
                 if resumes {
-                    fs.forget_leases_before(&*tracked);
+                    fs.flush_inherited_caches(&*tracked);
                 }
             }
         }),
@@ -214,12 +231,12 @@ fn mount_by<F: Fabric + 'static, S: Session<F>>(
             let (fs, caches) = (Arc::clone(&fs), Arc::clone(&caches));
             move || fs.drain().and_then(|()| write_back(&*caches, &fs.kernel_inodes.all()))
         }),
-        flush: Arc::new(move |whose| fs.flush_all(whose)),
-        was_gone,
+        flush: Arc::new(move |user| fs.flush_all(user)),
+        was_unmounted: was_gone,
         _namespace: namespace()?,
-        ended: session_ended,
+        ended: backend_ended,
         _flusher: flusher,
-        _answerers: answerers,
+        _waiter_threads: waiter_threads,
         _cache_threads: threads,
         _leases: leases,
     })
@@ -237,7 +254,7 @@ fn find_connection(dir: &Path, was_gone: bool) -> Result<u32> {
 }
 
 /// Takes over the FUSE connection of a previous process.
-fn resume<F: Fabric + 'static, S: Session<F>>(
+fn resume<F: Fabric + 'static, S: FuseBackend<F>>(
     fs: &Arc<Fs<F>>,
     devices: Vec<OwnedFd>,
     threads: usize,
@@ -247,48 +264,53 @@ fn resume<F: Fabric + 'static, S: Session<F>>(
 
 /// Restores the previous process's state. The lease client starts first to renew the session, which could
 /// otherwise expire while many open files are restored.
-fn recover<F: Fabric, S: Session<F>, L>(
+fn recover<F: Fabric, S: FuseBackend<F>, L>(
     fs: &Fs<F>,
-    session: &S,
+    backend: &S,
     note: &str,
     lease: impl FnOnce() -> Result<L>,
 ) -> Result<L> {
     let recovery = fs.leases.recovery.write().unwrap_or_else(PoisonError::into_inner);
     let leases = lease()?;
-    let recovered = fs.recover(session.copies()).and_then(|()| fs.inherit(note));
+    let recovered = fs.recover(backend.inherited_backings()).and_then(|()| fs.inherit(note));
     // Unlock before an error drops the lease client, whose threads may be waiting for this lock.
     drop(recovery);
     recovered.map(|()| leases)
 }
 
-fn hand_over<F: Fabric + 'static, S: Session<F>>(fs: &Arc<Fs<F>>, session: &S) -> Box<HandOver> {
+fn hand_over<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, backend: &S) -> Box<HandOver> {
     // Use weak references, so that the connection still closes when the backend drops its descriptors.
-    let devices: Vec<_> = session.devices().iter().map(Arc::downgrade).collect();
+    let devices: Vec<_> = backend.devices().iter().map(Arc::downgrade).collect();
     let fs = Arc::clone(fs);
-    Box::new(move |patience, go| {
+    Box::new(move |timeout, exec| {
         let devices: Vec<_> = devices.iter().filter_map(std::sync::Weak::upgrade).collect();
         if devices.is_empty() {
             return Error::new(Kind::Unsupported, "this needs the FUSE backend session=dev");
         }
-        let kept = |note| {
+        let inherited = |note| {
             let devices = devices.iter().map(|device| device.try_clone()).collect::<io::Result<_>>()?;
-            io::Result::Ok(Kept { memory: Some(fs.arena.memory().try_clone_to_owned()?), devices, note })
+            io::Result::Ok(Inherited {
+                memory: Some(fs.arena.memory().try_clone_to_owned()?),
+                devices,
+                handover_state: note,
+            })
         };
-        fs.hand_over(patience, &|note| {
-            kept(note).map_or_else(|e| Error::io("cannot duplicate the mount's file descriptors", &e), go)
+        fs.hand_over(timeout, &|note| {
+            inherited(note)
+                .map_or_else(|e| Error::io("cannot duplicate the mount's file descriptors", &e), exec)
         })
     })
 }
 
 /// Serves requests on a new thread. The returned channel disconnects once the backend has stopped and
 /// released the fabric.
-fn serve<F: Fabric, S: Session<F>>(
-    session: S,
+fn serve<F: Fabric, S: FuseBackend<F>>(
+    backend: S,
     ended: impl FnOnce() + Send + 'static,
 ) -> Result<Receiver<()>> {
-    let (alive, session_ended) = mpsc::channel();
+    let (alive, backend_ended) = mpsc::channel();
     let serve = move || {
-        if let Err(e) = session.serve() {
+        if let Err(e) = backend.serve() {
             kos_types::log!("kos-fuse: the session ended: {e}");
         }
         drop::<Sender<()>>(alive);
@@ -298,15 +320,15 @@ fn serve<F: Fabric, S: Session<F>>(
         .name("session".into())
         .spawn(serve)
         .map_err(|e| Error::io("cannot start the mount's thread", &e))?;
-    Ok(session_ended)
+    Ok(backend_ended)
 }
 
 /// Makes the kernel write back dirty mapped pages by invalidating the files, because syncfs(2) does not wait
 /// for them on FUSE. Must not be called on a thread that serves requests.
-fn write_back(caches: &dyn Caches, files: &[Ino]) -> Result<()> {
+fn write_back(caches: &dyn KernelCache, files: &[Ino]) -> Result<()> {
     let mut files = files.iter();
     files
-        .try_for_each(|&file| caches.drop_pages(file))
+        .try_for_each(|&file| caches.invalidate_pages(file))
         .map_err(|e| Error::io("unmount: cannot write back memory-mapped pages", &e))
 }
 

@@ -12,17 +12,17 @@ use std::time::Duration;
 use kos_types::lease::Leases;
 use kos_types::{Error, Kind, Result};
 
-use super::attach::{Abort, Detach, abort, detach};
+use super::attach::{AbortHandle, Detach, abort, detach};
 use crate::control::ControlFile;
 use crate::file::Flusher;
 use crate::fs::{CacheThreads, TTL};
-use crate::supervisor::Kept;
-use crate::waiting::{Answerer, JobEnds, Locks};
+use crate::supervisor::Inherited;
+use crate::waiting::{JobWaiters, MountLocks, WaiterThread};
 
 /// Flushes all files. If a user ID is given, only errors of that user's files are returned.
 pub(super) type Flush = dyn Fn(Option<u32>) -> Result<()> + Send + Sync;
 /// The implementation of [`Mounted::hand_over`].
-pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Kept) -> Error) -> Error + Send + Sync;
+pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Inherited) -> Error) -> Error + Send + Sync;
 /// Adds files to the control tree. Existing paths are left unchanged.
 pub type AddControl = dyn Fn(Vec<ControlFile>) + Send + Sync;
 
@@ -31,7 +31,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 /// How long to wait for the backend to stop after an unmount. Requests in flight need far less.
 const END_DEADLINE: Duration = Duration::from_secs(30);
 /// If the connection is still alive this long after the unmount, the mount must still be in use elsewhere.
-const ALONE: Duration = Duration::from_secs(2);
+const ABORT_AFTER: Duration = Duration::from_secs(2);
 
 /// A mount in this process.
 pub struct Mounted {
@@ -39,24 +39,24 @@ pub struct Mounted {
     /// The FUSE connection number, as listed in fusectl.
     pub(super) connection: u32,
     /// `None` if fusectl was not available at the start.
-    pub(super) abort: Option<Abort>,
+    pub(super) abort: Option<AbortHandle>,
     pub(super) flush: Arc<Flush>,
     /// Waits for the requests that started without leases, and then invalidates all cached pages.
     pub(super) drop_pages: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     /// Makes the kernel write back the dirty pages of memory mappings.
     pub(super) write_back: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     /// Frees the unlinked files that were kept only because they were in use on this mount.
-    pub(super) end: Box<dyn Fn() + Send + Sync>,
-    pub(super) forget_leases_before: Box<dyn Fn() + Send + Sync>,
+    pub(super) free_orphans: Box<dyn Fn() + Send + Sync>,
+    pub(super) flush_inherited_caches: Box<dyn Fn() + Send + Sync>,
     pub(super) hand_over: Box<HandOver>,
     pub(super) add_control: Arc<AddControl>,
     /// Whether the filesystem was already unmounted when this process took over.
-    pub(super) was_gone: bool,
+    pub(super) was_unmounted: bool,
     pub(super) _namespace: File,
     /// Disconnects once the FUSE backend has stopped and released the fabric.
     pub(super) ended: Receiver<()>,
     pub(super) _flusher: Flusher,
-    pub(super) _answerers: (Answerer<JobEnds>, Answerer<Locks>),
+    pub(super) _waiter_threads: (WaiterThread<JobWaiters>, WaiterThread<MountLocks>),
     pub(super) _cache_threads: Option<CacheThreads>,
     pub(super) _leases: Option<Arc<dyn Leases>>,
 }
@@ -68,19 +68,19 @@ impl fmt::Debug for Mounted {
 }
 
 /// A handle for flushing and invalidating what a mount has buffered and cached without leases.
-pub struct Recall {
+pub struct MountRecall {
     write_back: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     drop_pages: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     flush: Arc<Flush>,
 }
 
-impl fmt::Debug for Recall {
+impl fmt::Debug for MountRecall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Recall").finish_non_exhaustive()
     }
 }
 
-impl Recall {
+impl MountRecall {
     /// Flushes all buffers, invalidates cached pages, and waits for the kernel's cached names and attributes
     /// to expire. [`Fabric::shared`](kos_types::Fabric::shared) must already return true.
     ///
@@ -106,8 +106,8 @@ impl Recall {
 impl Mounted {
     /// Returns a handle with which the daemon empties this mount's caches when another mount joins.
     #[must_use]
-    pub fn recall(&self) -> Recall {
-        Recall {
+    pub fn recall(&self) -> MountRecall {
+        MountRecall {
             write_back: Arc::clone(&self.write_back),
             drop_pages: Arc::clone(&self.drop_pages),
             flush: Arc::clone(&self.flush),
@@ -117,21 +117,21 @@ impl Mounted {
     /// Whether the inherited connection was already closed, because the previous process was killed during or
     /// after an unmount. That process's buffered writes are still flushed at shutdown.
     #[must_use]
-    pub const fn was_gone(&self) -> bool {
-        self.was_gone
+    pub const fn was_unmounted(&self) -> bool {
+        self.was_unmounted
     }
 
     /// After a takeover, invalidates the pages that the previous process had cached and commits its buffered
     /// writes. Other mounts must not be granted new leases until this returns. The call may wait for leases
     /// that they already hold.
-    pub fn forget_leases_before(&self) {
-        (self.forget_leases_before)();
+    pub fn flush_inherited_caches(&self) {
+        (self.flush_inherited_caches)();
     }
 
-    /// Calls `go` to replace this client mount's process at a moment when no modifying request is in
-    /// progress. Retries on `Busy` for up to `patience`. Returns only on failure, with the reason.
-    pub fn hand_over(&self, patience: Duration, go: &dyn Fn(Kept) -> Error) -> Error {
-        (self.hand_over)(patience, go)
+    /// Calls `exec` to replace this client mount's process at a moment when no modifying request is in
+    /// progress. Retries on `Busy` for up to `timeout`. Returns only on failure, with the reason.
+    pub fn hand_over(&self, timeout: Duration, exec: &dyn Fn(Inherited) -> Error) -> Error {
+        (self.hand_over)(timeout, exec)
     }
 
     /// Returns a function that adds control files to the running mount.
@@ -169,7 +169,7 @@ impl Mounted {
             );
         }
         let gone = match detach(&self.dir, Detach::Unused) {
-            Err(e) if e.kind() == io::ErrorKind::ResourceBusy => self.cut_off(),
+            Err(e) if e.kind() == io::ErrorKind::ResourceBusy => self.force_unmount(),
             // `umount -l` has already detached the mount, but programs are still using it.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(()),
             other => other.map_err(|e| Error::io("unmount", &e)),
@@ -183,29 +183,29 @@ impl Mounted {
     /// # Errors
     /// As [`Self::flush_all`], and `TimedOut` if the backend does not stop.
     pub fn finish(self) -> Result<()> {
-        if self.ended.recv_timeout(ALONE) == Err(RecvTimeoutError::Timeout) {
-            self.cut_off_elsewhere()?;
+        if self.ended.recv_timeout(ABORT_AFTER) == Err(RecvTimeoutError::Timeout) {
+            self.abort_in_other_namespace()?;
         }
         if self.ended.recv_timeout(END_DEADLINE) == Err(RecvTimeoutError::Timeout) {
             return Err(Error::new(Kind::TimedOut, "unmount: timed out waiting for the FUSE session to end"));
         }
-        (self.end)();
+        (self.free_orphans)();
         self.flush_all()
     }
 
     /// Aborts the connection of a mount that was unmounted here but persists in another mount namespace, such
     /// as a container's copy of the mount table.
-    fn cut_off_elsewhere(&self) -> Result<()> {
+    fn abort_in_other_namespace(&self) -> Result<()> {
         kos_types::log!(
             "kos-fuse: {} is in use elsewhere, in another mount namespace; disconnecting it",
             self.dir.display()
         );
-        self.fetch_all();
-        self.end_connection()
+        self.flush_best_effort();
+        self.abort_connection()
     }
 
-    fn end_connection(&self) -> Result<()> {
-        match self.abort.as_ref().map_or_else(|| abort(self.connection), Abort::now) {
+    fn abort_connection(&self) -> Result<()> {
+        match self.abort.as_ref().map_or_else(|| abort(self.connection), AbortHandle::abort) {
             // The connection has already ended.
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other.map_err(|e| Error::io("unmount: abort", &e)),
@@ -213,7 +213,7 @@ impl Mounted {
     }
 
     /// Writes back mapped pages and flushes all buffers. Failures are only logged.
-    fn fetch_all(&self) {
+    fn flush_best_effort(&self) {
         if let Err(e) = (self.write_back)() {
             kos_types::log!(
                 "kos-fuse: {}: some memory-mapped pages could not be written back: {e}",
@@ -229,11 +229,11 @@ impl Mounted {
     }
 
     /// Forcibly unmounts a mount that is still in use.
-    fn cut_off(&self) -> Result<()> {
+    fn force_unmount(&self) -> Result<()> {
         kos_types::log!("kos-fuse: {} is in use; disconnecting its open files", self.dir.display());
-        self.fetch_all();
+        self.flush_best_effort();
         detach(&self.dir, Detach::Forced).map_err(|e| Error::io("unmount", &e))?;
         // fusermount3 can only detach lazily, so an unprivileged mount must also abort its connection.
-        if rustix::process::geteuid().is_root() { Ok(()) } else { self.end_connection() }
+        if rustix::process::geteuid().is_root() { Ok(()) } else { self.abort_connection() }
     }
 }

@@ -20,7 +20,7 @@ pub struct MountOptions {
     pub threads: usize,
     /// Whether to recover unfinished job files in `jobs/` at startup. Set this only if no other mount can be
     /// submitting jobs.
-    pub first: bool,
+    pub recovers_submissions: bool,
     /// The flags for mount(2), such as read-only or nodev.
     pub flags: MountFlags,
     /// Whether this is a client mount, which runs in a different process from the leader. Its calls are
@@ -32,18 +32,18 @@ pub struct MountOptions {
     /// mount only.
     pub share_locks: bool,
     /// The FUSE backend to use.
-    pub session: SessionKind,
+    pub backend: FuseBackendKind,
     /// Whether to allow ID-mapped mounts, as used for container volumes. Requests then no longer identify the
     /// caller, only the owner of newly created files.
-    pub shifts_users: bool,
+    pub idmapped: bool,
     /// A queue for files that were sealed on this mount and should be loaded into GPU memory. Files are
     /// skipped if the queue is full.
-    pub wanted_on_gpus: Option<SyncSender<Ino>>,
+    pub gpu_prefetch: Option<SyncSender<Ino>>,
 }
 
 /// The FUSE backend, which exchanges requests and replies with the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum SessionKind {
+pub enum FuseBackendKind {
     /// The `fuser` crate, over /dev/fuse.
     Fuser,
     /// kosfs's own implementation, over /dev/fuse.
@@ -53,7 +53,7 @@ pub enum SessionKind {
     Uring,
 }
 
-impl SessionKind {
+impl FuseBackendKind {
     /// The environment variable that selects the backend.
     pub const VARIABLE: &str = "KOS_SESSION";
 
@@ -61,12 +61,12 @@ impl SessionKind {
     ///
     /// # Errors
     /// Fails if the variable names an unknown backend.
-    pub fn of_environment() -> Result<Self, String> {
+    pub fn from_env() -> Result<Self, String> {
         std::env::var(Self::VARIABLE).map_or_else(|_| Ok(Self::default()), |word| word.parse())
     }
 }
 
-impl fmt::Display for SessionKind {
+impl fmt::Display for FuseBackendKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Fuser => "fuser",
@@ -76,7 +76,7 @@ impl fmt::Display for SessionKind {
     }
 }
 
-impl FromStr for SessionKind {
+impl FromStr for FuseBackendKind {
     type Err = String;
 
     fn from_str(word: &str) -> Result<Self, String> {

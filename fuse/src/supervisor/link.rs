@@ -13,17 +13,17 @@ use rustix::net::sockopt::{socket_peercred, socket_type};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::stdio::{dup2_stdin, stdin};
 
-use super::wire::{self, Word};
-use super::{DEVICES_MAX, Kept};
+use super::wire::{self, LinkMessageKind};
+use super::{DEVICES_MAX, Inherited};
 
 /// How long to wait for the inherited descriptors. The supervisor sends them before it starts this process.
-const LIMIT: Duration = Duration::from_secs(10);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest descriptor number after standard input, output and error.
-const FIRST: i32 = 3;
+const MIN_FD: i32 = 3;
 
 /// Takes the supervisor's socket from standard input, which is then redirected to /dev/null.
 pub(super) fn standard_input() -> io::Result<OwnedFd> {
-    let socket = fcntl_dupfd_cloexec(stdin(), FIRST)?;
+    let socket = fcntl_dupfd_cloexec(stdin(), MIN_FD)?;
     if socket_type(&socket).ok() != Some(SocketType::SEQPACKET) {
         let what = "standard input is not a connection to a supervisor";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
@@ -32,64 +32,70 @@ pub(super) fn standard_input() -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Whether the supervisor on standard input holds a mount to take over. This only peeks, so [`Link::take`]
+/// Whether the supervisor on standard input holds a mount to take over. This only peeks, so [`SupervisorLink::take`]
 /// still receives everything.
 #[must_use]
-pub fn keeps_mount() -> bool {
-    wire::first(stdin()).is_some_and(|word| word != Word::All)
+pub fn holds_mount() -> bool {
+    wire::peek(stdin()).is_some_and(|kind| kind != LinkMessageKind::End)
 }
 
-impl Kept {
+impl Inherited {
     /// Sends the arena and the FUSE descriptors to a process that is about to start.
     pub(super) fn send(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
-        self.memory.iter().try_for_each(|memory| wire::send(socket, Word::Memory, Some(memory.as_fd())))?;
-        self.devices.iter().try_for_each(|device| wire::send(socket, Word::Device, Some(device.as_fd())))?;
-        wire::send(socket, Word::All, None)
+        self.memory
+            .iter()
+            .try_for_each(|memory| wire::send(socket, LinkMessageKind::Memory, Some(memory.as_fd())))?;
+        self.devices
+            .iter()
+            .try_for_each(|device| wire::send(socket, LinkMessageKind::Device, Some(device.as_fd())))?;
+        wire::send(socket, LinkMessageKind::End, None)
     }
 }
 
 /// The daemon's end of the connection to its supervisor.
 #[derive(Debug)]
-pub struct Link {
+pub struct SupervisorLink {
     socket: OwnedFd,
     supervisor: u32,
     devices: AtomicUsize,
-    watches: bool,
+    is_watchdog: bool,
 }
 
-impl Link {
+impl SupervisorLink {
     /// Takes the supervisor's connection from standard input, and receives the inherited state. Standard
     /// input is redirected to /dev/null, so that no child inherits the connection.
     ///
     /// # Errors
     /// `InvalidInput` if standard input is not such a connection, `TimedOut` if nothing arrives, and
     /// `UnexpectedEof` if the supervisor has exited.
-    pub fn take() -> io::Result<(Self, Kept)> {
-        Self::over(standard_input()?, LIMIT)
+    pub fn take() -> io::Result<(Self, Inherited)> {
+        Self::from_socket(standard_input()?, RECEIVE_TIMEOUT)
     }
 
     /// Creates a link to a watchdog, which monitors the mount but cannot restart it.
     pub(super) const fn to_watchdog(socket: OwnedFd, watchdog: u32) -> Self {
-        Self { socket, supervisor: watchdog, devices: AtomicUsize::new(0), watches: true }
+        Self { socket, supervisor: watchdog, devices: AtomicUsize::new(0), is_watchdog: true }
     }
 
     /// Whether the peer is a watchdog rather than a supervisor.
-    pub(crate) const fn watches(&self) -> bool {
-        self.watches
+    pub(crate) const fn is_watchdog(&self) -> bool {
+        self.is_watchdog
     }
 
-    pub(super) fn over(socket: OwnedFd, limit: Duration) -> io::Result<(Self, Kept)> {
+    pub(super) fn from_socket(socket: OwnedFd, limit: Duration) -> io::Result<(Self, Inherited)> {
         let until = Instant::now() + limit;
-        let (mut kept, mut before) = (Kept::default(), None);
+        let (mut inherited, mut before) = (Inherited::default(), None);
         loop {
             let message = wire::await_message(socket.as_fd(), until)?;
-            match (message.word, message.descriptor) {
-                (Some(Word::Memory), Some(memory)) => kept.memory = Some(memory),
-                (Some(Word::Device), Some(device)) => kept.devices.push(device),
-                (Some(Word::Note), Some(file)) => kept.note = io::read_to_string(File::from(file))?,
-                (Some(Word::Supervisor), Some(socket)) => before = Some((socket, false)),
-                (Some(Word::Watchdog), Some(socket)) => before = Some((socket, true)),
-                (Some(Word::All), _) => break,
+            match (message.kind, message.descriptor) {
+                (Some(LinkMessageKind::Memory), Some(memory)) => inherited.memory = Some(memory),
+                (Some(LinkMessageKind::Device), Some(device)) => inherited.devices.push(device),
+                (Some(LinkMessageKind::HandoverState), Some(file)) => {
+                    inherited.handover_state = io::read_to_string(File::from(file))?
+                }
+                (Some(LinkMessageKind::Supervisor), Some(socket)) => before = Some((socket, false)),
+                (Some(LinkMessageKind::Watchdog), Some(socket)) => before = Some((socket, true)),
+                (Some(LinkMessageKind::End), _) => break,
                 _ => {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidData,
@@ -98,26 +104,26 @@ impl Link {
                 }
             }
         }
-        let devices = AtomicUsize::new(kept.devices.len());
-        let (socket, watches) = before.unwrap_or((socket, false));
+        let devices = AtomicUsize::new(inherited.devices.len());
+        let (socket, is_watchdog) = before.unwrap_or((socket, false));
         let supervisor = socket_peercred(&socket)?.pid.as_raw_nonzero().get().cast_unsigned();
-        Ok((Self { socket, supervisor, devices, watches }, kept))
+        Ok((Self { socket, supervisor, devices, is_watchdog }, inherited))
     }
 
-    /// Returns a socket to use as standard input across an exec. The new binary receives this link and `kept`
+    /// Returns a socket to use as standard input across an exec. The new binary receives this link and `inherited`
     /// from it with [`Self::take`].
     ///
     /// # Errors
     /// Fails if the descriptors cannot be created or sent.
-    pub fn pass_on(&self, kept: &Kept) -> io::Result<OwnedFd> {
+    pub fn prepare_exec(&self, inherited: &Inherited) -> io::Result<OwnedFd> {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let mut note = File::from(memfd_create(c"kosfs-note", MemfdFlags::CLOEXEC)?);
-        note.write_all(kept.note.as_bytes()).and_then(|()| note.rewind())?;
-        let own = if self.watches { Word::Watchdog } else { Word::Supervisor };
+        note.write_all(inherited.handover_state.as_bytes()).and_then(|()| note.rewind())?;
+        let own = if self.is_watchdog { LinkMessageKind::Watchdog } else { LinkMessageKind::Supervisor };
         wire::send(ours.as_fd(), own, Some(self.socket.as_fd()))?;
-        wire::send(ours.as_fd(), Word::Note, Some(note.as_fd()))?;
-        kept.send(ours.as_fd())?;
+        wire::send(ours.as_fd(), LinkMessageKind::HandoverState, Some(note.as_fd()))?;
+        inherited.send(ours.as_fd())?;
         Ok(theirs)
     }
 
@@ -131,34 +137,34 @@ impl Link {
     ///
     /// # Errors
     /// `BrokenPipe` if the supervisor has exited.
-    pub fn keep_memory(&self, memory: BorrowedFd<'_>) -> io::Result<()> {
-        self.say(Word::Memory, Some(memory))
+    pub fn store_arena(&self, memory: BorrowedFd<'_>) -> io::Result<()> {
+        self.send(LinkMessageKind::Memory, Some(memory))
     }
 
-    /// Gives the supervisor a FUSE descriptor to hold for the next daemon. Descriptors from [`Link::take`]
+    /// Gives the supervisor a FUSE descriptor to hold for the next daemon. Descriptors from [`SupervisorLink::take`]
     /// need not be sent again.
     ///
     /// # Errors
     /// `BrokenPipe` if the supervisor has exited, and `QuotaExceeded` if it already holds the maximum number.
-    pub fn keep_device(&self, device: BorrowedFd<'_>) -> io::Result<()> {
+    pub fn store_device(&self, device: BorrowedFd<'_>) -> io::Result<()> {
         if self.devices.fetch_add(1, Ordering::SeqCst) >= DEVICES_MAX {
             self.devices.fetch_sub(1, Ordering::SeqCst);
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
-        self.say(Word::Device, Some(device))
+        self.send(LinkMessageKind::Device, Some(device))
     }
 
     /// Reports that the daemon has finished starting. From now on a crash leads to an immediate restart.
     ///
     /// # Errors
     /// `BrokenPipe` if the supervisor has exited.
-    pub fn serving(&self) -> io::Result<()> {
-        self.say(Word::Serves, None)
+    pub fn notify_ready(&self) -> io::Result<()> {
+        self.send(LinkMessageKind::Ready, None)
     }
 
     /// Whether the supervisor is alive and holds FUSE descriptors for the next daemon.
     #[must_use]
-    pub fn keeps_devices(&self) -> bool {
+    pub fn holds_devices(&self) -> bool {
         self.devices.load(Ordering::SeqCst) > 0 && !self.is_lost()
     }
 
@@ -170,8 +176,8 @@ impl Link {
         asked.is_ok() && socket[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)
     }
 
-    fn say(&self, word: Word, descriptor: Option<BorrowedFd<'_>>) -> io::Result<()> {
-        wire::send(self.socket.as_fd(), word, descriptor).map_err(|e| match e.kind() {
+    fn send(&self, kind: LinkMessageKind, descriptor: Option<BorrowedFd<'_>>) -> io::Result<()> {
+        wire::send(self.socket.as_fd(), kind, descriptor).map_err(|e| match e.kind() {
             // A reset also means that the supervisor has exited, with messages still unread.
             io::ErrorKind::ConnectionReset => io::ErrorKind::BrokenPipe.into(),
             _ => e,

@@ -4,12 +4,12 @@
 //! upgrade, so that programs see only a delay. It never reads FUSE requests. The daemon is its child, and
 //! talks to it over a socket on standard input (`link`, `wire`).
 //!
-//! `plan` decides when to restart, roll back or give up, and `keeper` carries out those decisions. `watchdog`
+//! `restart_policy` decides when to restart, roll back or give up, and `event_loop` carries out those decisions. `watchdog`
 //! invalidates the kernel's caches if the mount's process hangs.
 
-mod keeper;
+mod event_loop;
 mod link;
-mod plan;
+mod restart_policy;
 #[cfg(test)]
 mod tests;
 mod watchdog;
@@ -17,10 +17,10 @@ mod wire;
 
 use std::os::fd::OwnedFd;
 
-pub use keeper::supervise;
-pub use link::{Link, keeps_mount};
-pub use plan::HANDED_OVER;
-pub use watchdog::{watch, watched};
+pub use event_loop::supervise;
+pub use link::{SupervisorLink, holds_mount};
+pub use restart_policy::HANDED_OVER;
+pub use watchdog::{run_watchdog, spawn_watchdog};
 
 /// The first argument that tells `mount.kosfs` to take over the mount that a supervisor holds.
 pub const TAKE_OVER: &str = "--take-over";
@@ -34,11 +34,11 @@ const DEVICES_MAX: usize = 64;
 
 /// The state that a process inherits from the mount's previous process.
 #[derive(Debug, Default)]
-pub struct Kept {
+pub struct Inherited {
     /// The memfd of the arena.
     pub memory: Option<OwnedFd>,
     /// The /dev/fuse descriptors of the mount's connection.
     pub devices: Vec<OwnedFd>,
     /// Additional state in text form. Empty unless the previous process handed the mount over in an upgrade.
-    pub note: String,
+    pub handover_state: String,
 }

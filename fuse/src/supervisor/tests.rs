@@ -16,8 +16,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGHUP, SIGTERM};
 use signal_hook::flag;
 
-use super::wire::{self, Word};
-use super::{DEVICES_MAX, HANDED_OVER, Link, keeper};
+use super::wire::{self, LinkMessageKind};
+use super::{DEVICES_MAX, HANDED_OVER, SupervisorLink, event_loop};
 
 const DIR: &str = "KOS_TEST_SUPERVISOR";
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -63,7 +63,7 @@ impl Supervisor {
         self.dir.path().join(name)
     }
 
-    fn says(&self, mode: &str) {
+    fn set_mode(&self, mode: &str) {
         fs::write(self.path("mode"), mode).expect("mode");
     }
 
@@ -72,7 +72,7 @@ impl Supervisor {
     }
 
     /// Waits until `count` daemons have started, and returns what each inherited.
-    fn lives(&self, count: usize) -> Vec<String> {
+    fn await_daemons(&self, count: usize) -> Vec<String> {
         wait_for(&format!("{count} lives"), || lines(&self.path("lives")).len() >= count);
         lines(&self.path("lives"))
     }
@@ -88,7 +88,7 @@ impl Supervisor {
         kill_process(pid.expect("a daemon"), Signal::KILL).expect("kill");
     }
 
-    fn ends(&mut self) -> i32 {
+    fn await_exit(&mut self) -> i32 {
         wait_for("the end", || self.child.try_wait().expect("supervisor").is_some());
         self.child.wait().expect("supervisor").code().expect("a code")
     }
@@ -118,7 +118,7 @@ fn supervise() {
             if program.is_relative() { command } else { Command::new(program) }
         })
     };
-    let code = keeper::run("first".as_ref(), command, &dir.join("upgrade")).expect("supervises");
+    let code = event_loop::run("first".as_ref(), command, &dir.join("upgrade")).expect("supervises");
     std::process::exit(code.into());
 }
 
@@ -133,7 +133,7 @@ fn daemon() {
         let file = File::options().create(true).append(true).open(dir.join(name));
         file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())).expect("line");
     };
-    let (link, kept) = Link::take().expect("a link");
+    let (link, inherited) = SupervisorLink::take().expect("a link");
     assert_eq!(fs::read_link("/proc/self/fd/0").expect("stdin"), Path::new("/dev/null"));
     assert_eq!(link.supervisor(), std::os::unix::process::parent_id());
     let mode = fs::read_to_string(dir.join("mode")).unwrap_or_default();
@@ -142,17 +142,17 @@ fn daemon() {
         std::process::exit(code.parse().expect("a code"));
     }
     let mut found = String::new();
-    let devices = kept.devices.len();
-    if let Some(memory) = kept.memory {
+    let devices = inherited.devices.len();
+    if let Some(memory) = inherited.memory {
         let mut memory = File::from(memory);
         memory.rewind().and_then(|()| memory.read_to_string(&mut found)).expect("memory");
     } else if mode != "nothing" {
         fs::write(dir.join("memory"), "left").expect("memory");
         let file = File::open(dir.join("memory")).expect("memory");
-        link.keep_memory(file.as_fd()).expect("kept");
-        (0..3).for_each(|_| link.keep_device(file.as_fd()).expect("kept"));
+        link.store_arena(file.as_fd()).expect("kept");
+        (0..3).for_each(|_| link.store_device(file.as_fd()).expect("kept"));
     }
-    link.serving().expect("says so");
+    link.notify_ready().expect("says so");
     append("pids", std::process::id().to_string());
     let program = std::env::var("KOS_TEST_PROGRAM").expect("a program");
     append("lives", format!("{program}: {devices} devices, memory {found:?}"));
@@ -166,7 +166,7 @@ fn daemon() {
         }
         if !lost && link.is_lost() {
             lost = true;
-            append("lost", format!("{:?}", link.serving().map_err(|e| e.kind())));
+            append("lost", format!("{:?}", link.notify_ready().map_err(|e| e.kind())));
         }
         thread::sleep(Duration::from_millis(5));
     }
@@ -176,77 +176,77 @@ const FRESH: &str = "first: 0 devices, memory \"\"";
 const AGAIN: &str = "first: 3 devices, memory \"left\"";
 
 #[test]
-fn what_was_left_survives_crashes_until_a_clean_end() {
+fn inherited_state_survives_crashes_until_clean_exit() {
     let mut supervisor = Supervisor::start("serve");
-    assert_eq!(supervisor.lives(1), [FRESH]);
+    assert_eq!(supervisor.await_daemons(1), [FRESH]);
     supervisor.crash();
-    assert_eq!(supervisor.lives(2), [FRESH, AGAIN]);
+    assert_eq!(supervisor.await_daemons(2), [FRESH, AGAIN]);
     supervisor.crash();
-    assert_eq!(supervisor.lives(3), [FRESH, AGAIN, AGAIN]);
+    assert_eq!(supervisor.await_daemons(3), [FRESH, AGAIN, AGAIN]);
     assert!(supervisor.log().contains("was killed by signal 9; restarting it"));
     supervisor.signal(Signal::TERM);
-    assert_eq!(supervisor.ends(), 0);
-    assert_eq!(supervisor.lives(3).len(), 3);
+    assert_eq!(supervisor.await_exit(), 0);
+    assert_eq!(supervisor.await_daemons(3).len(), 3);
 }
 
 #[test]
-fn a_daemon_that_left_nothing_is_not_started_again() {
+fn daemon_without_mount_is_not_restarted() {
     let mut supervisor = Supervisor::start("nothing");
-    supervisor.lives(1);
+    supervisor.await_daemons(1);
     supervisor.crash();
-    assert_eq!(supervisor.ends(), 137);
-    assert_eq!(Supervisor::start("exit 3").ends(), 3);
+    assert_eq!(supervisor.await_exit(), 137);
+    assert_eq!(Supervisor::start("exit 3").await_exit(), 3);
 }
 
 #[test]
 fn starts_that_fail_are_given_up() {
     let mut supervisor = Supervisor::start("serve");
-    supervisor.lives(1);
-    supervisor.says("exit 9");
+    supervisor.await_daemons(1);
+    supervisor.set_mode("exit 9");
     supervisor.crash();
-    assert_eq!(supervisor.ends(), 1);
+    assert_eq!(supervisor.await_exit(), 1);
     assert_eq!(lines(&supervisor.path("starts")).len(), 5);
     assert!(supervisor.log().contains("giving up after 5 starts"));
 }
 
 #[test]
-fn a_stop_between_two_daemons_ends_the_next() {
+fn stop_during_restart_stops_next_daemon() {
     let mut supervisor = Supervisor::start("serve");
-    supervisor.lives(1);
-    supervisor.says("exit 9");
+    supervisor.await_daemons(1);
+    supervisor.set_mode("exit 9");
     supervisor.crash();
     wait_for("a failed start", || !lines(&supervisor.path("starts")).is_empty());
     supervisor.signal(Signal::TERM);
-    supervisor.says("serve");
-    assert_eq!(supervisor.ends(), 0);
-    assert_eq!(supervisor.lives(2)[1], AGAIN, "it served before it ended");
+    supervisor.set_mode("serve");
+    assert_eq!(supervisor.await_exit(), 0);
+    assert_eq!(supervisor.await_daemons(2)[1], AGAIN, "it served before it ended");
 }
 
 #[test]
-fn an_upgrade_starts_the_program_that_is_named_and_what_is_none_gives_way() {
+fn upgrade_starts_named_binary_or_rolls_back() {
     let mut supervisor = Supervisor::start("serve");
-    supervisor.lives(1);
+    supervisor.await_daemons(1);
     fs::write(supervisor.path("upgrade"), "second\n").expect("upgrade");
     supervisor.signal(Signal::HUP);
     let second = AGAIN.replace("first", "second");
-    assert_eq!(supervisor.lives(2)[1], second);
+    assert_eq!(supervisor.await_daemons(2)[1], second);
     assert!(!supervisor.path("upgrade").exists(), "named once");
     for (nth, wrong) in ["/no/such/program", "/bin/false"].into_iter().enumerate() {
         fs::write(supervisor.path("upgrade"), wrong).expect("upgrade");
         supervisor.signal(Signal::HUP);
-        assert_eq!(supervisor.lives(3 + nth)[2 + nth], second);
+        assert_eq!(supervisor.await_daemons(3 + nth)[2 + nth], second);
     }
     assert_eq!(supervisor.log().matches("rolling back to the previous version").count(), 2);
     supervisor.signal(Signal::HUP);
-    assert_eq!(supervisor.lives(5)[4], second, "without a name it is the same");
+    assert_eq!(supervisor.await_daemons(5)[4], second, "without a name it is the same");
     supervisor.signal(Signal::INT);
-    assert_eq!(supervisor.ends(), 0);
+    assert_eq!(supervisor.await_exit(), 0);
 }
 
 #[test]
-fn a_daemon_hears_that_its_supervisor_is_gone() {
+fn daemon_detects_supervisor_exit() {
     let supervisor = Supervisor::start("serve");
-    supervisor.lives(1);
+    supervisor.await_daemons(1);
     supervisor.signal(Signal::KILL);
     wait_for("the loss", || !lines(&supervisor.path("lost")).is_empty());
     assert_eq!(lines(&supervisor.path("lost")), ["Err(BrokenPipe)"]);
@@ -257,34 +257,34 @@ fn pair() -> (OwnedFd, OwnedFd) {
 }
 
 #[test]
-fn a_link_takes_everything_or_says_why_not() {
+fn link_receives_all_descriptors_or_fails() {
     let brief = Duration::from_millis(20);
     let (ours, theirs) = pair();
-    let e = Link::over(theirs, brief).expect_err("nothing comes");
+    let e = SupervisorLink::from_socket(theirs, brief).expect_err("nothing comes");
     assert_eq!(e.kind(), std::io::ErrorKind::TimedOut);
     drop(ours);
 
     let (ours, theirs) = pair();
     let file = tempfile::tempfile().expect("file");
-    wire::send(ours.as_fd(), Word::Device, Some(file.as_fd())).expect("sent");
+    wire::send(ours.as_fd(), LinkMessageKind::Device, Some(file.as_fd())).expect("sent");
     drop(ours);
-    let e = Link::over(theirs, DEADLINE).expect_err("it is gone");
+    let e = SupervisorLink::from_socket(theirs, DEADLINE).expect_err("it is gone");
     assert_eq!(e.kind(), std::io::ErrorKind::UnexpectedEof);
 
     let (ours, theirs) = pair();
-    wire::send(ours.as_fd(), Word::Memory, Some(file.as_fd())).expect("sent");
+    wire::send(ours.as_fd(), LinkMessageKind::Memory, Some(file.as_fd())).expect("sent");
     for _ in 0..DEVICES_MAX - 1 {
-        wire::send(ours.as_fd(), Word::Device, Some(file.as_fd())).expect("all fit");
+        wire::send(ours.as_fd(), LinkMessageKind::Device, Some(file.as_fd())).expect("all fit");
     }
-    wire::send(ours.as_fd(), Word::All, None).expect("sent");
-    let (link, kept) = Link::over(theirs, DEADLINE).expect("taken");
-    assert!(kept.memory.is_some() && kept.devices.len() == DEVICES_MAX - 1);
-    let all = kept.devices.iter().chain(&kept.memory);
+    wire::send(ours.as_fd(), LinkMessageKind::End, None).expect("sent");
+    let (link, inherited) = SupervisorLink::from_socket(theirs, DEADLINE).expect("taken");
+    assert!(inherited.memory.is_some() && inherited.devices.len() == DEVICES_MAX - 1);
+    let all = inherited.devices.iter().chain(&inherited.memory);
     assert!(all.map(rustix::io::fcntl_getfd).all(|flags| flags == Ok(rustix::io::FdFlags::CLOEXEC)));
-    link.keep_device(file.as_fd()).expect("the last");
-    let e = link.keep_device(file.as_fd()).expect_err("too many");
+    link.store_device(file.as_fd()).expect("the last");
+    let e = link.store_device(file.as_fd()).expect_err("too many");
     assert_eq!(e.kind(), std::io::ErrorKind::QuotaExceeded);
-    assert!(link.keeps_devices() && !link.is_lost());
+    assert!(link.holds_devices() && !link.is_lost());
     drop(ours);
-    assert!(link.is_lost() && !link.keeps_devices());
+    assert!(link.is_lost() && !link.holds_devices());
 }

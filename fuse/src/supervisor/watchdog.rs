@@ -16,19 +16,19 @@ use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::link::{self, Link};
-use super::wire::{self, Word};
+use super::link::{self, SupervisorLink};
+use super::wire::{self, LinkMessageKind};
 use crate::arena::Arena;
+use crate::backend::inval_inode;
 use crate::leases::SWEEPER;
 use crate::mount::abort;
-use crate::session::inval_inode;
-use crate::side_by_side::side_by_side;
+use crate::parallel::run_parallel;
 
 /// The longest interval between checks, which applies while no session is about to expire.
 const IDLE: Duration = Duration::from_millis(500);
 /// The grace period after a session expires. A responsive mount invalidates the caches itself in this time,
 /// and can skip the pages that requests have locked.
-const OWN_MICROS: u64 = 100_000;
+const GRACE_MICROS: u64 = 100_000;
 /// The time limit for the invalidation, which must finish before the leader grants the leases to another
 /// mount.
 const LIMIT: Duration = Duration::from_millis(300);
@@ -66,7 +66,7 @@ fn now() -> u64 {
 /// Returns when to act on a session that expires at `until`. The addition saturates, because a standalone
 /// node uses `u64::MAX` for a session that never expires.
 const fn due(until: u64) -> u64 {
-    until.saturating_add(OWN_MICROS)
+    until.saturating_add(GRACE_MICROS)
 }
 
 /// Monitors one mount from outside its process.
@@ -75,32 +75,32 @@ pub(super) struct Watchdog {
     arena: Arc<Arena>,
     device: Arc<OwnedFd>,
     /// The session expiry time for which the caches were last invalidated.
-    answered: u64,
+    handled_expiry: u64,
     /// When the killed mount process was first found unable to exit.
-    stuck: Option<Instant>,
+    stuck_since: Option<Instant>,
 }
 
 impl Watchdog {
     pub(super) const fn new(arena: Arc<Arena>, device: Arc<OwnedFd>) -> Self {
-        Self { arena, device, answered: 0, stuck: None }
+        Self { arena, device, handled_expiry: 0, stuck_since: None }
     }
 
     /// Returns the time until the next check.
-    pub(super) fn rest(&self) -> Duration {
+    pub(super) fn next_check_in(&self) -> Duration {
         match self.arena.valid_until() {
             0 => IDLE,
-            until if until == self.answered => IDLE,
+            until if until == self.handled_expiry => IDLE,
             until => Duration::from_micros(due(until).saturating_sub(now())).min(IDLE),
         }
     }
 
-    fn end_what_is_stuck(&mut self) {
+    fn abort_if_stuck(&mut self) {
         let Some((_, connection)) = self.arena.server().filter(|&(process, _)| is_stuck(process)) else {
-            self.stuck = None;
+            self.stuck_since = None;
             return;
         };
-        if self.stuck.get_or_insert_with(Instant::now).elapsed() > STUCK {
-            self.stuck = None;
+        if self.stuck_since.get_or_insert_with(Instant::now).elapsed() > STUCK {
+            self.stuck_since = None;
             match abort(connection) {
                 Ok(()) => kos_types::log!(
                     "kos-fuse: the mount's process was killed but could not exit; the mount was aborted"
@@ -115,18 +115,19 @@ impl Watchdog {
 
     /// Aborts the connection if the mount's process is stuck, and invalidates all cached inodes if its
     /// session has expired.
-    pub(super) fn look(&mut self) {
-        self.end_what_is_stuck();
+    pub(super) fn check(&mut self) {
+        self.abort_if_stuck();
         let until = self.arena.valid_until();
-        if until == 0 || until == self.answered || now() < due(until) {
+        if until == 0 || until == self.handled_expiry || now() < due(until) {
             return;
         }
-        self.answered = until;
-        let inodes: Vec<u64> = self.arena.kernel_inodes().taken().into_iter().map(|(_, [ino])| ino).collect();
+        self.handled_expiry = until;
+        let inodes: Vec<u64> =
+            self.arena.kernel_inodes().occupied().into_iter().map(|(_, [ino])| ino).collect();
         let count = inodes.len();
         let device = Arc::clone(&self.device);
         // An invalidation blocks if the file has dirty pages, or pages that a request has locked.
-        let waiting = side_by_side(inodes, Instant::now() + LIMIT, move |ino| tell(&device, ino)).len();
+        let waiting = run_parallel(inodes, Instant::now() + LIMIT, move |ino| invalidate(&device, ino)).len();
         kos_types::log!(
             "kos-fuse: the mount's process has not renewed its session in time; invalidating the \
              kernel's cache of {count} inodes, of which {waiting} must wait until the process \
@@ -135,7 +136,7 @@ impl Watchdog {
     }
 }
 
-fn tell(device: &OwnedFd, ino: u64) {
+fn invalidate(device: &OwnedFd, ino: u64) {
     match rustix::io::write(device, &inval_inode(ino, 0, 0)) {
         // These errors mean that the inode is no longer cached or the mount is gone.
         Ok(_) | Err(Errno::NOENT | Errno::NOTCONN | Errno::NODEV | Errno::CONNABORTED) => {}
@@ -150,19 +151,19 @@ fn tell(device: &OwnedFd, ino: u64) {
 ///
 /// # Errors
 /// Fails if the command cannot be started.
-pub fn watched(mut command: Command) -> io::Result<Link> {
+pub fn spawn_watchdog(mut command: Command) -> io::Result<SupervisorLink> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     let child = command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).spawn()?;
-    Ok(Link::to_watchdog(ours, child.id()))
+    Ok(SupervisorLink::to_watchdog(ours, child.id()))
 }
 
 /// Runs the watchdog for the process at the other end of standard input, until that process exits.
 #[must_use]
-pub fn watch() -> ExitCode {
+pub fn run_watchdog() -> ExitCode {
     // Lock the watchdog into RAM, so that it never has to wait for swap. Without that privilege it still
     // runs, but may be swapped out.
     let _unlocked = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT);
-    match link::standard_input().and_then(|socket| watch_by(&socket)) {
+    match link::standard_input().and_then(|socket| watch_socket(&socket)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             kos_types::log!("kos-fuse: watchdog: {e}");
@@ -171,21 +172,21 @@ pub fn watch() -> ExitCode {
     }
 }
 
-fn watch_by(socket: &OwnedFd) -> io::Result<()> {
+fn watch_socket(socket: &OwnedFd) -> io::Result<()> {
     let (mut memory, mut watchdog) = (None, None::<Watchdog>);
     loop {
         match wire::receive(socket.as_fd()) {
-            Ok(message) => match (message.word, message.descriptor) {
-                (Some(Word::Memory), Some(shared)) => memory = Some(Arena::adopt(shared)?),
-                (Some(Word::Device), Some(device)) => {
+            Ok(message) => match (message.kind, message.descriptor) {
+                (Some(LinkMessageKind::Memory), Some(shared)) => memory = Some(Arena::adopt(shared)?),
+                (Some(LinkMessageKind::Device), Some(device)) => {
                     watchdog = memory.take().map(|arena| Watchdog::new(arena, Arc::new(device)));
                 }
                 _ => {}
             },
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                let rest = watchdog.as_ref().map_or(IDLE, Watchdog::rest);
-                wire::wait(&mut [PollFd::new(socket, PollFlags::IN)], Some(rest))?;
-                watchdog.iter_mut().for_each(Watchdog::look);
+                let timeout = watchdog.as_ref().map_or(IDLE, Watchdog::next_check_in);
+                wire::wait(&mut [PollFd::new(socket, PollFlags::IN)], Some(timeout))?;
+                watchdog.iter_mut().for_each(Watchdog::check);
             }
             // The mount's process has ended.
             Err(_) => return Ok(()),
@@ -198,13 +199,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_without_an_end_is_not_over() {
+    fn unlimited_session_never_expires() {
         let (arena, device) = (Arena::new().expect("arena"), fs::File::open("/dev/null").expect("open"));
         let mut watchdog = Watchdog::new(Arc::clone(&arena), Arc::new(device.into()));
         for (until, answered) in [(u64::MAX, 0), (1, 1)] {
             arena.set_valid_until(until);
-            watchdog.look();
-            assert_eq!((watchdog.answered, watchdog.rest()), (answered, IDLE));
+            watchdog.check();
+            assert_eq!((watchdog.handled_expiry, watchdog.next_check_in()), (answered, IDLE));
         }
     }
 

@@ -20,41 +20,47 @@ const LEN: usize = 8;
 
 /// The type of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Word {
+pub(super) enum LinkMessageKind {
     /// Carries the arena's memfd.
     Memory = 1,
     /// Carries a /dev/fuse descriptor of the mount.
     Device = 2,
     /// Tells a new process that all inherited descriptors have been sent.
-    All = 3,
+    End = 3,
     /// Tells the supervisor that the daemon has finished starting.
-    Serves = 4,
+    Ready = 4,
     /// Carries the connection to the supervisor across an exec.
     Supervisor = 5,
     /// Carries the connection to the watchdog across an exec.
     Watchdog = 6,
     /// Carries a file with the handover state across an exec.
-    Note = 7,
+    HandoverState = 7,
 }
 
-impl Word {
-    fn of(byte: u8) -> Option<Self> {
-        let all = [Self::Memory, Self::Device, Self::All, Self::Serves];
-        all.into_iter().chain([Self::Supervisor, Self::Watchdog, Self::Note]).find(|word| *word as u8 == byte)
+impl LinkMessageKind {
+    fn from_byte(byte: u8) -> Option<Self> {
+        let all = [Self::Memory, Self::Device, Self::End, Self::Ready];
+        all.into_iter()
+            .chain([Self::Supervisor, Self::Watchdog, Self::HandoverState])
+            .find(|kind| *kind as u8 == byte)
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Message {
+pub(super) struct LinkMessage {
     /// The message type, or `None` for an unknown type from a newer version.
-    pub(super) word: Option<Word>,
+    pub(super) kind: Option<LinkMessageKind>,
     pub(super) descriptor: Option<OwnedFd>,
 }
 
 /// Sends a message without blocking, even if the peer is not reading.
-pub(super) fn send(socket: BorrowedFd<'_>, word: Word, descriptor: Option<BorrowedFd<'_>>) -> io::Result<()> {
+pub(super) fn send(
+    socket: BorrowedFd<'_>,
+    kind: LinkMessageKind,
+    descriptor: Option<BorrowedFd<'_>>,
+) -> io::Result<()> {
     let mut bytes = [0; LEN];
-    bytes[0] = word as u8;
+    bytes[0] = kind as u8;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let descriptors = descriptor.map(|descriptor| [descriptor]);
@@ -69,7 +75,7 @@ pub(super) fn send(socket: BorrowedFd<'_>, word: Word, descriptor: Option<Borrow
 ///
 /// # Errors
 /// `WouldBlock` if no message is pending, and `UnexpectedEof` if the peer has closed the socket.
-pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Message> {
+pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<LinkMessage> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut bytes = [0; LEN];
@@ -83,31 +89,31 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Message> {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,
     });
-    Ok(Message { word: Word::of(bytes[0]), descriptor })
+    Ok(LinkMessage { kind: LinkMessageKind::from_byte(bytes[0]), descriptor })
 }
 
 /// Returns the type of the next message without consuming it.
-pub(super) fn first(socket: BorrowedFd<'_>) -> Option<Word> {
+pub(super) fn peek(socket: BorrowedFd<'_>) -> Option<LinkMessageKind> {
     let mut bytes = [0; LEN];
     let (len, _) = recv(socket, &mut bytes, RecvFlags::PEEK | RecvFlags::DONTWAIT).ok()?;
-    Word::of(bytes[0]).filter(|_| len > 0)
+    LinkMessageKind::from_byte(bytes[0]).filter(|_| len > 0)
 }
 
 /// Waits for a message and receives it.
 ///
 /// # Errors
 /// `TimedOut` if none arrives before `until`.
-pub(super) fn await_message(socket: BorrowedFd<'_>, until: Instant) -> io::Result<Message> {
+pub(super) fn await_message(socket: BorrowedFd<'_>, until: Instant) -> io::Result<LinkMessage> {
     loop {
         match receive(socket) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
             other => return other,
         }
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = until.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        wait(&mut [PollFd::from_borrowed_fd(socket.as_fd(), PollFlags::IN)], Some(left))?;
+        wait(&mut [PollFd::from_borrowed_fd(socket.as_fd(), PollFlags::IN)], Some(remaining))?;
     }
 }
 

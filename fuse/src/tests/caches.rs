@@ -13,11 +13,11 @@ use kos_types::lacks_linux;
 use memmap2::{Mmap, MmapMut, MmapOptions};
 use rustix::fs::{OFlags, fcntl_setfl};
 
-use super::{Live, Rng, put};
+use super::{LiveMount, Rng, put};
 
 const BLOCK: usize = 4096;
 
-fn both() -> OpenOptions {
+fn read_write() -> OpenOptions {
     OpenOptions::new().read(true).write(true).clone()
 }
 
@@ -37,8 +37,8 @@ fn map_to_read(file: &File) -> io::Result<Mmap> {
 
 /// The kernel writes a mapping's pages back through any descriptor that maps the file for writing.
 #[test]
-fn a_mapping_is_written_where_it_is_although_its_descriptor_appends() {
-    let live = Live::new();
+fn mmap_writeback_ignores_o_append() {
+    let live = LiveMount::new();
     let path = live.path("file");
     put(&path, &[1; 100_000]);
     let append = OpenOptions::new().read(true).append(true).open(&path).expect("append");
@@ -53,8 +53,8 @@ fn a_mapping_is_written_where_it_is_although_its_descriptor_appends() {
 
 /// fcntl(2) can set and clear `O_APPEND` while a file is open.
 #[test]
-fn append_is_what_the_descriptor_says_now() {
-    let live = Live::new();
+fn o_append_follows_fcntl_changes() {
+    let live = LiveMount::new();
     let path = live.path("file");
     put(&path, b"0123456789");
     let file = OpenOptions::new().append(true).open(&path).expect("append");
@@ -65,7 +65,7 @@ fn append_is_what_the_descriptor_says_now() {
     (&file).write_all(b"cd").expect("write");
     assert_eq!(fs::read(&path).expect("read"), b"01ab456789cd");
     drop(file);
-    let file = both().open(&path).expect("open");
+    let file = read_write().open(&path).expect("open");
     fcntl_setfl(&file, OFlags::APPEND).expect("F_SETFL");
     (&file).write_all(b"ef").expect("write");
     assert_eq!(fs::read(&path).expect("read"), b"01ab456789cdef");
@@ -74,8 +74,8 @@ fn append_is_what_the_descriptor_says_now() {
 /// One thread appends to a log while others read its tail. The new size may become visible before the data,
 /// but readers must never see bytes that were not written.
 #[test]
-fn a_follower_reads_what_was_appended() {
-    let live = Live::new();
+fn tail_reader_sees_only_appended_bytes() {
+    let live = LiveMount::new();
     let path = live.path("log");
     let mut log = OpenOptions::new().append(true).create(true).open(&path).expect("create");
     let mut rng = Rng::seeded(1);
@@ -106,15 +106,15 @@ fn a_follower_reads_what_was_appended() {
 /// Readers follow a file that is written through a write-only descriptor, which bypasses the page cache while
 /// no other descriptor uses it. One reader keeps reopening the file, and the file is also mapped.
 #[test]
-fn a_follower_reads_what_was_streamed() {
-    let live = Live::new();
+fn tail_reader_sees_only_streamed_bytes() {
+    let live = LiveMount::new();
     let path = live.path("stream");
     let mut rng = Rng::seeded(2);
     for _ in 0..4 {
         let mut stream = File::create(&path).expect("create");
         let (stop, is_x) = (AtomicBool::new(false), |bytes: &[u8]| bytes.iter().all(|&b| b == b'x'));
         thread::scope(|scope| {
-            for anew in [true, false, false, false] {
+            for reopens in [true, false, false, false] {
                 let (path, stop) = (&path, &stop);
                 scope.spawn(move || {
                     let mut file = File::open(path).expect("open");
@@ -123,7 +123,7 @@ fn a_follower_reads_what_was_streamed() {
                         let mut tail = [0; 2 * BLOCK];
                         let found = file.read_at(&mut tail, len.saturating_sub(BLOCK as u64)).expect("read");
                         assert!(is_x(&tail[..found]), "a byte that nobody wrote, of {len}");
-                        if anew {
+                        if reopens {
                             file = File::open(path).expect("open");
                         }
                     }
@@ -138,7 +138,7 @@ fn a_follower_reads_what_was_streamed() {
             }
             stop.store(true, Ordering::Relaxed);
         });
-        assert!(is_x(&map(&both().open(&path).expect("open"))), "mapped beside the stream");
+        assert!(is_x(&map(&read_write().open(&path).expect("open"))), "mapped beside the stream");
         drop(stream);
         assert!(is_x(&fs::read(&path).expect("read")));
     }
@@ -147,14 +147,14 @@ fn a_follower_reads_what_was_streamed() {
 /// A 1 MiB write arrives as one request even if its buffer is not page-aligned, so a concurrent reader never
 /// sees a torn block.
 #[test]
-fn a_streamed_block_is_old_or_new() {
+fn streamed_block_is_never_torn() {
     const LEN: usize = 1 << 20;
     // Older kernels do not support FUSE requests above 1 MiB, so the write would go through the page cache
     // one page at a time.
     if lacks_linux((6, 13)) {
         return;
     }
-    let live = Live::new();
+    let live = LiveMount::new();
     let path = live.path("blocks");
     let stream = File::create(&path).expect("create");
     let write = |version: u8| {
@@ -184,11 +184,11 @@ fn a_streamed_block_is_old_or_new() {
 /// refill the page cache.
 #[test]
 fn a_direct_write_is_seen_by_cached_readers() {
-    let live = Live::new();
+    let live = LiveMount::new();
     let path = live.path("file");
     put(&path, &[1; 4 * BLOCK]);
-    let direct = both().custom_flags(libc::O_DIRECT).open(&path).expect("direct");
-    let cached = both().open(&path).expect("cached");
+    let direct = read_write().custom_flags(libc::O_DIRECT).open(&path).expect("direct");
+    let cached = read_write().open(&path).expect("cached");
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         for _ in 0..3 {
@@ -213,12 +213,12 @@ fn a_direct_write_is_seen_by_cached_readers() {
 }
 
 #[test]
-fn a_private_mapping_keeps_its_stores_to_itself() {
-    let live = Live::new();
+fn private_mapping_does_not_modify_file() {
+    let live = LiveMount::new();
     let path = live.path("file");
     put(&path, &[1; 4 * BLOCK]);
     for flags in [0, libc::O_DIRECT, libc::O_APPEND] {
-        let file = both().custom_flags(flags).open(&path).expect("open");
+        let file = read_write().custom_flags(flags).open(&path).expect("open");
         #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; the test owns the file")]
         // SAFETY: the mapping is reached only through this slice, and the file is not shortened.
         let mut own = unsafe { MmapOptions::new().map_copy(&file) }.expect("mmap");
@@ -238,11 +238,11 @@ fn a_private_mapping_keeps_its_stores_to_itself() {
 
 #[test]
 fn direct_reads_and_writes_agree_with_a_mapping() {
-    let live = Live::new();
+    let live = LiveMount::new();
     let path = live.path("file");
     put(&path, &[1; 16 * BLOCK]);
-    let file = both().open(&path).expect("open");
-    let direct = both().custom_flags(libc::O_DIRECT).open(&path).expect("direct");
+    let file = read_write().open(&path).expect("open");
+    let direct = read_write().custom_flags(libc::O_DIRECT).open(&path).expect("direct");
     let mut pages = map(&file);
     for round in 0..100 {
         pages[BLOCK..2 * BLOCK].fill(round);
@@ -260,8 +260,8 @@ fn direct_reads_and_writes_agree_with_a_mapping() {
 /// When write(2) returns, its data is visible in every mapping and to later buffered readers, even though the
 /// mappings constantly fault pages in.
 #[test]
-fn a_mapping_sees_what_was_streamed() {
-    let live = Live::new();
+fn mapping_sees_streamed_writes() {
+    let live = LiveMount::new();
     let path = live.path("mapped");
     put(&path, &[0; 2 * BLOCK]);
     for round in 0..50_u8 {

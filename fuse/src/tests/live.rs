@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use rustix::mount::{UnmountFlags, unmount};
 use tempfile::TempDir;
 
-use super::model::Model;
-use crate::{MountFlags, MountOptions, Mounted, SessionKind, mount};
+use super::model::ModelFabric;
+use crate::{FuseBackendKind, MountFlags, MountOptions, Mounted, mount};
 
 /// The environment variables that pass the mount point and the thread count to the server process.
 const DIR: &str = "KOS_FUSE_TEST_MOUNT";
@@ -26,27 +26,27 @@ const THREADS: &str = "KOS_FUSE_TEST_THREADS";
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// A test mount and its server process. Dropping it unmounts the filesystem.
-pub(super) struct Live {
+pub(super) struct LiveMount {
     dir: TempDir,
     server: Child,
-    answers: Lines<BufReader<ChildStdout>>,
+    responses: Lines<BufReader<ChildStdout>>,
 }
 
-impl Live {
+impl LiveMount {
     pub(super) fn new() -> Self {
         Self::with_threads(4)
     }
 
     pub(super) fn with_threads(threads: usize) -> Self {
-        Self::serving(threads, &[])
+        Self::start(threads, &[])
     }
 
     /// Mounts with the given FUSE backend.
-    pub(super) fn by(session: &str) -> Self {
-        Self::serving(4, &[(SessionKind::VARIABLE, session)])
+    pub(super) fn with_backend(backend: &str) -> Self {
+        Self::start(4, &[(FuseBackendKind::VARIABLE, backend)])
     }
 
-    fn serving(threads: usize, environment: &[(&str, &str)]) -> Self {
+    fn start(threads: usize, environment: &[(&str, &str)]) -> Self {
         let dir = tempfile::Builder::new().prefix("kos-fuse").tempdir().expect("temporary directory");
         // Some tests access the mount as other users.
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("chmod");
@@ -59,9 +59,9 @@ impl Live {
             .stdout(Stdio::piped())
             .spawn()
             .expect("server");
-        let answers = BufReader::new(server.stdout.take().expect("piped")).lines();
-        let mut live = Self { dir, server, answers };
-        live.answer();
+        let responses = BufReader::new(server.stdout.take().expect("piped")).lines();
+        let mut live = Self { dir, server, responses };
+        live.read_response();
         live
     }
 
@@ -75,27 +75,27 @@ impl Live {
 
     /// Flushes, unmounts and mounts again, which empties all caches.
     pub(super) fn remount(&mut self) {
-        self.ask("remount");
+        self.command("remount");
     }
 
     /// Sends a command to the server process and returns its response.
-    pub(super) fn ask(&mut self, command: &str) -> String {
+    pub(super) fn command(&mut self, command: &str) -> String {
         writeln!(self.server.stdin.as_mut().expect("piped"), "{command}").expect("the server runs");
-        self.answer()
+        self.read_response()
     }
 
-    fn answer(&mut self) -> String {
+    fn read_response(&mut self) -> String {
         loop {
             // The server's test harness also prints to stdout, sometimes on the same line as the response.
-            let line = self.answers.next().expect("the server mounts: is this root, with /dev/fuse?");
-            if let Some((_, answer)) = line.expect("the server runs").split_once("live: ") {
-                return answer.to_owned();
+            let line = self.responses.next().expect("the server mounts: is this root, with /dev/fuse?");
+            if let Some((_, response)) = line.expect("the server runs").split_once("live: ") {
+                return response.to_owned();
             }
         }
     }
 
     /// Makes the server flush, unmount and exit. Returns false if it fails or times out.
-    pub(super) fn ended(&mut self) -> bool {
+    pub(super) fn shut_down(&mut self) -> bool {
         drop(self.server.stdin.take());
         let start = Instant::now();
         while start.elapsed() < DEADLINE {
@@ -108,9 +108,9 @@ impl Live {
     }
 }
 
-impl Drop for Live {
+impl Drop for LiveMount {
     fn drop(&mut self) {
-        if !self.ended() {
+        if !self.shut_down() {
             drop(self.server.kill());
             drop(self.server.wait());
             let _ = unmount(self.dir.path(), UnmountFlags::DETACH);
@@ -129,14 +129,14 @@ pub(crate) fn options(dir: &Path, threads: usize) -> MountOptions {
         remote: false,
         leader_wait: Duration::ZERO,
         share_locks: false,
-        shifts_users: false,
-        wanted_on_gpus: None,
-        session: SessionKind::of_environment().expect("a session"),
-        first: true,
+        idmapped: false,
+        gpu_prefetch: None,
+        backend: FuseBackendKind::from_env().expect("a session"),
+        recovers_submissions: true,
     }
 }
 
-fn mounted(model: &Arc<Model>, dir: &Path) -> Mounted {
+fn mounted(model: &Arc<ModelFabric>, dir: &Path) -> Mounted {
     let threads = std::env::var(THREADS).expect("threads").parse().expect("a number");
     let options = options(dir, threads);
     mount(Arc::clone(model), &options, None, Vec::new(), |_| Ok(None), || ()).expect("mounts")
@@ -150,22 +150,24 @@ fn mounted(model: &Arc<Model>, dir: &Path) -> Mounted {
 #[ignore = "no test: it serves the mounts of the others"]
 fn serve() {
     let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) else { return };
-    let model = Arc::<Model>::default();
+    let model = Arc::<ModelFabric>::default();
     let mut live = mounted(&model, &dir);
     println!("live: mounted");
     for command in std::io::stdin().lines() {
         let command = command.expect("a command");
-        let mut answer = "done".to_owned();
+        let mut response = "done".to_owned();
         match command.split_once(' ').unwrap_or((&command, "")) {
             ("remount", _) => {
                 live.unmount().expect("unmounts");
                 live = mounted(&model, &dir);
             }
-            ("slow", millis) => model.slow.store(millis.parse().expect("a number"), Ordering::Relaxed),
-            ("left", _) => answer = format!("{} {}", model.stripes(), model.orphans().len()),
+            ("slow", millis) => {
+                model.delay_millis.store(millis.parse().expect("a number"), Ordering::Relaxed)
+            }
+            ("left", _) => response = format!("{} {}", model.stripes(), model.orphans().len()),
             _ => panic!("command {command}"),
         }
-        println!("live: {answer}");
+        println!("live: {response}");
     }
     live.unmount().expect("unmounts");
 }

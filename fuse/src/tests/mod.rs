@@ -5,20 +5,20 @@
 //! and this file holds the shared helpers.
 
 mod caches;
+mod crash_recovery;
+mod fake_kernel;
+mod inline_data;
 mod interrupts;
-mod killed;
 pub(crate) mod live;
 mod model;
 mod names;
-mod newer;
 mod privileges;
+mod protocol_features;
 mod random;
 mod sealed;
 mod slow;
-mod small;
+mod tmpfile;
 mod tree;
-mod unnamed;
-mod unsent;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use kos_types::{Cred, FileKind, Ino, ROOT, Result, XattrMode, xattr};
 
 use crate::arena::Arena;
 use crate::fs::{Caller, Fs};
-use live::Live;
-use model::Model;
+use live::LiveMount;
+use model::ModelFabric;
 
 /// Creates a separate shared-memory arena for one test.
 fn arena() -> Arc<Arena> {
@@ -36,8 +36,8 @@ fn arena() -> Arc<Arena> {
 }
 
 /// Creates a model and a filesystem on it that is called directly, without the kernel.
-fn unmounted() -> (Arc<Model>, Fs<Model>) {
-    let model = Arc::<Model>::default();
+fn unmounted() -> (Arc<ModelFabric>, Fs<ModelFabric>) {
+    let model = Arc::<ModelFabric>::default();
     (Arc::clone(&model), Fs::new(model, Vec::new(), arena()))
 }
 
@@ -46,16 +46,16 @@ fn root() -> Caller {
     Caller { cred: Cred { uid: 0, gid: 0 }, pid: std::process::id() }
 }
 
-fn create(fs: &Fs<Model>, name: &str) -> Ino {
-    let who = root();
+fn create(fs: &Fs<ModelFabric>, name: &str) -> Ino {
+    let caller = root();
     let name = (ROOT, name.as_bytes());
-    let ino = fs.create(name, FileKind::File, (0o644, 0, 0), who, b"").expect("create").ino;
+    let ino = fs.create(name, FileKind::File, (0o644, 0, 0), caller, b"").expect("create").ino;
     fs.looked_up(ino);
     ino
 }
 
 /// Pins a file in RAM, so that small writes to it go to stripes instead of the metadata.
-fn pinned(fs: &Fs<Model>, ino: Ino) {
+fn pin_in_ram(fs: &Fs<ModelFabric>, ino: Ino) {
     for (name, value) in [(xattr::DURABILITY, "memory"), (xattr::PIN, "ram")] {
         fs.set_xattr(ino, name, (value.as_bytes(), XattrMode::Any), 0).expect("setxattr");
     }
@@ -63,7 +63,7 @@ fn pinned(fs: &Fs<Model>, ino: Ino) {
 
 /// Reads a range of a file. The buffer is pre-filled with a pattern to expose bytes that the read leaves
 /// unset.
-fn read(fs: &Fs<Model>, ino: Ino, off: u64, len: usize) -> Result<Vec<u8>> {
+fn read(fs: &Fs<ModelFabric>, ino: Ino, off: u64, len: usize) -> Result<Vec<u8>> {
     let mut out = vec![0xa5; len];
     let read = fs.read(ino, 0, off, &mut out)?.fill(&mut out);
     out.truncate(read);
@@ -76,8 +76,9 @@ pub(crate) struct Rng(u64);
 impl Rng {
     /// Seeds the generator from `KOS_SEED` if it is set, otherwise from the argument. Prints the seed so that
     /// a failure can be reproduced.
-    pub(crate) fn seeded(own: u64) -> Self {
-        let seed = std::env::var("KOS_SEED").map_or(own, |seed| seed.parse().expect("KOS_SEED: a number"));
+    pub(crate) fn seeded(default_seed: u64) -> Self {
+        let seed =
+            std::env::var("KOS_SEED").map_or(default_seed, |seed| seed.parse().expect("KOS_SEED: a number"));
         eprintln!("KOS_SEED={seed}");
         Self::from_seed(seed)
     }

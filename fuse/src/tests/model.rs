@@ -7,7 +7,7 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_core::{Effect, MemTables, apply, initialise, policy, read};
+use kos_core::{CommandEffect, InMemoryMetadata, apply, initialise, policy, read};
 use kos_types::fabric::{self, Files as _};
 use kos_types::{
     Attr, Command, Dirent, Error, ExtentMap, Fabric, Ino, Kind, Op, Origin, Policy, Reply, Result, Seal,
@@ -17,57 +17,57 @@ use kos_types::{
 use crate::file::now;
 
 /// The value of every byte that is read from the simulated sealed cache.
-pub(super) const COPIED: u8 = 0xc0;
+pub(super) const CACHED_BYTE: u8 = 0xc0;
 /// The capacity of the simulated pool.
 const POOL_BYTES: u64 = 1 << 40;
 
 struct Inner {
-    tables: MemTables,
+    tables: InMemoryMetadata,
     stripes: BTreeMap<StripeId, Vec<u8>>,
     next_stripe: u64,
 }
 
 /// An in-memory `Fabric`, with fields that inject faults and count calls.
-pub(super) struct Model {
+pub(super) struct ModelFabric {
     inner: RwLock<Inner>,
     /// If true, reservations and stripe writes fail with `NoSpace`.
     pub(super) full: AtomicBool,
     /// The delay in milliseconds that is added to every commit, stripe read and stripe write.
-    pub(super) slow: AtomicU64,
+    pub(super) delay_millis: AtomicU64,
     /// The number of calls that are currently being delayed.
     pub(super) waiting: AtomicU64,
     /// The inode number of a file whose commits fail with `QuotaExceeded`, or 0 for none.
-    pub(super) refused: AtomicU64,
+    pub(super) refused_ino: AtomicU64,
     /// Bytes that have been reserved and not yet released.
     pub(super) reserved: AtomicI64,
     /// The number of calls to `sync`.
     pub(super) syncs: AtomicU64,
     /// Whether to report that the filesystem has other mounts.
     pub(super) shared: AtomicBool,
-    /// Whether sealed files are cached. Reads from the cache return [`COPIED`] bytes.
-    pub(super) copies: AtomicBool,
+    /// Whether sealed files are cached. Reads from the cache return [`CACHED_BYTE`] bytes.
+    pub(super) caches_sealed: AtomicBool,
 }
 
-impl Default for Model {
+impl Default for ModelFabric {
     fn default() -> Self {
-        let mut tables = MemTables::default();
+        let mut tables = InMemoryMetadata::default();
         tables.write(initialise(now()));
         let inner = RwLock::new(Inner { tables, stripes: BTreeMap::new(), next_stripe: 1 });
         Self {
             inner,
             full: AtomicBool::default(),
-            slow: AtomicU64::default(),
+            delay_millis: AtomicU64::default(),
             waiting: AtomicU64::default(),
-            refused: AtomicU64::default(),
+            refused_ino: AtomicU64::default(),
             reserved: AtomicI64::default(),
             syncs: AtomicU64::default(),
             shared: AtomicBool::default(),
-            copies: AtomicBool::default(),
+            caches_sealed: AtomicBool::default(),
         }
     }
 }
 
-impl Model {
+impl ModelFabric {
     fn inner(&self) -> RwLockReadGuard<'_, Inner> {
         self.inner.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -80,7 +80,7 @@ impl Model {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let start = Instant::now();
         // Reload the delay in each iteration, so that a test can release waiting calls by lowering it.
-        while start.elapsed() < Duration::from_millis(self.slow.load(Ordering::Relaxed)) {
+        while start.elapsed() < Duration::from_millis(self.delay_millis.load(Ordering::Relaxed)) {
             thread::sleep(Duration::from_millis(1));
         }
         self.waiting.fetch_sub(1, Ordering::Relaxed);
@@ -97,19 +97,21 @@ impl Model {
     }
 }
 
-impl Fabric for Model {
+impl Fabric for ModelFabric {
     fn propose(&self, op: Op) -> Result<Reply> {
         if let Op::Commit { ino, .. } = op {
             self.wait();
-            if self.refused.load(Ordering::Relaxed) == ino.0 {
+            if self.refused_ino.load(Ordering::Relaxed) == ino.0 {
                 return Err(Error::new(Kind::QuotaExceeded, "model: refused"));
             }
         }
         let mut inner = self.inner_mut();
-        let applied =
-            apply(&inner.tables, &Command { now: now(), origin: Origin::default(), op, placed: Vec::new() })?;
+        let applied = apply(
+            &inner.tables,
+            &Command { now: now(), origin: Origin::default(), op, placements: Vec::new() },
+        )?;
         inner.tables.write(applied.changes);
-        for Effect::Free(stripe) in applied.effects {
+        for CommandEffect::Free(stripe) in applied.effects {
             inner.stripes.remove(&stripe);
         }
         Ok(applied.reply)
@@ -131,7 +133,7 @@ impl Fabric for Model {
     }
 }
 
-impl fabric::Files for Model {
+impl fabric::Files for ModelFabric {
     fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attr> {
         read::lookup(&self.inner().tables, parent, name)
     }
@@ -177,7 +179,7 @@ impl fabric::Files for Model {
     }
 }
 
-impl fabric::Stripes for Model {
+impl fabric::Stripes for ModelFabric {
     fn reserve(&self, _ino: Ino, bytes: u64, _grows: u64) -> Result<()> {
         if self.full.load(Ordering::Relaxed) {
             return Err(Error::new(Kind::NoSpace, "model: full"));
@@ -213,23 +215,23 @@ impl fabric::Stripes for Model {
     }
 }
 
-impl fabric::Locks for Model {}
+impl fabric::Locks for ModelFabric {}
 
-impl fabric::Jobs for Model {}
+impl fabric::Jobs for ModelFabric {}
 
-impl fabric::Copies for Model {
+impl fabric::SealedCacheAccess for ModelFabric {
     fn seal(&self, ino: Ino) -> Option<Seal> {
         let inner = self.inner();
         let attr = read::inode(&inner.tables, ino).expect("an open file").attr;
         read::seal(&inner.tables, &attr).expect("its seal")
     }
 
-    fn read_copy(&self, ino: Ino, off: u64, out: &mut [u8]) -> bool {
+    fn read_cached(&self, ino: Ino, off: u64, out: &mut [u8]) -> bool {
         let size = self.attr(ino).expect("an open file").size;
         assert!(off + out.len() as u64 <= size, "all of it is inside the file");
-        let has = self.copies.load(Ordering::Relaxed);
+        let has = self.caches_sealed.load(Ordering::Relaxed);
         if has {
-            out.fill(COPIED);
+            out.fill(CACHED_BYTE);
         }
         has
     }

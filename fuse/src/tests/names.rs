@@ -13,7 +13,7 @@ use kos_types::{FileKind, Kind, ROOT, RenameMode, XattrMode};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::{Live, create, put, read, root, unmounted};
+use super::{LiveMount, create, put, read, root, unmounted};
 
 /// The kernel can look up and open an inode again while its earlier FORGET is still in flight.
 #[test]
@@ -34,7 +34,7 @@ fn a_late_forget_drops_nothing_that_is_open() {
 }
 
 #[test]
-fn what_a_rename_replaced_lives_while_it_is_known() {
+fn replaced_inode_lives_until_kernel_forgets_it() {
     let (model, fs) = unmounted();
     let (a, b) = (create(&fs, "a"), create(&fs, "b"));
     fs.rename((ROOT, b"a"), (ROOT, b"b"), RenameMode::Replace, root()).expect("rename");
@@ -51,13 +51,13 @@ fn what_a_rename_replaced_lives_while_it_is_known() {
 }
 
 #[test]
-fn what_was_unlinked_leaves_its_quota_to_the_next() {
+fn unlink_frees_inode_quota() {
     let (_, fs) = unmounted();
     let name = b"trusted.kos.quota";
     fs.set_xattr(ROOT, name, (b"inodes=2", XattrMode::Any), 0).expect("quota");
     let ino = create(&fs, "a");
-    let who = root();
-    let full = fs.create((ROOT, b"b"), FileKind::File, (0o644, 0, 0), who, b"");
+    let caller = root();
+    let full = fs.create((ROOT, b"b"), FileKind::File, (0o644, 0, 0), caller, b"");
     assert_eq!(full.expect_err("full").kind(), Kind::QuotaExceeded);
     fs.unlink((ROOT, b"a")).expect("unlink");
     fs.forget(ino, 1);
@@ -66,7 +66,7 @@ fn what_was_unlinked_leaves_its_quota_to_the_next() {
 
 /// Orphaned inodes are deleted in batches, and the last partial batch is deleted at unmount.
 #[test]
-fn everything_that_was_unlinked_goes() {
+fn orphans_are_deleted_in_batches_and_at_unmount() {
     let (model, fs) = unmounted();
     let unlinked = |count: usize| {
         for i in 0..count {
@@ -82,22 +82,26 @@ fn everything_that_was_unlinked_goes() {
     assert_eq!((model.orphans(), model.stripes()), (vec![], 0), "a full batch is deleted");
     unlinked(GROUP_MAX - 1);
     assert_eq!(model.orphans().len(), GROUP_MAX - 1);
-    fs.end();
+    fs.free_orphans();
     assert_eq!((model.orphans(), model.stripes()), (vec![], 0));
 }
 
-pub(super) fn wait_until_nothing_is_left(live: &mut Live) {
+pub(super) fn wait_until_nothing_is_left(live: &mut LiveMount) {
     let start = Instant::now();
-    while live.ask("left") != "0 0" {
-        assert!(start.elapsed() < Duration::from_secs(30), "stripes and orphans left: {}", live.ask("left"));
+    while live.command("left") != "0 0" {
+        assert!(
+            start.elapsed() < Duration::from_secs(30),
+            "stripes and orphans left: {}",
+            live.command("left")
+        );
         thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// Several threads link, rename and unlink open files across directories.
 #[test]
-fn open_files_live_and_closed_ones_leave_nothing() {
-    let mut live = Live::new();
+fn unlinked_files_stay_readable_until_closed() {
+    let mut live = LiveMount::new();
     for dir in ["x", "y"] {
         fs::create_dir(live.path(dir)).expect("mkdir");
     }
@@ -137,23 +141,23 @@ fn open_files_live_and_closed_ones_leave_nothing() {
 /// Unmounting deletes an unlinked file even if a process still has it open.
 #[test]
 fn an_unmount_leaves_no_orphans() {
-    let mut live = Live::new();
+    let mut live = LiveMount::new();
     let path = live.path("file");
     put(&path, &[7; 100_000]);
     let file = File::open(&path).expect("open");
     fs::remove_file(&path).expect("unlink");
     file.sync_all().expect("fsync");
-    assert_eq!(live.ask("left"), "1 1");
+    assert_eq!(live.command("left"), "1 1");
     live.remount();
     assert!(file.read_at(&mut [0; 5], 0).is_err(), "it was cut off");
-    assert_eq!(live.ask("left"), "0 0");
+    assert_eq!(live.command("left"), "0 0");
 }
 
 /// A container that was started after the mount has its own copy of the mount, which must not keep the server
 /// running.
 #[test]
-fn a_mount_that_another_namespace_has_too_is_cut_off() {
-    let mut live = Live::new();
+fn shutdown_succeeds_while_another_namespace_holds_mount() {
+    let mut live = LiveMount::new();
     put(&live.path("file"), b"bytes");
     let here = fs::read_link("/proc/self/ns/mnt").expect("namespace");
     let mut other = Command::new("unshare")
@@ -165,7 +169,7 @@ fn a_mount_that_another_namespace_has_too_is_cut_off() {
         thread::sleep(Duration::from_millis(1));
     }
     let began = Instant::now();
-    let ended = live.ended();
+    let ended = live.shut_down();
     let lives = other.try_wait().expect("unshare").is_none();
     other.kill().and_then(|()| other.wait()).expect("kill");
     assert!(ended && lives, "after {:?}", began.elapsed());
@@ -173,7 +177,7 @@ fn a_mount_that_another_namespace_has_too_is_cut_off() {
 
 #[test]
 fn renames_with_flags() {
-    let live = Live::new();
+    let live = LiveMount::new();
     let [a, b, dir] = ["a", "b", "dir"].map(|name| live.path(name));
     let rename = |from: &PathBuf, to: &PathBuf, flags| renameat_with(CWD, from, CWD, to, flags);
     put(&a, b"a");

@@ -12,7 +12,7 @@ use std::thread;
 use rustix::fs::{FallocateFlags, XattrFlags, copy_file_range, fallocate, getxattr, setxattr};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
-use super::{Live, put};
+use super::{LiveMount, put};
 
 const NOBODY: u32 = 65534;
 
@@ -33,7 +33,7 @@ fn as_nobody(act: impl FnOnce() + Send) {
 
 /// Creates a world-writable setuid and setgid file owned by root. Returns it with a function that reads its
 /// current mode.
-fn setuid(live: &Live, name: &str) -> (File, impl Fn() -> u32) {
+fn setuid(live: &LiveMount, name: &str) -> (File, impl Fn() -> u32) {
     let path = live.path(name);
     put(&path, &[1; 10_000]);
     fs::set_permissions(&path, Permissions::from_mode(0o6777)).expect("chmod");
@@ -69,7 +69,7 @@ const CHANGES: [(&str, Change); 8] = [
 
 #[test]
 fn a_change_by_others_clears_setuid_and_setgid_and_one_by_root_does_not() {
-    let live = Live::new();
+    let live = LiveMount::new();
     for (name, change) in CHANGES {
         let (file, mode) = setuid(&live, name);
         change(&file, &live.path(name));
@@ -87,8 +87,8 @@ fn a_change_by_others_clears_setuid_and_setgid_and_one_by_root_does_not() {
 }
 
 #[test]
-fn any_change_takes_capabilities_away() {
-    let live = Live::new();
+fn any_change_clears_capabilities() {
+    let live = LiveMount::new();
     // A revision 2 capability set with the effective flag and the first 32 capabilities permitted.
     let capability = [&[1, 0, 0, 2], &[255; 4][..], &[0; 12]].concat();
     let name = "security.capability";
@@ -108,8 +108,8 @@ fn any_change_takes_capabilities_away() {
 
 /// The kernel does not clear capabilities for writes that bypass the page cache, so the mount must.
 #[test]
-fn what_is_streamed_takes_capabilities_away() {
-    let live = Live::new();
+fn streamed_write_clears_capabilities() {
+    let live = LiveMount::new();
     let (path, name) = (live.path("file"), "security.capability");
     let capability = [&[1, 0, 0, 2], &[255; 4][..], &[0; 12]].concat();
     let file = File::create(&path).expect("create");
@@ -123,8 +123,8 @@ fn what_is_streamed_takes_capabilities_away() {
 
 /// The kernel caches a file's mode for a second, but a cleared setuid bit must take effect immediately.
 #[test]
-fn a_changed_program_runs_as_its_caller_at_once() {
-    let live = Live::new();
+fn modified_executable_loses_setuid_immediately() {
+    let live = LiveMount::new();
     let path = live.path("id");
     fs::copy("/usr/bin/id", &path).expect("copy");
     let run = || {
@@ -151,8 +151,8 @@ fn a_changed_program_runs_as_its_caller_at_once() {
 /// Root without `CAP_FSETID` clears setuid like any other user. The kernel flags each write and truncation
 /// that must clear it.
 #[test]
-fn the_kernel_says_whose_changes_clear_setuid() {
-    let live = Live::by("dev");
+fn root_without_cap_fsetid_clears_setuid() {
+    let live = LiveMount::with_backend("dev");
     let changes = CHANGES.into_iter().filter(|(name, _)| ["write", "ftruncate", "O_TRUNC"].contains(name));
     for (name, change) in changes {
         let (file, mode) = setuid(&live, name);

@@ -12,7 +12,7 @@ use kos_types::{Ino, ROOT, SetAttr, SetSize, linux_since};
 use memmap2::MmapMut;
 use rustix::fs::{FallocateFlags, SeekFrom, copy_file_range, fallocate, seek};
 
-use super::{Live, Model, Rng, arena, create, put, read, unmounted};
+use super::{LiveMount, ModelFabric, Rng, arena, create, put, read, unmounted};
 use crate::fs::{Allocate, Fs};
 
 /// The maximum file size, which is larger than a stripe but small enough to read in full.
@@ -22,7 +22,7 @@ const SMALL_MAX: usize = 9000;
 const NAMES: [&str; 2] = ["a", "b"];
 
 /// The system under test, which provides two files with the indexes 0 and 1.
-trait Target {
+trait FileTarget {
     fn write(&mut self, file: usize, off: usize, data: &[u8]);
     fn append(&mut self, file: usize, data: &[u8]);
     fn truncate(&mut self, file: usize, size: usize);
@@ -65,7 +65,7 @@ fn data(rng: &mut Rng, len: usize) -> Vec<u8> {
 
 /// Applies `steps` random operations and checks each result. Files grow to at most `max` bytes. Returns the
 /// expected final contents.
-fn compare(target: &mut impl Target, rng: &mut Rng, steps: usize, max: usize) -> Bytes {
+fn compare(target: &mut impl FileTarget, rng: &mut Rng, steps: usize, max: usize) -> Bytes {
     let mut bytes = Bytes::default();
     for step in 0..steps {
         let file = rng.below(2);
@@ -126,7 +126,7 @@ fn compare(target: &mut impl Target, rng: &mut Rng, steps: usize, max: usize) ->
 
 /// Copies a range to a random position in either file. Overlapping copies are skipped.
 fn copy(
-    target: &mut impl Target,
+    target: &mut impl FileTarget,
     rng: &mut Rng,
     bytes: &mut Bytes,
     (file, off, len): (usize, usize, usize),
@@ -148,7 +148,7 @@ fn copy(
 /// Checks `SEEK_DATA` and `SEEK_HOLE` at a random offset: holes must contain only zeros, and both must fail
 /// past the end of the file.
 fn check_seek(
-    target: &mut impl Target,
+    target: &mut impl FileTarget,
     rng: &mut Rng,
     file: usize,
     bytes: &[u8],
@@ -167,12 +167,12 @@ fn check_seek(
 }
 
 /// A target that calls `Fs` directly, without the kernel.
-struct Direct {
-    fs: Fs<Model>,
+struct DirectFiles {
+    fs: Fs<ModelFabric>,
     files: [Ino; 2],
 }
 
-impl Target for &Direct {
+impl FileTarget for &DirectFiles {
     fn write(&mut self, file: usize, off: usize, data: &[u8]) {
         self.fs.write(self.files[file], Some(off as u64), data, false).expect("write");
     }
@@ -223,12 +223,12 @@ fn the_filesystem_equals_a_byte_array() {
         let max = if round % 3 == 0 { BYTES_MAX } else { SMALL_MAX };
         let (model, fs) = unmounted();
         let files = NAMES.map(|name| create(&fs, name));
-        let mut target = &Direct { fs, files };
+        let mut target = &DirectFiles { fs, files };
         let bytes = compare(&mut target, &mut rng, 500, max);
         // After a flush, a new `Fs` on the same model must see all data.
         target.restart();
         assert_eq!(model.reserved.load(Ordering::Relaxed), 0, "a flush releases all reservations");
-        let again = &Direct { fs: Fs::new(model.clone(), Vec::new(), arena()), files };
+        let again = &DirectFiles { fs: Fs::new(model.clone(), Vec::new(), arena()), files };
         for (file, bytes) in bytes.iter().enumerate() {
             assert!({ again }.read(file, 0, BYTES_MAX) == *bytes, "flushed: file {file}");
         }
@@ -250,7 +250,7 @@ fn the_filesystem_equals_a_byte_array_while_it_is_flushed() {
         let max = if round % 2 == 0 { BYTES_MAX } else { SMALL_MAX };
         let (model, fs) = unmounted();
         let files = NAMES.map(|name| create(&fs, name));
-        let target = &Direct { fs, files };
+        let target = &DirectFiles { fs, files };
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {
             scope.spawn(|| {
@@ -279,10 +279,10 @@ impl Drop for StopWhenDropped<'_> {
 
 /// A target that uses a kernel mount, through descriptors of every kind that are randomly closed and
 /// reopened.
-struct Mount {
+struct MountedFiles {
     /// The open descriptors of each file. Declared first so that they are closed before the unmount.
     open: [[Option<File>; 4]; 2],
-    live: Live,
+    live: LiveMount,
     rng: Rng,
 }
 
@@ -293,9 +293,9 @@ const CACHED: usize = 0;
 const APPEND: usize = 2;
 const STREAM: usize = 3;
 
-impl Mount {
+impl MountedFiles {
     fn new(rng: Rng, threads: usize) -> Self {
-        let live = Live::with_threads(threads);
+        let live = LiveMount::with_threads(threads);
         for name in NAMES {
             put(&live.path(name), b"");
         }
@@ -333,7 +333,7 @@ impl Mount {
     }
 }
 
-impl Target for Mount {
+impl FileTarget for MountedFiles {
     fn write(&mut self, file: usize, off: usize, data: &[u8]) {
         if self.rng.below(4) == 0
             && let Some(mut map) = self.map(file)
@@ -428,7 +428,7 @@ impl Target for Mount {
 #[test]
 fn a_mount_equals_a_byte_array_by_descriptors_of_every_kind() {
     let mut rng = Rng::seeded(3);
-    let mut target = Mount::new(rng.split(), 4);
+    let mut target = MountedFiles::new(rng.split(), 4);
     compare(&mut target, &mut rng, 2000, BYTES_MAX);
 }
 
@@ -437,6 +437,6 @@ fn a_mount_equals_a_byte_array_by_descriptors_of_every_kind() {
 #[test]
 fn one_thread_serves_descriptors_of_every_kind() {
     let mut rng = Rng::seeded(4);
-    let mut target = Mount::new(rng.split(), 1);
+    let mut target = MountedFiles::new(rng.split(), 1);
     compare(&mut target, &mut rng, 1000, BYTES_MAX);
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Kind, ROOT, Result, SetAttr, SetSize};
 
-use super::{Model, Rng, create, pinned, read, unmounted};
+use super::{ModelFabric, Rng, create, pin_in_ram, read, unmounted};
 use crate::fs::Fs;
-use crate::kernel_cache::no_copy;
+use crate::kernel_cache::no_passthrough;
 
 /// Creates a filesystem whose requests time out after `millis` milliseconds.
-fn waits(millis: u64) -> (Arc<Model>, Fs<Model>) {
-    let model = Arc::<Model>::default();
-    (Arc::clone(&model), Fs::with_patience(model, Vec::new(), super::arena(), Duration::from_millis(millis)))
+fn with_timeout(millis: u64) -> (Arc<ModelFabric>, Fs<ModelFabric>) {
+    let model = Arc::<ModelFabric>::default();
+    (Arc::clone(&model), Fs::with_timeout(model, Vec::new(), super::arena(), Duration::from_millis(millis)))
 }
 
 fn kind<T: std::fmt::Debug>(result: Result<T>) -> Kind {
@@ -23,29 +23,30 @@ fn kind<T: std::fmt::Debug>(result: Result<T>) -> Kind {
 }
 
 #[test]
-fn a_flush_that_takes_too_long_ends_and_is_done_later() {
-    let (model, fs) = waits(2000);
+fn slow_flush_times_out_and_succeeds_on_retry() {
+    let (model, fs) = with_timeout(2000);
     let file = create(&fs, "a");
     // Use more stripes than a flush writes in parallel.
     let bytes = Rng::seeded(1).bytes(5 * STRIPE_BYTES_MAX);
     fs.write(file, Some(0), &bytes, false).expect("write");
-    let (handle, _) = fs.open(file, (libc::O_RDWR, kos_types::Consistency::Strong), &no_copy).expect("open");
-    model.slow.store(1100, Ordering::Relaxed);
+    let (handle, _) =
+        fs.open(file, (libc::O_RDWR, kos_types::Consistency::Strong), &no_passthrough).expect("open");
+    model.delay_millis.store(1100, Ordering::Relaxed);
     assert_eq!(kind(fs.fsync(file, handle)), Kind::TimedOut);
-    fs.closing(file, handle, (0, 0)).expect("fsync reported the error");
+    fs.close_descriptor(file, handle, (0, 0)).expect("fsync reported the error");
     assert!(read(&fs, file, 0, bytes.len()).expect("read") == bytes);
-    model.slow.store(0, Ordering::Relaxed);
+    model.delay_millis.store(0, Ordering::Relaxed);
     fs.fsync(file, handle).expect("fsync");
     assert!(read(&fs, file, 0, bytes.len()).expect("read") == bytes);
     assert_eq!(model.reserved.load(Ordering::Relaxed), 0);
 }
 
 #[test]
-fn nobody_waits_for_the_flush_of_another_for_ever() {
-    let (model, fs) = waits(1000);
+fn waiting_for_concurrent_flush_times_out() {
+    let (model, fs) = with_timeout(1000);
     let file = create(&fs, "a");
     fs.write(file, Some(0), b"bytes", false).expect("write");
-    model.slow.store(60_000, Ordering::Relaxed);
+    model.delay_millis.store(60_000, Ordering::Relaxed);
     thread::scope(|scope| {
         let slow = scope.spawn(|| fs.files.flush(file));
         // Wait until the flush is blocked in the model while it holds the file's flush lock.
@@ -63,7 +64,7 @@ fn nobody_waits_for_the_flush_of_another_for_ever() {
         fs.unlink((ROOT, b"a")).expect("unlink");
         fs.forget(file, 1);
         fs.files.reap();
-        model.slow.store(0, Ordering::Relaxed);
+        model.delay_millis.store(0, Ordering::Relaxed);
         assert!(slow.join().expect("joins").is_err(), "the file is gone");
     });
     fs.flush_all(None).expect("nothing is left to flush");
@@ -71,31 +72,31 @@ fn nobody_waits_for_the_flush_of_another_for_ever() {
 }
 
 #[test]
-fn a_read_of_many_slow_stripes_ends() {
-    let (model, fs) = waits(1000);
+fn read_of_many_slow_stripes_times_out() {
+    let (model, fs) = with_timeout(1000);
     let file = create(&fs, "a");
-    pinned(&fs, file);
+    pin_in_ram(&fs, file);
     for at in 0..20 {
         fs.write(file, Some(at * 5000), &[1; 4000], false).expect("write");
         fs.files.flush(file).expect("flush");
     }
-    model.slow.store(80, Ordering::Relaxed);
+    model.delay_millis.store(80, Ordering::Relaxed);
     assert_eq!(kind(read(&fs, file, 0, 100_000)), Kind::TimedOut);
-    model.slow.store(0, Ordering::Relaxed);
+    model.delay_millis.store(0, Ordering::Relaxed);
     assert_eq!(read(&fs, file, 0, 100_000).expect("read").len(), 99_000);
 }
 
 #[test]
-fn a_read_that_is_slower_than_flushes_comes_to_its_end() {
-    let (model, fs) = waits(60_000);
+fn slow_read_is_not_starved_by_flushes() {
+    let (model, fs) = with_timeout(60_000);
     let file = create(&fs, "a");
-    pinned(&fs, file);
+    pin_in_ram(&fs, file);
     // The read spans two stripes, and reading each takes as long as one flush.
     for at in [0, 5000] {
         fs.write(file, Some(at), &[1; 5000], false).expect("write");
         fs.files.flush(file).expect("flush");
     }
-    model.slow.store(5, Ordering::Relaxed);
+    model.delay_millis.store(5, Ordering::Relaxed);
     let ended = AtomicBool::new(false);
     thread::scope(|scope| {
         let flusher = scope.spawn(|| {
@@ -115,7 +116,7 @@ fn a_read_that_is_slower_than_flushes_comes_to_its_end() {
 #[test]
 fn a_write_that_fails_has_buffered_nothing() {
     // The timeout is long enough to flush everything once the injected delay is removed.
-    let (model, fs) = waits(2000);
+    let (model, fs) = with_timeout(2000);
     let file = create(&fs, "a");
     let part = Rng::seeded(2).bytes(1 << 20);
     let (mut written, mut failed) = (0, 0);
@@ -127,11 +128,11 @@ fn a_write_that_fails_has_buffered_nothing() {
                 failed += 1;
             }
         }
-        model.slow.store(1100, Ordering::Relaxed);
+        model.delay_millis.store(1100, Ordering::Relaxed);
         assert!(written < 100 << 20, "writers are held back");
     }
     assert_eq!(model.reserved.load(Ordering::Relaxed), written.cast_signed());
-    model.slow.store(0, Ordering::Relaxed);
+    model.delay_millis.store(0, Ordering::Relaxed);
     fs.flush_all(None).expect("flush");
     assert_eq!(fs.attr(file).expect("attributes").size, written);
     assert!(read(&fs, file, written - part.len() as u64, part.len()).expect("read") == part);
@@ -146,22 +147,23 @@ fn a_refused_commit_fails_its_own_file_only() {
     for file in files {
         fs.write(file, Some(0), &file.0.to_le_bytes().repeat(1000), false).expect("write");
     }
-    let handles = files
-        .map(|file| fs.open(file, (libc::O_RDWR, kos_types::Consistency::Strong), &no_copy).expect("open").0);
-    model.refused.store(files[0].0, Ordering::Relaxed);
+    let handles = files.map(|file| {
+        fs.open(file, (libc::O_RDWR, kos_types::Consistency::Strong), &no_passthrough).expect("open").0
+    });
+    model.refused_ino.store(files[0].0, Ordering::Relaxed);
     assert_eq!(kind(fs.flush_all(None)), Kind::QuotaExceeded);
-    assert_eq!(kind(fs.closing(files[0], handles[0], (0, 0))), Kind::QuotaExceeded);
+    assert_eq!(kind(fs.close_descriptor(files[0], handles[0], (0, 0))), Kind::QuotaExceeded);
     assert_eq!(
-        kind(fs.closing(files[0], handles[0], (0, 0))),
+        kind(fs.close_descriptor(files[0], handles[0], (0, 0))),
         Kind::QuotaExceeded,
         "close does not clear the error"
     );
-    fs.closing(files[1], handles[1], (0, 0)).expect("not its error");
-    fs.closing(files[2], handles[2], (0, 0)).expect("not its error");
-    model.refused.store(0, Ordering::Relaxed);
+    fs.close_descriptor(files[1], handles[1], (0, 0)).expect("not its error");
+    fs.close_descriptor(files[2], handles[2], (0, 0)).expect("not its error");
+    model.refused_ino.store(0, Ordering::Relaxed);
     fs.flush_all(None).expect("flush");
     assert_eq!(kind(fs.fsync(files[0], handles[0])), Kind::QuotaExceeded);
-    fs.closing(files[0], handles[0], (0, 0)).expect("fsync reported the error");
+    fs.close_descriptor(files[0], handles[0], (0, 0)).expect("fsync reported the error");
     fs.fsync(files[0], handles[0]).expect("the error is reported once");
     for file in files {
         assert_eq!(read(&fs, file, 0, 8).expect("read"), file.0.to_le_bytes());

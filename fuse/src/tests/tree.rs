@@ -9,7 +9,7 @@ use std::path::Path;
 use kos_types::{FileKind, Ino, ROOT, RenameMode, Result};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use super::{Live, Model, Rng, put, read, root, unmounted};
+use super::{LiveMount, ModelFabric, Rng, put, read, root, unmounted};
 use crate::fs::Fs;
 
 /// The file names. There are few, so that most operations hit an existing entry.
@@ -22,7 +22,7 @@ const PAGE: usize = 3;
 type Name = (String, &'static str);
 
 #[derive(Debug, Clone)]
-enum Op {
+enum TreeOp {
     File(Name, Vec<u8>),
     Dir(Name),
     Symlink(Name, String),
@@ -38,7 +38,7 @@ fn path((dir, name): &Name) -> String {
 
 /// The observable state of an inode.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Seen {
+struct ObservedInode {
     kind: FileKind,
     nlink: u64,
     /// The contents of a file, or the target of a symbolic link.
@@ -46,11 +46,11 @@ struct Seen {
 }
 
 /// The filesystem under test.
-trait Target {
+trait TreeTarget {
     /// Applies an operation. Returns the errno if it fails.
-    fn change(&mut self, op: &Op) -> std::result::Result<(), i32>;
+    fn apply(&mut self, op: &TreeOp) -> std::result::Result<(), i32>;
     /// Returns the state and inode number of a path, or `None` if it does not exist.
-    fn see(&mut self, path: &str) -> Option<(Seen, u64)>;
+    fn observe(&mut self, path: &str) -> Option<(ObservedInode, u64)>;
     fn list(&mut self, dir: &str) -> Vec<(String, u64)>;
     /// Flushes buffered data and, on a kernel mount, drops all caches.
     fn restart(&mut self);
@@ -58,7 +58,7 @@ trait Target {
 
 /// An inode of the reference tree, which may have several hard links.
 #[derive(Debug, Clone)]
-struct Node {
+struct ReferenceInode {
     kind: FileKind,
     bytes: Vec<u8>,
     /// The inode number in the filesystem under test, once it has been observed.
@@ -67,12 +67,12 @@ struct Node {
 
 /// The reference tree. `names` maps each path to the index of its inode in `nodes`.
 #[derive(Debug, Default)]
-struct Spec {
+struct ReferenceTree {
     names: BTreeMap<String, usize>,
-    nodes: Vec<Node>,
+    nodes: Vec<ReferenceInode>,
 }
 
-impl Spec {
+impl ReferenceTree {
     fn new() -> Self {
         let mut spec = Self::default();
         spec.add(String::new(), FileKind::Dir, &[]);
@@ -81,7 +81,7 @@ impl Spec {
 
     fn add(&mut self, path: String, kind: FileKind, bytes: &[u8]) {
         self.names.insert(path, self.nodes.len());
-        self.nodes.push(Node { kind, bytes: bytes.to_vec(), ino: None });
+        self.nodes.push(ReferenceInode { kind, bytes: bytes.to_vec(), ino: None });
     }
 
     fn at(&self, path: &str) -> Option<usize> {
@@ -93,57 +93,59 @@ impl Spec {
     }
 
     /// Returns the paths of a directory's direct children.
-    fn inside<'a>(&'a self, dir: &'a str) -> impl Iterator<Item = &'a String> {
+    fn children<'a>(&'a self, dir: &'a str) -> impl Iterator<Item = &'a String> {
         self.names.keys().filter(move |path| path.rsplit_once('/').is_some_and(|(up, _)| up == dir))
     }
 
     fn is_empty(&self, dir: &str) -> bool {
-        self.inside(dir).next().is_none()
+        self.children(dir).next().is_none()
     }
 
-    fn see(&self, path: &str) -> Option<Seen> {
+    fn observe(&self, path: &str) -> Option<ObservedInode> {
         let at = self.at(path)?;
-        let Node { kind, bytes, .. } = self.nodes[at].clone();
+        let ReferenceInode { kind, bytes, .. } = self.nodes[at].clone();
         let nlink = if kind == FileKind::Dir {
-            2 + self.inside(path).filter(|path| self.is_dir(path)).count()
+            2 + self.children(path).filter(|path| self.is_dir(path)).count()
         } else {
             self.names.values().filter(|&&node| node == at).count()
         };
-        Some(Seen { kind, nlink: nlink as u64, bytes })
+        Some(ObservedInode { kind, nlink: nlink as u64, bytes })
     }
 
     /// Returns every errno that `op` may fail with. The list is empty if `op` must succeed.
-    fn against(&self, op: &Op) -> Vec<i32> {
-        let there = |name: &Name| self.at(&path(name)).is_some();
+    fn expected_errors(&self, op: &TreeOp) -> Vec<i32> {
+        let exists = |name: &Name| self.at(&path(name)).is_some();
         let is_dir = |name: &Name| self.is_dir(&path(name));
         let mut reasons = Vec::new();
         let mut when = |holds: bool, errno: i32| reasons.extend(holds.then_some(errno));
         match op {
-            Op::File(name, _) | Op::Dir(name) | Op::Symlink(name, _) => when(there(name), libc::EEXIST),
-            Op::Link(from, to) => {
-                when(!there(from), libc::ENOENT);
-                when(is_dir(from), libc::EPERM);
-                when(there(to), libc::EEXIST);
+            TreeOp::File(name, _) | TreeOp::Dir(name) | TreeOp::Symlink(name, _) => {
+                when(exists(name), libc::EEXIST)
             }
-            Op::Unlink(name) => {
-                when(!there(name), libc::ENOENT);
+            TreeOp::Link(from, to) => {
+                when(!exists(from), libc::ENOENT);
+                when(is_dir(from), libc::EPERM);
+                when(exists(to), libc::EEXIST);
+            }
+            TreeOp::Unlink(name) => {
+                when(!exists(name), libc::ENOENT);
                 when(is_dir(name), libc::EISDIR);
             }
-            Op::Rmdir(name) => {
-                when(!there(name), libc::ENOENT);
-                when(there(name) && !is_dir(name), libc::ENOTDIR);
+            TreeOp::Rmdir(name) => {
+                when(!exists(name), libc::ENOENT);
+                when(exists(name) && !is_dir(name), libc::ENOTDIR);
                 when(is_dir(name) && !self.is_empty(&path(name)), libc::ENOTEMPTY);
             }
-            Op::Rename(from, to, mode) => {
-                let same = there(from) && self.at(&path(from)) == self.at(&path(to));
+            TreeOp::Rename(from, to, mode) => {
+                let same = exists(from) && self.at(&path(from)) == self.at(&path(to));
                 let within = |dir: &str, top: &str| format!("{dir}/").starts_with(&format!("{top}/"));
-                when(!there(from), libc::ENOENT);
+                when(!exists(from), libc::ENOENT);
                 when(is_dir(from) && within(&to.0, &path(from)), libc::EINVAL);
-                when(*mode == RenameMode::NoReplace && there(to), libc::EEXIST);
-                when(*mode == RenameMode::Exchange && !there(to), libc::ENOENT);
+                when(*mode == RenameMode::NoReplace && exists(to), libc::EEXIST);
+                when(*mode == RenameMode::Exchange && !exists(to), libc::ENOENT);
                 if *mode == RenameMode::Exchange {
                     when(is_dir(to) && within(&from.0, &path(to)), libc::EINVAL);
-                } else if there(to) && !same {
+                } else if exists(to) && !same {
                     when(is_dir(from) && !is_dir(to), libc::ENOTDIR);
                     when(!is_dir(from) && is_dir(to), libc::EISDIR);
                     when(is_dir(to) && !self.is_empty(&path(to)), libc::ENOTEMPTY);
@@ -154,18 +156,18 @@ impl Spec {
     }
 
     /// Applies an operation that is known to be valid.
-    fn change(&mut self, op: &Op) {
+    fn apply(&mut self, op: &TreeOp) {
         match op {
-            Op::File(name, bytes) => self.add(path(name), FileKind::File, bytes),
-            Op::Dir(name) => self.add(path(name), FileKind::Dir, &[]),
-            Op::Symlink(name, to) => self.add(path(name), FileKind::Symlink, to.as_bytes()),
-            Op::Link(from, to) => {
+            TreeOp::File(name, bytes) => self.add(path(name), FileKind::File, bytes),
+            TreeOp::Dir(name) => self.add(path(name), FileKind::Dir, &[]),
+            TreeOp::Symlink(name, to) => self.add(path(name), FileKind::Symlink, to.as_bytes()),
+            TreeOp::Link(from, to) => {
                 self.names.insert(path(to), self.names[&path(from)]);
             }
-            Op::Unlink(name) | Op::Rmdir(name) => {
+            TreeOp::Unlink(name) | TreeOp::Rmdir(name) => {
                 self.names.remove(&path(name));
             }
-            Op::Rename(from, to, mode) => {
+            TreeOp::Rename(from, to, mode) => {
                 let (from, to) = (path(from), path(to));
                 // A rename between two hard links to the same inode does nothing.
                 if self.at(&from) == self.at(&to) {
@@ -193,7 +195,7 @@ impl Spec {
     }
 }
 
-fn choose(rng: &mut Rng, spec: &Spec) -> Op {
+fn choose(rng: &mut Rng, spec: &ReferenceTree) -> TreeOp {
     let dirs: Vec<&String> = spec.names.keys().filter(|path| spec.is_dir(path)).collect();
     let mut name = || (dirs[rng.below(dirs.len())].clone(), NAMES[rng.below(NAMES.len())]);
     let (one, two) = (name(), name());
@@ -202,31 +204,32 @@ fn choose(rng: &mut Rng, spec: &Spec) -> Op {
     match rng.below(16) {
         0 | 1 if grows => {
             let len = rng.below(9000);
-            Op::File(one, rng.bytes(len))
+            TreeOp::File(one, rng.bytes(len))
         }
-        2..5 if grows => Op::Dir(one),
-        5 if grows => Op::Symlink(one, format!("to/{}", two.1)),
-        6 | 7 if grows => Op::Link(one, two),
-        8 | 9 => Op::Unlink(one),
-        10 => Op::Rmdir(one),
-        11 | 12 => Op::Rename(one, two, RenameMode::Exchange),
-        13 => Op::Rename(one, two, RenameMode::NoReplace),
-        _ => Op::Rename(one, two, RenameMode::Replace),
+        2..5 if grows => TreeOp::Dir(one),
+        5 if grows => TreeOp::Symlink(one, format!("to/{}", two.1)),
+        6 | 7 if grows => TreeOp::Link(one, two),
+        8 | 9 => TreeOp::Unlink(one),
+        10 => TreeOp::Rmdir(one),
+        11 | 12 => TreeOp::Rename(one, two, RenameMode::Exchange),
+        13 => TreeOp::Rename(one, two, RenameMode::NoReplace),
+        _ => TreeOp::Rename(one, two, RenameMode::Replace),
     }
 }
 
 /// Checks that the filesystem matches the reference tree, and that inode numbers are stable and unique.
-fn compare(target: &mut impl Target, spec: &mut Spec, what: &str) {
+fn compare(target: &mut impl TreeTarget, spec: &mut ReferenceTree, what: &str) {
     let paths: Vec<(String, usize)> = spec.names.iter().map(|(path, &node)| (path.clone(), node)).collect();
     for (path, node) in &paths {
-        let (seen, ino) = target.see(path).unwrap_or_else(|| panic!("{what}: {path} is gone"));
-        assert_eq!(Some(seen), spec.see(path), "{what}: {path}");
+        let (seen, ino) = target.observe(path).unwrap_or_else(|| panic!("{what}: {path} is gone"));
+        assert_eq!(Some(seen), spec.observe(path), "{what}: {path}");
         let known = *spec.nodes[*node].ino.get_or_insert(ino);
         assert_eq!(ino, known, "{what}: {path} is another inode");
         if spec.is_dir(path) {
             let mut listed = target.list(path);
             listed.sort();
-            let inside = spec.inside(path).map(|path| path.rsplit('/').next().unwrap_or_default().to_owned());
+            let inside =
+                spec.children(path).map(|path| path.rsplit('/').next().unwrap_or_default().to_owned());
             assert_eq!(
                 listed.iter().map(|entry| entry.0.clone()).collect::<Vec<_>>(),
                 inside.collect::<Vec<_>>()
@@ -244,25 +247,25 @@ fn compare(target: &mut impl Target, spec: &mut Spec, what: &str) {
     assert!(numbers.windows(2).all(|two| two[0].0 != two[1].0), "{what}: two inodes of one number");
 }
 
-fn run(target: &mut impl Target, rng: &mut Rng, steps: usize) {
-    let mut spec = Spec::new();
-    let mut met = BTreeMap::new();
+fn run(target: &mut impl TreeTarget, rng: &mut Rng, steps: usize) {
+    let mut spec = ReferenceTree::new();
+    let mut outcomes = BTreeMap::new();
     for step in 0..steps {
         let op = choose(rng, &spec);
         let what = format!("step {step}: {op:?}");
-        let reasons = spec.against(&op);
-        let done = target.change(&op);
-        *met.entry(done.err()).or_insert(0) += 1;
+        let reasons = spec.expected_errors(&op);
+        let done = target.apply(&op);
+        *outcomes.entry(done.err()).or_insert(0) += 1;
         match done {
             Ok(()) => assert!(reasons.is_empty(), "{what}: done, though {reasons:?}"),
             Err(errno) => assert!(reasons.contains(&errno), "{what}: {errno}, not one of {reasons:?}"),
         }
         if done.is_ok() {
-            spec.change(&op);
+            spec.apply(&op);
         }
         for name in NAMES {
             let path = format!("/{name}");
-            assert_eq!(target.see(&path).map(|seen| seen.0), spec.see(&path), "{what}: {path}");
+            assert_eq!(target.observe(&path).map(|seen| seen.0), spec.observe(&path), "{what}: {path}");
         }
         if step % 20 == 19 {
             compare(target, &mut spec, &what);
@@ -275,16 +278,16 @@ fn run(target: &mut impl Target, rng: &mut Rng, steps: usize) {
     for errno in
         [libc::EEXIST, libc::ENOENT, libc::EPERM, libc::EISDIR, libc::ENOTDIR, libc::ENOTEMPTY, libc::EINVAL]
     {
-        assert!(met.contains_key(&Some(errno)), "{errno} was never met: {met:?}");
+        assert!(outcomes.contains_key(&Some(errno)), "{errno} was never met: {outcomes:?}");
     }
 }
 
 /// A target that calls `Fs` directly, without the kernel.
-struct Direct {
-    fs: Fs<Model>,
+struct DirectTree {
+    fs: Fs<ModelFabric>,
 }
 
-impl Direct {
+impl DirectTree {
     fn ino(&self, path: &str) -> Result<Ino> {
         path.split('/').skip(1).try_fold(ROOT, |dir, name| Ok(self.fs.lookup((dir, name.as_bytes()))?.ino))
     }
@@ -294,21 +297,21 @@ impl Direct {
         Ok(self.fs.create(at, kind, (0o755, 0, 0), root(), target.as_bytes())?.ino)
     }
 
-    fn try_change(&self, op: &Op) -> Result<()> {
+    fn try_apply(&self, op: &TreeOp) -> Result<()> {
         match op {
-            Op::File(name, bytes) => {
+            TreeOp::File(name, bytes) => {
                 let ino = self.create(name, FileKind::File, "")?;
                 self.fs.write(ino, Some(0), bytes, false).map(drop)
             }
-            Op::Dir(name) => self.create(name, FileKind::Dir, "").map(drop),
-            Op::Symlink(name, to) => self.create(name, FileKind::Symlink, to).map(drop),
-            Op::Link(from, to) => {
+            TreeOp::Dir(name) => self.create(name, FileKind::Dir, "").map(drop),
+            TreeOp::Symlink(name, to) => self.create(name, FileKind::Symlink, to).map(drop),
+            TreeOp::Link(from, to) => {
                 let ino = self.ino(&path(from))?;
                 self.fs.link(ino, (self.ino(&to.0)?, to.1.as_bytes()), root()).map(drop)
             }
-            Op::Unlink((dir, name)) => self.fs.unlink((self.ino(dir)?, name.as_bytes())),
-            Op::Rmdir((dir, name)) => self.fs.rmdir((self.ino(dir)?, name.as_bytes())),
-            Op::Rename(from, to, mode) => {
+            TreeOp::Unlink((dir, name)) => self.fs.unlink((self.ino(dir)?, name.as_bytes())),
+            TreeOp::Rmdir((dir, name)) => self.fs.rmdir((self.ino(dir)?, name.as_bytes())),
+            TreeOp::Rename(from, to, mode) => {
                 let name = |name: &Name| Ok((self.ino(&name.0)?, name.1));
                 let ((from, a), (to, b)) = (name(from)?, name(to)?);
                 self.fs.rename((from, a.as_bytes()), (to, b.as_bytes()), *mode, root())
@@ -317,19 +320,19 @@ impl Direct {
     }
 }
 
-impl Target for Direct {
-    fn change(&mut self, op: &Op) -> std::result::Result<(), i32> {
-        self.try_change(op).map_err(|e| e.errno())
+impl TreeTarget for DirectTree {
+    fn apply(&mut self, op: &TreeOp) -> std::result::Result<(), i32> {
+        self.try_apply(op).map_err(|e| e.errno())
     }
 
-    fn see(&mut self, path: &str) -> Option<(Seen, u64)> {
+    fn observe(&mut self, path: &str) -> Option<(ObservedInode, u64)> {
         let attr = self.ino(path).and_then(|ino| self.fs.attr(ino)).ok()?;
         let bytes = match attr.kind {
             FileKind::File => read(&self.fs, attr.ino, 0, 10_000).expect("read"),
             FileKind::Symlink => self.fs.readlink(attr.ino).expect("readlink"),
             _ => Vec::new(),
         };
-        Some((Seen { kind: attr.kind, nlink: attr.nlink.into(), bytes }, attr.ino.0))
+        Some((ObservedInode { kind: attr.kind, nlink: attr.nlink.into(), bytes }, attr.ino.0))
     }
 
     fn list(&mut self, dir: &str) -> Vec<(String, u64)> {
@@ -356,18 +359,18 @@ impl Target for Direct {
 }
 
 #[test]
-fn the_filesystems_names_equal_a_tree() {
+fn namespace_matches_reference_tree() {
     let mut rng = Rng::seeded(5);
     for _ in 0..4 {
         let (model, fs) = unmounted();
-        let mut target = Direct { fs };
+        let mut target = DirectTree { fs };
         run(&mut target, &mut rng, 2000);
         // List the whole tree, then delete it from the leaves up.
         let mut spec = vec![(String::new(), ROOT.0)];
         let mut at = 0;
         while at < spec.len() {
             let dir = spec[at].0.clone();
-            if target.see(&dir).is_some_and(|seen| seen.0.kind == FileKind::Dir) {
+            if target.observe(&dir).is_some_and(|seen| seen.0.kind == FileKind::Dir) {
                 spec.extend(target.list(&dir).into_iter().map(|(name, ino)| (format!("{dir}/{name}"), ino)));
             }
             at += 1;
@@ -383,8 +386,8 @@ fn the_filesystems_names_equal_a_tree() {
     }
 }
 
-impl Target for Live {
-    fn change(&mut self, op: &Op) -> std::result::Result<(), i32> {
+impl TreeTarget for LiveMount {
+    fn apply(&mut self, op: &TreeOp) -> std::result::Result<(), i32> {
         let at = |name: &Name| self.path(&path(name)[1..]);
         let rename = |from: &Path, to: &Path, mode| {
             let flags = match mode {
@@ -396,18 +399,18 @@ impl Target for Live {
             renameat_with(CWD, from, CWD, to, flags).map_err(Into::into)
         };
         let done = match op {
-            Op::File(name, bytes) => fs::File::create_new(at(name)).map(|_| put(&at(name), bytes)),
-            Op::Dir(name) => fs::create_dir(at(name)),
-            Op::Symlink(name, to) => symlink(to, at(name)),
-            Op::Link(from, to) => fs::hard_link(at(from), at(to)),
-            Op::Unlink(name) => fs::remove_file(at(name)),
-            Op::Rmdir(name) => fs::remove_dir(at(name)),
-            Op::Rename(from, to, mode) => rename(&at(from), &at(to), *mode),
+            TreeOp::File(name, bytes) => fs::File::create_new(at(name)).map(|_| put(&at(name), bytes)),
+            TreeOp::Dir(name) => fs::create_dir(at(name)),
+            TreeOp::Symlink(name, to) => symlink(to, at(name)),
+            TreeOp::Link(from, to) => fs::hard_link(at(from), at(to)),
+            TreeOp::Unlink(name) => fs::remove_file(at(name)),
+            TreeOp::Rmdir(name) => fs::remove_dir(at(name)),
+            TreeOp::Rename(from, to, mode) => rename(&at(from), &at(to), *mode),
         };
         done.map_err(|e| e.raw_os_error().expect("an errno"))
     }
 
-    fn see(&mut self, path: &str) -> Option<(Seen, u64)> {
+    fn observe(&mut self, path: &str) -> Option<(ObservedInode, u64)> {
         let path = self.path(path.trim_start_matches('/'));
         let meta = fs::symlink_metadata(&path).ok()?;
         let (kind, bytes) = match meta.file_type() {
@@ -418,7 +421,7 @@ impl Target for Live {
             ),
             _ => (FileKind::File, fs::read(&path).expect("read")),
         };
-        Some((Seen { kind, nlink: meta.nlink(), bytes }, meta.ino()))
+        Some((ObservedInode { kind, nlink: meta.nlink(), bytes }, meta.ino()))
     }
 
     fn list(&mut self, dir: &str) -> Vec<(String, u64)> {
@@ -434,6 +437,6 @@ impl Target for Live {
 }
 
 #[test]
-fn a_mounts_names_equal_a_tree() {
-    run(&mut Live::new(), &mut Rng::seeded(6), 2500);
+fn mounted_namespace_matches_reference_tree() {
+    run(&mut LiveMount::new(), &mut Rng::seeded(6), 2500);
 }

@@ -6,13 +6,13 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use kos_types::{Error, Fabric, FileLock, Ino, Kind, LockAnswer, Result, lock};
+use kos_types::{Error, Fabric, FileLock, Ino, Kind, LockOutcome, Result, lock};
 
-use super::{Awaited, Deliver, Requester, Signals, Waiting};
+use super::{Deliver, InterruptTracker, Requester, WaitList, WaitSource};
 use crate::arena::{Arena, LockRecords};
 
 /// A pending lock request.
-pub(crate) struct Wanted {
+pub(crate) struct PendingLock {
     request: u64,
     ino: Ino,
     handle: u64,
@@ -21,46 +21,46 @@ pub(crate) struct Wanted {
     waits: bool,
 }
 
-impl Wanted {
-    fn ask<F: Fabric>(&self, fabric: &F) -> Result<LockAnswer> {
+impl PendingLock {
+    fn try_acquire<F: Fabric>(&self, fabric: &F) -> Result<LockOutcome> {
         fabric.set_lock(self.ino, &self.lock, self.waits.then_some(self.request))
     }
 }
 
-type Waiter = super::Waiter<Wanted, LockAnswer>;
+type Waiter = super::Waiter<PendingLock, LockOutcome>;
 
 /// A possible lock holder: inode, lock owner, file handle, and whether the lock is a flock(2) lock.
-type Owner = (Ino, u64, u64, bool);
+type HandleLockOwner = (Ino, u64, u64, bool);
 
 /// Tracks a mount's lock holders, lost locks and parked lock requests.
-pub(crate) struct Locks {
-    signals: Arc<Signals>,
+pub(crate) struct MountLocks {
+    interrupts: Arc<InterruptTracker>,
     records: LockRecords,
-    owners: Mutex<HashSet<Owner>>,
+    owners: Mutex<HashSet<HandleLockOwner>>,
     /// The file handles whose locks were lost, with their inodes.
-    broken: Mutex<HashMap<u64, Ino>>,
-    has_broken: AtomicBool,
-    waiting: Waiting<Wanted, LockAnswer>,
+    lost: Mutex<HashMap<u64, Ino>>,
+    has_lost: AtomicBool,
+    waiting: WaitList<PendingLock, LockOutcome>,
 }
 
-impl Locks {
-    pub(crate) fn new(signals: Arc<Signals>, arena: &Arc<Arena>) -> Self {
+impl MountLocks {
+    pub(crate) fn new(signals: Arc<InterruptTracker>, arena: &Arc<Arena>) -> Self {
         Self {
-            signals,
+            interrupts: signals,
             records: LockRecords::new(arena),
             owners: Mutex::default(),
-            broken: Mutex::default(),
-            has_broken: AtomicBool::new(false),
-            waiting: Waiting::new(),
+            lost: Mutex::default(),
+            has_lost: AtomicBool::new(false),
+            waiting: WaitList::new(),
         }
     }
 
     /// Reacquires the locks that programs held when the previous process was killed. Must run before other
     /// mounts can take them.
     pub(crate) fn recover<F: Fabric>(&self, fabric: &F) {
-        for (ino, handle, held) in self.records.left() {
-            match fabric.keep_lock(ino, &held) {
-                Ok(LockAnswer::Granted) => self.note(ino, handle, &held),
+        for (ino, handle, held) in self.records.inherited() {
+            match fabric.restore_lock(ino, &held) {
+                Ok(LockOutcome::Granted) => self.add_owner(ino, handle, &held),
                 other => kos_types::log!("kos-fuse: a lock of inode {} is lost: {other:?}", ino.0),
             }
         }
@@ -68,18 +68,18 @@ impl Locks {
 
     /// Records locks as lost and makes their handles fail, because other mounts may now change the data that
     /// the locks protected.
-    pub(crate) fn lose(&self, lost: &[(Ino, FileLock)]) {
+    pub(crate) fn mark_lost(&self, lost: &[(Ino, FileLock)]) {
         let lost: HashSet<_> = lost.iter().map(|(ino, lock)| (*ino, lock.owner, lock.flock)).collect();
-        lost.iter().for_each(|&holder| self.records.lose(holder));
-        let mut broken = lock(&self.broken);
-        let gone = |own: &Owner| lost.contains(&(own.0, own.1, own.3));
+        lost.iter().for_each(|&holder| self.records.remove_lost(holder));
+        let mut broken = lock(&self.lost);
+        let gone = |own: &HandleLockOwner| lost.contains(&(own.0, own.1, own.3));
         broken.extend(lock(&self.owners).extract_if(gone).map(|own| (own.2, own.0)));
-        self.has_broken.store(!broken.is_empty(), Ordering::Relaxed);
+        self.has_lost.store(!broken.is_empty(), Ordering::Relaxed);
     }
 
     /// Fails if a lock that was taken through `handle` has been lost.
     pub(crate) fn check(&self, handle: u64) -> Result<()> {
-        if self.has_broken.load(Ordering::Relaxed) && lock(&self.broken).contains_key(&handle) {
+        if self.has_lost.load(Ordering::Relaxed) && lock(&self.lost).contains_key(&handle) {
             return Err(Error::new(Kind::Io, "a lock that was taken through this descriptor is lost"));
         }
         Ok(())
@@ -88,10 +88,10 @@ impl Locks {
     /// Whether a thread's process may open or change files: not while it has a file open whose lock was lost, because that lock
     /// may protect any other file.
     pub(crate) fn check_process(&self, thread: u32) -> Result<()> {
-        if !self.has_broken.load(Ordering::Relaxed) {
+        if !self.has_lost.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let files: HashSet<Ino> = lock(&self.broken).values().copied().collect();
+        let files: HashSet<Ino> = lock(&self.lost).values().copied().collect();
         if !files.is_empty() && super::lock_holders::has_open(thread, |ino| files.contains(&ino)) {
             return Err(Error::new(Kind::Io, "the process has a file open whose lock was lost"));
         }
@@ -109,70 +109,75 @@ impl Locks {
     }
 
     /// Whether any open file has lost a lock.
-    pub(crate) fn are_broken(&self) -> bool {
-        !lock(&self.broken).is_empty()
+    pub(crate) fn any_lost(&self) -> bool {
+        !lock(&self.lost).is_empty()
     }
 
     /// Unlocks a range. `what.kind` must be `None`.
-    pub(crate) fn give_back<F: Fabric>(
+    pub(crate) fn unlock<F: Fabric>(
         &self,
         fabric: &F,
         (ino, handle): (Ino, u64),
         what: &FileLock,
-    ) -> Result<LockAnswer> {
+    ) -> Result<LockOutcome> {
         let answer = fabric.set_lock(ino, what, None);
-        self.records.keep(fabric, (ino, handle), what, &answer);
+        self.records.record(fabric, (ino, handle), what, &answer);
         answer
     }
 
     /// Acquires a lock, and parks the request on a conflict if `waits` is set. `deliver` is called
     /// immediately or later from another thread.
-    pub(crate) fn wait<F: Fabric>(
+    pub(crate) fn acquire<F: Fabric>(
         &self,
         fabric: &F,
         (ino, handle): (Ino, u64),
         (wanted, waits): (FileLock, bool),
-        who: Requester,
-        deliver: Deliver<LockAnswer>,
+        requester: Requester,
+        deliver: Deliver<LockOutcome>,
     ) {
-        self.note(ino, handle, &wanted);
+        self.add_owner(ino, handle, &wanted);
         // Use the kernel's request ID, so that the request keeps its queue position if the next process
         // replays it.
-        let request = who.request;
-        let waiter = Waiter { what: Wanted { request, ino, handle, lock: wanted, waits }, who, deliver };
-        match waiter.what.ask(fabric) {
-            Ok(LockAnswer::Waiting) => {}
-            other => return self.tell(fabric, waiter, other),
+        let request = requester.request;
+        let waiter =
+            Waiter { target: PendingLock { request, ino, handle, lock: wanted, waits }, requester, deliver };
+        match waiter.target.try_acquire(fabric) {
+            Ok(LockOutcome::Waiting) => {}
+            other => return self.complete(fabric, waiter, other),
         }
         if let Some(waiter) = self.waiting.add(waiter) {
-            let given_up = Self::give_up(fabric, &waiter.what, Ok(LockAnswer::Full));
-            self.tell(fabric, waiter, given_up);
+            let cancelled = Self::cancel(fabric, &waiter.target, Ok(LockOutcome::Full));
+            self.complete(fabric, waiter, cancelled);
         }
     }
 
     /// Records the outcome of a lock request and replies.
-    fn tell<F: Fabric>(&self, fabric: &F, waiter: Waiter, answer: Result<LockAnswer>) {
-        let Wanted { ino, handle, lock, .. } = waiter.what;
-        self.records.keep(fabric, (ino, handle), &lock, &answer);
-        if answer == Ok(LockAnswer::Granted) {
+    fn complete<F: Fabric>(&self, fabric: &F, waiter: Waiter, answer: Result<LockOutcome>) {
+        let PendingLock { ino, handle, lock, .. } = waiter.target;
+        self.records.record(fabric, (ino, handle), &lock, &answer);
+        if answer == Ok(LockOutcome::Granted) {
             // Register the owner again. Closing another descriptor during the wait may have removed it, and
             // the lock would then never be released.
-            self.note(ino, handle, &lock);
+            self.add_owner(ino, handle, &lock);
         }
         (waiter.deliver)(answer);
     }
 
-    fn note(&self, ino: Ino, handle: u64, wanted: &FileLock) {
+    fn add_owner(&self, ino: Ino, handle: u64, wanted: &FileLock) {
         if wanted.kind.is_some() {
             lock(&self.owners).insert((ino, wanted.owner, handle, wanted.flock));
         }
     }
 
     /// Cancels a waiting request. Returns `refused`, unless a final non-blocking attempt gets the lock.
-    fn give_up<F: Fabric>(fabric: &F, wanted: &Wanted, refused: Result<LockAnswer>) -> Result<LockAnswer> {
+    fn cancel<F: Fabric>(
+        fabric: &F,
+        wanted: &PendingLock,
+        refused: Result<LockOutcome>,
+    ) -> Result<LockOutcome> {
         fabric.cancel_lock(wanted.request)?;
         match fabric.set_lock(wanted.ino, &wanted.lock, None)? {
-            LockAnswer::Granted => Ok(LockAnswer::Granted),
+            LockOutcome::Granted => Ok(LockOutcome::Granted),
             _ => refused,
         }
     }
@@ -180,57 +185,59 @@ impl Locks {
     /// Cancels a parked lock request because its caller received a signal.
     pub(crate) fn interrupt<F: Fabric>(&self, fabric: &F, request: u64) {
         if let Some(waiter) = self.waiting.interrupt(request) {
-            self.end(fabric, waiter);
+            self.cancel_interrupted(fabric, waiter);
         }
     }
 
-    fn end<F: Fabric>(&self, fabric: &F, waiter: Waiter) {
+    fn cancel_interrupted<F: Fabric>(&self, fabric: &F, waiter: Waiter) {
         let signal = Err(Error::new(Kind::Interrupted, "lock: interrupted by a signal"));
-        let given_up = Self::give_up(fabric, &waiter.what, signal);
-        self.tell(fabric, waiter, given_up);
+        let cancelled = Self::cancel(fabric, &waiter.target, signal);
+        self.complete(fabric, waiter, cancelled);
     }
 
     /// Releases a process's POSIX locks on a file when it closes any descriptor of that file.
     pub(crate) fn closed<F: Fabric>(&self, fabric: &F, ino: Ino, owner: u64) -> Result<()> {
-        self.drop_owners(fabric, |own| own.0 == ino && own.1 == owner && !own.3)
+        self.unlock_owners(fabric, |own| own.0 == ino && own.1 == owner && !own.3)
     }
 
     /// Releases all locks, including flock(2) locks, that were taken through a handle that is now closed.
     pub(crate) fn released<F: Fabric>(&self, fabric: &F, handle: u64) -> Result<()> {
-        if self.has_broken.load(Ordering::Relaxed) {
-            lock(&self.broken).remove(&handle);
+        if self.has_lost.load(Ordering::Relaxed) {
+            lock(&self.lost).remove(&handle);
         }
-        self.drop_owners(fabric, |own| own.2 == handle)
+        self.unlock_owners(fabric, |own| own.2 == handle)
     }
 
-    fn drop_owners<F: Fabric>(&self, fabric: &F, gone: impl Fn(&Owner) -> bool) -> Result<()> {
-        let gone: Vec<Owner> = lock(&self.owners).extract_if(gone).collect();
+    fn unlock_owners<F: Fabric>(&self, fabric: &F, gone: impl Fn(&HandleLockOwner) -> bool) -> Result<()> {
+        let gone: Vec<HandleLockOwner> = lock(&self.owners).extract_if(gone).collect();
         // Try every unlock even if one fails, and return the first error.
         let mut done = Ok(());
         for (ino, owner, handle, flock) in gone {
             let all = FileLock { owner, kind: None, start: 0, end: u64::MAX, pid: 0, flock };
-            let given_back = self.give_back(fabric, (ino, handle), &all).map(drop);
-            done = done.and(given_back);
+            let unlocked = self.unlock(fabric, (ino, handle), &all).map(drop);
+            done = done.and(unlocked);
         }
         done
     }
 }
 
-impl Awaited for Locks {
+impl WaitSource for MountLocks {
     const NAME: &str = "locks";
-    type What = Wanted;
-    type Answer = LockAnswer;
+    type Target = PendingLock;
+    type Answer = LockOutcome;
 
-    fn waiting(&self) -> &Waiting<Wanted, LockAnswer> {
+    fn waiting(&self) -> &WaitList<PendingLock, LockOutcome> {
         &self.waiting
     }
 
     fn answer_ready<F: Fabric>(&self, fabric: &F) {
         self.waiting.recheck(|waiter| {
-            match waiter.what.ask(fabric) {
-                Ok(LockAnswer::Waiting) if !self.signals.interrupts(waiter.who) => return Some(waiter),
-                Ok(LockAnswer::Waiting) => self.end(fabric, waiter),
-                other => self.tell(fabric, waiter, other),
+            match waiter.target.try_acquire(fabric) {
+                Ok(LockOutcome::Waiting) if !self.interrupts.is_interrupted(waiter.requester) => {
+                    return Some(waiter);
+                }
+                Ok(LockOutcome::Waiting) => self.cancel_interrupted(fabric, waiter),
+                other => self.complete(fabric, waiter, other),
             }
             None
         });

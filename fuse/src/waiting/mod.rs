@@ -1,14 +1,14 @@
-//! Parks requests that wait for a file lock (`locks`) or for the end of a job (`job_ends`).
+//! Parks requests that wait for a file lock (`locks`) or for the end of a job (`job_waiters`).
 //!
 //! These waits are unbounded, so they must not occupy the threads that serve FUSE requests. Their reply
 //! callbacks are stored in a list instead. One thread per list rechecks the requests whenever the node
-//! reports a change, and periodically for signals (`signals`). Requests that are still parked when the mount
+//! reports a change, and periodically for signals (`interrupts`). Requests that are still parked when the mount
 //! stops fail with EIO.
 
-mod job_ends;
+mod interrupts;
+mod job_waiters;
 mod lock_holders;
 mod locks;
-mod signals;
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use kos_types::{Error, Fabric, Kind, Result, lock};
 
-pub(crate) use self::job_ends::{JobEnds, exit_status};
-pub(crate) use self::locks::Locks;
-pub(crate) use self::signals::{Requester, Signals};
+pub(crate) use self::interrupts::{InterruptTracker, Requester};
+pub(crate) use self::job_waiters::{JobWaiters, exit_status};
+pub(crate) use self::locks::MountLocks;
 
 /// Maximum number of parked requests in one wait list.
 const WAITERS_MAX: usize = 1024;
@@ -31,25 +31,25 @@ pub(crate) type Deliver<A> = Box<dyn FnOnce(Result<A>) + Send>;
 /// A request that waits.
 pub(crate) struct Waiter<T, A> {
     /// The lock or job that the request is waiting for.
-    pub(crate) what: T,
-    pub(crate) who: Requester,
+    pub(crate) target: T,
+    pub(crate) requester: Requester,
     pub(crate) deliver: Deliver<A>,
 }
 
 /// A list of parked requests of one kind.
-pub(crate) struct Waiting<T, A> {
-    state: Mutex<State<T, A>>,
+pub(crate) struct WaitList<T, A> {
+    state: Mutex<WaitListState<T, A>>,
     changed: Condvar,
 }
 
-struct State<T, A> {
+struct WaitListState<T, A> {
     list: Vec<Waiter<T, A>>,
     stop: bool,
 }
 
-impl<T, A> Waiting<T, A> {
+impl<T, A> WaitList<T, A> {
     pub(crate) fn new() -> Self {
-        Self { state: Mutex::new(State { list: Vec::new(), stop: false }), changed: Condvar::new() }
+        Self { state: Mutex::new(WaitListState { list: Vec::new(), stop: false }), changed: Condvar::new() }
     }
 
     /// Parks a request. Returns it to the caller if the list is full or the mount is stopping.
@@ -68,14 +68,14 @@ impl<T, A> Waiting<T, A> {
     /// rechecked is not in the list, and notices the signal at a later check.
     pub(crate) fn interrupt(&self, request: u64) -> Option<Waiter<T, A>> {
         let list = &mut lock(&self.state).list;
-        let at = list.iter().position(|waiter| waiter.who.request == request)?;
+        let at = list.iter().position(|waiter| waiter.requester.request == request)?;
         Some(list.remove(at))
     }
 
-    /// Calls `look` on each parked request. The requests that it returns stay parked.
-    pub(crate) fn recheck(&self, look: impl FnMut(Waiter<T, A>) -> Option<Waiter<T, A>>) {
+    /// Calls `check` on each parked request. The requests that it returns stay parked.
+    pub(crate) fn recheck(&self, check: impl FnMut(Waiter<T, A>) -> Option<Waiter<T, A>>) {
         let waiting = self.take();
-        let mut still = waiting.into_iter().filter_map(look).collect();
+        let mut still = waiting.into_iter().filter_map(check).collect();
         lock(&self.state).list.append(&mut still);
     }
 
@@ -84,31 +84,31 @@ impl<T, A> Waiting<T, A> {
     }
 
     /// Blocks until a request is parked. Returns false if the mount is stopping.
-    fn any(&self) -> bool {
-        let idle = |state: &mut State<T, A>| state.list.is_empty() && !state.stop;
+    fn await_waiters(&self) -> bool {
+        let idle = |state: &mut WaitListState<T, A>| state.list.is_empty() && !state.stop;
         !self.changed.wait_while(lock(&self.state), idle).unwrap_or_else(PoisonError::into_inner).stop
     }
 }
 
 /// A kind of event for which requests can be parked, such as a lock becoming free.
-pub(crate) trait Awaited: Send + Sync + 'static {
+pub(crate) trait WaitSource: Send + Sync + 'static {
     const NAME: &str;
-    type What: Send;
+    type Target: Send;
     type Answer;
 
-    fn waiting(&self) -> &Waiting<Self::What, Self::Answer>;
+    fn waiting(&self) -> &WaitList<Self::Target, Self::Answer>;
 
     /// Answer the requests that need not wait any more.
     fn answer_ready<F: Fabric>(&self, fabric: &F);
 }
 
 /// The thread that replies to parked requests. It stops when this value is dropped.
-pub(crate) struct Answerer<W: Awaited> {
+pub(crate) struct WaiterThread<W: WaitSource> {
     awaited: Arc<W>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl<W: Awaited> Answerer<W> {
+impl<W: WaitSource> WaiterThread<W> {
     /// Starts the thread. `changed` must wait until the node's change counter exceeds the given value or the
     /// timeout passes, and return the counter.
     pub(crate) fn start<F: Fabric + 'static>(
@@ -119,7 +119,7 @@ impl<W: Awaited> Answerer<W> {
         let (fabric, awaited, all) = (Arc::clone(fabric), Arc::clone(awaited), Arc::clone(awaited));
         let run = move || {
             let mut seen = 0;
-            while all.waiting().any() {
+            while all.waiting().await_waiters() {
                 match changed(&fabric, seen, PERIOD) {
                     Ok(count) => seen = count,
                     Err(e) => {
@@ -138,7 +138,7 @@ impl<W: Awaited> Answerer<W> {
     }
 }
 
-impl<W: Awaited> Drop for Answerer<W> {
+impl<W: WaitSource> Drop for WaiterThread<W> {
     fn drop(&mut self) {
         let waiting = self.awaited.waiting();
         lock(&waiting.state).stop = true;

@@ -1,12 +1,12 @@
 //! Prints an explanation when a compute kernel dies from a signal, for example after an access outside its
 //! mapped files.
 
-const SAID: &[u8] =
+const MESSAGE: &[u8] =
     b"kernel: the kernel accessed memory outside its files, wrote to a file with direction = \"in\", or \
      divided by zero\n";
 
 /// Installs handlers that print the explanation on SIGSEGV, SIGBUS and SIGFPE.
-pub(super) fn tell() {
+pub(super) fn install_handlers() {
     for signal in [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE] {
         #[expect(unsafe_code, reason = "no safe wrapper sets a signal's action")]
         // SAFETY: a zeroed `sigaction` is valid, with an empty mask and no flags. The handler makes only
@@ -25,7 +25,7 @@ pub(super) fn tell() {
 #[expect(unsafe_code, reason = "a signal handler needs async-signal-safe libc calls")]
 extern "C" fn say(signal: libc::c_int) {
     // SAFETY: the buffer is a constant. A write error is ignored, because it cannot be reported.
-    let _ = unsafe { libc::write(2, SAID.as_ptr().cast(), SAID.len()) };
+    let _ = unsafe { libc::write(2, MESSAGE.as_ptr().cast(), MESSAGE.len()) };
     // SAFETY: `SIG_DFL` installs no handler code. It also removes Wasmtime's handler, which may have chained
     // to this handler.
     unsafe { libc::signal(signal, libc::SIG_DFL) };

@@ -5,17 +5,17 @@
 //! results and exits.
 //!
 //! A kernel is either built in (`builtin`) or read from `/kos/kernels` (`registry`, `manifest`, `signers`).
-//! The backends are `cpu`, `gpu` and `wasm`. `share` divides a grid among the tasks of a job.
+//! The backends are `cpu`, `gpu` and `wasm`. `partition` divides a grid among the tasks of a job.
 
 mod builtin;
 mod cpu;
-mod cuda_text;
+mod cuda_source;
 mod device;
 mod faults;
 mod gpu;
 mod manifest;
+mod partition;
 mod registry;
-mod share;
 mod signers;
 mod values;
 mod wasm;
@@ -23,9 +23,9 @@ mod wasm;
 use std::hash::BuildHasher;
 use std::process::ExitCode;
 
-use registry::Kernel;
-use share::{Axis, Part};
-use values::Values;
+use partition::{Axis, GridPart};
+use registry::RegistryKernel;
+use values::KernelArguments;
 
 /// Dispatches on the command line:
 ///
@@ -36,17 +36,17 @@ use values::Values;
 ///
 /// On failure, the last line on standard error gives the reason.
 fn main() -> ExitCode {
-    let words: Vec<_> = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
-    faults::tell();
-    let done = match &words[..] {
+    let args: Vec<_> = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    faults::install_handlers();
+    let done = match &args[..] {
         [] => registry::list().map(|()| ExitCode::SUCCESS),
-        [first, words @ ..] if first == "--wasi" => wasm::run_program(words),
+        [first, args @ ..] if first == "--wasi" => wasm::run_program(args),
         [only] if only == "--gpu-memory" => gpu::move_memory().map(|()| ExitCode::SUCCESS),
-        words => Launch::parse(words).and_then(|launch| launch.run()).map(|()| ExitCode::SUCCESS),
+        args => KernelLaunch::parse(args).and_then(|launch| launch.run()).map(|()| ExitCode::SUCCESS),
     };
     match done {
         Ok(status) => status,
-        Err(Failed(why)) => {
+        Err(KernelError(why)) => {
             eprintln!("kernel: {why}");
             ExitCode::FAILURE
         }
@@ -55,7 +55,7 @@ fn main() -> ExitCode {
 
 /// The parameters of one kernel launch.
 #[derive(Debug)]
-struct Launch {
+struct KernelLaunch {
     /// The name of a built-in kernel, or of a directory in the registry.
     name: String,
     /// The number of blocks in each dimension. Built-in kernels need no grid.
@@ -65,51 +65,51 @@ struct Launch {
     /// One number or file path for each parameter of the kernel.
     arguments: Vec<String>,
     /// The part of the grid that this task runs, or `None` if the job is not split.
-    part: Option<Part>,
+    part: Option<GridPart>,
 }
 
 /// A one-line message that explains why a kernel failed.
 #[derive(Debug)]
-struct Failed(String);
+struct KernelError(String);
 
-impl Failed {
+impl KernelError {
     fn new(why: impl Into<String>) -> Self {
         Self(why.into())
     }
 }
 
-impl Launch {
-    fn parse(words: &[String]) -> Result<Self, Failed> {
-        let [name, grid, block, arguments @ ..] = words else {
-            return Err(Failed::new("usage: kos-kernel NAME X,Y,Z|- X,Y,Z [ARGUMENT…]"));
+impl KernelLaunch {
+    fn parse(args: &[String]) -> Result<Self, KernelError> {
+        let [name, grid, block, arguments @ ..] = args else {
+            return Err(KernelError::new("usage: kos-kernel NAME X,Y,Z|- X,Y,Z [ARGUMENT…]"));
         };
         let extents = |word: &str| {
             let all: Option<Vec<u32>> = word.split(',').map(|extent| extent.parse().ok()).collect();
             all.and_then(|all| all.try_into().ok())
-                .ok_or_else(|| Failed::new(format!("{word}: expected three numbers, such as 4096,1,1")))
+                .ok_or_else(|| KernelError::new(format!("{word}: expected three numbers, such as 4096,1,1")))
         };
         let grid = if grid == "-" { None } else { Some(extents(grid)?) };
         let number = |name| std::env::var(name).ok()?.parse().ok();
         let part = number("KOS_TASK").zip(number("KOS_TASKS")).filter(|(index, of)| index < of);
-        let part = part.map(|(index, of)| Part { index, of });
+        let part = part.map(|(index, of)| GridPart { index, count: of });
         Ok(Self { name: name.clone(), grid, block: extents(block)?, arguments: arguments.to_vec(), part })
     }
 
     /// Runs the kernel and flushes its output files.
-    fn run(&self) -> Result<(), Failed> {
+    fn run(&self) -> Result<(), KernelError> {
         if let Some(kernel) = builtin::find(&self.name) {
             // Built-in kernels run only on CPUs. This call rejects a job that requires a GPU.
-            device::is_gpu(device::Wish::of_job()?, false, false)?;
+            device::is_gpu(device::DevicePreference::from_env()?, false, false)?;
             wasm::refuse_fuel()?;
             if self.part.is_some() {
-                return Err(Failed::new("a built-in kernel cannot be split: remove `parts`"));
+                return Err(KernelError::new("a built-in kernel cannot be split: remove `parts`"));
             }
-            let values = Values::of(&kernel.parameters, &self.arguments)?;
+            let values = KernelArguments::of(&kernel.parameters, &self.arguments)?;
             (kernel.run)(&values)?;
             return values.sync();
         }
-        let kernel = registry::launch(&self.name)?;
-        let values = Values::of(&kernel.manifest.arguments, &self.arguments)?;
+        let kernel = registry::resolve_for_job(&self.name)?;
+        let values = KernelArguments::of(&kernel.manifest.arguments, &self.arguments)?;
         if !gpu::run(self, &kernel, &values)? {
             cpu::run(self, &kernel, &values)?;
         }
@@ -118,10 +118,10 @@ impl Launch {
 
     /// Returns this task's part of the grid and the axis along which the grid is split, or `None` if the task
     /// runs all blocks.
-    fn share(&self, kernel: &Kernel) -> Result<Option<(Part, Axis)>, Failed> {
+    fn split(&self, kernel: &RegistryKernel) -> Result<Option<(GridPart, Axis)>, KernelError> {
         let share = self.part.map(|part| {
             let axis = kernel.manifest.split.ok_or_else(|| {
-                Failed::new(
+                KernelError::new(
                     "this kernel cannot be split: remove `parts`, or declare in kernel.toml an axis along \
                      which blocks write to separate ranges, such as split = \"x\"",
                 )
@@ -131,16 +131,16 @@ impl Launch {
         share.transpose()
     }
 
-    fn blocks(&self) -> Result<[u32; 3], Failed> {
+    fn blocks(&self) -> Result<[u32; 3], KernelError> {
         self.grid.ok_or_else(|| {
-            Failed::new("the number of blocks is missing: set grid = [BLOCKS] or threads = COUNT")
+            KernelError::new("the number of blocks is missing: set grid = [BLOCKS] or threads = COUNT")
         })
     }
 }
 
 /// Returns a random string for temporary file names. A process ID would not be unique, because each job has
 /// its own PID namespace.
-fn unique() -> String {
+fn unique_suffix() -> String {
     format!("{:016x}", std::hash::RandomState::new().hash_one(()))
 }
 

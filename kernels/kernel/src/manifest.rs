@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use crate::share::Axis;
+use crate::partition::Axis;
 
 /// The type of a scalar argument or of a file's elements, named as in Rust.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -26,7 +26,7 @@ impl Number {
         }
     }
 
-    pub(crate) const fn in_c(self) -> &'static str {
+    pub(crate) const fn c_type(self) -> &'static str {
         match self {
             Self::U8 => "unsigned char",
             Self::I32 => "int",

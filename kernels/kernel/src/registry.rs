@@ -16,7 +16,7 @@ use ssh_key::HashAlg;
 
 use crate::cpu::cache;
 use crate::manifest::Manifest;
-use crate::{Failed, builtin, signers};
+use crate::{KernelError, builtin, signers};
 
 const MANIFEST: &str = "kernel.toml";
 const SIGNATURE: &str = "kernel.sig";
@@ -28,7 +28,7 @@ const VERSIONS_MAX: usize = 16;
 const VERSION_DIGITS: usize = 16;
 
 /// An in-memory snapshot of a kernel's files.
-pub(crate) struct Kernel {
+pub(crate) struct RegistryKernel {
     /// The directory from which the files were read.
     pub(crate) dir: PathBuf,
     pub(crate) manifest: Manifest,
@@ -45,11 +45,12 @@ pub(crate) fn dir() -> PathBuf {
 
 /// Resolves `NAME` or `NAME@VERSION` to a kernel that the signing policy allows. Records the version in the
 /// job's result directory, so that later tasks and attempts use it too.
-pub(crate) fn launch(name: &str) -> Result<Kernel, Failed> {
+pub(crate) fn resolve_for_job(name: &str) -> Result<RegistryKernel, KernelError> {
     let link = std::env::var_os("KOS_RESULT").map(|result| Path::new(&result).join("kernel"));
     // The link exists if another task or an earlier attempt has already chosen a version.
-    let begun = || Some(fs::read_link(link.as_ref()?).ok()?.file_name()?.to_string_lossy().into_owned());
-    if let Some(version) = begun() {
+    let pinned_version =
+        || Some(fs::read_link(link.as_ref()?).ok()?.file_name()?.to_string_lossy().into_owned());
+    if let Some(version) = pinned_version() {
         return find(&version);
     }
     let kernel = find(name)?;
@@ -57,80 +58,80 @@ pub(crate) fn launch(name: &str) -> Result<Kernel, Failed> {
     let version = format!("{name}@{}", kernel.version());
     // Run the kernel even if archiving fails, which happens if the job's `writes` excludes the registry or
     // the filesystem is full.
-    let _ = kernel.keep(name, &version);
+    let _ = kernel.archive(name, &version);
     let Some(link) = &link else { return Ok(kernel) };
     // Use a relative link, so that it resolves wherever kosfs is mounted.
-    match symlink(Path::new("../../../kernels").join(versions()).join(&version), link) {
+    match symlink(Path::new("../../../kernels").join(archive_dir_name()).join(&version), link) {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
-            begun().map_or(Ok(kernel), |other| find(&other))
+            pinned_version().map_or(Ok(kernel), |other| find(&other))
         }
-        Err(e) => Err(Failed::new(format!("{}: {e}", link.display()))),
+        Err(e) => Err(KernelError::new(format!("{}: {e}", link.display()))),
         Ok(()) => Ok(kernel),
     }
 }
 
 /// Prints one line for each kernel, and one for each of its archived versions.
-pub(crate) fn list() -> Result<(), Failed> {
-    let said = |e: io::Error| Failed::new(format!("{}: {e}", dir().display()));
+pub(crate) fn list() -> Result<(), KernelError> {
+    let error = |e: io::Error| KernelError::new(format!("{}: {e}", dir().display()));
     let mut lines = Vec::new();
-    for entry in fs::read_dir(dir()).map_err(said)? {
-        let entry = entry.map_err(said)?;
+    for entry in fs::read_dir(dir()).map_err(error)? {
+        let entry = entry.map_err(error)?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with('.') || !entry.path().is_dir() {
             continue;
         }
-        let kept = kept(&format!("{name}@")).into_iter();
-        let mut kept: Vec<_> =
-            kept.filter_map(|dir| Some(dir.file_name()?.to_string_lossy().into_owned())).collect();
+        let archived = archived_versions(&format!("{name}@")).into_iter();
+        let mut archived: Vec<_> =
+            archived.filter_map(|dir| Some(dir.file_name()?.to_string_lossy().into_owned())).collect();
         match find(&name) {
             Ok(kernel) => {
                 let now = format!("{name}@{}", kernel.version());
-                kept.retain(|version| *version != now);
+                archived.retain(|version| *version != now);
                 lines.push(format!("{now}\tnow"));
             }
-            Err(Failed(why)) => lines.push(format!("{name}\t{why}")),
+            Err(KernelError(why)) => lines.push(format!("{name}\t{why}")),
         }
-        lines.extend(kept.into_iter().map(|version| format!("{version}\tkept")));
+        lines.extend(archived.into_iter().map(|version| format!("{version}\tkept")));
     }
     lines.sort_unstable();
     lines.extend(builtin::names().split(", ").map(|name| format!("{name}\tbuilt in")));
     let mut out = io::stdout().lock();
-    lines.iter().try_for_each(|line| writeln!(out, "{line}")).map_err(|e| Failed::new(e.to_string()))
+    lines.iter().try_for_each(|line| writeln!(out, "{line}")).map_err(|e| KernelError::new(e.to_string()))
 }
 
 /// Returns the name of the user's private version archive within the registry.
-fn versions() -> String {
+fn archive_dir_name() -> String {
     format!(".versions-{}", geteuid().as_raw())
 }
 
-fn find(name: &str) -> Result<Kernel, Failed> {
-    let (own, version) = name.split_once('@').unwrap_or((name, ""));
+fn find(name: &str) -> Result<RegistryKernel, KernelError> {
+    let (base_name, version) = name.split_once('@').unwrap_or((name, ""));
     let is_version = version.bytes().all(|byte| byte.is_ascii_hexdigit()) && !name.ends_with('@');
-    if own.starts_with('.') || own.contains('/') || own.is_empty() || !is_version {
-        return Err(Failed::new(format!(
+    if base_name.starts_with('.') || base_name.contains('/') || base_name.is_empty() || !is_version {
+        return Err(KernelError::new(format!(
             "{name:?}: expected the name of a kernel in /kos/kernels/, or NAME@VERSION"
         )));
     }
-    let mut kept = if version.is_empty() { Vec::new() } else { kept(name) };
-    let place = kept.pop().unwrap_or_else(|| dir().join(own));
-    if !kept.is_empty() {
-        return Err(Failed::new(format!("{name}: several versions match: give more digits")));
+    let mut archived = if version.is_empty() { Vec::new() } else { archived_versions(name) };
+    let version_dir = archived.pop().unwrap_or_else(|| dir().join(base_name));
+    if !archived.is_empty() {
+        return Err(KernelError::new(format!("{name}: several versions match: give more digits")));
     }
-    let kernel = Kernel::read(own, place)?;
+    let kernel = RegistryKernel::read(base_name, version_dir)?;
     if !kernel.version().starts_with(version) {
         let why = format!(
-            "{name}: this version is not among those that you ran recently; the current version of {own} is @{}",
+            "{name}: this version is not among those that you ran recently; the current version of {base_name} is @{}",
             kernel.version()
         );
-        return Err(Failed::new(why));
+        return Err(KernelError::new(why));
     }
     signers::check(&kernel.dir, &kernel.checksums(), kernel.signature.as_deref())?;
     Ok(kernel)
 }
 
 /// Returns the directories of the archived versions whose names start with `name`.
-fn kept(name: &str) -> Vec<PathBuf> {
-    let all = dir().join(versions());
+fn archived_versions(name: &str) -> Vec<PathBuf> {
+    let all = dir().join(archive_dir_name());
     // Ignore an archive that another user created: it could contain a forged version that matches the
     // requested hash prefix.
     if !fs::symlink_metadata(&all).is_ok_and(|found| found.uid() == geteuid().as_raw()) {
@@ -143,29 +144,29 @@ fn kept(name: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-impl Kernel {
-    pub(crate) fn read(name: &str, dir: PathBuf) -> Result<Self, Failed> {
-        let said = |file: &str, e: &dyn Display| Failed::new(format!("{}/{file}: {e}", dir.display()));
+impl RegistryKernel {
+    pub(crate) fn read(name: &str, dir: PathBuf) -> Result<Self, KernelError> {
+        let error = |file: &str, e: &dyn Display| KernelError::new(format!("{}/{file}: {e}", dir.display()));
         let read = |file: &str| match read(&dir.join(file), FILE_BYTES_MAX) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            found => found.map(Some).map_err(|e| said(file, &e)),
+            found => found.map(Some).map_err(|e| error(file, &e)),
         };
         let Some(text) = read(MANIFEST)? else {
             let why = format!(
                 "the file does not exist, and {name} is not one of the built-in kernels: {}",
                 builtin::names()
             );
-            return Err(said(MANIFEST, &why));
+            return Err(error(MANIFEST, &why));
         };
         let manifest =
-            Manifest::parse(name, &String::from_utf8_lossy(&text)).map_err(|why| said(MANIFEST, &why))?;
+            Manifest::parse(name, &String::from_utf8_lossy(&text)).map_err(|why| error(MANIFEST, &why))?;
         let sources: BTreeMap<_, _> = manifest
             .source
             .files()
             .map(|file| {
-                Ok((file.to_owned(), read(file)?.ok_or_else(|| said(file, &"the file does not exist"))?))
+                Ok((file.to_owned(), read(file)?.ok_or_else(|| error(file, &"the file does not exist"))?))
             })
-            .collect::<Result<_, Failed>>()?;
+            .collect::<Result<_, KernelError>>()?;
         let files = [(MANIFEST.to_owned(), text)].into_iter().chain(sources).collect();
         let signature = read(SIGNATURE)?;
         Ok(Self { dir, manifest, files, signature })
@@ -177,8 +178,8 @@ impl Kernel {
     }
 
     /// Returns a source file as text. Fails if it is not valid UTF-8.
-    pub(crate) fn text(&self, file: &str) -> Result<&str, Failed> {
-        std::str::from_utf8(self.bytes(file)).map_err(|e| Failed::new(format!("{file}: {e}")))
+    pub(crate) fn text(&self, file: &str) -> Result<&str, KernelError> {
+        std::str::from_utf8(self.bytes(file)).map_err(|e| KernelError::new(format!("{file}: {e}")))
     }
 
     /// Returns the equivalent of `sha256sum kernel.toml SOURCE…`. Signatures cover this text, so that users
@@ -198,34 +199,34 @@ impl Kernel {
     }
 
     /// Archives the kernel's files under `version`, and removes the oldest versions beyond `VERSIONS_MAX`.
-    fn keep(&self, name: &str, version: &str) -> io::Result<()> {
-        let all = dir().join(versions());
-        cache::own(&all)?;
-        let place = all.join(version);
-        if place.exists() {
+    fn archive(&self, name: &str, version: &str) -> io::Result<()> {
+        let all = dir().join(archive_dir_name());
+        cache::ensure_private_dir(&all)?;
+        let version_dir = all.join(version);
+        if version_dir.exists() {
             // Update the signature, because the kernel may have been signed after it was archived.
-            let known = place.join(SIGNATURE);
+            let known = version_dir.join(SIGNATURE);
             let new = self.signature.as_ref().filter(|new| fs::read(&known).ok().as_ref() != Some(new));
             return new.map_or(Ok(()), |new| fs::write(&known, new));
         }
-        let scratch = all.join(format!(".{}", crate::unique()));
+        let scratch = all.join(format!(".{}", crate::unique_suffix()));
         fs::create_dir(&scratch)?;
         let signature = self.signature.iter().map(|bytes| (SIGNATURE, bytes));
         let mut files = self.files.iter().map(|(name, bytes)| (&**name, bytes)).chain(signature);
-        let made = files
+        let written = files
             .try_for_each(|(name, bytes)| fs::write(scratch.join(name), bytes))
-            .and_then(|()| fs::rename(&scratch, place));
-        if made.is_err() {
+            .and_then(|()| fs::rename(&scratch, version_dir));
+        if written.is_err() {
             // A concurrent launch archived this version first, or the filesystem is full.
             return fs::remove_dir_all(&scratch);
         }
-        let mut kept: Vec<_> = kept(&format!("{name}@"))
+        let mut archived: Vec<_> = archived_versions(&format!("{name}@"))
             .into_iter()
             .filter_map(|dir| Some((fs::metadata(&dir).ok()?.modified().ok()?, dir)))
             .collect();
-        kept.sort_unstable();
-        let old = kept.len().saturating_sub(VERSIONS_MAX);
-        kept[..old].iter().try_for_each(|(_, dir)| fs::remove_dir_all(dir))
+        archived.sort_unstable();
+        let old = archived.len().saturating_sub(VERSIONS_MAX);
+        archived[..old].iter().try_for_each(|(_, dir)| fs::remove_dir_all(dir))
     }
 }
 

@@ -9,28 +9,28 @@ use std::path::Path;
 
 use ssh_key::{HashAlg, PublicKey, SshSig};
 
-use crate::{Failed, registry};
+use crate::{KernelError, registry};
 
 const POLICY: &str = ".signers";
 const NAMESPACE: &str = "kosfs";
 
 /// Fails if a signing policy exists and the kernel has no valid signature from a trusted key.
-pub(crate) fn check(dir: &Path, checksums: &str, signature: Option<&[u8]>) -> Result<(), Failed> {
+pub(crate) fn check(dir: &Path, checksums: &str, signature: Option<&[u8]>) -> Result<(), KernelError> {
     let registry = registry::dir();
     let path = registry.join(POLICY);
-    let said = |e: &dyn std::fmt::Display| Failed::new(format!("{}: {e}", path.display()));
+    let error = |e: &dyn std::fmt::Display| KernelError::new(format!("{}: {e}", path.display()));
     match (fs::symlink_metadata(&path), fs::metadata(&registry)) {
         (Err(e), _) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         // Any user can create files in the registry, so the policy counts only if it belongs to the
         // registry's owner.
         (Ok(policy), Ok(registry)) if policy.uid() != registry.uid() => return Ok(()),
-        (Err(e), _) | (_, Err(e)) => return Err(said(&e)),
+        (Err(e), _) | (_, Err(e)) => return Err(error(&e)),
         (Ok(_), Ok(_)) => (),
     }
-    let keys = keys(&fs::read_to_string(&path).map_err(|e| said(&e))?).map_err(|e| said(&e))?;
-    judge(&keys, checksums, signature).map_err(|why| {
+    let keys = keys(&fs::read_to_string(&path).map_err(|e| error(&e))?).map_err(|e| error(&e))?;
+    verify(&keys, checksums, signature).map_err(|why| {
         let files: Vec<_> = checksums.lines().filter_map(|line| line.split("  ").nth(1)).collect();
-        Failed::new(format!(
+        KernelError::new(format!(
             "{}: {why}, and {} allows only kernels from trusted signers. To sign it: cd {0} && sha256sum \
              {} | ssh-keygen -Y sign -n {NAMESPACE} -f ~/.ssh/id_ed25519 >kernel.sig",
             dir.display(),
@@ -58,7 +58,7 @@ fn keys(policy: &str) -> Result<Vec<PublicKey>, String> {
     lines.map(key).collect()
 }
 
-fn judge(keys: &[PublicKey], checksums: &str, signature: Option<&[u8]>) -> Result<(), String> {
+fn verify(keys: &[PublicKey], checksums: &str, signature: Option<&[u8]>) -> Result<(), String> {
     let Some(signature) = signature else { return Err("it is not signed".into()) };
     let signature =
         SshSig::from_pem(signature).map_err(|e| format!("kernel.sig is not a valid signature ({e})"))?;

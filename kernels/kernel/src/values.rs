@@ -7,25 +7,25 @@ use std::path::Path;
 
 use memmap2::{Mmap, MmapMut, MmapOptions};
 
-use super::Failed;
+use super::KernelError;
 use super::builtin::Element;
 use super::manifest::{Direction, Extent, Number, Parameter};
 
 /// A mapped file argument. If several arguments name the same file, they share one mapping and therefore one
 /// address.
-struct Region {
+struct MappedFile {
     /// The file's device and inode number.
     id: (u64, u64),
     file: File,
-    map: Map,
+    map: FileMapping,
 }
 
-enum Map {
+enum FileMapping {
     Read(Mmap),
     Written(MmapMut),
 }
 
-impl Map {
+impl FileMapping {
     fn pointer(&self) -> *mut u8 {
         match self {
             Self::Read(map) => map.as_ptr().cast_mut(),
@@ -42,48 +42,48 @@ impl Map {
 }
 
 /// The value of one kernel parameter.
-enum Value {
+enum ArgumentValue {
     /// A scalar in native byte order, padded with trailing zeros.
     Number([u8; 8]),
     /// A file argument: its index in the list of mapped files, its address and its length in bytes.
-    Region(usize, *mut u8, u64),
+    MappedFile(usize, *mut u8, u64),
 }
 
 /// A view of one argument for the GPU backend, which must copy files to separate memory.
-pub(super) enum Argument<'a> {
+pub(super) enum ArgumentView<'a> {
     /// A scalar in native byte order, padded with trailing zeros.
     Number([u8; 8]),
     /// A file argument, with its device and inode number, the open file, its mapped address and its length.
-    Region { id: (u64, u64), file: &'a File, host: *mut u8, bytes: usize },
+    MappedFile { id: (u64, u64), file: &'a File, host: *mut u8, bytes: usize },
 }
 
 /// A kernel's arguments, in the order of its parameters.
-pub(super) struct Values {
-    all: Vec<Value>,
-    regions: Vec<Region>,
+pub(super) struct KernelArguments {
+    all: Vec<ArgumentValue>,
+    files: Vec<MappedFile>,
 }
 
-impl Values {
+impl KernelArguments {
     /// Validates command-line arguments against the kernel's parameters, and maps the files that they name.
-    pub(super) fn of(parameters: &[Parameter], words: &[String]) -> Result<Self, Failed> {
+    pub(super) fn of(parameters: &[Parameter], words: &[String]) -> Result<Self, KernelError> {
         if parameters.len() != words.len() {
             let names: Vec<_> = parameters.iter().map(|parameter| parameter.name.as_str()).collect();
-            let (wanted, given) = (parameters.len(), words.len());
-            return Err(Failed::new(format!(
-                "expected {wanted} arguments, not {given}: {}",
+            let (expected, given) = (parameters.len(), words.len());
+            return Err(KernelError::new(format!(
+                "expected {expected} arguments, not {given}: {}",
                 names.join(", ")
             )));
         }
-        let mut values = Self { all: Vec::new(), regions: Vec::new() };
+        let mut values = Self { all: Vec::new(), files: Vec::new() };
         let named = || parameters.iter().zip(words);
         for (parameter, word) in named() {
             let value = match parameter.direction {
-                None => Value::Number(number(parameter, word)?),
+                None => ArgumentValue::Number(number(parameter, word)?),
                 Some(_) => {
                     let is_written = named().any(|(other, path)| {
                         path == word && matches!(other.direction, Some(Direction::Out | Direction::InOut))
                     });
-                    values.region(parameter, Path::new(word), is_written)?
+                    values.map_file(parameter, Path::new(word), is_written)?
                 }
             };
             values.all.push(value);
@@ -94,25 +94,30 @@ impl Values {
         Ok(values)
     }
 
-    fn region(&mut self, parameter: &Parameter, path: &Path, is_written: bool) -> Result<Value, Failed> {
-        let said =
-            |e: &dyn std::fmt::Display| Failed::new(format!("{} = {}: {e}", parameter.name, path.display()));
-        let file = File::options().read(true).write(is_written).open(path).map_err(|e| said(&e))?;
-        let found = file.metadata().map_err(|e| said(&e))?;
+    fn map_file(
+        &mut self,
+        parameter: &Parameter,
+        path: &Path,
+        is_written: bool,
+    ) -> Result<ArgumentValue, KernelError> {
+        let error = |e: &dyn std::fmt::Display| {
+            KernelError::new(format!("{} = {}: {e}", parameter.name, path.display()))
+        };
+        let file = File::options().read(true).write(is_written).open(path).map_err(|e| error(&e))?;
+        let found = file.metadata().map_err(|e| error(&e))?;
         if !found.is_file() {
-            return Err(said(&"not a regular file"));
+            return Err(error(&"not a regular file"));
         }
         let (id, length) = ((found.dev(), found.ino()), found.len());
         if length == 0 {
-            return Err(said(&format!(
+            return Err(error(&format!(
                 "the file is empty; set its size with truncate -s BYTES {}",
                 path.display()
             )));
         }
-        let known = self
-            .regions
-            .iter()
-            .position(|region| region.id == id && (!is_written || matches!(region.map, Map::Written(_))));
+        let known = self.files.iter().position(|mapped| {
+            mapped.id == id && (!is_written || matches!(mapped.map, FileMapping::Written(_)))
+        });
         let at = match known {
             Some(at) => at,
             None => {
@@ -125,18 +130,18 @@ impl Values {
                 // file is truncated concurrently, the process dies with SIGBUS.
                 let map = unsafe {
                     if is_written {
-                        options.map_mut(&file).map(Map::Written)
+                        options.map_mut(&file).map(FileMapping::Written)
                     } else {
-                        options.map(&file).map(Map::Read)
+                        options.map(&file).map(FileMapping::Read)
                     }
                 };
-                let map = map.map_err(|e| said(&e))?;
-                self.regions.push(Region { id, file, map });
-                self.regions.len() - 1
+                let map = map.map_err(|e| error(&e))?;
+                self.files.push(MappedFile { id, file, map });
+                self.files.len() - 1
             }
         };
-        let map = &self.regions[at].map;
-        Ok(Value::Region(at, map.pointer(), length.min(map.bytes())))
+        let map = &self.files[at].map;
+        Ok(ArgumentValue::MappedFile(at, map.pointer(), length.min(map.bytes())))
     }
 
     /// Checks that a file argument is large enough for its declared shape.
@@ -146,23 +151,24 @@ impl Values {
         at: usize,
         parameter: &Parameter,
         word: &str,
-    ) -> Result<(), Failed> {
-        let Value::Region(_, _, length) = self.all[at] else { return Ok(()) };
-        match self.shaped(parameters, at) {
-            Some(wanted) if wanted <= length => Ok(()),
-            Some(wanted) => Err(Failed::new(format!(
-                "{} = {word}: the kernel needs {wanted} bytes, but the file has {length}; extend it with \
-                 truncate -s {wanted} {word}",
+    ) -> Result<(), KernelError> {
+        let ArgumentValue::MappedFile(_, _, length) = self.all[at] else { return Ok(()) };
+        match self.required_bytes(parameters, at) {
+            Some(expected) if expected <= length => Ok(()),
+            Some(expected) => Err(KernelError::new(format!(
+                "{} = {word}: the kernel needs {expected} bytes, but the file has {length}; extend it with \
+                 truncate -s {expected} {word}",
                 parameter.name
             ))),
-            None => {
-                Err(Failed::new(format!("{}: its shape does not give a valid file size", parameter.name)))
-            }
+            None => Err(KernelError::new(format!(
+                "{}: its shape does not give a valid file size",
+                parameter.name
+            ))),
         }
     }
 
     /// Returns the size in bytes that the shape of parameter `at` requires, or `None` on overflow.
-    pub(super) fn shaped(&self, parameters: &[Parameter], at: usize) -> Option<u64> {
+    pub(super) fn required_bytes(&self, parameters: &[Parameter], at: usize) -> Option<u64> {
         let extent = |extent: &Extent| match extent {
             Extent::Number(count) => Some(*count),
             Extent::Name(name) => {
@@ -178,22 +184,22 @@ impl Values {
     pub(super) fn count(&self, at: usize) -> Option<u64> {
         // Narrower integers are zero-extended, so a negative value turns into a very large size.
         match self.all.get(at)? {
-            Value::Number(bytes) => Some(u64::from_le_bytes(*bytes)),
-            Value::Region(..) => None,
+            ArgumentValue::Number(bytes) => Some(u64::from_le_bytes(*bytes)),
+            ArgumentValue::MappedFile(..) => None,
         }
     }
 
     /// Returns the scalar argument `at`, for built-in kernels.
     pub(super) fn number<T: Element>(&self, at: usize) -> T {
         match self.all.get(at) {
-            Some(Value::Number(bytes)) => T::of(*bytes),
+            Some(ArgumentValue::Number(bytes)) => T::of(*bytes),
             _ => T::of([0; 8]),
         }
     }
 
     /// Returns the file argument `at` as a slice, for built-in kernels.
-    pub(super) fn read<T: Element>(&self, at: usize) -> Result<&[T], Failed> {
-        let (pointer, length) = self.alone::<T>(at)?;
+    pub(super) fn read<T: Element>(&self, at: usize) -> Result<&[T], KernelError> {
+        let (pointer, length) = self.exclusive_slice::<T>(at)?;
         #[expect(unsafe_code, reason = "a mapped file is accessed as a slice")]
         // SAFETY: the mapping lives as long as `self` and is page-aligned, and every bit pattern is a valid
         // `T`. No other argument refers to the same file. Other processes can still write to the file, as
@@ -203,8 +209,8 @@ impl Values {
 
     /// Returns the file argument `at` as a mutable slice. A kernel must call this at most once per argument.
     #[expect(clippy::mut_from_ref, reason = "each argument is a separate mapping")]
-    pub(super) fn write<T: Element>(&self, at: usize) -> Result<&mut [T], Failed> {
-        let (pointer, length) = self.alone::<T>(at)?;
+    pub(super) fn write<T: Element>(&self, at: usize) -> Result<&mut [T], KernelError> {
+        let (pointer, length) = self.exclusive_slice::<T>(at)?;
         #[expect(unsafe_code, reason = "a mapped file is accessed as a slice")]
         // SAFETY: the reasoning in `read` applies, and the mapping is writable because the parameter is
         // declared as an output.
@@ -213,60 +219,62 @@ impl Values {
 
     /// Returns the address and element count of a file argument. Fails if another argument refers to the same
     /// file.
-    fn alone<T: Element>(&self, at: usize) -> Result<(*mut T, usize), Failed> {
-        let id = |value: &Value| match value {
-            Value::Region(at, ..) => self.regions.get(*at).map(|region| region.id),
-            Value::Number(_) => None,
+    fn exclusive_slice<T: Element>(&self, at: usize) -> Result<(*mut T, usize), KernelError> {
+        let id = |value: &ArgumentValue| match value {
+            ArgumentValue::MappedFile(at, ..) => self.files.get(*at).map(|mapped| mapped.id),
+            ArgumentValue::Number(_) => None,
         };
-        let Some(value @ &Value::Region(_, pointer, length)) = self.all.get(at) else {
-            return Err(Failed::new(format!("argument {at} is not a file")));
+        let Some(value @ &ArgumentValue::MappedFile(_, pointer, length)) = self.all.get(at) else {
+            return Err(KernelError::new(format!("argument {at} is not a file")));
         };
         if self.all.iter().filter(|other| id(other) == id(value)).count() > 1 {
-            return Err(Failed::new("a built-in kernel cannot use the same file for two arguments"));
+            return Err(KernelError::new("a built-in kernel cannot use the same file for two arguments"));
         }
         Ok((pointer.cast(), length as usize / size_of::<T>()))
     }
 
     /// Iterates over the arguments in parameter order.
-    pub(super) fn arguments(&self) -> impl Iterator<Item = Argument<'_>> {
+    pub(super) fn arguments(&self) -> impl Iterator<Item = ArgumentView<'_>> {
         self.all.iter().map(|value| match *value {
-            Value::Number(bytes) => Argument::Number(bytes),
-            Value::Region(at, host, bytes) => {
-                let Region { id, file, .. } = &self.regions[at];
-                Argument::Region { id: *id, file, host, bytes: bytes as usize }
+            ArgumentValue::Number(bytes) => ArgumentView::Number(bytes),
+            ArgumentValue::MappedFile(at, host, bytes) => {
+                let MappedFile { id, file, .. } = &self.files[at];
+                ArgumentView::MappedFile { id: *id, file, host, bytes: bytes as usize }
             }
         })
     }
 
     /// Returns the address and length of a file argument, so that it can be remapped into WebAssembly memory.
-    pub(super) fn place(&self, at: usize) -> Option<(usize, usize)> {
+    pub(super) fn mapping(&self, at: usize) -> Option<(usize, usize)> {
         match self.all.get(at)? {
-            Value::Number(_) => None,
-            Value::Region(_, pointer, length) => Some((pointer.expose_provenance(), *length as usize)),
+            ArgumentValue::Number(_) => None,
+            ArgumentValue::MappedFile(_, pointer, length) => {
+                Some((pointer.expose_provenance(), *length as usize))
+            }
         }
     }
 
     /// Returns a pointer to each argument's value, which is the form that a compiled kernel expects.
     pub(super) fn pointers(&self) -> Vec<*mut c_void> {
-        let place = |value: &Value| match value {
-            Value::Number(bytes) => bytes.as_ptr().cast_mut().cast(),
-            Value::Region(_, pointer, _) => (&raw const *pointer).cast_mut().cast(),
+        let pointer_to = |value: &ArgumentValue| match value {
+            ArgumentValue::Number(bytes) => bytes.as_ptr().cast_mut().cast(),
+            ArgumentValue::MappedFile(_, pointer, _) => (&raw const *pointer).cast_mut().cast(),
         };
-        self.all.iter().map(place).collect()
+        self.all.iter().map(pointer_to).collect()
     }
 
     /// Flushes all writable mappings to their files.
-    pub(super) fn sync(&self) -> Result<(), Failed> {
-        self.regions.iter().try_for_each(|region| match &region.map {
-            Map::Read(_) => Ok(()),
-            Map::Written(map) => {
-                map.flush().map_err(|e| Failed::new(format!("cannot write the output files: {e}")))
+    pub(super) fn sync(&self) -> Result<(), KernelError> {
+        self.files.iter().try_for_each(|mapped| match &mapped.map {
+            FileMapping::Read(_) => Ok(()),
+            FileMapping::Written(map) => {
+                map.flush().map_err(|e| KernelError::new(format!("cannot write the output files: {e}")))
             }
         })
     }
 }
 
-fn number(parameter: &Parameter, word: &str) -> Result<[u8; 8], Failed> {
+fn number(parameter: &Parameter, word: &str) -> Result<[u8; 8], KernelError> {
     fn bytes<T: std::str::FromStr, const N: usize>(word: &str, of: impl Fn(T) -> [u8; N]) -> Option<[u8; 8]> {
         let mut all = [0; 8];
         all[..N].copy_from_slice(&of(word.parse().ok()?));
@@ -282,6 +290,9 @@ fn number(parameter: &Parameter, word: &str) -> Result<[u8; 8], Failed> {
         Number::F64 => bytes(word, f64::to_ne_bytes),
     };
     found.ok_or_else(|| {
-        Failed::new(format!("{} = {word}: expected a number of type {:?}", parameter.name, parameter.kind))
+        KernelError::new(format!(
+            "{} = {word}: expected a number of type {:?}",
+            parameter.name, parameter.kind
+        ))
     })
 }

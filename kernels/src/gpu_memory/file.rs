@@ -13,69 +13,70 @@ use std::time::{Duration, Instant};
 use rustix::fs::{AtFlags, OFlags, StatxFlags, XattrFlags, fcntl_getfl, fgetxattr, fsetxattr, statx};
 use rustix::io::Errno;
 
-use super::table::{FileId, Version, Wanted};
+use super::table::{AllocationSpec, LocalFileId, SealedVersion};
 
 const SEAL: &str = "user.kos.seal";
 const MOUNTS: &str = "/proc/self/mountinfo";
 /// The length in bytes to which a file's path is truncated for status reports.
 const NAME_MAX: usize = 512;
 /// How long to wait for a client to close its writable descriptor, so that the file can be sealed.
-const CLOSE_LIMIT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
 
 /// A kosfs file that a client has sent, verified to be open in the required access mode.
 #[derive(Debug)]
-pub(super) struct Region {
+pub(super) struct ClientFile {
     pub(super) file: File,
-    pub(super) id: FileId,
+    pub(super) id: LocalFileId,
     pub(super) owner: u32,
     pub(super) size: u64,
     /// The version of the file's contents if it is sealed, or `None` otherwise.
-    pub(super) sealed: Option<Version>,
+    pub(super) sealed: Option<SealedVersion>,
 }
 
-impl Region {
+impl ClientFile {
     /// Validates a client's descriptor. It must refer to a kosfs file, and be open for writing if `writes` is
     /// set or for reading otherwise.
-    pub(super) fn of(file: OwnedFd, writes: bool) -> io::Result<Self> {
+    pub(super) fn validate(file: OwnedFd, writes: bool) -> io::Result<Self> {
         let flags = fcntl_getfl(&file)?;
-        let way = flags & OFlags::RWMODE;
-        let has_way = way == OFlags::RDWR || way == if writes { OFlags::WRONLY } else { OFlags::RDONLY };
-        if flags.contains(OFlags::PATH) || !has_way {
-            let way = if writes { "writing" } else { "reading" };
-            return Err(io::Error::other(format!("the file must be open for {way}")));
+        let access = flags & OFlags::RWMODE;
+        let has_access =
+            access == OFlags::RDWR || access == if writes { OFlags::WRONLY } else { OFlags::RDONLY };
+        if flags.contains(OFlags::PATH) || !has_access {
+            let access = if writes { "writing" } else { "reading" };
+            return Err(io::Error::other(format!("the file must be open for {access}")));
         }
         // Use only cached attributes, so that an untrusted filesystem receives no request.
-        let known = statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
-        let device = (known.stx_dev_major, known.stx_dev_minor);
-        if !is_own(&fs::read_to_string(MOUNTS)?, device, rustix::process::geteuid().as_raw()) {
+        let cached = statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
+        let device = (cached.stx_dev_major, cached.stx_dev_minor);
+        if !is_own_mount(&fs::read_to_string(MOUNTS)?, device, rustix::process::geteuid().as_raw()) {
             return Err(io::Error::other("the file is not on kosfs"));
         }
-        Self::look(file.into(), device)
+        Self::inspect(file.into(), device)
     }
 
-    fn look(file: File, device: (u32, u32)) -> io::Result<Self> {
+    fn inspect(file: File, device: (u32, u32)) -> io::Result<Self> {
         let is_sealed = is_sealed(&file)?;
         // Force a refresh, because the cached attributes may predate the seal.
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
         let found = statx(&file, "", flags, StatxFlags::BASIC_STATS)?;
-        let (id, size) = (FileId { device, ino: found.stx_ino }, found.stx_size);
+        let (id, size) = (LocalFileId { device, ino: found.stx_ino }, found.stx_size);
         let changed = (found.stx_ctime.tv_sec, found.stx_ctime.tv_nsec);
-        let sealed = is_sealed.then_some(Version { size, changed });
+        let sealed = is_sealed.then_some(SealedVersion { size, changed });
         Ok(Self { file, id, owner: found.stx_uid, size, sealed })
     }
 
     /// Reads the file's attributes and seal state again.
-    pub(super) fn again(&self) -> io::Result<Self> {
-        Self::look(self.file.try_clone()?, self.id.device)
+    pub(super) fn refresh(&self) -> io::Result<Self> {
+        Self::inspect(self.file.try_clone()?, self.id.device)
     }
 
     /// Describes the GPU allocation to request for this file.
-    pub(super) fn wanted(&self, version: Option<Version>, size: u64) -> Wanted {
+    pub(super) fn allocation_spec(&self, version: Option<SealedVersion>, size: u64) -> AllocationSpec {
         let name = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
         let mut name = name.map_or_else(|_| String::new(), |name| printable(&name));
         name.truncate(name.floor_char_boundary(NAME_MAX));
-        Wanted { file: self.id, version, size, owner: self.owner, name }
+        AllocationSpec { file: self.id, version, size, owner: self.owner, name }
     }
 
     /// Reopens the file read-only, so that it remains accessible after the writable descriptor is closed.
@@ -95,11 +96,11 @@ fn is_sealed(file: &File) -> io::Result<bool> {
 }
 
 /// Seals a file, waiting briefly for its writers to close it. Returns the file with its new attributes.
-pub(super) fn seal(reader: File, device: (u32, u32)) -> io::Result<Region> {
+pub(super) fn seal(reader: File, device: (u32, u32)) -> io::Result<ClientFile> {
     let began = Instant::now();
     loop {
         match fsetxattr(&reader, SEAL, b"1", XattrFlags::empty()) {
-            Err(Errno::BUSY) if began.elapsed() < CLOSE_LIMIT => thread::sleep(POLL),
+            Err(Errno::BUSY) if began.elapsed() < CLOSE_TIMEOUT => thread::sleep(POLL),
             Err(Errno::BUSY) => {
                 let what = "the file cannot be sealed while a program has it open for writing: close it \
                     after sending its descriptor";
@@ -107,7 +108,7 @@ pub(super) fn seal(reader: File, device: (u32, u32)) -> io::Result<Region> {
             }
             sealed => {
                 sealed?;
-                return Region::look(reader, device);
+                return ClientFile::inspect(reader, device);
             }
         }
     }
@@ -120,7 +121,7 @@ fn printable(name: &Path) -> String {
 
 /// Returns whether a device number belongs to a kosfs mount that `user` created. The type alone proves
 /// nothing, because any user can mount a FUSE filesystem named kosfs.
-fn is_own(mounts: &str, (major, minor): (u32, u32), user: u32) -> bool {
+fn is_own_mount(mounts: &str, (major, minor): (u32, u32), user: u32) -> bool {
     let (device, made_by) = (format!("{major}:{minor}"), format!("user_id={user}"));
     // The fields of mountinfo are: ID, parent, major:minor, root, mount point, options, optional fields, `-`,
     // type, source and filesystem options.
@@ -143,16 +144,17 @@ mod tests {
             29 1 7:1 / /a\\040b rw - fuseblk.kosfs n1:7660:/ rw,user_id=0,allow_other\n\
             30 1 0:26 / /home/u/kos rw - fuse.kosfs x rw,user_id=1000,group_id=1000\n\
             31 1 0:27 / /mnt rw - fuse.other x rw,user_id=0\n32 1 0:28 / /tmp rw - tmpfs none rw\n";
-        let own = |device| is_own(mounts, device, 0);
+        let own = |device| is_own_mount(mounts, device, 0);
         assert!(own((0, 25)) && own((7, 1)));
         assert!(!own((0, 26)) && !own((0, 27)) && !own((0, 28)) && !own((0, 2)));
-        assert!(is_own(mounts, (0, 26), 1000) && !is_own(mounts, (0, 25), 1000));
+        assert!(is_own_mount(mounts, (0, 26), 1000) && !is_own_mount(mounts, (0, 25), 1000));
     }
 
     #[test]
     fn other_files_have_no_gpu_memory() {
         let file = |path: &str| OwnedFd::from(File::open(path).expect("opens"));
-        let why = |writes| Region::of(file("/proc/self/exe"), writes).expect_err("refused").to_string();
+        let why =
+            |writes| ClientFile::validate(file("/proc/self/exe"), writes).expect_err("refused").to_string();
         assert!(why(false).contains("not on kosfs") && why(true).contains("open for writing"));
     }
 }

@@ -9,13 +9,13 @@ use std::str::FromStr;
 
 /// Identifies a file by its mount and inode number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Handle {
+pub(super) struct InodeHandle {
     pub(super) ino: u64,
     /// The mount point of the filesystem that contains the file.
     pub(super) mount: PathBuf,
 }
 
-impl FromStr for Handle {
+impl FromStr for InodeHandle {
     type Err = io::Error;
 
     /// Parses the format `INO MOUNT`.
@@ -28,7 +28,7 @@ impl FromStr for Handle {
 
 /// `struct file_handle` of a FUSE filesystem.
 #[repr(C)]
-struct Raw {
+struct RawFileHandle {
     bytes: u32,
     kind: i32,
     /// The high and low 32 bits of the inode number, followed by the generation.
@@ -36,13 +36,13 @@ struct Raw {
 }
 
 /// The file handle type that FUSE uses, `FILEID_INO64_GEN`.
-const KIND: i32 = 0x81;
+const HANDLE_TYPE: i32 = 0x81;
 
 /// Opens the file for reading with open_by_handle_at(2), which requires root.
-pub(super) fn open(Handle { ino, mount }: &Handle) -> io::Result<File> {
+pub(super) fn open(InodeHandle { ino, mount }: &InodeHandle) -> io::Result<File> {
     let mount = File::open(mount)?;
     // The generation is always 0, because kosfs never reuses inode numbers.
-    let raw = Raw { bytes: 12, kind: KIND, words: [(ino >> 32) as u32, *ino as u32, 0] };
+    let raw = RawFileHandle { bytes: 12, kind: HANDLE_TYPE, words: [(ino >> 32) as u32, *ino as u32, 0] };
     let flags = libc::O_RDONLY | libc::O_CLOEXEC | libc::O_NONBLOCK;
     // SAFETY: the handle has the length that it declares, and outlives the call.
     let opened =

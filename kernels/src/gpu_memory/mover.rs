@@ -16,20 +16,20 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use super::packet::{receive, send};
-use super::table::whole;
+use super::table::allocation_size;
 use crate::{Gpu, KERNEL};
 
 /// The fixed part of a request's timeout, which allows for CUDA's initialization.
-const BEGIN_LIMIT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The slowest transfer rate that timeouts allow for, including reads from other machines.
-const BYTES_PER_SECOND_LEAST: u64 = 32 << 20;
+const BYTES_PER_SECOND_MIN: u64 = 32 << 20;
 /// How long a helper may take to exit after it has responded.
-const END_LIMIT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(5);
 
 /// A GPU allocation, which its descriptor keeps alive.
 #[derive(Debug)]
-pub(super) struct Memory {
+pub(super) struct GpuAllocation {
     pub(super) memory: OwnedFd,
     pub(super) bytes: u64,
     /// Keeps `/dev/nvidia<N>` open, because the driver resets a GPU that no process has open.
@@ -37,17 +37,17 @@ pub(super) struct Memory {
 }
 
 /// A request to the helper process. The `u64` in each variant is the size in bytes.
-pub(super) enum Order<'a> {
+pub(super) enum MoverCommand<'a> {
     /// Allocates GPU memory and uploads the file into it.
     Load(&'a File, u64),
     /// Allocates zeroed GPU memory.
-    Make(u64),
+    Allocate(u64),
     /// Writes GPU memory to the file and syncs the file.
     Save(&'a File, BorrowedFd<'a>, u64),
 }
 
 /// A GPU, with the lock that lets only one helper process use it at a time.
-pub(super) struct Device {
+pub(super) struct GpuDevice {
     pub(super) gpu: Gpu,
     node: Mutex<Weak<File>>,
     /// The deadline of the running helper, or `None` if no helper is running.
@@ -56,59 +56,64 @@ pub(super) struct Device {
 }
 
 /// The exclusive right to run a helper on a GPU, released on drop.
-struct Turn(Arc<Device>);
+struct GpuGuard(Arc<GpuDevice>);
 
-impl Drop for Turn {
+impl Drop for GpuGuard {
     fn drop(&mut self) {
         *lock(&self.0.busy) = None;
         self.0.free.notify_one();
     }
 }
 
-impl Device {
+impl GpuDevice {
     pub(super) fn new(gpu: Gpu) -> Arc<Self> {
         Arc::new(Self { gpu, node: Mutex::default(), busy: Mutex::new(None), free: Condvar::new() })
     }
 
     /// Runs a helper for a request that allocates memory, and returns the allocation.
-    pub(super) fn make(self: &Arc<Self>, order: &Order<'_>) -> io::Result<Memory> {
+    pub(super) fn allocate(self: &Arc<Self>, request: &MoverCommand<'_>) -> io::Result<GpuAllocation> {
         // Open the device first. Otherwise the driver would reset the GPU when the helper's CUDA context is
         // destroyed.
-        let node = self.hold()?;
-        let (said, memory) = self.ask(order)?;
-        let bytes = said.strip_prefix("memory ").and_then(|bytes| bytes.parse().ok());
+        let node = self.open_device()?;
+        let (response, memory) = self.run_mover(request)?;
+        let bytes = response.strip_prefix("memory ").and_then(|bytes| bytes.parse().ok());
         match (bytes, memory) {
-            (Some(bytes), Some(memory)) => Ok(Memory { memory, bytes, _node: node }),
-            _ => Err(io::Error::other(said.strip_prefix("error ").unwrap_or(&said))),
+            (Some(bytes), Some(memory)) => Ok(GpuAllocation { memory, bytes, _node: node }),
+            _ => Err(io::Error::other(response.strip_prefix("error ").unwrap_or(&response))),
         }
     }
 
     /// Writes a client's GPU memory to a file, and returns the memory so that it can stay resident.
-    pub(super) fn save(self: &Arc<Self>, file: &File, memory: OwnedFd, size: u64) -> io::Result<Memory> {
-        let node = self.hold()?;
-        let (said, _) = self.ask(&Order::Save(file, memory.as_fd(), size))?;
-        if said != "done" {
-            return Err(io::Error::other(said.strip_prefix("error ").unwrap_or(&said)));
+    pub(super) fn save(
+        self: &Arc<Self>,
+        file: &File,
+        memory: OwnedFd,
+        size: u64,
+    ) -> io::Result<GpuAllocation> {
+        let node = self.open_device()?;
+        let (response, _) = self.run_mover(&MoverCommand::Save(file, memory.as_fd(), size))?;
+        if response != "done" {
+            return Err(io::Error::other(response.strip_prefix("error ").unwrap_or(&response)));
         }
-        Ok(Memory { memory, bytes: whole(size), _node: node })
+        Ok(GpuAllocation { memory, bytes: allocation_size(size), _node: node })
     }
 
-    fn hold(&self) -> io::Result<Arc<File>> {
+    fn open_device(&self) -> io::Result<Arc<File>> {
         let mut node = lock(&self.node);
-        if let Some(held) = node.upgrade() {
-            return Ok(held);
+        if let Some(device_file) = node.upgrade() {
+            return Ok(device_file);
         }
         let path = format!("/dev/nvidia{}", self.gpu.minor);
         let opened = File::options().read(true).write(true).open(&path);
         let opened = opened.map_err(|e| io::Error::new(e.kind(), format!("{path}: {e}")))?;
-        let held = Arc::new(opened);
-        *node = Arc::downgrade(&held);
-        Ok(held)
+        let device_file = Arc::new(opened);
+        *node = Arc::downgrade(&device_file);
+        Ok(device_file)
     }
 
     /// Waits for exclusive use of the GPU, for an operation that may take up to `limit`. Fails if an earlier
     /// operation overruns its own deadline.
-    fn turn(self: &Arc<Self>, limit: Duration) -> io::Result<Turn> {
+    fn acquire(self: &Arc<Self>, limit: Duration) -> io::Result<GpuGuard> {
         let mut busy = lock(&self.busy);
         while let Some(until) = *busy {
             let left = until.saturating_duration_since(Instant::now());
@@ -119,18 +124,20 @@ impl Device {
             }
             busy = self.free.wait_timeout(busy, left).unwrap_or_else(PoisonError::into_inner).0;
         }
-        *busy = Some(Instant::now() + limit + END_LIMIT);
-        Ok(Turn(Arc::clone(self)))
+        *busy = Some(Instant::now() + limit + EXIT_TIMEOUT);
+        Ok(GpuGuard(Arc::clone(self)))
     }
 
-    fn ask(self: &Arc<Self>, order: &Order<'_>) -> io::Result<(String, Option<OwnedFd>)> {
-        let (text, files, size) = match *order {
-            Order::Load(file, size) => (format!("load {size}"), vec![file.as_fd()], size),
-            Order::Make(size) => (format!("make {size}"), Vec::new(), size),
-            Order::Save(file, memory, size) => (format!("save {size}"), vec![file.as_fd(), memory], size),
+    fn run_mover(self: &Arc<Self>, request: &MoverCommand<'_>) -> io::Result<(String, Option<OwnedFd>)> {
+        let (text, files, size) = match *request {
+            MoverCommand::Load(file, size) => (format!("load {size}"), vec![file.as_fd()], size),
+            MoverCommand::Allocate(size) => (format!("make {size}"), Vec::new(), size),
+            MoverCommand::Save(file, memory, size) => {
+                (format!("save {size}"), vec![file.as_fd(), memory], size)
+            }
         };
-        let limit = BEGIN_LIMIT + Duration::from_secs(size / BYTES_PER_SECOND_LEAST);
-        let turn = self.turn(limit)?;
+        let limit = STARTUP_TIMEOUT + Duration::from_secs(size / BYTES_PER_SECOND_MIN);
+        let guard = self.acquire(limit)?;
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let program = program()?;
@@ -141,17 +148,17 @@ impl Device {
         let mover = started.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", program.display())))?;
         // Drop the command to close this process's copy of the helper's socket end.
         drop(command);
-        let answer = send(ours.as_fd(), &text, &files).and_then(|()| answer(&ours, limit));
-        let is_late = answer.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::TimedOut);
-        let end = move || end(mover, if is_late { Duration::ZERO } else { END_LIMIT }, turn);
-        if matches!(order, Order::Save(..)) && !is_late {
+        let response = send(ours.as_fd(), &text, &files).and_then(|()| receive_response(&ours, limit));
+        let timed_out = response.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::TimedOut);
+        let end = move || reap(mover, if timed_out { Duration::ZERO } else { EXIT_TIMEOUT }, guard);
+        if matches!(request, MoverCommand::Save(..)) && !timed_out {
             // Wait for the helper to exit, because it has the file open for writing until then.
             end();
         } else {
             // Reap the helper in the background, so that the client gets its memory sooner.
             thread::Builder::new().name("mover".into()).spawn(end)?;
         }
-        answer
+        response
     }
 }
 
@@ -160,7 +167,7 @@ fn program() -> io::Result<PathBuf> {
     std::env::current_exe().map(|own| own.with_file_name(KERNEL))
 }
 
-fn answer(socket: &OwnedFd, limit: Duration) -> io::Result<(String, Option<OwnedFd>)> {
+fn receive_response(socket: &OwnedFd, limit: Duration) -> io::Result<(String, Option<OwnedFd>)> {
     let until = Instant::now() + limit;
     loop {
         let left = until.saturating_duration_since(Instant::now());
@@ -175,14 +182,14 @@ fn answer(socket: &OwnedFd, limit: Duration) -> io::Result<(String, Option<Owned
             Err(e) => return Err(e.into()),
         }
     }
-    let said = receive(socket.as_fd())?;
-    let said =
-        said.ok_or_else(|| io::Error::other(format!("{KERNEL} ended without an answer; see the log")))?;
-    Ok((said.text, said.files.into_iter().next()))
+    let response = receive(socket.as_fd())?;
+    let response =
+        response.ok_or_else(|| io::Error::other(format!("{KERNEL} ended without an answer; see the log")))?;
+    Ok((response.text, response.files.into_iter().next()))
 }
 
 /// Waits for a helper to exit, killing it after `limit`, and then releases the GPU.
-fn end(mut mover: Child, limit: Duration, turn: Turn) {
+fn reap(mut mover: Child, limit: Duration, guard: GpuGuard) {
     let began = Instant::now();
     while matches!(mover.try_wait(), Ok(None)) {
         if began.elapsed() >= limit {
@@ -194,5 +201,5 @@ fn end(mut mover: Child, limit: Duration, turn: Turn) {
         }
         thread::sleep(POLL);
     }
-    drop(turn);
+    drop(guard);
 }

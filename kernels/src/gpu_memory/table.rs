@@ -9,14 +9,14 @@ pub(super) const UNIT_BYTES: u64 = 2 << 20;
 
 /// Identifies a file on this machine by its device and inode number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct FileId {
+pub(super) struct LocalFileId {
     pub(super) device: (u32, u32),
     pub(super) ino: u64,
 }
 
 /// Identifies the contents of a sealed file. If either field differs, the contents may have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Version {
+pub(super) struct SealedVersion {
     pub(super) size: u64,
     /// The file's ctime, in seconds and nanoseconds.
     pub(super) changed: (i64, u32),
@@ -24,18 +24,18 @@ pub(super) struct Version {
 
 /// Identifies a client connection. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ClientId(pub(super) u64);
+pub(super) struct GpuClientId(pub(super) u64);
 
 /// Identifies a GPU allocation. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct CopyId(u64);
+pub(super) struct AllocationId(u64);
 
 /// Describes the file contents that a GPU allocation holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Wanted {
-    pub(super) file: FileId,
+pub(super) struct AllocationSpec {
+    pub(super) file: LocalFileId,
     /// The version of a sealed file, or `None` for a writable buffer.
-    pub(super) version: Option<Version>,
+    pub(super) version: Option<SealedVersion>,
     pub(super) size: u64,
     /// The user ID of the file's owner. Like `name`, it is used only for status reports.
     pub(super) owner: u32,
@@ -44,7 +44,7 @@ pub(super) struct Wanted {
 
 /// The reason why GPU memory cannot be allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum AllocationError {
     /// The GPU has been drained and accepts no allocations.
     Drained,
     /// The file is larger than the whole GPU memory tier.
@@ -55,7 +55,7 @@ pub(super) enum Refused {
     TooMany,
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for AllocationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mib = |bytes: u64| bytes >> 20;
         match *self {
@@ -85,38 +85,38 @@ impl fmt::Display for Refused {
     }
 }
 
-struct Gpu {
+struct GpuBudget {
     budget: u64,
     used: u64,
     is_drained: bool,
 }
 
 /// One allocation in the table. `M` is a handle to its memory, which may still be loading.
-struct Copy<M> {
+struct AllocationEntry<M> {
     gpu: usize,
-    what: Wanted,
+    spec: AllocationSpec,
     memory: M,
     /// The number of client connections that are using the allocation.
     clients: usize,
     /// The logical time of the last use, for LRU eviction.
-    used: u64,
+    last_used: u64,
 }
 
-impl<M> Copy<M> {
+impl<M> AllocationEntry<M> {
     /// Returns the size that counts against the GPU's budget.
     const fn bytes(&self) -> u64 {
-        whole(self.what.size)
+        allocation_size(self.spec.size)
     }
 }
 
 /// Rounds `size` up to the allocation granularity.
-pub(super) const fn whole(size: u64) -> u64 {
+pub(super) const fn allocation_size(size: u64) -> u64 {
     size.div_ceil(UNIT_BYTES).saturating_mul(UNIT_BYTES)
 }
 
 /// The budget and usage of one GPU, in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Usage {
+pub(super) struct GpuTierUsage {
     pub(super) budget: u64,
     pub(super) used: u64,
     pub(super) is_drained: bool,
@@ -124,32 +124,32 @@ pub(super) struct Usage {
 
 /// One allocation in a status report.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Piece {
-    pub(super) what: Wanted,
+pub(super) struct AllocationInfo {
+    pub(super) spec: AllocationSpec,
     pub(super) bytes: u64,
     pub(super) clients: usize,
 }
 
 /// All GPU allocations of the service, and the clients that use them.
-pub(super) struct Table<M> {
-    gpus: Vec<Gpu>,
-    copies: BTreeMap<CopyId, Copy<M>>,
+pub(super) struct AllocationTable<M> {
+    gpus: Vec<GpuBudget>,
+    allocations: BTreeMap<AllocationId, AllocationEntry<M>>,
     /// The current allocation for each file and GPU index. Stale allocations that clients still use are not
     /// listed here.
-    newest: BTreeMap<(FileId, usize), CopyId>,
-    clients: BTreeMap<ClientId, BTreeSet<CopyId>>,
-    copies_max: usize,
+    current: BTreeMap<(LocalFileId, usize), AllocationId>,
+    clients: BTreeMap<GpuClientId, BTreeSet<AllocationId>>,
+    allocations_max: usize,
     /// The last value of the counter that provides both allocation IDs and LRU timestamps.
     last: u64,
-    gone: Vec<M>,
+    removed: Vec<M>,
 }
 
-impl<M: Clone> Table<M> {
+impl<M: Clone> AllocationTable<M> {
     /// Creates an empty table, with one budget in bytes per GPU.
-    pub(super) fn new(budgets: impl Iterator<Item = u64>, copies_max: usize) -> Self {
-        let gpus = budgets.map(|budget| Gpu { budget, used: 0, is_drained: false }).collect();
-        let (copies, newest, clients) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { gpus, copies, newest, clients, copies_max, last: 0, gone: Vec::new() }
+    pub(super) fn new(budgets: impl Iterator<Item = u64>, allocations_max: usize) -> Self {
+        let gpus = budgets.map(|budget| GpuBudget { budget, used: 0, is_drained: false }).collect();
+        let (allocations, newest, clients) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        Self { gpus, allocations, current: newest, clients, allocations_max, last: 0, removed: Vec::new() }
     }
 
     fn next(&mut self) -> u64 {
@@ -159,45 +159,45 @@ impl<M: Clone> Table<M> {
 
     /// Returns a file's allocation on a GPU, and marks it as used by the client. On a miss, evicts idle
     /// allocations as needed and calls `make` for the new handle.
-    pub(super) fn take(
+    pub(super) fn acquire(
         &mut self,
-        (client, gpu): (ClientId, usize),
-        wanted: &Wanted,
+        (client, gpu): (GpuClientId, usize),
+        wanted: &AllocationSpec,
         make: impl FnOnce() -> M,
-    ) -> Result<(CopyId, M), Refused> {
+    ) -> Result<(AllocationId, M), AllocationError> {
         if self.gpus[gpu].is_drained {
-            return Err(Refused::Drained);
+            return Err(AllocationError::Drained);
         }
-        let found = self.newest.get(&(wanted.file, gpu)).copied();
-        let same = found.filter(|id| self.copies[id].what.version == wanted.version);
+        let found = self.current.get(&(wanted.file, gpu)).copied();
+        let same = found.filter(|id| self.allocations[id].spec.version == wanted.version);
         let id = match same {
             Some(id) => id,
             None => {
                 // Any existing allocation holds another version of the file, so invalidate it.
-                found.into_iter().for_each(|id| self.forget(id));
-                self.make_room(gpu, whole(wanted.size))?;
+                found.into_iter().for_each(|id| self.invalidate(id));
+                self.evict(gpu, allocation_size(wanted.size))?;
                 self.add(gpu, wanted.clone(), make())
             }
         };
         let used = self.next();
         let is_new = self.clients.entry(client).or_default().insert(id);
-        let copy = self.copies.get_mut(&id).expect("the allocation was found or added above");
-        copy.used = used;
-        copy.clients += usize::from(is_new);
-        Ok((id, copy.memory.clone()))
+        let entry = self.allocations.get_mut(&id).expect("the allocation was found or added above");
+        entry.last_used = used;
+        entry.clients += usize::from(is_new);
+        Ok((id, entry.memory.clone()))
     }
 
     /// Returns the GPU index and description of a file's writable buffer, if it has one.
-    pub(super) fn buffer(&self, file: FileId) -> Option<(usize, Wanted)> {
-        let mut found = self.newest.range((file, 0)..=(file, usize::MAX));
-        let (&(_, gpu), id) = found.find(|(_, id)| self.copies[id].what.version.is_none())?;
-        Some((gpu, self.copies[id].what.clone()))
+    pub(super) fn buffer(&self, file: LocalFileId) -> Option<(usize, AllocationSpec)> {
+        let mut found = self.current.range((file, 0)..=(file, usize::MAX));
+        let (&(_, gpu), id) = found.find(|(_, id)| self.allocations[id].spec.version.is_none())?;
+        Some((gpu, self.allocations[id].spec.clone()))
     }
 
     /// Returns whether this version of the file is resident on any GPU.
-    pub(super) fn has(&self, wanted: &Wanted) -> bool {
-        let found = self.newest.range((wanted.file, 0)..=(wanted.file, usize::MAX));
-        found.into_iter().any(|(_, id)| self.copies[id].what.version == wanted.version)
+    pub(super) fn has(&self, wanted: &AllocationSpec) -> bool {
+        let found = self.current.range((wanted.file, 0)..=(wanted.file, usize::MAX));
+        found.into_iter().any(|(_, id)| self.allocations[id].spec.version == wanted.version)
     }
 
     /// Returns the GPU with the most free memory, or `None` if all GPUs are drained.
@@ -206,42 +206,43 @@ impl<M: Clone> Table<M> {
         open.max_by_key(|(at, gpu)| (gpu.budget.saturating_sub(gpu.used), usize::MAX - at)).map(|(at, _)| at)
     }
 
-    fn add(&mut self, gpu: usize, what: Wanted, memory: M) -> CopyId {
-        let id = CopyId(self.next());
-        self.gpus[gpu].used += whole(what.size);
-        self.newest.insert((what.file, gpu), id);
-        self.copies.insert(id, Copy { gpu, what, memory, clients: 0, used: id.0 });
+    fn add(&mut self, gpu: usize, spec: AllocationSpec, memory: M) -> AllocationId {
+        let id = AllocationId(self.next());
+        self.gpus[gpu].used += allocation_size(spec.size);
+        self.current.insert((spec.file, gpu), id);
+        self.allocations.insert(id, AllocationEntry { gpu, spec, memory, clients: 0, last_used: id.0 });
         id
     }
 
     /// Evicts idle allocations until `bytes` bytes and one table entry are free. Evicts nothing if that
     /// cannot be achieved.
-    fn make_room(&mut self, gpu: usize, bytes: u64) -> Result<(), Refused> {
-        let Gpu { budget, used, .. } = self.gpus[gpu];
+    fn evict(&mut self, gpu: usize, bytes: u64) -> Result<(), AllocationError> {
+        let GpuBudget { budget, used, .. } = self.gpus[gpu];
         if bytes > budget {
-            return Err(Refused::TooLarge { wanted: bytes, budget });
+            return Err(AllocationError::TooLarge { wanted: bytes, budget });
         }
-        let is_full = self.copies.len() >= self.copies_max;
+        let is_full = self.allocations.len() >= self.allocations_max;
         let mut free = budget.saturating_sub(used);
         if free >= bytes && !is_full {
             return Ok(());
         }
-        let idle = self.copies.iter().filter(|(_, copy)| copy.gpu == gpu && copy.clients == 0);
+        let idle = self.allocations.iter().filter(|(_, entry)| entry.gpu == gpu && entry.clients == 0);
         // Evict sealed files before writable buffers, because a buffer's contents cannot be reloaded.
-        let mut idle: Vec<_> =
-            idle.map(|(&id, copy)| ((copy.what.version.is_none(), copy.used), id, copy.bytes())).collect();
+        let mut idle: Vec<_> = idle
+            .map(|(&id, entry)| ((entry.spec.version.is_none(), entry.last_used), id, entry.bytes()))
+            .collect();
         let most = free + idle.iter().map(|(_, _, bytes)| bytes).sum::<u64>();
         if most < bytes {
-            return Err(Refused::InUse { wanted: bytes, free: most });
+            return Err(AllocationError::InUse { wanted: bytes, free: most });
         }
         if is_full && idle.is_empty() {
-            return Err(Refused::TooMany);
+            return Err(AllocationError::TooMany);
         }
         idle.sort_unstable();
         for (_, id, bytes_freed) in idle {
             self.remove(id);
             free += bytes_freed;
-            if free >= bytes && self.copies.len() < self.copies_max {
+            if free >= bytes && self.allocations.len() < self.allocations_max {
                 break;
             }
         }
@@ -249,18 +250,18 @@ impl<M: Clone> Table<M> {
     }
 
     /// Invalidates a file's allocation on a GPU, because the GPU has lost its contents.
-    pub(super) fn lost(&mut self, file: FileId, gpu: usize) {
-        if let Some(&id) = self.newest.get(&(file, gpu)) {
-            self.forget(id);
+    pub(super) fn invalidate_file(&mut self, file: LocalFileId, gpu: usize) {
+        if let Some(&id) = self.current.get(&(file, gpu)) {
+            self.invalidate(id);
         }
     }
 
     /// Stops handing out an allocation. It is removed as soon as no client uses it.
-    fn forget(&mut self, id: CopyId) {
-        let Some(copy) = self.copies.get(&id) else { return };
-        let (key, is_idle) = ((copy.what.file, copy.gpu), copy.clients == 0);
-        if self.newest.get(&key) == Some(&id) {
-            self.newest.remove(&key);
+    fn invalidate(&mut self, id: AllocationId) {
+        let Some(entry) = self.allocations.get(&id) else { return };
+        let (key, is_idle) = ((entry.spec.file, entry.gpu), entry.clients == 0);
+        if self.current.get(&key) == Some(&id) {
+            self.current.remove(&key);
         }
         if is_idle {
             self.remove(id);
@@ -268,29 +269,29 @@ impl<M: Clone> Table<M> {
     }
 
     /// Removes an allocation immediately, even if it is in use. Existing mappings in clients remain valid.
-    pub(super) fn remove(&mut self, id: CopyId) {
-        let Some(copy) = self.copies.remove(&id) else { return };
-        let key = (copy.what.file, copy.gpu);
-        if self.newest.get(&key) == Some(&id) {
-            self.newest.remove(&key);
+    pub(super) fn remove(&mut self, id: AllocationId) {
+        let Some(entry) = self.allocations.remove(&id) else { return };
+        let key = (entry.spec.file, entry.gpu);
+        if self.current.get(&key) == Some(&id) {
+            self.current.remove(&key);
         }
-        self.gpus[copy.gpu].used -= copy.bytes();
-        self.gone.push(copy.memory);
+        self.gpus[entry.gpu].used -= entry.bytes();
+        self.removed.push(entry.memory);
     }
 
     /// Removes a file's current allocations from all GPUs.
-    pub(super) fn remove_file(&mut self, file: FileId) {
-        let all: Vec<_> = self.newest.range((file, 0)..=(file, usize::MAX)).map(|(_, &id)| id).collect();
+    pub(super) fn remove_file(&mut self, file: LocalFileId) {
+        let all: Vec<_> = self.current.range((file, 0)..=(file, usize::MAX)).map(|(_, &id)| id).collect();
         all.into_iter().for_each(|id| self.remove(id));
     }
 
     /// Releases a disconnected client's allocations, so that they can be evicted.
-    pub(super) fn leave(&mut self, client: ClientId) {
+    pub(super) fn disconnect(&mut self, client: GpuClientId) {
         for id in self.clients.remove(&client).unwrap_or_default() {
-            let Some(copy) = self.copies.get_mut(&id) else { continue };
-            copy.clients -= 1;
-            let is_newest = self.newest.get(&(copy.what.file, copy.gpu)) == Some(&id);
-            if copy.clients == 0 && !is_newest {
+            let Some(entry) = self.allocations.get_mut(&id) else { continue };
+            entry.clients -= 1;
+            let is_newest = self.current.get(&(entry.spec.file, entry.gpu)) == Some(&id);
+            if entry.clients == 0 && !is_newest {
                 self.remove(id);
             }
         }
@@ -302,30 +303,33 @@ impl<M: Clone> Table<M> {
         self.gpus[gpu].is_drained = drains;
         if drains {
             let all: Vec<_> =
-                self.copies.iter().filter(|(_, copy)| copy.gpu == gpu).map(|(&id, _)| id).collect();
+                self.allocations.iter().filter(|(_, entry)| entry.gpu == gpu).map(|(&id, _)| id).collect();
             all.into_iter().for_each(|id| self.remove(id));
         }
     }
 
     /// Returns the memory handles removed since the last call. The caller should drop them without holding a
     /// lock, because that can be slow.
-    pub(super) fn gone(&mut self) -> Vec<M> {
-        std::mem::take(&mut self.gone)
+    pub(super) fn removed(&mut self) -> Vec<M> {
+        std::mem::take(&mut self.removed)
     }
 
-    pub(super) fn usage(&self, gpu: usize) -> Usage {
-        let Gpu { budget, used, is_drained } = self.gpus[gpu];
-        Usage { budget, used, is_drained }
+    pub(super) fn usage(&self, gpu: usize) -> GpuTierUsage {
+        let GpuBudget { budget, used, is_drained } = self.gpus[gpu];
+        GpuTierUsage { budget, used, is_drained }
     }
 
     /// Lists the allocations on a GPU, largest first.
-    pub(super) fn pieces(&self, gpu: usize) -> Vec<Piece> {
-        let here = self.copies.values().filter(|copy| copy.gpu == gpu);
-        let piece =
-            |copy: &Copy<M>| Piece { what: copy.what.clone(), bytes: copy.bytes(), clients: copy.clients };
-        let mut pieces: Vec<_> = here.map(piece).collect();
-        pieces.sort_by(|one, other| (other.bytes, &one.what.name).cmp(&(one.bytes, &other.what.name)));
-        pieces
+    pub(super) fn list(&self, gpu: usize) -> Vec<AllocationInfo> {
+        let on_gpu = self.allocations.values().filter(|entry| entry.gpu == gpu);
+        let info = |entry: &AllocationEntry<M>| AllocationInfo {
+            spec: entry.spec.clone(),
+            bytes: entry.bytes(),
+            clients: entry.clients,
+        };
+        let mut infos: Vec<_> = on_gpu.map(info).collect();
+        infos.sort_by(|one, other| (other.bytes, &one.spec.name).cmp(&(one.bytes, &other.spec.name)));
+        infos
     }
 }
 
@@ -337,115 +341,131 @@ mod tests {
 
     /// Creates a table for two GPUs with a budget of `units` allocation units each. Integers stand in for
     /// memory handles.
-    fn table(units: u64) -> Table<u64> {
-        Table::new([units * UNIT_BYTES; 2].into_iter(), 100)
+    fn table(units: u64) -> AllocationTable<u64> {
+        AllocationTable::new([units * UNIT_BYTES; 2].into_iter(), 100)
     }
 
-    fn wanted(ino: u64, units: u64) -> Wanted {
+    fn wanted(ino: u64, units: u64) -> AllocationSpec {
         let size = units * UNIT_BYTES - 1;
-        let version = Some(Version { size, changed: (1, 2) });
-        Wanted { file: FileId { device: (0, 9), ino }, version, size, owner: 7, name: ino.to_string() }
+        let version = Some(SealedVersion { size, changed: (1, 2) });
+        AllocationSpec {
+            file: LocalFileId { device: (0, 9), ino },
+            version,
+            size,
+            owner: 7,
+            name: ino.to_string(),
+        }
     }
 
     /// Acquires an allocation on the first GPU for the client with the ID `program`.
-    fn take(table: &mut Table<u64>, program: u64, wanted: &Wanted) -> Result<u64, Refused> {
+    fn acquire(
+        table: &mut AllocationTable<u64>,
+        program: u64,
+        wanted: &AllocationSpec,
+    ) -> Result<u64, AllocationError> {
         let ino = wanted.file.ino;
-        table.take((ClientId(program), GPU), wanted, || ino).map(|(_, memory)| memory)
+        table.acquire((GpuClientId(program), GPU), wanted, || ino).map(|(_, memory)| memory)
     }
 
     #[test]
-    fn what_was_used_least_lately_makes_way_and_nothing_that_a_program_has() {
+    fn eviction_is_lru_and_skips_allocations_in_use() {
         let mut table = table(3);
         for file in [1, 2, 3] {
-            assert_eq!(take(&mut table, file, &wanted(file, 1)), Ok(file));
+            assert_eq!(acquire(&mut table, file, &wanted(file, 1)), Ok(file));
         }
-        let refused = Refused::InUse { wanted: UNIT_BYTES, free: 0 };
-        assert_eq!(take(&mut table, 9, &wanted(4, 1)), Err(refused));
+        let refused = AllocationError::InUse { wanted: UNIT_BYTES, free: 0 };
+        assert_eq!(acquire(&mut table, 9, &wanted(4, 1)), Err(refused));
         // A second client starts using file 1.
-        assert_eq!(take(&mut table, 8, &wanted(1, 1)), Ok(1));
-        (1..=3).for_each(|program| table.leave(ClientId(program)));
-        assert_eq!(take(&mut table, 9, &wanted(4, 1)), Ok(4));
-        assert_eq!(table.gone(), [2], "the oldest idle allocation is evicted");
-        let refused = Refused::InUse { wanted: 2 * UNIT_BYTES, free: UNIT_BYTES };
-        assert_eq!(take(&mut table, 9, &wanted(5, 2)), Err(refused));
-        assert!(table.gone().is_empty(), "a failed request evicts nothing");
-        let refused = Refused::TooLarge { wanted: 4 * UNIT_BYTES, budget: 3 * UNIT_BYTES };
-        assert_eq!(take(&mut table, 9, &wanted(6, 4)), Err(refused));
+        assert_eq!(acquire(&mut table, 8, &wanted(1, 1)), Ok(1));
+        (1..=3).for_each(|program| table.disconnect(GpuClientId(program)));
+        assert_eq!(acquire(&mut table, 9, &wanted(4, 1)), Ok(4));
+        assert_eq!(table.removed(), [2], "the oldest idle allocation is evicted");
+        let refused = AllocationError::InUse { wanted: 2 * UNIT_BYTES, free: UNIT_BYTES };
+        assert_eq!(acquire(&mut table, 9, &wanted(5, 2)), Err(refused));
+        assert!(table.removed().is_empty(), "a failed request evicts nothing");
+        let refused = AllocationError::TooLarge { wanted: 4 * UNIT_BYTES, budget: 3 * UNIT_BYTES };
+        assert_eq!(acquire(&mut table, 9, &wanted(6, 4)), Err(refused));
     }
 
     #[test]
-    fn a_program_that_takes_a_file_twice_has_it_once() {
+    fn repeated_acquire_counts_client_once() {
         let mut table = table(1);
         for _ in 0..2 {
-            assert_eq!(take(&mut table, 1, &wanted(1, 1)), Ok(1));
+            assert_eq!(acquire(&mut table, 1, &wanted(1, 1)), Ok(1));
         }
-        table.leave(ClientId(1));
-        table.leave(ClientId(1));
-        assert_eq!(take(&mut table, 1, &wanted(2, 1)), Ok(2));
-        assert_eq!(table.gone(), [1]);
+        table.disconnect(GpuClientId(1));
+        table.disconnect(GpuClientId(1));
+        assert_eq!(acquire(&mut table, 1, &wanted(2, 1)), Ok(2));
+        assert_eq!(table.removed(), [1]);
     }
 
     #[test]
-    fn a_file_that_changed_is_loaded_again_and_the_old_bytes_stay_with_who_has_them() {
+    fn changed_file_reloads_while_old_version_stays_in_use() {
         let mut table = table(2);
         let old = wanted(1, 1);
-        let new = Wanted { version: Some(Version { size: old.size, changed: (1, 3) }), ..old.clone() };
-        assert_eq!(take(&mut table, 1, &old), Ok(1));
+        let new = AllocationSpec {
+            version: Some(SealedVersion { size: old.size, changed: (1, 3) }),
+            ..old.clone()
+        };
+        assert_eq!(acquire(&mut table, 1, &old), Ok(1));
         assert!(table.has(&old) && !table.has(&new));
-        let (id, memory) = table.take((ClientId(2), GPU), &new, || 10).expect("room");
-        assert_eq!((memory, table.gone(), table.usage(GPU).used), (10, vec![], 2 * UNIT_BYTES));
-        table.leave(ClientId(1));
-        assert_eq!((table.gone(), table.usage(GPU).used), (vec![1], UNIT_BYTES), "stale version is freed");
+        let (id, memory) = table.acquire((GpuClientId(2), GPU), &new, || 10).expect("room");
+        assert_eq!((memory, table.removed(), table.usage(GPU).used), (10, vec![], 2 * UNIT_BYTES));
+        table.disconnect(GpuClientId(1));
+        assert_eq!((table.removed(), table.usage(GPU).used), (vec![1], UNIT_BYTES), "stale version is freed");
         // Simulate a failed load.
         table.remove(id);
-        table.leave(ClientId(2));
-        assert_eq!((table.gone(), table.usage(GPU).used), (vec![10], 0));
+        table.disconnect(GpuClientId(2));
+        assert_eq!((table.removed(), table.usage(GPU).used), (vec![10], 0));
     }
 
     #[test]
-    fn buffers_make_way_after_all_copies() {
+    fn buffers_are_evicted_after_sealed_files() {
         let mut table = table(2);
-        let buffer = Wanted { version: None, ..wanted(1, 1) };
-        take(&mut table, 1, &buffer).and_then(|_| take(&mut table, 1, &wanted(2, 1))).expect("room");
+        let buffer = AllocationSpec { version: None, ..wanted(1, 1) };
+        acquire(&mut table, 1, &buffer).and_then(|_| acquire(&mut table, 1, &wanted(2, 1))).expect("room");
         assert_eq!(table.buffer(buffer.file), Some((GPU, buffer.clone())));
         assert_eq!(table.buffer(wanted(2, 1).file), None);
-        table.leave(ClientId(1));
-        take(&mut table, 2, &wanted(3, 1)).expect("room");
-        assert_eq!(table.gone(), [2]);
-        take(&mut table, 2, &wanted(4, 1)).expect("room");
-        assert_eq!((table.gone(), table.buffer(buffer.file)), (vec![1], None));
+        table.disconnect(GpuClientId(1));
+        acquire(&mut table, 2, &wanted(3, 1)).expect("room");
+        assert_eq!(table.removed(), [2]);
+        acquire(&mut table, 2, &wanted(4, 1)).expect("room");
+        assert_eq!((table.removed(), table.buffer(buffer.file)), (vec![1], None));
     }
 
     #[test]
-    fn a_gpu_is_let_go_whoever_uses_it() {
+    fn drain_removes_allocations_in_use() {
         let mut table = table(2);
-        assert_eq!(take(&mut table, 1, &wanted(1, 1)), Ok(1));
+        assert_eq!(acquire(&mut table, 1, &wanted(1, 1)), Ok(1));
         assert_eq!(table.emptiest(), Some(1));
         table.drain(GPU, true);
-        assert_eq!((table.gone(), take(&mut table, 1, &wanted(1, 1))), (vec![1], Err(Refused::Drained)));
+        assert_eq!(
+            (table.removed(), acquire(&mut table, 1, &wanted(1, 1))),
+            (vec![1], Err(AllocationError::Drained))
+        );
         table.drain(1, true);
         assert_eq!(table.emptiest(), None);
         table.drain(GPU, false);
-        assert_eq!(take(&mut table, 1, &wanted(1, 1)), Ok(1));
-        table.leave(ClientId(1));
-        assert_eq!(table.pieces(GPU)[0].clients, 0);
+        assert_eq!(acquire(&mut table, 1, &wanted(1, 1)), Ok(1));
+        table.disconnect(GpuClientId(1));
+        assert_eq!(table.list(GPU)[0].clients, 0);
     }
 
     #[test]
-    fn there_are_only_so_many() {
-        let mut table = Table::new([u64::MAX].into_iter(), 3);
+    fn allocation_count_is_limited() {
+        let mut table = AllocationTable::new([u64::MAX].into_iter(), 3);
         for file in 1..=3 {
-            assert_eq!(take(&mut table, file, &wanted(file, 1)), Ok(file));
+            assert_eq!(acquire(&mut table, file, &wanted(file, 1)), Ok(file));
         }
-        assert_eq!(take(&mut table, 4, &wanted(4, 1)), Err(Refused::TooMany));
-        table.leave(ClientId(2));
-        assert_eq!((take(&mut table, 4, &wanted(4, 1)), table.gone()), (Ok(4), vec![2]));
+        assert_eq!(acquire(&mut table, 4, &wanted(4, 1)), Err(AllocationError::TooMany));
+        table.disconnect(GpuClientId(2));
+        assert_eq!((acquire(&mut table, 4, &wanted(4, 1)), table.removed()), (Ok(4), vec![2]));
     }
 
     /// Under random operations, the accounted usage must equal the sum of the allocations, and no allocation
     /// in use may be evicted.
     #[test]
-    fn sums_hold_in_any_order() {
+    fn accounting_holds_under_random_operations() {
         let (mut table, mut state) = (table(8), 1_u64);
         let mut below = |most: u64| {
             state ^= state << 13;
@@ -457,17 +477,17 @@ mod tests {
         for _ in 0..20_000 {
             let (program, file) = (below(5), below(20));
             if below(4) == 0 {
-                table.leave(ClientId(program));
+                table.disconnect(GpuClientId(program));
                 has.retain(|(own, _)| *own != program);
-            } else if take(&mut table, program, &wanted(file, 1 + file % 3)).is_ok() {
+            } else if acquire(&mut table, program, &wanted(file, 1 + file % 3)).is_ok() {
                 has.insert((program, file));
             }
-            let gone = table.gone();
-            assert!(has.iter().all(|(_, file)| !gone.contains(file)), "{gone:?} of {has:?}");
-            let pieces = table.pieces(GPU);
-            let sum: u64 = pieces.iter().map(|piece| piece.bytes).sum();
+            let removed = table.removed();
+            assert!(has.iter().all(|(_, file)| !removed.contains(file)), "{removed:?} of {has:?}");
+            let infos = table.list(GPU);
+            let sum: u64 = infos.iter().map(|info| info.bytes).sum();
             assert!(sum == table.usage(GPU).used && sum <= 8 * UNIT_BYTES);
-            assert_eq!(pieces.iter().map(|piece| piece.clients).sum::<usize>(), has.len());
+            assert_eq!(infos.iter().map(|info| info.clients).sum::<usize>(), has.len());
         }
     }
 }

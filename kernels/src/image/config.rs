@@ -10,18 +10,18 @@ use crate::{Image, Task};
 
 const PATH: &str = "PATH";
 /// Maps Rust's architecture names to OCI's names, for the architectures where they differ.
-const MACHINES: [(&str, &str); 2] = [("x86_64", "amd64"), ("aarch64", "arm64")];
+const ARCHITECTURES: [(&str, &str); 2] = [("x86_64", "amd64"), ("aarch64", "arm64")];
 
 /// Returns this machine's architecture as OCI images name it.
-pub(super) fn machine() -> &'static str {
+pub(super) fn host_architecture() -> &'static str {
     let own = std::env::consts::ARCH;
-    MACHINES.iter().find(|(name, _)| *name == own).map_or(own, |(_, name)| name)
+    ARCHITECTURES.iter().find(|(name, _)| *name == own).map_or(own, |(_, name)| name)
 }
 
 /// An image's default command, environment and working directory. All are empty for an image without
 /// `config.json`.
 #[derive(Debug, Default)]
-pub(crate) struct Config {
+pub(crate) struct ImageConfig {
     env: Vec<String>,
     entrypoint: Vec<String>,
     cmd: Vec<String>,
@@ -32,17 +32,17 @@ pub(crate) struct Config {
 }
 
 #[derive(Deserialize)]
-struct Written {
+struct ConfigJson {
     #[serde(default)]
     architecture: String,
-    config: Option<OfImage>,
-    process: Option<OfBundle>,
+    config: Option<OciImageConfig>,
+    process: Option<OciProcess>,
     starter: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct OfImage {
+struct OciImageConfig {
     env: Option<Vec<String>>,
     entrypoint: Option<Vec<String>>,
     cmd: Option<Vec<String>>,
@@ -51,28 +51,28 @@ struct OfImage {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct OfBundle {
+struct OciProcess {
     args: Option<Vec<String>>,
     env: Option<Vec<String>>,
     cwd: String,
 }
 
-impl Config {
+impl ImageConfig {
     pub(crate) fn read(from: impl io::Read) -> io::Result<Self> {
         let wrong = |e| io::Error::other(format!("{}: {e}", super::CONFIG));
-        let Written { architecture, config, process, starter } =
-            serde_json::from_slice(&super::text(from)?).map_err(wrong)?;
-        if !["", machine()].contains(&&*architecture) {
+        let ConfigJson { architecture, config, process, starter } =
+            serde_json::from_slice(&super::read_metadata(from)?).map_err(wrong)?;
+        if !["", host_architecture()].contains(&&*architecture) {
             return Err(io::Error::other(format!(
                 "the image is for {architecture}, but this machine is {}",
-                machine()
+                host_architecture()
             )));
         }
-        if let Some(OfBundle { args, env, cwd }) = process {
+        if let Some(OciProcess { args, env, cwd }) = process {
             let (env, entrypoint) = (env.unwrap_or_default(), args.unwrap_or_default());
             return Ok(Self { env, entrypoint, cmd: Vec::new(), dir: cwd, starter });
         }
-        let OfImage { env, entrypoint, cmd, working_dir } = config.unwrap_or_default();
+        let OciImageConfig { env, entrypoint, cmd, working_dir } = config.unwrap_or_default();
         Ok(Self {
             env: env.unwrap_or_default(),
             entrypoint: entrypoint.unwrap_or_default(),
@@ -83,7 +83,7 @@ impl Config {
     }
 
     /// Fills in a task's command, working directory and environment from the image's defaults.
-    pub(crate) fn complete(&self, image: &Image, task: &mut Task) -> io::Result<()> {
+    pub(crate) fn apply_defaults(&self, image: &Image, task: &mut Task) -> io::Result<()> {
         if let Some(at) = image.program_at {
             let has_args = task.argv.len() > at;
             let own = self.entrypoint.iter().chain(self.cmd.iter().filter(|_| !has_args)).cloned();

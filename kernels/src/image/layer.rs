@@ -31,19 +31,19 @@ const OPAQUE: &[u8] = b".wh..wh..opq";
 
 /// The bytes and entries unpacked so far, which are checked against the limits for one image.
 #[derive(Default)]
-pub(super) struct Room {
+pub(super) struct UnpackBudget {
     bytes: u64,
     names: u64,
 }
 
-impl Room {
+impl UnpackBudget {
     /// Accounts for one more entry of the given size, and fails if a limit is exceeded.
-    pub(super) fn take(&mut self, bytes: u64) -> io::Result<()> {
+    pub(super) fn charge_entry(&mut self, bytes: u64) -> io::Result<()> {
         self.names += 1;
-        self.take_bytes(bytes)
+        self.charge_bytes(bytes)
     }
 
-    pub(super) fn take_bytes(&mut self, bytes: u64) -> io::Result<()> {
+    pub(super) fn charge_bytes(&mut self, bytes: u64) -> io::Result<()> {
         self.bytes = self.bytes.saturating_add(bytes);
         if self.bytes > BYTES_MAX {
             return Err(io::Error::other(format!(
@@ -59,7 +59,7 @@ impl Room {
 }
 
 /// The attributes of a file, directory or link to create.
-pub(super) struct New {
+pub(super) struct ImageEntry {
     pub(super) kind: EntryType,
     pub(super) mode: u32,
     /// The modification time in Unix seconds.
@@ -68,27 +68,27 @@ pub(super) struct New {
     pub(super) link: Option<Vec<u8>>,
 }
 
-pub(super) struct Layer {
+pub(super) struct LayerWriter {
     root: OwnedFd,
     /// The paths that this layer has created. Whiteouts skip them, because they apply only to lower layers.
-    own: HashSet<PathBuf>,
+    created: HashSet<PathBuf>,
     /// The most recently opened directory. It is cached because consecutive entries usually share a
     /// directory.
     last: Option<(PathBuf, OwnedFd)>,
     buffer: Vec<u8>,
 }
 
-pub(super) fn lay(from: impl Read, root: &Path, room: &mut Room) -> io::Result<()> {
-    let mut layer = Layer::new(root)?;
+pub(super) fn extract(from: impl Read, root: &Path, budget: &mut UnpackBudget) -> io::Result<()> {
+    let mut layer = LayerWriter::new(root)?;
     let mut archive = tar::Archive::new(from);
     for entry in archive.entries()? {
         let mut entry = entry?;
-        let path = inside(&entry.path_bytes())?;
+        let path = relative_path(&entry.path_bytes())?;
         // Skip the entry for the root directory.
         let Some(name) = path.file_name().map(OsStr::to_owned) else { continue };
-        room.take(entry.size())?;
+        budget.charge_entry(entry.size())?;
         layer
-            .put(&mut entry, &path, &name)
+            .apply_entry(&mut entry, &path, &name)
             .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
     }
     Ok(())
@@ -96,7 +96,7 @@ pub(super) fn lay(from: impl Read, root: &Path, room: &mut Room) -> io::Result<(
 
 /// Creates a directory within the image's root if it does not exist.
 pub(super) fn make_dir(root: &Path, name: &str) -> io::Result<()> {
-    Layer::new(root)?.dir(Path::new(name)).map(drop)
+    LayerWriter::new(root)?.dir(Path::new(name)).map(drop)
 }
 
 /// Creates an empty file within the image's root if it does not exist.
@@ -113,7 +113,7 @@ fn open_dir(path: &Path) -> io::Result<OwnedFd> {
 }
 
 /// Converts an archive entry's name to a path relative to the image's root. Rejects names that contain `..`.
-fn inside(name: &[u8]) -> io::Result<PathBuf> {
+fn relative_path(name: &[u8]) -> io::Result<PathBuf> {
     let mut path = PathBuf::new();
     for part in Path::new(OsStr::from_bytes(name)).components() {
         match part {
@@ -131,13 +131,13 @@ fn inside(name: &[u8]) -> io::Result<PathBuf> {
 }
 
 /// Returns the parent directory of a path within the image.
-fn above(path: &Path) -> &Path {
+fn parent_of(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
 }
 
-impl Layer {
+impl LayerWriter {
     pub(super) fn new(root: &Path) -> io::Result<Self> {
-        Ok(Self { root: open_dir(root)?, own: HashSet::new(), last: None, buffer: vec![0; WRITE_BYTES] })
+        Ok(Self { root: open_dir(root)?, created: HashSet::new(), last: None, buffer: vec![0; WRITE_BYTES] })
     }
 
     fn open(&self, path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
@@ -152,7 +152,7 @@ impl Layer {
             let found = match self.open(path, OFlags::PATH | OFlags::DIRECTORY) {
                 Err(Errno::NOENT) => {
                     let name = path.file_name().ok_or(Errno::NOENT)?.to_owned();
-                    let dir = self.dir(above(path))?;
+                    let dir = self.dir(parent_of(path))?;
                     // EEXIST can occur here if the name is a dangling symbolic link.
                     ignore(mkdirat(dir, &name, Mode::from_raw_mode(0o755)), Errno::EXIST)?;
                     self.open(path, OFlags::PATH | OFlags::DIRECTORY)
@@ -164,34 +164,39 @@ impl Layer {
         self.last.as_ref().map(|(_, dir)| dir).ok_or_else(|| Errno::NOENT.into())
     }
 
-    fn put(&mut self, entry: &mut tar::Entry<'_, impl Read>, path: &Path, name: &OsStr) -> io::Result<()> {
-        let at = above(path);
+    fn apply_entry(
+        &mut self,
+        entry: &mut tar::Entry<'_, impl Read>,
+        path: &Path,
+        name: &OsStr,
+    ) -> io::Result<()> {
+        let at = parent_of(path);
         if name.as_bytes() == OPAQUE {
-            return self.clear(at, 0);
+            return self.clear_lower_layers(at, 0);
         }
-        if let Some(gone) = name.as_bytes().strip_prefix(WHITEOUT) {
-            let gone = OsStr::from_bytes(gone);
-            if gone.is_empty() || [".", ".."].iter().any(|dots| gone == *dots) {
+        if let Some(deleted) = name.as_bytes().strip_prefix(WHITEOUT) {
+            let deleted = OsStr::from_bytes(deleted);
+            if deleted.is_empty() || [".", ".."].iter().any(|dots| deleted == *dots) {
                 return Err(io::Error::other("a layer has a whiteout entry with an invalid name"));
             }
             // Do not remove a replacement that this layer has already created.
-            let is_own = self.own.contains(&at.join(gone));
-            return if is_own { Ok(()) } else { remove(self.dir(at)?, gone, 0) };
+            let is_own = self.created.contains(&at.join(deleted));
+            return if is_own { Ok(()) } else { remove(self.dir(at)?, deleted, 0) };
         }
         let kind = entry.header().entry_type();
         let is_file = matches!(kind, EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse);
         let mtime = if is_file { entry.header().mtime()? } else { 0 };
         let link = entry.link_name_bytes().map(|name| name.into_owned());
-        self.make(path, New { kind, mode: entry.header().mode()?, mtime, link }, entry)
+        self.create(path, ImageEntry { kind, mode: entry.header().mode()?, mtime, link }, entry)
     }
 
     /// Creates an entry, replacing any existing entry at `path`. If both entries are directories, the
     /// existing contents are preserved.
-    pub(super) fn make(&mut self, path: &Path, new: New, mut data: impl Read) -> io::Result<()> {
+    pub(super) fn create(&mut self, path: &Path, new: ImageEntry, mut data: impl Read) -> io::Result<()> {
         // The root directory exists already.
         let Some(name) = path.file_name() else { return Ok(()) };
-        let New { kind, mode, mtime, link } = new;
-        let (at, mode) = (above(path), Mode::from_raw_mode(mode & 0o777));
+        let ImageEntry { kind, mode, mtime, link } = new;
+        let (at, mode) = (parent_of(path), Mode::from_raw_mode(mode & 0o777));
         match kind {
             EntryType::Directory => {
                 let dir = self.dir(at)?;
@@ -233,25 +238,25 @@ impl Layer {
                 symlinkat(OsStr::from_bytes(&target), dir, name)?;
             }
             EntryType::Link => {
-                let target = inside(&link.ok_or(ErrorKind::InvalidData)?)?;
+                let target = relative_path(&link.ok_or(ErrorKind::InvalidData)?)?;
                 let other = target.file_name().ok_or(ErrorKind::InvalidData)?;
-                let there = self.open(above(&target), OFlags::PATH | OFlags::DIRECTORY)?;
+                let target_dir = self.open(parent_of(&target), OFlags::PATH | OFlags::DIRECTORY)?;
                 let dir = self.dir(at)?;
                 remove(dir, name, 0)?;
-                linkat(&there, other, dir, name, AtFlags::empty())?;
+                linkat(&target_dir, other, dir, name, AtFlags::empty())?;
             }
             // Skip devices and FIFOs. Jobs use only the host's devices.
             _ => return Ok(()),
         }
         // Record the entry and its parent directories as belonging to this layer.
-        let new = path.ancestors().take_while(|path| !self.own.contains(*path)).map(Path::to_owned);
+        let new = path.ancestors().take_while(|path| !self.created.contains(*path)).map(Path::to_owned);
         let new: Vec<_> = new.collect();
-        self.own.extend(new);
+        self.created.extend(new);
         Ok(())
     }
 
     /// Applies an opaque whiteout: removes everything under `path` that came from lower layers.
-    fn clear(&mut self, path: &Path, depth: usize) -> io::Result<()> {
+    fn clear_lower_layers(&mut self, path: &Path, depth: usize) -> io::Result<()> {
         if depth > DEPTH_MAX {
             return Err(io::Error::other("directories are nested too deeply"));
         }
@@ -260,10 +265,10 @@ impl Layer {
         let Some(dir) = found(dir)? else { return Ok(()) };
         for (name, kind) in list(&dir)? {
             let path = path.join(&name);
-            if !self.own.contains(&path) {
+            if !self.created.contains(&path) {
                 remove(&dir, &name, depth)?;
             } else if kind == FileType::Directory {
-                self.clear(&path, depth + 1)?;
+                self.clear_lower_layers(&path, depth + 1)?;
             }
         }
         Ok(())

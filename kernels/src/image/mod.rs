@@ -14,27 +14,27 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::Path;
 
-pub(crate) use config::Config;
+pub(crate) use config::ImageConfig;
 
 /// The subdirectory that holds an unpacked image's root filesystem, next to `CONFIG`. `umoci unpack` uses the
 /// same layout.
 pub(crate) const ROOT: &str = "rootfs";
 pub(crate) const CONFIG: &str = "config.json";
 /// The size limit for an image's JSON metadata files, which typically have tens of kilobytes.
-const TEXT_BYTES_MAX: u64 = 4 << 20;
+const METADATA_BYTES_MAX: u64 = 4 << 20;
 
 /// Unpacks an image archive into the empty directory `dir`.
 pub(crate) fn unpack(archive: &File, dir: &Path) -> io::Result<()> {
     let root = dir.join(ROOT);
     fs::create_dir(&root)?;
-    let mut room = layer::Room::default();
-    let config = if let Some(begin) = sif::root(archive)? {
-        squash::lay(archive, begin, &root, &mut room)?;
+    let mut budget = layer::UnpackBudget::default();
+    let config = if let Some(begin) = sif::root_offset(archive)? {
+        squash::extract(archive, begin, &root, &mut budget)?;
         serde_json::json!({ "config": { "Entrypoint": [sif::RUN] }, "starter": sif::EXEC }).to_string().into()
     } else {
         let archive = archive::Archive::read(archive)?;
         for &layer in archive.layers() {
-            layer::lay(archive.open(layer)?, &root, &mut room)?;
+            layer::extract(archive.open(layer)?, &root, &mut budget)?;
         }
         archive.config()?
     };
@@ -49,12 +49,12 @@ pub(crate) fn unpack(archive: &File, dir: &Path) -> io::Result<()> {
     fs::write(dir.join(CONFIG), config)
 }
 
-fn text(from: impl io::Read) -> io::Result<Vec<u8>> {
+fn read_metadata(from: impl io::Read) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
-    if from.take(TEXT_BYTES_MAX + 1).read_to_end(&mut text)? as u64 > TEXT_BYTES_MAX {
+    if from.take(METADATA_BYTES_MAX + 1).read_to_end(&mut text)? as u64 > METADATA_BYTES_MAX {
         return Err(io::Error::other(format!(
             "a metadata file of the image is larger than {} MiB",
-            TEXT_BYTES_MAX >> 20
+            METADATA_BYTES_MAX >> 20
         )));
     }
     Ok(text)

@@ -12,16 +12,16 @@ use std::path::{Path, PathBuf};
 use flate2::bufread::ZlibDecoder;
 use tar::EntryType;
 
-use super::layer::{Layer, New, Room};
+use super::layer::{ImageEntry, LayerWriter, UnpackBudget};
 
 const GZIP: u64 = 1;
 /// The uncompressed size of a SquashFS metadata block.
 const TABLE_BLOCK_BYTES: u64 = 8192;
 const BLOCK_BYTES_MAX: u64 = 1 << 20;
-/// The flag in a metadata block's size field that marks the block as uncompressed. `PLAIN` is the flag for
+/// The flag in a metadata block's size field that marks the block as uncompressed. `DATA_UNCOMPRESSED` is the flag for
 /// data blocks.
-const TABLE_PLAIN: u64 = 1 << 15;
-const PLAIN: u64 = 1 << 24;
+const TABLE_UNCOMPRESSED: u64 = 1 << 15;
+const DATA_UNCOMPRESSED: u64 = 1 << 24;
 /// The size of an entry in the fragment table. A fragment is a block that holds the tails of several files.
 const FRAGMENT_BYTES: u64 = 16;
 const NO_FRAGMENT: u64 = u32::MAX as u64;
@@ -55,7 +55,7 @@ fn name(from: &mut impl Read, len: u64) -> io::Result<Vec<u8>> {
     from.read_exact(&mut name).map(|()| name)
 }
 
-struct Squash<'a> {
+struct SquashFs<'a> {
     file: &'a File,
     begin: u64,
     block_bytes: u64,
@@ -66,16 +66,16 @@ struct Squash<'a> {
 }
 
 /// A sequential reader for a SquashFS metadata table.
-struct Table<'a> {
-    of: &'a Squash<'a>,
+struct MetadataReader<'a> {
+    of: &'a SquashFs<'a>,
     block: Cursor<Vec<u8>>,
     next: u64,
 }
 
 /// A sequential reader for the contents of one file.
-struct Data<'a> {
+struct SquashFileReader<'a> {
     /// The inode table, positioned at the file's list of block sizes.
-    sizes: Table<'a>,
+    sizes: MetadataReader<'a>,
     block: Cursor<Vec<u8>>,
     next: u64,
     left: u64,
@@ -84,7 +84,7 @@ struct Data<'a> {
 }
 
 /// Extracts the SquashFS at offset `begin` of `file` into the directory `root`.
-pub(super) fn lay(file: &File, begin: u64, root: &Path, room: &mut Room) -> io::Result<()> {
+pub(super) fn extract(file: &File, begin: u64, root: &Path, budget: &mut UnpackBudget) -> io::Result<()> {
     let mut head = [0; 96];
     file.read_exact_at(&mut head, begin)?;
     let block_bytes = number(&head[12..16]);
@@ -100,20 +100,25 @@ pub(super) fn lay(file: &File, begin: u64, root: &Path, room: &mut Room) -> io::
         return Err(io::Error::other(format!("the image is not compressed with gzip: {instead}")));
     }
     let [top, inodes, dirs, fragments] = [32, 64, 72, 80].map(|at| number(&head[at..at + 8]));
-    let squash = Squash { file, begin, block_bytes, inodes, dirs, fragments };
-    let mut walk = Walk { layer: Layer::new(root)?, room, dirs: HashSet::new(), linked: HashMap::new() };
+    let squash = SquashFs { file, begin, block_bytes, inodes, dirs, fragments };
+    let mut walk = SquashExtractor {
+        layer: LayerWriter::new(root)?,
+        budget,
+        dirs: HashSet::new(),
+        linked: HashMap::new(),
+    };
     let mut todo = vec![(PathBuf::new(), top)];
     while let Some((path, inode)) = todo.pop() {
-        let inner = walk.put(&squash, &path, inode);
+        let inner = walk.extract_inode(&squash, &path, inode);
         let inner = inner.map_err(|e| io::Error::new(e.kind(), format!("/{}: {e}", path.display())))?;
         todo.extend(inner.into_iter().rev());
     }
     Ok(())
 }
 
-struct Walk<'a> {
-    layer: Layer,
-    room: &'a mut Room,
+struct SquashExtractor<'a> {
+    layer: LayerWriter,
+    budget: &'a mut UnpackBudget,
     /// The directory inodes visited so far. A repeat means that the image is corrupted, and could cause a
     /// loop.
     dirs: HashSet<u64>,
@@ -121,16 +126,21 @@ struct Walk<'a> {
     linked: HashMap<u64, PathBuf>,
 }
 
-impl Walk<'_> {
+impl SquashExtractor<'_> {
     /// Extracts one inode to `path`. For a directory, returns the paths and inode references of its entries.
-    fn put(&mut self, squash: &Squash<'_>, path: &Path, inode: u64) -> io::Result<Vec<(PathBuf, u64)>> {
+    fn extract_inode(
+        &mut self,
+        squash: &SquashFs<'_>,
+        path: &Path,
+        inode: u64,
+    ) -> io::Result<Vec<(PathBuf, u64)>> {
         let mut table = squash.table(squash.inodes.saturating_add(inode >> 16), inode & 0xffff)?;
         let [kind, mode, _, mtime, _] = numbers(&mut table, [2, 2, 4, 4, 4])?;
         // The cast is lossless, because `mode` was read from two bytes.
-        let new = |kind, link| New { kind, mode: mode as u32, mtime, link };
+        let new = |kind, link| ImageEntry { kind, mode: mode as u32, mtime, link };
         if let Some(first) = self.linked.get(&inode) {
             let link = new(EntryType::Link, Some(first.as_os_str().as_bytes().to_vec()));
-            return self.layer.make(path, link, io::empty()).map(|()| Vec::new());
+            return self.layer.create(path, link, io::empty()).map(|()| Vec::new());
         }
         // Each inode type has a basic and an extended form: 1 and 8 are directories, 2 and 9 files, and 3 and
         // 10 symbolic links.
@@ -144,7 +154,7 @@ impl Walk<'_> {
                 if !self.dirs.insert(inode) {
                     return Err(damaged("a directory appears twice"));
                 }
-                self.layer.make(path, new(EntryType::Directory, None), io::empty())?;
+                self.layer.create(path, new(EntryType::Directory, None), io::empty())?;
                 // The stored directory size includes three extra bytes for `.` and `..`.
                 if len > 3 {
                     return self
@@ -158,14 +168,24 @@ impl Walk<'_> {
                     let long = numbers(&mut table, [8, 8, 8, 4, 4, 4, 4]);
                     long.map(|[next, len, _, links, index, at, _]| [next, len, links, index, at])?
                 };
-                self.room.take_bytes(left)?;
-                let data = Data { sizes: table, block: Cursor::default(), next, left, fragment: (index, at) };
-                self.layer.make(path, new(EntryType::Regular, None), data)?;
+                self.budget.charge_bytes(left)?;
+                let data = SquashFileReader {
+                    sizes: table,
+                    block: Cursor::default(),
+                    next,
+                    left,
+                    fragment: (index, at),
+                };
+                self.layer.create(path, new(EntryType::Regular, None), data)?;
                 self.linked.extend((links > 1).then(|| (inode, path.to_owned())));
             }
             3 | 10 => {
                 let [_, len] = numbers(&mut table, [4, 4])?;
-                self.layer.make(path, new(EntryType::Symlink, Some(name(&mut table, len)?)), io::empty())?;
+                self.layer.create(
+                    path,
+                    new(EntryType::Symlink, Some(name(&mut table, len)?)),
+                    io::empty(),
+                )?;
             }
             // Skip devices and FIFOs. Jobs use only the host's devices.
             _ => {}
@@ -173,7 +193,11 @@ impl Walk<'_> {
         Ok(Vec::new())
     }
 
-    fn list(&mut self, dir: &Path, mut listing: io::Take<Table<'_>>) -> io::Result<Vec<(PathBuf, u64)>> {
+    fn list(
+        &mut self,
+        dir: &Path,
+        mut listing: io::Take<MetadataReader<'_>>,
+    ) -> io::Result<Vec<(PathBuf, u64)>> {
         let mut entries = Vec::new();
         while listing.limit() > 0 {
             let [more, block, _] = numbers(&mut listing, [4; 3])?;
@@ -183,7 +207,7 @@ impl Walk<'_> {
                 if name.contains(&b'/') || matches!(&name[..], b"." | b"..") {
                     return Err(damaged("a name points outside its directory"));
                 }
-                self.room.take(0)?;
+                self.budget.charge_entry(0)?;
                 entries.push((dir.join(OsStr::from_bytes(&name)), block << 16 | at));
             }
         }
@@ -191,7 +215,7 @@ impl Walk<'_> {
     }
 }
 
-impl Squash<'_> {
+impl SquashFs<'_> {
     fn bytes(&self, at: u64, len: u64) -> io::Result<Vec<u8>> {
         // The allocation is bounded, because callers request at most one block.
         let mut bytes = vec![0; len as usize];
@@ -216,8 +240,8 @@ impl Squash<'_> {
         Ok((block, at.saturating_add(len)))
     }
 
-    fn table(&self, block: u64, at: u64) -> io::Result<Table<'_>> {
-        let mut table = Table { of: self, block: Cursor::default(), next: block };
+    fn table(&self, block: u64, at: u64) -> io::Result<MetadataReader<'_>> {
+        let mut table = MetadataReader { of: self, block: Cursor::default(), next: block };
         io::copy(&mut table.by_ref().take(at), &mut io::sink())?;
         Ok(table)
     }
@@ -226,30 +250,30 @@ impl Squash<'_> {
         let at = index * FRAGMENT_BYTES;
         let block = number(&self.bytes(self.fragments.saturating_add(at / TABLE_BLOCK_BYTES * 8), 8)?);
         let [begin, size] = numbers(&mut self.table(block, at % TABLE_BLOCK_BYTES)?, [8, 4])?;
-        Ok(self.block(begin, (size, PLAIN), self.block_bytes)?.0)
+        Ok(self.block(begin, (size, DATA_UNCOMPRESSED), self.block_bytes)?.0)
     }
 }
 
-fn is_read(block: &Cursor<Vec<u8>>) -> bool {
+fn is_exhausted(block: &Cursor<Vec<u8>>) -> bool {
     block.position() >= block.get_ref().len() as u64
 }
 
-impl Read for Table<'_> {
+impl Read for MetadataReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if is_read(&self.block) {
+        if is_exhausted(&self.block) {
             let size = number(&self.of.bytes(self.next, 2)?);
             let (block, next) =
-                self.of.block(self.next.saturating_add(2), (size, TABLE_PLAIN), TABLE_BLOCK_BYTES)?;
+                self.of.block(self.next.saturating_add(2), (size, TABLE_UNCOMPRESSED), TABLE_BLOCK_BYTES)?;
             (self.block, self.next) = (Cursor::new(block), next);
         }
         self.block.read(into)
     }
 }
 
-impl Data<'_> {
+impl SquashFileReader<'_> {
     /// Reads the file's next block or tail fragment. `len` is the expected length, which is needed for sparse
     /// blocks.
-    fn more(&mut self, len: usize) -> io::Result<Vec<u8>> {
+    fn next_block(&mut self, len: usize) -> io::Result<Vec<u8>> {
         let (squash, (index, at)) = (self.sizes.of, self.fragment);
         if self.left < squash.block_bytes && index != NO_FRAGMENT {
             return Ok(squash.fragment(index)?.get(at as usize..).unwrap_or_default().to_vec());
@@ -258,18 +282,18 @@ impl Data<'_> {
         if size == 0 {
             return Ok(vec![0; len]);
         }
-        let (block, next) = squash.block(self.next, (size, PLAIN), squash.block_bytes)?;
+        let (block, next) = squash.block(self.next, (size, DATA_UNCOMPRESSED), squash.block_bytes)?;
         self.next = next;
         Ok(block)
     }
 }
 
-impl Read for Data<'_> {
+impl Read for SquashFileReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if is_read(&self.block) && self.left > 0 {
+        if is_exhausted(&self.block) && self.left > 0 {
             // The cast is lossless, because the value is at most the block size.
             let len = self.left.min(self.sizes.of.block_bytes) as usize;
-            let mut block = self.more(len)?;
+            let mut block = self.next_block(len)?;
             if block.len() < len {
                 return Err(damaged("a file is truncated"));
             }

@@ -13,13 +13,13 @@ use tempfile::TempDir;
 use super::*;
 
 /// A tar entry: its type, its name, and its contents or link target.
-type Entry<'a> = (EntryType, &'a str, &'a str);
+type TarEntry<'a> = (EntryType, &'a str, &'a str);
 
 const FILE: EntryType = EntryType::Regular;
 const DIR: EntryType = EntryType::Directory;
 const LINK: EntryType = EntryType::Symlink;
 
-fn tar(entries: &[Entry<'_>]) -> Vec<u8> {
+fn tar(entries: &[TarEntry<'_>]) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
     for &(kind, name, text) in entries {
         let mut header = Header::new_gnu();
@@ -48,7 +48,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Builds an OCI archive like `docker save` does, with the metadata files after the layers.
-fn saved(layers: &[Vec<u8>], config: &str) -> Vec<u8> {
+fn oci_archive(layers: &[Vec<u8>], config: &str) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
     let mut put = |name: &str, bytes: &[u8]| {
         let mut header = Header::new_gnu();
@@ -67,9 +67,9 @@ fn saved(layers: &[Vec<u8>], config: &str) -> Vec<u8> {
     archive.into_inner().expect("a tar file")
 }
 
-struct Place(TempDir);
+struct UnpackFixture(TempDir);
 
-impl Place {
+impl UnpackFixture {
     fn new() -> Self {
         Self(TempDir::new().expect("a directory"))
     }
@@ -88,7 +88,7 @@ impl Place {
 }
 
 #[test]
-fn layers_lie_on_each_other_and_take_away_what_is_below() {
+fn upper_layer_overrides_and_whites_out_lower_layer() {
     let below = tar(&[
         (DIR, "./", ""),
         (FILE, "./usr/bin/sh", "old"),
@@ -105,8 +105,8 @@ fn layers_lie_on_each_other_and_take_away_what_is_below() {
         (FILE, "opaque/inner/own", "y"),
         (FILE, "opaque/.wh..wh..opq", ""),
     ]);
-    let place = Place::new();
-    let root = place.unpacked(&saved(&[below, gzip(&above)], "{}")).expect("unpacked");
+    let fixture = UnpackFixture::new();
+    let root = fixture.unpacked(&oci_archive(&[below, gzip(&above)], "{}")).expect("unpacked");
     let read = |name: &str| fs::read_to_string(root.join(name)).expect(name);
     assert_eq!([read("usr/bin/sh"), read("usr/bin/ash"), read("opaque/inner/own")], ["new", "new", "y"]);
     for gone in ["gone", "opaque/gone", "opaque/inner/gone", "dev/null"] {
@@ -119,8 +119,8 @@ fn layers_lie_on_each_other_and_take_away_what_is_below() {
 }
 
 #[test]
-fn any_other_archive_is_a_root() {
-    let root = Place::new()
+fn plain_tar_is_a_root_filesystem() {
+    let root = UnpackFixture::new()
         .unpacked(&tar(&[(FILE, "etc/hosts", "own")]))
         .map(|root| fs::read_to_string(root.join("etc/hosts")).expect("reads"));
     assert_eq!(root.expect("unpacked"), "own");
@@ -128,8 +128,8 @@ fn any_other_archive_is_a_root() {
 
 #[test]
 fn nothing_is_written_outside() {
-    let place = Place::new();
-    let (outside, linked) = (place.0.path().join("outside"), place.0.path().join("linked"));
+    let fixture = UnpackFixture::new();
+    let (outside, linked) = (fixture.0.path().join("outside"), fixture.0.path().join("linked"));
     fs::create_dir(&outside).expect("directory");
     symlink(&outside, &linked).expect("link");
     let target = outside.to_str().expect("text");
@@ -141,27 +141,27 @@ fn nothing_is_written_outside() {
             tar(&[(FILE, "out/c", "x"), (FILE, "out/.wh.d", ""), (LINK, "hosts", &format!("{target}/e"))]),
             tar(&[(FILE, "hosts", "x"), (LINK, "etc", target)]),
         ];
-        place.unpacked(&saved(&layers, "{}")).expect("unpacked");
+        fixture.unpacked(&oci_archive(&layers, "{}")).expect("unpacked");
         assert_eq!(fs::read_dir(&outside).expect("lists").count(), 0);
     }
     for name in ["../x", "a/../../x"] {
-        let refused = place.refused(&saved(&[tar(&[(FILE, name, "x")])], "{}"));
+        let refused = fixture.refused(&oci_archive(&[tar(&[(FILE, name, "x")])], "{}"));
         assert!(refused.contains("could point outside the image"), "{refused}");
     }
-    let refused = place.refused(&saved(&[tar(&[(EntryType::Link, "x", "/etc/../../passwd")])], "{}"));
+    let refused = fixture.refused(&oci_archive(&[tar(&[(EntryType::Link, "x", "/etc/../../passwd")])], "{}"));
     assert!(refused.contains("could point outside the image"), "{refused}");
-    assert!(place.unpacked(&saved(&[tar(&[(EntryType::Link, "x", "/etc/passwd")])], "{}")).is_err());
-    assert!(place.unpacked(&saved(&[tar(&[(FILE, ".wh...", "")])], "{}")).is_err());
+    assert!(fixture.unpacked(&oci_archive(&[tar(&[(EntryType::Link, "x", "/etc/passwd")])], "{}")).is_err());
+    assert!(fixture.unpacked(&oci_archive(&[tar(&[(FILE, ".wh...", "")])], "{}")).is_err());
 }
 
 #[test]
-fn what_is_no_image_says_so() {
-    let place = Place::new();
+fn invalid_archive_reports_reason() {
+    let fixture = UnpackFixture::new();
     for (archive, why) in [
         (gzip(&tar(&[])), "gunzip"),
         (b"\x28\xb5\x2f\xfd and more".to_vec(), "unzstd"),
         (vec![b'x'; 2000], "not a valid image archive"),
-        (saved(&[b"\x28\xb5\x2f\xfd and more".to_vec()], "{}"), "zstd"),
+        (oci_archive(&[b"\x28\xb5\x2f\xfd and more".to_vec()], "{}"), "zstd"),
         (tar(&[(FILE, "manifest.json", "[]")]), "0 images"),
         (tar(&[(FILE, "manifest.json", "[{")]), "manifest.json"),
         (
@@ -174,7 +174,7 @@ fn what_is_no_image_says_so() {
         ),
         (tar(&[(FILE, "index.json", r#"{"manifests":[]}"#)]), "no image for"),
     ] {
-        let refused = place.refused(&archive);
+        let refused = fixture.refused(&archive);
         assert!(refused.contains(why), "{why}: {refused}");
     }
     // A tiny layer whose header claims a file of 1 TiB.
@@ -182,12 +182,12 @@ fn what_is_no_image_says_so() {
     huge.set_path("zeros").expect("a name");
     huge.set_size(1 << 40);
     huge.set_cksum();
-    let refused = place.refused(&saved(&[gzip(huge.as_bytes())], "{}"));
+    let refused = fixture.refused(&oci_archive(&[gzip(huge.as_bytes())], "{}"));
     assert!(refused.contains("256 GiB"), "{refused}");
 }
 
 #[test]
-fn a_program_is_the_images_or_the_tasks() {
+fn task_command_overrides_image_default() {
     let image = |program_at, begins_there| crate::Image {
         path: PathBuf::new(),
         home: PathBuf::new(),
@@ -199,7 +199,8 @@ fn a_program_is_the_images_or_the_tasks() {
         let argv = argv.iter().map(|&word| word.to_owned()).collect();
         let env = [("PATH", "/bin"), ("B", "own")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let mut task = task(argv, env.into());
-        let done = Config::read(config.as_bytes()).and_then(|config| config.complete(image, &mut task));
+        let done =
+            ImageConfig::read(config.as_bytes()).and_then(|config| config.apply_defaults(image, &mut task));
         done.map(|()| task).map_err(|e| e.to_string())
     };
     let task = complete(config, &image(Some(1), true), &["printer"]).expect("complete");
@@ -293,12 +294,12 @@ fn tree(dir: &Path, many: usize) {
 
 #[test]
 fn an_image_of_apptainer_has_the_files_that_were_packed() {
-    let place = Place::new();
-    let dir = place.0.path().join("tree");
+    let fixture = UnpackFixture::new();
+    let dir = fixture.0.path().join("tree");
     tree(&dir, 700);
     // The second set of options produces a fragment table that spans several metadata blocks.
     for options in [&[][..], &["-b", "4096", "-always-use-fragments"], &["-noI", "-noD", "-no-fragments"]] {
-        let root = place.unpacked(&sif(&dir, options)).expect("unpacked");
+        let root = fixture.unpacked(&sif(&dir, options)).expect("unpacked");
         let mut diff = Command::new("diff");
         diff.args(["-r", "--no-dereference"]);
         diff.args(
@@ -307,24 +308,24 @@ fn an_image_of_apptainer_has_the_files_that_were_packed() {
         assert!(diff.args([&dir, &root]).status().expect("diff").success(), "{options:?}");
         assert_eq!(fs::metadata(root.join("noise")).expect("a file").nlink(), 2);
     }
-    assert!(place.refused(&sif(&dir, &["-comp", "lz4"])).contains("apptainer build --sandbox"));
+    assert!(fixture.refused(&sif(&dir, &["-comp", "lz4"])).contains("apptainer build --sandbox"));
 }
 
 #[test]
 fn a_damaged_image_of_apptainer_is_refused_or_unpacked() {
-    let place = Place::new();
-    let dir = place.0.path().join("tree");
+    let fixture = UnpackFixture::new();
+    let dir = fixture.0.path().join("tree");
     tree(&dir, 2);
     let whole = sif(&dir, &["-noI", "-nopad"]);
     let tables = 8192 + squash::number(&whole[8192 + 64..][..8]) as usize;
     let is_refused = |at: &usize| {
         let mut damaged = whole.clone();
         damaged[*at] ^= 0x81;
-        place.unpacked(&damaged).is_err()
+        fixture.unpacked(&damaged).is_err()
     };
     assert!((8192..8192 + 96).chain(tables..whole.len()).filter(is_refused).count() > 100);
-    place.refused(&whole[..tables]);
+    fixture.refused(&whole[..tables]);
     let mut other = whole.clone();
     other[45..47].copy_from_slice(b"06");
-    assert!(place.refused(&other).contains("the image is for ppc64le"));
+    assert!(fixture.refused(&other).contains("the image is for ppc64le"));
 }

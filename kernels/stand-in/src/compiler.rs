@@ -9,23 +9,23 @@ use std::slice;
 
 use cudarc::nvrtc::sys::nvrtcResult::{self, *};
 
-use crate::{fails, put, wish};
+use crate::{put, setting, should_fail};
 
 /// The magic bytes at the start of simulated GPU code. The code's length follows, because `cuModuleLoadData`
 /// receives no length.
-pub(crate) const MARK: [u8; 8] = *b"no GPU!\n";
+pub(crate) const MAGIC: [u8; 8] = *b"no GPU!\n";
 
-const WORDS: &str = include_str!("kernel.h");
+const PRELUDE: &str = include_str!("kernel.h");
 const FLAGS: [&str; 9] =
     ["-std=c++17", "-O1", "-w", "-fPIC", "-shared", "-nostdinc", "-nostdinc++", "-xc++", "-"];
 
 /// An NVRTC program: its source and the results of compiling it.
-struct Program {
+struct SimulatedProgram {
     text: String,
     headers: Vec<String>,
     entries: Vec<String>,
     names: Vec<CString>,
-    said: Vec<u8>,
+    log: Vec<u8>,
     code: Vec<u8>,
 }
 
@@ -41,13 +41,17 @@ fn texts(at: *const *const c_char, count: c_int) -> Vec<String> {
 }
 
 /// Runs the body of the API function `function`, unless the test injects a failure for this call.
-fn answer(function: &str, work: impl FnOnce() -> nvrtcResult) -> nvrtcResult {
-    if fails(function) { NVRTC_ERROR_INTERNAL_ERROR } else { work() }
+fn api_call(function: &str, work: impl FnOnce() -> nvrtcResult) -> nvrtcResult {
+    if should_fail(function) { NVRTC_ERROR_INTERNAL_ERROR } else { work() }
 }
 
 /// Runs the body of an API function that operates on a program handle, unless the test injects a failure.
-fn with(function: &str, program: *mut Program, work: impl FnOnce(&mut Program)) -> nvrtcResult {
-    answer(function, || {
+fn with_program(
+    function: &str,
+    program: *mut SimulatedProgram,
+    work: impl FnOnce(&mut SimulatedProgram),
+) -> nvrtcResult {
+    api_call(function, || {
         // SAFETY: the pointer comes from `nvrtcCreateProgram`, and the caller does not use it concurrently.
         work(unsafe { &mut *program });
         NVRTC_SUCCESS
@@ -56,7 +60,7 @@ fn with(function: &str, program: *mut Program, work: impl FnOnce(&mut Program)) 
 
 #[unsafe(no_mangle)]
 extern "C" fn nvrtcVersion(major: *mut c_int, minor: *mut c_int) -> nvrtcResult {
-    answer("nvrtcVersion", || {
+    api_call("nvrtcVersion", || {
         put(major, 13);
         put(minor, 0);
         NVRTC_SUCCESS
@@ -65,7 +69,7 @@ extern "C" fn nvrtcVersion(major: *mut c_int, minor: *mut c_int) -> nvrtcResult 
 
 #[unsafe(no_mangle)]
 extern "C" fn nvrtcGetNumSupportedArchs(count: *mut c_int) -> nvrtcResult {
-    answer("nvrtcGetNumSupportedArchs", || {
+    api_call("nvrtcGetNumSupportedArchs", || {
         put(count, 1);
         NVRTC_SUCCESS
     })
@@ -73,34 +77,34 @@ extern "C" fn nvrtcGetNumSupportedArchs(count: *mut c_int) -> nvrtcResult {
 
 #[unsafe(no_mangle)]
 extern "C" fn nvrtcGetSupportedArchs(all: *mut c_int) -> nvrtcResult {
-    answer("nvrtcGetSupportedArchs", || {
-        put(all, wish("makes").or_else(|| wish("architecture")).unwrap_or(0));
+    api_call("nvrtcGetSupportedArchs", || {
+        put(all, setting("makes").or_else(|| setting("architecture")).unwrap_or(0));
         NVRTC_SUCCESS
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvrtcCreateProgram(
-    program: *mut *mut Program,
+    program: *mut *mut SimulatedProgram,
     source: *const c_char,
     _file: *const c_char,
     count: c_int,
     headers: *const *const c_char,
     names: *const *const c_char,
 ) -> nvrtcResult {
-    answer("nvrtcCreateProgram", || {
+    api_call("nvrtcCreateProgram", || {
         assert!(texts(headers, count).iter().all(String::is_empty), "headers must be empty");
         let (text, headers) = (text(source), texts(names, count));
         let (entries, names) = Default::default();
-        let new = Program { text, headers, entries, names, said: Vec::new(), code: Vec::new() };
+        let new = SimulatedProgram { text, headers, entries, names, log: Vec::new(), code: Vec::new() };
         put(program, Box::into_raw(Box::new(new)));
         NVRTC_SUCCESS
     })
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn nvrtcDestroyProgram(program: *mut *mut Program) -> nvrtcResult {
-    answer("nvrtcDestroyProgram", || {
+extern "C" fn nvrtcDestroyProgram(program: *mut *mut SimulatedProgram) -> nvrtcResult {
+    api_call("nvrtcDestroyProgram", || {
         // SAFETY: the pointer comes from `nvrtcCreateProgram`, and the caller does not use it again.
         drop(unsafe { Box::from_raw(*program) });
         NVRTC_SUCCESS
@@ -108,42 +112,42 @@ extern "C" fn nvrtcDestroyProgram(program: *mut *mut Program) -> nvrtcResult {
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn nvrtcAddNameExpression(program: *mut Program, name: *const c_char) -> nvrtcResult {
-    with("nvrtcAddNameExpression", program, |program| program.entries.push(text(name)))
+extern "C" fn nvrtcAddNameExpression(program: *mut SimulatedProgram, name: *const c_char) -> nvrtcResult {
+    with_program("nvrtcAddNameExpression", program, |program| program.entries.push(text(name)))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvrtcCompileProgram(
-    program: *mut Program,
+    program: *mut SimulatedProgram,
     count: c_int,
     options: *const *const c_char,
 ) -> nvrtcResult {
-    let architecture = format!("--gpu-architecture=sm_{}", wish("architecture").unwrap_or(0));
+    let architecture = format!("--gpu-architecture=sm_{}", setting("architecture").unwrap_or(0));
     assert!(texts(options, count).contains(&architecture), "missing compiler option {architecture}");
-    let mut good = false;
-    let result = with("nvrtcCompileProgram", program, |program| {
-        good = program.compile().expect("clang");
+    let mut succeeded = false;
+    let result = with_program("nvrtcCompileProgram", program, |program| {
+        succeeded = program.compile().expect("clang");
     });
-    if result == NVRTC_SUCCESS && !good { NVRTC_ERROR_COMPILATION } else { result }
+    if result == NVRTC_SUCCESS && !succeeded { NVRTC_ERROR_COMPILATION } else { result }
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn nvrtcGetProgramLogSize(program: *mut Program, bytes: *mut usize) -> nvrtcResult {
-    with("nvrtcGetProgramLogSize", program, |program| put(bytes, program.said.len()))
+extern "C" fn nvrtcGetProgramLogSize(program: *mut SimulatedProgram, bytes: *mut usize) -> nvrtcResult {
+    with_program("nvrtcGetProgramLogSize", program, |program| put(bytes, program.log.len()))
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn nvrtcGetProgramLog(program: *mut Program, log: *mut u8) -> nvrtcResult {
-    with("nvrtcGetProgramLog", program, |program| copy(&program.said, log))
+extern "C" fn nvrtcGetProgramLog(program: *mut SimulatedProgram, log: *mut u8) -> nvrtcResult {
+    with_program("nvrtcGetProgramLog", program, |program| copy(&program.log, log))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvrtcGetLoweredName(
-    program: *mut Program,
+    program: *mut SimulatedProgram,
     entry: *const c_char,
     name: *mut *const c_char,
 ) -> nvrtcResult {
-    with("nvrtcGetLoweredName", program, |program| {
+    with_program("nvrtcGetLoweredName", program, |program| {
         let entry = text(entry);
         let at = program.entries.iter().position(|other| *other == entry).expect("a name that was added");
         put(name, program.names[at].as_ptr());
@@ -151,13 +155,13 @@ extern "C" fn nvrtcGetLoweredName(
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn nvrtcGetCUBINSize(program: *mut Program, bytes: *mut usize) -> nvrtcResult {
-    with("nvrtcGetCUBINSize", program, |program| put(bytes, program.code.len()))
+extern "C" fn nvrtcGetCUBINSize(program: *mut SimulatedProgram, bytes: *mut usize) -> nvrtcResult {
+    with_program("nvrtcGetCUBINSize", program, |program| put(bytes, program.code.len()))
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn nvrtcGetCUBIN(program: *mut Program, code: *mut u8) -> nvrtcResult {
-    with("nvrtcGetCUBIN", program, |program| copy(&program.code, code))
+extern "C" fn nvrtcGetCUBIN(program: *mut SimulatedProgram, code: *mut u8) -> nvrtcResult {
+    with_program("nvrtcGetCUBIN", program, |program| copy(&program.code, code))
 }
 
 fn copy(from: &[u8], to: *mut u8) {
@@ -165,7 +169,7 @@ fn copy(from: &[u8], to: *mut u8) {
     unsafe { to.copy_from_nonoverlapping(from.as_ptr(), from.len()) }
 }
 
-impl Program {
+impl SimulatedProgram {
     /// Compiles the program with clang, and returns whether that succeeded.
     fn compile(&mut self) -> io::Result<bool> {
         let dir = std::env::temp_dir().join(format!("kosfs-no-gpu-{}", std::process::id()));
@@ -174,10 +178,12 @@ impl Program {
             fs::write(dir.join(header), "")?;
         }
         let library = dir.join("library");
-        let mut text = [WORDS, &self.text].concat();
+        let mut text = [PRELUDE, &self.text].concat();
         for entry in &self.entries {
-            let (name, meets) = (format!("kos_kernel_{entry}"), self.text.contains("__syncthreads"));
-            text += &format!("kos_kernel {name} = {{kos_thread<&{entry}>, kos_count({entry}), {meets}}};\n");
+            let (name, has_barrier) = (format!("kos_kernel_{entry}"), self.text.contains("__syncthreads"));
+            text += &format!(
+                "kos_kernel {name} = {{kos_thread<&{entry}>, kos_count({entry}), {has_barrier}}};\n"
+            );
             self.names.push(CString::new(name)?);
         }
         let mut clang = Command::new("clang");
@@ -187,10 +193,10 @@ impl Program {
         let output = clang.wait_with_output()?;
         fed.transpose()?;
         // The log is NUL-terminated, as in the real NVRTC.
-        self.said = [&*output.stderr, &[0]].concat();
+        self.log = [&*output.stderr, &[0]].concat();
         if output.status.success() {
             let library = fs::read(&library)?;
-            self.code = [&MARK[..], &library.len().to_ne_bytes(), &library].concat();
+            self.code = [&MAGIC[..], &library.len().to_ne_bytes(), &library].concat();
         }
         fs::remove_dir_all(&dir)?;
         Ok(output.status.success())

@@ -12,70 +12,70 @@ use std::thread;
 
 use cudarc::driver::sys::CUresult::{self, *};
 
-use crate::memory::Memory;
+use crate::memory::ShareableMemory;
 
 /// The values of `threadIdx`, `blockIdx`, `blockDim` and `gridDim`, in that order.
-type Place = [[u32; 3]; 4];
+type ThreadCoordinates = [[u32; 3]; 4];
 
 /// Describes a compiled kernel. The layout matches `kos_kernel` in `kernel.h`.
 #[repr(C)]
 pub(crate) struct Kernel {
-    thread: extern "C" fn(*const Place, *const *const u64),
+    thread: extern "C" fn(*const ThreadCoordinates, *const *const u64),
     pub(crate) count: usize,
-    meets: bool,
+    has_barrier: bool,
 }
 
-pub(crate) enum Work {
+pub(crate) enum StreamOperation {
     Copy { from: usize, to: usize, bytes: usize },
     Clear { at: usize, bytes: usize },
     Launch { kernel: &'static Kernel, grid: [u32; 3], block: [u32; 3], arguments: Vec<u64> },
 }
 
-pub(crate) struct Device {
+pub(crate) struct SimulatedGpu {
     /// The allocations from `cuMemAlloc_v2`, keyed by address.
     pub(crate) memory: BTreeMap<usize, Vec<u64>>,
-    pub(crate) shared: Memory,
+    pub(crate) shared: ShareableMemory,
     /// The address ranges of global variables in loaded kernels.
     pub(crate) variables: Vec<Range<usize>>,
     pub(crate) registered: BTreeSet<usize>,
     pub(crate) refused: usize,
-    pub(crate) lanes: Vec<Vec<Work>>,
+    pub(crate) streams: Vec<Vec<StreamOperation>>,
 }
 
-static DEVICE: Mutex<Device> = Mutex::new(Device {
+static DEVICE: Mutex<SimulatedGpu> = Mutex::new(SimulatedGpu {
     memory: BTreeMap::new(),
-    shared: Memory::new(),
+    shared: ShareableMemory::new(),
     variables: Vec::new(),
     registered: BTreeSet::new(),
     refused: 0,
-    lanes: Vec::new(),
+    streams: Vec::new(),
 });
 
 /// The barrier that implements `__syncthreads()` for the block that is currently running.
-static MEETING: RwLock<Option<Barrier>> = RwLock::new(None);
+static BLOCK_BARRIER: RwLock<Option<Barrier>> = RwLock::new(None);
 
 extern "C" fn meet() {
-    let meeting = MEETING.read().unwrap_or_else(PoisonError::into_inner);
-    meeting.as_ref().map(Barrier::wait);
+    let barrier = BLOCK_BARRIER.read().unwrap_or_else(PoisonError::into_inner);
+    barrier.as_ref().map(Barrier::wait);
 }
 
-impl Device {
+impl SimulatedGpu {
     pub(crate) fn lock() -> MutexGuard<'static, Self> {
         DEVICE.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the `PROT_*` permissions of an address range, or `None` if it is not within GPU memory.
-    fn rights(&self, at: usize, bytes: usize) -> Option<c_int> {
+    fn protection(&self, at: usize, bytes: usize) -> Option<c_int> {
         let found = self.memory.range(..=at).next_back();
         let is_own = found.is_some_and(|(start, words)| at + bytes <= start + words.len() * 8)
             || self.variables.iter().any(|variable| variable.contains(&at) && at + bytes <= variable.end);
-        if is_own { Some(libc::PROT_READ | libc::PROT_WRITE) } else { self.shared.rights(at, bytes) }
+        if is_own { Some(libc::PROT_READ | libc::PROT_WRITE) } else { self.shared.protection(at, bytes) }
     }
 
     /// Validates a copy. `inside` says whether the source and the destination are each expected to be GPU
     /// memory.
     pub(crate) fn check(&self, (from, to): (usize, usize), inside: [bool; 2], bytes: usize) -> CUresult {
-        let (from, to) = (self.rights(from, bytes), self.rights(to, bytes));
+        let (from, to) = (self.protection(from, bytes), self.protection(to, bytes));
         let lets = |rights: Option<c_int>, right| rights.is_none_or(|rights| rights & right != 0);
         match [from.is_some(), to.is_some()] == inside {
             false => CUDA_ERROR_INVALID_VALUE,
@@ -84,18 +84,18 @@ impl Device {
         }
     }
 
-    pub(crate) fn clear(&mut self, lane: usize, at: usize, bytes: usize) {
-        assert!(self.rights(at, bytes).is_some(), "the range must be GPU memory");
-        self.lanes[lane].push(Work::Clear { at, bytes });
+    pub(crate) fn clear(&mut self, stream: usize, at: usize, bytes: usize) {
+        assert!(self.protection(at, bytes).is_some(), "the range must be GPU memory");
+        self.streams[stream].push(StreamOperation::Clear { at, bytes });
     }
 
-    pub(crate) fn wait(&mut self, lane: usize) {
-        std::mem::take(&mut self.lanes[lane]).into_iter().for_each(Work::happen);
+    pub(crate) fn wait(&mut self, stream: usize) {
+        std::mem::take(&mut self.streams[stream]).into_iter().for_each(StreamOperation::execute);
     }
 }
 
-impl Work {
-    pub(crate) fn happen(self) {
+impl StreamOperation {
+    pub(crate) fn execute(self) {
         match self {
             // SAFETY: the GPU ranges were validated when the copy was queued, and the API's caller vouches
             // for any host range.
@@ -112,8 +112,8 @@ impl Work {
 /// An exit handler that aborts if the program leaked GPU memory, left host memory pinned or did not wait for
 /// queued work.
 pub(crate) extern "C" fn check() {
-    let device = Device::lock();
-    let is_idle = device.lanes.iter().all(Vec::is_empty);
+    let device = SimulatedGpu::lock();
+    let is_idle = device.streams.iter().all(Vec::is_empty);
     if !is_idle || !device.memory.is_empty() || !device.registered.is_empty() {
         eprintln!(
             "no GPU: left behind: {} pieces of memory, {} registered; all work is done: {is_idle}",
@@ -124,28 +124,28 @@ pub(crate) extern "C" fn check() {
     }
 }
 
-fn places([x, y, z]: [u32; 3]) -> impl Iterator<Item = [u32; 3]> {
+fn indices([x, y, z]: [u32; 3]) -> impl Iterator<Item = [u32; 3]> {
     (0..z).flat_map(move |z| (0..y).flat_map(move |y| (0..x).map(move |x| [x, y, z])))
 }
 
 fn run(kernel: &Kernel, grid: [u32; 3], block: [u32; 3], arguments: &[u64]) {
     let one = |thread, at| {
-        let places: Vec<*const u64> = arguments.iter().map(ptr::from_ref).collect();
-        (kernel.thread)(&[thread, at, block, grid], places.as_ptr());
+        let pointers: Vec<*const u64> = arguments.iter().map(ptr::from_ref).collect();
+        (kernel.thread)(&[thread, at, block, grid], pointers.as_ptr());
     };
-    for at in places(grid) {
-        if !kernel.meets {
-            places(block).for_each(|thread| one(thread, at));
+    for at in indices(grid) {
+        if !kernel.has_barrier {
+            indices(block).for_each(|thread| one(thread, at));
             continue;
         }
         let threads = block.iter().product::<u32>() as usize;
-        *MEETING.write().unwrap_or_else(PoisonError::into_inner) = Some(Barrier::new(threads));
-        thread::scope(|scope| places(block).for_each(|thread| drop(scope.spawn(move || one(thread, at)))));
+        *BLOCK_BARRIER.write().unwrap_or_else(PoisonError::into_inner) = Some(Barrier::new(threads));
+        thread::scope(|scope| indices(block).for_each(|thread| drop(scope.spawn(move || one(thread, at)))));
     }
 }
 
 /// Creates an anonymous in-memory file.
-pub(crate) fn unnamed(title: &str) -> File {
+pub(crate) fn memfd(title: &str) -> File {
     let title = CString::new(title).expect("a text without zeros");
     // SAFETY: `title` is NUL-terminated.
     let fd = unsafe { libc::memfd_create(title.as_ptr(), libc::MFD_CLOEXEC) };
@@ -157,7 +157,7 @@ pub(crate) fn unnamed(title: &str) -> File {
 /// Loads a compiled library, which is never unloaded. Returns `None` if it was not built for the simulated
 /// GPU.
 pub(crate) fn load(library: &[u8]) -> Option<*mut c_void> {
-    let mut file = unnamed("no GPU");
+    let mut file = memfd("no GPU");
     file.write_all(library).expect("a file in memory");
     let path = format!("/proc/self/fd/{}\0", file.as_raw_fd());
     // SAFETY: the path is NUL-terminated, and the library runs no code when it is loaded.

@@ -8,9 +8,9 @@ use std::slice;
 use cudarc::driver::sys::CUresult::{self, *};
 use cudarc::driver::sys::{CU_MEMHOSTREGISTER_READ_ONLY, CUdevice_attribute};
 
-use crate::compiler::MARK;
-use crate::device::{self, Device, Kernel, Work};
-use crate::{fails, put, wish};
+use crate::compiler::MAGIC;
+use crate::device::{self, Kernel, SimulatedGpu, StreamOperation};
+use crate::{put, setting, should_fail};
 
 pub(crate) const NAME: &CStr = c"a stand-in for tests, which is no GPU";
 const FREE_BYTES: usize = 1 << 30;
@@ -19,23 +19,23 @@ const FREE_BYTES: usize = 1 << 30;
 const VARIABLE_BYTES: usize = 24;
 
 /// Runs the body of the API function `function`, unless the test injects a failure or simulates a lost GPU.
-pub(crate) fn answer(function: &str, work: impl FnOnce(&mut Device) -> CUresult) -> CUresult {
-    if wish::<PathBuf>("lost").is_some_and(|file| file.exists()) {
+pub(crate) fn api_call(function: &str, work: impl FnOnce(&mut SimulatedGpu) -> CUresult) -> CUresult {
+    if setting::<PathBuf>("lost").is_some_and(|file| file.exists()) {
         return CUDA_ERROR_NO_DEVICE;
     }
-    if fails(function) { CUDA_ERROR_UNKNOWN } else { work(&mut Device::lock()) }
+    if should_fail(function) { CUDA_ERROR_UNKNOWN } else { work(&mut SimulatedGpu::lock()) }
 }
 
 /// Runs the body of an API function that fails only if the test injects a failure.
-pub(crate) fn done(function: &str, work: impl FnOnce(&mut Device)) -> CUresult {
-    answer(function, |device| {
+pub(crate) fn infallible_call(function: &str, work: impl FnOnce(&mut SimulatedGpu)) -> CUresult {
+    api_call(function, |device| {
         work(device);
         CUDA_SUCCESS
     })
 }
 
 pub(crate) fn free_bytes() -> usize {
-    wish("free").unwrap_or(FREE_BYTES)
+    setting("free").unwrap_or(FREE_BYTES)
 }
 
 /// Queues a copy on `stream`, or performs it immediately if there is no stream. `inside` says whether the
@@ -48,15 +48,15 @@ fn copy(
     bytes: usize,
 ) -> CUresult {
     let (from, to) = (from as usize, to as usize);
-    answer(function, |device| {
-        let can = device.check((from, to), inside, bytes);
-        let work = Work::Copy { from, to, bytes };
+    api_call(function, |device| {
+        let status = device.check((from, to), inside, bytes);
+        let work = StreamOperation::Copy { from, to, bytes };
         match stream {
-            _ if can != CUDA_SUCCESS => {}
-            Some(stream) => device.lanes[lane(stream)].push(work),
-            None => work.happen(),
+            _ if status != CUDA_SUCCESS => {}
+            Some(stream) => device.streams[stream_index(stream)].push(work),
+            None => work.execute(),
         }
-        can
+        status
     })
 }
 
@@ -65,13 +65,13 @@ thread_local! {
 }
 
 /// Converts a stream handle, which counts from 1, to an index.
-fn lane(stream: *mut c_void) -> usize {
+fn stream_index(stream: *mut c_void) -> usize {
     (stream as usize).checked_sub(1).expect("a stream")
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuInit(_flags: c_uint) -> CUresult {
-    done("cuInit", |_| {
+    infallible_call("cuInit", |_| {
         // SAFETY: the handler remains valid, because this library is not unloaded after initialization.
         unsafe { libc::atexit(device::check) };
     })
@@ -79,40 +79,40 @@ extern "C" fn cuInit(_flags: c_uint) -> CUresult {
 
 #[unsafe(no_mangle)]
 extern "C" fn cuDriverGetVersion(version: *mut c_int) -> CUresult {
-    done("cuDriverGetVersion", |_| put(version, wish("version").unwrap_or(13) * 1000))
+    infallible_call("cuDriverGetVersion", |_| put(version, setting("version").unwrap_or(13) * 1000))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuGetErrorString(error: CUresult, text: *mut *const c_char) -> CUresult {
-    let said = CString::new(format!("the test wants {error:?}")).unwrap_or_default();
-    put(text, said.into_raw());
+    let message = CString::new(format!("the test wants {error:?}")).unwrap_or_default();
+    put(text, message.into_raw());
     CUDA_SUCCESS
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuDeviceGetCount(count: *mut c_int) -> CUresult {
-    done("cuDeviceGetCount", |_| put(count, 1))
+    infallible_call("cuDeviceGetCount", |_| put(count, 1))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuDeviceGet(device: *mut c_int, number: c_int) -> CUresult {
-    done("cuDeviceGet", |_| put(device, number))
+    infallible_call("cuDeviceGet", |_| put(device, number))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuDeviceGetName(name: *mut c_char, bytes: c_int, _device: c_int) -> CUresult {
-    done("cuDeviceGetName", |_| {
-        let said = NAME.to_bytes_with_nul();
-        assert!(said.len() <= bytes as usize, "the buffer is too small");
+    infallible_call("cuDeviceGetName", |_| {
+        let message = NAME.to_bytes_with_nul();
+        assert!(message.len() <= bytes as usize, "the buffer is too small");
         // SAFETY: the assertion above checks that the name fits in the caller's buffer.
-        unsafe { name.cast::<u8>().copy_from_nonoverlapping(said.as_ptr(), said.len()) }
+        unsafe { name.cast::<u8>().copy_from_nonoverlapping(message.as_ptr(), message.len()) }
     })
 }
 
 /// Reports the first UUID in `CUDA_VISIBLE_DEVICES`, or zeros if that variable does not start with a UUID.
 #[unsafe(no_mangle)]
 extern "C" fn cuDeviceGetUuid(uuid: *mut [u8; 16], _device: c_int) -> CUresult {
-    done("cuDeviceGetUuid", |_| {
+    infallible_call("cuDeviceGetUuid", |_| {
         let seen = std::env::var("CUDA_VISIBLE_DEVICES").unwrap_or_default();
         let first = seen.split(',').next().and_then(|name| name.strip_prefix("GPU-"));
         let number = first.and_then(|name| u128::from_str_radix(&name.replace('-', ""), 16).ok());
@@ -127,8 +127,8 @@ extern "C" fn cuDeviceGetUuid_v2(uuid: *mut [u8; 16], device: c_int) -> CUresult
 
 #[unsafe(no_mangle)]
 extern "C" fn cuDeviceGetAttribute(value: *mut c_int, which: CUdevice_attribute, _device: c_int) -> CUresult {
-    let architecture = wish("architecture").unwrap_or(0);
-    done("cuDeviceGetAttribute", |_| match which {
+    let architecture = setting("architecture").unwrap_or(0);
+    infallible_call("cuDeviceGetAttribute", |_| match which {
         CUdevice_attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR => put(value, architecture / 10),
         CUdevice_attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR => put(value, architecture % 10),
         other => unimplemented!("{other:?}"),
@@ -137,63 +137,65 @@ extern "C" fn cuDeviceGetAttribute(value: *mut c_int, which: CUdevice_attribute,
 
 #[unsafe(no_mangle)]
 extern "C" fn cuDevicePrimaryCtxRetain(context: *mut *mut c_void, _device: c_int) -> CUresult {
-    done("cuDevicePrimaryCtxRetain", |_| put(context, std::ptr::dangling_mut()))
+    infallible_call("cuDevicePrimaryCtxRetain", |_| put(context, std::ptr::dangling_mut()))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuCtxSetCurrent(context: *mut c_void) -> CUresult {
-    done("cuCtxSetCurrent", |_| CONTEXT.set(context))
+    infallible_call("cuCtxSetCurrent", |_| CONTEXT.set(context))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuCtxGetCurrent(context: *mut *mut c_void) -> CUresult {
-    done("cuCtxGetCurrent", |_| put(context, CONTEXT.get()))
+    infallible_call("cuCtxGetCurrent", |_| put(context, CONTEXT.get()))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuCtxSynchronize() -> CUresult {
-    done("cuCtxSynchronize", |device| (0..device.lanes.len()).for_each(|lane| device.wait(lane)))
+    infallible_call("cuCtxSynchronize", |device| {
+        (0..device.streams.len()).for_each(|index| device.wait(index))
+    })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuStreamCreate(stream: *mut *mut c_void, _flags: c_uint) -> CUresult {
-    done("cuStreamCreate", |device| {
-        device.lanes.push(Vec::new());
-        put(stream, device.lanes.len() as *mut c_void);
+    infallible_call("cuStreamCreate", |device| {
+        device.streams.push(Vec::new());
+        put(stream, device.streams.len() as *mut c_void);
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuStreamDestroy_v2(stream: *mut c_void) -> CUresult {
-    done("cuStreamDestroy_v2", |device| {
-        assert!(device.lanes[lane(stream)].is_empty(), "the stream has pending work")
+    infallible_call("cuStreamDestroy_v2", |device| {
+        assert!(device.streams[stream_index(stream)].is_empty(), "the stream has pending work")
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuStreamSynchronize(stream: *mut c_void) -> CUresult {
-    let wait = |device: &mut Device| device.wait(lane(stream));
-    let result = done("cuStreamSynchronize", wait);
+    let wait = |device: &mut SimulatedGpu| device.wait(stream_index(stream));
+    let result = infallible_call("cuStreamSynchronize", wait);
     if result != CUDA_SUCCESS {
         // A failed synchronization also discards the stream's pending work.
-        Device::lock().lanes[lane(stream)].clear();
+        SimulatedGpu::lock().streams[stream_index(stream)].clear();
     }
     result
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuModuleLoadData(module: *mut *mut c_void, image: *const u8) -> CUresult {
-    answer("cuModuleLoadData", |_| {
+    api_call("cuModuleLoadData", |_| {
         assert!(image.cast::<u64>().is_aligned(), "the code must be word-aligned");
         // SAFETY: every code image is longer than the magic bytes.
-        if unsafe { slice::from_raw_parts(image, MARK.len()) } != MARK {
+        if unsafe { slice::from_raw_parts(image, MAGIC.len()) } != MAGIC {
             return CUDA_ERROR_NO_BINARY_FOR_GPU;
         }
         // SAFETY: the simulated compiler writes the length after the magic bytes, followed by that many bytes
         // of code.
         let library = unsafe {
-            let bytes = image.add(MARK.len()).cast::<usize>().read();
-            slice::from_raw_parts(image.add(MARK.len() + size_of::<usize>()), bytes)
+            let bytes = image.add(MAGIC.len()).cast::<usize>().read();
+            slice::from_raw_parts(image.add(MAGIC.len() + size_of::<usize>()), bytes)
         };
         let Some(loaded) = device::load(library) else { return CUDA_ERROR_INVALID_IMAGE };
         put(module, loaded);
@@ -207,7 +209,7 @@ extern "C" fn cuModuleGetFunction(
     module: *mut c_void,
     name: *const c_char,
 ) -> CUresult {
-    answer("cuModuleGetFunction", |_| {
+    api_call("cuModuleGetFunction", |_| {
         // SAFETY: the caller passes a NUL-terminated string.
         let Some(kernel) = device::find(module, unsafe { CStr::from_ptr(name) }) else {
             return CUDA_ERROR_NOT_FOUND;
@@ -224,7 +226,7 @@ extern "C" fn cuModuleGetGlobal_v2(
     module: *mut c_void,
     name: *const c_char,
 ) -> CUresult {
-    answer("cuModuleGetGlobal_v2", |device| {
+    api_call("cuModuleGetGlobal_v2", |device| {
         // SAFETY: the caller passes a NUL-terminated string.
         let Some(found) = device::find(module, unsafe { CStr::from_ptr(name) }) else {
             return CUDA_ERROR_NOT_FOUND;
@@ -251,26 +253,26 @@ extern "C" fn cuLaunchKernel(
     extra: *mut *mut c_void,
 ) -> CUresult {
     let (grid, block) = ([grid_x, grid_y, grid_z], [block_x, block_y, block_z]);
-    answer("cuLaunchKernel", |device| {
+    api_call("cuLaunchKernel", |device| {
         assert!(shared_bytes == 0 && extra.is_null(), "unsupported launch options");
         if grid.iter().chain(&block).any(|&extent| extent == 0) {
             return CUDA_ERROR_INVALID_VALUE;
         }
-        let others = device.lanes.iter().enumerate().filter(|(at, _)| *at != lane(stream));
+        let others = device.streams.iter().enumerate().filter(|(at, _)| *at != stream_index(stream));
         assert!(others.into_iter().all(|(_, work)| work.is_empty()), "transfers are pending at launch");
         // SAFETY: the caller passes one pointer to a `u64` for each of the kernel's parameters. The values
         // are copied here.
         let arguments = unsafe {
             slice::from_raw_parts(arguments, kernel.count).iter().map(|&argument| *argument).collect()
         };
-        device.lanes[lane(stream)].push(Work::Launch { kernel, grid, block, arguments });
+        device.streams[stream_index(stream)].push(StreamOperation::Launch { kernel, grid, block, arguments });
         CUDA_SUCCESS
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuMemGetInfo_v2(free: *mut usize, total: *mut usize) -> CUresult {
-    done("cuMemGetInfo_v2", |_| {
+    infallible_call("cuMemGetInfo_v2", |_| {
         put(free, free_bytes());
         put(total, FREE_BYTES);
     })
@@ -278,7 +280,7 @@ extern "C" fn cuMemGetInfo_v2(free: *mut usize, total: *mut usize) -> CUresult {
 
 #[unsafe(no_mangle)]
 extern "C" fn cuMemAlloc_v2(memory: *mut u64, bytes: usize) -> CUresult {
-    done("cuMemAlloc_v2", |device| {
+    infallible_call("cuMemAlloc_v2", |device| {
         // Fill the allocation with non-zero bytes to simulate uninitialized memory.
         let words = vec![u64::MAX; bytes.div_ceil(8)];
         put(memory, words.as_ptr() as u64);
@@ -288,14 +290,16 @@ extern "C" fn cuMemAlloc_v2(memory: *mut u64, bytes: usize) -> CUresult {
 
 #[unsafe(no_mangle)]
 extern "C" fn cuMemFree_v2(memory: u64) -> CUresult {
-    done("cuMemFree_v2", |device| assert!(device.memory.remove(&(memory as usize)).is_some(), "once"))
+    infallible_call("cuMemFree_v2", |device| {
+        assert!(device.memory.remove(&(memory as usize)).is_some(), "once")
+    })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuMemHostRegister_v2(host: *mut c_void, _bytes: usize, flags: c_uint) -> CUresult {
-    answer("cuMemHostRegister_v2", |device| {
+    api_call("cuMemHostRegister_v2", |device| {
         assert!(flags & !CU_MEMHOSTREGISTER_READ_ONLY == 0, "unsupported value");
-        if device.refused < wish("refused").unwrap_or(0) {
+        if device.refused < setting("refused").unwrap_or(0) {
             device.refused += 1;
             return CUDA_ERROR_NOT_SUPPORTED;
         }
@@ -306,13 +310,15 @@ extern "C" fn cuMemHostRegister_v2(host: *mut c_void, _bytes: usize, flags: c_ui
 
 #[unsafe(no_mangle)]
 extern "C" fn cuMemHostUnregister(host: *mut c_void) -> CUresult {
-    done("cuMemHostUnregister", |device| assert!(device.registered.remove(&(host as usize)), "once"))
+    infallible_call("cuMemHostUnregister", |device| {
+        assert!(device.registered.remove(&(host as usize)), "once")
+    })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuMemsetD8Async(memory: u64, byte: u8, bytes: usize, stream: *mut c_void) -> CUresult {
     assert!(byte == 0, "unsupported value");
-    done("cuMemsetD8Async", |device| device.clear(lane(stream), memory as usize, bytes))
+    infallible_call("cuMemsetD8Async", |device| device.clear(stream_index(stream), memory as usize, bytes))
 }
 
 #[unsafe(no_mangle)]

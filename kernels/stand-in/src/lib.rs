@@ -27,16 +27,16 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Returns the value of the setting `name` in `STAND_IN`.
-fn wish<T: FromStr>(name: &str) -> Option<T> {
+fn setting<T: FromStr>(name: &str) -> Option<T> {
     let all = std::env::var("STAND_IN").ok()?;
     all.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
 }
 
 /// Returns whether the `fail` setting selects this call of `function`.
-fn fails(function: &str) -> bool {
+fn should_fail(function: &str) -> bool {
     static CALLS: AtomicU32 = AtomicU32::new(0);
-    let Some(wish) = wish::<String>("fail") else { return false };
-    let (name, number) = wish.split_once(':').unwrap_or((&wish, "1"));
+    let Some(failure) = setting::<String>("fail") else { return false };
+    let (name, number) = failure.split_once(':').unwrap_or((&failure, "1"));
     name == function && CALLS.fetch_add(1, Ordering::Relaxed) + 1 == number.parse().unwrap_or(1)
 }
 

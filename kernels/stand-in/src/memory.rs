@@ -14,8 +14,8 @@ use cudarc::driver::sys::CUmemAccess_flags_enum::{
 use cudarc::driver::sys::CUresult::{self, *};
 use cudarc::driver::sys::{CUmemAccessDesc, CUmemAllocationProp};
 
-use crate::device::{Device, unnamed};
-use crate::driver::{answer, done, free_bytes};
+use crate::device::{SimulatedGpu, memfd};
+use crate::driver::{api_call, free_bytes, infallible_call};
 use crate::put;
 
 /// The granularity of allocations and mappings.
@@ -25,9 +25,9 @@ const NAME: &str = "memory of no GPU";
 const FILE: c_uint = 1;
 
 /// This process's shareable allocations, address reservations and mappings.
-pub(crate) struct Memory {
+pub(crate) struct ShareableMemory {
     /// The memfd of each allocation, keyed by handle.
-    made: BTreeMap<u64, File>,
+    allocations: BTreeMap<u64, File>,
     next: u64,
     /// The length of each reserved address range, keyed by start address.
     reserved: BTreeMap<usize, usize>,
@@ -37,24 +37,24 @@ pub(crate) struct Memory {
 struct Mapped {
     bytes: usize,
     /// The mapping's `PROT_*` flags.
-    rights: c_int,
+    protection: c_int,
 }
 
-impl Memory {
+impl ShareableMemory {
     pub(crate) const fn new() -> Self {
-        Self { made: BTreeMap::new(), next: 1, reserved: BTreeMap::new(), mapped: BTreeMap::new() }
+        Self { allocations: BTreeMap::new(), next: 1, reserved: BTreeMap::new(), mapped: BTreeMap::new() }
     }
 
     fn add(&mut self, file: File) -> u64 {
         self.next += 1;
-        self.made.insert(self.next, file);
+        self.allocations.insert(self.next, file);
         self.next
     }
 
     /// Returns the `PROT_*` flags of an address range, or `None` if it is not within one mapping.
-    pub(crate) fn rights(&self, at: usize, bytes: usize) -> Option<c_int> {
+    pub(crate) fn protection(&self, at: usize, bytes: usize) -> Option<c_int> {
         let (start, mapped) = self.mapped.range(..=at).next_back()?;
-        (at + bytes <= start + mapped.bytes).then_some(mapped.rights)
+        (at + bytes <= start + mapped.bytes).then_some(mapped.protection)
     }
 
     /// Returns whether an address range is reserved and contains no mapping.
@@ -78,7 +78,7 @@ fn map(at: usize, bytes: usize, file: Option<(&File, usize)>) -> bool {
     found as usize == at
 }
 
-fn is_whole(bytes: usize) -> bool {
+fn is_unit_multiple(bytes: usize) -> bool {
     bytes > 0 && bytes.is_multiple_of(UNIT_BYTES)
 }
 
@@ -88,7 +88,7 @@ extern "C" fn cuMemGetAllocationGranularity(
     _properties: *const CUmemAllocationProp,
     _option: c_uint,
 ) -> CUresult {
-    done("cuMemGetAllocationGranularity", |_| put(bytes, UNIT_BYTES))
+    infallible_call("cuMemGetAllocationGranularity", |_| put(bytes, UNIT_BYTES))
 }
 
 #[unsafe(no_mangle)]
@@ -98,14 +98,14 @@ extern "C" fn cuMemCreate(
     properties: &CUmemAllocationProp,
     _flags: c_ulonglong,
 ) -> CUresult {
-    answer("cuMemCreate", |device| {
-        if !is_whole(bytes) || properties.requestedHandleTypes.0 != FILE {
+    api_call("cuMemCreate", |device| {
+        if !is_unit_multiple(bytes) || properties.requestedHandleTypes.0 != FILE {
             return CUDA_ERROR_INVALID_VALUE;
         }
         if bytes > free_bytes() {
             return CUDA_ERROR_OUT_OF_MEMORY;
         }
-        let mut file = unnamed(NAME);
+        let mut file = memfd(NAME);
         // Fill the allocation with non-zero bytes to simulate uninitialized memory.
         let unit = vec![u8::MAX; UNIT_BYTES];
         if (0..bytes / UNIT_BYTES).any(|_| file.write_all(&unit).is_err()) {
@@ -123,8 +123,8 @@ extern "C" fn cuMemExportToShareableHandle(
     kind: c_uint,
     _flags: c_ulonglong,
 ) -> CUresult {
-    answer("cuMemExportToShareableHandle", |device| {
-        let file = device.shared.made.get(&handle).filter(|_| kind == FILE);
+    api_call("cuMemExportToShareableHandle", |device| {
+        let file = device.shared.allocations.get(&handle).filter(|_| kind == FILE);
         let Some(Ok(copy)) = file.map(File::try_clone) else { return CUDA_ERROR_INVALID_VALUE };
         put(descriptor, copy.into_raw_fd());
         CUDA_SUCCESS
@@ -137,7 +137,7 @@ extern "C" fn cuMemImportFromShareableHandle(
     descriptor: *mut c_void,
     kind: c_uint,
 ) -> CUresult {
-    answer("cuMemImportFromShareableHandle", |device| {
+    api_call("cuMemImportFromShareableHandle", |device| {
         let fd = descriptor as c_int;
         let path = fs::read_link(format!("/proc/self/fd/{fd}")).unwrap_or_default();
         if kind != FILE || !path.to_string_lossy().starts_with(&format!("/memfd:{NAME}")) {
@@ -156,8 +156,8 @@ extern "C" fn cuMemImportFromShareableHandle(
 /// Releases an allocation's handle. Existing mappings remain valid.
 #[unsafe(no_mangle)]
 extern "C" fn cuMemRelease(handle: u64) -> CUresult {
-    let found = |device: &mut Device| device.shared.made.remove(&handle);
-    answer("cuMemRelease", |device| found(device).map_or(CUDA_ERROR_INVALID_VALUE, |_| CUDA_SUCCESS))
+    let found = |device: &mut SimulatedGpu| device.shared.allocations.remove(&handle);
+    api_call("cuMemRelease", |device| found(device).map_or(CUDA_ERROR_INVALID_VALUE, |_| CUDA_SUCCESS))
 }
 
 #[unsafe(no_mangle)]
@@ -168,8 +168,8 @@ extern "C" fn cuMemAddressReserve(
     _wanted: u64,
     _flags: c_ulonglong,
 ) -> CUresult {
-    answer("cuMemAddressReserve", |device| {
-        if !is_whole(bytes) {
+    api_call("cuMemAddressReserve", |device| {
+        if !is_unit_multiple(bytes) {
             return CUDA_ERROR_INVALID_VALUE;
         }
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
@@ -186,7 +186,7 @@ extern "C" fn cuMemAddressReserve(
 
 #[unsafe(no_mangle)]
 extern "C" fn cuMemAddressFree(address: u64, bytes: usize) -> CUresult {
-    answer("cuMemAddressFree", |Device { shared, .. }| {
+    api_call("cuMemAddressFree", |SimulatedGpu { shared, .. }| {
         let at = address as usize;
         if shared.reserved.get(&at) != Some(&bytes) || !shared.is_free(at, bytes) {
             return CUDA_ERROR_INVALID_VALUE;
@@ -207,15 +207,15 @@ extern "C" fn cuMemMap(
     handle: u64,
     _flags: c_ulonglong,
 ) -> CUresult {
-    answer("cuMemMap", |Device { shared, .. }| {
+    api_call("cuMemMap", |SimulatedGpu { shared, .. }| {
         let at = address as usize;
-        let file = shared.made.get(&handle);
-        let there = file.and_then(|file| file.metadata().ok()).map_or(0, |found| found.len() as usize);
-        let can = is_whole(bytes) && offset + bytes <= there && shared.is_free(at, bytes);
-        if !can || !map(at, bytes, file.map(|file| (file, offset))) {
+        let file = shared.allocations.get(&handle);
+        let size = file.and_then(|file| file.metadata().ok()).map_or(0, |found| found.len() as usize);
+        let is_valid = is_unit_multiple(bytes) && offset + bytes <= size && shared.is_free(at, bytes);
+        if !is_valid || !map(at, bytes, file.map(|file| (file, offset))) {
             return CUDA_ERROR_INVALID_VALUE;
         }
-        shared.mapped.insert(at, Mapped { bytes, rights: libc::PROT_NONE });
+        shared.mapped.insert(at, Mapped { bytes, protection: libc::PROT_NONE });
         CUDA_SUCCESS
     })
 }
@@ -227,12 +227,12 @@ extern "C" fn cuMemSetAccess(
     wanted: *const CUmemAccessDesc,
     count: usize,
 ) -> CUresult {
-    answer("cuMemSetAccess", |device| {
+    api_call("cuMemSetAccess", |device| {
         // SAFETY: the caller passes an array of `count` access descriptors.
         let [wanted] = (unsafe { slice::from_raw_parts(wanted, count) }) else {
             return CUDA_ERROR_INVALID_DEVICE;
         };
-        let rights = match wanted.flags {
+        let protection = match wanted.flags {
             CU_MEM_ACCESS_FLAGS_PROT_READWRITE => libc::PROT_READ | libc::PROT_WRITE,
             CU_MEM_ACCESS_FLAGS_PROT_READ => libc::PROT_READ,
             _ => libc::PROT_NONE,
@@ -241,17 +241,17 @@ extern "C" fn cuMemSetAccess(
         let Some(mapped) = mapped.filter(|mapped| mapped.bytes == bytes) else {
             return CUDA_ERROR_INVALID_VALUE;
         };
-        mapped.rights = rights;
+        mapped.protection = protection;
         // SAFETY: the range is a mapping of simulated GPU memory, which programs access only through this
         // API.
-        let set = unsafe { libc::mprotect(address as *mut c_void, bytes, rights) };
+        let set = unsafe { libc::mprotect(address as *mut c_void, bytes, protection) };
         if set == 0 { CUDA_SUCCESS } else { CUDA_ERROR_INVALID_VALUE }
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn cuMemUnmap(address: u64, bytes: usize) -> CUresult {
-    answer("cuMemUnmap", |Device { shared, .. }| {
+    api_call("cuMemUnmap", |SimulatedGpu { shared, .. }| {
         let at = address as usize;
         if shared.mapped.get(&at).is_none_or(|mapped| mapped.bytes != bytes) || !map(at, bytes, None) {
             return CUDA_ERROR_INVALID_VALUE;

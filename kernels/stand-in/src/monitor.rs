@@ -4,14 +4,14 @@ use std::ffi::{CStr, c_char, c_int, c_uint, c_ulonglong, c_void};
 use std::fs;
 
 use crate::driver::{NAME, free_bytes};
-use crate::{put, wish};
+use crate::{put, setting};
 
-const DONE: c_int = 0;
+const SUCCESS: c_int = 0;
 const NOT_FOUND: c_int = 6;
 
 /// NVML's `nvmlMemory_v2_t`.
 #[repr(C)]
-struct Memory {
+struct NvmlMemory {
     version: c_uint,
     total: c_ulonglong,
     reserved: c_ulonglong,
@@ -28,35 +28,35 @@ fn minors() -> Vec<c_uint> {
     all
 }
 
-fn say(text: &str, to: *mut c_char, bytes: c_uint) -> c_int {
+fn write_string(text: &str, to: *mut c_char, bytes: c_uint) -> c_int {
     assert!(text.len() < bytes as usize, "the buffer is too small");
     // SAFETY: the assertion above checks that the text and its NUL terminator fit in the caller's buffer.
     unsafe {
         to.cast::<u8>().copy_from_nonoverlapping(text.as_ptr(), text.len());
         to.add(text.len()).write(0);
     }
-    DONE
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlInit_v2() -> c_int {
-    DONE
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlShutdown() -> c_int {
-    DONE
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlSystemGetDriverVersion(text: *mut c_char, bytes: c_uint) -> c_int {
-    say("0.0", text, bytes)
+    write_string("0.0", text, bytes)
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetCount_v2(count: *mut c_uint) -> c_int {
     put(count, minors().len() as c_uint);
-    DONE
+    SUCCESS
 }
 
 /// Returns a device handle, which is the GPU's minor number plus one.
@@ -64,7 +64,7 @@ extern "C" fn nvmlDeviceGetCount_v2(count: *mut c_uint) -> c_int {
 extern "C" fn nvmlDeviceGetHandleByIndex_v2(index: c_uint, device: *mut *mut c_void) -> c_int {
     let Some(minor) = minors().get(index as usize).copied() else { return NOT_FOUND };
     put(device, (minor as usize + 1) as *mut c_void);
-    DONE
+    SUCCESS
 }
 
 fn minor(device: *mut c_void) -> usize {
@@ -75,52 +75,52 @@ fn minor(device: *mut c_void) -> usize {
 extern "C" fn nvmlDeviceGetHandleByUUID(uuid: *const c_char, device: *mut *mut c_void) -> c_int {
     // SAFETY: the caller passes a NUL-terminated string.
     let wanted = unsafe { CStr::from_ptr(uuid) }.to_string_lossy();
-    let Some(minor) = minors().into_iter().find(|&minor| name(minor as usize) == wanted) else {
+    let Some(minor) = minors().into_iter().find(|&minor| uuid_of(minor as usize) == wanted) else {
         return NOT_FOUND;
     };
     put(device, (minor as usize + 1) as *mut c_void);
-    DONE
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetMinorNumber(device: *mut c_void, number: *mut c_uint) -> c_int {
     put(number, minor(device) as c_uint);
-    DONE
+    SUCCESS
 }
 
 /// Returns a GPU's UUID. For GPU 0, it equals the default of `cuDeviceGetUuid`.
-fn name(minor: usize) -> String {
+fn uuid_of(minor: usize) -> String {
     format!("GPU-00000000-0000-0000-0000-{minor:012x}")
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetUUID(device: *mut c_void, text: *mut c_char, bytes: c_uint) -> c_int {
-    say(&name(minor(device)), text, bytes)
+    write_string(&uuid_of(minor(device)), text, bytes)
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetName(_device: *mut c_void, text: *mut c_char, bytes: c_uint) -> c_int {
-    say(&NAME.to_string_lossy(), text, bytes)
+    write_string(&NAME.to_string_lossy(), text, bytes)
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn nvmlDeviceGetMemoryInfo_v2(_device: *mut c_void, memory: *mut Memory) -> c_int {
+extern "C" fn nvmlDeviceGetMemoryInfo_v2(_device: *mut c_void, memory: *mut NvmlMemory) -> c_int {
     let free = free_bytes() as c_ulonglong;
-    put(memory, Memory { version: 2, total: free, reserved: 0, free, used: 0 });
-    DONE
+    put(memory, NvmlMemory { version: 2, total: free, reserved: 0, free, used: 0 });
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetTemperature(_device: *mut c_void, _sensor: c_uint, degrees: *mut c_uint) -> c_int {
     put(degrees, 40);
-    DONE
+    SUCCESS
 }
 
 /// Reports fixed percentages for the GPU's compute and memory utilization.
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetUtilizationRates(_device: *mut c_void, rates: *mut [c_uint; 2]) -> c_int {
     put(rates, [30, 20]);
-    DONE
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
@@ -131,13 +131,13 @@ extern "C" fn nvmlDeviceGetTotalEccErrors(
     count: *mut c_ulonglong,
 ) -> c_int {
     put(count, 0);
-    DONE
+    SUCCESS
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetMigMode(_device: *mut c_void, now: *mut c_uint, next: *mut c_uint) -> c_int {
-    let mode = wish("parts").unwrap_or(0);
+    let mode = setting("parts").unwrap_or(0);
     put(now, mode);
     put(next, mode);
-    DONE
+    SUCCESS
 }

@@ -9,16 +9,16 @@ use std::process::{Command, Stdio};
 use kos_kernels::{Sandbox, Task};
 use kos_types::lacks_linux;
 
-use crate::room::{Room, USER, read};
+use crate::fixture::{ExecutorFixture, USER, read};
 
 /// Copies the `intruder` example to the mount, and returns a task that attempts the given operations.
-fn intruder(room: &Room, tries: &[String]) -> Task {
-    let program = room.region("intruder");
+fn intruder(fixture: &ExecutorFixture, tries: &[String]) -> Task {
+    let program = fixture.mount_path("intruder");
     let copied = Command::new("cp").arg(example("intruder")).arg(&program).status().expect("cp");
     assert!(copied.success());
     let mut argv = vec![program.to_str().expect("text")];
     argv.extend(tries.iter().map(String::as_str));
-    room.task(&argv)
+    fixture.task(&argv)
 }
 
 /// Returns the path of one of this crate's example programs, which Cargo builds together with the tests.
@@ -29,13 +29,13 @@ pub(crate) fn example(name: &str) -> std::path::PathBuf {
     path
 }
 
-pub(crate) fn others_files_and_unnamed_regions_are_closed(room: &Room) {
+pub(crate) fn foreign_and_unlisted_files_are_denied(fixture: &ExecutorFixture) {
     for (name, uid, mode) in
         [("theirs", 5000, 0o600), ("open", USER, 0o666), ("named", USER, 0o666), ("read", USER, 0o666)]
     {
-        fs::create_dir(room.region(name)).expect("directory");
-        fs::set_permissions(room.region(name), Permissions::from_mode(0o777)).expect("chmod");
-        let file = room.region(name).join("file");
+        fs::create_dir(fixture.mount_path(name)).expect("directory");
+        fs::set_permissions(fixture.mount_path(name), Permissions::from_mode(0o777)).expect("chmod");
+        let file = fixture.mount_path(name).join("file");
         fs::write(&file, "words").expect("write");
         chown(&file, Some(uid), Some(uid)).expect("chown");
         fs::set_permissions(&file, Permissions::from_mode(mode)).expect("chmod");
@@ -50,48 +50,48 @@ pub(crate) fn others_files_and_unnamed_regions_are_closed(room: &Room) {
             if sandbox == Sandbox::Full { once.repeat(2) } else { format!("{once}{}", " ".repeat(4)) }
         };
         let rest = "moved\nthe machine is as it was\n";
-        let mut task = room.script(script);
+        let mut task = fixture.script(script);
         task.sandbox = sandbox;
-        assert_eq!(room.output(&task), doubled(" rw rw rw ") + rest, "{}", read(&task.stderr));
-        let mut task = room.script(script);
+        assert_eq!(fixture.output(&task), doubled(" rw rw rw ") + rest, "{}", read(&task.stderr));
+        let mut task = fixture.script(script);
         task.sandbox = sandbox;
-        (task.writes, task.reads) = (vec![room.region("named")], vec![room.region("read")]);
-        assert_eq!(room.output(&task), doubled("  rw r ") + rest, "{}", read(&task.stderr));
+        (task.writes, task.reads) = (vec![fixture.mount_path("named")], vec![fixture.mount_path("read")]);
+        assert_eq!(fixture.output(&task), doubled("  rw r ") + rest, "{}", read(&task.stderr));
         // The restrictions in `reads` and `writes` also apply to root's jobs.
         (task.uid, task.gid) = (0, 0);
         task.argv[2] = "cat $MOUNT/theirs/file || cat $MOUNT/read/file".into();
         fs::write(&task.stdout, "").expect("clear");
-        assert_eq!(room.output(&task), "words\n");
+        assert_eq!(fixture.output(&task), "words\n");
     }
 }
 
 /// A path in `reads` must not give access outside the mount, directly or through a link, or to a directory
 /// that the user cannot search.
-pub(crate) fn regions_are_of_the_mount_and_of_who_may_reach_them(room: &Room) {
-    let state = room.dirs().state();
-    let link = room.region("way-out");
+pub(crate) fn listed_paths_must_be_accessible_and_on_mount(fixture: &ExecutorFixture) {
+    let state = fixture.dirs().state();
+    let link = fixture.mount_path("way-out");
     symlink(&state, &link).expect("link");
-    let closed = room.region("closed");
+    let closed = fixture.mount_path("closed");
     fs::create_dir(&closed).expect("directory");
     fs::write(closed.join("secret"), "secret\n").expect("write");
     fs::set_permissions(&closed, Permissions::from_mode(0o700)).expect("chmod");
     for sandbox in [Sandbox::Full, Sandbox::Light] {
-        for dir in [&state, &link, &room.region("../state"), &closed] {
+        for dir in [&state, &link, &fixture.mount_path("../state"), &closed] {
             for named in [dir.clone(), dir.join("secret")] {
-                let mut task = room.script(&format!("cat {}/secret", dir.display()));
+                let mut task = fixture.script(&format!("cat {}/secret", dir.display()));
                 (task.sandbox, task.reads) = (sandbox, vec![named]);
-                let ended = room.run(&task);
+                let ended = fixture.run(&task);
                 assert!(ended.exit != 0 && read(&task.stdout).is_empty(), "{ended:?}");
             }
         }
-        let mut task = room.script("true");
+        let mut task = fixture.script("true");
         (task.sandbox, task.uid, task.writes) = (sandbox, 0, vec!["/".into()]);
-        let ended = room.run(&task);
+        let ended = fixture.run(&task);
         assert!(ended.reason.contains("must be under"), "{ended:?}");
     }
 }
 
-pub(crate) fn other_processes_are_out_of_reach(room: &Room) {
+pub(crate) fn other_processes_are_out_of_reach(fixture: &ExecutorFixture) {
     let mut other = Command::new("setpriv");
     // The target process exits on its own if the test fails before killing it.
     other.args(["--reuid", &USER.to_string(), "--clear-groups", "sleep", "60"]);
@@ -103,68 +103,69 @@ pub(crate) fn other_processes_are_out_of_reach(room: &Room) {
         if sandbox == Sandbox::Light && lacks_linux((6, 12)) {
             tries.pop();
         }
-        let mut task = intruder(room, &tries.iter().map(|name| format!("{name}={pid}")).collect::<Vec<_>>());
+        let mut task =
+            intruder(fixture, &tries.iter().map(|name| format!("{name}={pid}")).collect::<Vec<_>>());
         (task.sandbox, task.uid) = (sandbox, uid);
         let (none, refused) = (libc::ESRCH, libc::EPERM);
         let error = if sandbox == Sandbox::Full { none } else { refused };
         let wanted: String = tries.iter().map(|name| format!("{name}: {error}\n")).collect();
-        assert_eq!(room.output(&task), wanted);
+        assert_eq!(fixture.output(&task), wanted);
     }
     assert!(other.try_wait().expect("sleep").is_none(), "the target process was killed");
     other.kill().and_then(|()| other.wait()).expect("kill");
 }
 
-pub(crate) fn the_nodes_state_and_services_are_out_of_reach(room: &Room) {
-    let state = room.dirs().state();
+pub(crate) fn the_nodes_state_and_services_are_out_of_reach(fixture: &ExecutorFixture) {
+    let state = fixture.dirs().state();
     let service = std::path::PathBuf::from(format!("/run/kos-test-{}", std::process::id()));
     let listener = UnixListener::bind(&service).expect("socket");
     for (sandbox, uid) in [(Sandbox::Full, USER), (Sandbox::Full, 0), (Sandbox::Light, 0)] {
         let secret = state.join("secret");
-        let mut task = room.script(&format!("cat {0} || echo x > {0} || echo closed", secret.display()));
+        let mut task = fixture.script(&format!("cat {0} || echo x > {0} || echo closed", secret.display()));
         (task.sandbox, task.uid) = (sandbox, uid);
-        assert_eq!(room.output(&task), "closed\n");
+        assert_eq!(fixture.output(&task), "closed\n");
         assert_eq!(read(&secret), "secret\n");
         if sandbox == Sandbox::Full {
             let sockets =
                 [state.join("kos.sock"), service.clone()].map(|path| format!("socket={}", path.display()));
-            let mut task = intruder(room, &sockets);
+            let mut task = intruder(fixture, &sockets);
             task.uid = uid;
-            assert_eq!(room.output(&task), format!("socket: {0}\nsocket: {0}\n", libc::ENOENT));
+            assert_eq!(fixture.output(&task), format!("socket: {0}\nsocket: {0}\n", libc::ENOENT));
         }
     }
     drop(listener);
     fs::remove_file(service).expect("remove");
 }
 
-pub(crate) fn the_network_is_there_for_who_asks(room: &Room) {
+pub(crate) fn network_is_available_only_on_request(fixture: &ExecutorFixture) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
     let port = listener.local_addr().expect("address").port();
     for (sandbox, refused) in [(Sandbox::Full, libc::ECONNREFUSED), (Sandbox::Light, libc::EPERM)] {
         for (network, error) in [(true, 0), (false, refused), (false, refused)] {
-            let mut task = intruder(room, &[format!("connect={port}")]);
+            let mut task = intruder(fixture, &[format!("connect={port}")]);
             (task.sandbox, task.network) = (sandbox, network);
-            assert_eq!(room.output(&task), format!("connect: {error}\n"));
+            assert_eq!(fixture.output(&task), format!("connect: {error}\n"));
         }
     }
 }
 
-pub(crate) fn the_kernel_refuses_what_no_job_needs(room: &Room) {
+pub(crate) fn dangerous_syscalls_are_denied(fixture: &ExecutorFixture) {
     let tries = ["user-namespace", "clone-user-namespace", "keys", "bpf", "perf", "mount", "handle"];
     for (sandbox, uid) in [(Sandbox::Full, USER), (Sandbox::Full, 0), (Sandbox::Light, 0)] {
-        let mut task = intruder(room, &tries.map(String::from));
+        let mut task = intruder(fixture, &tries.map(String::from));
         (task.sandbox, task.uid) = (sandbox, uid);
         let refused: String = tries.iter().map(|name| format!("{name}: {}\n", libc::EPERM)).collect();
-        assert_eq!(room.output(&task), refused);
+        assert_eq!(fixture.output(&task), refused);
     }
-    let mut task = room.script("grep -E 'CapEff|NoNewPrivs' /proc/self/status");
+    let mut task = fixture.script("grep -E 'CapEff|NoNewPrivs' /proc/self/status");
     task.uid = 0;
     // The mask contains only CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID and NET_BIND_SERVICE.
-    assert_eq!(room.output(&task), "CapEff:\t00000000000004fb\nNoNewPrivs:\t1\n");
+    assert_eq!(fixture.output(&task), "CapEff:\t00000000000004fb\nNoNewPrivs:\t1\n");
 }
 
 /// Tests changes to the mode, timestamps and attributes of a host file that the job's user owns. Landlock
 /// does not restrict such changes.
-pub(crate) fn the_machines_files_stay_as_they_are(room: &Room) {
+pub(crate) fn host_files_are_read_only(fixture: &ExecutorFixture) {
     let outside = tempfile::tempdir_in("/var/lib").expect("directory");
     fs::set_permissions(outside.path(), Permissions::from_mode(0o755)).expect("chmod");
     let file = outside.path().join("file");
@@ -177,12 +178,12 @@ pub(crate) fn the_machines_files_stay_as_they_are(room: &Room) {
             $change {0} 2>/dev/null && echo \"$change\"; done; echo done; cat {0}; echo; echo kept > $MOUNT/own",
             file.display()
         );
-        fs::write(room.region("own"), "").expect("write");
-        chown(room.region("own"), Some(uid), Some(uid)).expect("chown");
-        let mut task = room.script(&script);
+        fs::write(fixture.mount_path("own"), "").expect("write");
+        chown(fixture.mount_path("own"), Some(uid), Some(uid)).expect("chown");
+        let mut task = fixture.script(&script);
         (task.uid, task.gid, task.sandbox) = (uid, uid, sandbox);
-        let output = room.output(&task);
-        assert_eq!(read(&room.region("own")), "kept\n", "what is mounted stays writable");
+        let output = fixture.output(&task);
+        assert_eq!(read(&fixture.mount_path("own")), "kept\n", "what is mounted stays writable");
         if sandbox == Sandbox::Full {
             assert_eq!(output, "done\nwords\n", "as {uid}");
         } else {

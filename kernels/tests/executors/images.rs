@@ -7,7 +7,7 @@ use std::process::Command;
 
 use kos_kernels::{Image, Task};
 
-use crate::room::{Room, USER, read};
+use crate::fixture::{ExecutorFixture, USER, read};
 
 const PROGRAMS: [&str; 6] = ["/bin/sh", "/bin/cat", "/bin/ls", "/usr/bin/id", "/bin/touch", "/bin/sleep"];
 
@@ -22,27 +22,27 @@ fn root(at: &Path) {
     assert!(Command::new("bash").args(["-c", &script]).status().expect("bash").success());
 }
 
-fn with_image(room: &Room, path: PathBuf, script: &str) -> Task {
-    let home = room.region("home");
+fn with_image(fixture: &ExecutorFixture, path: PathBuf, script: &str) -> Task {
+    let home = fixture.mount_path("home");
     fs::create_dir_all(&home).expect("directory");
     chown(&home, Some(USER), Some(USER)).expect("chown");
     let image = Image { path, home, program_at: None, begins_there: true };
-    let task = Task { image: Some(image), ..room.script("") };
+    let task = Task { image: Some(image), ..fixture.script("") };
     Task { argv: ["/bin/sh", "-c", script].map(str::to_owned).into(), ..task }
 }
 
-pub(crate) fn an_image_is_all_that_it_sees(room: &Room) {
-    let at = room.region("image");
+pub(crate) fn image_replaces_host_root(fixture: &ExecutorFixture) {
+    let at = fixture.mount_path("image");
     root(&at);
-    let mount = room.region("").display().to_string();
-    let secret = room.dirs().state().join("secret").display().to_string();
+    let mount = fixture.mount_path("").display().to_string();
+    let secret = fixture.dirs().state().join("secret").display().to_string();
     let script = format!(
         "cat /whose; id -u; ls /; for file in /etc/passwd {secret}; do cat $file 2>/dev/null && echo sees $file; done
          for file in /x /data/x /etc/x /bin/sh; do touch $file 2>/dev/null && echo writes $file; done
          touch /tmp/own /dev/shm/own && echo more > {mount}/home/made && cat /kos/home/made
          cat /proc/sys/kernel/ostype; echo x > /dev/null && ls /dev/null"
     );
-    let seen = room.output(&with_image(room, at.clone(), &script));
+    let seen = fixture.output(&with_image(fixture, at.clone(), &script));
     let lines: Vec<_> = seen.lines().collect();
     assert_eq!(lines[..2], ["image", &USER.to_string()], "{seen}");
     let top: Vec<_> = lines[2..].iter().copied().take_while(|line| *line != "more").collect();
@@ -62,16 +62,16 @@ pub(crate) fn an_image_is_all_that_it_sees(room: &Room) {
     );
 }
 
-pub(crate) fn an_archive_is_unpacked_once(room: &Room) {
-    let (at, archive) = (room.region("root"), room.region("image.tar"));
+pub(crate) fn an_archive_is_unpacked_once(fixture: &ExecutorFixture) {
+    let (at, archive) = (fixture.mount_path("root"), fixture.mount_path("image.tar"));
     root(&at);
     let pack = || {
         let done = Command::new("tar").arg("-C").arg(&at).arg("-cf").arg(&archive).arg(".").status();
         assert!(done.expect("tar").success());
     };
     pack();
-    assert_eq!(room.output(&with_image(room, archive.clone(), "cat /whose")), "image\n");
-    let unpacked = room.region("home/.cache/kosfs-images");
+    assert_eq!(fixture.output(&with_image(fixture, archive.clone(), "cat /whose")), "image\n");
+    let unpacked = fixture.mount_path("home/.cache/kosfs-images");
     let named = || {
         let mut names: Vec<_> =
             fs::read_dir(&unpacked).expect("lists").map(|entry| entry.expect("entry").path()).collect();
@@ -81,28 +81,28 @@ pub(crate) fn an_archive_is_unpacked_once(room: &Room) {
     let first = named();
     assert_eq!(first.len(), 1, "{first:?}");
     fs::write(first[0].join("rootfs/data/whose"), "unpacked\n").expect("write");
-    let mut task = with_image(room, archive.clone(), "cat /whose");
+    let mut task = with_image(fixture, archive.clone(), "cat /whose");
     // The unpacked image must be usable even if `reads` excludes the rest of the mount.
-    task.reads = vec![room.region("image.tar")];
-    assert_eq!(room.output(&task), "unpacked\n");
+    task.reads = vec![fixture.mount_path("image.tar")];
+    assert_eq!(fixture.output(&task), "unpacked\n");
     fs::write(at.join("data/whose"), "next\n").expect("write");
     pack();
-    assert_eq!(room.output(&with_image(room, archive, "cat /whose")), "next\n");
+    assert_eq!(fixture.output(&with_image(fixture, archive, "cat /whose")), "next\n");
     assert_eq!(named().len(), 2);
 }
 
-pub(crate) fn an_image_is_its_submitters(room: &Room) {
-    let at = room.region("closed");
+pub(crate) fn image_is_opened_with_submitter_permissions(fixture: &ExecutorFixture) {
+    let at = fixture.mount_path("closed");
     root(&at);
     assert!(Command::new("chmod").arg("700").arg(&at).status().expect("chmod").success());
     let refused = |path: PathBuf, why: &str| {
-        let task = with_image(room, path, "cat /whose");
-        let ended = room.run(&task);
+        let task = with_image(fixture, path, "cat /whose");
+        let ended = fixture.run(&task);
         assert!(ended.exit == 126 && ended.reason.contains(why), "{why}: {ended:?} {}", read(&task.stderr));
     };
     refused(at, "ermission denied");
-    refused(room.region("none"), "No such file");
+    refused(fixture.mount_path("none"), "No such file");
     refused("/usr".into(), "must be under");
-    fs::write(room.region("text"), "x".repeat(2000)).expect("write");
-    refused(room.region("text"), "not a valid image archive");
+    fs::write(fixture.mount_path("text"), "x".repeat(2000)).expect("write");
+    refused(fixture.mount_path("text"), "not a valid image archive");
 }

@@ -9,42 +9,42 @@ use std::process::Command;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
-use kos_kernels::{Event, Executor, Native, Sandbox};
+use kos_kernels::{Executor, ExecutorEvent, NativeExecutor, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::conformance;
+use crate::fixture::{Dirs, ExecutorFixture, USER, process_exists, read, unique_number, wait_for};
 use crate::hostile::example;
-use crate::room::{Dirs, Room, USER, read, runs, unusual, wait_for};
 
 /// The number of jobs in each measurement or stress test. The throughput measurement runs `AT_ONCE` of them
 /// concurrently.
 const JOBS: usize = 200;
 const AT_ONCE: usize = 4;
 
-fn native(program: &Path, before: &[&str], dirs: &Dirs, report: Sender<Event>) -> Box<dyn Executor> {
-    let paths = [word(dirs), dirs.mount(), dirs.state()];
+fn native(program: &Path, before: &[&str], dirs: &Dirs, report: Sender<ExecutorEvent>) -> Box<dyn Executor> {
+    let paths = [launcher_tag(dirs), dirs.mount(), dirs.state()];
     let args: Vec<&OsStr> =
         before.iter().map(OsStr::new).chain(paths.iter().map(|path| path.as_os_str())).collect();
     let report = move |event| drop(report.send(event));
-    Box::new(Native::start(program, &args, report).expect("launcher"))
+    Box::new(NativeExecutor::start(program, &args, report).expect("launcher"))
 }
 
-fn word(dirs: &Dirs) -> PathBuf {
+fn launcher_tag(dirs: &Dirs) -> PathBuf {
     dirs.state().join("launcher")
 }
 
-fn room() -> Room {
-    Room::new(|dirs, report| native(&example("launcher"), &[], dirs, report))
+fn new_fixture() -> ExecutorFixture {
+    ExecutorFixture::new(|dirs, report| native(&example("launcher"), &[], dirs, report))
 }
 
-conformance!(room());
+conformance!(new_fixture());
 
 /// Runs part of the suite with a non-root launcher, which has no cgroups and uses a user namespace.
-mod of_a_user {
+mod rootless {
     use super::*;
 
-    fn room() -> Room {
-        Room::new(|dirs, report| {
+    fn new_fixture() -> ExecutorFixture {
+        ExecutorFixture::new(|dirs, report| {
             chown(dirs.state(), Some(USER), Some(USER)).expect("chown");
             let launcher = dirs.mount().join("launcher");
             assert!(
@@ -56,17 +56,17 @@ mod of_a_user {
         })
     }
 
-    conformance!(room(); life: stops_reach_all_of_it, it_stands_still_and_goes_on, its_end_is_that_of_all_it_started);
-    conformance!(room(); hostile: the_network_is_there_for_who_asks);
-    conformance!(room(); images: an_image_is_all_that_it_sees, an_archive_is_unpacked_once);
+    conformance!(new_fixture(); lifecycle: termination_reaches_all_processes, task_freezes_and_thaws, task_exit_kills_background_processes);
+    conformance!(new_fixture(); hostile: network_is_available_only_on_request);
+    conformance!(new_fixture(); images: image_replaces_host_root, an_archive_is_unpacked_once);
 }
 
 /// Returns the launcher's PID. Its children are the running jobs and the spare sandboxes.
-fn launcher(room: &Room) -> Pid {
+fn launcher(fixture: &ExecutorFixture) -> Pid {
     // This tag is unique to the launcher's command line. Its forked children share the tag, so pick the
     // oldest match.
-    let word = word(room.dirs()).display().to_string();
-    let found = Command::new("pgrep").args(["--oldest", "--full", &word]).output().expect("pgrep");
+    let tag = launcher_tag(fixture.dirs()).display().to_string();
+    let found = Command::new("pgrep").args(["--oldest", "--full", &tag]).output().expect("pgrep");
     let pid = String::from_utf8_lossy(&found.stdout).trim().parse().expect("the launcher");
     Pid::from_raw(pid).expect("a process")
 }
@@ -81,10 +81,10 @@ fn children(parent: Pid) -> Vec<Pid> {
 
 /// Runs tasks until the launcher has spare sandboxes, and returns their PIDs. Retries are needed because any
 /// concurrent mount discards the spares.
-fn have_spares(room: &Room, launcher: Pid) -> Vec<Pid> {
+fn wait_for_spares(fixture: &ExecutorFixture, launcher: Pid) -> Vec<Pid> {
     let mut spares = Vec::new();
     wait_for("spare sandboxes", || {
-        room.output(&room.script("true"));
+        fixture.output(&fixture.script("true"));
         spares = children(launcher);
         !spares.is_empty()
     });
@@ -98,58 +98,58 @@ fn groups(launcher: Pid) -> String {
 
 #[test]
 fn a_killed_launcher_leaves_neither_processes_nor_groups() {
-    let room = room();
-    let (launcher, word) = (launcher(&room), word(room.dirs()).display().to_string());
-    have_spares(&room, launcher);
-    let sleep = unusual(6);
-    let task = room.script(&format!("(setsid sleep {sleep} &); touch begun; sleep {sleep}"));
-    room.start(&task);
+    let fixture = new_fixture();
+    let (launcher, tag) = (launcher(&fixture), launcher_tag(fixture.dirs()).display().to_string());
+    wait_for_spares(&fixture, launcher);
+    let sleep = unique_number(6);
+    let task = fixture.script(&format!("(setsid sleep {sleep} &); touch begun; sleep {sleep}"));
+    fixture.start(&task);
     wait_for("begin", || task.cwd.join("begun").exists());
     kill_process(launcher, Signal::KILL).expect("kill");
-    assert!(room.is_gone());
-    wait_for("its jobs' end", || !runs(&sleep) && !runs(&word));
-    let next = self::room();
+    assert!(fixture.is_gone());
+    wait_for("its jobs' end", || !process_exists(&sleep) && !process_exists(&tag));
+    let next = new_fixture();
     assert_eq!(next.run(&next.script("true")).exit, 0);
     assert_eq!(groups(launcher), "");
 }
 
 /// Starts a launcher in its own PID namespace, like a container that shares the host's cgroups.
-fn in_own_processes() -> Room {
+fn in_pid_namespace() -> ExecutorFixture {
     let program = example("launcher");
     let before =
         ["--mount", "--pid", "--mount-proc", "--fork", "--kill-child", program.to_str().expect("text")];
-    Room::new(|dirs, report| native("/usr/bin/unshare".as_ref(), &before, dirs, report))
+    ExecutorFixture::new(|dirs, report| native("/usr/bin/unshare".as_ref(), &before, dirs, report))
 }
 
 #[test]
-fn launchers_of_other_containers_are_not_left_over() {
-    let rooms = [room(), in_own_processes(), in_own_processes()];
-    let tasks = rooms.each_ref().map(|room| {
-        let task = room.script("touch begun; until [ -e go ]; do sleep 0.01; done");
-        room.start(&task);
+fn cgroups_of_other_containers_are_not_swept() {
+    let fixtures = [new_fixture(), in_pid_namespace(), in_pid_namespace()];
+    let tasks = fixtures.each_ref().map(|fixture| {
+        let task = fixture.script("touch begun; until [ -e go ]; do sleep 0.01; done");
+        fixture.start(&task);
         wait_for("begin", || task.cwd.join("begun").exists());
         task
     });
-    for other in [in_own_processes(), room()] {
+    for other in [in_pid_namespace(), new_fixture()] {
         assert_eq!(other.run(&other.script("true")).exit, 0);
     }
-    for (room, task) in rooms.iter().zip(&tasks) {
-        assert!(room.is_quiet());
+    for (fixture, task) in fixtures.iter().zip(&tasks) {
+        assert!(fixture.is_quiet());
         fs::write(task.cwd.join("go"), "").expect("go");
-        assert_eq!((room.end(task).exit, room.run(&room.script("true")).exit), (0, 0));
+        assert_eq!((fixture.end(task).exit, fixture.run(&fixture.script("true")).exit), (0, 0));
         // Cgroup limits must still be enforced.
-        let mut hog = room.script("x=$(head -c 200M /dev/zero | tr '\\0' x)");
+        let mut hog = fixture.script("x=$(head -c 200M /dev/zero | tr '\\0' x)");
         hog.mem_bytes = Some(64 << 20);
-        assert_eq!(room.run(&hog).reason, "used more than its 64M of memory");
+        assert_eq!(fixture.run(&hog).reason, "used more than its 64M of memory");
     }
 }
 
 #[test]
-fn what_waits_for_tasks_may_be_killed() {
-    let room = room();
-    let launcher = launcher(&room);
+fn tasks_run_after_spares_are_killed() {
+    let fixture = new_fixture();
+    let launcher = launcher(&fixture);
     for _ in 0..3 {
-        let spares = have_spares(&room, launcher);
+        let spares = wait_for_spares(&fixture, launcher);
         // Ignore errors, because the launcher may have discarded some spares already.
         for &pid in &spares {
             let _ = kill_process(pid, Signal::KILL);
@@ -158,26 +158,27 @@ fn what_waits_for_tasks_may_be_killed() {
         wait_for("the spares to exit", || {
             spares.iter().all(|pid| stat(pid).map_or(true, |stat| stat.contains(") Z ")))
         });
-        assert_eq!(room.output(&room.script("echo words")), "words\n");
+        assert_eq!(fixture.output(&fixture.script("echo words")), "words\n");
     }
     assert_ne!(groups(launcher), "");
-    drop(room);
+    drop(fixture);
     assert_eq!(groups(launcher), "");
 }
 
 /// Starts a launcher with private mount propagation, as in a container, so that later mounts and unmounts do
 /// not reach existing sandboxes.
-fn in_own_mounts() -> (Room, Pid) {
+fn in_mount_namespace() -> (ExecutorFixture, Pid) {
     let program = example("launcher");
     let before = ["--mount", "--propagation=private", program.to_str().expect("text")];
-    let room = Room::new(|dirs, report| native("/usr/bin/unshare".as_ref(), &before, dirs, report));
-    room.output(&room.script("true"));
-    let launcher = launcher(&room);
-    (room, launcher)
+    let fixture =
+        ExecutorFixture::new(|dirs, report| native("/usr/bin/unshare".as_ref(), &before, dirs, report));
+    fixture.output(&fixture.script("true"));
+    let launcher = launcher(&fixture);
+    (fixture, launcher)
 }
 
 /// Builds a command that runs a shell script in the launcher's mount namespace.
-fn beside(launcher: Pid, script: &str, argument: &Path) -> Command {
+fn in_launcher_mounts(launcher: Pid, script: &str, argument: &Path) -> Command {
     let id = launcher.as_raw_nonzero().to_string();
     let mut enter = Command::new("nsenter");
     enter.args(["--target", &id, "--mount", "sh", "-e", "-c", script, "sh"]).arg(argument);
@@ -185,18 +186,21 @@ fn beside(launcher: Pid, script: &str, argument: &Path) -> Command {
 }
 
 #[test]
-fn what_is_mounted_meanwhile_is_there_and_let_go() {
-    let (room, launcher) = in_own_mounts();
+fn spares_follow_mounts_and_unmounts() {
+    let (fixture, launcher) = in_mount_namespace();
     let late = format!("/var/lib/kos-test-{}", std::process::id());
     fs::create_dir(&late).expect("directory");
-    let beside_it = |script: &str| {
-        assert!(beside(launcher, script, late.as_ref()).status().expect("nsenter").success(), "{script}");
+    let run_in_mounts = |script: &str| {
+        assert!(
+            in_launcher_mounts(launcher, script, late.as_ref()).status().expect("nsenter").success(),
+            "{script}"
+        );
     };
-    have_spares(&room, launcher);
-    beside_it("mount -t tmpfs none $1; echo words > $1/file");
-    assert_eq!(room.output(&room.script(&format!("cat {late}/file"))), "words\n");
-    have_spares(&room, launcher);
-    beside_it("umount $1");
+    wait_for_spares(&fixture, launcher);
+    run_in_mounts("mount -t tmpfs none $1; echo words > $1/file");
+    assert_eq!(fixture.output(&fixture.script(&format!("cat {late}/file"))), "words\n");
+    wait_for_spares(&fixture, launcher);
+    run_in_mounts("umount $1");
     let has_it = |pid: Pid| {
         let table = fs::read_to_string(format!("/proc/{}/mountinfo", pid.as_raw_nonzero()));
         table.is_ok_and(|table| table.contains(&late))
@@ -206,8 +210,8 @@ fn what_is_mounted_meanwhile_is_there_and_let_go() {
 }
 
 #[test]
-fn other_nodes_may_end_while_it_begins() {
-    let (room, launcher) = in_own_mounts();
+fn tasks_start_during_concurrent_unmounts() {
+    let (fixture, launcher) = in_mount_namespace();
     // Repeatedly mount and unmount a fake kosfs. The test needs no FUSE server for it.
     let script = "exec 3<> /dev/fuse
         while mkdir $1/other; do
@@ -216,8 +220,8 @@ fn other_nodes_may_end_while_it_begins() {
             rmdir $1/other
             exec 3<> /dev/fuse
         done";
-    let mut others = beside(launcher, script, &room.dirs().state()).spawn().expect("nsenter");
-    let ends: Vec<_> = (0..JOBS).map(|_| room.run(&room.script("true"))).collect();
+    let mut others = in_launcher_mounts(launcher, script, &fixture.dirs().state()).spawn().expect("nsenter");
+    let ends: Vec<_> = (0..JOBS).map(|_| fixture.run(&fixture.script("true"))).collect();
     assert!(others.try_wait().expect("the others").is_none());
     others.kill().and_then(|()| others.wait()).expect("kill");
     assert_eq!(ends.iter().find(|ended| ended.exit != 0), None);
@@ -226,34 +230,34 @@ fn other_nodes_may_end_while_it_begins() {
 /// Prints the startup latency and throughput of jobs. It asserts nothing, because machines differ; see
 /// docs/PERFORMANCE.md for results.
 #[test]
-fn what_a_job_costs() {
-    let room = room();
+fn job_startup_cost() {
+    let fixture = new_fixture();
     for sandbox in [Sandbox::Light, Sandbox::Full] {
-        let mut task = room.task(&["/bin/echo", "x"]);
+        let mut task = fixture.task(&["/bin/echo", "x"]);
         task.sandbox = sandbox;
         let mut waits: Vec<Duration> = (0..JOBS)
             .map(|_| {
                 fs::write(&task.stdout, "").expect("clear");
                 let began = Instant::now();
-                room.start(&task);
+                fixture.start(&task);
                 while fs::metadata(&task.stdout).expect("output").len() == 0 {
                     std::thread::sleep(Duration::from_micros(50));
                 }
                 let wait = began.elapsed();
-                room.end(&task);
+                fixture.end(&task);
                 wait
             })
             .collect();
         waits.sort_unstable();
-        let mut tasks: Vec<_> = (0..AT_ONCE).map(|_| room.task(&["/bin/true"])).collect();
+        let mut tasks: Vec<_> = (0..AT_ONCE).map(|_| fixture.task(&["/bin/true"])).collect();
         tasks.iter_mut().for_each(|task| task.sandbox = sandbox);
         let began = Instant::now();
-        tasks.iter().for_each(|task| room.start(task));
+        tasks.iter().for_each(|task| fixture.start(task));
         for _ in 0..JOBS - AT_ONCE {
-            let ended = room.any_end();
-            room.start(tasks.iter().find(|task| task.attempt == ended.attempt).expect("one of them"));
+            let ended = fixture.any_end();
+            fixture.start(tasks.iter().find(|task| task.attempt == ended.attempt).expect("one of them"));
         }
-        tasks.iter().for_each(|_| drop(room.any_end()));
+        tasks.iter().for_each(|_| drop(fixture.any_end()));
         let rate = JOBS as f64 / began.elapsed().as_secs_f64();
         println!(
             "{sandbox:?}: first byte after {:?} (median), {:?} (p99); {rate:.0} jobs a second",

@@ -40,7 +40,7 @@ impl Layout {
 
     /// Whether `user_len` is in range, and the number and lengths of the chunks are consistent with it.
     #[must_use]
-    pub fn is_possible(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let chunk = |number: usize| self.user_len.saturating_sub(number * CHUNK_BYTES).min(CHUNK_BYTES);
         let fits = |(number, &len): (usize, &u32)| len > 0 && len as usize <= chunk(number);
         self.user_len > 0
@@ -110,7 +110,7 @@ fn unpack(packed: &[u8], plain_len: usize, from: usize, out: &mut [u8]) -> Resul
 
 /// Whether compressing `plain` bytes to `packed` bytes saves at least 1/16, which justifies decompressing on
 /// every read.
-const fn pays(packed: usize, plain: usize) -> bool {
+const fn is_worthwhile(packed: usize, plain: usize) -> bool {
     plain > 0 && packed <= plain - plain.div_ceil(16)
 }
 
@@ -118,12 +118,12 @@ const fn pays(packed: usize, plain: usize) -> bool {
 #[must_use]
 pub fn probe(data: &[u8]) -> bool {
     if data.len() <= SAMPLES * BLOCK_BYTES {
-        return pays(block::compress(data).len(), data.len());
+        return is_worthwhile(block::compress(data).len(), data.len());
     }
     let last = data.len() - BLOCK_BYTES;
     let packed: usize =
         [0, last / 2, last].iter().map(|&at| block::compress(&data[at..at + BLOCK_BYTES]).len()).sum();
-    pays(packed, SAMPLES * BLOCK_BYTES)
+    is_worthwhile(packed, SAMPLES * BLOCK_BYTES)
 }
 
 /// Compresses `data`. Returns `None` if that saves less than 1/16, or if `data` is larger than a stripe.
@@ -134,15 +134,16 @@ pub fn compress(data: &[u8]) -> Option<(Vec<u8>, Layout)> {
     }
     let mut layout = Layout::plain(data.len());
     let mut coded = Vec::new();
-    let mut room = vec![0; block::get_maximum_output_size(CHUNK_BYTES)];
+    let mut scratch = vec![0; block::get_maximum_output_size(CHUNK_BYTES)];
     for chunk in data.chunks(CHUNK_BYTES) {
         // Compression cannot fail, because the buffer is sized for the worst case.
-        let packed = block::compress_into(chunk, &mut room).ok().filter(|&len| pays(len, chunk.len()));
-        let packed = packed.map_or(chunk, |len| &room[..len]);
+        let packed =
+            block::compress_into(chunk, &mut scratch).ok().filter(|&len| is_worthwhile(len, chunk.len()));
+        let packed = packed.map_or(chunk, |len| &scratch[..len]);
         layout.chunks.push(u32::try_from(packed.len()).ok()?);
         coded.extend_from_slice(packed);
     }
-    pays(coded.len(), data.len()).then_some((coded, layout))
+    is_worthwhile(coded.len(), data.len()).then_some((coded, layout))
 }
 
 #[cfg(test)]
@@ -171,13 +172,13 @@ mod tests {
             let data = text(len);
             let (coded, layout) = compress(&data).expect("compressible");
             assert!(coded.len() <= len - len / 16 && layout.coded_len() == coded.len(), "{len}");
-            assert!(layout.is_possible() && layout.chunks.len() <= CHUNKS_MAX);
+            assert!(layout.is_valid() && layout.chunks.len() <= CHUNKS_MAX);
             assert_eq!(read(&coded, &layout, 0, len).expect("own output").0, data, "{len}");
         }
     }
 
     #[test]
-    fn a_part_takes_only_its_chunks() {
+    fn partial_read_fetches_only_its_chunks() {
         // Alternate compressible and incompressible chunks.
         let data: Vec<u8> = (0..20)
             .flat_map(|n| if n % 2 == 0 { text(CHUNK_BYTES) } else { noise(n, CHUNK_BYTES) })
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_pay_is_left_alone() {
+    fn incompressible_data_is_not_compressed() {
         assert!(!probe(&[]));
         for len in [0, 1, 4096, 1 << 20] {
             assert!(!probe(&noise(7, len)));
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lucky_probe_does_not_decide_alone() {
+    fn false_positive_probe_does_not_force_compression() {
         let mut data = noise(3, 1 << 20);
         let last = data.len() - BLOCK_BYTES;
         for at in [0, last / 2, last] {
@@ -222,12 +223,12 @@ mod tests {
 
     #[test]
     fn the_boundary_is_one_sixteenth() {
-        assert!(pays(15, 16) && !pays(16, 16) && !pays(0, 0));
-        assert!(!pays(16, 17) && pays(15, 17));
+        assert!(is_worthwhile(15, 16) && !is_worthwhile(16, 16) && !is_worthwhile(0, 0));
+        assert!(!is_worthwhile(16, 17) && is_worthwhile(15, 17));
     }
 
     #[test]
-    fn layouts_that_cannot_be_are_told() {
+    fn invalid_layouts_are_detected() {
         let chunk = CHUNK_BYTES as u32;
         for (user_len, chunks, possible) in [
             (10, vec![], true),
@@ -242,7 +243,7 @@ mod tests {
             (STRIPE_BYTES_MAX + 1, vec![], false),
         ] {
             assert_eq!(
-                Layout { user_len, chunks: chunks.clone() }.is_possible(),
+                Layout { user_len, chunks: chunks.clone() }.is_valid(),
                 possible,
                 "{user_len} {chunks:?}"
             );
@@ -263,7 +264,7 @@ mod tests {
         for seed in 0..2000 {
             let noise = noise(seed, 1 + seed as usize % 300);
             let layout = Layout { user_len: 5000, chunks: vec![noise.len() as u32] };
-            assert!(layout.is_possible());
+            assert!(layout.is_valid());
             let _ = read(&noise, &layout, 0, 5000);
         }
     }

@@ -22,7 +22,7 @@ pub fn checksum(bytes: &[u8]) -> u32 {
 /// as soon as `each` returns false.
 pub(crate) fn each_block(bytes: &[u8], mut each: impl FnMut(usize, u32) -> bool) -> bool {
     let (blocks, rest) = bytes.as_chunks::<BLOCK_BYTES>();
-    let done = side_by_side(blocks, &mut each);
+    let done = each_block_interleaved(blocks, &mut each);
     let all = done.is_some_and(|done| {
         (done..).zip(&blocks[done..]).all(|(number, block)| each(number, crc_fast::crc32_iscsi(block)))
     });
@@ -32,7 +32,7 @@ pub(crate) fn each_block(bytes: &[u8], mut each: impl FnMut(usize, u32) -> bool)
 /// Checksums complete groups of `LANES` blocks with SSE 4.2, if it is available. Returns the number of blocks
 /// processed, or `None` if `each` returned false.
 #[cfg(target_arch = "x86_64")]
-fn side_by_side(blocks: &[Block], each: &mut impl FnMut(usize, u32) -> bool) -> Option<usize> {
+fn each_block_interleaved(blocks: &[Block], each: &mut impl FnMut(usize, u32) -> bool) -> Option<usize> {
     if !std::arch::is_x86_feature_detected!("sse4.2") {
         return Some(0);
     }
@@ -40,7 +40,7 @@ fn side_by_side(blocks: &[Block], each: &mut impl FnMut(usize, u32) -> bool) -> 
     for (first, group) in (0..).step_by(LANES).zip(groups) {
         #[expect(unsafe_code, reason = "SSE 4.2 support is detected at run time")]
         // SAFETY: SSE 4.2 support was checked at the start of this function.
-        let sums = unsafe { queues(group) };
+        let sums = unsafe { crc_lanes(group) };
         if !(first..).zip(sums).all(|(number, sum)| each(number, sum)) {
             return None;
         }
@@ -55,10 +55,10 @@ fn side_by_side(_blocks: &[Block], _each: &mut impl FnMut(usize, u32) -> bool) -
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "sse4.2")]
-fn queues(blocks: &[Block; LANES]) -> [u32; LANES] {
+fn crc_lanes(blocks: &[Block; LANES]) -> [u32; LANES] {
     use std::arch::x86_64::_mm_crc32_u64;
     const WORD: usize = size_of::<u64>();
-    let words: [&[[u8; WORD]]; LANES] = std::array::from_fn(|queue| blocks[queue].as_chunks().0);
+    let words: [&[[u8; WORD]]; LANES] = std::array::from_fn(|lane| blocks[lane].as_chunks().0);
     let mut sums = [u64::from(u32::MAX); LANES];
     for at in 0..BLOCK_BYTES / WORD {
         for (sum, words) in sums.iter_mut().zip(words) {
@@ -75,7 +75,7 @@ mod tests {
     use crate::noise;
 
     #[test]
-    fn every_block_has_the_sum_it_has_alone() {
+    fn interleaved_crcs_match_individual_crcs() {
         for len in [0, 1, 4095, 4096, 4 * 4096, 4 * 4096 + 1, 7 * 4096, 9 * 4096 + 100] {
             let bytes = noise(len as u64, len);
             let mut sums = Vec::new();
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_ends_it() {
+    fn iteration_stops_when_callback_returns_false() {
         let bytes = noise(1, 9 * BLOCK_BYTES + 5);
         for stop in 0..=9 {
             let mut last = None;

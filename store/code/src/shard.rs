@@ -60,7 +60,7 @@ pub struct ShardHeader {
 impl ShardHeader {
     /// Checks that the fields are consistent, so that callers can safely size buffers from a decoded header.
     fn check(&self) -> Result<()> {
-        if !self.layout.is_possible() {
+        if !self.layout.is_valid() {
             return Err(bad("user length or chunks"));
         }
         if usize::from(self.index) >= self.geometry.n() {
@@ -90,26 +90,26 @@ pub const fn table_len(payload_len: usize) -> usize {
 /// # Errors
 /// `Invalid` if the length of `payload` does not match `layout`, or if `index` is out of range for the
 /// geometry.
-pub fn seal(
+pub fn frame(
     stripe: StripeId,
     index: u8,
     geometry: Geometry,
     layout: &Layout,
     payload: &[u8],
 ) -> Result<([u8; HEADER_BYTES], Vec<u8>)> {
-    let mut sums = Sums::new(payload.len());
+    let mut sums = PayloadChecksums::new(payload.len());
     sums.update(payload);
-    sums.seal(stripe, index, geometry, layout)
+    sums.frame(stripe, index, geometry, layout)
 }
 
 /// Computes a payload's block checksums and hash incrementally, while each part is still in the CPU cache.
-pub(crate) struct Sums {
+pub(crate) struct PayloadChecksums {
     payload_len: usize,
     table: Vec<u8>,
     hasher: blake3::Hasher,
 }
 
-impl Sums {
+impl PayloadChecksums {
     /// Starts the checksums for a payload that will have `payload_len` bytes.
     pub(crate) fn new(payload_len: usize) -> Self {
         let table = Vec::with_capacity(table_len(payload_len));
@@ -126,7 +126,7 @@ impl Sums {
     }
 
     /// Builds the shard's header and checksum table from the accumulated checksums.
-    pub(crate) fn seal(
+    pub(crate) fn frame(
         self,
         stripe: StripeId,
         index: u8,
@@ -276,16 +276,16 @@ mod tests {
 
     const ID: StripeId = StripeId(0x0123_4567_89ab_cdef);
 
-    fn sealed() -> ([u8; HEADER_BYTES], Vec<u8>, Vec<u8>) {
+    fn sample_shard() -> ([u8; HEADER_BYTES], Vec<u8>, Vec<u8>) {
         let payload = noise(1, 3 * BLOCK_BYTES);
         let (header, table) =
-            seal(ID, 5, Geometry::DEFAULT, &Layout::plain(40_000), &payload).expect("seals");
+            frame(ID, 5, Geometry::DEFAULT, &Layout::plain(40_000), &payload).expect("seals");
         (header, payload, table)
     }
 
     /// Modifies a valid header with `change`, corrects its checksum, and decodes it.
     fn forged(change: impl FnOnce(&mut [u8; HEADER_BYTES])) -> Result<ShardHeader> {
-        let (mut block, ..) = sealed();
+        let (mut block, ..) = sample_shard();
         change(&mut block);
         let crc = crc_fast::crc32_iscsi(&block[..field::HEADER_CRC]);
         block[field::HEADER_CRC..].copy_from_slice(&crc.to_le_bytes());
@@ -293,14 +293,14 @@ mod tests {
     }
 
     #[test]
-    fn sealed_shards_of_every_geometry_verify() {
+    fn framed_shards_of_every_geometry_verify() {
         for (k, m) in [(1, 0), (1, 1), (4, 2), (8, 4), (16, 4), (3, 1)] {
             let geometry = Geometry::new(k, m).expect("in bounds");
             for len in [1, 4095, 4096, 4097, 65_537 * 4 + 3, STRIPE_BYTES_MAX] {
                 let shards = stripe::encode(geometry, &noise(2, len)).expect("encodes");
                 for (index, payload) in (0..).zip(&shards) {
                     let (block, bytes) =
-                        seal(ID, index, geometry, &Layout::plain(len), payload).expect("seals");
+                        frame(ID, index, geometry, &Layout::plain(len), payload).expect("seals");
                     assert_eq!(stored_len(payload.len()), block.len() + payload.len() + bytes.len());
                     let header = decode_header(&block).expect("own header");
                     assert_eq!((header.stripe, header.index, header.geometry), (ID, index, geometry));
@@ -321,9 +321,9 @@ mod tests {
             chunks: (0..CHUNKS_MAX as u32).map(|n| 1 + n % 50).collect(),
         };
         let payload = noise(3, BLOCK_BYTES);
-        let (block, _) = seal(ID, 2, Geometry::DEFAULT, &layout, &payload).expect("seals");
+        let (block, _) = frame(ID, 2, Geometry::DEFAULT, &layout, &payload).expect("seals");
         assert_eq!(decode_header(&block).expect("own header").layout, layout);
-        let short = seal(ID, 2, Geometry::DEFAULT, &Layout { chunks: vec![1], ..layout }, &payload);
+        let short = frame(ID, 2, Geometry::DEFAULT, &Layout { chunks: vec![1], ..layout }, &payload);
         assert_eq!(short.map_err(|e| e.kind()), Err(Kind::Invalid));
     }
 
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn any_changed_header_byte_is_refused() {
-        let (block, ..) = sealed();
+        let (block, ..) = sample_shard();
         let flips = noise(9, HEADER_BYTES);
         for at in 0..HEADER_BYTES {
             for flip in [0x01, 0x80, 0xff, flips[at] | 2] {
@@ -347,7 +347,7 @@ mod tests {
 
     #[test]
     fn no_input_panics() {
-        let (block, ..) = sealed();
+        let (block, ..) = sample_shard();
         for len in [0, 1, 8, 4095] {
             assert!(decode_header(&block[..len]).is_err());
         }
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_do_not_fit_are_refused() {
+    fn inconsistent_fields_are_rejected() {
         let refused = |at: usize, value: &[u8]| {
             forged(|b| b[at..at + value.len()].copy_from_slice(value)).expect_err("refused").kind()
         };
@@ -382,19 +382,19 @@ mod tests {
     }
 
     #[test]
-    fn seal_refuses_what_it_could_not_decode() {
+    fn framing_rejects_inconsistent_arguments() {
         for (index, user_len, len) in
             [(6, 40_000, 4096), (0, 0, 4096), (0, 40_000, 100), (0, 1, 8192), (0, 9, 0)]
         {
             let layout = Layout::plain(user_len);
-            let sealed = seal(ID, index, Geometry::DEFAULT, &layout, &vec![0; len]);
+            let sealed = frame(ID, index, Geometry::DEFAULT, &layout, &vec![0; len]);
             assert_eq!(sealed.map_err(|e| e.kind()), Err(Kind::Invalid), "{index} {user_len} {len}");
         }
     }
 
     #[test]
     fn damage_to_payload_and_table_is_found() {
-        let (block, mut payload, mut bytes) = sealed();
+        let (block, mut payload, mut bytes) = sample_shard();
         let header = decode_header(&block).expect("own header");
         let table = decode_table(&header, &bytes).expect("own table");
         for at in [0, 4095, 4096, 9000, 3 * 4096 - 1] {
@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     fn blocks_outside_the_table_do_not_verify() {
-        let (_, payload, _) = sealed();
+        let (_, payload, _) = sample_shard();
         let table = crc_table(&payload);
         assert!(verify_blocks(&payload[4096..], 1, &table));
         for (part, first) in [(4096..12_288, 0), (4096..12_288, 2), (0..4096, 3), (0..4096, usize::MAX)] {

@@ -9,7 +9,7 @@ use kos_types::{Compress, Error, Geometry, Kind, Policy, Result, StripeId};
 use reed_solomon_erasure::galois_8::ReedSolomon;
 
 use crate::compress::{self, Layout};
-use crate::shard::{HEADER_BYTES, Sums};
+use crate::shard::{HEADER_BYTES, PayloadChecksums};
 
 /// The bytes of each shard that are encoded in one step (a *column*). Parity is read and written once per
 /// data shard, so a column is small enough to stay in the CPU cache.
@@ -25,7 +25,7 @@ static CODECS: [OnceLock<ReedSolomon>; K_MAX * M_MAX] = [const { OnceLock::new()
 
 /// The part of a stripe's byte range that is stored in one data shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Piece {
+pub struct ShardRange {
     /// Index of the shard.
     pub shard: usize,
     /// The offset within the shard's payload.
@@ -43,7 +43,12 @@ pub fn shard_len(geometry: Geometry, user_len: usize) -> usize {
 
 /// Maps the stripe's range `at..at+len` to ranges of its data shards, in order. Bytes beyond `user_len` are
 /// ignored.
-pub fn locate(geometry: Geometry, user_len: usize, at: usize, len: usize) -> impl Iterator<Item = Piece> {
+pub fn locate(
+    geometry: Geometry,
+    user_len: usize,
+    at: usize,
+    len: usize,
+) -> impl Iterator<Item = ShardRange> {
     let shard_len = shard_len(geometry, user_len);
     let end = at.saturating_add(len).min(user_len);
     let mut next = at;
@@ -54,7 +59,7 @@ pub fn locate(geometry: Geometry, user_len: usize, at: usize, len: usize) -> imp
         let (shard, at) = (next / shard_len, next % shard_len);
         let len = (shard_len - at).min(end - next);
         next += len;
-        Some(Piece { shard, at, len })
+        Some(ShardRange { shard, at, len })
     })
 }
 
@@ -62,14 +67,15 @@ pub fn locate(geometry: Geometry, user_len: usize, at: usize, len: usize) -> imp
 /// smaller.
 #[must_use]
 pub fn pack(policy: Policy, data: &[u8]) -> (Cow<'_, [u8]>, Layout) {
-    let asked = match policy.compress {
+    let should_compress = match policy.compress {
         Compress::Auto => compress::probe(data),
         Compress::Lz4 => true,
         Compress::None => false,
     };
     let shard_len = |len| shard_len(policy.geometry, len);
     // Compression cannot shrink a shard below one block.
-    let packed = (asked && shard_len(data.len()) > BLOCK_BYTES).then(|| compress::compress(data)).flatten();
+    let packed =
+        (should_compress && shard_len(data.len()) > BLOCK_BYTES).then(|| compress::compress(data)).flatten();
     match packed {
         Some((packed, layout)) if shard_len(packed.len()) < shard_len(data.len()) => (packed.into(), layout),
         _ => (data.into(), Layout::plain(data.len())),
@@ -82,8 +88,8 @@ pub fn pack(policy: Policy, data: &[u8]) -> (Cow<'_, [u8]>, Layout) {
 /// # Errors
 /// `Invalid` unless `data` is 1 to [`STRIPE_BYTES_MAX`] bytes.
 pub fn encode(geometry: Geometry, data: &[u8]) -> Result<Vec<Vec<u8>>> {
-    let mut room = Vec::new();
-    let shards = encode_by_columns(geometry, data, &mut room, |_, _| ())?;
+    let mut scratch = Vec::new();
+    let shards = encode_by_columns(geometry, data, &mut scratch, |_, _| ())?;
     Ok(shards.into_iter().map(<[u8]>::to_vec).collect())
 }
 
@@ -94,26 +100,27 @@ pub fn encode(geometry: Geometry, data: &[u8]) -> Result<Vec<Vec<u8>>> {
 ///
 /// # Errors
 /// `Invalid` unless `coded` is 1 to [`STRIPE_BYTES_MAX`] bytes and as long as `layout` says.
-pub fn seal<'a>(
+pub fn encode_framed<'a>(
     stripe: StripeId,
     geometry: Geometry,
     layout: &Layout,
     coded: &'a [u8],
-    room: &'a mut Vec<u8>,
-) -> Result<Vec<Sealed<'a>>> {
+    scratch: &'a mut Vec<u8>,
+) -> Result<Vec<FramedShard<'a>>> {
     let shard_len = shard_len(geometry, coded.len());
-    let mut sums: Vec<Sums> = (0..geometry.n()).map(|_| Sums::new(shard_len)).collect();
-    let shards = encode_by_columns(geometry, coded, room, |index, column| sums[index].update(column))?;
-    let sealed = (0..).zip(shards.into_iter().zip(sums)).map(|(index, (payload, sums))| {
-        let (header, table) = sums.seal(stripe, index, geometry, layout)?;
-        Ok(Sealed { header, payload, table })
+    let mut sums: Vec<PayloadChecksums> =
+        (0..geometry.n()).map(|_| PayloadChecksums::new(shard_len)).collect();
+    let shards = encode_by_columns(geometry, coded, scratch, |index, column| sums[index].update(column))?;
+    let framed = (0..).zip(shards.into_iter().zip(sums)).map(|(index, (payload, sums))| {
+        let (header, table) = sums.frame(stripe, index, geometry, layout)?;
+        Ok(FramedShard { header, payload, table })
     });
-    sealed.collect()
+    framed.collect()
 }
 
 /// One shard as it is stored: its header, its payload, its checksum table.
 #[derive(Debug)]
-pub struct Sealed<'a> {
+pub struct FramedShard<'a> {
     /// The encoded header, which is stored before the payload.
     pub header: [u8; HEADER_BYTES],
     /// The shard's data or parity, borrowed from the stripe's data or from the scratch buffer.
@@ -127,7 +134,7 @@ pub struct Sealed<'a> {
 fn encode_by_columns<'a>(
     geometry: Geometry,
     data: &'a [u8],
-    room: &'a mut Vec<u8>,
+    scratch: &'a mut Vec<u8>,
     mut each: impl FnMut(usize, &[u8]),
 ) -> Result<Vec<&'a [u8]>> {
     if data.is_empty() || data.len() > STRIPE_BYTES_MAX {
@@ -136,8 +143,8 @@ fn encode_by_columns<'a>(
     let shard_len = shard_len(geometry, data.len());
     let (whole, rest) = data.split_at(data.len() / shard_len * shard_len);
     let padded = geometry.k() - whole.len() / shard_len;
-    room.resize((padded + geometry.m()) * shard_len, 0);
-    let (padding, parity) = room.split_at_mut(padded * shard_len);
+    scratch.resize((padded + geometry.m()) * shard_len, 0);
+    let (padding, parity) = scratch.split_at_mut(padded * shard_len);
     // A small stripe may end before its last data shards begin. Those shards contain only zeros.
     let (own, zeros) = padding.split_at_mut(rest.len());
     own.copy_from_slice(rest);
@@ -202,8 +209,8 @@ pub fn reconstruct(geometry: Geometry, shards: &mut [Option<Vec<u8>>]) -> Result
             .collect();
         codec.reconstruct(&mut columns).map_err(|e| invalid(format!("reconstruct: {e}")))?;
     }
-    for (place, shard) in shards.iter_mut().filter(|s| s.is_none()).zip(rebuilt) {
-        *place = Some(shard);
+    for (slot, shard) in shards.iter_mut().filter(|s| s.is_none()).zip(rebuilt) {
+        *slot = Some(shard);
     }
     Ok(())
 }
@@ -214,13 +221,12 @@ fn codec(geometry: Geometry) -> Result<Option<&'static ReedSolomon>> {
     if m == 0 {
         return Ok(None);
     }
-    let place =
-        CODECS.get((k - 1) * M_MAX + m - 1).ok_or_else(|| invalid("codec: geometry out of bounds"))?;
-    if let Some(codec) = place.get() {
+    let slot = CODECS.get((k - 1) * M_MAX + m - 1).ok_or_else(|| invalid("codec: geometry out of bounds"))?;
+    if let Some(codec) = slot.get() {
         return Ok(Some(codec));
     }
     let made = ReedSolomon::new(k, m).map_err(|e| invalid(format!("codec: {e}")))?;
-    Ok(Some(place.get_or_init(|| made)))
+    Ok(Some(slot.get_or_init(|| made)))
 }
 
 fn invalid(step: impl Into<String>) -> Error {
@@ -259,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn m_lost_shards_come_back() {
+    fn up_to_m_lost_shards_are_reconstructed() {
         for (geometry, data) in cases() {
             let shards = encode(geometry, &data).expect("encodes");
             for first in [0, geometry.k() / 2, geometry.k()] {
@@ -314,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn located_pieces_are_the_range() {
+    fn located_ranges_cover_requested_bytes() {
         for (geometry, data) in cases() {
             let shards = encode(geometry, &data).expect("encodes");
             let n = data.len();

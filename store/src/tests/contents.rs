@@ -9,16 +9,18 @@ use crate::SegmentUsage;
 use crate::limits::READ_FDS_MAX;
 
 #[test]
-fn what_was_appended_is_read_also_after_reopening() {
+fn appended_data_is_readable_after_reopen() {
     let dirs = Dirs::new(2);
     let store = dirs.open(&[]);
     let mut live = Vec::new();
     for seed in 0..20 {
-        let place = seed as usize % 2;
-        live.push((place, put(&store, place, seed, 1 + seed as usize % 3)));
+        let shard_dir = seed as usize % 2;
+        live.push((shard_dir, put(&store, shard_dir, seed, 1 + seed as usize % 3)));
     }
     let check = |store: &Store| {
-        (0..).zip(&live).for_each(|(seed, &(place, location))| holds(store, place, location, seed));
+        (0..)
+            .zip(&live)
+            .for_each(|(seed, &(shard_dir, location))| assert_contents(store, shard_dir, location, seed));
     };
     check(&store);
     assert_eq!((store.sync(0), store.sync(1)), (Ok(()), Ok(())));
@@ -26,7 +28,7 @@ fn what_was_appended_is_read_also_after_reopening() {
     for _ in 0..3 {
         let store = dirs.open(&live);
         check(&store);
-        assert!(store.places().iter().all(|place| place.failed.is_none()));
+        assert!(store.shard_dirs().iter().all(|shard_dir| shard_dir.failed.is_none()));
     }
 }
 
@@ -69,7 +71,7 @@ fn a_torn_tail_is_never_appended_to() {
     let file = File::options().write(true).open(&path).expect("opens");
     file.set_len(torn.offset + 5000).expect("cuts");
     let store = dirs.open(&[(0, kept), (0, torn)]);
-    holds(&store, 0, kept, 1);
+    assert_contents(&store, 0, kept, 1);
     let mut out = vec![0; 8192];
     assert_eq!(store.read(0, torn, 0, &mut out).map_err(|e| e.kind()), Err(Kind::Io));
     store.read(0, torn, 0, &mut out[..4096]).expect("the blocks that are there");
@@ -82,7 +84,7 @@ fn a_torn_tail_is_never_appended_to() {
 }
 
 #[test]
-fn a_torn_tail_that_nobody_claims_is_given_back_to_its_last_block() {
+fn unreferenced_torn_tail_is_freed_completely() {
     let dirs = Dirs::new(1);
     let store = dirs.open(&[]);
     let (kept, torn) = (put(&store, 0, 1, 1), put(&store, 0, 2, 2));
@@ -91,12 +93,12 @@ fn a_torn_tail_that_nobody_claims_is_given_back_to_its_last_block() {
     let file = File::options().write(true).open(&path).expect("opens");
     file.set_len(torn.offset + 5000).expect("cuts");
     let store = dirs.open(&[(0, kept)]);
-    holds(&store, 0, kept, 1);
+    assert_contents(&store, 0, kept, 1);
     assert_eq!(file.metadata().expect("stat").blocks(), 8, "one block of 4 KiB");
 }
 
 #[test]
-fn segments_that_nobody_claims_are_deleted_and_their_numbers_not_reused() {
+fn unreferenced_segments_are_deleted_and_numbers_not_reused() {
     let dirs = Dirs::new(1);
     let store = dirs.open(&[]);
     let all: Vec<_> = (0..4).map(|seed| put(&store, 0, seed, 8)).collect();
@@ -105,7 +107,7 @@ fn segments_that_nobody_claims_are_deleted_and_their_numbers_not_reused() {
     assert_eq!(dirs.segments(0), [0, 1, 2, 3]);
     let store = dirs.open(&[(0, all[1])]);
     assert_eq!(dirs.segments(0), [1, 4]);
-    holds(&store, 0, all[1], 1);
+    assert_contents(&store, 0, all[1], 1);
     drop(store);
     for newest in 5..8 {
         drop(dirs.open(&[]));
@@ -115,7 +117,7 @@ fn segments_that_nobody_claims_are_deleted_and_their_numbers_not_reused() {
 }
 
 #[test]
-fn a_number_that_only_a_live_location_knows_is_not_reused() {
+fn number_of_missing_live_segment_is_not_reused() {
     let dirs = Dirs::new(1);
     drop(dirs.open(&[]));
     let lost = Location { segment: 70, offset: 0, len: 4096 };
@@ -126,7 +128,7 @@ fn a_number_that_only_a_live_location_knows_is_not_reused() {
 }
 
 #[test]
-fn free_gives_blocks_back() {
+fn free_releases_disk_blocks() {
     let dirs = Dirs::new(1);
     let store = dirs.open(&[]);
     let (a, b) = (put(&store, 0, 1, 4), put(&store, 0, 2, 4));
@@ -134,14 +136,14 @@ fn free_gives_blocks_back() {
     let before = blocks_used(dirs.dir(0));
     store.free(0, a).expect("frees");
     assert_eq!(blocks_used(dirs.dir(0)), before - 32, "4 blocks of 4 KiB");
-    holds(&store, 0, b, 2);
+    assert_contents(&store, 0, b, 2);
     let mut out = vec![1; 4 * BLOCK];
     store.read(0, a, 0, &mut out).expect("a hole");
     assert!(out.iter().all(|&b| b == 0));
 }
 
 #[test]
-fn a_dead_segment_goes_and_an_active_one_stays() {
+fn empty_segment_is_deleted_unless_active() {
     let dirs = Dirs::new(1);
     let store = dirs.open(&[]);
     let (a, b) = (put(&store, 0, 1, 4), put(&store, 0, 2, 4));
@@ -172,7 +174,7 @@ fn more_segments_than_open_files_are_all_read() {
     let all: Vec<_> = (0..300).map(|seed| put(&store, 0, seed, 8)).collect();
     assert_eq!(dirs.segments(0).len(), 300);
     for _ in 0..2 {
-        (0..).zip(&all).for_each(|(seed, &location)| holds(&store, 0, location, seed));
+        (0..).zip(&all).for_each(|(seed, &location)| assert_contents(&store, 0, location, seed));
     }
     assert_eq!(store.log(0).expect("works").read_fds(), READ_FDS_MAX);
 }
@@ -186,24 +188,24 @@ fn each_disk_counts_once() {
 }
 
 #[test]
-fn a_place_comes_and_goes_while_others_are_used() {
+fn shard_dir_is_added_and_removed_online() {
     let dirs = Dirs::new(4);
     let store = dirs.open(&[]);
     let kept = put(&store, 0, 1, 2);
     assert!(store.remove(3) && store.remove(3), "nothing is there");
-    assert!(store.append(3, &[&bytes(1, 1)]).is_err() && store.places().len() == 3);
+    assert!(store.append(3, &[&bytes(1, 1)]).is_err() && store.shard_dirs().len() == 3);
     let new = dirs.dir(0).with_file_name("new");
     assert!(store.add(1, &new).is_err() && store.add(32, &new).is_err(), "no number for it");
     store.add(3, &new).expect("opens");
     let moved = put(&store, 3, 2, 3);
-    holds(&store, 3, moved, 2);
+    assert_contents(&store, 3, moved, 2);
     assert!(!store.remove(3), "it holds live data");
     store.free(3, moved).expect("frees");
     assert!(store.remove(3));
-    holds(&store, 0, kept, 1);
+    assert_contents(&store, 0, kept, 1);
     drop(store);
     let numbered = [(0, dirs.dir(0).to_path_buf()), (31, dirs.dir(0).with_file_name("last"))];
     let store = Store::open_numbered(&numbered, [(0, kept)], Medium::Disk).expect("opens");
-    holds(&store, 0, kept, 1);
-    assert_eq!(store.numbered().iter().map(|(number, _)| *number).collect::<Vec<_>>(), [0, 31]);
+    assert_contents(&store, 0, kept, 1);
+    assert_eq!(store.numbered_statuses().iter().map(|(number, _)| *number).collect::<Vec<_>>(), [0, 31]);
 }

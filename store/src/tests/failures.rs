@@ -64,11 +64,11 @@ fn a_full_disk_takes_no_more_and_loses_nothing() {
     let segments = store.segments(0).expect("lists");
     assert_eq!((segments[0].bytes_live, segments[0].bytes_total), (total, total), "nor ranges");
     assert!(!store.poisoned(0));
-    (0..).zip(&live).for_each(|(seed, &(_, location))| holds(&store, 0, location, seed));
+    (0..).zip(&live).for_each(|(seed, &(_, location))| assert_contents(&store, 0, location, seed));
     // Freed space is reusable immediately.
     store.free(0, live[0].1).expect("frees");
     let again = put(&store, 0, 99, 4);
-    holds(&store, 0, again, 99);
+    assert_contents(&store, 0, again, 99);
     assert_eq!(store.sync(0), Ok(()));
 }
 
@@ -81,12 +81,12 @@ fn a_read_only_disk_is_still_read() {
     drop(store);
     disk.set_read_only();
     let store = Store::open_sized(&dirs, [(0, location)], Medium::Disk, SMALL).expect("opens");
-    holds(&store, 0, location, 1);
+    assert_contents(&store, 0, location, 1);
     assert_eq!(kind(store.append(0, &[&[0; BLOCK]])), Some(Kind::Io));
 }
 
 #[test]
-fn a_place_that_does_not_work_does_not_stop_the_others() {
+fn failed_shard_dir_does_not_affect_others() {
     let mut dirs = Dirs::new(2);
     let store = dirs.open(&[]);
     let live = [(0, put(&store, 0, 1, 1)), (1, put(&store, 1, 2, 1))];
@@ -95,9 +95,9 @@ fn a_place_that_does_not_work_does_not_stop_the_others() {
     fs::write(&file, "").expect("writes");
     dirs.dirs[1] = file.join("place");
     let store = dirs.open(&live);
-    let failed: Vec<bool> = store.places().iter().map(|p| p.failed.is_some()).collect();
+    let failed: Vec<bool> = store.shard_dirs().iter().map(|p| p.failed.is_some()).collect();
     assert_eq!(failed, [false, true]);
-    holds(&store, 0, live[0].1, 1);
+    assert_contents(&store, 0, live[0].1, 1);
     assert_eq!(kind(store.append(1, &[&[0; BLOCK]])), Some(Kind::Io));
     assert_eq!(kind(store.read(1, live[1].1, 0, &mut [0; 1])), Some(Kind::Io));
     assert_eq!(kind(store.sync(1)), Some(Kind::Io));
@@ -107,13 +107,13 @@ fn a_place_that_does_not_work_does_not_stop_the_others() {
 }
 
 #[test]
-fn a_disk_that_is_not_mounted_is_not_written_below() {
+fn mount_point_of_unmounted_disk_is_not_written() {
     let dirs = Dirs::new(2);
     let store = dirs.open(&[]);
     let live = [(0, put(&store, 0, 1, 1)), (1, put(&store, 1, 2, 1))];
     drop(store);
     fs::remove_dir_all(dirs.dir(1)).expect("removes");
-    let failed = |store: &Store| store.places()[1].failed.clone();
+    let failed = |store: &Store| store.shard_dirs()[1].failed.clone();
     assert!(failed(&dirs.open(&live)).is_some());
     assert!(!dirs.dir(1).exists());
     fs::create_dir(dirs.dir(1)).expect("creates");
@@ -129,7 +129,7 @@ fn a_disk_that_is_not_mounted_is_not_written_below() {
 }
 
 #[test]
-fn one_store_at_a_time() {
+fn locked_shard_dir_cannot_be_opened_twice() {
     let dirs = Dirs::new(2);
     let store = dirs.open(&[]);
     let second = Store::open(&dirs.dirs[1..], [], Medium::Disk).expect_err("in use");
@@ -151,20 +151,22 @@ fn directories_in_another_order_are_refused_before_anything_is_deleted() {
     assert_eq!(kind(Store::open(&swapped, live, Medium::Disk)), Some(Kind::Invalid));
     assert_eq!(kind(Store::open(&swapped[1..], live, Medium::Disk)), Some(Kind::Invalid), "one was left out");
     let store = dirs.open(&live);
-    (1..).zip(live).for_each(|(seed, (place, location))| holds(&store, place, location, seed));
+    (1..)
+        .zip(live)
+        .for_each(|(seed, (shard_dir, location))| assert_contents(&store, shard_dir, location, seed));
 }
 
 #[test]
-fn the_number_of_places_is_bounded() {
+fn shard_dir_count_is_bounded() {
     for n in [0, 33] {
         assert_eq!(kind(Store::open(&Dirs::new(n).dirs, [], Medium::Disk)), Some(Kind::Invalid));
     }
     let dirs = Dirs::new(32);
-    assert_eq!(dirs.open(&[]).places().len(), 32);
+    assert_eq!(dirs.open(&[]).shard_dirs().len(), 32);
 }
 
 #[test]
-fn after_a_failed_sync_a_place_takes_nothing_until_reopened() {
+fn failed_sync_blocks_appends_until_reopen() {
     let dirs = Dirs::new(2);
     let store = dirs.open(&[]);
     let kept = put(&store, 0, 1, 1);
@@ -179,13 +181,13 @@ fn after_a_failed_sync_a_place_takes_nothing_until_reopened() {
         assert_eq!(kind(store.append(0, &[&[0; BLOCK]])), Some(Kind::Io));
     }
     assert!(store.poisoned(0) && !store.poisoned(1));
-    assert!(store.places()[0].failed.is_some() && store.places()[1].failed.is_none());
-    holds(&store, 0, kept, 1);
+    assert!(store.shard_dirs()[0].failed.is_some() && store.shard_dirs()[1].failed.is_none());
+    assert_contents(&store, 0, kept, 1);
     put(&store, 1, 3, 1);
     assert_eq!((store.sync(1), store.free(0, lost)), (Ok(()), Ok(())));
     drop(store);
     let store = dirs.open(&[(0, kept)]);
-    holds(&store, 0, kept, 1);
+    assert_contents(&store, 0, kept, 1);
     put(&store, 0, 4, 1);
     assert_eq!(store.sync(0), Ok(()));
 }

@@ -34,13 +34,13 @@ impl Dirs {
         Store::open_sized(&self.dirs, live.iter().copied(), Medium::Disk, SMALL).expect("opens")
     }
 
-    fn dir(&self, place: usize) -> &Path {
-        &self.dirs[place]
+    fn dir(&self, shard_dir: usize) -> &Path {
+        &self.dirs[shard_dir]
     }
 
     /// Returns the numbers of the segment files in a shard directory.
-    fn segments(&self, place: usize) -> Vec<u64> {
-        segments(self.dir(place))
+    fn segments(&self, shard_dir: usize) -> Vec<u64> {
+        segments(self.dir(shard_dir))
     }
 }
 
@@ -56,16 +56,16 @@ fn bytes(seed: u64, blocks: usize) -> Vec<u8> {
     (0..blocks * BLOCK / 8).flat_map(|i| (seed << 32 | i as u64).to_le_bytes()).collect()
 }
 
-fn put(store: &Store, place: usize, seed: u64, blocks: usize) -> Location {
+fn put(store: &Store, shard_dir: usize, seed: u64, blocks: usize) -> Location {
     let bytes = bytes(seed, blocks);
     let (head, tail) = bytes.split_at(BLOCK / 2);
-    store.append(place, &[head, tail]).expect("appends")
+    store.append(shard_dir, &[head, tail]).expect("appends")
 }
 
 #[track_caller]
-fn holds(store: &Store, place: usize, location: Location, seed: u64) {
+fn assert_contents(store: &Store, shard_dir: usize, location: Location, seed: u64) {
     let mut out = vec![0; location.len as usize];
-    store.read(place, location, 0, &mut out).expect("reads");
+    store.read(shard_dir, location, 0, &mut out).expect("reads");
     assert!(out == bytes(seed, out.len() / BLOCK), "other bytes at {location:?}");
 }
 

@@ -12,11 +12,11 @@ fn appends_of_many_threads_do_not_mix() {
     let live: Vec<(usize, Location, u64)> = thread::scope(|scope| {
         let work = |thread: u64| {
             let one = |i| {
-                let (seed, place) = (thread * 1000 + i, (thread + i) as usize % 2);
-                let location = put(&store, place, seed, 1 + seed as usize % 4);
-                store.sync(place).expect("syncs");
-                holds(&store, place, location, seed);
-                (place, location, seed)
+                let (seed, shard_dir) = (thread * 1000 + i, (thread + i) as usize % 2);
+                let location = put(&store, shard_dir, seed, 1 + seed as usize % 4);
+                store.sync(shard_dir).expect("syncs");
+                assert_contents(&store, shard_dir, location, seed);
+                (shard_dir, location, seed)
             };
             (0..40).map(one).collect::<Vec<_>>()
         };
@@ -24,7 +24,7 @@ fn appends_of_many_threads_do_not_mix() {
         all.into_iter().flat_map(|t| t.join().expect("no panic")).collect()
     });
     assert_eq!(live.len(), 640);
-    let mut ranges: Vec<_> = live.iter().map(|&(place, location, _)| (place, location)).collect();
+    let mut ranges: Vec<_> = live.iter().map(|&(shard_dir, location, _)| (shard_dir, location)).collect();
     ranges.sort_unstable();
     for pair in ranges.windows(2) {
         let ((p, a), (q, b)) = (pair[0], pair[1]);
@@ -32,7 +32,7 @@ fn appends_of_many_threads_do_not_mix() {
     }
     drop(store);
     let store = dirs.open(&ranges);
-    live.iter().for_each(|&(place, location, seed)| holds(&store, place, location, seed));
+    live.iter().for_each(|&(shard_dir, location, seed)| assert_contents(&store, shard_dir, location, seed));
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn churn_leaves_nothing_behind() {
                 for i in 0..100 {
                     let seed = thread * 1000 + i;
                     let location = put(store, 0, seed, 1 + seed as usize % 3);
-                    holds(store, 0, location, seed);
+                    assert_contents(store, 0, location, seed);
                     store.free(0, location).expect("frees");
                     freed.fetch_add(location.len, Ordering::Relaxed);
                 }

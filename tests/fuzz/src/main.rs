@@ -11,7 +11,7 @@ mod fuse;
 mod input;
 mod lz4;
 // Included by path, because depending on kos-fuse would pull in fuser and enlarge the build by a third.
-#[path = "../../../fuse/src/session/protocol/mod.rs"]
+#[path = "../../../fuse/src/backend/protocol/mod.rs"]
 mod protocol;
 mod records;
 mod shard;

@@ -17,7 +17,7 @@ pub(crate) struct Content {
 
 /// A change to a file that is not durable yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum ContentChange {
     /// Writes the bytes at the offset, extending the file if needed.
     Write(u64, Vec<u8>),
     /// Truncates or extends the file to the given size.
@@ -26,7 +26,7 @@ pub(crate) enum Change {
     Punch(Range<u64>),
 }
 
-impl Change {
+impl ContentChange {
     /// Returns the bytes of memory that the change occupies until it is synced.
     pub(crate) const fn bytes(&self) -> usize {
         match self {
@@ -55,17 +55,17 @@ impl Content {
         self.blocks.len() as u64 * BLOCK
     }
 
-    pub(crate) fn apply(&mut self, change: &Change) {
+    pub(crate) fn apply(&mut self, change: &ContentChange) {
         match change {
-            Change::Write(at, data) => self.write(*at, data),
-            Change::Size(size) => self.resize(*size),
-            Change::Punch(range) => self.punch(range.clone()),
+            ContentChange::Write(at, data) => self.write(*at, data),
+            ContentChange::Size(size) => self.resize(*size),
+            ContentChange::Punch(range) => self.punch(range.clone()),
         }
     }
 
     /// Takes the size, and the blocks that `change` affects, from `now`. Calling this for every pending
     /// change makes `self` equal to `now` without copying data.
-    pub(crate) fn adopt(&mut self, now: &Self, change: &Change) {
+    pub(crate) fn adopt(&mut self, now: &Self, change: &ContentChange) {
         let old: Vec<u64> = self.blocks.range(change.blocks()).map(|(&block, _)| block).collect();
         old.into_iter().for_each(|block| drop(self.blocks.remove(&block)));
         let new = now.blocks.range(change.blocks());
@@ -128,34 +128,34 @@ mod tests {
     use crate::Rng;
 
     #[test]
-    fn it_is_what_a_vector_is() {
+    fn sparse_content_matches_vec_model() {
         let mut rng = Rng::new(1);
         let (mut content, mut model) = (Content::default(), Vec::<u8>::new());
-        let (mut stable, mut changes) = (Content::default(), Vec::new());
+        let (mut durable, mut changes) = (Content::default(), Vec::new());
         for _ in 0..3000 {
             let (at, len) = (rng.below(40_000) as usize, rng.below(10_000) as usize);
             let change = match rng.below(4) {
-                0 => Change::Size(at as u64),
-                1 => Change::Punch(at as u64..(at + len) as u64),
-                _ => Change::Write(at as u64, rng.bytes(len)),
+                0 => ContentChange::Size(at as u64),
+                1 => ContentChange::Punch(at as u64..(at + len) as u64),
+                _ => ContentChange::Write(at as u64, rng.bytes(len)),
             };
             content.apply(&change);
             changes.push(change.clone());
             if rng.below(10) == 0 {
-                let before = stable.clone();
-                changes.iter().for_each(|change| stable.adopt(&content, change));
+                let before = durable.clone();
+                changes.iter().for_each(|change| durable.adopt(&content, change));
                 let mut replayed = before;
                 changes.drain(..).for_each(|change| replayed.apply(&change));
-                assert!(stable == content && replayed == content, "both ways to catch up");
+                assert!(durable == content && replayed == content, "both ways to catch up");
             }
             match &change {
-                Change::Size(size) => model.resize(*size as usize, 0),
-                Change::Punch(_) => {
+                ContentChange::Size(size) => model.resize(*size as usize, 0),
+                ContentChange::Punch(_) => {
                     let (from, to) = (at.min(model.len()), (at + len).min(model.len()));
                     model[from..to].fill(0);
                 }
-                Change::Write(_, data) if data.is_empty() => {}
-                Change::Write(_, data) => {
+                ContentChange::Write(_, data) if data.is_empty() => {}
+                ContentChange::Write(_, data) => {
                     model.resize(model.len().max(at + data.len()), 0);
                     model[at..at + data.len()].copy_from_slice(data);
                 }

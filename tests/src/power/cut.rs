@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::content::{Change, Content};
-use super::disk::{self, Disk, Inode, NameChange, ROOT};
+use super::content::{Content, ContentChange};
+use super::disk::{self, Inode, NameChange, ROOT, SimulatedDisk};
 use crate::Rng;
 
 /// How a power cut treats changes that were not synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cut {
+pub enum PowerCut {
     /// No unsynced change survives.
     Nothing,
     /// All unsynced changes survive, as if they had been written back just before the power cut.
@@ -22,7 +22,7 @@ pub enum Cut {
     Pieces,
 }
 
-impl Cut {
+impl PowerCut {
     /// Picks a kind of power cut at random, favouring `Prefix` and `Pieces`.
     #[must_use]
     pub fn choose(rng: &mut Rng) -> Self {
@@ -35,16 +35,16 @@ impl Cut {
     }
 }
 
-impl Disk {
+impl SimulatedDisk {
     /// Returns the state of the disk after a power cut of the given kind.
     #[must_use]
-    pub fn after(&self, cut: Cut, rng: &mut Rng) -> Self {
-        let mut names = self.stable_names.clone();
+    pub fn after_power_cut(&self, cut: PowerCut, rng: &mut Rng) -> Self {
+        let mut names = self.durable_names.clone();
         for change in surviving_names(&self.unsynced_names, cut, rng) {
-            disk::settle(&mut names, change);
+            disk::apply_name_change(&mut names, change);
         }
         let mut after = Self { ignores_fsync: self.ignores_fsync, ..Self::new(self.capacity) };
-        after.next = self.next;
+        after.next_ino = self.next_ino;
         // Walk the tree from the root, so that unreachable inodes are dropped.
         let mut wanted = vec![ROOT];
         while let Some(dir) = wanted.pop() {
@@ -59,20 +59,20 @@ impl Disk {
                 after.names.insert(name.clone(), ino);
             }
         }
-        after.stable_names = BTreeMap::clone(&after.names);
+        after.durable_names = BTreeMap::clone(&after.names);
         after
     }
 }
 
-fn surviving_names(unsynced: &VecDeque<NameChange>, cut: Cut, rng: &mut Rng) -> Vec<NameChange> {
+fn surviving_names(unsynced: &VecDeque<NameChange>, cut: PowerCut, rng: &mut Rng) -> Vec<NameChange> {
     let upto = match cut {
-        Cut::Nothing => 0,
-        Cut::Everything | Cut::Pieces => unsynced.len(),
-        Cut::Prefix => rng.below(unsynced.len() as u64 + 1) as usize,
+        PowerCut::Nothing => 0,
+        PowerCut::Everything | PowerCut::Pieces => unsynced.len(),
+        PowerCut::Prefix => rng.below(unsynced.len() as u64 + 1) as usize,
     };
     let (mut names, mut inodes) = (BTreeSet::new(), BTreeSet::new());
     let mut survive = |change: &&NameChange| {
-        if cut != Cut::Pieces {
+        if cut != PowerCut::Pieces {
             return true;
         }
         let lost = rng.below(2) == 0
@@ -87,20 +87,20 @@ fn surviving_names(unsynced: &VecDeque<NameChange>, cut: Cut, rng: &mut Rng) -> 
     unsynced.iter().take(upto).filter(|change| survive(change)).cloned().collect()
 }
 
-fn surviving_content(inode: &Inode, cut: Cut, rng: &mut Rng) -> Content {
-    let mut content = inode.stable.clone();
+fn surviving_content(inode: &Inode, cut: PowerCut, rng: &mut Rng) -> Content {
+    let mut content = inode.durable.clone();
     let changes = inode.unsynced.len() as u64;
     match cut {
-        Cut::Nothing => {}
-        Cut::Everything => inode.unsynced.iter().for_each(|change| content.apply(change)),
-        Cut::Prefix => {
+        PowerCut::Nothing => {}
+        PowerCut::Everything => inode.unsynced.iter().for_each(|change| content.apply(change)),
+        PowerCut::Prefix => {
             let whole = rng.below(changes + 1) as usize;
             inode.unsynced.iter().take(whole).for_each(|change| content.apply(change));
             if let Some(torn) = inode.unsynced.get(whole) {
                 apply_pieces(&mut content, torn, rng.below(101), rng);
             }
         }
-        Cut::Pieces => {
+        PowerCut::Pieces => {
             // Pick a survival rate per file, so that some files lose almost nothing and others almost
             // everything.
             let percent = rng.below(101);
@@ -111,10 +111,10 @@ fn surviving_content(inode: &Inode, cut: Cut, rng: &mut Rng) -> Content {
 }
 
 /// Applies each sector or page of a change with a probability of `percent`.
-fn apply_pieces(content: &mut Content, change: &Change, percent: u64, rng: &mut Rng) {
+fn apply_pieces(content: &mut Content, change: &ContentChange, percent: u64, rng: &mut Rng) {
     let mut kept = || rng.below(100) < percent;
     match change {
-        Change::Write(at, data) => {
+        ContentChange::Write(at, data) => {
             // Tear the write at either sector or page boundaries.
             let piece = if kept() { 512 } else { 4096 };
             let end = at + data.len() as u64;
@@ -131,7 +131,7 @@ fn apply_pieces(content: &mut Content, change: &Change, percent: u64, rng: &mut 
                 content.resize(end);
             }
         }
-        Change::Size(_) | Change::Punch(_) => {
+        ContentChange::Size(_) | ContentChange::Punch(_) => {
             if kept() {
                 content.apply(change);
             }
@@ -148,10 +148,10 @@ mod tests {
 
     const FILE: Meta = Meta { is_dir: false, mode: 0o644, uid: 0, gid: 0, mtime: UNIX_EPOCH };
     const DIR: Meta = Meta { is_dir: true, ..FILE };
-    const CUTS: [Cut; 4] = [Cut::Nothing, Cut::Everything, Cut::Prefix, Cut::Pieces];
+    const CUTS: [PowerCut; 4] = [PowerCut::Nothing, PowerCut::Everything, PowerCut::Prefix, PowerCut::Pieces];
 
-    fn disk() -> Disk {
-        Disk::new(1 << 30)
+    fn disk() -> SimulatedDisk {
+        SimulatedDisk::new(1 << 30)
     }
 
     fn name(dir: u64, name: &str) -> (u64, Vec<u8>) {
@@ -159,16 +159,16 @@ mod tests {
     }
 
     /// Returns the disks that result from 100 power cuts of each kind.
-    fn cuts(disk: &Disk) -> Vec<(Cut, Disk)> {
+    fn cuts(disk: &SimulatedDisk) -> Vec<(PowerCut, SimulatedDisk)> {
         let mut rng = Rng::new(5);
         let mut cuts = Vec::new();
         for _ in 0..100 {
-            cuts.extend(CUTS.map(|cut| (cut, disk.after(cut, &mut rng))));
+            cuts.extend(CUTS.map(|cut| (cut, disk.after_power_cut(cut, &mut rng))));
         }
         cuts
     }
 
-    fn content(disk: &Disk, path: &(u64, Vec<u8>)) -> Option<Vec<u8>> {
+    fn content(disk: &SimulatedDisk, path: &(u64, Vec<u8>)) -> Option<Vec<u8>> {
         let ino = disk.lookup(path).ok()?;
         Some(disk.read(ino, 0, usize::MAX).expect("a name has its inode"))
     }
@@ -189,9 +189,9 @@ mod tests {
             let rest = &found[10_000..];
             assert!(rest.len() <= 10_000 && rest.iter().all(|&b| b == 0 || b == 2), "{cut:?}");
             match cut {
-                Cut::Nothing => assert_eq!(found, old),
-                Cut::Everything => assert_eq!(rest, [2; 10_000]),
-                Cut::Prefix | Cut::Pieces => {}
+                PowerCut::Nothing => assert_eq!(found, old),
+                PowerCut::Everything => assert_eq!(rest, [2; 10_000]),
+                PowerCut::Prefix | PowerCut::Pieces => {}
             }
         }
     }
@@ -208,16 +208,22 @@ mod tests {
         }
         let found: Vec<_> =
             cuts(&disk).iter().map(|(cut, after)| (*cut, content(after, &path).expect("a name"))).collect();
-        assert!(disk.inodes[&ino].now == disk.after(Cut::Everything, &mut Rng::new(1)).inodes[&ino].now);
-        let is = |wanted: Cut, sign: fn(&[u8]) -> bool| {
+        assert!(
+            disk.inodes[&ino].current
+                == disk.after_power_cut(PowerCut::Everything, &mut Rng::new(1)).inodes[&ino].current
+        );
+        let is = |wanted: PowerCut, sign: fn(&[u8]) -> bool| {
             found.iter().any(|(cut, bytes)| *cut == wanted && sign(bytes))
         };
         let sectors = |bytes: &[u8]| bytes.chunks(512).map(|s| s[0]).collect::<Vec<u8>>();
         for (_, bytes) in &found {
             assert!(bytes.chunks(512).all(|s| s.iter().all(|&b| b == s[0])), "a sector is atomic");
         }
-        assert!(is(Cut::Prefix, |b| b[0] == 2 && b[(64 << 10) - 1] == 1), "a prefix");
-        assert!(is(Cut::Pieces, |b| b[0] == 1 && b[(64 << 10) - 1] == 2), "a later write without the first");
+        assert!(is(PowerCut::Prefix, |b| b[0] == 2 && b[(64 << 10) - 1] == 1), "a prefix");
+        assert!(
+            is(PowerCut::Pieces, |b| b[0] == 1 && b[(64 << 10) - 1] == 2),
+            "a later write without the first"
+        );
         let torn = |bytes: &[u8]| sectors(bytes).chunks(8).any(|page| page.iter().any(|&s| s != page[0]));
         assert!(found.iter().any(|(_, bytes)| torn(bytes)), "a torn page");
     }
@@ -259,16 +265,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_a_lost_directory_is_lost() {
+    fn losing_a_directory_loses_its_entries() {
         let mut disk = disk();
         let dir = disk.create(name(ROOT, "dir"), DIR).expect("new");
         let ino = disk.create(name(dir, "file"), FILE).expect("new");
         disk.fsync(ino).expect("there");
         disk.fsync_dir(dir);
-        let lost = disk.after(Cut::Nothing, &mut Rng::new(1));
+        let lost = disk.after_power_cut(PowerCut::Nothing, &mut Rng::new(1));
         assert_eq!((lost.names.len(), lost.inodes.len()), (0, 1));
         disk.fsync_dir(ROOT);
-        let kept = disk.after(Cut::Nothing, &mut Rng::new(1));
+        let kept = disk.after_power_cut(PowerCut::Nothing, &mut Rng::new(1));
         assert_eq!(kept.lookup(&name(dir, "file")), Ok(ino));
     }
 
@@ -281,7 +287,7 @@ mod tests {
         disk.fsync_dir(ROOT);
         disk.remove(path.clone(), false).expect("removes");
         assert_eq!(disk.bytes_used(), 0);
-        let after = disk.after(Cut::Nothing, &mut Rng::new(1));
+        let after = disk.after_power_cut(PowerCut::Nothing, &mut Rng::new(1));
         assert_eq!(content(&after, &path), Some(b"kept".to_vec()));
         disk.fsync_dir(ROOT);
         assert_eq!(disk.inodes.len(), 1, "its bytes are given back");
@@ -289,34 +295,34 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_without_any_fsync() {
-        let mut disk = Disk::new(8 << 20);
+        let mut disk = SimulatedDisk::new(8 << 20);
         for round in 0..200 {
             let path = name(ROOT, &format!("file{round}"));
             let ino = disk.create(path.clone(), FILE).expect("new");
             disk.write(ino, 0, &[1; 1 << 20]).expect("fits");
             disk.remove(path, false).expect("removes");
         }
-        let bytes = |inode: &Inode| inode.now.bytes() + inode.stable.bytes();
+        let bytes = |inode: &Inode| inode.current.bytes() + inode.durable.bytes();
         assert!(disk.inodes.values().map(bytes).sum::<u64>() < 300 << 20);
     }
 
     #[test]
     fn a_lying_disk_loses_what_it_acked() {
-        let mut disk = Disk { ignores_fsync: true, ..Disk::new(1 << 20) };
+        let mut disk = SimulatedDisk { ignores_fsync: true, ..SimulatedDisk::new(1 << 20) };
         let ino = disk.create(name(ROOT, "file"), FILE).expect("new");
         disk.fsync(ino).expect("there");
         disk.fsync_dir(ROOT);
-        assert_eq!(disk.after(Cut::Nothing, &mut Rng::new(1)).names.len(), 0);
+        assert_eq!(disk.after_power_cut(PowerCut::Nothing, &mut Rng::new(1)).names.len(), 0);
     }
 
     #[test]
-    fn the_same_seed_leaves_the_same() {
+    fn power_cut_is_deterministic_for_a_seed() {
         let mut disk = disk();
         for file in 0..10 {
             let ino = disk.create(name(ROOT, &file.to_string()), FILE).expect("new");
             disk.write(ino, 0, &[file; 20_000]).expect("fits");
         }
-        let once = |seed| format!("{:?}", disk.after(Cut::Pieces, &mut Rng::new(seed)));
+        let once = |seed| format!("{:?}", disk.after_power_cut(PowerCut::Pieces, &mut Rng::new(seed)));
         assert_eq!(once(3), once(3));
         assert!((4..9).any(|seed| once(seed) != once(3)));
     }

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::io::Errno;
 
-use super::content::{Change, Content};
+use super::content::{Content, ContentChange};
 
 /// Inode number of the root directory.
 pub(crate) const ROOT: u64 = 1;
@@ -44,35 +44,35 @@ pub(crate) struct Inode {
     pub(crate) meta: Meta,
     pub(crate) links: u32,
     pub(crate) opens: u32,
-    pub(crate) now: Content,
-    pub(crate) stable: Content,
-    pub(crate) unsynced: VecDeque<Change>,
+    pub(crate) current: Content,
+    pub(crate) durable: Content,
+    pub(crate) unsynced: VecDeque<ContentChange>,
     unsynced_bytes: usize,
 }
 
 /// A simulated filesystem that distinguishes visible from durable state.
 #[derive(Debug, Clone)]
-pub struct Disk {
+pub struct SimulatedDisk {
     pub(crate) capacity: u64,
     /// If true, fsync reports success without making anything durable.
     pub(crate) ignores_fsync: bool,
     /// An injected fault: creates, writes and fsyncs on these inodes fail with this error.
-    pub(crate) refused: Option<(BTreeSet<u64>, Errno)>,
+    pub(crate) injected_error: Option<(BTreeSet<u64>, Errno)>,
     pub(crate) inodes: BTreeMap<u64, Inode>,
     pub(crate) names: BTreeMap<Name, u64>,
-    pub(crate) stable_names: BTreeMap<Name, u64>,
+    pub(crate) durable_names: BTreeMap<Name, u64>,
     pub(crate) unsynced_names: VecDeque<NameChange>,
-    pub(crate) next: u64,
+    pub(crate) next_ino: u64,
 }
 
 impl Inode {
-    pub(crate) fn new(meta: Meta, stable: Content) -> Self {
-        let now = stable.clone();
-        Self { meta, links: 0, opens: 0, now, stable, unsynced: VecDeque::new(), unsynced_bytes: 0 }
+    pub(crate) fn new(meta: Meta, durable: Content) -> Self {
+        let now = durable.clone();
+        Self { meta, links: 0, opens: 0, current: now, durable, unsynced: VecDeque::new(), unsynced_bytes: 0 }
     }
 
-    fn change(&mut self, change: Change) {
-        self.now.apply(&change);
+    fn change(&mut self, change: ContentChange) {
+        self.current.apply(&change);
         self.unsynced_bytes += change.bytes();
         self.unsynced.push_back(change);
         if self.unsynced_bytes > UNSYNCED_MAX {
@@ -82,25 +82,25 @@ impl Inode {
 
     fn sync(&mut self) {
         for change in self.unsynced.drain(..) {
-            self.stable.adopt(&self.now, &change);
+            self.durable.adopt(&self.current, &change);
         }
         self.unsynced_bytes = 0;
     }
 }
 
-impl Disk {
+impl SimulatedDisk {
     /// Creates an empty filesystem with a capacity in bytes.
     #[must_use]
     pub fn new(capacity: u64) -> Self {
         let mut disk = Self {
             capacity,
             ignores_fsync: false,
-            refused: None,
+            injected_error: None,
             inodes: BTreeMap::new(),
             names: BTreeMap::new(),
-            stable_names: BTreeMap::new(),
+            durable_names: BTreeMap::new(),
             unsynced_names: VecDeque::new(),
-            next: ROOT + 1,
+            next_ino: ROOT + 1,
         };
         let meta = Meta { is_dir: true, mode: 0o755, uid: 0, gid: 0, mtime: UNIX_EPOCH };
         disk.inodes.insert(ROOT, Inode { links: 1, ..Inode::new(meta, Content::default()) });
@@ -113,7 +113,7 @@ impl Disk {
         self.inodes
             .values()
             .filter(|inode| inode.links + inode.opens > 0)
-            .map(|inode| inode.now.bytes())
+            .map(|inode| inode.current.bytes())
             .sum()
     }
 
@@ -152,25 +152,25 @@ impl Disk {
     }
 
     /// Returns the injected error if a fault is configured for `ino`.
-    fn admit(&self, ino: u64) -> Result<(), Errno> {
-        self.refused
+    fn check_injected_error(&self, ino: u64) -> Result<(), Errno> {
+        self.injected_error
             .as_ref()
             .filter(|(inodes, _)| inodes.contains(&ino))
             .map_or(Ok(()), |(_, errno)| Err(*errno))
     }
 
     pub(crate) fn create(&mut self, name: Name, meta: Meta) -> Result<u64, Errno> {
-        self.admit(name.0)?;
+        self.check_injected_error(name.0)?;
         if self.names.contains_key(&name) {
             return Err(Errno::EXIST);
         }
         if self.inode(name.0)?.links == 0 {
             return Err(Errno::NOENT);
         }
-        let ino = self.next;
-        self.next += 1;
+        let ino = self.next_ino;
+        self.next_ino += 1;
         self.inodes.insert(ino, Inode::new(meta, Content::default()));
-        self.rename_all(vec![(name, Some(ino))]);
+        self.update_entries(vec![(name, Some(ino))]);
         Ok(ino)
     }
 
@@ -182,7 +182,7 @@ impl Disk {
             (true, true) if !self.list(ino, 0).is_empty() => return Err(Errno::NOTEMPTY),
             _ => {}
         }
-        self.rename_all(vec![(name, None)]);
+        self.update_entries(vec![(name, None)]);
         Ok(())
     }
 
@@ -199,12 +199,12 @@ impl Disk {
                 return Err(Errno::ISDIR);
             }
         }
-        self.rename_all(vec![(from, None), (to, Some(ino))]);
+        self.update_entries(vec![(from, None), (to, Some(ino))]);
         Ok(())
     }
 
     /// Atomically sets or removes the given directory entries.
-    fn rename_all(&mut self, set: Vec<(Name, Option<u64>)>) {
+    fn update_entries(&mut self, set: Vec<(Name, Option<u64>)>) {
         let mut inodes = Vec::new();
         for (name, new) in &set {
             let old = match *new {
@@ -221,11 +221,15 @@ impl Disk {
         // Unlinked files stay in memory while a power cut could still undo the unlink. Sync if they grow too
         // large.
         let dead = |inode: &&Inode| inode.links + inode.opens == 0;
-        let kept: u64 =
-            self.inodes.values().filter(dead).map(|inode| inode.now.bytes() + inode.stable.bytes()).sum();
-        if self.unsynced_names.len() > NAMES_MAX || kept > self.capacity / 4 {
+        let retained: u64 = self
+            .inodes
+            .values()
+            .filter(dead)
+            .map(|inode| inode.current.bytes() + inode.durable.bytes())
+            .sum();
+        if self.unsynced_names.len() > NAMES_MAX || retained > self.capacity / 4 {
             let all = std::mem::take(&mut self.unsynced_names);
-            all.into_iter().for_each(|change| settle(&mut self.stable_names, change));
+            all.into_iter().for_each(|change| apply_name_change(&mut self.durable_names, change));
             self.reap();
         }
     }
@@ -234,7 +238,7 @@ impl Disk {
         let inode = self.inode_mut(ino)?;
         inode.opens += 1;
         if truncate {
-            inode.change(Change::Size(0));
+            inode.change(ContentChange::Size(0));
         }
         Ok(())
     }
@@ -249,20 +253,20 @@ impl Disk {
     }
 
     pub(crate) fn read(&self, ino: u64, at: u64, len: usize) -> Result<Vec<u8>, Errno> {
-        Ok(self.inode(ino)?.now.read(at, len))
+        Ok(self.inode(ino)?.current.read(at, len))
     }
 
     pub(crate) fn write(&mut self, ino: u64, at: u64, data: &[u8]) -> Result<(), Errno> {
-        self.admit(ino)?;
+        self.check_injected_error(ino)?;
         if self.bytes_used() + data.len() as u64 > self.capacity {
             return Err(Errno::NOSPC);
         }
-        self.inode_mut(ino)?.change(Change::Write(at, data.to_vec()));
+        self.inode_mut(ino)?.change(ContentChange::Write(at, data.to_vec()));
         Ok(())
     }
 
     /// Change a file's size or punch a hole.
-    pub(crate) fn change(&mut self, ino: u64, change: Change) -> Result<(), Errno> {
+    pub(crate) fn change(&mut self, ino: u64, change: ContentChange) -> Result<(), Errno> {
         self.inode_mut(ino)?.change(change);
         Ok(())
     }
@@ -274,7 +278,7 @@ impl Disk {
 
     /// Makes a file's data and size durable, but not its directory entry.
     pub(crate) fn fsync(&mut self, ino: u64) -> Result<(), Errno> {
-        self.admit(ino)?;
+        self.check_injected_error(ino)?;
         let ignored = self.ignores_fsync;
         let inode = self.inode_mut(ino)?;
         if !ignored {
@@ -302,21 +306,21 @@ impl Disk {
                 stay.push_front(change);
             }
         }
-        go.into_iter().rev().for_each(|change| settle(&mut self.stable_names, change));
+        go.into_iter().rev().for_each(|change| apply_name_change(&mut self.durable_names, change));
         self.unsynced_names = stay;
         self.reap();
     }
 
     /// Frees inodes that are unlinked, closed, and cannot reappear after a power cut.
     fn reap(&mut self) {
-        let mut kept: BTreeSet<u64> = self.stable_names.values().copied().collect();
-        kept.extend(self.unsynced_names.iter().flat_map(|change| change.inodes.iter().copied()));
-        self.inodes.retain(|ino, inode| inode.links + inode.opens > 0 || kept.contains(ino));
+        let mut retained: BTreeSet<u64> = self.durable_names.values().copied().collect();
+        retained.extend(self.unsynced_names.iter().flat_map(|change| change.inodes.iter().copied()));
+        self.inodes.retain(|ino, inode| inode.links + inode.opens > 0 || retained.contains(ino));
     }
 }
 
 /// Applies a directory change to the entries in `names`.
-pub(crate) fn settle(names: &mut BTreeMap<Name, u64>, change: NameChange) {
+pub(crate) fn apply_name_change(names: &mut BTreeMap<Name, u64>, change: NameChange) {
     for (name, ino) in change.set {
         match ino {
             Some(ino) => names.insert(name, ino),

@@ -1,4 +1,4 @@
-//! Translates FUSE requests into calls on [`Disk`], which implements the filesystem semantics.
+//! Translates FUSE requests into calls on [`SimulatedDisk`], which implements the filesystem semantics.
 
 use std::collections::BTreeSet;
 use std::ffi::{CString, OsStr};
@@ -17,10 +17,10 @@ use fuser::{
 };
 use rustix::mount::{MountFlags, UnmountFlags};
 
-use super::content::{BLOCK, Change};
-use super::cut::Cut;
-use super::disk::{Disk, Meta, Name, ROOT};
-use super::hang::{Hang, Hanging, What};
+use super::content::{BLOCK, ContentChange};
+use super::cut::PowerCut;
+use super::disk::{Meta, Name, ROOT, SimulatedDisk};
+use super::stall::{StallGuard, StallQueue, StallScope};
 use crate::{Rng, is_mounted};
 
 /// How long the kernel may cache entries and attributes. A long time is safe because only this mount changes
@@ -28,21 +28,21 @@ use crate::{Rng, is_mounted};
 const TTL: Duration = Duration::from_secs(3600);
 const THREADS: usize = 4;
 /// Time after which a stall is released automatically. Longer than any test needs.
-const HANG_MAX: Duration = Duration::from_mins(10);
+const STALL_MAX: Duration = Duration::from_mins(10);
 const WRITE_BYTES_MAX: u32 = 1 << 20;
 
 /// A mounted simulated disk whose power can be cut. Unmounted on drop.
 #[derive(Debug)]
 pub struct PowerFs {
     dir: PathBuf,
-    shared: Arc<Shared>,
+    shared: Arc<SharedDisk>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SharedDisk {
     /// None while there is no power.
-    disk: Mutex<Option<Disk>>,
-    hanging: Arc<Hanging>,
+    disk: Mutex<Option<SimulatedDisk>>,
+    stalls: Arc<StallQueue>,
 }
 
 impl PowerFs {
@@ -52,22 +52,22 @@ impl PowerFs {
     ///
     /// If the mount fails.
     #[must_use]
-    pub fn mount(dir: &Path, disk: Disk) -> Self {
+    pub fn mount(dir: &Path, disk: SimulatedDisk) -> Self {
         Self { dir: dir.to_path_buf(), shared: serve(dir, disk) }
     }
 
     /// Cuts the power, so that every later operation fails with `EIO`. Returns the disk's state at that
     /// moment.
     #[must_use]
-    pub fn cut_power(&self) -> Disk {
+    pub fn cut_power(&self) -> SimulatedDisk {
         self.shared.lock().take().expect("has power")
     }
 
     /// Restores power: applies `cut` to the disk `off` and mounts the result. All processes that used the old
     /// mount must have exited.
-    pub fn restart(&mut self, off: &Disk, cut: Cut, rng: &mut Rng) {
+    pub fn restart(&mut self, off: &SimulatedDisk, cut: PowerCut, rng: &mut Rng) {
         self.unmount();
-        self.shared = serve(&self.dir, off.after(cut, rng));
+        self.shared = serve(&self.dir, off.after_power_cut(cut, rng));
     }
 
     /// Makes fsync report success without syncing. The setting persists across power cuts.
@@ -90,10 +90,10 @@ impl PowerFs {
     /// # Panics
     ///
     /// If the directory does not exist.
-    pub fn refuse(&self, what: Option<(&str, rustix::io::Errno)>) {
+    pub fn inject_error(&self, what: Option<(&str, rustix::io::Errno)>) {
         let refused = what.map(|(dir, errno)| (self.tree(dir), errno));
         if let Some(disk) = self.shared.lock().as_mut() {
-            disk.refused = refused;
+            disk.injected_error = refused;
         }
     }
 
@@ -102,8 +102,8 @@ impl PowerFs {
     /// # Panics
     ///
     /// If the directory does not exist.
-    pub fn hang_dir(&self, dir: &str) -> Hang {
-        self.hang_what(What::These(self.tree(dir)))
+    pub fn stall_dir(&self, dir: &str) -> StallGuard {
+        self.stall(StallScope::AllIo(self.tree(dir)))
     }
 
     /// Stalls only fsync under `dir`, a path relative to the mount.
@@ -111,8 +111,8 @@ impl PowerFs {
     /// # Panics
     ///
     /// If the directory does not exist.
-    pub fn hang_syncs(&self, dir: &str) -> Hang {
-        self.hang_what(What::SyncsOf(self.tree(dir)))
+    pub fn stall_syncs(&self, dir: &str) -> StallGuard {
+        self.stall(StallScope::FsyncOnly(self.tree(dir)))
     }
 
     fn tree(&self, dir: &str) -> BTreeSet<u64> {
@@ -126,21 +126,21 @@ impl PowerFs {
         tree.expect("the directory")
     }
 
-    fn hang_what(&self, what: What) -> Hang {
-        self.shared.hanging.hang(what);
-        let hanging = Arc::downgrade(&self.shared.hanging);
+    fn stall(&self, what: StallScope) -> StallGuard {
+        self.shared.stalls.stall(what);
+        let hanging = Arc::downgrade(&self.shared.stalls);
         // Release the stall eventually, so that a hung test does not leave unkillable processes behind.
         std::thread::spawn(move || {
-            std::thread::sleep(HANG_MAX);
-            hanging.upgrade().inspect(|hanging| hanging.let_go());
+            std::thread::sleep(STALL_MAX);
+            hanging.upgrade().inspect(|hanging| hanging.release());
         });
-        Hang(Arc::clone(&self.shared.hanging))
+        StallGuard(Arc::clone(&self.shared.stalls))
     }
 
     /// Returns the bytes allocated to files that are still linked or open, or 0 while the power is off.
     #[must_use]
     pub fn bytes_used(&self) -> u64 {
-        self.shared.lock().as_ref().map_or(0, Disk::bytes_used)
+        self.shared.lock().as_ref().map_or(0, SimulatedDisk::bytes_used)
     }
 }
 
@@ -162,14 +162,15 @@ impl PowerFs {
 }
 
 /// Mounts `disk` and serves FUSE requests in the background until it is unmounted.
-fn serve(dir: &Path, disk: Disk) -> Arc<Shared> {
-    let shared = Arc::new(Shared { disk: Mutex::new(Some(disk)), hanging: Arc::default() });
+fn serve(dir: &Path, disk: SimulatedDisk) -> Arc<SharedDisk> {
+    let shared = Arc::new(SharedDisk { disk: Mutex::new(Some(disk)), stalls: Arc::default() });
     let device = attach(dir).expect("mount: needs root and /dev/fuse");
     let mut config = Config::default();
     config.n_threads = Some(THREADS);
     config.clone_fd = true;
-    let session = fuser::Session::from_fd(Session(Arc::clone(&shared)), device, SessionACL::All, config)
-        .expect("handshake with the kernel");
+    let session =
+        fuser::Session::from_fd(PowerFsSession(Arc::clone(&shared)), device, SessionACL::All, config)
+            .expect("handshake with the kernel");
     std::thread::spawn(move || {
         if let Err(e) = session.run() {
             eprintln!("power: the session ended: {e}");
@@ -191,24 +192,27 @@ fn attach(dir: &Path) -> io::Result<OwnedFd> {
     Ok(device.into())
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Option<Disk>> {
+impl SharedDisk {
+    fn lock(&self) -> MutexGuard<'_, Option<SimulatedDisk>> {
         self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with<T>(&self, run: impl FnOnce(&mut Disk) -> Result<T, rustix::io::Errno>) -> Result<T, Errno> {
+    fn with<T>(
+        &self,
+        run: impl FnOnce(&mut SimulatedDisk) -> Result<T, rustix::io::Errno>,
+    ) -> Result<T, Errno> {
         let mut disk = self.lock();
         let disk = disk.as_mut().ok_or(Errno::EIO)?;
         run(disk).map_err(|e| Errno::from_i32(e.raw_os_error()))
     }
 
-    fn attr(disk: &Disk, ino: u64) -> Result<FileAttr, rustix::io::Errno> {
+    fn attr(disk: &SimulatedDisk, ino: u64) -> Result<FileAttr, rustix::io::Errno> {
         let inode = disk.inode(ino)?;
         let Meta { is_dir, mode, uid, gid, mtime } = inode.meta;
         Ok(FileAttr {
             ino: INodeNo(ino),
-            size: inode.now.size(),
-            blocks: inode.now.bytes() / 512,
+            size: inode.current.size(),
+            blocks: inode.current.bytes() / 512,
             atime: mtime,
             mtime,
             ctime: mtime,
@@ -225,7 +229,7 @@ impl Shared {
     }
 }
 
-struct Session(Arc<Shared>);
+struct PowerFsSession(Arc<SharedDisk>);
 
 fn name(dir: INodeNo, name: &OsStr) -> Name {
     (dir.0, name.as_bytes().to_vec())
@@ -245,22 +249,22 @@ fn empty(reply: ReplyEmpty, result: Result<(), Errno>) {
     }
 }
 
-impl Session {
+impl PowerFsSession {
     /// Runs a request that needs disk I/O, or queues it while the inode is stalled. Lookups and `getattr`
     /// bypass this function, because real filesystems also serve them from memory.
-    fn answer(&self, ino: INodeNo, request: impl FnOnce(&Self) + Send + 'static) {
+    fn run_or_queue(&self, ino: INodeNo, request: impl FnOnce(&Self) + Send + 'static) {
         let own = Self(Arc::clone(&self.0));
-        self.0.hanging.answer(ino.0, false, move || request(&own));
+        self.0.stalls.run_or_queue(ino.0, false, move || request(&own));
     }
 
     fn sync(
         &self,
         ino: INodeNo,
         reply: ReplyEmpty,
-        sync: impl FnOnce(&mut Disk) -> Result<(), rustix::io::Errno> + Send + 'static,
+        sync: impl FnOnce(&mut SimulatedDisk) -> Result<(), rustix::io::Errno> + Send + 'static,
     ) {
         let own = Self(Arc::clone(&self.0));
-        self.0.hanging.answer(ino.0, true, move || empty(reply, own.0.with(sync)));
+        self.0.stalls.run_or_queue(ino.0, true, move || empty(reply, own.0.with(sync)));
     }
 
     fn create(&self, (uid, gid): (u32, u32), path: Name, is_dir: bool, mode: u32) -> Result<FileAttr, Errno> {
@@ -271,12 +275,12 @@ impl Session {
             if !is_dir {
                 disk.open(ino, false)?;
             }
-            Shared::attr(disk, ino)
+            SharedDisk::attr(disk, ino)
         })
     }
 }
 
-impl Filesystem for Session {
+impl Filesystem for PowerFsSession {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         // Ignore errors, because these settings only affect speed.
         let _ = config.add_capabilities(InitFlags::FUSE_MAX_PAGES);
@@ -287,12 +291,12 @@ impl Filesystem for Session {
     fn lookup(&self, _req: &Request, parent: INodeNo, file: &OsStr, reply: ReplyEntry) {
         entry(
             reply,
-            self.0.with(|disk| disk.lookup(&name(parent, file)).and_then(|ino| Shared::attr(disk, ino))),
+            self.0.with(|disk| disk.lookup(&name(parent, file)).and_then(|ino| SharedDisk::attr(disk, ino))),
         );
     }
 
     fn getattr(&self, _req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
-        match self.0.with(|disk| Shared::attr(disk, ino.0)) {
+        match self.0.with(|disk| SharedDisk::attr(disk, ino.0)) {
             Ok(attr) => reply.attr(&TTL, &attr),
             Err(e) => reply.error(e),
         }
@@ -316,17 +320,17 @@ impl Filesystem for Session {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        self.answer(ino, move |own| {
+        self.run_or_queue(ino, move |own| {
             let changed = own.0.with(|disk| {
                 if let Some(size) = size {
-                    disk.change(ino.0, Change::Size(size))?;
+                    disk.change(ino.0, ContentChange::Size(size))?;
                 }
                 disk.set_meta(ino.0, |meta| {
                     meta.mode = mode.map_or(meta.mode, |mode| mode & 0o7777);
                     meta.uid = uid.unwrap_or(meta.uid);
                     meta.gid = gid.unwrap_or(meta.gid);
                 })?;
-                Shared::attr(disk, ino.0)
+                SharedDisk::attr(disk, ino.0)
             });
             match changed {
                 Ok(attr) => reply.attr(&TTL, &attr),
@@ -337,17 +341,17 @@ impl Filesystem for Session {
 
     fn mkdir(&self, req: &Request, parent: INodeNo, file: &OsStr, mode: u32, _umask: u32, reply: ReplyEntry) {
         let (path, owner) = (name(parent, file), (req.uid(), req.gid()));
-        self.answer(parent, move |own| entry(reply, own.create(owner, path, true, mode)));
+        self.run_or_queue(parent, move |own| entry(reply, own.create(owner, path, true, mode)));
     }
 
     fn unlink(&self, _req: &Request, parent: INodeNo, file: &OsStr, reply: ReplyEmpty) {
         let path = name(parent, file);
-        self.answer(parent, move |own| empty(reply, own.0.with(|disk| disk.remove(path, false))));
+        self.run_or_queue(parent, move |own| empty(reply, own.0.with(|disk| disk.remove(path, false))));
     }
 
     fn rmdir(&self, _req: &Request, parent: INodeNo, file: &OsStr, reply: ReplyEmpty) {
         let path = name(parent, file);
-        self.answer(parent, move |own| empty(reply, own.0.with(|disk| disk.remove(path, true))));
+        self.run_or_queue(parent, move |own| empty(reply, own.0.with(|disk| disk.remove(path, true))));
     }
 
     fn rename(
@@ -366,13 +370,13 @@ impl Filesystem for Session {
             _ => return reply.error(Errno::EINVAL),
         };
         let (from, to) = (name(parent, file), name(newparent, newname));
-        let dir = if self.0.hanging.holds(parent.0) { parent } else { newparent };
-        self.answer(dir, move |own| empty(reply, own.0.with(|disk| disk.rename(from, to, replace))));
+        let dir = if self.0.stalls.is_stalled(parent.0) { parent } else { newparent };
+        self.run_or_queue(dir, move |own| empty(reply, own.0.with(|disk| disk.rename(from, to, replace))));
     }
 
     fn open(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let truncate = flags.0 & libc::O_TRUNC != 0;
-        self.answer(ino, move |own| match own.0.with(|disk| disk.open(ino.0, truncate)) {
+        self.run_or_queue(ino, move |own| match own.0.with(|disk| disk.open(ino.0, truncate)) {
             Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(e) => reply.error(e),
         });
@@ -389,7 +393,7 @@ impl Filesystem for Session {
         reply: ReplyCreate,
     ) {
         let (path, owner) = (name(parent, file), (req.uid(), req.gid()));
-        self.answer(parent, move |own| match own.create(owner, path, false, mode) {
+        self.run_or_queue(parent, move |own| match own.create(owner, path, false, mode) {
             Ok(attr) => {
                 reply.created(&TTL, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
             }
@@ -425,7 +429,7 @@ impl Filesystem for Session {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        self.answer(ino, move |own| match own.0.with(|disk| disk.read(ino.0, offset, size as usize)) {
+        self.run_or_queue(ino, move |own| match own.0.with(|disk| disk.read(ino.0, offset, size as usize)) {
             Ok(data) => reply.data(&data),
             Err(e) => reply.error(e),
         });
@@ -454,9 +458,9 @@ impl Filesystem for Session {
                 Err(e) => reply.error(e),
             }
         };
-        if self.0.hanging.holds(ino.0) {
+        if self.0.stalls.is_stalled(ino.0) {
             let data = data.to_vec();
-            self.answer(ino, move |own| write(own, &data));
+            self.run_or_queue(ino, move |own| write(own, &data));
         } else {
             write(self, data);
         }
@@ -512,12 +516,12 @@ impl Filesystem for Session {
     ) {
         const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
         let end = offset.saturating_add(length);
-        self.answer(ino, move |own| {
+        self.run_or_queue(ino, move |own| {
             let done = own.0.with(|disk| match mode {
-                PUNCH => disk.change(ino.0, Change::Punch(offset..end)),
+                PUNCH => disk.change(ino.0, ContentChange::Punch(offset..end)),
                 // Preallocation reserves no space, so a full disk is only reported by the later write.
                 libc::FALLOC_FL_KEEP_SIZE => Ok(()),
-                0 if disk.inode(ino.0)?.now.size() < end => disk.change(ino.0, Change::Size(end)),
+                0 if disk.inode(ino.0)?.current.size() < end => disk.change(ino.0, ContentChange::Size(end)),
                 0 => Ok(()),
                 _ => Err(rustix::io::Errno::OPNOTSUPP),
             });

@@ -8,27 +8,27 @@ use std::process::Command;
 use kos_tests::{Rng, binary, wait_for};
 use rustix::fs::{XattrFlags, setxattr};
 
-use crate::back::{fill, rescue, tree};
-use crate::cluster::Cluster;
-use crate::place::{LEN, Place, entries, expect, names, shard_bytes};
+use crate::cluster::LocalCluster;
+use crate::restore::{describe_tree, populate, rescue};
+use crate::test_env::{LEN, TestEnv, entries, expect, mentions_path, shard_bytes};
 
 /// Triggers a metadata backup and returns the path of the backup file in the first data directory.
-fn back_up(place: &Place) -> PathBuf {
+fn back_up(env: &TestEnv) -> PathBuf {
     let made = || {
-        let events = fs::read_to_string(place.mount().join("sys/events")).expect("events");
+        let events = fs::read_to_string(env.mount().join("sys/events")).expect("events");
         let paths = events
             .lines()
             .filter_map(|line| line.split_once("the metadata is backed up in ")?.1.split(';').next());
         paths.map(PathBuf::from).collect::<Vec<_>>()
     };
-    let (before, nodes) = (made().len(), place.mount().join("nodes"));
+    let (before, nodes) = (made().len(), env.mount().join("nodes"));
     let own = entries(&nodes).into_iter().find(|name| !name.starts_with("node-")).expect("this machine");
     fs::write(nodes.join(own).join("ctl"), "backup\n").expect("a command");
     wait_for("a backup", || made().len() > before);
     made().pop().expect("a backup")
 }
 
-fn damage(file: &Path) {
+fn corrupt(file: &Path) {
     let mut bytes = fs::read(file).expect("reads");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -36,83 +36,85 @@ fn damage(file: &Path) {
 }
 
 #[test]
-fn a_node_goes_on_from_a_backup_when_it_is_told_to() {
-    let place = Place::new();
-    place.expect(&["up"], 0);
-    let (files, state) = (place.mem("files"), place.state());
-    fill(&files);
+fn node_restores_backup_only_on_request() {
+    let env = TestEnv::new();
+    env.kos(&["up"], 0);
+    let (files, state) = (env.mem("files"), env.state());
+    populate(&files);
     // A memory-class file, whose shards move to disk only after the backup is taken.
     fs::create_dir(files.join("memory")).expect("mkdir");
     setxattr(files.join("memory"), "user.kos.durability", b"memory", XattrFlags::empty()).expect("a class");
-    place.write_synced("files/memory/file", &Rng::new(61).bytes(LEN));
-    place.write_synced("gone", &Rng::new(62).bytes(LEN));
-    let (before, backup) = (tree(&files), back_up(&place));
-    fs::remove_file(place.mem("gone")).expect("unlink");
-    place.expect(&["down"], 0);
-    assert!(place.expect(&["up", "--from-backup"], 1).contains("is intact and newer than the backups"));
+    env.write_synced("files/memory/file", &Rng::new(61).bytes(LEN));
+    env.write_synced("gone", &Rng::new(62).bytes(LEN));
+    let (before, backup) = (describe_tree(&files), back_up(&env));
+    fs::remove_file(env.mem("gone")).expect("unlink");
+    env.kos(&["down"], 0);
+    assert!(env.kos(&["up", "--from-backup"], 1).contains("is intact and newer than the backups"));
     // Allocate inode numbers in a later run. The backup does not know them, but they must not be reused after
     // the restore.
-    place.expect(&["up"], 0);
+    env.kos(&["up"], 0);
     wait_for("its bytes to go", || shard_bytes(&state) < 3 * LEN as u64 / 4);
-    place.write_synced("later", &Rng::new(63).bytes(LEN));
-    let later = fs::metadata(place.mem("later")).expect("stat").ino();
-    place.expect(&["down"], 0);
+    env.write_synced("later", &Rng::new(63).bytes(LEN));
+    let later = fs::metadata(env.mem("later")).expect("stat").ino();
+    env.kos(&["down"], 0);
 
-    let (current, to) = (state.join("meta/CURRENT"), place.root.path().join("out"));
-    rescue(&place, &[&state], &to, &["--from-backup"], 4);
-    assert!(tree(&to.join("mem/files")) == before && !to.join("mem/later").exists());
+    let (current, to) = (state.join("meta/CURRENT"), env.root.path().join("out"));
+    rescue(&env, &[&state], &to, &["--from-backup"], 4);
+    assert!(describe_tree(&to.join("mem/files")) == before && !to.join("mem/later").exists());
     fs::write(&current, "damaged").expect("damage");
-    let said = place.expect(&["up"], 1);
-    assert!(names(&said, &backup) && said.contains("kos up --from-backup"), "{said}");
+    let output = env.kos(&["up"], 1);
+    assert!(mentions_path(&output, &backup) && output.contains("kos up --from-backup"), "{output}");
     // Add a newer but corrupted backup, which the restore must skip.
     let newer = backup.with_file_name("tables-1-99999999");
     fs::copy(&backup, &newer).expect("copies");
-    damage(&newer);
-    let said = place.expect(&["up", "--from-backup"], 0);
+    corrupt(&newer);
+    let output = env.kos(&["up", "--from-backup"], 0);
     assert!(
-        said.contains("the backup is damaged") && said.contains("meta.before-") && names(&said, &backup),
-        "{said}"
+        output.contains("the backup is damaged")
+            && output.contains("meta.before-")
+            && mentions_path(&output, &backup),
+        "{output}"
     );
-    assert_eq!(tree(&files), before);
-    assert!(!place.mem("later").exists());
-    assert_eq!(fs::read(place.mem("gone")).map_err(|e| e.raw_os_error()), Err(Some(libc::EIO)));
-    fs::remove_file(place.mem("gone")).expect("unlink");
-    place.write_synced("new", &Rng::new(64).bytes(LEN));
-    assert!(fs::metadata(place.mem("new")).expect("stat").ino() > later);
-    place.expect(&["down"], 0);
-    place.expect(&["up"], 0);
-    assert!(tree(&files) == before && place.read("new") == Rng::new(64).bytes(LEN));
-    wait_for("good health", || place.health() == Some(0));
-    place.expect(&["down"], 0);
+    assert_eq!(describe_tree(&files), before);
+    assert!(!env.mem("later").exists());
+    assert_eq!(fs::read(env.mem("gone")).map_err(|e| e.raw_os_error()), Err(Some(libc::EIO)));
+    fs::remove_file(env.mem("gone")).expect("unlink");
+    env.write_synced("new", &Rng::new(64).bytes(LEN));
+    assert!(fs::metadata(env.mem("new")).expect("stat").ino() > later);
+    env.kos(&["down"], 0);
+    env.kos(&["up"], 0);
+    assert!(describe_tree(&files) == before && env.read("new") == Rng::new(64).bytes(LEN));
+    wait_for("good health", || env.health() == Some(0));
+    env.kos(&["down"], 0);
 }
 
 #[test]
-fn each_node_has_one_by_which_files_outlive_the_first_node() {
-    let cluster = Cluster::start(&["6"]);
-    let (place, state) = (&cluster.0, cluster.0.state());
-    let files = place.mem("files");
-    fill(&files);
+fn backups_on_every_node_survive_leader_loss() {
+    let cluster = LocalCluster::start(&["6"]);
+    let (env, state) = (&cluster.0, cluster.0.state());
+    let files = env.mem("files");
+    populate(&files);
     // Small files are stored in the metadata. Create enough that the backup needs more than one RPC message.
     let mut rng = Rng::new(65);
     for number in 0..1200 {
         fs::write(files.join(number.to_string()), rng.bytes(4000)).expect("write");
     }
-    let (before, backup) = (tree(&files), back_up(place));
+    let (before, backup) = (describe_tree(&files), back_up(env));
     let nodes = ["2", "3", "4", "5", "6"].map(|node| state.join("nodes").join(node));
     let (bytes, below) = (fs::read(&backup).expect("reads"), backup.strip_prefix(&state).expect("below"));
     assert!(
         bytes.len() > 4_500_000
             && nodes.iter().all(|node| fs::read(node.join(below)).expect("a backup") == bytes)
     );
-    place.expect(&["down"], 0);
+    env.kos(&["down"], 0);
 
     // Rescue without the data directories of the leader and node 2, and with a corrupted backup on node 6.
-    damage(&nodes[4].join(below));
+    corrupt(&nodes[4].join(below));
     let (left, to): (Vec<&Path>, _) =
-        (nodes[1..].iter().map(PathBuf::as_path).collect(), place.root.path().join("out"));
-    let said = rescue(place, &left, &to, &[], 0);
-    assert!(said.contains("the backup is damaged") && said.contains("0 damaged, 0 lost"), "{said}");
-    assert_eq!(tree(&to.join("mem/files")), before);
+        (nodes[1..].iter().map(PathBuf::as_path).collect(), env.root.path().join("out"));
+    let output = rescue(env, &left, &to, &[], 0);
+    assert!(output.contains("the backup is damaged") && output.contains("0 damaged, 0 lost"), "{output}");
+    assert_eq!(describe_tree(&to.join("mem/files")), before);
     assert_eq!(entries(&to).iter().filter(|name| name.starts_with('.')).count(), 0);
 
     // The leader must refuse to start with empty metadata, which would make the other nodes free all their
@@ -120,62 +122,62 @@ fn each_node_has_one_by_which_files_outlive_the_first_node() {
     for name in ["meta", "shards"] {
         fs::remove_dir_all(state.join(name)).expect("lose it");
     }
-    let said = place.expect(&["up"], 1);
+    let output = env.kos(&["up"], 1);
     assert!(
-        said.contains("has no metadata, although a backup shows") && said.contains("--from-backup"),
-        "{said}"
+        output.contains("has no metadata, although a backup shows") && output.contains("--from-backup"),
+        "{output}"
     );
     fs::remove_file(&backup).expect("lose it");
-    place.expect(&["up", "--from-backup"], 0);
-    assert_eq!(tree(&files), before);
-    place.expect(&["down"], 0);
+    env.kos(&["up", "--from-backup"], 0);
+    assert_eq!(describe_tree(&files), before);
+    env.kos(&["down"], 0);
 }
 
 #[test]
-fn tables_that_come_back_do_not_replace_those_that_went_on_from_a_backup() {
-    let (place, data) = (Place::spread(&["one", "two"]), Rng::new(66).bytes(LEN));
-    place.expect(&["up"], 0);
-    place.write("file", &data);
-    back_up(&place);
-    place.expect(&["down"], 0);
+fn returning_mirror_does_not_replace_restored_metadata() {
+    let (env, data) = (TestEnv::with_data_dirs(&["one", "two"]), Rng::new(66).bytes(LEN));
+    env.kos(&["up"], 0);
+    env.write("file", &data);
+    back_up(&env);
+    env.kos(&["down"], 0);
     let ([one, two], away) =
-        ([0, 1].map(|nth| place.states[nth].join("meta")), place.root.path().join("away"));
+        ([0, 1].map(|nth| env.data_dirs[nth].join("meta")), env.root.path().join("away"));
     fs::remove_dir_all(one).expect("lose it");
-    assert!(place.expect(&["up", "--from-backup"], 1).contains("is intact"), "the other disk has them");
+    assert!(env.kos(&["up", "--from-backup"], 1).contains("is intact"), "the other disk has them");
     // Restore without starting the node, because a start would create a new mirror on the second disk.
     fs::rename(&two, &away).expect("rename");
-    let mut go_back = Command::new(binary("fabricd"));
-    go_back.arg("--from-backup").arg(place.state());
-    expect(go_back, 0);
+    let mut restore = Command::new(binary("fabricd"));
+    restore.arg("--from-backup").arg(env.state());
+    expect(restore, 0);
     fs::rename(&away, &two).expect("rename");
-    assert!(place.expect(&["up"], 1).contains("were used separately"));
+    assert!(env.kos(&["up"], 1).contains("were used separately"));
     fs::remove_dir_all(two).expect("as it says");
-    place.expect(&["up"], 0);
-    assert!(place.read("file") == data);
-    place.expect(&["down"], 0);
+    env.kos(&["up"], 0);
+    assert!(env.read("file") == data);
+    env.kos(&["down"], 0);
 }
 
 #[test]
 fn restoring_a_backup_sets_newer_shards_aside() {
-    let (place, data) = (Place::new(), [67, 68, 69].map(|seed| Rng::new(seed).bytes(LEN)));
-    let (state, to) = (place.state(), place.root.path().join("out"));
-    place.expect(&["up"], 0);
-    place.write_synced("old", &data[0]);
-    back_up(&place);
+    let (env, data) = (TestEnv::new(), [67, 68, 69].map(|seed| Rng::new(seed).bytes(LEN)));
+    let (state, to) = (env.state(), env.root.path().join("out"));
+    env.kos(&["up"], 0);
+    env.write_synced("old", &data[0]);
+    back_up(&env);
     // One newer file shares its segments with the old file, and the other has segments of its own.
     for (name, bytes) in [("shared", &data[1]), ("own", &data[2])] {
-        place.write_synced(name, bytes);
-        place.expect(&["down"], 0);
-        place.expect(&["up"], 0);
+        env.write_synced(name, bytes);
+        env.kos(&["down"], 0);
+        env.kos(&["up"], 0);
     }
-    place.expect(&["down"], 0);
-    let newer = place.root.path().join("meta.before-1");
+    env.kos(&["down"], 0);
+    let newer = env.root.path().join("meta.before-1");
     fs::rename(state.join("meta"), &newer).expect("the metadata is missing for now");
-    place.expect(&["up", "--from-backup"], 0);
-    assert!(place.read("old") == data[0] && entries(&place.mem("")) == ["old"]);
-    wait_for("the status", || place.expect(&["status"], 0).contains("shards.before-"));
-    place.expect(&["down"], 0);
-    rescue(&place, &[&newer, &state], &to, &[], 0);
+    env.kos(&["up", "--from-backup"], 0);
+    assert!(env.read("old") == data[0] && entries(&env.mem("")) == ["old"]);
+    wait_for("the status", || env.kos(&["status"], 0).contains("shards.before-"));
+    env.kos(&["down"], 0);
+    rescue(&env, &[&newer, &state], &to, &[], 0);
     assert!(
         ["old", "shared", "own"].map(|name| fs::read(to.join("mem").join(name)).expect("a file")) == data
     );

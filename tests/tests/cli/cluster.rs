@@ -12,24 +12,24 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use kos_tests::{Rng, binary, copy_binary, faulty_daemon, repository, send, wait_for};
+use kos_tests::{Rng, binary, copy_binary, faulty_daemon, repository, send_signal, wait_for};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-use crate::place::{LEN, Place, cmdline, entries, expect, run, within};
+use crate::test_env::{LEN, TestEnv, cmdline, entries, expect, run, with_timeout};
 
 /// A test environment with several nodes on one machine. The additional nodes are killed on drop.
-pub(crate) struct Cluster(pub(crate) Place);
+pub(crate) struct LocalCluster(pub(crate) TestEnv);
 
-impl Cluster {
+impl LocalCluster {
     pub(crate) fn start(nodes: &[&str]) -> Self {
-        let cluster = Self(Place::new());
-        cluster.0.expect(&[&["up", "--nodes"], nodes].concat(), 0);
+        let cluster = Self(TestEnv::new());
+        cluster.0.kos(&[&["up", "--nodes"], nodes].concat(), 0);
         cluster
     }
 
-    fn state_of(&self, node: u64) -> PathBuf {
+    fn data_dir_of(&self, node: u64) -> PathBuf {
         self.0.state().join("nodes").join(node.to_string())
     }
 
@@ -37,7 +37,7 @@ impl Cluster {
     pub(crate) fn pid_of(&self, node: u64) -> Option<u32> {
         let names = fs::read_dir("/proc").expect("/proc").map(|entry| entry.expect("/proc").file_name());
         let mut pids = names.filter_map(|name| name.to_str()?.parse().ok());
-        let state = self.state_of(node).into_os_string().into_encoded_bytes();
+        let state = self.data_dir_of(node).into_os_string().into_encoded_bytes();
         pids.find(|&pid| {
             let words = Pid::from_raw(pid).map_or_else(Vec::new, cmdline);
             words.iter().any(|word| word == b"--store") && words.contains(&state)
@@ -46,7 +46,7 @@ impl Cluster {
     }
 
     fn signal(&self, node: u64, signal: Signal) {
-        send(self.pid_of(node).expect("it runs"), signal);
+        send_signal(self.pid_of(node).expect("it runs"), signal);
     }
 
     fn kill(&self, node: u64) {
@@ -58,21 +58,21 @@ impl Cluster {
     pub(crate) fn status(&self) -> Value {
         let mut command = self.0.command();
         command.args(["status", "--json", "--state"]).arg(self.0.state());
-        let (code, said) = run(command);
-        assert!(code == Some(0) || code == Some(4), "{said}");
-        serde_json::from_str(&said).expect("json")
+        let (code, output) = run(command);
+        assert!(code == Some(0) || code == Some(4), "{output}");
+        serde_json::from_str(&output).expect("json")
     }
 
     /// Waits until the cluster is healthy and tolerates `spare` node failures.
-    pub(crate) fn is_whole(&self, spare: u64) {
+    pub(crate) fn wait_until_healthy(&self, spare: u64) {
         // Read `sys/health` directly, because `kos status` can be up to a second out of date.
         let health = self.0.mount().join("sys/health");
         wait_for("good health", || fs::read_to_string(&health).expect("health") == "ok\n");
-        self.is_spare(spare);
+        self.wait_for_fault_tolerance(spare);
     }
 
     /// Waits until the status reports that the cluster tolerates exactly `nodes` node failures.
-    fn is_spare(&self, nodes: u64) {
+    fn wait_for_fault_tolerance(&self, nodes: u64) {
         wait_for("the fault tolerance", || self.status()["nodes_may_fail"] == nodes);
     }
 
@@ -90,8 +90,8 @@ impl Cluster {
     ) -> Vec<(String, Vec<u8>)> {
         // The writers stop when this is dropped. A panic drops it too, so a failing test does not wait for
         // them forever.
-        let goes_on = Arc::new(());
-        let seen = Arc::downgrade(&goes_on);
+        let running = Arc::new(());
+        let seen = Arc::downgrade(&running);
         let write = |seed: u64, mount: &Path| {
             let mut written = Vec::new();
             for nth in 0.. {
@@ -113,31 +113,31 @@ impl Cluster {
             let writers = [(2, first), (3, second)];
             let writers = writers.map(|(seed, mount)| scope.spawn(move || write(seed, mount)));
             act();
-            drop(goes_on);
+            drop(running);
             writers.into_iter().flat_map(|writer| writer.join().expect("no error")).collect()
         })
     }
 
     /// Creates another mount over the Unix socket. The new mount has empty caches.
-    pub(crate) fn second(&self, name: &str) -> Second {
+    pub(crate) fn local_mount(&self, name: &str) -> ClusterMount {
         self.mount(name, self.0.state().join("kos.sock").as_os_str())
     }
 
     /// Creates another mount over TCP, as a remote machine would.
-    pub(crate) fn far(&self, name: &str) -> Second {
+    pub(crate) fn remote_mount(&self, name: &str) -> ClusterMount {
         let addr = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a free port");
         let addr = addr.to_string();
-        self.0.expect(&["init", "--listen", &addr], 0);
+        self.0.kos(&["init", "--listen", &addr], 0);
         self.mount(name, OsStr::new(&addr))
     }
 
-    fn mount(&self, name: &str, source: &OsStr) -> Second {
+    fn mount(&self, name: &str, source: &OsStr) -> ClusterMount {
         let dir = self.0.root.path().join(name);
         fs::create_dir(&dir).expect("mkdir");
         let mut mount = Command::new(binary("mount-kosfs"));
         mount.arg(source).arg(&dir).arg("-o").arg(format!("state={}", self.0.state().display()));
         expect(mount, 0);
-        Second(dir)
+        ClusterMount(dir)
     }
 
     fn metric(&self, name: &str) -> u64 {
@@ -147,39 +147,40 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for LocalCluster {
     fn drop(&mut self) {
         for node in 2..=7 {
             if thread::panicking() {
-                let log = fs::read_to_string(self.state_of(node).join("log/fabricd.log")).unwrap_or_default();
+                let log =
+                    fs::read_to_string(self.data_dir_of(node).join("log/fabricd.log")).unwrap_or_default();
                 eprintln!("the log of node {node}:\n{log}");
             }
             if let Some(pid) = self.pid_of(node) {
-                send(pid, Signal::KILL);
+                send_signal(pid, Signal::KILL);
             }
         }
     }
 }
 
-pub(crate) struct Second(PathBuf);
+pub(crate) struct ClusterMount(PathBuf);
 
-impl Second {
+impl ClusterMount {
     pub(crate) fn read(&self, name: &str) -> Vec<u8> {
         let path = self.0.join("mem").join(name);
-        within("read", move || fs::read(path))
+        with_timeout("read", move || fs::read(path))
     }
 }
 
-impl Drop for Second {
+impl Drop for ClusterMount {
     fn drop(&mut self) {
         unmount(&self.0, UnmountFlags::DETACH).expect("unmounts");
     }
 }
 
 /// Returns the disk space used by all shard directories of a node.
-fn bytes_of(state: &Path) -> u64 {
-    let places = entries(&state.join("shards")).into_iter().map(|place| state.join("shards").join(place));
-    let files = places.flat_map(|place| fs::read_dir(place).expect("shard directory"));
+fn node_shard_bytes(state: &Path) -> u64 {
+    let shard_dirs = entries(&state.join("shards")).into_iter().map(|env| state.join("shards").join(env));
+    let files = shard_dirs.flat_map(|env| fs::read_dir(env).expect("shard directory"));
     files
         .map(|file| {
             std::os::unix::fs::MetadataExt::blocks(&file.expect("a file").metadata().expect("a file")) * 512
@@ -188,97 +189,97 @@ fn bytes_of(state: &Path) -> u64 {
 }
 
 #[test]
-fn two_nodes_die_while_programs_write_and_read_and_nobody_sees_an_error() {
-    let cluster = Cluster::start(&["6"]);
-    let place = &cluster.0;
+fn two_node_failures_during_io_cause_no_errors() {
+    let cluster = LocalCluster::start(&["6"]);
+    let env = &cluster.0;
     let old = Rng::new(1).bytes(LEN);
-    place.write_synced("old", &old);
+    env.write_synced("old", &old);
     assert_eq!(cluster.status()["nodes"].as_array().map(Vec::len), Some(6));
-    cluster.is_whole(2);
-    let about = |file| fs::read_to_string(place.mount().join("nodes/node-2").join(file)).expect("a file");
+    cluster.wait_until_healthy(2);
+    let about = |file| fs::read_to_string(env.mount().join("nodes/node-2").join(file)).expect("a file");
     assert!(about("cpu").starts_with("cores ") && about("memory").contains("\ntier_bytes_total "));
-    assert!(about("disks").contains(&format!("dir {}/shards/0\n", cluster.state_of(2).display())));
+    assert!(about("disks").contains(&format!("dir {}/shards/0\n", cluster.data_dir_of(2).display())));
     // A remote mount encodes stripes itself and reads shards directly from the nodes, so little data passes
     // through the leader.
-    let second = cluster.far("second");
+    let second = cluster.remote_mount("second");
     let read = cluster.metric("kos_bytes_read_total");
     assert!(second.read("old") == old);
     assert!(cluster.metric("kos_bytes_read_total") - read < LEN as u64 / 10);
-    let mut far = File::create(second.0.join("mem/far")).expect("creates");
-    far.write_all(&old).and_then(|()| far.sync_all()).expect("writes");
+    let mut remote_file = File::create(second.0.join("mem/far")).expect("creates");
+    remote_file.write_all(&old).and_then(|()| remote_file.sync_all()).expect("writes");
     assert!(cluster.metric("kos_bytes_written_by_mounts_total") > LEN as u64 / 10 * 9);
-    assert!(place.read("far") == old);
-    let dirs = [place.mount(), second.0.clone()];
+    assert!(env.read("far") == old);
+    let dirs = [env.mount(), second.0.clone()];
     let written = cluster.while_writing(&dirs, Duration::ZERO, || {
         cluster.kill(3);
-        assert!(cluster.second("third").read("old") == old, "with one node less");
+        assert!(cluster.local_mount("third").read("old") == old, "with one node less");
         assert!(second.read("far") == old, "also from another machine");
         cluster.kill(5);
-        assert!(cluster.second("fourth").read("old") == old, "with two");
+        assert!(cluster.local_mount("fourth").read("old") == old, "with two");
     });
     for (name, data) in &written {
         assert!(second.read(name) == *data, "{name}");
     }
     let knows = |status: &Value| status["nodes_up"] == 4 && status["nodes_may_fail"] == 0;
     wait_for("the report", || knows(&cluster.status()));
-    let said = place.expect(&["status"], 4);
-    assert!(said.contains("no answer from node 3, 5") && said.contains("kos up"), "{said}");
+    let output = env.kos(&["status"], 4);
+    assert!(output.contains("no answer from node 3, 5") && output.contains("kos up"), "{output}");
 
-    let said = place.expect(&["up"], 0);
-    assert!(said.contains("started node 3, 5"), "{said}");
-    cluster.is_whole(2);
+    let output = env.kos(&["up"], 0);
+    assert!(output.contains("started node 3, 5"), "{output}");
+    cluster.wait_until_healthy(2);
     // Data written during the outage is now fully redundant again, so two different nodes may fail.
     cluster.kill(2);
     cluster.kill(6);
-    let fresh = cluster.second("fifth");
+    let fresh = cluster.local_mount("fifth");
     for (name, data) in written.iter().chain([&("old".to_owned(), old)]) {
         assert!(fresh.read(name) == *data, "{name}");
     }
     drop((second, fresh));
-    place.expect(&["down"], 0);
+    env.kos(&["down"], 0);
     assert!((2..=6).all(|node| cluster.pid_of(node).is_none()));
 }
 
 #[test]
-fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
-    let cluster = Cluster::start(&["6"]);
-    let place = &cluster.0;
+fn corruption_disk_loss_and_stalled_node_lose_no_data() {
+    let cluster = LocalCluster::start(&["6"]);
+    let env = &cluster.0;
     let data = Rng::new(4).bytes(LEN);
-    place.write_synced("file", &data);
+    env.write_synced("file", &data);
 
     // One node hangs. Reads and writes must succeed without it.
     cluster.signal(4, Signal::STOP);
-    assert!(cluster.second("second").read("file") == data);
-    place.write_synced("other", &data);
+    assert!(cluster.local_mount("second").read("file") == data);
+    env.write_synced("other", &data);
     cluster.signal(4, Signal::CONT);
-    cluster.is_whole(2);
+    cluster.wait_until_healthy(2);
 
     // Corrupt all segments of one node.
     let segment =
-        (0..6).map(|place| cluster.state_of(2).join(format!("shards/{place}/seg-0000000000000000.kos")));
+        (0..6).map(|env| cluster.data_dir_of(2).join(format!("shards/{env}/seg-0000000000000000.kos")));
     for segment in segment.filter(|path| path.exists()) {
         let file = File::options().write(true).open(&segment).expect("a segment");
         let len = file.metadata().expect("a segment").len();
         (0..len / 4096).for_each(|block| file.write_all_at(b"damage", block * 4096 + 100).expect("damages"));
     }
-    assert!(cluster.second("third").read("file") == data);
-    assert!(cluster.second("fourth").read("other") == data);
+    assert!(cluster.local_mount("third").read("file") == data);
+    assert!(cluster.local_mount("fourth").read("other") == data);
     // The reads did not touch the parity shards, so a scrub is needed to repair them.
-    let nodes = place.mount().join("nodes");
+    let nodes = env.mount().join("nodes");
     let control =
         entries(&nodes).into_iter().map(|node| nodes.join(node).join("ctl")).find(|path| path.exists());
     fs::write(control.expect("a file for commands"), "scrub").expect("asks for it");
     wait_for("the scrub", || cluster.events().contains("all shards were checked"));
-    cluster.is_whole(2);
+    cluster.wait_until_healthy(2);
 
     // One node loses the contents of its disks.
     cluster.kill(6);
     for dir in ["shards", "meta"] {
-        fs::remove_dir_all(cluster.state_of(6).join(dir)).expect("removes");
+        fs::remove_dir_all(cluster.data_dir_of(6).join(dir)).expect("removes");
     }
-    place.expect(&["up"], 0);
+    env.kos(&["up"], 0);
     wait_for("the report", || cluster.events().contains(" lacks "));
-    cluster.is_whole(2);
+    cluster.wait_until_healthy(2);
 
     // Drain one node for removal.
     let about = nodes.join("node-4");
@@ -286,54 +287,56 @@ fn damage_a_lost_disk_and_a_node_that_hangs_cost_no_byte() {
     let may_go = || fs::read_to_string(about.join("status")).expect("status").contains("\nmay_go yes\n");
     wait_for("its data to move", may_go);
     cluster.kill(4);
-    cluster.is_whole(1);
+    cluster.wait_until_healthy(1);
     // Poll, because `kos status` can be up to a second out of date.
     let word = Value::from("node 4 is drained and can be removed");
     wait_for("the remark", || {
-        cluster.status()["remarks"].as_array().is_some_and(|said| said.contains(&word))
+        cluster.status()["remarks"].as_array().is_some_and(|output| output.contains(&word))
     });
-    place.expect(&["up"], 0);
+    env.kos(&["up"], 0);
     fs::write(about.join("ctl"), "undrain\n").expect("undrains");
-    cluster.is_whole(2);
-    wait_for("an even spread", || bytes_of(&cluster.state_of(4)) > LEN as u64 / 3);
+    cluster.wait_until_healthy(2);
+    wait_for("an even spread", || node_shard_bytes(&cluster.data_dir_of(4)) > LEN as u64 / 3);
     cluster.kill(3);
     cluster.kill(5);
-    assert!(cluster.second("fifth").read("file") == data);
-    assert!(cluster.second("sixth").read("other") == data);
-    place.expect(&["down"], 0);
+    assert!(cluster.local_mount("fifth").read("file") == data);
+    assert!(cluster.local_mount("sixth").read("other") == data);
+    env.kos(&["down"], 0);
 }
 
 #[test]
-fn what_one_node_has_spreads_over_those_that_are_added() {
-    let place = Place::new();
-    place.expect(&["up"], 0);
+fn data_is_rebalanced_onto_added_nodes() {
+    let env = TestEnv::new();
+    env.kos(&["up"], 0);
     let data = Rng::new(5).bytes(LEN);
-    place.write_synced("file", &data);
-    assert_eq!(place.status(0)["nodes_may_fail"], Value::Null, "there is no other");
-    let said = place.expect(&["up", "--nodes", "3"], 1);
-    assert!(said.contains("kos down, then kos up --nodes"), "{said}");
-    place.expect(&["down"], 0);
+    env.write_synced("file", &data);
+    assert_eq!(env.status(0)["nodes_may_fail"], Value::Null, "there is no other");
+    let output = env.kos(&["up", "--nodes", "3"], 1);
+    assert!(output.contains("kos down, then kos up --nodes"), "{output}");
+    env.kos(&["down"], 0);
 
-    place.expect(&["up", "--nodes", "3"], 0);
-    let cluster = Cluster(place);
-    cluster.is_whole(1);
-    wait_for("an even spread", || (2..=3).all(|node| bytes_of(&cluster.state_of(node)) > LEN as u64 / 3));
+    env.kos(&["up", "--nodes", "3"], 0);
+    let cluster = LocalCluster(env);
+    cluster.wait_until_healthy(1);
+    wait_for("an even spread", || {
+        (2..=3).all(|node| node_shard_bytes(&cluster.data_dir_of(node)) > LEN as u64 / 3)
+    });
     cluster.kill(2);
-    assert!(cluster.second("second").read("file") == data);
-    cluster.0.expect(&["down"], 0);
+    assert!(cluster.local_mount("second").read("file") == data);
+    cluster.0.kos(&["down"], 0);
 
-    let said = cluster.0.expect(&["up", "--nodes", "2"], 1);
-    assert!(said.contains("has 3 nodes"), "{said}");
+    let output = cluster.0.kos(&["up", "--nodes", "2"], 1);
+    assert!(output.contains("has 3 nodes"), "{output}");
     // Without nodes.toml the other nodes cannot be found. Startup must fail without deleting anything.
     let list = cluster.0.state().join("nodes.toml");
     let text = fs::read(&list).expect("the list");
     fs::remove_file(&list).expect("removes");
-    let said = cluster.0.expect(&["up"], 1);
-    assert!(said.contains("nodes.toml"), "{said}");
+    let output = cluster.0.kos(&["up"], 1);
+    assert!(output.contains("nodes.toml"), "{output}");
     fs::write(&list, text).expect("writes");
-    cluster.0.expect(&["up"], 0);
+    cluster.0.kos(&["up"], 0);
     assert!(cluster.0.read("file") == data);
-    cluster.0.expect(&["down", "--wipe"], 0);
+    cluster.0.kos(&["down", "--wipe"], 0);
     assert!(entries(&cluster.0.state()).is_empty());
 }
 
@@ -341,39 +344,39 @@ fn what_one_node_has_spreads_over_those_that_are_added() {
 /// directory.
 #[test]
 fn a_whole_rack_may_fail() {
-    let cluster = Cluster::start(&["9"]);
-    cluster.0.expect(&["down"], 0);
+    let cluster = LocalCluster::start(&["9"]);
+    cluster.0.kos(&["down"], 0);
     for node in 1..=9 {
-        let dir = if node == 1 { cluster.0.state() } else { cluster.state_of(node) };
+        let dir = if node == 1 { cluster.0.state() } else { cluster.data_dir_of(node) };
         fs::write(dir.join("rack"), format!("R{}", (node - 1) / 3)).expect("writes");
     }
-    cluster.0.expect(&["up"], 0);
-    cluster.is_whole(2);
-    assert!(cluster.0.expect(&["status"], 0).contains(", rack R2, "));
+    cluster.0.kos(&["up"], 0);
+    cluster.wait_until_healthy(2);
+    assert!(cluster.0.kos(&["status"], 0).contains(", rack R2, "));
     let files: Vec<_> = (0..9).map(|nth| (nth.to_string(), Rng::new(nth).bytes(1 << 20))).collect();
     for (name, data) in &files {
         fs::write(cluster.0.mem(name), data).expect("writes");
     }
-    cluster.0.expect(&["sync"], 0);
+    cluster.0.kos(&["sync"], 0);
     for node in 4..=6 {
         cluster.kill(node);
     }
-    let again = cluster.second("second");
+    let again = cluster.local_mount("second");
     assert!(files.iter().all(|(name, data)| again.read(name) == *data));
     drop(again);
-    cluster.0.expect(&["down", "--wipe"], 0);
+    cluster.0.kos(&["down", "--wipe"], 0);
 }
 
 #[test]
-fn a_disk_that_all_nodes_are_on_counts_once_and_keeps_what_it_took() {
-    let place = Place::new();
-    let state = place.state();
+fn shared_disk_is_counted_once_and_keeps_accepted_writes() {
+    let env = TestEnv::new();
+    let state = env.state();
     fs::create_dir(&state).expect("mkdir");
     mount("kos-test", &state, "tmpfs", MountFlags::empty(), Some(c"size=600M")).expect("tmpfs");
     // Reuse the mount guard to unmount the tmpfs when the test ends.
-    let disk = Second(state);
-    let cluster = Cluster(place);
-    cluster.0.expect(&["up", "--nodes", "6"], 0);
+    let disk = ClusterMount(state);
+    let cluster = LocalCluster(env);
+    cluster.0.kos(&["up", "--nodes", "6"], 0);
     let block = Rng::new(7).bytes(1 << 20);
     let mut file = File::create(cluster.0.mem("big")).expect("creates");
     let mut taken = 0;
@@ -387,20 +390,20 @@ fn a_disk_that_all_nodes_are_on_counts_once_and_keeps_what_it_took() {
     assert!(taken > 50, "refused after {taken} MiB of a disk of 600");
     file.sync_all().expect("accepted writes have space");
     drop(file);
-    let again = cluster.second("second");
+    let again = cluster.local_mount("second");
     assert!(again.read("big").chunks_exact(1 << 20).take(taken).all(|found| found == block));
     drop(again);
-    cluster.0.expect(&["down", "--wipe"], 0);
+    cluster.0.kos(&["down", "--wipe"], 0);
     drop(disk);
 }
 
 /// Starts the archived cluster of each on-disk format, and compares its files with the recorded listing.
 #[test]
-fn clusters_of_earlier_programs_open_whole() {
+fn clusters_from_older_versions_open_intact() {
     let states = repository().join("tests/states/clusters");
     let archives = entries(&states).into_iter().filter(|name| name.ends_with(".tar.gz"));
     for archive in archives {
-        let cluster = Cluster(Place::new());
+        let cluster = LocalCluster(TestEnv::new());
         let (state, mount) = (cluster.0.state(), cluster.0.mount());
         fs::create_dir(&state).expect("mkdir");
         let mut unpack = Command::new("tar");
@@ -419,34 +422,34 @@ fn clusters_of_earlier_programs_open_whole() {
         let list: String = list.lines().map(line).collect();
         fs::write(state.join("nodes.toml"), list).expect("writes");
         drop(ports);
-        cluster.0.expect(&["up"], 0);
+        cluster.0.kos(&["up"], 0);
         let mut look = Command::new("python3");
         look.arg(states.with_file_name("look.py")).arg(&mount);
         let expected =
             fs::read_to_string(states.join(archive.replace("tar.gz", "expected"))).expect("what was seen");
         assert_eq!(expect(look, 0), expected);
         assert_eq!(cluster.status()["under_replicated_stripes"], 0);
-        cluster.0.expect(&["down"], 0);
+        cluster.0.kos(&["down"], 0);
     }
 }
 
 #[test]
-fn what_a_node_had_that_stays_away_is_written_anew() {
-    let place = Place::new();
+fn shards_of_node_that_stays_down_are_rebuilt() {
+    let env = TestEnv::new();
     // Use the failpoint build, in which `KOS_HASTE=6` shortens a one-minute timeout to ten seconds.
-    copy_binary("kos", &place.root.path().join("kos"));
-    fs::copy(faulty_daemon(), place.root.path().join("fabricd")).expect("copies");
+    copy_binary("kos", &env.root.path().join("kos"));
+    fs::copy(faulty_daemon(), env.root.path().join("fabricd")).expect("copies");
     let kos = |args: &[&str], code| {
-        let mut command = Command::new(place.root.path().join("kos"));
-        command.args(args).arg("--state").arg(place.state()).env("KOS_HASTE", "6");
+        let mut command = Command::new(env.root.path().join("kos"));
+        command.args(args).arg("--state").arg(env.state()).env("KOS_HASTE", "6");
         expect(command, code)
     };
-    let mount = place.mount();
+    let mount = env.mount();
     kos(&["up", "--nodes", "6", "--tier-ram", "64M", "--mount", &mount.to_string_lossy()], 0);
     let data = Rng::new(6).bytes(LEN);
-    place.write_synced("file", &data);
-    let cluster = Cluster(place);
-    cluster.is_whole(2);
+    env.write_synced("file", &data);
+    let cluster = LocalCluster(env);
+    cluster.wait_until_healthy(2);
     cluster.kill(2);
     let rebuilt = |nodes| {
         let events = cluster.events();
@@ -456,11 +459,11 @@ fn what_a_node_had_that_stays_away_is_written_anew() {
     };
     wait_for("the rebuilding", || rebuilt(1));
     // The data is now spread over the five remaining nodes.
-    cluster.is_spare(1);
+    cluster.wait_for_fault_tolerance(1);
     // Lose two more nodes. The rebuilds let the data survive three failures in total.
     cluster.kill(4);
     wait_for("the rebuilding", || rebuilt(2));
     cluster.kill(6);
-    assert!(cluster.second("second").read("file") == data);
-    cluster.0.expect(&["down"], 0);
+    assert!(cluster.local_mount("second").read("file") == data);
+    cluster.0.kos(&["down"], 0);
 }

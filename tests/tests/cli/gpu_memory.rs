@@ -19,7 +19,7 @@ use rustix::net::{
 use rustix::process::{Pid, Signal};
 use rustix::thread::{Uid, UnshareFlags, set_thread_res_uid, unshare_unsafe};
 
-use crate::place::*;
+use crate::test_env::*;
 
 /// Allocation granularity of GPU memory, in bytes.
 const UNIT: usize = 2 << 20;
@@ -29,7 +29,7 @@ const GPU: &str = "0";
 
 /// A script that installs the fake GPU device and the fake mover. It runs in a private mount namespace, so
 /// that other tests do not see them.
-const MOUNTS: &str = r#"
+const FAKE_GPU_SETUP: &str = r#"
     set -eu
     mount --make-rprivate /
     # Copies of the mounts of tests beside this one would keep those alive.
@@ -45,26 +45,26 @@ const MOUNTS: &str = r#"
 "#;
 
 /// A node with a fake GPU. The test thread and the processes that it starts share the node's mount namespace.
-struct Machine {
-    place: Place,
+struct GpuNode {
+    place: TestEnv,
     /// The directory through which the test controls and observes `mover.py`.
     mover: PathBuf,
 }
 
-impl Machine {
+impl GpuNode {
     /// Starts a node whose GPU memory tier holds `units` allocation units.
-    fn with(units: usize) -> Self {
+    fn with_capacity(units: usize) -> Self {
         #[expect(unsafe_code, reason = "descriptors could be unshared, too")]
         // SAFETY: only the mount namespace is unshared, not the file descriptor table.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.expect("mounts of its own");
-        let place = Place::new();
+        let env = TestEnv::new();
         let mut command = Command::new("bash");
-        command.args(["-c", MOUNTS]).current_dir(place.root.path()).env("KERNEL", binary("kos-kernel"));
-        expect_with(command.env("MOVER", repository().join("tests/tests/cli/mover.py")));
-        let mover = place.root.path().join("mover");
+        command.args(["-c", FAKE_GPU_SETUP]).current_dir(env.root.path()).env("KERNEL", binary("kos-kernel"));
+        assert_succeeds(command.env("MOVER", repository().join("tests/tests/cli/mover.py")));
+        let mover = env.root.path().join("mover");
         fs::create_dir(&mover).expect("mkdir");
-        let machine = Self { place, mover };
-        machine.wish("");
+        let machine = Self { place: env, mover };
+        machine.set_mover_behavior("");
         machine.up(&["--tier-gpu", &(units * UNIT).to_string()]);
         machine
     }
@@ -76,12 +76,12 @@ impl Machine {
         expect(command, 0)
     }
 
-    fn wish(&self, wish: &str) {
-        fs::write(self.mover.join("wish"), wish).expect("wish");
+    fn set_mover_behavior(&self, behavior: &str) {
+        fs::write(self.mover.join("wish"), behavior).expect("wish");
     }
 
     /// Returns the requests that `mover.py` has received so far.
-    fn orders(&self) -> Vec<String> {
+    fn mover_requests(&self) -> Vec<String> {
         let orders = fs::read_to_string(self.mover.join("orders")).unwrap_or_default();
         orders.lines().map(str::to_owned).collect()
     }
@@ -91,19 +91,19 @@ impl Machine {
         line.strip_suffix('\n').expect("a line").into()
     }
 
-    fn program(&self) -> Program {
-        Program::connect(&self.socket())
+    fn client(&self) -> GpuTestClient {
+        GpuTestClient::connect(&self.socket())
     }
 
     /// Creates a sealed file of random data and returns its contents.
-    fn sealed(&self, name: &str, len: usize) -> Vec<u8> {
+    fn write_sealed(&self, name: &str, len: usize) -> Vec<u8> {
         let data = Rng::new(name.len() as u64 + len as u64).bytes(len);
         self.place.write(name, &data);
         kos_tests::seal::seal(&self.place.mem(name));
         data
     }
 
-    fn holder(&self) -> Pid {
+    fn server_pid(&self) -> Pid {
         let is_it = |pid: &Pid| cmdline(*pid).iter().any(|word| word == b"--kept");
         self.place.processes().into_iter().find(is_it).expect("a holder")
     }
@@ -114,20 +114,20 @@ impl Machine {
 }
 
 /// Returns true if the GPU memory server accepts connections at `path`.
-fn gpu_memory_answers(path: &Path) -> bool {
+fn server_is_listening(path: &Path) -> bool {
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
     connect(socket.expect("socket"), &SocketAddrUnix::new(path).expect("address")).is_ok()
 }
 
-fn expect_with(command: &mut Command) {
+fn assert_succeeds(command: &mut Command) {
     let output = command.output().expect("it runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// A client connection to the GPU memory server.
-struct Program(OwnedFd);
+struct GpuTestClient(OwnedFd);
 
-impl Program {
+impl GpuTestClient {
     fn connect(path: &Path) -> Self {
         let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
         let socket = socket.expect("socket");
@@ -136,7 +136,7 @@ impl Program {
     }
 
     /// Connects as the unprivileged user `USER`.
-    fn of_user(path: &Path) -> Self {
+    fn connect_as_user(path: &Path) -> Self {
         let path = path.to_owned();
         let connect = move || {
             let user = Uid::from_raw(USER);
@@ -146,43 +146,44 @@ impl Program {
         thread::spawn(connect).join().expect("connects")
     }
 
-    fn ask(&self, order: &str, files: &[BorrowedFd<'_>]) -> (String, Option<File>) {
+    fn request(&self, request: &str, files: &[BorrowedFd<'_>]) -> (String, Option<File>) {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         assert!(files.is_empty() || control.push(SendAncillaryMessage::ScmRights(files)));
-        sendmsg(&self.0, &[IoSlice::new(order.as_bytes())], &mut control, SendFlags::NOSIGNAL).expect("send");
-        self.hear()
+        sendmsg(&self.0, &[IoSlice::new(request.as_bytes())], &mut control, SendFlags::NOSIGNAL)
+            .expect("send");
+        self.receive()
     }
 
-    fn hear(&self) -> (String, Option<File>) {
+    fn receive(&self) -> (String, Option<File>) {
         let (mut text, mut space) = ([0; 4096], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))]);
         let mut control = RecvAncillaryBuffer::new(&mut space);
-        let heard =
+        let received =
             recvmsg(&self.0, &mut [IoSliceMut::new(&mut text)], &mut control, RecvFlags::CMSG_CLOEXEC);
-        let heard = heard.expect("an answer").bytes;
+        let received = received.expect("an answer").bytes;
         let file = control.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmRights(mut files) => files.next().map(File::from),
             _ => None,
         });
-        (String::from_utf8(text[..heard].to_vec()).expect("text"), file)
+        (String::from_utf8(text[..received].to_vec()).expect("text"), file)
     }
 
     /// Requests a file's GPU memory and returns the descriptor for that memory.
     fn take(&self, file: &File) -> File {
-        let (said, memory) = self.ask(&format!("take {GPU}"), &[file.as_fd()]);
-        memory.unwrap_or_else(|| panic!("{said}"))
+        let (response, memory) = self.request(&format!("take {GPU}"), &[file.as_fd()]);
+        memory.unwrap_or_else(|| panic!("{response}"))
     }
 
     /// Requests a file's GPU memory, expects a refusal, and returns the error message.
     fn refused(&self, file: &File) -> String {
-        let (said, memory) = self.ask(&format!("take {GPU}"), &[file.as_fd()]);
-        assert!(memory.is_none(), "{said}");
-        said.strip_prefix("error ").expect("an error").to_owned()
+        let (response, memory) = self.request(&format!("take {GPU}"), &[file.as_fd()]);
+        assert!(memory.is_none(), "{response}");
+        response.strip_prefix("error ").expect("an error").to_owned()
     }
 }
 
 /// Returns the inode number that identifies a fake GPU allocation.
-fn number(memory: &File) -> u64 {
+fn allocation_id(memory: &File) -> u64 {
     memory.metadata().expect("metadata").ino()
 }
 
@@ -194,169 +195,170 @@ fn bytes(memory: &File, len: usize) -> Vec<u8> {
 
 #[test]
 fn a_sealed_file_is_loaded_once_and_outlives_programs_the_daemon_and_its_upgrade() {
-    let machine = Machine::with(8);
-    let data = machine.sealed("model", UNIT + 5);
+    let machine = GpuNode::with_capacity(8);
+    let data = machine.write_sealed("model", UNIT + 5);
     let file = machine.open("model");
-    let (said, memory) = machine.program().ask(&format!("take {GPU}"), &[file.as_fd()]);
-    assert_eq!(said, format!("memory {} {} sealed", 2 * UNIT, UNIT + 5));
+    let (response, memory) = machine.client().request(&format!("take {GPU}"), &[file.as_fd()]);
+    assert_eq!(response, format!("memory {} {} sealed", 2 * UNIT, UNIT + 5));
     let first = memory.expect("memory");
     assert!(bytes(&first, 2 * UNIT) == [data, vec![0; UNIT - 5]].concat(), "zeros are behind it");
-    assert_eq!(number(&machine.program().take(&file)), number(&first));
+    assert_eq!(allocation_id(&machine.client().take(&file)), allocation_id(&first));
 
     // The allocation survives a crash and an upgrade of the daemon.
     let pid = machine.place.pid();
     machine.place.signal(Signal::KILL);
     wait_for("the next daemon", || machine.place.pid().is_some_and(|now| Some(now) != pid));
-    machine.place.expect(&["upgrade"], 0);
-    assert_eq!(number(&machine.program().take(&machine.open("model"))), number(&first));
-    assert_eq!(machine.orders().len(), 1);
+    machine.place.kos(&["upgrade"], 0);
+    assert_eq!(allocation_id(&machine.client().take(&machine.open("model"))), allocation_id(&first));
+    assert_eq!(machine.mover_requests().len(), 1);
 
     // Kill the GPU memory server. Clients keep their memory, and the new server loads the file again.
-    let holder = machine.holder();
+    let holder = machine.server_pid();
     assert!(machine.place.send(holder, Signal::KILL));
-    let next = || !machine.place.processes().contains(&holder) && gpu_memory_answers(&machine.socket());
+    let next = || !machine.place.processes().contains(&holder) && server_is_listening(&machine.socket());
     wait_for("the next one", next);
-    assert_ne!(number(&machine.program().take(&file)), number(&first));
-    assert_eq!((bytes(&first, 1), machine.orders().len()), (bytes(&first, 1), 2));
-    machine.place.expect(&["down"], 0);
-    machine.place.is_gone();
+    assert_ne!(allocation_id(&machine.client().take(&file)), allocation_id(&first));
+    assert_eq!((bytes(&first, 1), machine.mover_requests().len()), (bytes(&first, 1), 2));
+    machine.place.kos(&["down"], 0);
+    machine.place.assert_stopped();
 }
 
 #[test]
-fn many_programs_that_ask_at_once_wait_for_one_load() {
-    let machine = Machine::with(8);
-    machine.sealed("model", UNIT);
-    machine.wish("slow");
+fn concurrent_requests_share_one_load() {
+    let machine = GpuNode::with_capacity(8);
+    machine.write_sealed("model", UNIT);
+    machine.set_mover_behavior("slow");
     let (socket, file) = (machine.socket(), machine.open("model"));
     let numbers: Vec<_> = thread::scope(|scope| {
-        let ask = || number(&Program::connect(&socket).take(&file));
+        let ask = || allocation_id(&GpuTestClient::connect(&socket).take(&file));
         let programs: Vec<_> = (0..100).map(|_| scope.spawn(ask)).collect();
         programs.into_iter().map(|program| program.join().expect("memory")).collect()
     });
     assert!(numbers.iter().all(|number| *number == numbers[0]));
-    assert_eq!(machine.orders(), [format!("{GPU} load {UNIT}")]);
+    assert_eq!(machine.mover_requests(), [format!("{GPU} load {UNIT}")]);
 }
 
 #[test]
 fn only_the_owner_and_root_get_memory_and_only_of_sealed_files_here() {
-    let machine = Machine::with(8);
-    machine.sealed("model", UNIT);
-    let (file, user) = (machine.open("model"), Program::of_user(&machine.socket()));
+    let machine = GpuNode::with_capacity(8);
+    machine.write_sealed("model", UNIT);
+    let (file, user) = (machine.open("model"), GpuTestClient::connect_as_user(&machine.socket()));
     assert!(user.refused(&file).contains("only the file's owner"));
     chown(machine.place.mem("model"), Some(USER), None).expect("chown");
     user.take(&file);
-    machine.program().take(&file);
+    machine.client().take(&file);
     machine.place.write("changes", b"words");
-    assert!(machine.program().refused(&machine.open("changes")).contains("kos seal"));
+    assert!(machine.client().refused(&machine.open("changes")).contains("kos seal"));
     let other = File::open("/proc/self/exe").expect("open");
-    assert!(machine.program().refused(&other).contains("not on kosfs"));
+    assert!(machine.client().refused(&other).contains("not on kosfs"));
     // Malformed requests get an error, and the connection stays usable.
-    let program = machine.program();
-    for (order, why) in [
+    let program = machine.client();
+    for (request, why) in [
         ("take 0", "lacks a file descriptor"),
         ("take GPU-7 x", "is not a valid request"),
         ("create 0 -1", "not a positive number of bytes"),
         ("", ""),
     ] {
-        if !order.is_empty() {
-            assert!(program.ask(order, &[]).0.contains(why), "{order}");
+        if !request.is_empty() {
+            assert!(program.request(request, &[]).0.contains(why), "{request}");
         }
     }
-    assert!(program.ask(&"x".repeat(5000), &[]).0.contains("at most 4096 bytes"));
-    assert!(user.ask("drain 0", &[]).0.contains("only the node"));
+    assert!(program.request(&"x".repeat(5000), &[]).0.contains("at most 4096 bytes"));
+    assert!(user.request("drain 0", &[]).0.contains("only the node"));
     program.take(&file);
 }
 
 #[test]
-fn what_no_program_has_makes_way() {
-    let machine = Machine::with(2);
+fn unused_allocations_are_evicted() {
+    let machine = GpuNode::with_capacity(2);
     for name in ["a", "bb", "ccc", "dddd"] {
-        machine.sealed(name, UNIT);
+        machine.write_sealed(name, UNIT);
     }
     let [a, b, c] = ["a", "bb", "ccc"].map(|name| machine.open(name));
-    let (one, other) = (machine.program(), machine.program());
-    let kept = number(&one.take(&a));
+    let (one, other) = (machine.client(), machine.client());
+    let kept = allocation_id(&one.take(&a));
     other.take(&b);
-    assert!(machine.program().refused(&c).contains("only 0 MiB of the GPU memory tier"));
+    assert!(machine.client().refused(&c).contains("only 0 MiB of the GPU memory tier"));
     drop(other);
     wait_for("its end to be seen", || {
-        machine.program().ask(&format!("take {GPU}"), &[c.as_fd()]).1.is_some()
+        machine.client().request(&format!("take {GPU}"), &[c.as_fd()]).1.is_some()
     });
-    assert_eq!(number(&machine.program().take(&a)), kept);
+    assert_eq!(allocation_id(&machine.client().take(&a)), kept);
     // A client reports with `again` that the GPU lost the allocation, which forces a reload.
-    let (said, memory) = machine.program().ask(&format!("take {GPU} again"), &[a.as_fd()]);
-    assert_ne!(number(&memory.expect(&said)), kept);
+    let (response, memory) = machine.client().request(&format!("take {GPU} again"), &[a.as_fd()]);
+    assert_ne!(allocation_id(&memory.expect(&response)), kept);
 }
 
 #[test]
-fn a_mover_that_fails_is_told_of_and_the_next_one_works() {
-    let machine = Machine::with(2);
-    machine.sealed("model", UNIT);
-    let (file, program) = (machine.open("model"), machine.program());
-    machine.wish("fail");
+fn mover_failure_is_reported_and_next_load_works() {
+    let machine = GpuNode::with_capacity(2);
+    machine.write_sealed("model", UNIT);
+    let (file, program) = (machine.open("model"), machine.client());
+    machine.set_mover_behavior("fail");
     assert_eq!(program.refused(&file), "the test wants it");
-    machine.wish("die");
+    machine.set_mover_behavior("die");
     assert!(program.refused(&file).contains("ended without an answer"));
-    machine.wish("hang");
+    machine.set_mover_behavior("hang");
     // While the mover hangs, disconnect the waiting client and then kill the mover.
-    let hangs = machine.program();
+    let hangs = machine.client();
     let mut control = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut control);
     let files = [file.as_fd()];
     assert!(control.push(SendAncillaryMessage::ScmRights(&files)));
     sendmsg(&hangs.0, &[IoSlice::new(b"take 0")], &mut control, SendFlags::NOSIGNAL).expect("send");
-    wait_for("the mover", || machine.orders().len() == 3);
+    wait_for("the mover", || machine.mover_requests().len() == 3);
     drop(hangs);
-    machine.wish("");
-    assert!(program.ask("status", &[]).0.starts_with("status"), "others are answered");
+    machine.set_mover_behavior("");
+    assert!(program.request("status", &[]).0.starts_with("status"), "others are answered");
     let mover = fs::read_to_string(machine.mover.join("pid")).expect("pid");
-    kos_tests::send(mover.parse().expect("a number"), Signal::KILL);
+    kos_tests::send_signal(mover.parse().expect("a number"), Signal::KILL);
     // Retry, because a request made before the server notices the mover's death joins the failed load.
-    wait_for("the next one", || program.ask(&format!("take {GPU}"), &[file.as_fd()]).1.is_some());
+    wait_for("the next one", || program.request(&format!("take {GPU}"), &[file.as_fd()]).1.is_some());
 }
 
 #[test]
 fn a_buffer_is_shared_and_becomes_a_sealed_file() {
-    let machine = Machine::with(4);
+    let machine = GpuNode::with_capacity(4);
     let path = machine.place.mem("buffer");
     let new = File::create(&path).expect("create");
-    let maker = machine.program();
-    let (said, memory) = maker.ask(&format!("create {GPU} {}", UNIT - 1), &[new.as_fd()]);
-    assert_eq!(said, format!("memory {UNIT} {} open", UNIT - 1));
+    let maker = machine.client();
+    let (response, memory) = maker.request(&format!("create {GPU} {}", UNIT - 1), &[new.as_fd()]);
+    assert_eq!(response, format!("memory {UNIT} {} open", UNIT - 1));
     drop(new);
     let memory = memory.expect("memory");
     memory.write_all_at(b"words", 7).expect("write");
-    let (said, other) = machine.program().ask(&format!("take {GPU}"), &[machine.open("buffer").as_fd()]);
-    assert_eq!(said, format!("memory {UNIT} {} open", UNIT - 1));
+    let (response, other) =
+        machine.client().request(&format!("take {GPU}"), &[machine.open("buffer").as_fd()]);
+    assert_eq!(response, format!("memory {UNIT} {} open", UNIT - 1));
     assert_eq!(bytes(&other.expect("memory"), 12)[7..], *b"words");
     assert_eq!(machine.place.read("buffer"), b"", "until it is given");
 
     let new = File::options().write(true).open(&path).expect("open");
-    let order = format!("give {GPU} {}", UNIT - 1);
+    let request = format!("give {GPU} {}", UNIT - 1);
     let mut control = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = SendAncillaryBuffer::new(&mut control);
     let files = [new.as_fd(), memory.as_fd()];
     assert!(control.push(SendAncillaryMessage::ScmRights(&files)));
-    sendmsg(&maker.0, &[IoSlice::new(order.as_bytes())], &mut control, SendFlags::NOSIGNAL).expect("send");
+    sendmsg(&maker.0, &[IoSlice::new(request.as_bytes())], &mut control, SendFlags::NOSIGNAL).expect("send");
     drop(new);
-    assert_eq!(maker.hear().0, "done");
+    assert_eq!(maker.receive().0, "done");
     let data = machine.place.read("buffer");
     assert!(data.len() == UNIT - 1 && data[7..12] == *b"words");
     assert!(File::options().write(true).open(&path).is_err(), "it is sealed");
-    assert_eq!(number(&machine.program().take(&machine.open("buffer"))), number(&memory));
-    assert_eq!(machine.orders().len(), 2, "it is not loaded");
+    assert_eq!(allocation_id(&machine.client().take(&machine.open("buffer"))), allocation_id(&memory));
+    assert_eq!(machine.mover_requests().len(), 2, "it is not loaded");
 }
 
 #[test]
 fn files_of_a_directory_are_loaded_when_they_are_closed() {
-    let machine = Machine::with(4);
+    let machine = GpuNode::with_capacity(4);
     let dir = machine.place.mem("models");
     fs::create_dir(&dir).expect("mkdir");
     rustix::fs::setxattr(&dir, "user.kos.tier", b"gpu", rustix::fs::XattrFlags::empty()).expect("tier");
     machine.place.write("models/one", &[1; UNIT]);
-    wait_for("the load", || machine.orders() == [format!("{GPU} load {UNIT}")]);
-    let memory = machine.program().take(&machine.open("models/one"));
-    assert_eq!((bytes(&memory, 2), machine.orders().len()), (vec![1; 2], 1));
+    wait_for("the load", || machine.mover_requests() == [format!("{GPU} load {UNIT}")]);
+    let memory = machine.client().take(&machine.open("models/one"));
+    assert_eq!((bytes(&memory, 2), machine.mover_requests().len()), (vec![1; 2], 1));
 }
 
 /// A job that requests a file's GPU memory and prints its first two bytes.
@@ -372,8 +374,8 @@ print(text.decode(), os.pread(files[0], 2, 0))
 "#;
 
 #[test]
-fn a_sandboxed_job_with_a_gpu_gets_it() {
-    let machine = Machine::with(4);
+fn sandboxed_gpu_job_can_use_gpu_tier() {
+    let machine = GpuNode::with_capacity(4);
     machine.place.write("model", &[b'x'; UNIT]);
     kos_tests::seal::seal(&machine.place.mem("model"));
     fs::write(machine.place.root.path().join("job"), JOB).expect("write");
@@ -387,10 +389,10 @@ fn a_sandboxed_job_with_a_gpu_gets_it() {
 }
 
 #[test]
-fn what_lies_there_is_shown_and_let_go() {
-    let machine = Machine::with(4);
-    machine.sealed("model", UNIT);
-    let (program, file) = (machine.program(), machine.open("model"));
+fn gpu_tier_reports_usage_and_can_be_drained() {
+    let machine = GpuNode::with_capacity(4);
+    machine.write_sealed("model", UNIT);
+    let (program, file) = (machine.client(), machine.open("model"));
     program.take(&file);
     let own =
         fs::read_dir(machine.place.mount().join("nodes")).expect("nodes").flatten().next().expect("one");
@@ -401,14 +403,14 @@ fn what_lies_there_is_shown_and_let_go() {
     assert!(read("gpus").contains(&(used + &held)), "{}", read("gpus"));
     let metrics = fs::read_to_string(machine.place.mount().join("sys/metrics")).expect("metrics");
     assert!(metrics.contains(&format!("kos_gpu_tier_bytes_used{{gpu=\"0\"}} {UNIT}\n")), "{metrics}");
-    assert!(machine.place.expect(&["status"], 0).contains("gpu      0  2 of 8 MiB used by 1 files"));
+    assert!(machine.place.kos(&["status"], 0).contains("gpu      0  2 of 8 MiB used by 1 files"));
 
     fs::write(own.path().join("ctl"), "drain-gpu 0").expect("ctl");
     assert!(program.refused(&file).contains("undrain-gpu"));
     assert!(
         machine
             .place
-            .expect(&["status"], 0)
+            .kos(&["status"], 0)
             .contains("0 of 8 MiB used by 0 files; drained, accepts no new files")
     );
     assert!(fs::write(own.path().join("ctl"), "drain-gpu 7").is_err());
@@ -417,12 +419,12 @@ fn what_lies_there_is_shown_and_let_go() {
 }
 
 #[test]
-fn a_machine_without_a_gpu_has_none() {
-    let place = Place::new();
-    let said = place.expect(&["up", "--tier-gpu", "1G"], 0);
+fn machine_without_gpu_has_no_gpu_tier() {
+    let env = TestEnv::new();
+    let response = env.kos(&["up", "--tier-gpu", "1G"], 0);
     if !Path::new("/dev/nvidia0").exists() {
-        assert!(said.contains("this machine has no GPU"), "{said}");
-        assert_eq!(fs::read_to_string(place.mount().join("sys/gpu-memory")).expect("reads"), "");
+        assert!(response.contains("this machine has no GPU"), "{response}");
+        assert_eq!(fs::read_to_string(env.mount().join("sys/gpu-memory")).expect("reads"), "");
     }
-    place.expect(&["down"], 0);
+    env.kos(&["down"], 0);
 }

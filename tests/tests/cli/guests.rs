@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kos_rpc::{Address, Client, Identity, Options};
+use kos_rpc::{Address, Client, ClientOptions, Identity};
 use kos_tests::{Rng, is_mounted, wait_for};
 use kos_types::fabric::{Files as _, Jobs as _, Locks as _, Stripes as _};
 use kos_types::{
@@ -17,14 +17,14 @@ use kos_types::{
 };
 use rustix::mount::{UnmountFlags, unmount};
 
-use crate::place::{LEN, Place};
+use crate::test_env::{LEN, TestEnv};
 
 /// An ordinary user ID. A guest may act as any user except root.
 const USER: u32 = 1234;
 const NOBODY: u32 = 65534;
 
 struct Guest<'a> {
-    place: &'a Place,
+    place: &'a TestEnv,
     state: PathBuf,
     dir: PathBuf,
 }
@@ -32,14 +32,14 @@ struct Guest<'a> {
 impl<'a> Guest<'a> {
     /// Runs `kos init`, then runs the join command that it prints with an empty data directory, as on a new
     /// machine.
-    fn join(place: &'a Place, name: &str, init: &[&str]) -> Self {
-        let said = place.expect(&[&["init"], init].concat(), 0);
+    fn join(env: &'a TestEnv, name: &str, init: &[&str]) -> Self {
+        let output = env.kos(&[&["init"], init].concat(), 0);
         let line =
-            said.lines().find_map(|line| line.trim().strip_prefix("sudo kos ")).expect("the join command");
-        let (state, dir) = (place.root.path().join(format!("{name}-state")), place.root.path().join(name));
+            output.lines().find_map(|line| line.trim().strip_prefix("sudo kos ")).expect("the join command");
+        let (state, dir) = (env.root.path().join(format!("{name}-state")), env.root.path().join(name));
         let words: Vec<&str> = line.split(' ').chain(["--mount", dir.to_str().expect("a path")]).collect();
-        place.on(&[&state], &words, 0);
-        Self { place, state, dir }
+        env.kos_on(&[&state], &words, 0);
+        Self { place: env, state, dir }
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -71,31 +71,31 @@ fn is_denied<T>(done: std::io::Result<T>) -> bool {
     done.is_err_and(|e| e.kind() == ErrorKind::PermissionDenied)
 }
 
-fn make(place: &Place) -> Vec<u8> {
+fn create_files(env: &TestEnv) -> Vec<u8> {
     let data = Rng::new(8).bytes(LEN);
     for dir in ["team", "team/closed"] {
-        fs::create_dir(place.mem(dir)).expect("mkdir");
+        fs::create_dir(env.mem(dir)).expect("mkdir");
     }
     for name in ["secret", "team/roots", "team/users", "team/closed/users"] {
-        place.write_synced(name, &data);
+        env.write_synced(name, &data);
     }
     for name in ["team/roots", "team/closed"] {
-        fs::set_permissions(place.mem(name), fs::Permissions::from_mode(0o600)).expect("chmod");
+        fs::set_permissions(env.mem(name), fs::Permissions::from_mode(0o600)).expect("chmod");
     }
     for name in ["team", "team/users", "team/closed/users"] {
-        chown(place.mem(name), Some(USER), Some(USER)).expect("chown");
+        chown(env.mem(name), Some(USER), Some(USER)).expect("chown");
     }
     data
 }
 
 #[test]
 fn a_guest_sees_its_directory_and_its_root_is_nobody() {
-    let place = Place::new();
-    place.expect(&["up"], 0);
-    let data = make(&place);
-    let (addr, team) = (address(), place.mem("team"));
+    let env = TestEnv::new();
+    env.kos(&["up"], 0);
+    let data = create_files(&env);
+    let (addr, team) = (address(), env.mem("team"));
     let share = ["--listen", &addr, "--share", team.to_str().expect("a path")];
-    let guest = Guest::join(&place, "guest", &share);
+    let guest = Guest::join(&env, "guest", &share);
 
     assert_eq!(
         (names(&guest.dir), names(&guest.dir.join("mem"))),
@@ -107,8 +107,8 @@ fn a_guest_sees_its_directory_and_its_root_is_nobody() {
     let mut file = File::create(guest.file("own")).expect("creates");
     file.write_all(&data).and_then(|()| file.sync_all()).expect("writes");
     drop(file);
-    assert!(place.read("team/own") == data);
-    assert_eq!(fs::metadata(place.mem("team/own")).expect("stat").uid(), NOBODY);
+    assert!(env.read("team/own") == data);
+    assert_eq!(fs::metadata(env.mem("team/own")).expect("stat").uid(), NOBODY);
     fs::remove_file(guest.file("own")).expect("removes");
     symlink("../secret", guest.file("link")).expect("a link");
     assert!(fs::read(guest.file("link")).is_err(), "it leads out");
@@ -118,47 +118,47 @@ fn a_guest_sees_its_directory_and_its_root_is_nobody() {
     assert!(is_denied(fs::set_permissions(guest.file("roots"), open)));
 
     // A guest that joins with `--trust-root` has root's rights, but only inside the shared directory.
-    let trusted = Guest::join(&place, "trusted", &[&share[..], &["--trust-root"]].concat());
+    let trusted = Guest::join(&env, "trusted", &[&share[..], &["--trust-root"]].concat());
     assert!(fs::read(trusted.file("roots")).expect("reads") == data);
     chown(trusted.file("users"), Some(0), None).expect("chown");
     assert!(File::open(trusted.dir.join("mem/secret")).is_err());
     drop(trusted);
 
-    asked_without_its_mount(&guest);
+    assert_raw_requests_are_refused(&guest);
     let state = guest.state.clone();
     drop(guest);
-    has_mounts(&place, 1);
+    wait_for_mounts(&env, 1);
 
     // Revoke the guest's access by deleting its permissions file.
-    let guests = place.state().join("tls/guests");
+    let guests = env.state().join("tls/guests");
     let of =
         |entry: &fs::DirEntry| fs::read_to_string(entry.path()).expect("rights").contains("root = false");
     let own = fs::read_dir(&guests).expect("guests").flatten().find(of).expect("its own");
     fs::remove_file(own.path()).expect("removes");
-    place.expect(&["down"], 0);
-    place.expect(&["up"], 0);
+    env.kos(&["down"], 0);
+    env.kos(&["up"], 0);
     let again = Client::connect(options(&state), Duration::ZERO).map(drop);
     assert_eq!(again.map_err(|e| e.kind()), Err(Kind::NotPermitted));
-    place.expect(&["down"], 0);
+    env.kos(&["down"], 0);
 }
 
 /// Waits until the status lists `count` mounts. A mount leaves the list only after its session has ended.
-fn has_mounts(place: &Place, count: usize) {
-    wait_for("mounts to end", || place.status(0)["mounts"].as_array().map(Vec::len) == Some(count));
+fn wait_for_mounts(env: &TestEnv, count: usize) {
+    wait_for("mounts to end", || env.status(0)["mounts"].as_array().map(Vec::len) == Some(count));
 }
 
-fn options(state: &Path) -> Options {
+fn options(state: &Path) -> ClientOptions {
     let joined = fs::read_to_string(state.join("joined.toml")).expect("how it joined");
     let host =
         joined.lines().find_map(|line| line.strip_prefix("host = \"")?.strip_suffix('"')).expect("a host");
-    let identity = Identity::of(state).expect("its certificate");
-    let server = Address::machine(host, identity).expect("an address");
-    Options { server, dir: "test".into(), source: "test".into(), patience: Duration::from_secs(5) }
+    let identity = Identity::load(state).expect("its certificate");
+    let server = Address::cluster(host, identity).expect("an address");
+    ClientOptions { server, dir: "test".into(), source: "test".into(), timeout: Duration::from_secs(5) }
 }
 
 /// Sends forbidden requests directly over RPC. The leader must refuse them, because a guest can bypass its
 /// own mount's checks.
-fn asked_without_its_mount(guest: &Guest<'_>) {
+fn assert_raw_requests_are_refused(guest: &Guest<'_>) {
     fn refused<T: std::fmt::Debug>(what: &str, done: Result<T>) {
         let is_refusal = |e: &Error| {
             matches!(e.kind(), Kind::NotPermitted | Kind::NotFound | Kind::Stale | Kind::Unsupported)
@@ -209,12 +209,12 @@ fn asked_without_its_mount(guest: &Guest<'_>) {
             inline,
             size_min: 0,
             mtime: None,
-            promised: false,
+            may_exceed_quota: false,
         };
         refused("commit", client.propose(commit));
     }
     let pinned = Policy { pin: kos_types::Pin::Ram, ..Policy::default() };
     refused("pin", client.write_stripe(pinned, &[1; 4096]));
     client.leave().expect("leaves");
-    has_mounts(guest.place, 2);
+    wait_for_mounts(guest.place, 2);
 }

@@ -1,28 +1,28 @@
 //! End-to-end tests of the `kos` command line.
 //!
 //! The tests run the real binaries as a user would, and check exit codes, messages and the resulting files.
-//! Each test has its own data directories and mount point (see `place`), so tests can run in parallel.
+//! Each test has its own data directories and mount point (see `test_env`), so tests can run in parallel.
 //! `cluster` runs several nodes on the host, and `machines` simulates separate machines with namespaces.
 
-mod back;
 mod backups;
 mod cluster;
 mod commands;
 mod config;
 mod disk;
+mod fuse_backend;
 mod gpu_memory;
-mod ground;
 mod guests;
 mod jobs;
-mod life;
+mod lifecycle;
 mod machines;
-mod near;
+mod mount_point;
 mod netns;
-mod place;
 mod redundancy;
 mod refusals;
+mod restore;
+mod sealed_cache;
 mod service;
-mod session;
 mod snap;
 mod supervisor;
+mod test_env;
 mod users;

@@ -8,22 +8,22 @@ use std::process::Command;
 use kos_tests::{Rng, binary, copy_binary, seed};
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, getxattr, removexattr, setxattr};
 
-use crate::back::{fill, tree};
-use crate::place::{LEN, Place, expect};
+use crate::restore::{describe_tree, populate};
+use crate::test_env::{LEN, TestEnv, expect};
 
 /// A source node, and a directory on a second node that receives the source's snapshots.
-struct Sites {
-    here: Place,
-    _there: Place,
-    copy: PathBuf,
+struct SnapshotTransfer {
+    source: TestEnv,
+    _destination: TestEnv,
+    target_dir: PathBuf,
 }
 
-impl Sites {
+impl SnapshotTransfer {
     fn start() -> Self {
-        let (here, there) = (Place::new(), Place::new());
-        here.expect(&["up"], 0);
-        there.expect(&["up"], 0);
-        Self { here, copy: there.mem("copy"), _there: there }
+        let (source, destination) = (TestEnv::new(), TestEnv::new());
+        source.kos(&["up"], 0);
+        destination.kos(&["up"], 0);
+        Self { source, target_dir: destination.mem("copy"), _destination: destination }
     }
 
     /// Runs a bash command in the source's test directory and asserts its exit code. `$COPY` is the
@@ -31,13 +31,13 @@ impl Sites {
     fn sh(&self, line: &str, code: i32) -> String {
         let mut command = Command::new("bash");
         let line = format!("export KOS_MOUNT=mnt; kos() {{ \"$KOS\" \"$@\"; }}; {line}");
-        command.args(["-o", "pipefail", "-ec", &line]).current_dir(self.here.root.path());
-        command.env("KOS", binary("kos")).env("COPY", &self.copy);
+        command.args(["-o", "pipefail", "-ec", &line]).current_dir(self.source.root.path());
+        command.env("KOS", binary("kos")).env("COPY", &self.target_dir);
         expect(command, code)
     }
 
     fn snapshot(&self, name: &str) -> PathBuf {
-        self.here.mount().join("snap").join(name)
+        self.source.mount().join("snap").join(name)
     }
 
     /// Takes a snapshot and sends it to the file `stream`. Returns the stream's length in bytes.
@@ -48,17 +48,17 @@ impl Sites {
     }
 
     fn len(&self, name: &str) -> u64 {
-        fs::metadata(self.here.root.path().join(name)).expect("a stream").len()
+        fs::metadata(self.source.root.path().join(name)).expect("a stream").len()
     }
 
     /// Receives only the first `bytes` of the stream. Returns the resume command that the receiver prints.
-    fn break_off(&self, bytes: u64) -> String {
-        let said = self.sh(&format!("head -c {bytes} stream > part; kos snap receive $COPY < part"), 1);
-        said.trim_end().split_once("to resume, run: ").unwrap_or_else(|| panic!("{said}")).1.to_owned()
+    fn receive_truncated(&self, bytes: u64) -> String {
+        let output = self.sh(&format!("head -c {bytes} stream > part; kos snap receive $COPY < part"), 1);
+        output.trim_end().split_once("to resume, run: ").unwrap_or_else(|| panic!("{output}")).1.to_owned()
     }
 
-    fn has(&self, name: &str) {
-        assert_eq!(tree(&self.copy), tree(&self.snapshot(name)));
+    fn assert_received(&self, name: &str) {
+        assert_eq!(describe_tree(&self.target_dir), describe_tree(&self.snapshot(name)));
     }
 }
 
@@ -77,19 +77,19 @@ fn open(path: &Path) -> File {
 }
 
 #[test]
-fn all_arrives_as_it_was_and_then_only_what_has_changed() {
-    let sites = Sites::start();
-    let (mem, copy) = (sites.here.mem("files"), sites.copy.join("files"));
+fn full_and_incremental_sends_reproduce_the_snapshot() {
+    let transfer = SnapshotTransfer::start();
+    let (mem, copy) = (transfer.source.mem("files"), transfer.target_dir.join("files"));
     let seals = |names: [&str; 2]| names.map(|name| attribute(&copy.join(name), "user.kos.seal"));
     let blocks = |dir: &Path| fs::metadata(dir.join("sparse")).expect("stat").blocks();
-    fill(&mem);
+    populate(&mem);
     fs::write(mem.join("deep/model"), Rng::new(51).bytes(LEN)).expect("write");
     set(&mem.join("large"), "user.kos.seal", "1");
     set(&mem.join("deep"), "user.kos.compress", "none");
-    sites.sh("setfacl -d -m u:4321:rwx mnt/mem/files; mknod mnt/mem/files/null c 1 3", 0);
-    assert!(sites.send("one", "") < 2 * LEN as u64 + (1 << 20), "holes do not travel");
-    sites.sh("kos snap send one | kos snap receive $COPY", 0);
-    sites.has("one");
+    transfer.sh("setfacl -d -m u:4321:rwx mnt/mem/files; mknod mnt/mem/files/null c 1 3", 0);
+    assert!(transfer.send("one", "") < 2 * LEN as u64 + (1 << 20), "holes do not travel");
+    transfer.sh("kos snap send one | kos snap receive $COPY", 0);
+    transfer.assert_received("one");
     assert_eq!((seals(["large", "text"]), blocks(&copy)), (["1", "0"].map(String::from), blocks(&mem)));
     assert_eq!(attribute(&copy.join("deep"), "user.kos.compress"), "none");
     assert_eq!(fs::metadata(copy.join("null")).expect("stat").rdev(), rustix::fs::makedev(1, 3));
@@ -108,14 +108,14 @@ fn all_arrives_as_it_was_and_then_only_what_has_changed() {
     fs::hard_link(mem.join("moved/model"), mem.join("deep")).expect("link");
     fs::remove_file(mem.join("fifo")).expect("unlink");
     // Create a file without the ACL that it would inherit from its directory.
-    sites.sh("echo new > mnt/mem/files/new; setfacl -b mnt/mem/files/new", 0);
-    let len = sites.send("two", "--since one");
+    transfer.sh("echo new > mnt/mem/files/new; setfacl -b mnt/mem/files/new", 0);
+    let len = transfer.send("two", "--since one");
     assert!(len < 20_000, "{len} bytes");
-    sites.sh("kos snap receive $COPY < stream", 0);
-    sites.has("two");
+    transfer.sh("kos snap receive $COPY < stream", 0);
+    transfer.assert_received("two");
     assert_eq!((seals(["large", "new"]), blocks(&copy)), (["1", "0"].map(String::from), blocks(&mem)));
     assert!(
-        sites
+        transfer
             .sh("kos snap send two | kos snap receive $COPY", 0)
             .contains("already contains the snapshot two")
     );
@@ -123,11 +123,11 @@ fn all_arrives_as_it_was_and_then_only_what_has_changed() {
     // A file that was modified at the destination makes the receive fail.
     open(&mem.join("text")).write_all_at(b"here", 9).expect("write");
     open(&copy.join("text")).write_all_at(b"there", 300_000).expect("write");
-    sites.send("three", "--since two");
-    let said = sites.sh("kos snap receive $COPY < stream", 1);
-    assert!(said.contains("files/text: the file was modified at the destination"), "{said}");
-    sites.sh("cat mnt/snap/two/files/text > $COPY/files/text; kos snap receive $COPY < stream", 0);
-    sites.has("three");
+    transfer.send("three", "--since two");
+    let output = transfer.sh("kos snap receive $COPY < stream", 1);
+    assert!(output.contains("files/text: the file was modified at the destination"), "{output}");
+    transfer.sh("cat mnt/snap/two/files/text > $COPY/files/text; kos snap receive $COPY < stream", 0);
+    transfer.assert_received("three");
 
     for (line, why) in [
         ("kos snap send four", "no snapshot four; run `kos snap list`"),
@@ -147,28 +147,31 @@ fn all_arrives_as_it_was_and_then_only_what_has_changed() {
         ("kos snap receive $COPY < /etc/passwd", "not a stream from `kos snap send`"),
         ("flock $COPY $KOS snap receive $COPY < stream", "another `kos snap receive` is using"),
     ] {
-        let said = sites.sh(line, 1);
-        assert!(said.contains(why), "{line}: {said}");
+        let output = transfer.sh(line, 1);
+        assert!(output.contains(why), "{line}: {output}");
     }
-    sites.has("three");
+    transfer.assert_received("three");
 }
 
 #[test]
-fn what_came_before_a_break_or_damage_is_not_sent_again() {
-    let sites = Sites::start();
-    fill(&sites.here.mem("files"));
-    let len = sites.send("one", "");
-    let line = sites.break_off(len / 2);
-    assert!(sites.sh("kos snap receive $COPY < /dev/null", 1).contains(&line), "it is said again");
-    sites.sh(&format!("{line} > rest; cp rest damaged"), 0);
-    let rest = sites.len("rest");
+fn resumed_send_skips_data_already_received() {
+    let transfer = SnapshotTransfer::start();
+    populate(&transfer.source.mem("files"));
+    let len = transfer.send("one", "");
+    let line = transfer.receive_truncated(len / 2);
+    assert!(transfer.sh("kos snap receive $COPY < /dev/null", 1).contains(&line), "it is said again");
+    transfer.sh(&format!("{line} > rest; cp rest damaged"), 0);
+    let rest = transfer.len("rest");
     assert!(rest < len / 2 + (1 << 20) + 4096, "{rest} of {len} bytes");
-    let damaged = open(&sites.here.root.path().join("damaged"));
+    let damaged = open(&transfer.source.root.path().join("damaged"));
     damaged.write_all_at(b"some other bytes", rest / 2).expect("damage");
-    let said = sites.sh("kos snap receive $COPY < damaged", 1);
-    assert!(said.contains("the stream is damaged; to resume, run: ") && !said.contains(&line), "{said}");
-    sites.sh("kos snap receive $COPY < rest", 0);
-    sites.has("one");
+    let output = transfer.sh("kos snap receive $COPY < damaged", 1);
+    assert!(
+        output.contains("the stream is damaged; to resume, run: ") && !output.contains(&line),
+        "{output}"
+    );
+    transfer.sh("kos snap receive $COPY < rest", 0);
+    transfer.assert_received("one");
 }
 
 /// Attempts one random change under `top`. Names come from a small set, so that changes often affect the same
@@ -190,65 +193,67 @@ fn change(top: &Path, rng: &mut Rng) -> std::io::Result<()> {
 }
 
 #[test]
-fn any_changes_arrive_through_any_breaks() {
-    let (sites, mut rng) = (Sites::start(), Rng::new(seed()));
-    let (top, mut done) = (sites.here.mem(""), 0);
+fn random_changes_survive_random_interruptions() {
+    let (transfer, mut rng) = (SnapshotTransfer::start(), Rng::new(seed()));
+    let (top, mut done) = (transfer.source.mem(""), 0);
     for round in 0..8 {
         done += (0..60).filter(|_| change(&top, &mut rng).is_ok()).count();
         let since = if round == 0 { String::new() } else { format!("--since {}", round - 1) };
-        let len = sites.send(&round.to_string(), &since);
+        let len = transfer.send(&round.to_string(), &since);
         // Choose two interruption points after the stream's header.
         let [early, late] = [(); 2].map(|()| 200 + rng.below(len - 200));
-        sites.break_off(early.min(late));
+        transfer.receive_truncated(early.min(late));
         // Save the progress marker. Restoring it below simulates a receiver that was killed after applying
         // more than it recorded.
         let mut mark = [0; 1024];
-        let noted = getxattr(&sites.copy, "user.kosfs.received", &mut mark).expect("how far it is");
-        let line = sites.break_off(early.max(late));
-        let stream = fs::read(sites.here.root.path().join("stream")).expect("the stream");
-        if turns(&stream, early) == turns(&stream, late) {
-            setxattr(&sites.copy, "user.kosfs.received", &mark[..noted], XattrFlags::empty()).expect("sets");
-            sites.sh("kos snap receive $COPY < stream", 0);
+        let noted = getxattr(&transfer.target_dir, "user.kosfs.received", &mut mark).expect("how far it is");
+        let line = transfer.receive_truncated(early.max(late));
+        let stream = fs::read(transfer.source.root.path().join("stream")).expect("the stream");
+        if checkpoints(&stream, early) == checkpoints(&stream, late) {
+            setxattr(&transfer.target_dir, "user.kosfs.received", &mark[..noted], XattrFlags::empty())
+                .expect("sets");
+            transfer.sh("kos snap receive $COPY < stream", 0);
         } else {
-            sites.sh(&format!("{line} | kos snap receive $COPY"), 0);
+            transfer.sh(&format!("{line} | kos snap receive $COPY"), 0);
         }
-        sites.has(&round.to_string());
+        transfer.assert_received(&round.to_string());
     }
     assert!(done > 40, "only {done} changes were possible");
 }
 
 /// Counts the mandatory checkpoints in the first `bytes` of a stream. A receiver never resumes from before a
 /// checkpoint that it has passed.
-fn turns(stream: &[u8], bytes: u64) -> usize {
-    const TURN: u8 = 2;
-    let (mut at, mut turns) = (1 + stream.iter().position(|byte| *byte == b'\n').expect("a line"), 0);
+fn checkpoints(stream: &[u8], bytes: u64) -> usize {
+    const CHECKPOINT: u8 = 2;
+    let (mut at, mut count) = (1 + stream.iter().position(|byte| *byte == b'\n').expect("a line"), 0);
     loop {
         let len = |at: usize| u32::from_le_bytes(stream[at..at + 4].try_into().expect("a length")) as usize;
         let (message, end) = (&stream[at + 8..at + 8 + len(at)], at + 8 + len(at) + len(at + 4) + 32);
         if end as u64 > bytes {
-            return turns;
+            return count;
         }
         // A checkpoint message consists of only a varint step number and the message kind.
-        turns += usize::from(matches!(message, [0..128, TURN] | [128..=255, 0..128, TURN]));
+        count += usize::from(matches!(message, [0..128, CHECKPOINT] | [128..=255, 0..128, CHECKPOINT]));
         at = end;
     }
 }
 
 #[test]
-fn a_user_receives_what_is_closed_to_himself() {
-    let sites = Sites::start();
-    let root = sites.here.root.path();
+fn unprivileged_user_receives_read_only_files() {
+    let transfer = SnapshotTransfer::start();
+    let root = transfer.source.root.path();
     copy_binary("kos", &root.join("kos"));
     fs::set_permissions(root, fs::Permissions::from_mode(0o755)).expect("chmod");
-    let own = sites.here.mem("own");
+    let own = transfer.source.mem("own");
     let files = "mkdir -p mnt/mem/closed/in; echo one > mnt/mem/closed/in/file; chmod -R a-w mnt/mem/closed";
-    sites.sh(&format!("{files}; chmod u+s mnt/mem/closed/in/file"), 0);
-    sites.send("one", "");
-    sites.sh("mv stream first; cd mnt/mem/closed; echo two >> in/file; mv in out", 0);
-    sites.send("two", "--since one");
+    transfer.sh(&format!("{files}; chmod u+s mnt/mem/closed/in/file"), 0);
+    transfer.send("one", "");
+    transfer.sh("mv stream first; cd mnt/mem/closed; echo two >> in/file; mv in out", 0);
+    transfer.send("two", "--since one");
     fs::create_dir(&own).and_then(|()| chown(&own, Some(65534), Some(65534))).expect("mkdir");
     let receive = "setpriv --reuid=65534 --regid=65534 --clear-groups ./kos snap receive mnt/mem/own";
-    sites.sh(&format!("{receive} < first; {receive} < stream"), 0);
-    let said = sites.sh("cd mnt/mem/own; stat -c '%n %a %u' closed closed/* closed/*/*; cat closed/*/*", 0);
-    assert_eq!(said, "closed 555 65534\nclosed/out 555 65534\nclosed/out/file 444 65534\none\ntwo\n");
+    transfer.sh(&format!("{receive} < first; {receive} < stream"), 0);
+    let output =
+        transfer.sh("cd mnt/mem/own; stat -c '%n %a %u' closed closed/* closed/*/*; cat closed/*/*", 0);
+    assert_eq!(output, "closed 555 65534\nclosed/out 555 65534\nclosed/out/file 444 65534\none\ntwo\n");
 }

@@ -16,7 +16,7 @@ use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use rustix::process::{Gid, Uid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-use crate::place::*;
+use crate::test_env::*;
 
 /// The unprivileged user, `nobody`. fusermount3 requires a user that is listed in /etc/passwd.
 const USER: u32 = 65534;
@@ -28,50 +28,50 @@ const SETUP: &str = "mount -t tmpfs none /mnt && mknod /mnt/fuse c 10 229 && chm
 
 /// Returns true inside the prepared namespace. Otherwise runs the named test there, asserts that it passes,
 /// and returns false.
-fn inside(test: &str) -> bool {
+fn is_in_namespace(test: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
     }
     let mut command = Command::new("unshare");
     command.args(["--mount", "--propagation", "private", "sh", "-c", SETUP, "sh"]);
     command.arg(std::env::current_exe().expect("own path")).args(["--exact", test, "--nocapture"]);
-    let said = expect(
+    let output = expect(
         {
             command.env(INSIDE, "1");
             command
         },
         0,
     );
-    assert!(said.contains("1 passed"), "{said}");
+    assert!(output.contains("1 passed"), "{output}");
     false
 }
 
 /// Creates a test environment owned by `USER`, with the binaries bind-mounted where that user can run them.
-fn place() -> Place {
-    let place = Place::new();
-    let root = place.root.path();
+fn user_env() -> TestEnv {
+    let env = TestEnv::new();
+    let root = env.root.path();
     chown(root, Some(USER), Some(USER)).expect("chown");
     fs::set_permissions(root, Permissions::from_mode(0o755)).expect("chmod");
     let programs = root.join("bin");
     fs::create_dir(&programs).expect("mkdir");
     mount_bind(binary("kos").parent().expect("directory"), &programs).expect("bind");
-    place
+    env
 }
 
 /// Runs `kos` as `USER`, asserts its exit code, and returns its output.
-fn kos(place: &Place, args: &[&str], code: i32) -> String {
-    let mut command = Command::new(place.root.path().join("bin/kos"));
-    command.uid(USER).gid(USER).current_dir(place.root.path());
-    command.args(args).arg("--state").arg(place.state());
+fn kos(env: &TestEnv, args: &[&str], code: i32) -> String {
+    let mut command = Command::new(env.root.path().join("bin/kos"));
+    command.uid(USER).gid(USER).current_dir(env.root.path());
+    command.args(args).arg("--state").arg(env.state());
     if args[0] == "up" {
-        command.arg("--mount").arg(place.mount());
+        command.arg("--mount").arg(env.mount());
     }
     expect(command, code)
 }
 
 /// Runs `act` in a thread that has the credentials of `USER`.
 fn as_user<T: Send + 'static>(what: &str, act: impl FnOnce() -> io::Result<T> + Send + 'static) -> T {
-    within(what, move || {
+    with_timeout(what, move || {
         let (uid, gid) = (Uid::from_raw(USER), Gid::from_raw(USER));
         set_thread_groups(&[])?;
         set_thread_res_gid(gid, gid, gid)?;
@@ -86,29 +86,29 @@ fn is_denied<T>(result: &io::Result<T>) -> bool {
 
 #[test]
 fn a_user_has_a_node_of_their_own() {
-    if !inside("users::a_user_has_a_node_of_their_own") {
+    if !is_in_namespace("users::a_user_has_a_node_of_their_own") {
         return;
     }
-    let place = place();
-    let mut plain = Command::new(place.root.path().join("bin/kos"));
+    let env = user_env();
+    let mut plain = Command::new(env.root.path().join("bin/kos"));
     plain.uid(USER).gid(USER).current_dir("/").args(["up", "--mount", "/kos-test"]);
-    let said = expect(plain, 1);
-    assert!(said.contains("sudo") && said.contains("--state DIR --mount DIR"), "{said}");
+    let output = expect(plain, 1);
+    assert!(output.contains("sudo") && output.contains("--state DIR --mount DIR"), "{output}");
 
     let program = Path::new("/usr/bin/fusermount3");
     mount_bind("/dev/null", program).expect("hide it");
-    let said = kos(&place, &["up"], 1);
+    let output = kos(&env, &["up"], 1);
     unmount(program, UnmountFlags::empty()).expect("show it");
-    assert!(said.contains("apt install fuse3") && !place.state().exists(), "{said}");
+    assert!(output.contains("apt install fuse3") && !env.state().exists(), "{output}");
 
-    kos(&place, &["up", "--tier-ram", "64M"], 0);
-    let said = kos(&place, &["up"], 0);
-    assert!(said.contains("already up"), "{said}");
-    kos(&place, &["status"], 0);
-    let source = format!("{}/kos.sock", place.state().display());
-    assert_eq!(Place::mounts(&place.mount()), [("fuse.kosfs".to_owned(), source)]);
+    kos(&env, &["up", "--tier-ram", "64M"], 0);
+    let output = kos(&env, &["up"], 0);
+    assert!(output.contains("already up"), "{output}");
+    kos(&env, &["status"], 0);
+    let source = format!("{}/kos.sock", env.state().display());
+    assert_eq!(TestEnv::mounts(&env.mount()), [("fuse.kosfs".to_owned(), source)]);
 
-    let (path, data) = (place.mem("file"), Rng::new(21).bytes(LEN));
+    let (path, data) = (env.mem("file"), Rng::new(21).bytes(LEN));
     as_user("write, read and map", move || {
         fs::write(&path, &data)?;
         assert!(fs::read(&path)? == data);
@@ -127,23 +127,23 @@ fn a_user_has_a_node_of_their_own() {
         assert!(is_denied(&chown(&path, Some(0), None)));
         fs::set_permissions(dir, Permissions::from_mode(0o700))
     });
-    let dir = place.mount();
-    assert!(is_denied(&within("others", move || Ok(fs::read_dir(dir)))), "not even root may look");
+    let dir = env.mount();
+    assert!(is_denied(&with_timeout("others", move || Ok(fs::read_dir(dir)))), "not even root may look");
 
-    let policy = place.mount().join("sched/policy");
+    let policy = env.mount().join("sched/policy");
     let own = as_user("a policy", move || {
         fs::write(&policy, "policy = \"fair\"\n")?;
         fs::read_to_string(policy)
     });
     assert!(own.starts_with("policy = \"fair\"\n"), "{own}");
-    let jobs = place.mount().join("jobs");
-    let said = as_user("a job", move || {
+    let jobs = env.mount().join("jobs");
+    let output = as_user("a job", move || {
         // A job that is restricted with `--writes` must also work on an unprivileged node.
-        let region = jobs.with_file_name("mem/region");
-        fs::write(&region, "")?;
+        let data_file = jobs.with_file_name("mem/region");
+        fs::write(&data_file, "")?;
         fs::write(
             jobs.join("who"),
-            format!("#!/bin/sh\n#KOS --writes={0}\nchmod 600 {0} && id -u\n", region.display()),
+            format!("#!/bin/sh\n#KOS --writes={0}\nchmod 600 {0} && id -u\n", data_file.display()),
         )?;
         fs::read(jobs.join("by-name/who/wait"))?;
         fs::write(jobs.join("long"), "#!/bin/sh\nsleep 1000\n")?;
@@ -151,53 +151,53 @@ fn a_user_has_a_node_of_their_own() {
         assert_eq!(fs::read_to_string(jobs.join("by-name/long/wait"))?, "143\n");
         fs::read_to_string(jobs.join("by-name/who/stdout"))
     });
-    assert_eq!(said, format!("{USER}\n"));
-    kos(&place, &["sync"], 0);
-    kos(&place, &["down"], 0);
-    place.is_gone();
-    assert!(!place.mount().exists(), "made by up");
-    let log = fs::read_to_string(place.state().join("log/fabricd.log")).expect("log");
+    assert_eq!(output, format!("{USER}\n"));
+    kos(&env, &["sync"], 0);
+    kos(&env, &["down"], 0);
+    env.assert_stopped();
+    assert!(!env.mount().exists(), "made by up");
+    let log = fs::read_to_string(env.state().join("log/fabricd.log")).expect("log");
     let uid = |path: PathBuf| fs::metadata(path).expect("stat").uid();
-    assert_eq!(uid(place.state()), USER);
+    assert_eq!(uid(env.state()), USER);
     assert!(log.contains("no memory tier"), "{log}");
     assert!(log.lines().count() < 12, "a line for what only root can do, and no more: {log}");
 }
 
 #[test]
 fn a_users_node_comes_back_after_a_kill_and_ends_although_it_is_used() {
-    if !inside("users::a_users_node_comes_back_after_a_kill_and_ends_although_it_is_used") {
+    if !is_in_namespace("users::a_users_node_comes_back_after_a_kill_and_ends_although_it_is_used") {
         return;
     }
-    let place = place();
-    kos(&place, &["up"], 0);
-    let path = place.mem("file");
+    let env = user_env();
+    kos(&env, &["up"], 0);
+    let path = env.mem("file");
     as_user("write", move || {
         let mut file = File::create(path)?;
         file.write_all(b"synced")?;
         file.sync_all()
     });
-    place.kill();
-    let said = kos(&place, &["up"], 0);
-    assert!(said.contains("unmounted the dead kosfs mount"), "{said}");
+    env.kill();
+    let output = kos(&env, &["up"], 0);
+    assert!(output.contains("unmounted the dead kosfs mount"), "{output}");
 
-    let (path, open) = (place.mem("file"), place.mem("open"));
+    let (path, open) = (env.mem("file"), env.mem("open"));
     let (read, held) = as_user("read and hold", move || {
         let mut held = File::create(open)?;
         held.write_all(b"held")?;
         Ok((fs::read(path)?, held))
     });
     assert_eq!(read, b"synced");
-    kos(&place, &["down"], 0);
-    place.is_gone();
-    assert!(within("stat", move || Ok(held.metadata())).is_err(), "cut off");
+    kos(&env, &["down"], 0);
+    env.assert_stopped();
+    assert!(with_timeout("stat", move || Ok(held.metadata())).is_err(), "cut off");
 
-    let settings = place.root.path().join("fuse.conf");
+    let settings = env.root.path().join("fuse.conf");
     fs::write(&settings, "user_allow_other # for the lab\n").expect("write");
     mount_bind(&settings, "/etc/fuse.conf").expect("bind");
-    kos(&place, &["up"], 0);
-    assert_eq!(place.read("open"), b"held", "others are let in where the administrator lets them");
-    let open = place.mem("open");
+    kos(&env, &["up"], 0);
+    assert_eq!(env.read("open"), b"held", "others are let in where the administrator lets them");
+    let open = env.mem("open");
     assert_eq!(as_user("read", move || fs::read(open)), b"held");
-    kos(&place, &["down", "--wipe"], 0);
-    assert!(!is_mounted(&place.mount()) && entries(&place.state()).is_empty());
+    kos(&env, &["down", "--wipe"], 0);
+    assert!(!is_mounted(&env.mount()) && entries(&env.state()).is_empty());
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use kos_tests::{Daemon, wait_for};
 use rustix::process::Signal;
 
-use crate::{Jobs, value};
+use crate::{JobsDir, status_value};
 
 /// An actor that sums the numbers it receives. Its state includes a message count, so that a redelivered
 /// message is added only once.
@@ -29,9 +29,9 @@ done
 "#;
 
 #[test]
-fn an_actor_answers_in_order_and_goes_on_elsewhere_with_its_state() {
+fn actor_answers_in_order_and_resumes_on_another_agent() {
     let mut daemon = Daemon::with_agents(2);
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let state = daemon.mem().join("sum");
     fs::write(&state, "0 0\n").expect("state");
     fs::write(jobs.dir.join("adder"), COUNTER.replace("STATE", &state.display().to_string()))
@@ -46,12 +46,12 @@ fn an_actor_answers_in_order_and_goes_on_elsewhere_with_its_state() {
     let answers = || jobs.read("adder", "stdout").lines().map(str::to_owned).collect::<Vec<_>>();
     send(1..=10);
     wait_for("ten answers", || answers().len() == 10);
-    let name = value(&jobs.read("adder", "status"), "node").trim_matches('"').to_owned();
+    let name = status_value(&jobs.read("adder", "status"), "node").trim_matches('"').to_owned();
     let agents = daemon.agents();
-    let its = agents.iter().find(|agent| agent.name() == name).expect("its agent");
+    let hosting_agent = agents.iter().find(|agent| agent.name() == name).expect("its agent");
     // Drain the agent first. Otherwise it would restart immediately and get the actor again.
-    its.ctl("drain");
-    its.send(Signal::KILL);
+    hosting_agent.ctl("drain");
+    hosting_agent.send_signal(Signal::KILL);
     send(11..=20);
     wait_for("the other answers", || answers().len() == 20);
     let mut sum = 0;
@@ -60,7 +60,7 @@ fn an_actor_answers_in_order_and_goes_on_elsewhere_with_its_state() {
         sum.to_string()
     });
     assert_eq!(answers(), sums.collect::<Vec<_>>());
-    assert_ne!(value(&jobs.read("adder", "status"), "node").trim_matches('"'), name);
+    assert_ne!(status_value(&jobs.read("adder", "status"), "node").trim_matches('"'), name);
     fs::write(jobs.by_name("adder").join("ctl"), "kill").expect("ctl");
     assert_eq!(jobs.wait("adder"), "143\n");
     assert_eq!(jobs.status("adder", "state"), "\"cancelled\"");
@@ -68,9 +68,9 @@ fn an_actor_answers_in_order_and_goes_on_elsewhere_with_its_state() {
 }
 
 #[test]
-fn the_end_of_a_job_is_posted_to_who_asked_for_it() {
+fn job_completion_is_posted_to_callback_url() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let server = TcpListener::bind("127.0.0.1:0").expect("a port");
     // Brackets and braces in the URL must be sent literally, not expanded as a pattern.
     let path = "/ended[1-2]{a,b}";
@@ -81,18 +81,18 @@ fn the_end_of_a_job_is_posted_to_who_asked_for_it() {
     for (path, answer) in [(path, "301 Moved\r\nLocation: /there"), ("/there", "204 No Content")] {
         let (mut caller, _) = server.accept().expect("a call");
         caller.set_read_timeout(Some(Duration::from_secs(30))).expect("a limit");
-        let mut said = Vec::new();
-        while !said.ends_with(b"}") {
+        let mut request = Vec::new();
+        while !request.ends_with(b"}") {
             let mut part = [0; 4096];
             let len = caller.read(&mut part).expect("a request");
-            assert_ne!(len, 0, "{}", String::from_utf8_lossy(&said));
-            said.extend_from_slice(&part[..len]);
+            assert_ne!(len, 0, "{}", String::from_utf8_lossy(&request));
+            request.extend_from_slice(&part[..len]);
         }
         let answer = format!("HTTP/1.1 {answer}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
         caller.write_all(answer.as_bytes()).expect("an answer");
-        let said = String::from_utf8(said).expect("text");
-        assert!(said.starts_with(&format!("POST {path} HTTP/1.1\r\n")), "{said}");
-        assert!(said.contains(r#""name":"told","state":"failed","exit":4"#), "{said}");
+        let request = String::from_utf8(request).expect("text");
+        assert!(request.starts_with(&format!("POST {path} HTTP/1.1\r\n")), "{request}");
+        assert!(request.contains(r#""name":"told","state":"failed","exit":4"#), "{request}");
     }
     assert_eq!(jobs.wait("callback-1"), "0\n");
     daemon.stop();

@@ -9,17 +9,17 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use kos_tests::{Daemon, wait_for};
 use rustix::process::Signal;
 
-use super::{Jobs, runs, value};
+use super::{JobsDir, is_process_running, status_value};
 
 /// A helper that submits jobs which log the start and end of each attempt.
-struct Watched {
-    jobs: Jobs,
+struct LoggedJobs {
+    jobs: JobsDir,
     logs: PathBuf,
 }
 
-impl Watched {
+impl LoggedJobs {
     fn of(daemon: &Daemon) -> Self {
-        let jobs = Jobs::of(daemon);
+        let jobs = JobsDir::of(daemon);
         let logs = daemon.mem().join("logs");
         fs::create_dir(&logs).expect("mkdir");
         Self { jobs, logs }
@@ -27,7 +27,7 @@ impl Watched {
 
     /// Submits a job that sleeps for `seconds`. Each attempt locks the job's log, so finding the log locked
     /// reveals overlapping attempts.
-    fn drop(&self, name: &str, options: &str, seconds: &str) {
+    fn submit(&self, name: &str, options: &str, seconds: &str) {
         let log = self.logs.join(name);
         let script = format!(
             "#!/bin/sh\n{options}\nexec 9>>{}\nflock -n 9 || echo twice >&9\n\
@@ -47,16 +47,16 @@ impl Watched {
         words.map(|(what, at)| (what.to_owned(), Duration::from_nanos(at.parse().expect("a time")))).collect()
     }
 
-    fn begins(&self, name: &str) -> usize {
+    fn attempts_started(&self, name: &str) -> usize {
         self.log(name).iter().filter(|(what, _)| what == "begin").count()
     }
 
     fn node(&self, name: &str) -> String {
-        value(&self.jobs.read(name, "status"), "node").trim_matches('"').to_owned()
+        status_value(&self.jobs.read(name, "status"), "node").trim_matches('"').to_owned()
     }
 
     /// Waits for the jobs, and asserts that each succeeded and that its last attempt ran to completion.
-    fn all_done(&self, names: &[String]) {
+    fn assert_all_done(&self, names: &[String]) {
         for name in names {
             assert_eq!(self.jobs.wait(name), "0\n", "{name}: {}", self.jobs.read(name, "status"));
             assert_eq!(self.jobs.status(name, "state"), "\"done\"");
@@ -70,12 +70,12 @@ fn names(count: usize) -> Vec<String> {
 }
 
 #[test]
-fn jobs_of_a_killed_agent_go_on_elsewhere_at_once() {
+fn jobs_of_killed_agent_are_rescheduled_immediately() {
     const JOBS: usize = 100;
     let mut daemon = Daemon::with_agents(8);
-    let watched = Watched::of(&daemon);
+    let watched = LoggedJobs::of(&daemon);
     let names = names(JOBS);
-    names.iter().for_each(|name| watched.drop(name, "", "1"));
+    names.iter().for_each(|name| watched.submit(name, "", "1"));
     let victim = &daemon.agents()[0];
     let is_its = |name: &&String| watched.log(name).len() == 1 && watched.node(name) == victim.name();
     let mut lost = None;
@@ -85,8 +85,8 @@ fn jobs_of_a_killed_agent_go_on_elsewhere_at_once() {
     });
     let lost = lost.expect("a job");
     let killed = SystemTime::now().duration_since(UNIX_EPOCH).expect("time");
-    victim.send(Signal::KILL);
-    watched.all_done(&names);
+    victim.send_signal(Signal::KILL);
+    watched.assert_all_done(&names);
     let again = watched.log(lost).into_iter().find(|(what, at)| what == "begin" && *at > killed);
     let (_, again) = again.unwrap_or_else(|| panic!("{lost} had ended: {:?}", watched.log(lost)));
     println!("{JOBS} one-second jobs, one agent of 8 killed: its job runs again after {:?}", again - killed);
@@ -98,59 +98,68 @@ fn jobs_of_a_killed_agent_go_on_elsewhere_at_once() {
 }
 
 #[test]
-fn an_agent_that_is_stopped_loses_its_jobs_and_goes_on_later() {
+fn paused_agent_loses_its_jobs_and_rejoins() {
     let mut daemon = Daemon::with_agents(4);
-    let watched = Watched::of(&daemon);
+    let watched = LoggedJobs::of(&daemon);
     // Three jobs on four agents leave one agent free to take over.
     let names = names(3);
-    names.iter().for_each(|name| watched.drop(name, "", "4"));
-    wait_for("all to run", || names.iter().all(|name| watched.begins(name) == 1));
+    names.iter().for_each(|name| watched.submit(name, "", "4"));
+    wait_for("all to run", || names.iter().all(|name| watched.attempts_started(name) == 1));
     let stopped = &daemon.agents()[1];
     let lost = names.iter().find(|name| watched.node(name) == stopped.name()).expect("its job");
     let (pid, began) = (stopped.pid().expect("an agent"), Instant::now());
-    stopped.send(Signal::STOP);
-    wait_for("its job elsewhere", || watched.begins(lost) == 2);
+    stopped.send_signal(Signal::STOP);
+    wait_for("its job elsewhere", || watched.attempts_started(lost) == 2);
     println!("the job of a silent agent runs again after {:?}", began.elapsed());
     assert_ne!(watched.node(lost), stopped.name());
-    kos_tests::send(pid, Signal::CONT);
-    watched.all_done(&names);
+    kos_tests::send_signal(pid, Signal::CONT);
+    watched.assert_all_done(&names);
     wait_for("the agent", || stopped.pid().is_some());
     let more: Vec<_> = ["a", "b", "c"].map(str::to_owned).into();
-    more.iter().for_each(|name| watched.drop(name, "", "0.5"));
-    watched.all_done(&more);
+    more.iter().for_each(|name| watched.submit(name, "", "0.5"));
+    watched.assert_all_done(&more);
     daemon.stop();
 }
 
 #[test]
 fn a_job_that_must_not_run_twice_is_lost_with_its_agent() {
     let mut daemon = Daemon::with_agents(2);
-    let watched = Watched::of(&daemon);
-    watched.drop("once", "#KOS --restart=no", "600");
-    wait_for("the job to start", || watched.begins("once") == 1);
+    let watched = LoggedJobs::of(&daemon);
+    watched.submit("once", "#KOS --restart=no", "600");
+    wait_for("the job to start", || watched.attempts_started("once") == 1);
     let agents = daemon.agents();
-    agents.iter().find(|agent| agent.name() == watched.node("once")).expect("its agent").send(Signal::KILL);
+    agents
+        .iter()
+        .find(|agent| agent.name() == watched.node("once"))
+        .expect("its agent")
+        .send_signal(Signal::KILL);
     assert_eq!(watched.jobs.wait("once"), "137\n");
     assert_eq!(watched.jobs.status("once", "state"), "\"lost\"");
-    assert_eq!(watched.begins("once"), 1);
+    assert_eq!(watched.attempts_started("once"), 1);
     daemon.stop();
 }
 
 #[test]
 fn jobs_of_agents_do_not_notice_that_the_daemon_is_killed_or_replaced() {
     let mut daemon = Daemon::with_agents(4);
-    let watched = Watched::of(&daemon);
+    let watched = LoggedJobs::of(&daemon);
     let names = names(12);
     for (n, name) in names.iter().enumerate() {
         // Vary the durations, so that some jobs finish while the daemon is down.
-        watched.drop(name, "", ["0.2", "1", "2.5"][n % 3]);
+        watched.submit(name, "", ["0.2", "1", "2.5"][n % 3]);
     }
     for round in 0..6 {
         std::thread::sleep(Duration::from_millis(300));
         if round % 2 == 0 { daemon.crash() } else { daemon.upgrade() }
     }
-    watched.all_done(&names);
+    watched.assert_all_done(&names);
     for name in &names {
-        assert_eq!(watched.begins(name), 1, "{name} ran once: {}", watched.jobs.read(name, "status"));
+        assert_eq!(
+            watched.attempts_started(name),
+            1,
+            "{name} ran once: {}",
+            watched.jobs.read(name, "status")
+        );
     }
     daemon.stop();
 }
@@ -158,61 +167,61 @@ fn jobs_of_agents_do_not_notice_that_the_daemon_is_killed_or_replaced() {
 /// A job writes a line every 100 ms while the daemon is upgraded, killed and paused. Each line must appear
 /// exactly once.
 #[test]
-fn a_job_outlives_upgrades_crashes_and_a_daemon_that_stands_still() {
+fn job_survives_daemon_upgrades_crashes_and_pauses() {
     let daemon = Daemon::supervised(0);
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let script = "#!/bin/sh
 n=0; until [ -e stop ]; do n=$((n + 1)); echo $n; echo $n >> $KOS_RESULT/lines; sleep 0.1; done\n";
     fs::write(jobs.dir.join("clock"), script).expect("drop");
     let lines = || jobs.read("clock", "stdout").lines().count();
-    let goes_on = || {
+    let await_progress = || {
         let before = lines();
         wait_for("more lines", || lines() > before + 5);
     };
     wait_for("the job to start", || jobs.by_name("clock").join("result/lines").exists());
     for _ in 0..2 {
         daemon.upgrade();
-        goes_on();
+        await_progress();
         daemon.crash();
-        goes_on();
+        await_progress();
     }
     let serving = daemon.serving_pid().expect("a daemon");
     for seconds in [2, 12] {
-        kos_tests::send(serving, Signal::STOP);
+        kos_tests::send_signal(serving, Signal::STOP);
         std::thread::sleep(Duration::from_secs(seconds));
-        kos_tests::send(serving, Signal::CONT);
-        goes_on();
+        kos_tests::send_signal(serving, Signal::CONT);
+        await_progress();
     }
     assert_eq!(daemon.serving_pid(), Some(serving));
     // The job must also survive a daemon that is killed while paused, and so cannot notify the agent.
-    kos_tests::send(serving, Signal::STOP);
-    kos_tests::send(serving, Signal::KILL);
+    kos_tests::send_signal(serving, Signal::STOP);
+    kos_tests::send_signal(serving, Signal::KILL);
     wait_for("the next daemon", || daemon.serving_pid().is_some_and(|pid| pid != serving));
     fs::write(jobs.by_name("clock").join("work/stop"), "").expect("stop");
     assert_eq!((jobs.wait("clock"), jobs.status("clock", "attempt")), ("0\n".into(), "1".into()));
-    for said in [jobs.read("clock", "stdout"), jobs.read("clock", "result/lines")] {
-        assert!(said.lines().map(str::parse).eq((1..=said.lines().count()).map(Ok)), "{said}");
+    for output in [jobs.read("clock", "stdout"), jobs.read("clock", "result/lines")] {
+        assert!(output.lines().map(str::parse).eq((1..=output.lines().count()).map(Ok)), "{output}");
     }
 }
 
 #[test]
 fn a_drained_agent_gets_no_new_jobs() {
     let mut daemon = Daemon::with_agents(2);
-    let watched = Watched::of(&daemon);
+    let watched = LoggedJobs::of(&daemon);
     let agents = daemon.agents();
     agents[0].ctl("drain");
     assert_eq!(agents[0].status("state").as_deref(), Some("draining"));
     let some = names(4);
-    some.iter().for_each(|name| watched.drop(name, "", "0.1"));
-    watched.all_done(&some);
+    some.iter().for_each(|name| watched.submit(name, "", "0.1"));
+    watched.assert_all_done(&some);
     assert!(some.iter().all(|name| watched.node(name) == agents[1].name()));
     daemon.crash();
     wait_for("the agents", || agents.iter().all(|agent| agent.pid().is_some()));
     assert_eq!(agents[0].status("state").as_deref(), Some("draining"), "over a restart too");
     agents[0].ctl("undrain");
     agents[1].ctl("drain");
-    watched.drop("after", "", "0");
-    watched.all_done(&["after".to_owned()]);
+    watched.submit("after", "", "0");
+    watched.assert_all_done(&["after".to_owned()]);
     assert_eq!(watched.node("after"), agents[0].name());
     daemon.stop();
 }
@@ -220,23 +229,23 @@ fn a_drained_agent_gets_no_new_jobs() {
 #[test]
 fn agents_end_with_the_node_and_their_jobs_with_them() {
     let mut daemon = Daemon::with_agents(2);
-    let watched = Watched::of(&daemon);
-    watched.drop("long", "", "654.25");
-    wait_for("the job to start", || watched.begins("long") == 1);
+    let watched = LoggedJobs::of(&daemon);
+    watched.submit("long", "", "654.25");
+    wait_for("the job to start", || watched.attempts_started("long") == 1);
     let socket = daemon.state().join("kos.sock").to_string_lossy().into_owned();
-    wait_for("its sleep", || runs("654.25"));
-    assert!(runs(&socket));
+    wait_for("its sleep", || is_process_running("654.25"));
+    assert!(is_process_running(&socket));
     daemon.stop();
-    assert!(!runs("654.25"), "a job is left");
-    wait_for("the agents' end", || !runs(&socket));
+    assert!(!is_process_running("654.25"), "a job is left");
+    wait_for("the agents' end", || !is_process_running(&socket));
 }
 
 /// The kernel's sandbox stops a job from opening undeclared files, and the mount blocks attribute changes to
 /// them. The mount's restriction must survive a daemon restart.
 #[test]
-fn a_job_changes_attributes_of_the_regions_it_names_alone() {
+fn job_changes_attributes_only_of_declared_paths() {
     let daemon = Daemon::with_agents(1);
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let mem = daemon.mem();
     for dir in ["one", "two", "other"] {
         fs::create_dir(mem.join(dir)).expect("mkdir");

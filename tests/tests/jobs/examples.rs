@@ -5,7 +5,7 @@ use std::process::Command;
 
 use kos_tests::{Daemon, binary, repository};
 
-fn runs(name: &str, daemon: Option<&Daemon>) {
+fn assert_example_output(name: &str, daemon: Option<&Daemon>) {
     let script = repository().join("examples").join(name).join("run.sh");
     let mut example = Command::new(&script);
     example.env("KOS", binary("kos"));
@@ -21,7 +21,7 @@ fn runs(name: &str, daemon: Option<&Daemon>) {
 }
 
 #[test]
-fn on_a_mount() {
+fn examples_print_expected_output() {
     let mut daemon = Daemon::start();
     for name in [
         "memory",
@@ -34,19 +34,19 @@ fn on_a_mount() {
         "python",
         "serve",
     ] {
-        runs(name, Some(&daemon));
+        assert_example_output(name, Some(&daemon));
     }
     daemon.stop();
 }
 
 #[test]
-fn with_agents_one_of_which_is_killed() {
-    runs("agents", None);
+fn agents_example_survives_killed_agent() {
+    assert_example_output("agents", None);
 }
 
 /// A quick test of the `cc` example. The example's full `run.sh` takes a minute, so only `make soak` runs it.
 #[test]
-fn a_compiler_that_sends_its_work_behaves_as_one_that_does_not() {
+fn cc_wrapper_behaves_like_local_compiler() {
     let mut daemon = Daemon::start();
     let dir = daemon.mem().join("a project");
     fs::create_dir(&dir).expect("directory");

@@ -1,10 +1,10 @@
 //! Tests of the example clients of the GPU memory tier: `examples/python/kosgpu.py` and its C equivalent.
 
-use crate::gpus::on_machine;
+use crate::gpus::run_with_fake_gpu;
 
 /// Common setup for the test scripts. It defines `read` and `write` as explicit CUDA copies, because no array
 /// library supports the simulated GPU.
-const BEGIN: &str = r#"
+const PRELUDE: &str = r#"
 cat >begin.py <<'PYTHON'
 import ctypes, json, os, struct, subprocess, sys
 import kosgpu
@@ -20,13 +20,13 @@ PYTHON
 export PYTHONPATH="$EXAMPLE/../python:$PWD" PYTHONDONTWRITEBYTECODE=1
 "#;
 
-fn said(script: &str) -> Vec<String> {
-    on_machine(&[BEGIN, script].concat()).split_off(1)
+fn run_script(script: &str) -> Vec<String> {
+    run_with_fake_gpu(&[PRELUDE, script].concat()).split_off(1)
 }
 
 #[test]
-fn tensors_are_arrays_in_the_gpus_memory_by_their_names() {
-    let lines = said(
+fn safetensors_are_exposed_as_named_gpu_arrays() {
+    let lines = run_script(
         r#"
         python3 - <<'PYTHON'
 from begin import *
@@ -65,8 +65,8 @@ PYTHON
 }
 
 #[test]
-fn two_programs_write_one_buffer_which_becomes_a_region_when_one_was_killed() {
-    let lines = said(
+fn shared_buffer_can_be_sealed_after_a_writer_is_killed() {
+    let lines = run_script(
         r#"
         python3 - <<'PYTHON'
 from begin import *

@@ -7,7 +7,7 @@ use kos_tests::{binary, repository};
 
 /// A script that sets up the simulated GPU and starts a node. It runs in its own mount namespace, so that
 /// other tests do not see the device.
-const MACHINE: &str = r#"
+const FAKE_GPU_SETUP: &str = r#"
     set -eu
     # Copies of the mounts of tests beside this one would keep those alive.
     awk '/kosfs/ { print $5 }' /proc/self/mountinfo | sort -r | while read -r point; do
@@ -37,21 +37,21 @@ const MACHINE: &str = r#"
 
 /// Runs a bash script against a node with a simulated GPU. Returns the output lines, the first of which
 /// describes the GPU.
-pub(crate) fn on_machine(script: &str) -> Vec<String> {
+pub(crate) fn run_with_fake_gpu(script: &str) -> Vec<String> {
     let root = tempfile::tempdir().expect("temporary directory");
     let mut command = Command::new("unshare");
-    command.args(["-m", "bash", "-c", &[MACHINE, script].concat()]).current_dir(root.path());
+    command.args(["-m", "bash", "-c", &[FAKE_GPU_SETUP, script].concat()]).current_dir(root.path());
     command.env("KOS", binary("kos")).env("LIBRARY", binary("libkos_stand_in.so"));
     let output = command.env("EXAMPLE", repository().join("examples/vector_add")).output().expect("unshare");
-    let (said, logged) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{said}{logged}");
-    eprintln!("{said}{logged}");
-    said.lines().map(str::to_owned).collect()
+    let (stdout, logged) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{stdout}{logged}");
+    eprintln!("{stdout}{logged}");
+    stdout.lines().map(str::to_owned).collect()
 }
 
 #[test]
 fn a_kernel_runs_on_the_gpu_that_its_job_is_given() {
-    let lines = on_machine(
+    let lines = run_with_fake_gpu(
         r#"
         cp "$EXAMPLE/job.toml" .
         mkdir kos/mem/vector_add
@@ -72,8 +72,8 @@ fn a_kernel_runs_on_the_gpu_that_its_job_is_given() {
 }
 
 #[test]
-fn a_kernel_reads_sealed_regions_where_they_lie_in_the_gpus_memory() {
-    let lines = on_machine(
+fn kernel_reads_sealed_files_directly_from_gpu_tier() {
+    let lines = run_with_fake_gpu(
         r#"
         mkdir kos/mem/in
         setfattr -n user.kos.seal -v on-close kos/mem/in
@@ -95,8 +95,8 @@ fn a_kernel_reads_sealed_regions_where_they_lie_in_the_gpus_memory() {
 
 /// Runs the benchmark of `make gpu-bench` with a small data size.
 #[test]
-fn gpu_memory_stands_beside_copies_in_a_table() {
-    let lines = on_machine(r#"python3 -B "$EXAMPLE/../../tests/gpu/bench.py" "$(dirname "$KOS")" 64"#);
+fn gpu_benchmark_prints_all_rows() {
+    let lines = run_with_fake_gpu(r#"python3 -B "$EXAMPLE/../../tests/gpu/bench.py" "$(dirname "$KOS")" 64"#);
     for row in ["first take", "second take", "give", "a kernel over a region that is there"] {
         assert!(lines.iter().any(|line| line.starts_with(&format!("| {row} | "))), "{row}: {lines:?}");
     }

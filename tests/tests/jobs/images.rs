@@ -2,7 +2,7 @@
 
 use kos_tests::Daemon;
 
-use super::{Jobs, sh, sh_as};
+use super::{JobsDir, sh, sh_as};
 
 /// A script that builds a minimal image with a shell, both unpacked in `root/` and as `app.tar` in `docker
 /// save` format.
@@ -20,15 +20,15 @@ mkdir saved/blobs; mv saved/layer.tar.gz saved/blobs/layer; tar -C saved -cf app
 #[test]
 fn an_image_is_the_root_of_a_jobs_files() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let source = tempfile::tempdir().expect("temporary directory");
     let made = sh(IMAGE, source.path());
     assert!(made.status.success(), "{made:?}");
-    let (dropped, mem) = (jobs.dir.display(), daemon.mem());
+    let (submitted, mem) = (jobs.dir.display(), daemon.mem());
     let kubernetes = "apiVersion: batch/v1\nkind: Job\nspec:\n  template:\n    spec:\n      restartPolicy: Never\n      \
                       containers:\n      - name: c\n        image: acme/app:1\n";
     std::fs::write(source.path().join("app"), kubernetes).expect("write");
-    let refused = sh(&format!("cp app {dropped}"), source.path());
+    let refused = sh(&format!("cp app {submitted}"), source.path());
     assert!(!refused.status.success(), "{refused:?}");
     let why = jobs.why_rejected("app");
     assert!(why.contains("docker save acme/app:1 -o /kos/mem/images/acme/app:1"), "{why}");
@@ -43,15 +43,15 @@ fn an_image_is_the_root_of_a_jobs_files() {
     assert!(copied.status.success(), "{copied:?}");
     std::fs::set_permissions(source.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
         .expect("chmod");
-    let accepted = sh_as(4321, &format!("cp app {dropped}"), source.path());
+    let accepted = sh_as(4321, &format!("cp app {submitted}"), source.path());
     assert!(accepted.status.success(), "{accepted:?}");
     assert_eq!(jobs.wait("app"), "0\n", "{}", jobs.read("app", "status"));
-    let said = jobs.read("app", "stdout");
-    assert!(said.starts_with("hello\ninside\n") && said.contains("jobs\n"), "{said}");
+    let output = jobs.read("app", "stdout");
+    assert!(output.starts_with("hello\ninside\n") && output.contains("jobs\n"), "{output}");
 
     let script = "#!/bin/sh\n#KOS --image=/kos/mem/images/plain --array=3\ncat /data/where >> \"$KOS_RESULT/said\"\nls /etc/passwd\n";
     std::fs::write(source.path().join("script"), script).expect("write");
-    assert!(sh_as(4321, &format!("cp script {dropped}"), source.path()).status.success());
+    assert!(sh_as(4321, &format!("cp script {submitted}"), source.path()).status.success());
     assert_eq!(
         jobs.wait("script"),
         "2\n",
@@ -60,7 +60,7 @@ fn an_image_is_the_root_of_a_jobs_files() {
     );
     assert_eq!(jobs.read("script", "result/said"), "inside\n".repeat(3));
     std::fs::write(source.path().join("none"), "image = \"/kos/mem/none\"\n").expect("write");
-    assert!(sh_as(4321, &format!("cp none {dropped}"), source.path()).status.success());
+    assert!(sh_as(4321, &format!("cp none {submitted}"), source.path()).status.success());
     assert_eq!(jobs.wait("none"), "126\n");
     assert!(
         jobs.status("none", "reason").contains("/mem/none: No such file"),

@@ -5,12 +5,12 @@ use std::process::Command;
 
 use kos_tests::{Daemon, binary, copy_binary, repository, wait_for};
 
-use crate::{Jobs, sh_as};
+use crate::{JobsDir, sh_as};
 
 #[test]
-fn everybody_adds_kernels_and_runs_them_as_himself() {
+fn users_add_and_run_their_own_kernels() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let kernels = daemon.mount().join("kernels");
     let done = sh_as(4001, "mkdir own && echo 'source = { cuda = \"own.cu\" }' > own/kernel.toml", &kernels);
     assert!(done.status.success(), "{done:?}");
@@ -21,8 +21,8 @@ fn everybody_adds_kernels_and_runs_them_as_himself() {
     let done = sh_as(4001, "printf 'kernel = \"own\"\\nthreads = 1\\n' > own", &jobs.dir);
     assert!(done.status.success(), "{done:?}");
     assert_eq!(jobs.wait("own"), "1\n");
-    let said = jobs.read("own", "stderr");
-    assert!(said.contains("own.cu:1:") && said.trim_end().ends_with("build.log"), "{said}");
+    let output = jobs.read("own", "stderr");
+    assert!(output.contains("own.cu:1:") && output.trim_end().ends_with("build.log"), "{output}");
     assert!(fs::read_to_string(kernels.join("own/build.log")).expect("the log").contains("own.cu:1:"));
     daemon.stop();
 }
@@ -30,7 +30,7 @@ fn everybody_adds_kernels_and_runs_them_as_himself() {
 #[test]
 fn a_kernel_waits_for_gpus_that_nobody_has() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let text = "kernel = \"add\"\nthreads = 1\ndevice = \"gpu\"\ngpus = 4000\n";
     fs::write(jobs.dir.join("add"), text).expect("submitted");
     wait_for("a reason", || jobs.read("add", "why").contains("no node"));
@@ -49,11 +49,11 @@ fn a_node_that_was_built_in_tmp_runs_kernels() {
     let mut daemon = Daemon::unstarted(0);
     daemon.program = programs.path().join("fabricd");
     daemon.spawn();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     for sandbox in ["full", "light"] {
-        let region = daemon.mount().join("mem").join(sandbox);
-        fs::write(&region, [0; 8]).expect("a file");
-        let spec = format!("kernel = \"fill_i32\"\nargs = [{region:?}, 1]\nsandbox = \"{sandbox}\"\n");
+        let data_file = daemon.mount().join("mem").join(sandbox);
+        fs::write(&data_file, [0; 8]).expect("a file");
+        let spec = format!("kernel = \"fill_i32\"\nargs = [{data_file:?}, 1]\nsandbox = \"{sandbox}\"\n");
         fs::write(jobs.dir.join(sandbox), spec).expect("a job");
         assert_eq!(
             jobs.wait(sandbox),
@@ -62,7 +62,7 @@ fn a_node_that_was_built_in_tmp_runs_kernels() {
             jobs.read(sandbox, "why"),
             jobs.read(sandbox, "stderr")
         );
-        assert_eq!(fs::read(&region).expect("reads"), [1, 0, 0, 0, 1, 0, 0, 0]);
+        assert_eq!(fs::read(&data_file).expect("reads"), [1, 0, 0, 0, 1, 0, 0, 0]);
     }
     daemon.stop();
 }
@@ -76,15 +76,15 @@ fn kernels_wait_until_their_program_is_installed() {
     let mut daemon = Daemon::unstarted(0);
     daemon.program = programs.path().join("fabricd");
     daemon.spawn();
-    let jobs = Jobs::of(&daemon);
-    let region = daemon.mount().join("mem/region");
-    fs::write(&region, [0; 8]).expect("a file");
+    let jobs = JobsDir::of(&daemon);
+    let data_file = daemon.mount().join("mem/region");
+    fs::write(&data_file, [0; 8]).expect("a file");
     for sandbox in ["full", "light"] {
         // Other jobs still run. They also make the launcher look for `kos-kernel` while it is missing.
         fs::write(jobs.dir.join("other"), format!("#!/bin/sh\n#KOS --sandbox={sandbox}\ntrue\n"))
             .expect("a job");
         assert_eq!(jobs.wait("other"), "0\n");
-        let spec = format!("kernel = \"fill_i32\"\nargs = [{region:?}, 1]\nsandbox = \"{sandbox}\"\n");
+        let spec = format!("kernel = \"fill_i32\"\nargs = [{data_file:?}, 1]\nsandbox = \"{sandbox}\"\n");
         fs::write(jobs.dir.join(sandbox), spec).expect("a job");
         wait_for("a reason", || jobs.read(sandbox, "why").contains("no node has the label kos-kernel"));
     }
@@ -92,14 +92,14 @@ fn kernels_wait_until_their_program_is_installed() {
     for sandbox in ["full", "light"] {
         assert_eq!(jobs.wait(sandbox), "0\n", "{}", jobs.read(sandbox, "stderr"));
     }
-    assert_eq!(fs::read(&region).expect("reads"), [1, 0, 0, 0, 1, 0, 0, 0]);
+    assert_eq!(fs::read(&data_file).expect("reads"), [1, 0, 0, 0, 1, 0, 0, 0]);
     daemon.stop();
 }
 
 #[test]
-fn programs_in_wasm_see_what_their_job_names() {
+fn wasm_programs_see_only_declared_files() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let mem = daemon.mount().join("mem");
     let cat = repository().join("kernels/kernel/tests/kernels/cat.wat");
     fs::write(mem.join("cat.wasm"), wat::parse_file(cat).expect("a module")).expect("module");
@@ -127,7 +127,7 @@ fn programs_in_wasm_see_what_their_job_names() {
 
 /// A kernel in which each thread adds its global index and the grid size to its own element. Running a thread
 /// twice, or with the wrong grid, changes the result.
-const PLACE: &str = "__global__ void place(int *out, int n) {
+const INDEX_KERNEL: &str = "__global__ void place(int *out, int n) {
     int i = blockIdx.x * blockDim.x + threadIdx.x;
     if (i < n) atomicAdd(&out[i], i + (int)(gridDim.x * blockDim.x));
 }";
@@ -136,12 +136,12 @@ const PLACE: &str = "__global__ void place(int *out, int n) {
 fn a_kernel_that_can_be_split_runs_on_several_agents_as_on_one() {
     const COUNT: usize = 100_000;
     let mut daemon = Daemon::with_agents(3);
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let kernel = daemon.mount().join("kernels/place");
     fs::create_dir(&kernel).expect("mkdir");
     let manifest = "source = { cuda = \"place.cu\" }\n[[args]]\nname = \"out\"\ntype = \"i32\"\ndirection = \"inout\"\n\
                     shape = [\"n\"]\n[[args]]\nname = \"n\"\ntype = \"i32\"\n";
-    fs::write(kernel.join("place.cu"), PLACE).expect("source");
+    fs::write(kernel.join("place.cu"), INDEX_KERNEL).expect("source");
     fs::write(kernel.join("kernel.toml"), manifest).expect("kernel.toml");
     let run = |name: &str, parts: &str| {
         let out = daemon.mem().join(name);
@@ -176,6 +176,6 @@ fn a_kernel_that_can_be_split_runs_on_several_agents_as_on_one() {
         assert!(listed.contains(&format!("{version}\t{state}\n")), "{listed}");
     }
     let source = fs::read_to_string(jobs.by_name("auto").join("result/kernel/place.cu")).expect("what ran");
-    assert_eq!(source, PLACE);
+    assert_eq!(source, INDEX_KERNEL);
     daemon.stop();
 }

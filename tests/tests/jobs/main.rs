@@ -1,20 +1,19 @@
 //! End-to-end tests of the job scheduler through its filesystem interface.
 //!
 //! A typical test starts its own daemon, submits jobs by writing files to the mount's `jobs` directory, and
-//! reads their `status`, `wait` and output files. `Jobs` wraps that directory. The modules cover submission,
+//! reads their `status`, `wait` and output files. `JobsDir` wraps that directory. The modules cover submission,
 //! lifecycle, queueing, agent failures, services, compute kernels, GPUs and Slurm compatibility.
 
 mod actors;
 mod agents;
-mod data;
-mod dropping;
 mod examples;
-mod figures;
 mod gpu_programs;
 mod gpus;
 mod images;
 mod kernels;
-mod life;
+mod lifecycle;
+mod locality;
+mod metrics;
 mod queue;
 mod ranks;
 mod refusals;
@@ -22,6 +21,7 @@ mod services;
 mod slurm;
 mod slurm_clients;
 mod specs;
+mod submission;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -34,11 +34,11 @@ use kos_tests::{Daemon, JOBS_TREE};
 const SECONDS_MAX: &str = "60";
 
 /// Access to the `jobs` directory of a daemon's mount.
-struct Jobs {
+struct JobsDir {
     dir: PathBuf,
 }
 
-impl Jobs {
+impl JobsDir {
     fn of(daemon: &Daemon) -> Self {
         // Let other users traverse the temporary directory that contains the mount.
         let root = daemon.mount().parent().expect("root").to_path_buf();
@@ -69,7 +69,7 @@ impl Jobs {
 
     /// Returns the raw value of `key` in the job's `status` file, including any quotes.
     fn status(&self, name: &str, key: &str) -> String {
-        value(&self.read(name, "status"), key)
+        status_value(&self.read(name, "status"), key)
     }
 
     fn why_rejected(&self, name: &str) -> String {
@@ -87,7 +87,7 @@ impl Jobs {
     }
 }
 
-fn value(status: &str, key: &str) -> String {
+fn status_value(status: &str, key: &str) -> String {
     let found = status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(" = "));
     found.unwrap_or_else(|| panic!("no {key} in {status}")).to_owned()
 }
@@ -107,7 +107,7 @@ fn sh_as(uid: u32, script: &str, dir: &std::path::Path) -> Output {
 }
 
 /// Returns true if the command line of any other process contains `word`.
-fn runs(word: &str) -> bool {
+fn is_process_running(word: &str) -> bool {
     let own = std::process::id().to_string();
     fs::read_dir("/proc").expect("/proc").flatten().any(|entry| {
         let line = fs::read(entry.path().join("cmdline")).unwrap_or_default();

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use kos_tests::{Daemon, repository, wait_for};
 
-use crate::{Jobs, sh, value};
+use crate::{JobsDir, sh, status_value};
 
-fn drop_script(jobs: &Jobs, name: &str, options: &str, body: &str) {
+fn submit_script(jobs: &JobsDir, name: &str, options: &str, body: &str) {
     fs::write(jobs.dir.join(name), format!("#!/bin/sh\n#KOS {options}\n{body}\n")).expect("submitted");
 }
 
-fn views(jobs: &Jobs, view: &str) -> Vec<String> {
+fn views(jobs: &JobsDir, view: &str) -> Vec<String> {
     let entries = fs::read_dir(jobs.dir.join(view)).expect("lists").flatten();
     entries.map(|entry| entry.file_name().into_string().expect("text")).collect()
 }
@@ -20,8 +20,8 @@ fn views(jobs: &Jobs, view: &str) -> Vec<String> {
 #[test]
 fn each_task_of_an_array_runs_once() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
-    drop_script(&jobs, "all", "--array=1-39:2%3", "echo $KOS_TASK $KOS_TASKS >> $KOS_RESULT/numbers");
+    let jobs = JobsDir::of(&daemon);
+    submit_script(&jobs, "all", "--array=1-39:2%3", "echo $KOS_TASK $KOS_TASKS >> $KOS_RESULT/numbers");
     assert_eq!(jobs.wait("all"), "0\n");
     let text = jobs.read("all", "result/numbers");
     let mut numbers: Vec<u32> = text
@@ -31,7 +31,10 @@ fn each_task_of_an_array_runs_once() {
     numbers.sort_unstable();
     assert_eq!(numbers, (1..40).step_by(2).collect::<Vec<_>>());
     let status = jobs.read("all", "status");
-    assert_eq!((value(&status, "tasks"), value(&status, "tasks_done")), ("20".into(), "20".into()));
+    assert_eq!(
+        (status_value(&status, "tasks"), status_value(&status, "tasks_done")),
+        ("20".into(), "20".into())
+    );
     assert_eq!(views(&jobs, "done"), ["1"]);
     daemon.stop();
 }
@@ -39,7 +42,7 @@ fn each_task_of_an_array_runs_once() {
 #[test]
 fn a_process_runs_a_batch_of_an_array() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let numbers = |name: &str, mark: &str| {
         let stdout = jobs.read(name, "stdout");
         let mut numbers: Vec<u32> = stdout
@@ -51,7 +54,7 @@ fn a_process_runs_a_batch_of_an_array() {
     };
     let body =
         "for n in $(seq $KOS_TASK $KOS_TASK_STEP $KOS_TASK_LAST); do echo n=$n; done; echo of=$KOS_TASKS";
-    drop_script(&jobs, "script", "--array=1-19:2%2 --batch=4", body);
+    submit_script(&jobs, "script", "--array=1-19:2%2 --batch=4", body);
     assert_eq!((jobs.wait("script"), jobs.status("script", "tasks_done")), ("0\n".into(), "3".into()));
     assert_eq!(numbers("script", "n="), (1..20).step_by(2).collect::<Vec<_>>());
     assert_eq!(numbers("script", "of="), [10; 3]);
@@ -73,19 +76,19 @@ fn a_process_runs_a_batch_of_an_array() {
 #[test]
 fn a_task_that_failed_is_tried_again() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let body = "echo $KOS_TASK $KOS_ATTEMPT; [ $KOS_TASK != 1 ] || [ $KOS_ATTEMPT = 3 ]";
-    drop_script(&jobs, "again", "--array=3 --retries=2 --backoff=1", body);
+    submit_script(&jobs, "again", "--array=3 --retries=2 --backoff=1", body);
     assert_eq!(jobs.wait("again"), "0\n");
     let stdout = jobs.read("again", "stdout");
     let mut attempts: Vec<_> = stdout.lines().collect();
     attempts.sort_unstable();
     assert_eq!(attempts, ["0 1", "1 1", "1 2", "1 3", "2 1"]);
-    drop_script(&jobs, "never", "--array=2 --retries=1 --backoff=1", "exit 4$KOS_TASK");
+    submit_script(&jobs, "never", "--array=2 --retries=1 --backoff=1", "exit 4$KOS_TASK");
     assert_eq!((jobs.wait("never"), jobs.status("never", "tasks_failed")), ("41\n".into(), "2".into()));
     let tasks = jobs.read("never", "tasks");
     assert!(tasks.lines().skip(1).all(|line| line.contains("\tfailed\t2\t4")), "{tasks}");
-    drop_script(&jobs, "later", "--name=later --retries=1 --backoff=3000", "exit 4");
+    submit_script(&jobs, "later", "--name=later --retries=1 --backoff=3000", "exit 4");
     let why = "its last attempt failed; the next one begins in 50 min";
     wait_for("the first attempt", || jobs.read("later", "why") == format!("{why}\n"));
     for list in ["queue", "jobs"] {
@@ -96,12 +99,12 @@ fn a_task_that_failed_is_tried_again() {
 }
 
 #[test]
-fn jobs_follow_others_and_say_why_they_wait() {
+fn dependent_jobs_wait_and_report_why() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
-    drop_script(&jobs, "first", "--name=first", "until [ -e go ]; do sleep 0.02; done; exit 3");
-    drop_script(&jobs, "second", "--afternotok=first", "cat $KOS_MOUNT/jobs/by-name/first/wait");
-    drop_script(&jobs, "third", "--afterok=first", "echo ran");
+    let jobs = JobsDir::of(&daemon);
+    submit_script(&jobs, "first", "--name=first", "until [ -e go ]; do sleep 0.02; done; exit 3");
+    submit_script(&jobs, "second", "--afternotok=first", "cat $KOS_MOUNT/jobs/by-name/first/wait");
+    submit_script(&jobs, "third", "--afterok=first", "echo ran");
     // Poll, because the kernel sends the FUSE release only after close(2) has returned.
     for name in ["second", "third"] {
         wait_for("the close", || jobs.status(name, "state") == "\"waiting\"");
@@ -126,11 +129,11 @@ fn a_large_array_runs_to_its_end() {
     let scale: u32 = std::env::var("KOS_SCALE").map_or(1, |n| n.parse().expect("KOS_SCALE: a number"));
     let tasks = 1000 * scale;
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     // Every tenth task fails on its first attempt.
     let body = "echo $KOS_TASK; [ $KOS_ATTEMPT = 2 ] || [ $((KOS_TASK % 10)) != 0 ]";
     let options = format!("--array={tasks} --retries=1 --backoff=1 --sandbox=light");
-    drop_script(&jobs, "large", &options, body);
+    submit_script(&jobs, "large", &options, body);
     assert_eq!(jobs.wait_at_most("large", "600"), "0\n");
     let stdout = jobs.read("large", "stdout");
     let mut numbers: Vec<u32> = stdout.lines().map(|line| line.parse().expect("a number")).collect();
@@ -144,10 +147,10 @@ fn a_large_array_runs_to_its_end() {
 }
 
 #[test]
-fn a_suspended_job_stands_still() {
+fn suspended_job_makes_no_progress() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
-    drop_script(&jobs, "ticks", "--time=1h", "while :; do echo; sleep 0.02; done");
+    let jobs = JobsDir::of(&daemon);
+    submit_script(&jobs, "ticks", "--time=1h", "while :; do echo; sleep 0.02; done");
     let bytes = || jobs.read("ticks", "stdout").len();
     let ctl = |word: &str| fs::write(jobs.by_name("ticks").join("ctl"), word).expect("ctl");
     wait_for("the job to start", || bytes() > 3);
@@ -169,14 +172,14 @@ fn a_suspended_job_stands_still() {
 }
 
 #[test]
-fn a_job_saves_what_it_has_and_the_next_attempt_goes_on_from_there() {
+fn next_attempt_resumes_from_checkpoint() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     // The checkpoint signal must go only to the main process, because it would kill the children.
     let body = "n=$(cat saved 2>/dev/null || echo 0); trap 'echo $n > saved.new; mv saved.new saved' USR1\n\
                 while [ $n -lt 1000 ]; do n=$((n + 1)); sleep 0.02; [ ! -e go ] || exit 0; done";
     for sandbox in ["full", "light"] {
-        drop_script(&jobs, sandbox, &format!("--checkpoint=USR1:1 --sandbox={sandbox}"), body);
+        submit_script(&jobs, sandbox, &format!("--checkpoint=USR1:1 --sandbox={sandbox}"), body);
         let saved = || fs::read_to_string(jobs.by_name(sandbox).join("work/saved")).unwrap_or_default();
         wait_for("the second time", || saved().trim().parse::<u32>().is_ok_and(|n| n > 50));
     }
@@ -193,14 +196,14 @@ fn a_job_saves_what_it_has_and_the_next_attempt_goes_on_from_there() {
 #[test]
 fn the_policy_is_changed_while_jobs_run() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let policy = daemon.mount().join("sched/policy");
     assert!(fs::read_to_string(&policy).expect("reads").starts_with("policy = \"fifo\"\n"));
     let cores = thread::available_parallelism().expect("cores").get().max(2);
     let all = format!("--cpus={cores}");
-    drop_script(&jobs, "low", &format!("{all} --priority=2"), "while :; do echo; sleep 0.02; done");
+    submit_script(&jobs, "low", &format!("{all} --priority=2"), "while :; do echo; sleep 0.02; done");
     wait_for("the job to start", || jobs.read("low", "stdout").len() > 3);
-    drop_script(&jobs, "high", &format!("{all} --priority=9"), "echo ran");
+    submit_script(&jobs, "high", &format!("{all} --priority=9"), "echo ran");
     wait_for("a reason", || jobs.read("high", "why").contains("cpus, 0 are free on"));
     // The job appears in the queue even before the scheduler has examined it.
     let queue = fs::read_to_string(daemon.mount().join("sched/queue")).expect("reads");
@@ -213,8 +216,8 @@ fn the_policy_is_changed_while_jobs_run() {
     wait_for("the preempted job to resume", || jobs.read("low", "stdout").len() > before);
     assert_eq!(jobs.status("low", "attempt"), "1", "the job was only suspended");
     let metrics = fs::read_to_string(daemon.mount().join("sched/metrics")).expect("reads");
-    assert!(value(&metrics, "context_switches").parse::<u32>().expect("a number") > 0, "{metrics}");
-    drop_script(&jobs, "large", "--cpus=4000", "true");
+    assert!(status_value(&metrics, "context_switches").parse::<u32>().expect("a number") > 0, "{metrics}");
+    submit_script(&jobs, "large", "--cpus=4000", "true");
     wait_for("a reason", || jobs.read("large", "why").contains("no node is large enough"));
     daemon.kill();
     daemon.spawn();
@@ -223,9 +226,9 @@ fn the_policy_is_changed_while_jobs_run() {
 }
 
 #[test]
-fn nobody_holds_more_than_his_quota() {
+fn user_job_quotas_are_enforced() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let quotas = daemon.mount().join("sched/quotas");
     let copied = sh(
         "cp sched/quotas mem/copy && cp mem/copy sched/quotas && cmp mem/copy sched/quotas",
@@ -243,14 +246,14 @@ fn nobody_holds_more_than_his_quota() {
 
     let body = "touch $KOS_RESULT/begun; until [ -e $KOS_RESULT/go ]; do sleep 0.02; done";
     let has_begun = |name| jobs.by_name(name).join("result/begun").exists();
-    drop_script(&jobs, "first", "", body);
+    submit_script(&jobs, "first", "", body);
     wait_for("the job to start", || has_begun("first"));
-    drop_script(&jobs, "second", "--type=AI_INFERENCE", body);
+    submit_script(&jobs, "second", "--type=AI_INFERENCE", body);
     let why = "sched/quotas: user 0 may use 1 tasks at once; 1 are in use, and this job needs 1";
     wait_for("a reason", || jobs.read("second", "why").contains(why));
     let third = sh("printf '#!/bin/sh\n' > ../mem/third && cp ../mem/third .", &jobs.dir);
-    let said = String::from_utf8_lossy(&third.stderr).into_owned();
-    assert!(!third.status.success() && said.contains("quota exceeded"), "{said}");
+    let output = String::from_utf8_lossy(&third.stderr).into_owned();
+    assert!(!third.status.success() && output.contains("quota exceeded"), "{output}");
     assert!(jobs.why_rejected("third").starts_with("user 0 has reached the limit of 1 waiting jobs"));
     // A suspended job still counts against the quota.
     fs::write(jobs.by_name("first").join("ctl"), "suspend").expect("suspended");
@@ -269,9 +272,9 @@ fn nobody_holds_more_than_his_quota() {
 }
 
 #[test]
-fn what_others_write_their_jobs_in_is_understood() {
+fn yaml_json_kubernetes_and_slurm_specs_run() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let kubernetes = "apiVersion: batch/v1\nkind: Job\nmetadata:\n  name: k\nspec:\n  completions: 2\n  template:\n    spec:\n\
                       \x20     restartPolicy: Never\n      containers:\n      - name: c\n        image: busybox\n\
                       \x20       command: [sh, -c, \"echo of kubernetes\"]\n";
@@ -284,7 +287,7 @@ fn what_others_write_their_jobs_in_is_understood() {
         fs::write(jobs.dir.join(name), text).expect("written");
         assert_eq!((jobs.wait(name), jobs.read(name, "stdout")), ("0\n".into(), prints.into()), "{name}");
     }
-    let cpu = value(&jobs.read("slurm", "metrics"), "turnaround_seconds");
+    let cpu = status_value(&jobs.read("slurm", "metrics"), "turnaround_seconds");
     assert!(cpu.parse::<f64>().is_ok_and(|seconds| seconds < 600.0), "{cpu}");
     let removed = sh("rm -r [0-9]*", &jobs.dir);
     assert!(removed.status.success(), "{removed:?}");

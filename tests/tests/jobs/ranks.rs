@@ -6,7 +6,7 @@ use std::fs;
 use kos_tests::{Daemon, wait_for};
 use rustix::process::Signal;
 
-use super::{Jobs, value};
+use super::{JobsDir, status_value};
 
 const RANKS: usize = 4;
 
@@ -45,15 +45,15 @@ if os.path.exists("../../../mem/fail"):
 "#;
 
 #[test]
-fn parts_of_a_program_reach_each_other_and_begin_and_fail_together() {
+fn ranks_communicate_and_start_and_fail_together() {
     // Use several agents, because the ranks do not all fit on one.
     let mut daemon = Daemon::with_agents(5);
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     fs::write(jobs.dir.join("program"), PROGRAM).expect("drop");
-    let heard = |times: usize| {
+    let await_rendezvous = |times: usize| {
         wait_for("all ranks", || jobs.read("program", "stdout").matches("heard 6").count() == times);
     };
-    heard(1);
+    await_rendezvous(1);
     let begun = jobs.read("program", "stdout");
     for rank in 0..RANKS {
         assert!(begun.contains(&format!("begins 1 {rank} 0\n")), "{begun}");
@@ -61,16 +61,16 @@ fn parts_of_a_program_reach_each_other_and_begin_and_fail_together() {
     let tasks = jobs.read("program", "tasks");
     let agents = daemon.agents();
     let victim = agents.iter().find(|agent| tasks.contains(&agent.name())).expect("one of its agents");
-    victim.send(Signal::KILL);
-    heard(2);
+    victim.send_signal(Signal::KILL);
+    await_rendezvous(2);
     assert_eq!(jobs.read("program", "stdout").matches("begins 2 ").count(), RANKS, "all ranks restart");
     for file in ["fail", "end"] {
         fs::write(daemon.mem().join(file), "").expect("write");
     }
     assert_eq!(jobs.wait("program"), "7\n", "{}", jobs.read("program", "status"));
     let status = jobs.read("program", "status");
-    assert_eq!(value(&status, "state"), "\"failed\"");
-    assert!(value(&status, "reason").contains("one of its ranks"), "{status}");
+    assert_eq!(status_value(&status, "state"), "\"failed\"");
+    assert!(status_value(&status, "reason").contains("one of its ranks"), "{status}");
     fs::remove_file(daemon.mem().join("fail")).expect("removed");
     fs::write(jobs.dir.join("program"), PROGRAM).expect("drop");
     assert_eq!(jobs.wait("program"), "0\n", "{}", jobs.read("program", "stderr"));
@@ -81,9 +81,9 @@ fn parts_of_a_program_reach_each_other_and_begin_and_fail_together() {
 }
 
 #[test]
-fn a_script_of_several_machines_starts_its_tasks_on_all() {
+fn multi_node_script_starts_tasks_on_every_node() {
     let mut daemon = Daemon::with_agents(4);
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     // No agent has three cores, so both requests must be spread over several agents.
     for (name, options) in [("nodes", "-N 3"), ("tasks", "-n 3")] {
         let script = format!(

@@ -7,7 +7,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 
 use kos_tests::Daemon;
 
-use crate::{Jobs, sh, sh_as};
+use crate::{JobsDir, sh, sh_as};
 
 fn errno<T>(result: io::Result<T>) -> Option<i32> {
     result.err().expect("refused").raw_os_error()
@@ -16,7 +16,7 @@ fn errno<T>(result: io::Result<T>) -> Option<i32> {
 #[test]
 fn a_bad_specification_fails_the_close_and_says_why() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let source = tempfile::tempdir().expect("temporary directory");
     for (text, line) in [
         ("#!/bin/sh\n#KOS --color=red\n", "line 2: unknown key \"color\""),
@@ -25,9 +25,12 @@ fn a_bad_specification_fails_the_close_and_says_why() {
     ] {
         fs::write(source.path().join("bad"), text).expect("write");
         for how in ["cp", "mv"] {
-            let dropped = sh(&format!("{how} bad {}", jobs.dir.display()), source.path());
-            let said = String::from_utf8_lossy(&dropped.stderr).into_owned();
-            assert!(!dropped.status.success() && said.contains("Invalid argument"), "{how} {text}: {said}");
+            let submitted = sh(&format!("{how} bad {}", jobs.dir.display()), source.path());
+            let output = String::from_utf8_lossy(&submitted.stderr).into_owned();
+            assert!(
+                !submitted.status.success() && output.contains("Invalid argument"),
+                "{how} {text}: {output}"
+            );
             assert!(jobs.why_rejected("bad").starts_with(line), "{}", jobs.why_rejected("bad"));
             fs::write(source.path().join("bad"), text).expect("write");
         }
@@ -35,14 +38,14 @@ fn a_bad_specification_fails_the_close_and_says_why() {
     }
     assert_eq!(jobs.listed(), [""; 0]);
     fs::write(source.path().join("bad"), "#!/bin/sh\n").expect("write");
-    let dropped = sh(&format!("cp bad {}", jobs.dir.display()), source.path());
-    assert!(dropped.status.success(), "{dropped:?}");
+    let submitted = sh(&format!("cp bad {}", jobs.dir.display()), source.path());
+    assert!(submitted.status.success(), "{submitted:?}");
     assert_eq!(jobs.wait("bad"), "0\n");
     assert_eq!(fs::read_dir(jobs.dir.join("rejected")).expect("lists").count(), 0, "it was accepted");
     let large = vec![b'#'; (1 << 20) + 1];
     fs::write(source.path().join("large"), [&b"#!/bin/sh\n"[..], &large].concat()).expect("write");
-    let dropped = sh(&format!("cp large {}", jobs.dir.display()), source.path());
-    assert!(!dropped.status.success() && jobs.why_rejected("large").contains("1 MiB"));
+    let submitted = sh(&format!("cp large {}", jobs.dir.display()), source.path());
+    assert!(!submitted.status.success() && jobs.why_rejected("large").contains("1 MiB"));
     // Renaming or linking an invalid file into the directory fails immediately and leaves the source in
     // place.
     for name in ["mem/wrong", "mem/other"] {
@@ -58,10 +61,10 @@ fn a_bad_specification_fails_the_close_and_says_why() {
 /// A rejected file must be in `rejected` when close returns, even though the FUSE release comes later. A
 /// duplicate descriptor delays the release here.
 #[test]
-fn what_is_refused_is_kept_when_the_close_returns() {
+fn rejected_file_is_saved_before_close_returns() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
-    let kept = jobs.dir.join("rejected/bad");
+    let jobs = JobsDir::of(&daemon);
+    let rejected = jobs.dir.join("rejected/bad");
     let mut file = File::create(jobs.dir.join("bad")).expect("create");
     let mut copy = file.try_clone().expect("dup");
     file.write_all(b"just words\n").expect("write");
@@ -72,21 +75,21 @@ fn what_is_refused_is_kept_when_the_close_returns() {
     // SAFETY: `into_raw_fd` gives up ownership of the descriptor, so nothing else closes it.
     let closed = unsafe { libc::close(file.into_raw_fd()) };
     assert_eq!((closed, io::Error::last_os_error().raw_os_error()), (-1, Some(libc::EINVAL)));
-    assert_eq!(fs::read_to_string(&kept).expect("kept"), "just words\n");
+    assert_eq!(fs::read_to_string(&rejected).expect("kept"), "just words\n");
     assert_eq!(jobs.listed(), [""; 0]);
     // The remaining writer can still correct the file, and its close then submits the job.
     copy.set_len(0).and_then(|()| copy.rewind()).expect("truncate");
     copy.write_all(b"#!/bin/sh\n").expect("write");
     drop(copy);
     assert_eq!(jobs.wait("bad"), "0\n");
-    assert!(!kept.exists(), "it was accepted");
+    assert!(!rejected.exists(), "it was accepted");
     daemon.stop();
 }
 
 #[test]
 fn other_kinds_of_files_are_refused() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let (dir, mem) = (&jobs.dir, daemon.mem());
     let eperm = Some(libc::EPERM);
     assert_eq!(errno(symlink("/bin/true", dir.join("link"))), eperm);
@@ -123,9 +126,9 @@ fn other_kinds_of_files_are_refused() {
 }
 
 #[test]
-fn a_file_of_another_user_is_nobodys_job() {
+fn file_owned_by_another_user_is_rejected() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let mem = daemon.mem();
     let made = sh_as(4321, "printf '#!/bin/sh\\nid -u' > theirs", &mem);
     assert!(made.status.success(), "{made:?}");
@@ -151,9 +154,9 @@ fn a_file_of_another_user_is_nobodys_job() {
 }
 
 #[test]
-fn a_jobs_own_files_take_only_their_words() {
+fn job_control_files_reject_invalid_changes() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     fs::write(jobs.dir.join("x"), "#!/bin/sh\n").expect("drop");
     assert_eq!(jobs.wait("x"), "0\n");
     let own = jobs.by_name("x");

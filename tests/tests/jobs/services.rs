@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use kos_tests::{Daemon, Rng, wait_for};
 
-use super::{Jobs, sh_as};
+use super::{JobsDir, sh_as};
 
 /// A line-based test server. `echo` echoes the rest of the stream, `exit` terminates the server, and other
 /// lines return its version, instance and attempt. Its health check fails while a matching `sick-*` file
@@ -33,17 +33,17 @@ socketserver.ThreadingTCPServer(("127.0.0.1", int(os.environ["PORT"])), Answer).
 "#;
 const USER: u32 = 4321;
 
-/// Submits a version of the service `web`. Returns `../<job ID>`, which the `Jobs` helpers accept as a job
+/// Submits a version of the service `web`. Returns `../<job ID>`, which the `JobsDir` helpers accept as a job
 /// name.
-fn drop_version(jobs: &Jobs, uid: u32, version: &str, options: &str) -> String {
+fn submit_version(jobs: &JobsDir, uid: u32, version: &str, options: &str) -> String {
     let text = PROGRAM.replace("VERSION", version).replace("OPTIONS", options);
-    let dropped = sh_as(uid, &format!("cat > web <<'JOB'\n{text}JOB\n"), &jobs.dir);
-    assert!(dropped.status.success(), "{dropped:?}");
+    let submitted = sh_as(uid, &format!("cat > web <<'JOB'\n{text}JOB\n"), &jobs.dir);
+    assert!(submitted.status.success(), "{submitted:?}");
     format!("../{}", jobs.status("web", "id"))
 }
 
-fn await_why(jobs: &Jobs, job: &str, said: &str) {
-    wait_for(said, || jobs.read(job, "why").contains(said));
+fn await_why(jobs: &JobsDir, job: &str, expected: &str) {
+    wait_for(expected, || jobs.read(job, "why").contains(expected));
 }
 
 fn connect(address: &str) -> io::Result<TcpStream> {
@@ -52,33 +52,33 @@ fn connect(address: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-fn last_word(mut stream: &TcpStream, line: &str) -> String {
+fn final_request(mut stream: &TcpStream, line: &str) -> String {
     stream.write_all(line.as_bytes()).expect("asks");
     stream.shutdown(Shutdown::Write).expect("no more");
     io::read_to_string(stream).expect("an answer")
 }
 
-fn who(address: &str) -> String {
-    last_word(&connect(address).expect("connects"), "who\n")
+fn responding_instance(address: &str) -> String {
+    final_request(&connect(address).expect("connects"), "who\n")
 }
 
 /// Waits until exactly the given instances answer at `address`. Makes many requests, because each agent has
 /// its own round-robin order.
-fn await_copies(address: &str, copies: &[&str]) {
-    let heard = || (0..12).map(|_| who(address)).collect::<BTreeSet<_>>();
-    wait_for(&format!("{copies:?}"), || heard().iter().eq(copies));
+fn await_instances(address: &str, instances: &[&str]) {
+    let responses = || (0..12).map(|_| responding_instance(address)).collect::<BTreeSet<_>>();
+    wait_for(&format!("{instances:?}"), || responses().iter().eq(instances));
 }
 
 #[test]
-fn copies_take_turns_at_one_address_and_are_replaced_when_they_end_or_are_not_healthy() {
+fn instances_share_address_and_are_replaced_when_unhealthy() {
     let mut daemon = Daemon::with_agents(2);
-    let jobs = Jobs::of(&daemon);
-    let job = drop_version(&jobs, USER, "a", "--copies=3");
+    let jobs = JobsDir::of(&daemon);
+    let job = submit_version(&jobs, USER, "a", "--copies=3");
     let address = jobs.read(&job, "address");
     assert!(address.starts_with("127.0.0.1:"), "{address}");
     await_why(&jobs, &job, "3 of 3 replicas are healthy");
     assert_eq!(jobs.read(&job, "nodes").lines().count(), 2);
-    await_copies(&address, &["a-0-1", "a-1-1", "a-2-1"]);
+    await_instances(&address, &["a-0-1", "a-1-1", "a-2-1"]);
 
     // Send each instance more data than the socket buffers hold, in both directions at once.
     let bytes = Rng::new(1).bytes(16 << 20);
@@ -96,11 +96,11 @@ fn copies_take_turns_at_one_address_and_are_replaced_when_they_end_or_are_not_he
 
     let open = connect(&address).expect("connects");
     daemon.crash();
-    assert!(last_word(&open, "who\n").starts_with("a-"), "connections outlive the daemon");
+    assert!(final_request(&open, "who\n").starts_with("a-"), "connections outlive the daemon");
     fs::write(daemon.mem().join("sick-a-1-1"), "").expect("write");
-    await_copies(&address, &["a-0-1", "a-1-2", "a-2-1"]);
+    await_instances(&address, &["a-0-1", "a-1-2", "a-2-1"]);
     assert!(jobs.read(&job, "tasks").contains("it stopped passing its health check"));
-    assert_eq!(last_word(&connect(&address).expect("connects"), "exit\n"), "");
+    assert_eq!(final_request(&connect(&address).expect("connects"), "exit\n"), "");
     wait_for("its end", || jobs.read(&job, "tasks").contains("a service must keep running"));
     await_why(&jobs, &job, "3 of 3 replicas are healthy");
 
@@ -111,83 +111,86 @@ fn copies_take_turns_at_one_address_and_are_replaced_when_they_end_or_are_not_he
 }
 
 /// A guard that sets a stop flag on drop, so that background threads also exit when a test panics.
-struct Ends<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
 }
 
 #[test]
-fn a_file_of_the_same_name_replaces_the_copies_and_no_request_fails() {
+fn rolling_update_fails_no_request() {
     let mut daemon = Daemon::with_agents(2);
-    let jobs = Jobs::of(&daemon);
-    let old = drop_version(&jobs, USER, "a", "--copies=2");
+    let jobs = JobsDir::of(&daemon);
+    let old = submit_version(&jobs, USER, "a", "--copies=2");
     let address = jobs.read(&old, "address");
     await_why(&jobs, &old, "2 of 2 replicas are healthy");
     let is_over = AtomicBool::new(false);
     let ask = || {
-        let mut heard = BTreeSet::new();
+        let mut responses = BTreeSet::new();
         while !is_over.load(Ordering::SeqCst) {
-            heard.insert(who(&address));
+            responses.insert(responding_instance(&address));
             thread::sleep(Duration::from_millis(10));
         }
-        heard
+        responses
     };
-    let heard = thread::scope(|scope| {
-        let (asks, ends) = (scope.spawn(ask), Ends(&is_over));
+    let responses = thread::scope(|scope| {
+        let (asks, ends) = (scope.spawn(ask), StopOnDrop(&is_over));
         fs::write(daemon.mem().join("sick-b"), "").expect("write");
-        let broken = drop_version(&jobs, USER, "b", "--copies=2");
+        let broken = submit_version(&jobs, USER, "b", "--copies=2");
         wait_for("the unhealthy instance", || jobs.status(&broken, "tasks_running") == "1");
         await_why(
             &jobs,
             &old,
             &format!("2 of 2 replicas are healthy; job {} is replacing this job", &broken[3..]),
         );
-        let of_other = drop_version(&jobs, USER + 1, "other", "");
+        let of_other = submit_version(&jobs, USER + 1, "other", "");
         assert_ne!(jobs.read(&of_other, "address"), address);
 
         let mut open = connect(&address).expect("connects");
         open.write_all(b"who\n").and_then(|()| open.read_exact(&mut [0; 5])).expect("an answer");
-        let new = drop_version(&jobs, USER, "c", "--copies=2");
+        let new = submit_version(&jobs, USER, "c", "--copies=2");
         assert_eq!(jobs.read(&new, "address"), address);
         await_why(&jobs, &new, "2 of 2 replicas are healthy");
-        await_copies(&address, &["c-0-1", "c-1-1"]);
-        assert!(last_word(&open, "who\n").starts_with("a-"), "an old copy stays for its connections");
+        await_instances(&address, &["c-0-1", "c-1-1"]);
+        assert!(final_request(&open, "who\n").starts_with("a-"), "an old copy stays for its connections");
         for job in [old.as_str(), &broken] {
             assert_eq!(jobs.wait(job), "143\n");
             assert_eq!(jobs.status(job, "reason"), format!("\"replaced by job {}\"", &new[3..]));
         }
         await_why(&jobs, &of_other, "1 of 1 replicas are healthy");
-        assert_eq!(who(&jobs.read(&of_other, "address")), "other-0-1");
+        assert_eq!(responding_instance(&jobs.read(&of_other, "address")), "other-0-1");
         drop(ends);
         asks.join().expect("every request is answered")
     });
-    assert!(heard.iter().all(|copy| copy.starts_with(['a', 'c'])) && heard.len() > 1, "{heard:?}");
+    assert!(
+        responses.iter().all(|instance| instance.starts_with(['a', 'c'])) && responses.len() > 1,
+        "{responses:?}"
+    );
     daemon.stop();
 }
 
 #[test]
-fn old_copies_leave_first_where_that_makes_room_and_come_back_without_the_new_version() {
+fn old_instances_free_resources_and_return_if_update_is_cancelled() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let cores = thread::available_parallelism().map_or(2, |cores| cores.get().max(2));
-    let old = drop_version(&jobs, USER, "a", &format!("--copies=2 --cpus={}", cores / 2));
+    let old = submit_version(&jobs, USER, "a", &format!("--copies=2 --cpus={}", cores / 2));
     let address = jobs.read(&old, "address");
     await_why(&jobs, &old, "2 of 2 replicas are healthy");
-    let nowhere = drop_version(&jobs, USER, "b", "--on=node=nowhere");
+    let nowhere = submit_version(&jobs, USER, "b", "--on=node=nowhere");
     await_why(&jobs, &nowhere, "no node has the label node=nowhere");
     // Sleep longer than a new version waits for resources before old instances are stopped to free them.
     thread::sleep(Duration::from_secs(5));
-    await_copies(&address, &["a-0-1", "a-1-1"]);
+    await_instances(&address, &["a-0-1", "a-1-1"]);
 
     fs::write(daemon.mem().join("sick-c"), "").expect("write");
-    let broken = drop_version(&jobs, USER, "c", &format!("--cpus={cores}"));
+    let broken = submit_version(&jobs, USER, "c", &format!("--cpus={cores}"));
     wait_for("the new version to start", || jobs.status(&broken, "tasks_running") == "1");
     let waits = connect(&address).expect("connects");
     fs::write(jobs.by_name(&broken).join("ctl"), "kill").expect("ctl");
-    assert!(last_word(&waits, "who\n").starts_with("a-"), "a connection waits for a healthy copy");
-    await_copies(&address, &["a-0-2", "a-1-2"]);
+    assert!(final_request(&waits, "who\n").starts_with("a-"), "a connection waits for a healthy copy");
+    await_instances(&address, &["a-0-2", "a-1-2"]);
     daemon.stop();
 }

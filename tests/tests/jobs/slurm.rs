@@ -7,32 +7,32 @@ use std::process::{Command, Output};
 use kos_tests::{Daemon, binary, wait_for};
 use tempfile::TempDir;
 
-use crate::{Jobs, sh, sh_as, value};
+use crate::{JobsDir, sh, sh_as, status_value};
 
 /// Runs `kos` against the test's mount, in `dir` and with the extra environment variables `env`.
-fn kos(jobs: &Jobs, dir: &Path, env: &[(&str, &str)], args: &[&str]) -> Output {
+fn kos(jobs: &JobsDir, dir: &Path, env: &[(&str, &str)], args: &[&str]) -> Output {
     let mut command = Command::new(binary("kos"));
     command.args(args).arg("--mount").arg(jobs.dir.join(".."));
     command.current_dir(dir).envs(env.iter().copied()).output().expect("kos")
 }
 
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned()).concat()
 }
 
 /// Submits a bash script with the body `lines`, waits for it, and returns its exit status.
-fn run(jobs: &Jobs, name: &str, lines: &str) -> String {
+fn run(jobs: &JobsDir, name: &str, lines: &str) -> String {
     let source = TempDir::new().expect("temporary directory");
     fs::write(source.path().join(name), format!("#!/bin/bash\n{lines}\n")).expect("script");
-    let dropped = sh(&format!("cp {name} {}", jobs.dir.display()), source.path());
-    assert!(dropped.status.success(), "{dropped:?} {}", jobs.why_rejected(name));
+    let submission = sh(&format!("cp {name} {}", jobs.dir.display()), source.path());
+    assert!(submission.status.success(), "{submission:?} {}", jobs.why_rejected(name));
     jobs.wait(name)
 }
 
 #[test]
 fn a_script_finds_the_variables_of_slurm() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let lines = "#SBATCH -J vars -n 2 --mem=1G --time=10\nenv | grep ^SLURM | sort; hostname; date +%s";
     assert_eq!(run(&jobs, "vars", lines), "0\n", "{}", jobs.read("vars", "stderr"));
     let text = jobs.read("vars", "stdout");
@@ -72,7 +72,7 @@ fn a_script_finds_the_variables_of_slurm() {
 #[test]
 fn srun_runs_the_steps_of_a_script() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let steps = "#SBATCH -n 2\nset -e\nsrun -n1 --cpu-bind=q sh -c 'echo \"$0\" of $SLURM_NTASKS' '\"one\"'
         srun -l sh -c 'echo $SLURM_PROCID' | sort\nsrun -n 2 -o step-%t sh -c 'echo $SLURM_PROCID'; cat step-*
         timeout 9 srun --ntasks=2 sh -c 'exit $((SLURM_PROCID + 3))' || echo $?\nsrun -n3 true";
@@ -94,16 +94,16 @@ fn srun_runs_the_steps_of_a_script() {
 }
 
 #[test]
-fn a_users_home_outlives_his_jobs_and_is_his_alone() {
+fn home_directory_is_persistent_and_private() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let script = "[ -e ~/.cache/words ] || { mkdir -p ~/.cache; echo kept > ~/.cache/words; }; cat ~/.cache/words; echo $USER";
     for (name, sandbox) in [("a", "full"), ("b", "light")] {
         for uid in [0, 4321] {
             let name = format!("{name}{uid}");
             let drop = format!("printf '%s\\n' '#!/bin/sh' '#KOS --sandbox={sandbox}' '{script}' > {name}");
-            let dropped = sh_as(uid, &drop, &jobs.dir);
-            assert!(dropped.status.success(), "{dropped:?}");
+            let submission = sh_as(uid, &drop, &jobs.dir);
+            assert!(submission.status.success(), "{submission:?}");
             let user = if uid == 0 { "root" } else { "4321" };
             assert_eq!(jobs.wait(&name), "0\n", "{}", jobs.read(&name, "stderr"));
             assert_eq!(jobs.read(&name, "stdout"), format!("kept\n{user}\n"));
@@ -127,9 +127,9 @@ fn a_users_home_outlives_his_jobs_and_is_his_alone() {
 }
 
 #[test]
-fn the_submitters_environment_comes_along_as_export_says() {
+fn export_option_controls_inherited_environment() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let source = TempDir::new().expect("temporary directory");
     let env =
         [("SAMPLE", "se ven"), ("OTHER", "1"), ("TMPDIR", "/none"), ("SLURM_NNODES", "9"), ("KOS_CPUS", "9")];
@@ -143,7 +143,7 @@ fn the_submitters_environment_comes_along_as_export_says() {
         fs::write(source.path().join(name), format!("#!/bin/bash\n#SBATCH {options}\n{print}\n"))
             .expect("script");
         let submitted = kos(&jobs, source.path(), &env, &["submit", "--wait", name]);
-        assert!(submitted.status.success(), "{}", said(&submitted));
+        assert!(submitted.status.success(), "{}", combined_output(&submitted));
         assert_eq!(jobs.read(name, "stdout"), wanted, "{name}");
         let copy = Command::new("cp").arg(name).arg(&jobs.dir).envs(env).current_dir(source.path()).status();
         assert!(copy.expect("cp").success());
@@ -155,8 +155,8 @@ fn the_submitters_environment_comes_along_as_export_says() {
     }
     // When a shell writes the job file itself, its environment is unknown, because it may have changed since
     // the shell started.
-    let dropped = sh(&format!("export SAMPLE=1; cat all > {}/written", jobs.dir.display()), source.path());
-    assert!(dropped.status.success(), "{dropped:?}");
+    let submission = sh(&format!("export SAMPLE=1; cat all > {}/written", jobs.dir.display()), source.path());
+    assert!(submission.status.success(), "{submission:?}");
     jobs.wait("written");
     assert!(
         jobs.read("written", "why")
@@ -170,25 +170,25 @@ fn the_submitters_environment_comes_along_as_export_says() {
     assert_eq!(jobs.wait("plain"), "0\n");
     assert!(!jobs.read("plain", "stdout").contains("SAMPLE"));
     let found = sh("grep -r 'se ven' [0-9]*/spec [0-9]*/status [0-9]*/why [0-9]*/tasks ../sched", &jobs.dir);
-    assert!(found.stdout.is_empty(), "{}", said(&found));
+    assert!(found.stdout.is_empty(), "{}", combined_output(&found));
     daemon.stop();
 }
 
 #[test]
-fn each_task_of_an_array_is_known_by_a_number_of_its_own() {
+fn array_tasks_have_their_own_job_ids() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let body = "#SBATCH --array=3,5,9 --output=%j.log\necho $SLURM_JOB_ID of $SLURM_ARRAY_JOB_ID: $SLURM_ARRAY_TASK_ID";
     assert_eq!(run(&jobs, "array", body), "0\n");
     assert_eq!((jobs.status("array", "id"), jobs.status("array", "first_task_id")), ("1".into(), "2".into()));
     for (id, word, number) in [(2, "2", 3), (3, "1_5", 5), (4, "array", 9)] {
         let line = format!("{id} of 1: {number}\n");
         assert_eq!(jobs.read("array", &format!("work/{id}.log")), line);
-        let logs = said(&kos(&jobs, Path::new("/"), &[], &["logs", word]));
+        let logs = combined_output(&kos(&jobs, Path::new("/"), &[], &["logs", word]));
         assert!(logs == line || word == "array" && logs.lines().count() == 3, "{word}: {logs}");
     }
-    assert!(said(&kos(&jobs, Path::new("/"), &[], &["wait", "3"])).contains("a task of job 1"));
-    assert!(said(&kos(&jobs, Path::new("/"), &[], &["logs", "5"])).contains("no such job"));
+    assert!(combined_output(&kos(&jobs, Path::new("/"), &[], &["wait", "3"])).contains("a task of job 1"));
+    assert!(combined_output(&kos(&jobs, Path::new("/"), &[], &["logs", "5"])).contains("no such job"));
 
     let patient = "#SBATCH --array=0-2%2\ntouch $SLURM_ARRAY_TASK_ID; until [ -e go ]; do sleep 0.05; done";
     fs::write(jobs.dir.join("patient"), format!("#!/bin/bash\n{patient}\n")).expect("drop");
@@ -201,21 +201,21 @@ fn each_task_of_an_array_is_known_by_a_number_of_its_own() {
     // slot.
     for word in [format!("{id}_2"), (id + 2).to_string()] {
         let cancelled = kos(&jobs, Path::new("/"), &[], &["cancel", &word]);
-        assert!(cancelled.status.success(), "{}", said(&cancelled));
+        assert!(cancelled.status.success(), "{}", combined_output(&cancelled));
     }
     wait_for("the end of one", || jobs.status("patient", "tasks_running") == "1");
     fs::write(jobs.by_name("patient").join("work/go"), "").expect("go");
     assert_eq!(jobs.wait("patient"), "143\n");
     let status = jobs.read("patient", "status");
-    assert_eq!(["tasks_done", "tasks_failed"].map(|key| value(&status, key)), ["1", "2"], "{status}");
+    assert_eq!(["tasks_done", "tasks_failed"].map(|key| status_value(&status, key)), ["1", "2"], "{status}");
     assert!(!jobs.by_name("patient").join("work/2").exists());
     daemon.stop();
 }
 
 #[test]
-fn what_is_printed_to_one_file_keeps_its_order() {
+fn merged_output_keeps_its_order() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let lines = "#SBATCH --output=both.log\nfor n in $(seq 300); do echo $n; echo $n >&2; done; exit 3";
     assert_eq!(run(&jobs, "both", lines), "3\n");
     let wanted: String = (1..=300).map(|n| format!("{n}\n{n}\n")).collect();
@@ -228,9 +228,9 @@ fn what_is_printed_to_one_file_keeps_its_order() {
 }
 
 #[test]
-fn a_script_begins_where_it_was_submitted() {
+fn script_starts_in_submit_directory() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let dir = daemon.mem().join("project");
     fs::create_dir_all(dir.join("below")).expect("mkdir");
     for (name, text, begins) in [
@@ -239,8 +239,8 @@ fn a_script_begins_where_it_was_submitted() {
         ("other", "#!/bin/sh\npwd\n", jobs.dir.join("3/work")),
     ] {
         fs::write(dir.join(name), text).expect("script");
-        let dropped = sh(&format!("cp {name} {}", jobs.dir.display()), &dir);
-        assert!(dropped.status.success(), "{dropped:?}");
+        let submission = sh(&format!("cp {name} {}", jobs.dir.display()), &dir);
+        assert!(submission.status.success(), "{submission:?}");
         assert_eq!(jobs.wait(name), "0\n", "{}", jobs.read(name, "stderr"));
         assert_eq!(jobs.read(name, "stdout"), format!("{}\n", begins.display()));
     }
@@ -250,19 +250,19 @@ fn a_script_begins_where_it_was_submitted() {
 }
 
 #[test]
-fn a_name_means_a_job_that_can_still_be_cancelled() {
+fn cancel_by_name_prefers_unfinished_job() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     fs::write(jobs.dir.join("same"), "#!/bin/sh\nsleep 60\n").expect("drop");
     wait_for("the first", || jobs.status("same", "state") == "\"running\"");
     fs::write(jobs.dir.join("same"), "#!/bin/sh\n").expect("drop");
     assert_eq!(jobs.wait("same"), "0\n");
     let cancelled = kos(&jobs, Path::new("/"), &[], &["cancel", "same"]);
-    assert!(cancelled.status.success(), "{}", said(&cancelled));
-    let state = || value(&fs::read_to_string(jobs.dir.join("1/status")).expect("status"), "state");
+    assert!(cancelled.status.success(), "{}", combined_output(&cancelled));
+    let state = || status_value(&fs::read_to_string(jobs.dir.join("1/status")).expect("status"), "state");
     wait_for("the end", || state() == "\"cancelled\"");
     assert!(
-        said(&kos(&jobs, Path::new("/"), &[], &["cancel", "same"]))
+        combined_output(&kos(&jobs, Path::new("/"), &[], &["cancel", "same"]))
             .contains("job 2 has already finished; its state is done")
     );
     // Removing a job's symlink from `done` must not prevent `kos rm` from removing the job.

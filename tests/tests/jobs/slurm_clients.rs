@@ -9,31 +9,31 @@ use std::time::SystemTime;
 use kos_tests::{Daemon, binary, repository, wait_for};
 use serde_json::Value;
 
-use crate::{Jobs, value};
+use crate::{JobsDir, status_value};
 
-const PLACES: [&str; 6] = ["@JOB@", "@DIR@", "@USER@", "@NODE@", "@RUN@", "@TWO_DAYS_AGO@"];
+const PLACEHOLDERS: [&str; 6] = ["@JOB@", "@DIR@", "@USER@", "@NODE@", "@RUN@", "@TWO_DAYS_AGO@"];
 
 /// Replays one tool's calls in a directory on the mount that jobs can write to.
-struct Client<'a> {
+struct SlurmToolReplay<'a> {
     commands: &'a Path,
     mount: PathBuf,
     dir: PathBuf,
     name: String,
-    /// The value to substitute for each placeholder in `PLACES`.
-    known: [String; PLACES.len()],
+    /// The value to substitute for each placeholder in `PLACEHOLDERS`.
+    substitutions: [String; PLACEHOLDERS.len()],
 }
 
-impl Client<'_> {
-    fn filled(&self, text: &str) -> String {
-        PLACES
+impl SlurmToolReplay<'_> {
+    fn substitute(&self, text: &str) -> String {
+        PLACEHOLDERS
             .iter()
-            .zip(&self.known)
-            .fold(text.to_owned(), |text, (place, known)| text.replace(place, known))
+            .zip(&self.substitutions)
+            .fold(text.to_owned(), |text, (placeholder, known)| text.replace(placeholder, known))
     }
 
     fn words(&self, call: &Value) -> Vec<String> {
         let words = call["call"].as_array().expect("a call").iter();
-        words.map(|word| self.filled(word.as_str().expect("a word"))).collect()
+        words.map(|word| self.substitute(word.as_str().expect("a word"))).collect()
     }
 
     fn run(&self, words: &[String], call: &Value) -> Output {
@@ -46,7 +46,7 @@ impl Client<'_> {
         }
         if let Some(text) = call["stdin"].as_str() {
             let file = self.dir.join("stdin");
-            fs::write(&file, self.filled(text)).expect("stdin");
+            fs::write(&file, self.substitute(text)).expect("stdin");
             command.stdin(fs::File::open(file).expect("stdin"));
         }
         command.output().expect("a command")
@@ -56,7 +56,7 @@ impl Client<'_> {
         let words = self.words(call);
         let script = call["script"].as_str().map(|text| {
             let path = self.dir.join(words.last().expect("a script"));
-            fs::write(&path, self.filled(text)).expect("script");
+            fs::write(&path, self.substitute(text)).expect("script");
             path
         });
         let mut output = self.run(&words, call);
@@ -65,23 +65,23 @@ impl Client<'_> {
         }
         if words[0] == "sbatch" {
             let printed = text(&output.stdout);
-            self.known[0] = printed.rsplit(' ').next().expect("a number").trim_end().to_owned();
+            self.substitutions[0] = printed.rsplit(' ').next().expect("a number").trim_end().to_owned();
         }
-        let wanted = self.filled(call["out"].as_str().expect("what it prints"));
+        let wanted = self.substitute(call["out"].as_str().expect("what it prints"));
         let ignored = call["ignore"].as_str().unwrap_or_default();
         if call["until"] == true {
             wait_for(&format!("{}: {words:?}: {wanted}", self.name), || {
                 output = self.run(&words, call);
-                is_answered(&text(&output.stdout), &wanted, ignored)
+                output_matches(&text(&output.stdout), &wanted, ignored)
             });
         }
-        let said = format!("{}: {words:?}: {output:?}", self.name);
-        assert_eq!(output.status.code().map(i64::from), call["exit"].as_i64(), "{said}");
+        let message = format!("{}: {words:?}: {output:?}", self.name);
+        assert_eq!(output.status.code().map(i64::from), call["exit"].as_i64(), "{message}");
         assert!(
-            call["maybe"] == true || is_answered(&text(&output.stdout), &wanted, ignored),
-            "{said}: {wanted}"
+            call["maybe"] == true || output_matches(&text(&output.stdout), &wanted, ignored),
+            "{message}: {wanted}"
         );
-        assert_eq!(text(&output.stderr), call["err"].as_str().unwrap_or_default(), "{said}");
+        assert_eq!(text(&output.stderr), call["err"].as_str().unwrap_or_default(), "{message}");
     }
 }
 
@@ -91,7 +91,7 @@ fn text(bytes: &[u8]) -> String {
 
 /// Compares a command's output with the expected output. The match must be exact if `ignored` is empty.
 /// Otherwise extra lines, whitespace and the part that `ignored` names may differ.
-fn is_answered(printed: &str, wanted: &str, ignored: &str) -> bool {
+fn output_matches(printed: &str, wanted: &str, ignored: &str) -> bool {
     if ignored.is_empty() {
         return printed == wanted;
     }
@@ -117,7 +117,7 @@ fn commands(daemon: &Daemon) -> PathBuf {
     dir
 }
 
-fn client<'a>(daemon: &Daemon, commands: &'a Path, name: &str) -> Client<'a> {
+fn client<'a>(daemon: &Daemon, commands: &'a Path, name: &str) -> SlurmToolReplay<'a> {
     let dir = daemon.mem().join(name);
     fs::create_dir(&dir).expect("mkdir");
     let host = fs::read_to_string("/proc/sys/kernel/hostname").expect("hostname");
@@ -130,17 +130,17 @@ fn client<'a>(daemon: &Daemon, commands: &'a Path, name: &str) -> Client<'a> {
         &format!("run-{name}-{now}"),
         &kos_types::utc(now - 2 * 86_400)[..10],
     ];
-    Client {
+    SlurmToolReplay {
         commands,
         mount: daemon.mount(),
         dir: dir.clone(),
         name: name.to_owned(),
-        known: known.map(str::to_owned),
+        substitutions: known.map(str::to_owned),
     }
 }
 
 #[test]
-fn tools_are_answered_as_by_slurm() {
+fn recorded_tool_calls_get_slurm_compatible_output() {
     let mut daemon = Daemon::start();
     let commands = commands(&daemon);
     let files = fs::read_dir(repository().join("tests/slurm")).expect("lists").flatten();
@@ -157,7 +157,7 @@ fn tools_are_answered_as_by_slurm() {
                 client.call(&line);
                 continue;
             }
-            let [path, has] = ["file", "has"].map(|key| client.filled(line[key].as_str().expect("text")));
+            let [path, has] = ["file", "has"].map(|key| client.substitute(line[key].as_str().expect("text")));
             // Tasks print in any order.
             let sorted = |text: &str| {
                 let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
@@ -173,7 +173,7 @@ fn tools_are_answered_as_by_slurm() {
 }
 
 /// Submits a script with `sbatch` and returns the job ID.
-fn batch(client: &Client<'_>, script: &str) -> String {
+fn batch(client: &SlurmToolReplay<'_>, script: &str) -> String {
     fs::write(client.dir.join("script"), script).expect("script");
     let words = ["sbatch", "--parsable", "script"].map(str::to_owned);
     let output = client.run(&words, &Value::Null);
@@ -182,9 +182,9 @@ fn batch(client: &Client<'_>, script: &str) -> String {
 }
 
 #[test]
-fn a_job_is_warned_of_its_end_and_begins_again_when_it_asks_for_it() {
+fn job_is_signalled_before_time_limit_and_can_requeue() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let commands = commands(&daemon);
     let client = client(&daemon, &commands, "own");
     // The warning signal goes to the step's process, while the batch script continues.
@@ -204,12 +204,12 @@ fn a_job_is_warned_of_its_end_and_begins_again_when_it_asks_for_it() {
     let id = batch(&client, script);
     assert_eq!(jobs.wait("script"), "0\n", "{}", jobs.read("script", "stderr"));
     assert_eq!(jobs.read("script", "stdout"), format!("{id} first\n{id} 1\n"));
-    assert_eq!(value(&jobs.read("script", "status"), "attempt"), "2");
+    assert_eq!(status_value(&jobs.read("script", "status"), "attempt"), "2");
     daemon.stop();
 }
 
 #[test]
-fn the_commands_replace_no_others() {
+fn slurm_commands_do_not_overwrite_existing_files() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let make = || Command::new(binary("kos")).arg("slurm").arg(dir.path()).output().expect("kos");
     assert!(make().status.success() && make().status.success(), "a second time, too");
@@ -217,10 +217,10 @@ fn the_commands_replace_no_others() {
     fs::write(dir.path().join("squeue"), "the real one").expect("write");
     fs::remove_file(dir.path().join("sinfo")).expect("remove");
     let refused = make();
-    let said = text(&refused.stderr);
+    let message = text(&refused.stderr);
     assert!(
-        !refused.status.success() && said.contains("squeue: other files with these names already exist"),
-        "{said}"
+        !refused.status.success() && message.contains("squeue: other files with these names already exist"),
+        "{message}"
     );
     assert!(!dir.path().join("sinfo").exists(), "all or none");
 }
@@ -245,7 +245,7 @@ fn scancel_cancels_only_the_jobs_that_all_its_options_select() {
     // Run another job to completion first, so that a wrong cancellation would have had time to take effect.
     fs::write(client.dir.join("later"), "#!/bin/sh\n").expect("a script");
     run("sbatch later", "");
-    assert_eq!((Jobs::of(&daemon).wait("later"), state()), ("0\n".into(), "RUNNING\n".into()));
+    assert_eq!((JobsDir::of(&daemon).wait("later"), state()), ("0\n".into(), "RUNNING\n".into()));
     run("scancel --name=chosen --partition=cpu --interactive", "y\n");
     wait_for("the job to end", || run("squeue -h --name=chosen", "").is_empty());
     daemon.stop();

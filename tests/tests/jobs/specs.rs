@@ -7,10 +7,10 @@ use std::path::Path;
 use kos_core::job::spec::{Spec, parse};
 use kos_tests::{Daemon, repository, wait_for};
 
-use crate::{Jobs, sh};
+use crate::{JobsDir, sh};
 
 /// Formats a job's requested cores, memory, time and tasks like the columns of `expected.tsv`.
-fn asks(spec: &Spec) -> [String; 4] {
+fn requested_resources(spec: &Spec) -> [String; 4] {
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     let array = &spec.array;
     let tasks: Vec<_> = (0..array.count).map(|index| array.number(index).to_string()).collect();
@@ -25,28 +25,28 @@ fn asks(spec: &Spec) -> [String; 4] {
 }
 
 #[test]
-fn files_that_people_have_mean_what_their_authors_meant() {
+fn sample_specs_match_expected_results() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let specs = repository().join("tests/specs");
     let table = fs::read_to_string(specs.join("expected.tsv")).expect("the table");
     let rows = table.lines().skip(1).map(|line| line.split('\t').collect::<Vec<_>>());
     let rows: Vec<[&str; 7]> = rows.map(|row| row.try_into().expect("seven columns")).collect();
     assert_eq!(rows.len() + 1, fs::read_dir(&specs).expect("lists").count(), "each file has a line");
-    for [name, .., state, said] in &rows {
-        let dropped = sh(&format!("cp {name} {}", jobs.dir.display()), &specs);
-        assert_eq!(dropped.status.success(), *state != "refused", "{name}: {dropped:?}");
+    for [name, .., state, expected] in &rows {
+        let submitted = sh(&format!("cp {name} {}", jobs.dir.display()), &specs);
+        assert_eq!(submitted.status.success(), *state != "refused", "{name}: {submitted:?}");
         if *state == "refused" {
-            assert!(jobs.why_rejected(name).starts_with(said), "{}", jobs.why_rejected(name));
+            assert!(jobs.why_rejected(name).starts_with(expected), "{}", jobs.why_rejected(name));
         }
     }
-    for [name, cores, mem, time, tasks, state, said] in rows.iter().filter(|row| row[5] != "refused") {
+    for [name, cores, mem, time, tasks, state, expected] in rows.iter().filter(|row| row[5] != "refused") {
         let spec = parse(&fs::read(specs.join(name)).expect("reads")).expect("a specification");
-        assert_eq!(asks(&spec), [*cores, mem, time, tasks], "{name}");
+        assert_eq!(requested_resources(&spec), [*cores, mem, time, tasks], "{name}");
         if *state == "ready" {
             // The job waits only if the host has no GPU.
             if !Path::new("/dev/nvidia0").exists() {
-                wait_for("why it waits", || jobs.read(name, "why").contains(said));
+                wait_for("why it waits", || jobs.read(name, "why").contains(expected));
             }
             continue;
         }
@@ -58,7 +58,10 @@ fn files_that_people_have_mean_what_their_authors_meant() {
         if spec.array.count > 1 {
             lines.sort_unstable();
         }
-        assert!(*said == "*" && !lines.is_empty() || lines.join("|") == *said, "{name}: {stdout}{stderr}");
+        assert!(
+            *expected == "*" && !lines.is_empty() || lines.join("|") == *expected,
+            "{name}: {stdout}{stderr}"
+        );
     }
     let id = jobs.status("01-slurm-ordinary", "id");
     let file = format!("work/wordcount-{id}.out");
@@ -69,9 +72,9 @@ fn files_that_people_have_mean_what_their_authors_meant() {
 }
 
 #[test]
-fn a_file_means_the_same_however_it_was_saved() {
+fn bom_crlf_and_utf16_files_are_accepted() {
     let mut daemon = Daemon::start();
-    let jobs = Jobs::of(&daemon);
+    let jobs = JobsDir::of(&daemon);
     let saved = |text: &str| {
         let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
         let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();

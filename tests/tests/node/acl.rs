@@ -14,7 +14,7 @@ fn run(program: &str, args: &[&str], path: &Path) -> String {
 }
 
 /// Returns the file's ACL entries as getfacl prints them, with user names.
-fn list(path: &Path) -> String {
+fn acl_of(path: &Path) -> String {
     run("getfacl", &["-cpE"], path)
 }
 
@@ -34,7 +34,7 @@ fn nobody_reads(path: &Path) -> bool {
 }
 
 #[test]
-fn a_list_grants_and_shows_in_the_mode() {
+fn acl_grants_access_and_mask_shows_in_mode() {
     let mut daemon = Daemon::start();
     // Let other users traverse the test's temporary directory.
     fs::set_permissions(daemon.state().parent().expect("root"), fs::Permissions::from_mode(0o755))
@@ -47,30 +47,30 @@ fn a_list_grants_and_shows_in_the_mode() {
     assert!(nobody_reads(&path));
     assert_eq!(mode(&path), 0o640, "the mask is the group's bits");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("chmod");
-    assert!(list(&path).contains("mask::---") && !nobody_reads(&path), "chmod sets the mask");
+    assert!(acl_of(&path).contains("mask::---") && !nobody_reads(&path), "chmod sets the mask");
     run("setfacl", &["-m", "m::r"], &path);
     daemon.kill();
     daemon.spawn();
-    assert!(nobody_reads(&path) && list(&path).contains("user:nobody:r--"), "through kill -9");
+    assert!(nobody_reads(&path) && acl_of(&path).contains("user:nobody:r--"), "through kill -9");
     run("setfacl", &["-b"], &path);
-    assert!(!nobody_reads(&path) && !list(&path).contains("nobody"));
+    assert!(!nobody_reads(&path) && !acl_of(&path).contains("nobody"));
     daemon.stop();
 }
 
 #[test]
-fn defaults_are_inherited_and_the_umask_is_not_asked() {
+fn default_acl_is_inherited_and_overrides_umask() {
     let mut daemon = Daemon::start();
     let dir = daemon.mem().join("dir");
     fs::create_dir(&dir).expect("mkdir");
     run("setfacl", &["-d", "-m", "u::rwx,g::rwx,o::-,u:nobody:rw"], &dir);
     run("sh", &["-c", "umask 077; cd \"$0\" && echo x >file && mkdir sub"], &dir);
-    let file = list(&dir.join("file"));
+    let file = acl_of(&dir.join("file"));
     assert!(file.contains("user:nobody:rw-") && file.contains("mask::rw-"), "{file}");
     assert_eq!(mode(&dir.join("file")), 0o660);
-    let sub = list(&dir.join("sub"));
+    let sub = acl_of(&dir.join("sub"));
     assert!(sub.contains("default:user:nobody:rw-") && sub.contains("user:nobody:rw-"), "{sub}");
     let copy = daemon.mem().join("copy");
     run("cp", &["-a", dir.to_str().expect("utf-8")], &copy);
-    assert_eq!((list(&copy), list(&copy.join("file"))), (list(&dir), list(&dir.join("file"))));
+    assert_eq!((acl_of(&copy), acl_of(&copy.join("file"))), (acl_of(&dir), acl_of(&dir.join("file"))));
     daemon.stop();
 }

@@ -9,7 +9,7 @@ use std::thread;
 
 use kos_tests::{Daemon, Rng, wait_for};
 
-fn pass(daemon: &Daemon) {
+fn run_compaction(daemon: &Daemon) {
     let passes = daemon.metric("kos_compact_passes_total");
     daemon.ctl("compact");
     wait_for("the pass", || daemon.metric("kos_compact_passes_total") > passes);
@@ -52,14 +52,14 @@ fn a_fragmented_file_gets_few_extents_and_the_same_bytes() {
     fragment(&path, &mut data, &mut rng, (8 * BLOCKS, BLOCKS));
     let modified = fs::metadata(&path).and_then(|meta| meta.modified()).expect("stat");
     let before = stored(&daemon);
-    pass(&daemon);
+    run_compaction(&daemon);
     let joined = daemon.metric("kos_compact_extents_total");
     assert!(joined > 200, "{joined} extents");
     assert_eq!(fs::metadata(&path).and_then(|meta| meta.modified()).expect("stat"), modified);
     daemon.ctl("collect");
     assert!(stored(&daemon) < before, "{} of {before}: small stripes take more space", stored(&daemon));
     // A second pass must not rewrite the compacted file.
-    pass(&daemon);
+    run_compaction(&daemon);
     assert_eq!(daemon.metric("kos_compact_extents_total"), joined);
     daemon.stop();
     daemon.spawn();
@@ -68,7 +68,7 @@ fn a_fragmented_file_gets_few_extents_and_the_same_bytes() {
 }
 
 #[test]
-fn little_that_is_left_does_not_keep_a_stripe() {
+fn mostly_dead_stripes_are_reclaimed() {
     let mut daemon = Daemon::start();
     // Pack 200 files into a few shared stripes, then delete most of the files.
     let data = Rng::new(2).bytes(50_000);
@@ -81,7 +81,7 @@ fn little_that_is_left_does_not_keep_a_stripe() {
     }
     daemon.ctl("collect");
     let before = stored(&daemon);
-    pass(&daemon);
+    run_compaction(&daemon);
     daemon.ctl("collect");
     let after = stored(&daemon);
     let live = 10 * data.len() as u64;
@@ -95,7 +95,7 @@ fn little_that_is_left_does_not_keep_a_stripe() {
 }
 
 #[test]
-fn a_policy_reaches_what_was_there_before() {
+fn new_policy_is_applied_to_existing_data() {
     let mut daemon = Daemon::with_ram(64 << 20);
     let path = daemon.mem().join("file");
     let data = Rng::new(3).bytes((9 << 20) + 12_345);
@@ -103,12 +103,12 @@ fn a_policy_reaches_what_was_there_before() {
     File::open(&path).and_then(|file| file.sync_all()).expect("fsync");
     let before = stored(&daemon);
     set(&path, "user.kos.ec", "2+2");
-    pass(&daemon);
+    run_compaction(&daemon);
     daemon.ctl("collect");
     let after = stored(&daemon);
     assert!(after * 10 > before * 12, "twice the bytes instead of 1.5 times: {before}, then {after}");
     set(&path, "user.kos.durability", "memory");
-    pass(&daemon);
+    run_compaction(&daemon);
     daemon.ctl("collect");
     assert!(stored(&daemon) < before / 4, "it is in memory now: {}", stored(&daemon));
     daemon.stop();
@@ -161,7 +161,7 @@ fn writers_lose_nothing_to_compaction_nor_to_kills_in_it() {
             assert!(fs::read(daemon.mem().join(name)).expect("read") == *data, "{name}: wrong bytes");
         }
     }
-    pass(&daemon);
+    run_compaction(&daemon);
     daemon.ctl("collect");
     assert!(stored(&daemon) < 3 * (2 << 20), "{} bytes for 3 MiB: something leaked", stored(&daemon));
     daemon.stop();

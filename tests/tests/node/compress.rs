@@ -80,11 +80,9 @@ fn damaged_compressed_stripes_are_decoded_around_and_repaired() {
     write(&daemon.mem().join("file"), &data);
     assert!(daemon.metric("kos_bytes_saved_total") > LEN as u64 / 3);
     daemon.stop();
-    for path in daemon
-        .segments()
-        .iter()
-        .filter(|path| ["shards/0/", "shards/3/"].iter().any(|place| path.to_string_lossy().contains(place)))
-    {
+    for path in daemon.segments().iter().filter(|path| {
+        ["shards/0/", "shards/3/"].iter().any(|shard_dir| path.to_string_lossy().contains(shard_dir))
+    }) {
         let file = OpenOptions::new().read(true).write(true).open(path).expect("segment");
         for at in (0..file.metadata().expect("segment").len()).step_by(32 << 10) {
             let mut byte = [0];
@@ -110,7 +108,7 @@ fn damaged_compressed_stripes_are_decoded_around_and_repaired() {
 }
 
 #[test]
-fn random_operations_on_a_compressible_file_do_what_they_do_in_memory() {
+fn random_operations_on_compressible_file_match_model() {
     let seed = std::env::var("KOS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(7);
     eprintln!("KOS_SEED={seed}");
     let mut rng = Rng::new(seed);

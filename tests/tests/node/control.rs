@@ -10,7 +10,7 @@ use std::process::Command;
 use kos_tests::{Daemon, Rng, wait_for};
 
 /// Returns the control directory of the only node, under `nodes`.
-fn own(daemon: &Daemon) -> PathBuf {
+fn node_dir(daemon: &Daemon) -> PathBuf {
     let mut nodes = fs::read_dir(daemon.mount().join("nodes")).expect("nodes");
     nodes.next().expect("a node").expect("entry").path()
 }
@@ -65,10 +65,10 @@ fn an_open_control_file_keeps_its_contents() {
         text
     };
     let before = read(&mut file);
-    let region = File::create(daemon.mem().join("region")).expect("create");
-    region.set_len(10).expect("truncate");
+    let data_file = File::create(daemon.mem().join("region")).expect("create");
+    data_file.set_len(10).expect("truncate");
     fs::write(daemon.mem().join("region"), vec![7; 1 << 20]).expect("write");
-    region.sync_all().expect("fsync");
+    data_file.sync_all().expect("fsync");
     assert_eq!(read(&mut file), before);
     let now = fs::read_to_string(daemon.mount().join("sys/metrics")).expect("metrics");
     assert_ne!(now, before, "a new open sees the stripe");
@@ -92,11 +92,11 @@ fn the_control_tree_refuses_changes() {
 }
 
 #[test]
-fn the_node_tells_of_its_machine() {
+fn node_reports_its_hardware() {
     let mut daemon = Daemon::with_ram(64 << 20);
     fs::write(daemon.mem().join("region"), Rng::new(1).bytes(1 << 20)).expect("write");
     File::open(daemon.mount()).and_then(|root| root.sync_all()).expect("sync");
-    let read = |name: &str| fs::read_to_string(own(&daemon).join(name)).expect(name);
+    let read = |name: &str| fs::read_to_string(node_dir(&daemon).join(name)).expect(name);
     let cpu = read("cpu");
     assert!(number(&cpu, "cores") >= number(&cpu, "cores_usable") && number(&cpu, "cores_usable") > 0);
     let has_caches = Path::new("/sys/devices/system/cpu/cpu0/cache/index0").exists();
@@ -108,13 +108,13 @@ fn the_node_tells_of_its_machine() {
     assert_eq!(number(&memory, "share ai bytes_used 0 bytes_total"), ((64 << 20) * 36_u64).div_ceil(100));
     assert!(number(&memory, "daemon_bytes_peak") > 1 << 20, "{memory}");
     let disks = read("disks");
-    let places: Vec<&str> = disks.split_terminator("\n\n").collect();
-    assert_eq!(places.len(), 6, "{disks}");
-    let shards: u64 = places.iter().map(|place| number(place, "bytes_shards")).sum();
+    let shard_dirs: Vec<&str> = disks.split_terminator("\n\n").collect();
+    assert_eq!(shard_dirs.len(), 6, "{disks}");
+    let shards: u64 = shard_dirs.iter().map(|shard_dir| number(shard_dir, "bytes_shards")).sum();
     assert!((3 << 19..2 << 20).contains(&shards), "1.5 times the bytes and a little: {disks}");
-    for place in places {
-        assert!(number(place, "bytes_free") < number(place, "bytes_total"), "{place}");
-        assert!(place.contains("\nfailed no") && place.contains("\ndevice "), "{place}");
+    for shard_dir in shard_dirs {
+        assert!(number(shard_dir, "bytes_free") < number(shard_dir, "bytes_total"), "{shard_dir}");
+        assert!(shard_dir.contains("\nfailed no") && shard_dir.contains("\ndevice "), "{shard_dir}");
     }
     let is_gpu = |name: &str| name.strip_prefix("nvidia").is_some_and(|n| n.parse::<u32>().is_ok());
     let devices = fs::read_dir("/dev").expect("/dev").flatten();
@@ -124,9 +124,9 @@ fn the_node_tells_of_its_machine() {
 }
 
 #[test]
-fn ctl_takes_commands_of_root() {
+fn ctl_accepts_commands_only_from_root() {
     let mut daemon = Daemon::start();
-    let ctl = own(&daemon).join("ctl");
+    let ctl = node_dir(&daemon).join("ctl");
     let metric = |name: &str| {
         let metrics = fs::read_to_string(daemon.mount().join("sys/metrics")).expect("metrics");
         number(&metrics, name)
@@ -134,22 +134,22 @@ fn ctl_takes_commands_of_root() {
     let help = fs::read_to_string(&ctl).expect("help");
     assert!(help.starts_with("sync ") && help.contains("\ncollect "), "{help}");
 
-    let region = File::create(daemon.mem().join("region")).expect("create");
-    (&region).write_all(&[7; 100_000]).expect("write");
+    let data_file = File::create(daemon.mem().join("region")).expect("create");
+    (&data_file).write_all(&[7; 100_000]).expect("write");
     assert_eq!(metric("kos_stripes_written_total"), 0);
     // Write the command as a shell redirection would: truncate, write, close.
     fs::write(&ctl, "sync\n").expect("sync");
     assert_eq!(metric("kos_stripes_written_total"), 1);
-    region.set_len(0).expect("truncate");
+    data_file.set_len(0).expect("truncate");
     File::options().append(true).open(&ctl).and_then(|mut f| f.write_all(b"\n collect ")).expect("collect");
     assert_eq!(metric("kos_stripes_freed_total"), 1);
 
     let errno = |text: &str| fs::write(&ctl, text).expect_err("refused").raw_os_error();
     assert_eq!(errno("sync\nnonsense\n"), Some(libc::EINVAL));
     assert_eq!(errno("drain\n"), Some(libc::EOPNOTSUPP));
-    let told = events(&daemon);
+    let logged = events(&daemon);
     for line in ["ctl sync", "ctl collect", "refused ctl: \"nonsense\"", "this machine cannot be drained"] {
-        assert!(told.contains(line), "{line}: {told}");
+        assert!(logged.contains(line), "{line}: {logged}");
     }
 
     fs::set_permissions(daemon.mount().join(".."), fs::Permissions::from_mode(0o755)).expect("chmod");
@@ -173,7 +173,7 @@ fn events_are_kept_and_can_be_followed() {
     let begin = read();
     assert!(begin.contains("Z start fabricd ") && begin.contains("Z mount "), "{begin}");
     assert_eq!(read(), "", "the end");
-    fs::write(own(&daemon).join("ctl"), "collect").expect("collect");
+    fs::write(node_dir(&daemon).join("ctl"), "collect").expect("collect");
     assert!(read().ends_with("Z ctl collect\n"), "an open file grows");
     drop(file);
     daemon.stop();
@@ -185,7 +185,7 @@ fn events_are_kept_and_can_be_followed() {
     let all = events(&daemon);
     assert!(all.starts_with(&begin), "kept over the restart: {all}");
     assert!(all.contains("Z stop ") && all.matches("Z start ").count() == 2, "{all}");
-    let disks = fs::read_to_string(own(&daemon).join("disks")).expect("disks");
+    let disks = fs::read_to_string(node_dir(&daemon).join("disks")).expect("disks");
     assert_eq!(disks.matches("\nfailed no").count(), 5, "{disks}");
     daemon.stop();
 }

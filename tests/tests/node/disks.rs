@@ -5,41 +5,41 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use kos_rpc::Disks;
-use kos_tests::{Daemon, Rng, faulty_daemon, is_mounted, mark_state, wait_for};
+use kos_tests::{Daemon, Rng, faulty_daemon, is_mounted, mark_data_dir, wait_for};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 /// A daemon whose list of data directories the test edits directly, as `kos disk` does.
-struct Node {
+struct MultiDiskNode {
     daemon: Daemon,
     disks: Disks,
 }
 
-impl Node {
-    fn new(further: &[PathBuf]) -> Self {
+impl MultiDiskNode {
+    fn new(extra_dirs: &[PathBuf]) -> Self {
         let mut daemon = Daemon::unstarted(0);
-        daemon.further = further.to_vec();
-        let dirs = [&[daemon.state()], further].concat();
-        dirs.iter().for_each(|dir| mark_state(dir));
-        let disks = Disks::begun(&dirs);
+        daemon.extra_data_dirs = extra_dirs.to_vec();
+        let dirs = [&[daemon.state()], extra_dirs].concat();
+        dirs.iter().for_each(|dir| mark_data_dir(dir));
+        let disks = Disks::initial(&dirs);
         disks.write().expect("writes");
         Self { daemon, disks }
     }
 
     fn add(&mut self, dir: &Path) {
-        mark_state(dir);
+        mark_data_dir(dir);
         assert!(self.disks.add(dir));
-        self.disks.tell(dir).and_then(|()| self.disks.write()).expect("writes");
+        self.disks.write_secondary(dir).and_then(|()| self.disks.write()).expect("writes");
     }
 
-    fn leave(&mut self, dir: &Path) {
-        self.disks.leave(dir);
+    fn drain(&mut self, dir: &Path) {
+        self.disks.start_drain(dir);
         self.disks.write().expect("writes");
     }
 
     /// Returns true once the daemon has finished draining `dir`.
-    fn has_gone(&self, dir: &Path) -> bool {
+    fn is_drained(&self, dir: &Path) -> bool {
         let disks = Disks::read(&self.daemon.state()).expect("reads").expect("a list");
-        disks.find(dir).is_none_or(kos_rpc::disks::Disk::is_gone)
+        disks.find(dir).is_none_or(kos_rpc::disks::Disk::is_removed)
     }
 
     fn is_even(&self) -> bool {
@@ -55,13 +55,13 @@ fn segments(dir: &Path) -> u64 {
 }
 
 #[test]
-fn a_kill_at_any_step_of_a_disk_that_comes_and_goes_loses_nothing() {
+fn crash_during_disk_add_or_drain_loses_nothing() {
     for fault in ["disk-taken=abort@1", "disk-taken=abort@2", "disk-empty=abort@1", "disk-cleared=abort@1"] {
         println!("KOS_FAULTS={fault}");
         let root = tempfile::tempdir().expect("a directory");
         let new = root.path().join("new");
         fs::create_dir(&new).expect("mkdir");
-        let mut node = Node::new(&[]);
+        let mut node = MultiDiskNode::new(&[]);
         node.daemon.program = faulty_daemon();
         node.daemon.env = vec![("KOS_FAULTS".into(), fault.into())];
         node.daemon.spawn();
@@ -69,20 +69,21 @@ fn a_kill_at_any_step_of_a_disk_that_comes_and_goes_loses_nothing() {
         fs::write(node.daemon.mem().join("file"), &data).expect("write");
         fs::File::open(node.daemon.mount()).and_then(|root| root.sync_all()).expect("sync");
         // Waits for a condition, restarting the daemon if the failpoint aborts it.
-        let go_on = |node: &mut Node, what: &str, done: &dyn Fn(&Node) -> bool| {
-            wait_for(what, || {
-                if node.daemon.has_ended() {
-                    node.daemon.kill();
-                    node.daemon.env.clear();
-                    node.daemon.spawn();
-                }
-                !node.daemon.has_ended() && done(node)
-            });
-        };
+        let wait_with_restart =
+            |node: &mut MultiDiskNode, what: &str, done: &dyn Fn(&MultiDiskNode) -> bool| {
+                wait_for(what, || {
+                    if node.daemon.has_exited() {
+                        node.daemon.kill();
+                        node.daemon.env.clear();
+                        node.daemon.spawn();
+                    }
+                    !node.daemon.has_exited() && done(node)
+                });
+            };
         node.add(&new);
-        go_on(&mut node, "its share", &|_| segments(&new) > 4 << 20);
-        node.leave(&new);
-        go_on(&mut node, "its end", &|node| node.has_gone(&new));
+        wait_with_restart(&mut node, "its share", &|_| segments(&new) > 4 << 20);
+        node.drain(&new);
+        wait_with_restart(&mut node, "its end", &|node| node.is_drained(&new));
         assert!(node.daemon.env.is_empty(), "{fault}: it has come");
         assert_eq!(fs::read_dir(&new).expect("lists").count(), 0);
         assert!(fs::read(node.daemon.mem().join("file")).expect("read") == data);
@@ -96,16 +97,16 @@ fn a_kill_at_any_step_of_a_disk_that_comes_and_goes_loses_nothing() {
 }
 
 #[test]
-fn a_disk_that_nobody_must_use_fills_as_the_others() {
+fn added_disk_is_balanced_even_if_placement_is_valid() {
     let root = tempfile::tempdir().expect("a directory");
     let dirs = ["a", "b", "c"].map(|name| root.path().join(name));
     for dir in &dirs {
         fs::create_dir(dir).expect("mkdir");
         mount("tmpfs", dir, "tmpfs", MountFlags::empty(), Some(c"size=400m")).expect("tmpfs");
     }
-    let mut node = Node::new(&dirs[..2]);
+    let mut node = MultiDiskNode::new(&dirs[..2]);
     mount("tmpfs", node.daemon.state(), "tmpfs", MountFlags::empty(), Some(c"size=400m")).expect("tmpfs");
-    mark_state(&node.daemon.state());
+    mark_data_dir(&node.daemon.state());
     node.disks.write().expect("writes");
     node.daemon.spawn();
     let data = Rng::new(61).bytes(150 << 20);

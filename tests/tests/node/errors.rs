@@ -16,9 +16,9 @@ fn faulty() -> Daemon {
 }
 
 #[test]
-fn errors_are_told_once() {
-    each_descriptor_is_told_of_an_error_once();
-    a_failed_flush_in_the_background_is_told_at_close();
+fn flush_errors_are_reported_once() {
+    each_descriptor_reports_error_once();
+    background_flush_failure_is_reported_at_close();
 }
 
 /// Closes a file and returns the result of close(2), which dropping a `File` discards.
@@ -29,7 +29,7 @@ fn close(file: File) -> io::Result<()> {
     if closed == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-fn each_descriptor_is_told_of_an_error_once() {
+fn each_descriptor_reports_error_once() {
     let errno = |result: io::Result<()>| result.err().and_then(|e| e.raw_os_error());
     let mut daemon = faulty();
     let path = daemon.mem().join("file");
@@ -49,7 +49,7 @@ fn each_descriptor_is_told_of_an_error_once() {
     daemon.stop();
 }
 
-fn a_failed_flush_in_the_background_is_told_at_close() {
+fn background_flush_failure_is_reported_at_close() {
     let mut daemon = faulty();
     let path = daemon.mem().join("file");
     let mut file = File::create(&path).expect("create");

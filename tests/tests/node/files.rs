@@ -41,7 +41,7 @@ fn a_tree_survives_copying_and_a_restart() {
 }
 
 #[test]
-fn the_kernel_remembers_paths_for_a_second() {
+fn kernel_caches_lookups() {
     const STATS: u64 = 2000;
     let mut daemon = Daemon::start();
     let file = daemon.mem().join("file");
@@ -64,20 +64,20 @@ fn the_kernel_remembers_paths_for_a_second() {
 
 /// A persistent file handle from name_to_handle_at(2). NFS clients may hold such a handle for days.
 #[repr(C)]
-struct Handle {
+struct NfsFileHandle {
     head: libc::file_handle,
     bytes: [u8; 128],
 }
 
 #[expect(unsafe_code, reason = "no safe wrapper knows file handles")]
-impl Handle {
+impl NfsFileHandle {
     fn of(path: &Path) -> Self {
         let path = CString::new(path.as_os_str().as_bytes()).expect("a path");
         let head = libc::file_handle { handle_bytes: 128, handle_type: 0, f_handle: [] };
         let (mut handle, mut mount) = (Self { head, bytes: [0; 128] }, 0);
         // SAFETY: `path` is NUL-terminated, and `handle` has space for the 128 bytes that `handle_bytes`
         // declares.
-        let told = unsafe {
+        let result = unsafe {
             libc::name_to_handle_at(
                 libc::AT_FDCWD,
                 path.as_ptr(),
@@ -86,7 +86,7 @@ impl Handle {
                 0,
             )
         };
-        assert_eq!(told, 0, "{}", io::Error::last_os_error());
+        assert_eq!(result, 0, "{}", io::Error::last_os_error());
         handle
     }
 
@@ -107,7 +107,7 @@ fn handles_of_files_outlive_the_mount() {
     fs::create_dir_all(&dir).expect("directories");
     fs::write(dir.join("file"), "text").expect("write");
     fs::write(&gone, "").expect("write");
-    let mut handles = [dir.join("file"), dir, gone.clone()].map(|path| Handle::of(&path));
+    let mut handles = [dir.join("file"), dir, gone.clone()].map(|path| NfsFileHandle::of(&path));
     fs::remove_file(gone).expect("remove");
     daemon.stop();
     daemon.spawn();
@@ -115,23 +115,26 @@ fn handles_of_files_outlive_the_mount() {
     let [file, dir, gone] = handles.each_mut().map(|handle| handle.open(&mount));
     assert_eq!(io::read_to_string(file.expect("the file")).expect("reads"), "text");
     let dir = dir.expect("the directory");
-    let place = format!("/proc/self/fd/{}", dir.as_raw_fd());
-    assert_eq!(fs::read_link(&place).expect("its path"), daemon.mem().join("a/b"));
+    let fd_path = format!("/proc/self/fd/{}", dir.as_raw_fd());
+    assert_eq!(fs::read_link(&fd_path).expect("its path"), daemon.mem().join("a/b"));
     assert_eq!(gone.expect_err("it is gone").raw_os_error(), Some(libc::ESTALE));
     drop((mount, dir));
     daemon.stop();
 }
 
 #[test]
-fn what_chattr_fixes_stays_as_it_is_for_root_too() {
+fn immutable_and_append_flags_also_restrict_root() {
     let mut daemon = Daemon::start();
     let mem = daemon.mem();
     // Asserts that each command fails with `EPERM`.
     let denied = |commands: &[&str]| {
         for command in commands {
             let out = Command::new("bash").args(["-c", command]).current_dir(&mem).output().expect("bash");
-            let said = String::from_utf8_lossy(&out.stderr);
-            assert!(!out.status.success() && said.contains("Operation not permitted"), "{command}: {said}");
+            let output = String::from_utf8_lossy(&out.stderr);
+            assert!(
+                !out.status.success() && output.contains("Operation not permitted"),
+                "{command}: {output}"
+            );
         }
     };
     let done = |command: &str| run("bash", &["-c", command].map(Path::new));
@@ -206,7 +209,7 @@ fn a_shared_mapping_writes_through() {
 }
 
 #[test]
-fn a_mount_in_use_is_cut_off_and_loses_nothing() {
+fn stopping_busy_mount_loses_no_writes() {
     let mut daemon = Daemon::start();
     let path = daemon.mem().join("in-use");
     fs::write(&path, vec![1; 1 << 20]).expect("write");
@@ -238,7 +241,7 @@ fn a_mount_in_use_is_cut_off_and_loses_nothing() {
 }
 
 #[test]
-fn random_writes_equal_a_vector() {
+fn random_writes_match_model() {
     let mut daemon = Daemon::start();
     for seed in 0..4 {
         let path = daemon.mem().join(format!("random-{seed}"));
@@ -278,7 +281,7 @@ fn random_writes_equal_a_vector() {
 }
 
 #[test]
-fn reads_go_on_while_what_they_read_is_replaced_and_freed() {
+fn reads_succeed_while_stripes_are_replaced_and_freed() {
     let mut daemon = Daemon::start();
     let path = daemon.mem().join("busy");
     fs::write(&path, vec![1; 1 << 20]).expect("write");
@@ -453,7 +456,7 @@ fn a_listing_holds_every_entry_once() {
 }
 
 #[test]
-fn a_clone_takes_no_space_and_no_inode_number_comes_again() {
+fn clone_uses_no_space_and_inode_numbers_are_not_reused() {
     const LEN: usize = 20 << 20;
     // Measure usage in the memory tier, which, unlike the disk, is not shared with other tests.
     let mut daemon = Daemon::with_ram(256 << 20);
@@ -504,7 +507,7 @@ fn a_clone_takes_no_space_and_no_inode_number_comes_again() {
 
 /// Uses kosfs directories as overlayfs layers, as Docker, podman and containerd do.
 #[test]
-fn an_overlay_lies_on_a_directory() {
+fn overlayfs_works_on_kosfs() {
     let mut daemon = Daemon::start();
     let script = "set -e; mkdir -p lower/dir upper work merged; echo old | tee lower/changed lower/removed lower/dir/inner
         mount -t overlay none -o lowerdir=lower,upperdir=upper,workdir=work merged
@@ -512,8 +515,8 @@ fn an_overlay_lies_on_a_directory() {
         rm -r merged/dir; mkdir merged/dir; cat merged/moved; ls merged merged/dir; cat lower/changed";
     let run = Command::new("unshare").args(["-m", "bash", "-c", script]).current_dir(daemon.mem()).output();
     let out = run.expect("unshare");
-    let said = String::from_utf8_lossy(&out.stdout);
-    assert!(out.status.success(), "{said}{}", String::from_utf8_lossy(&out.stderr));
-    assert_eq!(said, "old\nold\nnew\nmerged:\ndir\nmoved\n\nmerged/dir:\nold\n");
+    let output = String::from_utf8_lossy(&out.stdout);
+    assert!(out.status.success(), "{output}{}", String::from_utf8_lossy(&out.stderr));
+    assert_eq!(output, "old\nold\nnew\nmerged:\ndir\nmoved\n\nmerged/dir:\nold\n");
     daemon.stop();
 }

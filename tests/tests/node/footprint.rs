@@ -18,7 +18,7 @@ const IDLE: u64 = 384 * MIB;
 /// The documented extra bytes of daemon memory per inode in the kernel's cache.
 const PER_INODE: u64 = 100;
 /// Interval between samples of the daemon's memory use.
-const LOOK: Duration = Duration::from_millis(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the workload multiplier `KOS_SCALE`, which the soak run raises.
 fn scale() -> u64 {
@@ -26,7 +26,7 @@ fn scale() -> u64 {
 }
 
 /// Returns the daemon's resident anonymous memory, which excludes mapped files and the memory tier.
-fn own_bytes(pid: u32) -> u64 {
+fn anonymous_rss(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("RssAnon");
     line.trim().strip_suffix(" kB").expect("kB").parse::<u64>().expect("a number") << 10
@@ -34,12 +34,12 @@ fn own_bytes(pid: u32) -> u64 {
 
 /// Runs `work` and returns the daemon's peak memory use during it.
 fn peak(pid: u32, what: &str, work: impl FnOnce()) -> u64 {
-    let (most, ended) = (AtomicU64::new(own_bytes(pid)), AtomicBool::new(false));
+    let (most, ended) = (AtomicU64::new(anonymous_rss(pid)), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !ended.load(Ordering::Relaxed) {
-                most.fetch_max(own_bytes(pid), Ordering::Relaxed);
-                std::thread::sleep(LOOK);
+                most.fetch_max(anonymous_rss(pid), Ordering::Relaxed);
+                std::thread::sleep(SAMPLE_INTERVAL);
             }
         });
         let ends = EndWhenDropped(&ended);
@@ -47,7 +47,7 @@ fn peak(pid: u32, what: &str, work: impl FnOnce()) -> u64 {
         drop(ends);
     });
     let most = most.into_inner();
-    println!("{what}: {} MiB at most, {} MiB after it", most / MIB, own_bytes(pid) / MIB);
+    println!("{what}: {} MiB at most, {} MiB after it", most / MIB, anonymous_rss(pid) / MIB);
     most
 }
 
@@ -103,7 +103,7 @@ fn small(dir: &Path, thread: u64, count: u64) {
 }
 
 #[test]
-fn memory_stays_below_what_is_stated() {
+fn memory_stays_within_documented_limits() {
     let mut daemon = Daemon::with_ram(128 * MIB);
     let pid = daemon.pid();
     for class in ["memory", "disk"] {
@@ -141,14 +141,14 @@ fn memory_stays_below_what_is_stated() {
     });
     assert!(most < BOUND + (entries + 4 * count) * PER_INODE, "a large directory: {} MiB", most / MIB);
     let idle = IDLE + (entries + 4 * count) * PER_INODE;
-    wait_for("memory given back", || own_bytes(pid) < idle);
-    println!("idle: {} MiB", own_bytes(pid) / MIB);
+    wait_for("memory given back", || anonymous_rss(pid) < idle);
+    println!("idle: {} MiB", anonymous_rss(pid) / MIB);
     daemon.stop();
 }
 
 /// Creating and deleting many files must not make the daemon grow.
 #[test]
-fn what_is_gone_takes_no_memory() {
+fn deleted_files_leak_no_memory() {
     // Allow for RocksDB's two 32 MiB memtables, which fill and flush during the test.
     const NOISE: u64 = 80 * MIB;
     let mut daemon = Daemon::start();
@@ -174,7 +174,7 @@ fn what_is_gone_takes_no_memory() {
         fs::remove_dir_all(&dir).expect("remove");
     };
     in_threads(turn);
-    let before = own_bytes(pid);
+    let before = anonymous_rss(pid);
     let most = peak(pid, "names that come and go", || (0..4).for_each(|_| in_threads(turn)));
     assert!(most < before + NOISE, "{} MiB before, then {} MiB", before / MIB, most / MIB);
     daemon.stop();

@@ -97,7 +97,7 @@ fn a_large_directory_is_listed_while_it_grows() {
 }
 
 #[test]
-fn few_open_files_are_raised_or_refused() {
+fn low_open_file_limit_is_raised_or_refused() {
     let mut daemon = Daemon::unstarted(0);
     let limited = |limit: &str| {
         let mut command = Command::new("prlimit");
@@ -106,8 +106,8 @@ fn few_open_files_are_raised_or_refused() {
         command
     };
     let refused = limited("256:256").output().expect("prlimit");
-    let told = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && told.contains("256 open files is too low"), "{told}");
+    let stderr = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && stderr.contains("256 open files is too low"), "{stderr}");
 
     // A low soft limit is common. The daemon must raise it to the hard limit.
     let mut child = limited("40:1024").stderr(Stdio::null()).spawn().expect("prlimit");

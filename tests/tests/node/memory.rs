@@ -63,7 +63,7 @@ fn fsynced_memory_survives_kill_and_moves_to_disk_at_the_end() {
 }
 
 #[test]
-fn a_full_budget_goes_on_on_disk() {
+fn full_memory_tier_overflows_to_disk() {
     let mut daemon = Daemon::with_ram(16 * MIB);
     let dir = class_dir(&daemon, "memory");
     let data = Rng::new(2).bytes(40 << 20);
@@ -77,7 +77,7 @@ fn a_full_budget_goes_on_on_disk() {
 }
 
 #[test]
-fn a_reboot_takes_memory_and_nothing_else() {
+fn reboot_loses_only_memory_class_data() {
     let mut daemon = Daemon::with_ram(64 * MIB);
     let dir = class_dir(&daemon, "memory");
     let data = Rng::new(3).bytes(2 << 20);
@@ -97,7 +97,7 @@ fn a_reboot_takes_memory_and_nothing_else() {
 }
 
 #[test]
-fn policies_are_inherited_and_answered() {
+fn policies_are_inherited_and_readable() {
     let mut daemon = Daemon::start();
     let value = |path: &Path, name: &str| {
         let out = Command::new("getfattr")

@@ -8,8 +8,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use kos_tests::power::{Disk, PowerFs};
-use kos_tests::{Daemon, Rng, mark_state, repository, wait_for};
+use kos_tests::power::{PowerFs, SimulatedDisk};
+use kos_tests::{Daemon, Rng, mark_data_dir, repository, wait_for};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
 
@@ -31,7 +31,7 @@ fn put_all(daemon: &Daemon) {
 
 /// Counts the intact test files. A file may be missing, unreadable or empty, but wrong contents cause a
 /// panic.
-fn found(daemon: &Daemon) -> u64 {
+fn count_intact(daemon: &Daemon) -> u64 {
     let is_whole = |number: &u64| match fs::read(daemon.mem().join(number.to_string())) {
         Ok(bytes) if bytes.is_empty() => false,
         Ok(bytes) => {
@@ -50,7 +50,7 @@ fn found(daemon: &Daemon) -> u64 {
 }
 
 /// Returns the RocksDB files with the extension `ending`, largest first.
-fn tables(daemon: &Daemon, ending: &str) -> Vec<PathBuf> {
+fn rocksdb_files(daemon: &Daemon, ending: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(daemon.state().join("meta")).expect("tables");
     let mut files: Vec<_> = files.map(|file| file.expect("file").path()).collect();
     files.retain(|path| path.extension().is_some_and(|found| found == ending));
@@ -77,8 +77,8 @@ fn shards(daemon: &Daemon) -> BTreeMap<PathBuf, Vec<u8>> {
 /// loss and starts the daemon.
 fn refused_until_the_loss_is_accepted(daemon: &mut Daemon) {
     let before = shards(daemon);
-    let said = daemon.try_spawn().expect_err("damaged");
-    assert!(said.contains("kos up --accept-loss"), "{said}");
+    let output = daemon.try_spawn().expect_err("damaged");
+    assert!(output.contains("kos up --accept-loss"), "{output}");
     assert!(shards(daemon) == before, "shards were deleted");
     fs::write(daemon.state().join("accept-loss"), "").expect("accept");
     daemon.spawn();
@@ -86,39 +86,39 @@ fn refused_until_the_loss_is_accepted(daemon: &mut Daemon) {
 }
 
 #[test]
-fn an_orderly_end_leaves_nothing_that_a_damaged_log_could_lose() {
+fn log_corruption_after_clean_shutdown_loses_nothing() {
     let mut daemon = Daemon::start();
     put_all(&daemon);
     daemon.stop();
-    for log in tables(&daemon, "log") {
+    for log in rocksdb_files(&daemon, "log") {
         let len = fs::metadata(&log).expect("log").len();
         flip(&log, (0..len).step_by(1000));
     }
     daemon.spawn();
-    assert_eq!(found(&daemon), FILES);
+    assert_eq!(count_intact(&daemon), FILES);
     daemon.stop();
 }
 
 #[test]
-fn what_was_synced_is_not_given_up_for_a_damaged_log() {
+fn corrupted_log_with_synced_changes_blocks_startup() {
     let mut daemon = Daemon::start();
     put_all(&daemon);
     daemon.kill();
-    let log = tables(&daemon, "log").swap_remove(0);
+    let log = rocksdb_files(&daemon, "log").swap_remove(0);
     let middle = fs::metadata(&log).expect("log").len() / 2;
     assert!(middle > 10_000, "the log has what was written");
     flip(&log, [middle]);
     daemon.try_spawn().expect_err("damaged");
     flip(&log, [middle]);
     daemon.spawn();
-    assert_eq!(found(&daemon), FILES, "as it was");
+    assert_eq!(count_intact(&daemon), FILES, "as it was");
     // Fill the log again, because the replayed entries have been moved to SST files.
     put_all(&daemon);
     daemon.kill();
-    let log = tables(&daemon, "log").swap_remove(0);
+    let log = rocksdb_files(&daemon, "log").swap_remove(0);
     flip(&log, [fs::metadata(&log).expect("log").len() / 2]);
     refused_until_the_loss_is_accepted(&mut daemon);
-    assert!(found(&daemon) > 0, "what is left can be read");
+    assert!(count_intact(&daemon) > 0, "what is left can be read");
     put(&daemon.mem().join("new"), b"new").expect("a write after recovery");
     daemon.stop();
     daemon.spawn();
@@ -126,11 +126,11 @@ fn what_was_synced_is_not_given_up_for_a_damaged_log() {
 }
 
 #[test]
-fn a_damaged_table_is_refused_and_the_rest_of_it_can_be_had() {
+fn corrupted_sst_blocks_startup_until_loss_is_accepted() {
     let mut daemon = Daemon::start();
     put_all(&daemon);
     daemon.stop();
-    let table = tables(&daemon, "sst").swap_remove(0);
+    let table = rocksdb_files(&daemon, "sst").swap_remove(0);
     // Aim at the shard index, whose keys sort last and so precede the SST file's own index and footer.
     let len = fs::metadata(&table).expect("table").len();
     flip(&table, (len / 2..len * 3 / 4).step_by(512));
@@ -138,7 +138,7 @@ fn a_damaged_table_is_refused_and_the_rest_of_it_can_be_had() {
     let kept = daemon.state().join("meta.damaged");
     assert!(kept.join("CURRENT").exists(), "the damaged tables are kept");
     put(&daemon.mem().join("new"), b"new").expect("a write after recovery");
-    assert!(found(&daemon) < FILES);
+    assert!(count_intact(&daemon) < FILES);
     daemon.stop();
 }
 
@@ -147,13 +147,13 @@ const ATTRIBUTE: &str = "user.large";
 
 /// Starts a populated node with two data directories, after applying `damage` to the largest SST file of the
 /// first metadata mirror.
-fn with_a_copy(damage: impl FnOnce(&Path)) -> (Daemon, tempfile::TempDir) {
+fn start_with_damaged_mirror(damage: impl FnOnce(&Path)) -> (Daemon, tempfile::TempDir) {
     let mut daemon = Daemon::unstarted(0);
     let second = tempfile::tempdir().expect("directory");
-    daemon.further.push(second.path().to_owned());
+    daemon.extra_data_dirs.push(second.path().to_owned());
     daemon.program = kos_tests::faulty_daemon();
     daemon.env.push(("KOS_HASTE".into(), "10".into()));
-    daemon.be_supervised();
+    daemon.enable_supervisor();
     daemon.spawn();
     put_all(&daemon);
     let value = Rng::new(FILES).bytes(50_000);
@@ -162,16 +162,16 @@ fn with_a_copy(damage: impl FnOnce(&Path)) -> (Daemon, tempfile::TempDir) {
         setxattr(daemon.mem().join("0"), name, value, XattrFlags::empty()).expect("setxattr");
     }
     daemon.stop();
-    damage(&tables(&daemon, "sst")[0]);
+    damage(&rocksdb_files(&daemon, "sst")[0]);
     daemon.spawn();
     (daemon, second)
 }
 
 #[test]
-fn a_start_that_meets_damage_goes_on_with_another_copy() {
+fn corruption_at_startup_switches_to_mirror() {
     let all = |table: &Path| flip(table, (0..fs::metadata(table).expect("table").len()).step_by(512));
-    let (mut daemon, _second) = with_a_copy(all);
-    assert_eq!(found(&daemon), FILES);
+    let (mut daemon, _second) = start_with_damaged_mirror(all);
+    assert_eq!(count_intact(&daemon), FILES);
     let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
     assert!(events.contains("; continuing with "), "{events}");
     wait_for("a new copy", || daemon.log().matches("now has an up-to-date metadata").count() == 2);
@@ -179,9 +179,9 @@ fn a_start_that_meets_damage_goes_on_with_another_copy() {
 }
 
 #[test]
-fn damage_that_is_met_while_the_node_runs_has_it_go_on_with_another_copy() {
+fn corruption_at_runtime_switches_to_mirror() {
     let value = Rng::new(FILES).bytes(50_000);
-    let (mut daemon, _second) = with_a_copy(|table| {
+    let (mut daemon, _second) = start_with_damaged_mirror(|table| {
         let bytes = fs::read(table).expect("table");
         let at = bytes.windows(64).position(|found| *found == value[..64]).expect("the attribute");
         flip(table, [at as u64 + 10_000]);
@@ -194,32 +194,32 @@ fn damage_that_is_met_while_the_node_runs_has_it_go_on_with_another_copy() {
     let health = || fs::read_to_string(daemon.mount().join("sys/health")).unwrap_or_default();
     wait_for("the warning", || health().contains("uses another mirror"));
     wait_for("the next daemon", || health() == "ok\n");
-    assert_eq!((read(), found(&daemon)), (Ok(true), FILES));
+    assert_eq!((read(), count_intact(&daemon)), (Ok(true), FILES));
     daemon.stop();
 }
 
 /// After a disk quota or I/O error, RocksDB rejects all further writes. The node must report this, and
 /// recover once the fault clears.
 #[test]
-fn metadata_that_was_refused_is_told_and_goes_on_by_itself() {
-    for (errno, told) in [(Errno::DQUOT, Some(ErrorKind::StorageFull)), (Errno::IO, None)] {
+fn metadata_write_failure_is_reported_and_recovers() {
+    for (errno, expected_kind) in [(Errno::DQUOT, Some(ErrorKind::StorageFull)), (Errno::IO, None)] {
         let mut daemon = Daemon::unstarted(0);
         daemon.program = kos_tests::faulty_daemon();
         daemon.env.push(("KOS_HASTE".into(), "10".into()));
-        daemon.be_supervised();
-        let power = PowerFs::mount(&daemon.state(), Disk::new(1 << 30));
-        mark_state(&daemon.state());
+        daemon.enable_supervisor();
+        let power = PowerFs::mount(&daemon.state(), SimulatedDisk::new(1 << 30));
+        mark_data_dir(&daemon.state());
         daemon.spawn();
         let (kept, new) = (daemon.mem().join("kept"), daemon.mem().join("new"));
         put(&kept, &[7; LEN]).expect("write");
         let health = || fs::read_to_string(daemon.mount().join("sys/health")).expect("health");
         wait_for("health", || health() == "ok\n");
-        power.refuse(Some(("meta", errno)));
+        power.inject_error(Some(("meta", errno)));
         let refused = put(&new, &[8; LEN]).expect_err("refused");
-        assert!(told.is_none_or(|told| refused.kind() == told), "{refused}");
+        assert!(expected_kind.is_none_or(|expected_kind| refused.kind() == expected_kind), "{refused}");
         wait_for("the warning", || health().contains("the metadata accepts no changes"));
         assert!(fs::read(&kept).expect("reads still work") == [7; LEN]);
-        power.refuse(None);
+        power.inject_error(None);
         wait_for("changes", || put(&new, &[9; LEN]).is_ok());
         wait_for("health", || health() == "ok\n");
         assert!(fs::read(&kept).expect("read") == [7; LEN] && fs::read(&new).expect("read") == [9; LEN]);
@@ -233,7 +233,7 @@ fn metadata_that_was_refused_is_told_and_goes_on_by_itself() {
 /// Opens the archived data directory of each on-disk format, and compares its files with the recorded
 /// listing.
 #[test]
-fn states_of_earlier_programs_open_whole() {
+fn data_dirs_from_older_versions_open_intact() {
     let states = repository().join("tests/states");
     let mut tried = 0;
     for entry in fs::read_dir(&states).expect("states") {
@@ -267,14 +267,14 @@ fn metadata_of_another_format_is_refused_before_anything_is_deleted() {
     put_all(&daemon);
     daemon.stop();
     {
-        let tables = rocksdb::DB::open_default(daemon.state().join("meta")).expect("tables");
-        let mut state = tables.get(b"M").expect("read").expect("a state");
+        let db = rocksdb::DB::open_default(daemon.state().join("meta")).expect("tables");
+        let mut state = db.get(b"M").expect("read").expect("a state");
         state[0] = 99;
-        tables.put(b"M", state).expect("write");
+        db.put(b"M", state).expect("write");
         // Simulate a format that stores its shard index differently, so that all shards would look
         // unreferenced.
-        let shards: Vec<_> = tables.prefix_iterator(b"s").map(|pair| pair.expect("pair").0).collect();
-        shards.iter().filter(|key| key[0] == b's').for_each(|key| tables.delete(key).expect("delete"));
+        let shards: Vec<_> = db.prefix_iterator(b"s").map(|pair| pair.expect("pair").0).collect();
+        shards.iter().filter(|key| key[0] == b's').for_each(|key| db.delete(key).expect("delete"));
     }
     let before = shards(&daemon);
     daemon.try_spawn().expect_err("another format");

@@ -136,7 +136,7 @@ fn reads_as_user(path: &Path) -> bool {
 }
 
 #[test]
-fn one_is_taken_by_itself_in_which_everybody_reads_what_he_could() {
+fn automatic_snapshot_is_taken_and_preserves_permissions() {
     let mut daemon = Daemon::start();
     // Let other users traverse the test's temporary directory.
     fs::set_permissions(daemon.state().parent().expect("root"), PermissionsExt::from_mode(0o755))
@@ -165,7 +165,7 @@ fn one_is_taken_by_itself_in_which_everybody_reads_what_he_could() {
 }
 
 #[test]
-fn a_full_pool_gets_back_what_only_such_a_one_holds() {
+fn full_pool_deletes_automatic_snapshots() {
     let daemon = Daemon::on_disk(500 * MIB as u64);
     let (mem, mut rng) = (daemon.mem(), Rng::new(5));
     let free = || {
@@ -196,7 +196,7 @@ fn a_full_pool_gets_back_what_only_such_a_one_holds() {
 }
 
 #[test]
-fn a_full_memory_tier_gets_back_what_only_such_a_one_holds() {
+fn full_memory_tier_deletes_automatic_snapshots() {
     let daemon = Daemon::with_ram(64 * MIB as u64);
     let (mem, data) = (daemon.mem(), Rng::new(6).bytes(28 * MIB));
     for (name, value) in [("user.kos.durability", "memory"), ("user.kos.pin", "ram")] {

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use kos_tests::second::Second;
+use kos_tests::second_mount::SecondMount;
 use kos_tests::{Daemon, Rng, wait_for};
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate};
 
@@ -31,7 +31,7 @@ fn quota(path: &Path, name: &str, value: &str) {
 }
 
 #[test]
-fn a_full_pool_refuses_the_write_and_keeps_what_it_took() {
+fn full_pool_refuses_write_and_keeps_accepted_data() {
     let mut daemon = Daemon::on_disk(500 * MIB as u64);
     let mem = daemon.mem();
     let mut rng = Rng::new(1);
@@ -104,7 +104,7 @@ fn a_quota_refuses_the_write_that_grows() {
 }
 
 #[test]
-fn df_shows_what_is_there_and_what_a_quota_leaves() {
+fn statfs_reports_usage_and_remaining_quota() {
     let daemon = Daemon::start();
     let space = |dir: &Path| {
         let found = rustix::fs::statvfs(dir).expect("statfs");
@@ -121,12 +121,12 @@ fn df_shows_what_is_there_and_what_a_quota_leaves() {
     write(&dir.join("file")).and_then(|()| write(&mem.join("file"))).expect("write");
     assert_eq!(space(&dir.join("deep")), [4 * MIB as u64, 6 * MIB as u64]);
     assert_eq!(space(&mem)[0], 8 * MIB as u64);
-    let mut told = vec![0; 99];
-    let len = rustix::fs::getxattr(dir.join("file"), "user.kos.usage", &mut told).expect("usage");
-    assert_eq!(str::from_utf8(&told[..len]), Ok("bytes=4194304/10485760 inodes=3/-"));
-    assert!(rustix::fs::getxattr(&mem, "user.kos.usage", &mut told).is_err(), "no quota");
+    let mut buffer = vec![0; 99];
+    let len = rustix::fs::getxattr(dir.join("file"), "user.kos.usage", &mut buffer).expect("usage");
+    assert_eq!(str::from_utf8(&buffer[..len]), Ok("bytes=4194304/10485760 inodes=3/-"));
+    assert!(rustix::fs::getxattr(&mem, "user.kos.usage", &mut buffer).is_err(), "no quota");
     // Buffered writes immediately reduce the free space that both mounts report.
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let [mut here, mut there] =
         [dir.join("here"), second.mem().join("dir/there")].map(|path| File::create(path).expect("create"));
     for (file, free) in [(&mut here, 5), (&mut there, 4)] {
@@ -142,7 +142,7 @@ fn df_shows_what_is_there_and_what_a_quota_leaves() {
 #[test]
 fn a_new_quota_counts_what_is_buffered() {
     let daemon = Daemon::start();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let dir = daemon.mem().join("dir");
     fs::create_dir(&dir).expect("mkdir");
     let block = Rng::new(5).bytes(MIB);
@@ -218,7 +218,7 @@ fn is_all_sevens(path: &Path) -> bool {
 }
 
 #[test]
-fn what_is_mapped_and_stored_beyond_a_quota_is_kept_and_counted() {
+fn mmap_writes_beyond_quota_are_kept_and_counted() {
     const LEN: usize = 40 * MIB;
     let mut daemon = Daemon::start();
     let dir = daemon.mem().join("dir");
@@ -236,7 +236,7 @@ fn what_is_mapped_and_stored_beyond_a_quota_is_kept_and_counted() {
 }
 
 #[test]
-fn what_is_mapped_and_stored_on_a_full_pool_is_kept_and_told() {
+fn mmap_writes_on_full_pool_are_kept_and_reported() {
     const LEN: usize = 60 * MIB;
     let daemon = Daemon::on_disk(300 * MIB as u64);
     let mem = daemon.mem();
@@ -259,7 +259,7 @@ fn what_is_mapped_and_stored_on_a_full_pool_is_kept_and_told() {
 }
 
 #[test]
-fn fallocate_asks_the_quota() {
+fn fallocate_checks_quota() {
     let daemon = Daemon::start();
     let dir = daemon.mem().join("dir");
     fs::create_dir(&dir).expect("mkdir");

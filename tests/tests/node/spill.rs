@@ -49,7 +49,7 @@ fn used(daemon: &Daemon) -> u64 {
 }
 
 /// Waits until the memory tier is at most 90% full.
-fn settle(daemon: &Daemon) {
+fn wait_for_spill(daemon: &Daemon) {
     wait_for("free memory", || used(daemon) <= BUDGET / 10 * 9);
 }
 
@@ -65,7 +65,7 @@ fn the_least_recently_used_goes_to_disk_and_the_rest_stays() {
     // Including parity, these files are three times the size of the memory tier.
     for (number, data) in all.iter().enumerate() {
         write(&cold.join(number.to_string()), data);
-        settle(&daemon);
+        wait_for_spill(&daemon);
         let (found, from_disk) = read(&daemon, &cold.join("hot"));
         assert!(found == hot, "hot after {number}");
         assert_eq!(from_disk, 0, "hot has left memory after {number}");
@@ -90,7 +90,7 @@ fn the_least_recently_used_goes_to_disk_and_the_rest_stays() {
 }
 
 #[test]
-fn pinned_files_and_files_that_are_read_come_back_after_a_clean_end() {
+fn pinned_and_read_files_return_to_memory_after_restart() {
     let mut daemon = Daemon::with_ram(BUDGET);
     let (plain, pinned) = (dir(&daemon, "plain", "none"), dir(&daemon, "pinned", "ram"));
     let data = Rng::new(2).bytes(6 * MIB);
@@ -118,14 +118,14 @@ fn share(daemon: &Daemon, name: &str) -> (u64, u64) {
 }
 
 /// Waits until the named share of the memory tier is at most 90% full.
-fn settle_share(daemon: &Daemon, name: &str) {
+fn wait_for_share_spill(daemon: &Daemon, name: &str) {
     wait_for("space in the share", || {
         let (used, total) = share(daemon, name);
         used <= total / 10 * 9
     });
 }
 
-fn typed(daemon: &Daemon, name: &str) -> PathBuf {
+fn typed_dir(daemon: &Daemon, name: &str) -> PathBuf {
     let dir = daemon.mem().join(name);
     fs::create_dir(&dir).expect("mkdir");
     set(&dir, "type", name);
@@ -133,19 +133,19 @@ fn typed(daemon: &Daemon, name: &str) -> PathBuf {
 }
 
 #[test]
-fn a_type_of_memory_pins_as_the_table_says() {
+fn memory_type_pins_as_configured() {
     let mut daemon = Daemon::with_ram(BUDGET);
-    let [model, data] = ["AI_MODEL", "AI_DATA"].map(|name| typed(&daemon, name));
+    let [model, data] = ["AI_MODEL", "AI_DATA"].map(|name| typed_dir(&daemon, name));
     let mut rng = Rng::new(4);
     let weights = rng.bytes(8 * MIB);
     write(&model.join("weights"), &weights);
     let first = rng.bytes(8 * MIB);
     write(&data.join("first"), &first);
     for number in 0..6 {
-        settle_share(&daemon, "ai");
+        wait_for_share_spill(&daemon, "ai");
         write(&data.join(number.to_string()), &rng.bytes(8 * MIB));
     }
-    settle_share(&daemon, "ai");
+    wait_for_share_spill(&daemon, "ai");
     let (found, from_disk) = read(&daemon, &model.join("weights"));
     assert!(found == weights && from_disk == 0, "{from_disk} bytes of the model from disk");
     let (found, from_disk) = read(&daemon, &data.join("first"));
@@ -161,7 +161,7 @@ fn a_type_of_memory_pins_as_the_table_says() {
 
 /// Defines memory types in `sched/quotas`, each given as (name, TOML keys). All use one share, `s`, of size
 /// `share`.
-fn types(daemon: &Daemon, share: &str, types: &[(&str, &str)]) {
+fn define_types(daemon: &Daemon, share: &str, types: &[(&str, &str)]) {
     let types: String =
         types.iter().map(|(name, keys)| format!("{name} = {{ share = 's', {keys} }}\n")).collect();
     let table = format!("shares = {{ s = '{share}' }}\n[memory]\n{types}");
@@ -169,11 +169,11 @@ fn types(daemon: &Daemon, share: &str, types: &[(&str, &str)]) {
 }
 
 #[test]
-fn a_type_above_its_share_goes_to_disk_while_memory_has_room() {
+fn type_over_its_share_spills_despite_free_memory() {
     const DATA: &[(&str, &str)] = &[("DATA", "durability = 'memory'")];
     let mut daemon = Daemon::with_ram(BUDGET);
-    types(&daemon, "25%", DATA);
-    let (plain, data) = (dir(&daemon, "plain", "none"), typed(&daemon, "DATA"));
+    define_types(&daemon, "25%", DATA);
+    let (plain, data) = (dir(&daemon, "plain", "none"), typed_dir(&daemon, "DATA"));
     let mut rng = Rng::new(5);
     // Each file is one stripe, and the share holds three of them.
     let all: Vec<_> = (0..8).map(|_| rng.bytes(3 * MIB)).collect();
@@ -185,7 +185,7 @@ fn a_type_above_its_share_goes_to_disk_while_memory_has_room() {
     let fill = |daemon: &Daemon, numbers: std::ops::Range<usize>| {
         for number in numbers {
             write(&data.join(number.to_string()), &all[number]);
-            settle_share(daemon, "s");
+            wait_for_share_spill(daemon, "s");
         }
     };
     fill(&daemon, 0..6);
@@ -207,9 +207,9 @@ fn a_type_above_its_share_goes_to_disk_while_memory_has_room() {
 
     // Data that is read returns to memory when the share grows, and all data spills when the share shrinks to
     // zero.
-    types(&daemon, "80%", DATA);
+    define_types(&daemon, "80%", DATA);
     wait_for("what was read", || read(&daemon, &data.join("0")).1 == 0);
-    types(&daemon, "0%", DATA);
+    define_types(&daemon, "0%", DATA);
     wait_for("the share to be empty", || share(&daemon, "s") == (0, 0));
     plain_stays(&daemon);
     for (number, wanted) in all.iter().enumerate() {
@@ -224,8 +224,8 @@ fn pinned_beyond_its_share_is_refused_by_the_write() {
     const BOTH: &[(&str, &str)] =
         &[("MODEL", "durability = 'memory', pin = 'ram'"), ("DATA", "durability = 'memory'")];
     let mut daemon = Daemon::with_ram(BUDGET);
-    types(&daemon, "24M", BOTH);
-    let (model, data) = (typed(&daemon, "MODEL"), typed(&daemon, "DATA"));
+    define_types(&daemon, "24M", BOTH);
+    let (model, data) = (typed_dir(&daemon, "MODEL"), typed_dir(&daemon, "DATA"));
     let mut rng = Rng::new(6);
     let other = rng.bytes(8 * MIB);
     write(&data.join("file"), &other);
@@ -269,13 +269,13 @@ fn pinned_beyond_its_share_is_refused_by_the_write() {
     daemon.spawn();
     wait_for("what is pinned", || share(&daemon, "s") == full && read(&daemon, &pinned).1 == 0);
     refuses(&daemon);
-    types(&daemon, "48M", BOTH);
+    define_types(&daemon, "48M", BOTH);
     write(&model.join("more"), &other);
 
     // When the share shrinks again, only unpinned data spills.
     write(&data.join("next"), &other[..3 * MIB]);
     assert_eq!(read(&daemon, &data.join("next")).1, 0, "the share has room for it");
-    types(&daemon, "1M", BOTH);
+    define_types(&daemon, "1M", BOTH);
     wait_for("what is not pinned to leave", || read(&daemon, &data.join("next")).1 > 0);
     let (found, from_disk) = read(&daemon, &model.join("more"));
     assert!(found == other && from_disk == 0, "{from_disk} bytes from disk");
@@ -318,12 +318,12 @@ fn pinned_beyond_the_budget_is_refused_by_the_write() {
 }
 
 /// Returns true if `user` is permitted to run setfattr with the arguments `how` on `dir`.
-fn may(user: u32, how: &str, dir: &Path) -> bool {
+fn may_setfattr(user: u32, how: &str, dir: &Path) -> bool {
     let done =
         Command::new("sh").args(["-c", &format!("setfattr {how} \"$1\""), "sh"]).arg(dir).uid(user).output();
     let done = done.expect("sh");
-    let said = String::from_utf8_lossy(&done.stderr);
-    assert!(done.status.success() || said.contains("Operation not permitted"), "{said}");
+    let output = String::from_utf8_lossy(&done.stderr);
+    assert!(done.status.success() || output.contains("Operation not permitted"), "{output}");
     done.status.success()
 }
 
@@ -338,14 +338,14 @@ fn only_root_pins_and_a_quota_bounds_it() {
     let own = pinned.join("own");
     fs::create_dir(&own).expect("mkdir");
     chown(&own, Some(USER), None).expect("chown");
-    assert!(!may(USER, "-n user.kos.pin -v ram", &own));
-    assert!(may(USER, "-n user.kos.pin -v none", &own), "to give memory up is free");
-    assert!(!may(USER, "-n user.kos.pin -v ram", &own));
-    assert!(!may(USER, "-x user.kos.pin", &own), "it would be pinned as the directory above");
-    assert!(!may(USER, "-n user.kos.type -v CACHE", &own), "a type may pin");
-    assert!(may(USER, "-n user.kos.durability -v memory", &own), "the others are the owner's");
-    assert!(may(0, "-x user.kos.pin", &own));
-    assert!(may(0, "-n trusted.kos.quota -v bytes=4M", &pinned));
+    assert!(!may_setfattr(USER, "-n user.kos.pin -v ram", &own));
+    assert!(may_setfattr(USER, "-n user.kos.pin -v none", &own), "to give memory up is free");
+    assert!(!may_setfattr(USER, "-n user.kos.pin -v ram", &own));
+    assert!(!may_setfattr(USER, "-x user.kos.pin", &own), "it would be pinned as the directory above");
+    assert!(!may_setfattr(USER, "-n user.kos.type -v CACHE", &own), "a type may pin");
+    assert!(may_setfattr(USER, "-n user.kos.durability -v memory", &own), "the others are the owner's");
+    assert!(may_setfattr(0, "-x user.kos.pin", &own));
+    assert!(may_setfattr(0, "-n trusted.kos.quota -v bytes=4M", &pinned));
     let block = Rng::new(1).bytes(MIB);
     let mut file = File::create(own.join("file")).expect("create");
     let error = (0..8).find_map(|_| file.write_all(&block).err()).expect("the quota ends it");

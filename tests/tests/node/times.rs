@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use kos_tests::Daemon;
-use kos_tests::second::Second;
+use kos_tests::second_mount::SecondMount;
 use memmap2::MmapOptions;
 
 /// Slightly longer than the kernel caches attributes.
@@ -64,7 +64,7 @@ fn store_and_set_time(path: &Path, to: SystemTime) {
 #[test]
 fn a_time_that_was_set_stays_after_stores_into_a_mapping() {
     let mut daemon = Daemon::start();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let to = SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 123_456_789);
     for (name, dir) in [("first", daemon.mem()), ("second", second.mem())] {
         let path = dir.join(name);

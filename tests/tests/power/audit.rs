@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use kos_core::record::Stripe;
-use kos_core::{Changes, MemTables, keys};
+use kos_core::{Changes, InMemoryMetadata, keys};
 use kos_store::Location;
 use kos_types::StripeId;
 
@@ -30,7 +30,7 @@ impl Audit {
     pub(crate) fn of(state: &Path) -> Self {
         let db = rocksdb::DB::open_for_read_only(&rocksdb::Options::default(), state.join("meta"), false)
             .expect("metadata");
-        let (mut tables, mut shards) = (MemTables::default(), BTreeMap::new());
+        let (mut tables, mut shards) = (InMemoryMetadata::default(), BTreeMap::new());
         let mut records = BTreeMap::<char, usize>::new();
         for pair in db.iterator(rocksdb::IteratorMode::Start) {
             let (key, value) = pair.expect("metadata");
@@ -48,25 +48,25 @@ impl Audit {
         }
         invariants::check(&tables);
         invariants::check_pruned(&tables);
-        of_stripes(&tables, &shards);
-        let mut places = BTreeMap::<u8, BTreeMap<(u64, u64), u64>>::new();
-        for (place, at) in shards.values() {
-            let old = places.entry(*place).or_default().insert((at.segment, at.offset), at.len);
-            assert_eq!(old, None, "two shards at {at:?} of place {place}");
+        check_stripes(&tables, &shards);
+        let mut shard_dirs = BTreeMap::<u8, BTreeMap<(u64, u64), u64>>::new();
+        for (shard_dir, at) in shards.values() {
+            let old = shard_dirs.entry(*shard_dir).or_default().insert((at.segment, at.offset), at.len);
+            assert_eq!(old, None, "two shards at {at:?} of place {shard_dir}");
         }
         let mut bytes = 0;
-        for place in fs::read_dir(state.join("shards")).expect("shard directories") {
-            let dir = place.expect("shard directory").path();
+        for shard_dir in fs::read_dir(state.join("shards")).expect("shard directories") {
+            let dir = shard_dir.expect("shard directory").path();
             let number = dir.file_name().and_then(|n| n.to_str()?.parse().ok()).expect("a number");
-            bytes += of_place(&dir, &places.remove(&number).unwrap_or_default());
+            bytes += check_shard_dir(&dir, &shard_dirs.remove(&number).unwrap_or_default());
         }
-        assert!(places.is_empty(), "shards in places that are not there: {places:?}");
+        assert!(shard_dirs.is_empty(), "shards in places that are not there: {shard_dirs:?}");
         Self { records, bytes }
     }
 }
 
 /// Asserts that every stripe has all its shards, and that every shard belongs to a stripe.
-fn of_stripes(tables: &MemTables, shards: &BTreeMap<(StripeId, u8), (u8, Location)>) {
+fn check_stripes(tables: &InMemoryMetadata, shards: &BTreeMap<(StripeId, u8), (u8, Location)>) {
     let mut wanted = Vec::new();
     for (key, value) in tables.iter() {
         let id = match key[0] {
@@ -83,7 +83,7 @@ fn of_stripes(tables: &MemTables, shards: &BTreeMap<(StripeId, u8), (u8, Locatio
 
 /// Asserts that the shards in a shard directory do not overlap and account for all allocated space. Returns
 /// their total size.
-fn of_place(dir: &Path, shards: &BTreeMap<(u64, u64), u64>) -> u64 {
+fn check_shard_dir(dir: &Path, shards: &BTreeMap<(u64, u64), u64>) -> u64 {
     let mut free = (0, 0);
     for (&(segment, offset), len) in shards {
         assert!((segment, offset) >= free, "{}: shards overlap at {segment}, {offset}", dir.display());

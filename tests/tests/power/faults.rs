@@ -9,54 +9,55 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kos_store::fault;
-use kos_tests::power::Cut;
+use kos_tests::power::PowerCut;
 use kos_tests::{Rng, faulty_daemon, seed, wait_for};
 use rustix::fs::XattrFlags;
 
-use crate::load::{Kind, Worker};
-use crate::{DISK_BYTES, Machine, walk, workers};
+use crate::load::{AccessPattern, FileWorkload};
+use crate::{DISK_BYTES, PowerCutNode, walk, workers};
 
-const KINDS: [Kind; 4] = [Kind::Overwrite, Kind::Append, Kind::Replace, Kind::Names];
+const KINDS: [AccessPattern; 4] =
+    [AccessPattern::Overwrite, AccessPattern::Append, AccessPattern::Replace, AccessPattern::Names];
 /// Longer than the kernel caches a directory entry.
-const NAMES_KEPT: Duration = Duration::from_millis(1500);
+const DENTRY_EXPIRY: Duration = Duration::from_millis(1500);
 /// Number of failpoints that are tested in parallel, each with its own daemon.
 const AT_ONCE: usize = 3;
 /// The failpoints that the workloads reach, each with the earliest hit at which the fault may fire.
 const UNDER_LOAD: [(&str, u64); 8] = [
     (fault::APPEND, 1),
-    (fault::PLACE_SYNC, 1),
-    (fault::SETTLED, 1),
+    (fault::SHARD_DIR_SYNC, 1),
+    (fault::SHARDS_DURABLE, 1),
     // Skip the first hits of these three failpoints, which occur while the workloads' directories are
     // created.
-    (fault::TABLES_WRITE, 30),
-    (fault::TABLES_WRITTEN, 30),
+    (fault::METADATA_WRITE, 30),
+    (fault::METADATA_WRITTEN, 30),
     (fault::LOG_SYNC, 30),
     (fault::COLLECTED, 1),
     (fault::FREE, 1),
 ];
 
 /// Returns an unstarted machine whose daemon will run with `KOS_FAULTS` set to `faults`.
-pub(crate) fn faulty(faults: &str, ram_bytes: u64) -> Machine {
+pub(crate) fn faulty(faults: &str, ram_bytes: u64) -> PowerCutNode {
     println!("KOS_FAULTS={faults}");
-    let mut machine = Machine::unstarted(ram_bytes);
+    let mut machine = PowerCutNode::unstarted(ram_bytes);
     machine.daemon.program = faulty_daemon();
     machine.daemon.env = vec![("KOS_FAULTS".into(), faults.into())];
     machine
 }
 
-fn has_come(machine: &Machine) -> bool {
+fn fault_fired(machine: &PowerCutNode) -> bool {
     machine.daemon.log().contains("fault: ")
 }
 
 /// Runs the workloads until the fault has fired. Returns the error that each workload saw, if any.
-fn run(machine: &mut Machine, workers: &mut [Worker]) -> Vec<Option<io::Error>> {
+fn run(machine: &mut PowerCutNode, workers: &mut [FileWorkload]) -> Vec<Option<io::Error>> {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let running: Vec<_> = workers.iter_mut().map(|worker| scope.spawn(|| worker.run(&stop))).collect();
-        wait_for("the fault", || has_come(machine));
+        wait_for("the fault", || fault_fired(machine));
         std::thread::sleep(Duration::from_millis(50));
         stop.store(true, Ordering::SeqCst);
-        if machine.daemon.has_ended() {
+        if machine.daemon.has_exited() {
             // Detach the dead mount, so that blocked calls return an error.
             machine.daemon.kill();
         }
@@ -90,7 +91,7 @@ fn an_abort_at_any_point_is_a_crash_like_any_other() {
         run(&mut machine, &mut workers);
         let off = machine.power_off();
         machine.daemon.env.clear();
-        let cut = Cut::choose(&mut rng);
+        let cut = PowerCut::choose(&mut rng);
         machine.power_on(&off, cut, &mut rng).expect("the node is back");
         for worker in &mut workers {
             worker.check().unwrap_or_else(|e| panic!("{point}, {cut:?}: {e}"));
@@ -101,31 +102,31 @@ fn an_abort_at_any_point_is_a_crash_like_any_other() {
 }
 
 #[test]
-fn an_error_at_any_point_is_told_and_loses_nothing() {
+fn error_at_any_failpoint_is_reported_and_loses_nothing() {
     each_point(|point, pass, mut rng| {
         let mut machine = faulty(&format!("{point}=io@{pass}"), 0);
         machine.daemon.spawn();
         let mut workers = workers(&machine, &KINDS, &mut rng);
-        let told = run(&mut machine, &mut workers);
-        println!("{point}: {told:?}");
-        assert!(told.iter().flatten().all(|e| e.raw_os_error() == Some(libc::EIO)), "{point}: {told:?}");
-        let told = told.iter().flatten().count();
-        if point == fault::TABLES_WRITTEN {
+        let errors = run(&mut machine, &mut workers);
+        println!("{point}: {errors:?}");
+        assert!(errors.iter().flatten().all(|e| e.raw_os_error() == Some(libc::EIO)), "{point}: {errors:?}");
+        let errors = errors.iter().flatten().count();
+        if point == fault::METADATA_WRITTEN {
             // The change was applied despite the error, but the kernel shows the old entry until its cache
             // expires.
-            std::thread::sleep(NAMES_KEPT);
+            std::thread::sleep(DENTRY_EXPIRY);
         }
         match point {
             // No caller sees these errors: a failed append uses another shard directory, and the other two
             // affect only garbage.
-            fault::APPEND | fault::COLLECTED | fault::FREE => assert_eq!(told, 0, "{point}"),
-            fault::PLACE_SYNC | fault::SETTLED | fault::LOG_SYNC => assert!(told > 0, "{point}"),
+            fault::APPEND | fault::COLLECTED | fault::FREE => assert_eq!(errors, 0, "{point}"),
+            fault::SHARD_DIR_SYNC | fault::SHARDS_DURABLE | fault::LOG_SYNC => assert!(errors > 0, "{point}"),
             // The error may have hit the garbage collector instead of a workload.
-            _ => assert!(told <= 1, "{point}"),
+            _ => assert!(errors <= 1, "{point}"),
         }
         for worker in &mut workers {
             worker.check_now().unwrap_or_else(|e| panic!("{point}: {e}"));
-            let settled = worker.settle();
+            let settled = worker.sync_all();
             if point == fault::LOG_SYNC {
                 let error = settled.expect_err("what is on stable storage is unknown until a restart");
                 assert_eq!(error.raw_os_error(), Some(libc::EIO));
@@ -137,7 +138,7 @@ fn an_error_at_any_point_is_told_and_loses_nothing() {
         }
         let off = machine.power_off();
         machine.daemon.env.clear();
-        machine.power_on(&off, Cut::Nothing, &mut rng).expect("the node is back");
+        machine.power_on(&off, PowerCut::Nothing, &mut rng).expect("the node is back");
         for worker in &mut workers {
             worker.check().unwrap_or_else(|e| panic!("{point}, after a cut: {e}"));
         }
@@ -156,17 +157,17 @@ fn a_start_that_fails_is_repeated() {
         assert!(error.contains("fault: "), "{error}");
         let off = machine.power_off();
         machine.daemon.env.clear();
-        machine.power_on(&off, Cut::Pieces, &mut Rng::new(seed())).expect("starts");
+        machine.power_on(&off, PowerCut::Pieces, &mut Rng::new(seed())).expect("starts");
         fs::write(machine.daemon.mem().join("file"), b"x").expect("works");
         machine.daemon.stop();
     }
 }
 
 #[test]
-fn a_place_without_a_segment_is_tried_again() {
+fn failed_segment_creation_is_retried() {
     let mut machine = faulty("segment=io@3", 0);
     machine.daemon.spawn();
-    assert!(has_come(&machine));
+    assert!(fault_fired(&machine));
     fs::write(machine.daemon.mem().join("file"), vec![1; 1 << 20]).expect("works");
     File::open(machine.daemon.mem()).and_then(|root| root.sync_all()).expect("fsync");
     machine.daemon.stop();
@@ -194,7 +195,7 @@ fn memory_that_did_not_move_to_disk_is_still_there() {
 }
 
 /// Overwrites all segments in shard directory 0 of a stopped node.
-fn corrupt(machine: &Machine) {
+fn corrupt(machine: &PowerCutNode) {
     for entry in fs::read_dir(machine.daemon.state().join("shards/0")).expect("shard directory") {
         let path = entry.expect("entry").path();
         if path.extension().is_some_and(|e| e == "kos") {
@@ -206,8 +207,8 @@ fn corrupt(machine: &Machine) {
 }
 
 #[test]
-fn a_repair_whose_end_is_unknown_loses_no_shard() {
-    let mut machine = Machine::start(0);
+fn repair_with_unknown_outcome_loses_no_shard() {
+    let mut machine = PowerCutNode::start(0);
     let data = Rng::new(1).bytes(3 << 20);
     fs::write(machine.daemon.mem().join("file"), &data).expect("write");
     machine.daemon.stop();
@@ -215,7 +216,7 @@ fn a_repair_whose_end_is_unknown_loses_no_shard() {
     machine.daemon.program = faulty_daemon();
     // Make every metadata write after startup report an error. Find the number of startup writes by trial.
     let starts = (1..30).any(|pass| {
-        let faults = format!("{}=io@{pass}x1000000", fault::TABLES_WRITTEN);
+        let faults = format!("{}=io@{pass}x1000000", fault::METADATA_WRITTEN);
         machine.daemon.env = vec![("KOS_FAULTS".into(), faults)];
         let started = machine.daemon.try_spawn().is_ok();
         if !started {
@@ -224,9 +225,9 @@ fn a_repair_whose_end_is_unknown_loses_no_shard() {
         started
     });
     assert!(starts);
-    let said = machine.daemon.log().len();
+    let log_offset = machine.daemon.log().len();
     assert!(fs::read(machine.daemon.mem().join("file")).expect("decoded") == data);
-    wait_for("the repair", || machine.daemon.log()[said..].contains("metadata: written"));
+    wait_for("the repair", || machine.daemon.log()[log_offset..].contains("metadata: written"));
     machine.daemon.kill();
     machine.daemon.env.clear();
     machine.daemon.spawn();
@@ -237,7 +238,7 @@ fn a_repair_whose_end_is_unknown_loses_no_shard() {
 }
 
 #[test]
-fn a_full_disk_is_told_and_tried_again() {
+fn full_disk_is_reported_and_flush_is_retried() {
     // A stripe write tries all six shard directories, so twelve failures make two fsyncs fail.
     let mut machine = faulty("append=nospace@1x12", 0);
     machine.daemon.spawn();
@@ -251,14 +252,14 @@ fn a_full_disk_is_told_and_tried_again() {
     }
     file.sync_all().expect("there is space again");
     let off = machine.power_off();
-    machine.power_on(&off, Cut::Nothing, &mut Rng::new(1)).expect("starts");
+    machine.power_on(&off, PowerCut::Nothing, &mut Rng::new(1)).expect("starts");
     assert!(fs::read(&path).expect("read") == data);
     machine.daemon.stop();
 }
 
 #[test]
-fn a_disk_that_others_filled_loses_nothing_and_works_once_it_has_room() {
-    let mut machine = Machine::start(0);
+fn externally_filled_disk_loses_nothing_and_recovers() {
+    let mut machine = PowerCutNode::start(0);
     let kept = machine.daemon.mem().join("kept");
     let new = machine.daemon.mem().join("new");
     let fsync = |path: &Path| File::open(path).and_then(|file| file.sync_all());
@@ -274,9 +275,9 @@ fn a_disk_that_others_filled_loses_nothing_and_works_once_it_has_room() {
     machine.power.set_capacity(DISK_BYTES);
     wait_for("the metadata", || File::create(&new).is_ok());
     fs::write(&new, b"x").and_then(|()| fsync(&new)).expect("works again, and is stable");
-    machine.is(0).expect("ok");
+    machine.check_health(0).expect("ok");
     let off = machine.power_off();
-    machine.power_on(&off, Cut::Nothing, &mut Rng::new(1)).expect("starts");
+    machine.power_on(&off, PowerCut::Nothing, &mut Rng::new(1)).expect("starts");
     assert!(fs::read(&kept).expect("read") == [7; 100_000]);
     assert_eq!(fs::read(&new).expect("read"), b"x");
     machine.audit();

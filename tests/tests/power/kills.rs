@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use kos_tests::{Daemon, Rng, seed};
 
-use crate::chores::{Jobs, Snapshots};
-use crate::load::{Kind, Worker};
-use crate::{ON, walk};
+use crate::load::{AccessPattern, FileWorkload};
+use crate::maintenance::{JobWorkload, SnapshotWorkload};
+use crate::{NEVER_STOP, walk};
 
 /// Returns the number of kills per run. The soak run raises it with `KOS_KILLS`.
 fn kills() -> u64 {
@@ -19,15 +19,16 @@ fn kills() -> u64 {
 fn nothing_acked_is_lost_by_kills() {
     let mut rng = Rng::new(seed());
     let mut daemon = Daemon::start();
-    let kinds = [Kind::Overwrite, Kind::Replace, Kind::Names, Kind::Attributes];
-    let workers = kinds.iter().map(|&kind| Worker::new(kind, &daemon.mem(), &mut rng));
+    let kinds =
+        [AccessPattern::Overwrite, AccessPattern::Replace, AccessPattern::Names, AccessPattern::Attributes];
+    let workers = kinds.iter().map(|&kind| FileWorkload::new(kind, &daemon.mem(), &mut rng));
     let mut workers: Vec<_> = workers.collect::<Result<_, _>>().expect("directories");
-    let mut snapshots = Snapshots::new(&daemon.mount(), &mut rng);
-    let mut jobs = Jobs::new(&daemon.mount()).expect("mkdir");
+    let mut snapshots = SnapshotWorkload::new(&daemon.mount(), &mut rng);
+    let mut jobs = JobWorkload::new(&daemon.mount()).expect("mkdir");
     for number in 0..kills() {
         thread::scope(|scope| {
             for worker in &mut workers {
-                scope.spawn(|| worker.run(&ON));
+                scope.spawn(|| worker.run(&NEVER_STOP));
             }
             // Each workload ends when the daemon's death makes one of its calls fail.
             scope.spawn(|| snapshots.run());
@@ -38,7 +39,7 @@ fn nothing_acked_is_lost_by_kills() {
         daemon.spawn();
         let checked = workers
             .iter_mut()
-            .try_for_each(Worker::check)
+            .try_for_each(FileWorkload::check)
             .and_then(|()| snapshots.check())
             .and_then(|()| jobs.check())
             .and_then(|()| walk(&daemon.mem()));

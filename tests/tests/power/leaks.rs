@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kos_tests::power::Cut;
+use kos_tests::power::PowerCut;
 use kos_tests::{Rng, seed};
 
 use crate::audit::Audit;
 use crate::faults::faulty;
-use crate::load::{KINDS, Worker};
-use crate::{Machine, workers};
+use crate::load::{FileWorkload, KINDS};
+use crate::{PowerCutNode, workers};
 
 fn remove_files(dir: &Path) {
     for entry in fs::read_dir(dir).expect("directory") {
@@ -21,7 +21,12 @@ fn remove_files(dir: &Path) {
     }
 }
 
-fn load(machine: &mut Machine, workers: &mut [Worker], rng: &mut Rng, end: impl FnOnce(&mut Machine)) {
+fn load(
+    machine: &mut PowerCutNode,
+    workers: &mut [FileWorkload],
+    rng: &mut Rng,
+    end: impl FnOnce(&mut PowerCutNode),
+) {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for worker in workers {
@@ -36,7 +41,7 @@ fn load(machine: &mut Machine, workers: &mut [Worker], rng: &mut Rng, end: impl 
 #[test]
 fn nothing_leaks_over_kills_and_cuts() {
     let mut rng = Rng::new(seed());
-    let mut machine = Machine::start(0);
+    let mut machine = PowerCutNode::start(0);
     let mut workers = workers(&machine, &KINDS, &mut rng);
     let empty = machine.audit();
     assert_eq!(empty.bytes, 0);
@@ -44,12 +49,12 @@ fn nothing_leaks_over_kills_and_cuts() {
     for _ in 0..2 {
         load(&mut machine, &mut workers, &mut rng, |machine| machine.daemon.kill());
         machine.daemon.spawn();
-        workers.iter_mut().try_for_each(Worker::check).expect("kept over a kill");
+        workers.iter_mut().try_for_each(FileWorkload::check).expect("kept over a kill");
         let mut off = None;
         load(&mut machine, &mut workers, &mut rng, |machine| off = Some(machine.power_off()));
-        let cut = Cut::choose(&mut rng);
+        let cut = PowerCut::choose(&mut rng);
         machine.power_on(&off.expect("was on"), cut, &mut rng).expect("the node is back");
-        workers.iter_mut().try_for_each(Worker::check).expect("kept over a cut");
+        workers.iter_mut().try_for_each(FileWorkload::check).expect("kept over a cut");
     }
     let full = machine.audit();
     println!("{full:?}");
@@ -68,7 +73,7 @@ fn nothing_leaks_over_kills_and_cuts() {
 }
 
 #[test]
-fn what_could_not_be_freed_is_seen_and_comes_back_at_the_next_start() {
+fn failed_free_is_detected_and_reclaimed_at_restart() {
     let mut machine = faulty("free=io@1x1000000", 0);
     machine.daemon.spawn();
     let file = machine.daemon.mem().join("file");

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use kos_tests::Rng;
 use rustix::fs::XattrFlags;
 
-use crate::track::{ATTRIBUTE_BYTES_MAX, Track};
+use crate::track::{ATTRIBUTE_BYTES_MAX, VersionTracker};
 
 /// Size beyond which the append workload truncates its file. Also bounds the offsets of overwrites.
 const LEN_MAX: usize = 1 << 20;
@@ -20,11 +20,11 @@ const PAGE_BYTES: usize = 4096;
 /// Size of the large file. It spans several stripes, which one fsync must still commit atomically.
 const LARGE: usize = 9 << 20;
 /// A duration shorter than the delay before dirty data is flushed in the background.
-const SOON: Duration = Duration::from_secs(4);
+const BEFORE_BACKGROUND_FLUSH: Duration = Duration::from_secs(4);
 
 /// The access pattern of a workload.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Kind {
+pub(crate) enum AccessPattern {
     Overwrite,
     Append,
     Truncate,
@@ -35,26 +35,26 @@ pub(crate) enum Kind {
     Attributes,
 }
 
-pub(crate) const KINDS: [Kind; 8] = [
-    Kind::Overwrite,
-    Kind::Append,
-    Kind::Truncate,
-    Kind::Replace,
-    Kind::Names,
-    Kind::Sync,
-    Kind::Large,
-    Kind::Attributes,
+pub(crate) const KINDS: [AccessPattern; 8] = [
+    AccessPattern::Overwrite,
+    AccessPattern::Append,
+    AccessPattern::Truncate,
+    AccessPattern::Replace,
+    AccessPattern::Names,
+    AccessPattern::Sync,
+    AccessPattern::Large,
+    AccessPattern::Attributes,
 ];
 /// The extended attributes that the `Attributes` workload modifies.
 const ATTRIBUTES: [&str; 3] = ["user.a", "user.b", "user.c"];
 
 /// A workload, together with the states that its files may legally have after a crash.
 #[derive(Debug)]
-pub(crate) struct Worker {
-    kind: Kind,
+pub(crate) struct FileWorkload {
+    kind: AccessPattern,
     dir: PathBuf,
     rng: Rng,
-    files: Vec<Track>,
+    files: Vec<VersionTracker>,
 }
 
 fn open(path: &Path, flags: i32) -> io::Result<File> {
@@ -62,9 +62,9 @@ fn open(path: &Path, flags: i32) -> io::Result<File> {
 }
 
 /// Opens a tracked file. If the file must be created, records the empty file as a possible state.
-fn open_or_create(file: &mut Track, flags: i32) -> io::Result<File> {
-    if file.now().is_none() {
-        file.becomes(Some(Vec::new()));
+fn open_or_create(file: &mut VersionTracker, flags: i32) -> io::Result<File> {
+    if file.latest().is_none() {
+        file.push_version(Some(Vec::new()));
     }
     open(&file.path, flags)
 }
@@ -73,32 +73,32 @@ fn open_or_create(file: &mut Track, flags: i32) -> io::Result<File> {
 ///
 /// Linux splits a write that starts inside an uncached page, and first sends the part up to the page boundary
 /// (`fuse_fill_write_pages` in fs/fuse/file.c). A snapshot can force a flush between the two parts.
-fn write(file: &mut Track, at: usize, data: &[u8]) {
-    let old = file.now().clone().unwrap_or_default();
+fn write(file: &mut VersionTracker, at: usize, data: &[u8]) {
+    let old = file.latest().clone().unwrap_or_default();
     let first = (at.next_multiple_of(PAGE_BYTES) - at).min(data.len());
     for data in [&data[..first], data].into_iter().filter(|data| !data.is_empty()) {
         let mut next = old.clone();
         next.resize(next.len().max(at + data.len()), 0);
         next[at..at + data.len()].copy_from_slice(data);
-        file.becomes(Some(next));
+        file.push_version(Some(next));
     }
 }
 
-impl Worker {
-    pub(crate) fn new(kind: Kind, mem: &Path, rng: &mut Rng) -> io::Result<Self> {
+impl FileWorkload {
+    pub(crate) fn new(kind: AccessPattern, mem: &Path, rng: &mut Rng) -> io::Result<Self> {
         let dir = mem.join(format!("{kind:?}"));
         fs::create_dir(&dir)?;
         File::open(&dir)?.sync_all()?;
         let names = match kind {
-            Kind::Names => 8,
-            Kind::Replace => 2,
-            Kind::Attributes => 0,
+            AccessPattern::Names => 8,
+            AccessPattern::Replace => 2,
+            AccessPattern::Attributes => 0,
             _ => 1,
         };
-        let mut files: Vec<_> = (0..names).map(|n| Track::new(dir.join(n.to_string()))).collect();
-        if matches!(kind, Kind::Attributes) {
+        let mut files: Vec<_> = (0..names).map(|n| VersionTracker::new(dir.join(n.to_string()))).collect();
+        if matches!(kind, AccessPattern::Attributes) {
             let path = dir.join("file");
-            files.extend(ATTRIBUTES.map(|name| Track::of_attribute(path.clone(), name)));
+            files.extend(ATTRIBUTES.map(|name| VersionTracker::of_attribute(path.clone(), name)));
         }
         Ok(Self { kind, dir, rng: Rng::new(rng.next()), files })
     }
@@ -119,15 +119,15 @@ impl Worker {
     }
 
     /// Syncs all files and their directory, and records their current states as durable.
-    pub(crate) fn settle(&mut self) -> io::Result<()> {
+    pub(crate) fn sync_all(&mut self) -> io::Result<()> {
         for file in &mut self.files {
-            file.see()?;
-            if file.now().is_some() {
+            file.observe()?;
+            if file.latest().is_some() {
                 File::options().write(true).open(&file.path)?.sync_all()?;
             }
         }
         File::open(&self.dir)?.sync_all()?;
-        self.files.iter_mut().for_each(Track::acked);
+        self.files.iter_mut().for_each(VersionTracker::mark_durable);
         Ok(())
     }
 
@@ -142,10 +142,10 @@ impl Worker {
     /// Checks after a crash that every file is in its last durable state or a later one, and that no rename
     /// is half applied.
     pub(crate) fn check(&mut self) -> Result<(), String> {
-        self.files.iter_mut().try_for_each(Track::check)?;
-        if let (Kind::Replace, [file, new]) = (self.kind, &*self.files)
-            && file.now().as_ref().is_some_and(|bytes| !bytes.is_empty())
-            && file.now() == new.now()
+        self.files.iter_mut().try_for_each(VersionTracker::check)?;
+        if let (AccessPattern::Replace, [file, new]) = (self.kind, &*self.files)
+            && file.latest().as_ref().is_some_and(|bytes| !bytes.is_empty())
+            && file.latest() == new.latest()
         {
             return Err(format!("{}: a rename is half done", self.dir.display()));
         }
@@ -154,14 +154,14 @@ impl Worker {
 
     fn step(&mut self) -> io::Result<()> {
         match self.kind {
-            Kind::Overwrite => self.overwrite(0),
-            Kind::Sync => self.overwrite(libc::O_SYNC),
-            Kind::Append => self.append(),
-            Kind::Truncate => self.truncate(),
-            Kind::Replace => self.replace(),
-            Kind::Names => self.names(),
-            Kind::Large => self.large(),
-            Kind::Attributes => self.attributes(),
+            AccessPattern::Overwrite => self.overwrite(0),
+            AccessPattern::Sync => self.overwrite(libc::O_SYNC),
+            AccessPattern::Append => self.append(),
+            AccessPattern::Truncate => self.truncate(),
+            AccessPattern::Replace => self.replace(),
+            AccessPattern::Names => self.names(),
+            AccessPattern::Large => self.large(),
+            AccessPattern::Attributes => self.attributes(),
         }
     }
 
@@ -185,7 +185,7 @@ impl Worker {
             }
             handle.sync_data()?;
         }
-        file.acked();
+        file.mark_durable();
         Ok(())
     }
 
@@ -193,17 +193,17 @@ impl Worker {
         let data = self.bytes(20_000);
         let file = &mut self.files[0];
         let mut handle = open_or_create(file, libc::O_APPEND)?;
-        let mut end = file.now().as_ref().map_or(0, Vec::len);
+        let mut end = file.latest().as_ref().map_or(0, Vec::len);
         if end > LEN_MAX {
             end = 0;
-            file.becomes(Some(Vec::new()));
+            file.push_version(Some(Vec::new()));
             handle.set_len(0)?;
         }
         write(file, end, &data);
         handle.write_all(&data)?;
         if file.unacked() >= UNACKED_MAX || self.rng.below(2) == 0 {
             handle.sync_data()?;
-            file.acked();
+            file.mark_durable();
         }
         Ok(())
     }
@@ -216,13 +216,13 @@ impl Worker {
         write(file, 0, &data);
         handle.write_all_at(&data, 0)?;
         handle.sync_all()?;
-        file.acked();
-        let mut next = file.now().clone().unwrap_or_default();
+        file.mark_durable();
+        let mut next = file.latest().clone().unwrap_or_default();
         next.resize(len, 0);
-        file.becomes(Some(next));
+        file.push_version(Some(next));
         handle.set_len(len as u64)?;
         handle.sync_all()?;
-        file.acked();
+        file.mark_durable();
         Ok(())
     }
 
@@ -230,22 +230,22 @@ impl Worker {
     fn replace(&mut self) -> io::Result<()> {
         let data = self.bytes(60_000);
         let [file, new] = &mut *self.files else { panic!("two files") };
-        new.becomes(Some(Vec::new()));
+        new.push_version(Some(Vec::new()));
         let mut handle = File::create(&new.path)?;
-        new.becomes(Some(data.clone()));
+        new.push_version(Some(data.clone()));
         handle.write_all(&data)?;
         // When an existing file is replaced, a crash must leave the old or the new contents even without this
         // fsync.
-        if file.now().is_none() || self.rng.below(3) > 0 {
+        if file.latest().is_none() || self.rng.below(3) > 0 {
             handle.sync_all()?;
-            new.acked();
+            new.mark_durable();
         }
-        new.becomes(None);
-        file.becomes(Some(data));
+        new.push_version(None);
+        file.push_version(Some(data));
         fs::rename(&new.path, &file.path)?;
         File::open(&self.dir)?.sync_all()?;
-        new.acked();
-        file.acked();
+        new.mark_durable();
+        file.mark_durable();
         Ok(())
     }
 
@@ -255,22 +255,22 @@ impl Worker {
         let data = self.bytes(9_000);
         let chosen = self.rng.below(self.files.len() as u64) as usize;
         let file = &mut self.files[chosen];
-        if file.now().is_some() {
-            file.becomes(None);
+        if file.latest().is_some() {
+            file.push_version(None);
             fs::remove_file(&file.path)?;
         } else {
-            file.becomes(Some(Vec::new()));
+            file.push_version(Some(Vec::new()));
             let mut handle = File::create_new(&file.path)?;
-            file.becomes(Some(data.clone()));
+            file.push_version(Some(data.clone()));
             handle.write_all(&data)?;
             if self.rng.below(2) == 0 {
                 handle.sync_all()?;
-                file.acked();
+                file.mark_durable();
             }
         }
         if self.rng.below(3) == 0 || self.files.iter().any(|file| file.unacked() > UNACKED_MAX) {
             File::open(&self.dir)?.sync_all()?;
-            self.files.iter_mut().for_each(Track::name_acked);
+            self.files.iter_mut().for_each(VersionTracker::mark_name_durable);
         }
         Ok(())
     }
@@ -280,21 +280,21 @@ impl Worker {
         let data = self.rng.bytes(LARGE);
         let file = &mut self.files[0];
         let handle = open_or_create(file, 0)?;
-        let old = file.now().clone().unwrap_or_default();
-        file.becomes(Some(data.clone()));
+        let old = file.latest().clone().unwrap_or_default();
+        file.push_version(Some(data.clone()));
         let begun = Instant::now();
         for (at, part) in (0..).step_by(LARGE / 9).zip(data.chunks(LARGE / 9)) {
-            if begun.elapsed() > SOON {
+            if begun.elapsed() > BEFORE_BACKGROUND_FLUSH {
                 // The writes are slow enough that a background flush may commit a partly written file.
                 let mut mixed = data[..at].to_vec();
                 mixed.extend_from_slice(old.get(at..).unwrap_or_default());
-                file.becomes(Some(mixed));
-                file.becomes(Some(data.clone()));
+                file.push_version(Some(mixed));
+                file.push_version(Some(data.clone()));
             }
             handle.write_all_at(part, at as u64)?;
         }
         handle.sync_all()?;
-        file.acked();
+        file.mark_durable();
         Ok(())
     }
 
@@ -305,16 +305,16 @@ impl Worker {
         let track = &mut self.files[chosen];
         let name = track.attribute.expect("an attribute");
         let handle = open(&track.path, 0)?;
-        if track.now().is_some() && self.rng.below(3) == 0 {
-            track.becomes(None);
+        if track.latest().is_some() && self.rng.below(3) == 0 {
+            track.push_version(None);
             rustix::fs::removexattr(&track.path, name)?;
         } else {
-            track.becomes(Some(value.clone()));
+            track.push_version(Some(value.clone()));
             rustix::fs::setxattr(&track.path, name, &value, XattrFlags::empty())?;
         }
         if self.rng.below(3) == 0 || self.files.iter().any(|track| track.unacked() > UNACKED_MAX) {
             handle.sync_all()?;
-            self.files.iter_mut().for_each(Track::acked);
+            self.files.iter_mut().for_each(VersionTracker::mark_durable);
         }
         Ok(())
     }

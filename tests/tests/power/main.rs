@@ -4,21 +4,21 @@
 //! must start without help, all acknowledged data must be intact, and every file must match a state that it
 //! actually had. As a control, the same checks must fail if the disk or the daemon skips fsync.
 //!
-//! `load` and `chores` provide the workloads, `track` models the legal states of a file, and `audit` checks a
+//! `load` and `maintenance` provide the workloads, `track` models the legal states of a file, and `audit` checks a
 //! stopped node for inconsistencies and leaks. `faults` adds failpoints, and `nodes` covers clusters.
 
 mod audit;
-mod chores;
 mod faults;
+mod id_reuse;
 #[path = "../../../fabricd/core/tests/suite/invariants.rs"]
 mod invariants;
 mod kills;
 mod leaks;
 mod load;
+mod maintenance;
 mod nodes;
-mod numbers;
+mod tmpfile;
 mod track;
-mod unnamed;
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -28,9 +28,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use audit::Audit;
-use kos_tests::power::{Cut, Disk, PowerFs};
-use kos_tests::{Daemon, Rng, binary, faulty_daemon, is_mounted, mark_state, seed};
-use load::{KINDS, Kind, Worker};
+use kos_tests::power::{PowerCut, PowerFs, SimulatedDisk};
+use kos_tests::{Daemon, Rng, binary, faulty_daemon, is_mounted, mark_data_dir, seed};
+use load::{AccessPattern, FileWorkload, KINDS};
 use rustix::fs::XattrFlags;
 use rustix::mount::{UnmountFlags, unmount};
 
@@ -38,7 +38,7 @@ const DISK_BYTES: u64 = 2 << 30;
 /// Maximum number of extra power cuts, used until every workload has completed at least one sync.
 const MORE_CUTS: u64 = 30;
 /// A stop flag that is never set, for workloads that run until the power is cut.
-static ON: AtomicBool = AtomicBool::new(false);
+static NEVER_STOP: AtomicBool = AtomicBool::new(false);
 
 /// Returns the number of power cuts per run. The soak run raises it with `KOS_CUTS`.
 fn cuts() -> u64 {
@@ -46,13 +46,13 @@ fn cuts() -> u64 {
 }
 
 /// A node on a simulated disk whose power can be cut.
-struct Machine {
+struct PowerCutNode {
     // Declared first, so that the daemon is dropped before its disk.
     daemon: Daemon,
     power: PowerFs,
 }
 
-impl Machine {
+impl PowerCutNode {
     fn start(ram_bytes: u64) -> Self {
         let mut machine = Self::unstarted(ram_bytes);
         machine.daemon.spawn();
@@ -61,13 +61,13 @@ impl Machine {
 
     fn unstarted(ram_bytes: u64) -> Self {
         let daemon = Daemon::unstarted(ram_bytes);
-        let power = PowerFs::mount(&daemon.state(), Disk::new(DISK_BYTES));
-        mark_state(&daemon.state());
+        let power = PowerFs::mount(&daemon.state(), SimulatedDisk::new(DISK_BYTES));
+        mark_data_dir(&daemon.state());
         Self { daemon, power }
     }
 
     /// Cuts the power, kills the daemon and discards the memory tier. Returns the disk's state at the cut.
-    fn power_off(&mut self) -> Disk {
+    fn power_off(&mut self) -> SimulatedDisk {
         let off = self.power.cut_power();
         self.daemon.kill();
         if is_mounted(&self.daemon.ram()) {
@@ -76,7 +76,7 @@ impl Machine {
         off
     }
 
-    fn power_on(&mut self, off: &Disk, cut: Cut, rng: &mut Rng) -> Result<(), String> {
+    fn power_on(&mut self, off: &SimulatedDisk, cut: PowerCut, rng: &mut Rng) -> Result<(), String> {
         self.power.restart(off, cut, rng);
         self.daemon.try_spawn()
     }
@@ -96,7 +96,7 @@ impl Machine {
     }
 
     /// Checks that `kos status` exits with the code `health`: 0 for healthy, 4 for degraded.
-    fn is(&self, health: i32) -> Result<(), String> {
+    fn check_health(&self, health: i32) -> Result<(), String> {
         let status =
             Command::new(binary("kos")).arg("status").arg("--state").arg(self.daemon.state()).output();
         let status = status.expect("kos status");
@@ -128,25 +128,31 @@ fn walk(dir: &Path) -> Result<(), String> {
 
 /// Runs the workloads, cuts the power, restarts the node and verifies the files. The error describes any
 /// loss.
-fn round(machine: &mut Machine, workers: &mut [Worker], cut: Cut, rng: &mut Rng) -> Result<(), String> {
-    let before: u64 = workers.iter().map(Worker::acks).sum();
+fn round(
+    machine: &mut PowerCutNode,
+    workers: &mut [FileWorkload],
+    cut: PowerCut,
+    rng: &mut Rng,
+) -> Result<(), String> {
+    let before: u64 = workers.iter().map(FileWorkload::acks).sum();
     let off = std::thread::scope(|scope| {
         for worker in &mut *workers {
-            scope.spawn(|| worker.run(&ON));
+            scope.spawn(|| worker.run(&NEVER_STOP));
         }
         std::thread::sleep(Duration::from_millis(100 + rng.below(900)));
         machine.power_off()
     });
-    let acks = workers.iter().map(Worker::acks).sum::<u64>() - before;
+    let acks = workers.iter().map(FileWorkload::acks).sum::<u64>() - before;
     println!("{cut:?}: {acks} acks, {} MiB on the disk", off.bytes_used() >> 20);
     machine.power_on(&off, cut, rng)?;
-    workers.iter_mut().try_for_each(Worker::check)?;
+    workers.iter_mut().try_for_each(FileWorkload::check)?;
     walk(&machine.daemon.mem())
 }
 
-fn workers(machine: &Machine, kinds: &[Kind], rng: &mut Rng) -> Vec<Worker> {
+fn workers(machine: &PowerCutNode, kinds: &[AccessPattern], rng: &mut Rng) -> Vec<FileWorkload> {
     let mem = machine.daemon.mem();
-    let workers = kinds.iter().map(|&kind| Worker::new(kind, &mem, rng).expect("its directory")).collect();
+    let workers =
+        kinds.iter().map(|&kind| FileWorkload::new(kind, &mem, rng).expect("its directory")).collect();
     File::open(&mem).and_then(|dir| dir.sync_all()).expect("fsync");
     workers
 }
@@ -154,17 +160,19 @@ fn workers(machine: &Machine, kinds: &[Kind], rng: &mut Rng) -> Vec<Worker> {
 #[test]
 fn nothing_acked_is_lost_by_power_cuts() {
     let mut rng = Rng::new(seed());
-    let mut machine = Machine::start(0);
+    let mut machine = PowerCutNode::start(0);
     let mut workers = workers(&machine, &KINDS, &mut rng);
-    let answered = |workers: &[Worker]| workers.iter().all(|worker| worker.acks() > 0);
+    let answered = |workers: &[FileWorkload]| workers.iter().all(|worker| worker.acks() > 0);
     // On a busy machine, the power may be cut before the large file's fsync ever completes, so allow extra
     // rounds.
     for number in 0..cuts() + MORE_CUTS {
         if number >= cuts() && answered(&workers) {
             break;
         }
-        let cut = Cut::choose(&mut rng);
-        if let Err(e) = round(&mut machine, &mut workers, cut, &mut rng).and_then(|()| machine.is(0)) {
+        let cut = PowerCut::choose(&mut rng);
+        if let Err(e) =
+            round(&mut machine, &mut workers, cut, &mut rng).and_then(|()| machine.check_health(0))
+        {
             panic!("cut {number}, {cut:?}: {e}");
         }
     }
@@ -189,10 +197,11 @@ fn fill(dir: &Path) {
 }
 
 #[test]
-fn a_power_cut_takes_memory_and_shows_no_other_bytes() {
+fn power_cut_loses_memory_class_data_without_returning_wrong_bytes() {
     let mut rng = Rng::new(seed());
-    let mut machine = Machine::start(256 << 20);
-    let mut workers = [Worker::new(Kind::Overwrite, &machine.daemon.mem(), &mut rng).expect("directory")];
+    let mut machine = PowerCutNode::start(256 << 20);
+    let mut workers =
+        [FileWorkload::new(AccessPattern::Overwrite, &machine.daemon.mem(), &mut rng).expect("directory")];
     let dir = machine.daemon.mem().join("memory");
     fs::create_dir(&dir).expect("mkdir");
     let class = rustix::fs::setxattr(&dir, "user.kos.durability", b"memory", XattrFlags::empty());
@@ -200,10 +209,10 @@ fn a_power_cut_takes_memory_and_shows_no_other_bytes() {
     File::open(machine.daemon.mem()).and_then(|mem| mem.sync_all()).expect("fsync");
     let mut lost = 0;
     for _ in 0..3 {
-        let cut = Cut::choose(&mut rng);
+        let cut = PowerCut::choose(&mut rng);
         let off = std::thread::scope(|scope| {
             scope.spawn(|| fill(&dir));
-            scope.spawn(|| workers[0].run(&ON));
+            scope.spawn(|| workers[0].run(&NEVER_STOP));
             std::thread::sleep(Duration::from_millis(300 + rng.below(500)));
             machine.power_off()
         });
@@ -224,7 +233,7 @@ fn a_power_cut_takes_memory_and_shows_no_other_bytes() {
         }
         if lost > before {
             // The node is degraded while files reference stripes that were lost with the memory tier.
-            machine.is(4).expect("degraded");
+            machine.check_health(4).expect("degraded");
         }
     }
     assert!(lost > 0, "memory does not survive a power cut");
@@ -236,22 +245,22 @@ fn a_power_cut_takes_memory_and_shows_no_other_bytes() {
 #[test]
 fn a_disk_that_ignores_fsync_fails_this_test() {
     let mut rng = Rng::new(seed());
-    let mut machine = Machine::start(0);
+    let mut machine = PowerCutNode::start(0);
     let mut workers = workers(&machine, &KINDS, &mut rng);
     machine.power.ignore_fsync();
-    let lost = (0..5).find_map(|_| round(&mut machine, &mut workers, Cut::Pieces, &mut rng).err());
+    let lost = (0..5).find_map(|_| round(&mut machine, &mut workers, PowerCut::Pieces, &mut rng).err());
     println!("lost: {}", lost.expect("a loss is seen"));
 }
 
 #[test]
 fn a_build_without_fsync_fails_this_test() {
     let mut rng = Rng::new(seed());
-    let mut machine = Machine::unstarted(0);
+    let mut machine = PowerCutNode::unstarted(0);
     machine.daemon.program = faulty_daemon();
     machine.daemon.env = vec![("KOS_FAULTS".into(), "no-fsync".into())];
     machine.daemon.spawn();
     let mut workers = workers(&machine, &KINDS, &mut rng);
-    let cuts = [Cut::Pieces, Cut::Prefix, Cut::Nothing];
+    let cuts = [PowerCut::Pieces, PowerCut::Prefix, PowerCut::Nothing];
     let lost = cuts.iter().find_map(|&cut| round(&mut machine, &mut workers, cut, &mut rng).err());
     println!("lost: {}", lost.expect("a loss is seen"));
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 /// The contents of a file or extended attribute, or `None` if it does not exist.
-pub(crate) type State = Option<Vec<u8>>;
+pub(crate) type FileVersion = Option<Vec<u8>>;
 
 /// Maximum size of the extended attribute values that the workloads set.
 pub(crate) const ATTRIBUTE_BYTES_MAX: usize = 4096;
@@ -13,16 +13,16 @@ pub(crate) const ATTRIBUTE_BYTES_MAX: usize = 4096;
 /// The legal post-crash states of one file or extended attribute, maintained by the only thread that modifies
 /// it.
 #[derive(Debug, Clone)]
-pub(crate) struct Track {
+pub(crate) struct VersionTracker {
     pub(crate) path: PathBuf,
     /// The name of the tracked extended attribute, or `None` to track the file's contents.
     pub(crate) attribute: Option<&'static str>,
     /// The last durable state, followed by every later state in order.
-    states: Vec<State>,
+    states: Vec<FileVersion>,
     pub(crate) acks: u64,
 }
 
-impl Track {
+impl VersionTracker {
     pub(crate) fn new(path: PathBuf) -> Self {
         Self { path, attribute: None, states: vec![None], acks: 0 }
     }
@@ -33,23 +33,23 @@ impl Track {
     }
 
     /// Returns the latest state, which programs currently see.
-    pub(crate) fn now(&self) -> &State {
+    pub(crate) fn latest(&self) -> &FileVersion {
         self.states.last().expect("one at least")
     }
 
     /// Records a new possible state. Call this before the operation that produces it.
-    pub(crate) fn becomes(&mut self, state: State) {
+    pub(crate) fn push_version(&mut self, state: FileVersion) {
         self.states.push(state);
     }
 
     /// Marks the latest state as durable, which makes all earlier states illegal.
-    pub(crate) fn acked(&mut self) {
+    pub(crate) fn mark_durable(&mut self) {
         self.states.drain(..self.states.len() - 1);
         self.acks += 1;
     }
 
     /// Marks the file's existence or absence as durable, but not its contents.
-    pub(crate) fn name_acked(&mut self) {
+    pub(crate) fn mark_name_durable(&mut self) {
         let born = self.states.iter().rposition(Option::is_none).map_or(0, |none| none + 1);
         self.states.drain(..born.min(self.states.len() - 1));
         self.acks += 1;
@@ -62,24 +62,24 @@ impl Track {
 
     /// Checks after a crash that the file is in a legal state, and makes that state the new durable baseline.
     pub(crate) fn check(&mut self) -> Result<(), String> {
-        self.see().map_err(|e| format!("{}: {e}", self.path.display()))?;
+        self.observe().map_err(|e| format!("{}: {e}", self.path.display()))?;
         let found = self.states.pop().expect("just seen");
         if self.states.contains(&found) {
             self.states = vec![found];
             return Ok(());
         }
-        let tell = |state: &State| {
+        let describe = |state: &FileVersion| {
             let Some(bytes) = state else { return "none".to_owned() };
             let same = self.states.iter().flatten().find(|s| s.len() == bytes.len());
             let at = same.and_then(|s| s.iter().zip(bytes).position(|(a, b)| a != b));
             format!("{} bytes beginning {:?}, differs at {at:?}", bytes.len(), bytes.get(..8))
         };
-        let states: Vec<String> = self.states.iter().map(tell).collect();
-        Err(format!("{}: is {}, may be {states:?}", self.path.display(), tell(&found)))
+        let states: Vec<String> = self.states.iter().map(describe).collect();
+        Err(format!("{}: is {}, may be {states:?}", self.path.display(), describe(&found)))
     }
 
     /// Reads the actual state from the filesystem and records it as the latest state.
-    pub(crate) fn see(&mut self) -> io::Result<()> {
+    pub(crate) fn observe(&mut self) -> io::Result<()> {
         let read = match self.attribute {
             None => fs::read(&self.path),
             Some(name) => {

@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use kos_tests::unnamed::{SESSION, own_session};
+use kos_tests::tmpfile::{BACKEND_ENV, native_backend};
 use kos_tests::{Daemon, wait_for};
 use rustix::fs::FlockOperation;
 use rustix::process::{Signal, kill_process};
 
-use crate::second::*;
+use crate::second_mount::*;
 
 /// Issues an fcntl(2) lock command. Most tests use open file description (OFD) locks, so that threads exclude
 /// each other as processes do.
@@ -58,7 +58,7 @@ fn two_mounts_exclude_each_other() {
     let before = open(&daemon.mem(), "file");
     // Take this lock before the second mount exists.
     take(&before, libc::F_WRLCK, (0, 10)).expect("lock");
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let there = open(&second.mem(), "file");
     assert_eq!(take(&there, libc::F_WRLCK, (9, 5)), Err(libc::EAGAIN));
     assert_eq!(take(&there, libc::F_RDLCK, (0, 1)), Err(libc::EAGAIN));
@@ -79,7 +79,7 @@ fn two_mounts_exclude_each_other() {
 /// Closing any descriptor of a file releases the process's POSIX locks on it. A lock that is granted after
 /// such a close must be released by the next close.
 #[test]
-fn a_lock_that_was_waited_for_over_a_close_goes_as_any_other() {
+fn lock_granted_after_close_is_released_by_next_close() {
     let mut daemon = Daemon::with_ram(0);
     let (holder, waiter, other) =
         (open(&daemon.mem(), "file"), open(&daemon.mem(), "file"), open(&daemon.mem(), "file"));
@@ -102,13 +102,13 @@ fn a_lock_that_was_waited_for_over_a_close_goes_as_any_other() {
 /// With `release` consistency there are no leases. Acquiring a lock must then reveal everything written
 /// before the previous holder released it.
 #[test]
-fn a_lock_brings_what_was_released_with_it() {
+fn lock_acquisition_reveals_previous_holders_writes() {
     const ROUNDS: u64 = 100;
     let mut daemon = Daemon::with_ram(256 << 20);
-    in_memory(&daemon);
+    use_memory_class(&daemon);
     set_policy(&daemon, "consistency", "release");
     fs::write(daemon.mem().join("count"), [0; 8192]).expect("write");
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let files = [open(&daemon.mem(), "count"), open(&second.mem(), "count")];
     thread::scope(|scope| {
         for file in &files {
@@ -132,9 +132,9 @@ fn a_lock_brings_what_was_released_with_it() {
 }
 
 #[test]
-fn one_that_waits_is_woken_and_killed_holders_hold_nothing() {
+fn waiters_wake_on_unlock_and_on_mount_death() {
     let mut daemon = Daemon::with_ram(0);
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let (here, there) = (open(&daemon.mem(), "file"), open(&second.mem(), "file"));
     for (holder, waiter) in [(&here, &there), (&there, &here)] {
         take(holder, libc::F_WRLCK, (0, 0)).expect("lock");
@@ -158,7 +158,7 @@ fn one_that_waits_is_woken_and_killed_holders_hold_nothing() {
         let waiting = scope.spawn(|| wait_until_locked(&here, (0, 1)));
         thread::sleep(Duration::from_millis(100));
         assert!(!waiting.is_finished());
-        kill_process(process(&daemon), Signal::KILL).expect("kill");
+        kill_process(mount_pid(&daemon), Signal::KILL).expect("kill");
         waiting.join().expect("thread").expect("locked");
     });
     drop(there);
@@ -166,9 +166,9 @@ fn one_that_waits_is_woken_and_killed_holders_hold_nothing() {
 }
 
 #[test]
-fn a_ring_over_two_mounts_is_a_deadlock() {
+fn deadlock_across_mounts_is_detected() {
     let mut daemon = Daemon::with_ram(0);
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let files = |dir: &Path| [open(dir, "a"), open(dir, "b")];
     let ([a_here, b_here], [a_there, b_there]) = (files(&daemon.mem()), files(&second.mem()));
     // Each open file is a lock owner. Two owners that each wait for the other's lock form a deadlock.
@@ -205,13 +205,13 @@ fn a_signal_ends_the_wait() {
         libc::sigaction(libc::SIGUSR1, &raw const action, std::ptr::null_mut())
     };
     assert_eq!(done, 0, "sigaction");
-    let (says, hears) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     let ended = thread::scope(|scope| {
         let waiting = scope.spawn(|| {
-            says.send(rustix::thread::gettid().as_raw_nonzero().get()).expect("send");
+            sender.send(rustix::thread::gettid().as_raw_nonzero().get()).expect("send");
             wait_until_locked(&waiter, (0, 1))
         });
-        let thread = hears.recv().expect("receive");
+        let thread = receiver.recv().expect("receive");
         thread::sleep(Duration::from_millis(300));
         assert!(!waiting.is_finished());
         // SAFETY: the target thread is still running, and the signal handler does nothing.
@@ -229,7 +229,7 @@ fn a_signal_ends_the_wait() {
 #[test]
 fn locks_outlive_the_daemon() {
     let mut daemon = Daemon::with_ram(0);
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let there = open(&second.mem(), "file");
     take(&there, libc::F_WRLCK, (5, 5)).expect("lock");
     daemon.kill();
@@ -248,8 +248,8 @@ fn locks_outlive_the_daemon() {
 fn sqlite_from_both_mounts_keeps_its_integrity() {
     const EACH: usize = 60;
     let mut daemon = Daemon::with_ram(256 << 20);
-    in_memory(&daemon);
-    let second = Second::mount(&daemon);
+    use_memory_class(&daemon);
+    let second = SecondMount::mount(&daemon);
     // SQLite uses its default rollback journal. Each insert depends on reading the current maximum.
     let sql = |dir: &Path, statements: &str| {
         run(Command::new("sqlite3")
@@ -290,17 +290,17 @@ fn sqlite_from_both_mounts_keeps_its_integrity() {
 }
 
 /// Starts a daemon and a second mount that both use the given FUSE backend.
-fn mounts_by(session: &str) -> (Daemon, Second) {
+fn mounts_with_backend(backend: &str) -> (Daemon, SecondMount) {
     let mut daemon = Daemon::unstarted(0);
-    daemon.env.push((SESSION.into(), session.into()));
+    daemon.env.push((BACKEND_ENV.into(), backend.into()));
     daemon.spawn();
-    let second = Second::mount_with(&daemon, "", &format!("session={session}"));
+    let second = SecondMount::mount_with(&daemon, "", &format!("session={backend}"));
     (daemon, second)
 }
 
 #[test]
-fn flock_and_fcntl_locks_are_apart_and_of_both_mounts() {
-    let (mut daemon, second) = mounts_by(own_session());
+fn flock_and_fcntl_locks_are_independent_and_span_mounts() {
+    let (mut daemon, second) = mounts_with_backend(native_backend());
     let [first, same] = [0, 1].map(|_| open(&daemon.mem(), "file"));
     let other = open(&second.mem(), "file");
     let flock = |file: &File, how| rustix::fs::flock(file, how).map_err(rustix::io::Errno::raw_os_error);
@@ -337,7 +337,7 @@ fn flock_and_fcntl_locks_are_apart_and_of_both_mounts() {
 
 #[test]
 fn a_signal_ends_the_wait_for_a_flock() {
-    let (mut daemon, second) = mounts_by(own_session());
+    let (mut daemon, second) = mounts_with_backend(native_backend());
     let held = open(&daemon.mem(), "file");
     rustix::fs::flock(&held, FlockOperation::LockExclusive).expect("flock");
     for dir in [daemon.mem(), second.mem()] {
@@ -363,7 +363,7 @@ fn a_signal_ends_the_wait_for_a_flock() {
 
 #[test]
 fn fuser_leaves_flock_to_each_mount() {
-    let (mut daemon, second) = mounts_by("fuser");
+    let (mut daemon, second) = mounts_with_backend("fuser");
     let [first, same] = [0, 1].map(|_| open(&daemon.mem(), "file"));
     let other = open(&second.mem(), "file");
     let take = |file: &File| rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive);

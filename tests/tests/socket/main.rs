@@ -5,26 +5,26 @@
 //! consistency, a change on one mount must be visible on the others immediately. The modules cover data,
 //! names, mappings, locks, caches, seals, and failures of the daemon, a mount or the network.
 
-mod history;
-mod inplace;
-mod kept;
-mod kernel;
-mod life;
+mod coherence;
+mod fencing;
+mod idmap;
+mod kernel_cache;
+mod lifecycle;
+mod linearizability;
 mod locks;
-mod loss;
 mod mapped;
+mod mount_cache;
 mod names;
 mod network;
+mod passthrough;
 mod random;
 mod ranges;
 mod recall;
 mod refusals;
 mod relaxed;
 mod seal;
-mod shifted;
 mod signals;
-mod together;
-mod unnamed;
+mod tmpfile;
 mod watchdog;
 
-use kos_tests::second;
+use kos_tests::second_mount;

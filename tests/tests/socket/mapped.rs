@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use kos_tests::Daemon;
 use memmap2::{MmapMut, MmapOptions};
 
-use crate::second::*;
+use crate::second_mount::*;
 
 const PAGE: usize = 4096;
 const PAGES: usize = 3;
@@ -93,7 +93,7 @@ fn start(path: &Path, owner: usize, rounds: u64, turns: bool) -> Child {
 fn both_store(rounds: u64, turns: bool) {
     let mut daemon = Daemon::with_ram(256 << 20);
     fs::write(daemon.mem().join("mapped"), vec![0; PAGES * PAGE]).expect("write");
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let paths = [daemon.mem().join("mapped"), second.mem().join("mapped")];
     let mut children = [0, 1].map(|owner| start(&paths[owner], owner, rounds, turns));
     for child in &mut children {
@@ -133,13 +133,13 @@ fn two_mounts_take_turns_at_a_page() {
 }
 
 #[test]
-fn mappings_from_before_and_after_the_second_mount_are_one() {
+fn mapping_created_before_second_mount_stays_coherent() {
     let mut daemon = Daemon::with_ram(256 << 20);
     let path = daemon.mem().join("mapped");
     fs::write(&path, vec![0; PAGES * PAGE]).expect("write");
     let mut first = map(&path);
     set_word(&mut first, 0, 1);
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let mut other = map(&second.mem().join("mapped"));
     assert_eq!(word(&other, 0), 1, "stored before there was another mount");
     for round in 2..30 {
@@ -160,18 +160,19 @@ fn mappings_from_before_and_after_the_second_mount_are_one() {
 /// The kernel ignores a new file size that arrives while it invalidates pages. A program that saw that size
 /// in stat could then get SIGBUS from its mapping, which the mount must prevent.
 #[test]
-fn a_mapping_has_what_the_size_says_while_another_mount_adds_to_the_file() {
+fn mapping_covers_reported_size_while_other_mount_extends_file() {
     const ADDED: u64 = 300;
     let mut daemon = Daemon::with_ram(256 << 20);
-    let second = Second::mount(&daemon);
-    for (name, grows, looks) in [("there", daemon.mem(), second.mem()), ("here", second.mem(), daemon.mem())]
+    let second = SecondMount::mount(&daemon);
+    for (name, writer_dir, reader_dir) in
+        [("there", daemon.mem(), second.mem()), ("here", second.mem(), daemon.mem())]
     {
         let grown = AtomicU64::new(0);
         let ends = AtomicBool::new(false);
-        File::create(grows.join(name)).expect("create");
+        File::create(writer_dir.join(name)).expect("create");
         thread::scope(|scope| {
             scope.spawn(|| {
-                let file = OpenOptions::new().write(true).open(grows.join(name)).expect("open");
+                let file = OpenOptions::new().write(true).open(writer_dir.join(name)).expect("open");
                 for round in 0..ADDED {
                     // Grow the file both within a page and by several pages.
                     let end = grown.load(Ordering::SeqCst) + [100, 5000, 40_000][(round % 3) as usize];
@@ -183,10 +184,11 @@ fn a_mapping_has_what_the_size_says_while_another_mount_adds_to_the_file() {
             });
             scope.spawn(|| {
                 while !ends.load(Ordering::SeqCst) {
-                    fs::metadata(looks.join(name)).expect("stat");
+                    fs::metadata(reader_dir.join(name)).expect("stat");
                 }
             });
-            let mut file = OpenOptions::new().read(true).write(true).open(looks.join(name)).expect("open");
+            let mut file =
+                OpenOptions::new().read(true).write(true).open(reader_dir.join(name)).expect("open");
             let (start, mut seen) = (Instant::now(), 0);
             while seen < grown.load(Ordering::SeqCst) || !ends.load(Ordering::SeqCst) {
                 assert!(start.elapsed() < DEADLINE, "{name}: seen {seen} of {grown:?}");

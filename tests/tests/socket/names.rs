@@ -13,7 +13,7 @@ use kos_tests::{Daemon, Rng, seed};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::second::*;
+use crate::second_mount::*;
 
 const STEPS: usize = 700;
 
@@ -40,7 +40,7 @@ fn change(root: &Path, (what, from, to): (u64, &Path, &Path), mode: u32) -> Resu
 }
 
 /// Returns the mode and link count, which must be the same on every filesystem.
-fn shown(path: &Path) -> Result<(u32, u64), Option<i32>> {
+fn stat_fields(path: &Path) -> Result<(u32, u64), Option<i32>> {
     let found = fs::symlink_metadata(path).map_err(|e| e.raw_os_error())?;
     // Ignore a symlink's permission bits, which depend on the filesystem.
     Ok((if found.is_symlink() { libc::S_IFLNK } else { found.mode() }, found.nlink()))
@@ -57,7 +57,7 @@ fn names(path: &Path) -> Result<Vec<String>, Option<i32>> {
 #[test]
 fn names_of_two_mounts_equal_those_of_another_filesystem() {
     let mut daemon = Daemon::start();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let model = TempDir::new_in("/dev/shm").expect("tmpfs");
     let sides = [daemon.mem().join("root"), second.mem().join("root")];
     fs::create_dir(&sides[0]).expect("mkdir");
@@ -67,22 +67,23 @@ fn names_of_two_mounts_equal_those_of_another_filesystem() {
         let by = rng.below(2) as usize;
         let (what, from, to) = (rng.below(11), path(&mut rng), path(&mut rng));
         let mode = [0o700, 0o755, 0o1777][rng.below(3) as usize];
-        let told = format!("KOS_SEED={seed} step {step} by {by}: {what} {} {}", from.display(), to.display());
+        let report =
+            format!("KOS_SEED={seed} step {step} by {by}: {what} {} {}", from.display(), to.display());
         let expected = change(model.path(), (what, &from, &to), mode);
-        assert_eq!(change(&sides[by], (what, &from, &to), mode), expected, "{told}");
+        assert_eq!(change(&sides[by], (what, &from, &to), mode), expected, "{report}");
         for (nth, side) in sides.iter().enumerate() {
             for path in [from.clone(), to.clone(), path(&mut rng), from.join("..")] {
                 let (here, there) = (side.join(&path), model.path().join(&path));
-                assert_eq!(shown(&here), shown(&there), "{told}: {} at {nth}", path.display());
+                assert_eq!(stat_fields(&here), stat_fields(&there), "{report}: {} at {nth}", path.display());
                 if rng.below(4) == 0 {
-                    assert_eq!(names(&here), names(&there), "{told}: in {} at {nth}", path.display());
+                    assert_eq!(names(&here), names(&there), "{report}: in {} at {nth}", path.display());
                 }
             }
         }
         // The two mounts must also agree on timestamps.
         let times =
             |side: &PathBuf| fs::metadata(side.join("a")).ok().map(|m| (m.mtime_nsec(), m.ctime_nsec()));
-        assert_eq!(times(&sides[0]), times(&sides[1]), "{told}");
+        assert_eq!(times(&sides[0]), times(&sides[1]), "{report}");
     }
     second.umount(false);
     daemon.stop();
@@ -90,10 +91,10 @@ fn names_of_two_mounts_equal_those_of_another_filesystem() {
 
 /// When two mounts race to create a directory, exactly one succeeds, so mkdir can serve as a lock.
 #[test]
-fn one_of_two_mounts_makes_a_directory() {
+fn racing_mkdir_succeeds_on_exactly_one_mount() {
     const ROUNDS: usize = 100;
     let mut daemon = Daemon::start();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let sides = [daemon.mem(), second.mem()];
     let made: Vec<usize> = thread::scope(|scope| {
         let run = |dir: &PathBuf| {
@@ -113,25 +114,25 @@ fn one_of_two_mounts_makes_a_directory() {
 
 /// A mount answers lookups in an unchanged directory from its cache, even while the daemon is paused.
 #[test]
-fn a_directory_is_known_without_the_daemon() {
+fn cached_directory_needs_no_daemon() {
     let mut daemon = Daemon::start();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let dir = second.mem().join("one/two");
     fs::create_dir_all(&dir).expect("mkdir");
     let pid = Pid::from_raw(daemon.pid().cast_signed()).expect("a pid");
     // Pause the daemon for less than a lease's lifetime. Retry, because a busy machine may miss that window.
     let known = (0..10).any(|_| {
         fs::metadata(&dir).expect("stat");
-        assert_eq!(shown(&dir.join("none")), Err(Some(libc::ENOENT)));
+        assert_eq!(stat_fields(&dir.join("none")), Err(Some(libc::ENOENT)));
         kill_process(pid, Signal::STOP).expect("stop");
-        let (tell, told) = mpsc::channel();
+        let (sender, report) = mpsc::channel();
         let own = dir.clone();
         let asks = thread::spawn(move || {
             let found = fs::metadata(&own).is_ok() && fs::metadata(own.join("none")).is_err();
             // Ignore a send error, because the test may have stopped waiting.
-            let _ = tell.send(found);
+            let _ = sender.send(found);
         });
-        let found = told.recv_timeout(Duration::from_secs(1));
+        let found = report.recv_timeout(Duration::from_secs(1));
         kill_process(pid, Signal::CONT).expect("resume");
         asks.join().expect("thread");
         found == Ok(true)
@@ -139,7 +140,7 @@ fn a_directory_is_known_without_the_daemon() {
     assert!(known, "the daemon was asked each time");
     // A change through the other mount must invalidate the cache.
     fs::remove_dir(daemon.mem().join("one/two")).expect("rmdir");
-    assert_eq!(shown(&dir), Err(Some(libc::ENOENT)));
+    assert_eq!(stat_fields(&dir), Err(Some(libc::ENOENT)));
     second.umount(false);
     daemon.stop();
 }

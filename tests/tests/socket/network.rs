@@ -10,15 +10,15 @@ use kos_tests::proxy::Proxy;
 use kos_tests::{Daemon, wait_for};
 use rustix::fs::{FlockOperation, flock};
 
-use crate::second::*;
+use crate::second_mount::*;
 
-fn start() -> (Daemon, Proxy, Second) {
+fn start() -> (Daemon, Proxy, SecondMount) {
     let mut daemon = Daemon::unstarted(256 << 20);
-    daemon.let_machines_in();
+    daemon.enable_network_mounts();
     daemon.spawn();
     let proxy = Proxy::new(daemon.address().expect("an address"));
-    let second = Second::place();
-    let mounted = second.run(&proxy.addr().to_string(), &as_member(&daemon, "rw"));
+    let second = SecondMount::unmounted();
+    let mounted = second.run(&proxy.addr().to_string(), &with_credentials(&daemon, "rw"));
     assert_eq!(mounted, (Some(0), String::new()));
     (daemon, proxy, second)
 }
@@ -28,7 +28,7 @@ fn open(dir: &Path, name: &str) -> File {
     options.read(true).write(true).create(true).truncate(false).open(dir.join(name)).expect("open")
 }
 
-fn locks(file: &File) -> bool {
+fn try_lock(file: &File) -> bool {
     flock(file, FlockOperation::NonBlockingLockExclusive).is_ok()
 }
 
@@ -36,12 +36,12 @@ fn locks(file: &File) -> bool {
 fn broken_connections_lose_neither_locks_nor_bytes() {
     let (mut daemon, proxy, second) = start();
     let (there, here) = (open(&second.mem(), "lock"), open(&daemon.mem(), "lock"));
-    assert!(locks(&there));
+    assert!(try_lock(&there));
     let data = open(&second.mem(), "data");
     for turn in 0..10_u64 {
         data.write_all_at(&turn.to_le_bytes(), turn * 8).expect("write");
         proxy.cut();
-        assert!(!locks(&here), "turn {turn}");
+        assert!(!try_lock(&here), "turn {turn}");
         // Vary the delay, so that each cut hits a different stage of reconnecting.
         thread::sleep(Duration::from_millis(50 * (turn % 4)));
     }
@@ -49,20 +49,20 @@ fn broken_connections_lose_neither_locks_nor_bytes() {
     let expected: Vec<u8> = (0..10_u64).flat_map(u64::to_le_bytes).collect();
     assert_eq!(fs::read(daemon.mem().join("data")).expect("read"), expected);
     drop(there);
-    wait_for("the lock", || locks(&here));
+    wait_for("the lock", || try_lock(&here));
     drop((here, data));
     second.umount(false);
     daemon.stop();
 }
 
 #[test]
-fn a_first_node_that_is_away_for_long_costs_neither_locks_nor_bytes() {
+fn long_leader_outage_loses_neither_locks_nor_writes() {
     let mut daemon = Daemon::unstarted(256 << 20);
-    daemon.let_machines_in();
+    daemon.enable_network_mounts();
     daemon.spawn();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let there = open(&second.mem(), "lock");
-    assert!(locks(&there));
+    assert!(try_lock(&there));
     let (data, bytes) = (open(&second.mem(), "data"), vec![7; 3 << 20]);
     data.write_all_at(&bytes, 0).expect("write");
     daemon.kill();
@@ -74,7 +74,7 @@ fn a_first_node_that_is_away_for_long_costs_neither_locks_nor_bytes() {
         written.join().expect("a thread").expect("it waits");
     });
     data.sync_all().expect("fsync");
-    assert!(!locks(&open(&daemon.mem(), "lock")));
+    assert!(!try_lock(&open(&daemon.mem(), "lock")));
     there.write_all_at(b"x", 0).expect("the lock is its own still");
     let found = fs::read(daemon.mem().join("data")).expect("read");
     assert!(found[..5] == *b"later" && found[5..] == bytes[5..]);
@@ -84,10 +84,10 @@ fn a_first_node_that_is_away_for_long_costs_neither_locks_nor_bytes() {
 }
 
 #[test]
-fn what_comes_late_is_not_done() {
+fn delayed_duplicate_request_is_ignored() {
     let (mut daemon, proxy, second) = start();
     let (there, here) = (open(&second.mem(), "lock"), open(&daemon.mem(), "lock"));
-    assert!(locks(&there));
+    assert!(try_lock(&there));
     flock(&there, FlockOperation::Unlock).expect("unlock");
     proxy.hold();
     thread::scope(|scope| {
@@ -97,27 +97,27 @@ fn what_comes_late_is_not_done() {
         proxy.cut();
         taken.join().expect("a thread").expect("it is asked for again");
     });
-    assert!(!locks(&here));
+    assert!(!try_lock(&here));
     flock(&there, FlockOperation::Unlock).expect("unlock");
     proxy.deliver();
     thread::sleep(Duration::from_millis(300));
-    assert!(locks(&here), "a lock that was given back came again");
+    assert!(try_lock(&here), "a lock that was given back came again");
     drop((there, here));
     second.umount(false);
     daemon.stop();
 }
 
 #[test]
-fn a_mount_that_is_cut_off_neither_keeps_its_locks_nor_shows_what_is_old() {
+fn partitioned_mount_loses_locks_and_serves_no_stale_data() {
     let (mut daemon, proxy, second) = start();
     fs::write(daemon.mem().join("file"), b"old").expect("write");
     let (there, here) = (open(&second.mem(), "lock"), open(&daemon.mem(), "lock"));
     let file = open(&second.mem(), "file");
-    assert!(locks(&there) && fs::read(second.mem().join("file")).expect("read") == b"old");
+    assert!(try_lock(&there) && fs::read(second.mem().join("file")).expect("read") == b"old");
     file.write_all_at(b"mine", 0).expect("write");
     proxy.set_down(true);
     thread::scope(|scope| {
-        wait_for("its end", || locks(&here));
+        wait_for("its end", || try_lock(&here));
         fs::write(daemon.mem().join("file"), b"newer").expect("write");
         let read = scope.spawn(|| fs::read(second.mem().join("file")));
         // Keep the partition until anything cached must have expired.
@@ -132,7 +132,7 @@ fn a_mount_that_is_cut_off_neither_keeps_its_locks_nor_shows_what_is_old() {
     // A program that believes it still holds the lost lock must get errors.
     let is_refused = |done: std::io::Result<()>| done.is_err_and(|e| e.raw_os_error() == Some(libc::EIO));
     assert!(is_refused(there.write_all_at(b"x", 0)) && is_refused(there.read_exact_at(&mut [0], 0)));
-    assert!(is_refused(there.sync_all()) && !locks(&there));
+    assert!(is_refused(there.sync_all()) && !try_lock(&there));
     // Its I/O on other files fails too, because the lock may have protected any of them.
     assert!(
         is_refused(file.write_all_at(b"late", 0))
@@ -143,7 +143,7 @@ fn a_mount_that_is_cut_off_neither_keeps_its_locks_nor_shows_what_is_old() {
     file.write_all_at(b"again", 0).expect("the mount recovers");
     assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"again");
     let there = open(&second.mem(), "lock");
-    wait_for("the lock", || locks(&there));
+    wait_for("the lock", || try_lock(&there));
     there.write_all_at(b"x", 0).expect("with a new descriptor");
     drop((there, file));
     second.umount(false);

@@ -10,7 +10,7 @@ use kos_tests::{Daemon, Rng, seed};
 use memmap2::{MmapMut, MmapOptions};
 use rustix::fs::{FallocateFlags, copy_file_range, fallocate};
 
-use crate::second::*;
+use crate::second_mount::*;
 
 /// Maximum size of the test file. It spans several stripes, each of which can be leased separately.
 const BYTES_MAX: usize = 10 << 20;
@@ -21,7 +21,7 @@ const PAGE: usize = 4096;
 type Range = (usize, usize);
 
 /// One mount's view of the test file, with descriptors and a mapping that stay open across steps.
-struct Side {
+struct MountView {
     path: PathBuf,
     plain: Option<File>,
     direct: Option<File>,
@@ -31,7 +31,7 @@ struct Side {
     map: Option<MmapMut>,
 }
 
-impl Side {
+impl MountView {
     fn new(path: PathBuf) -> Self {
         Self { path, plain: None, direct: None, append: None, read_only: None, write_only: None, map: None }
     }
@@ -84,15 +84,15 @@ impl Side {
         self.map.as_mut().expect("just mapped")
     }
 
-    /// Reads a range using the method `way`: 0 for mmap, 1 for `O_DIRECT`, 2 for a read-write descriptor,
+    /// Reads a range using the method `method`: 0 for mmap, 1 for `O_DIRECT`, 2 for a read-write descriptor,
     /// otherwise a read-only one. `mapped` is the file size.
-    fn read(&mut self, way: u64, (off, len): Range, mapped: usize) -> Vec<u8> {
-        if way == 0 {
+    fn read(&mut self, method: u64, (off, len): Range, mapped: usize) -> Vec<u8> {
+        if method == 0 {
             let end = mapped.min(off + len);
             return if off < end { self.map(end)[off..end].to_vec() } else { Vec::new() };
         }
         let (mut out, mut at) = (vec![0; len], 0);
-        let file = match way {
+        let file = match method {
             1 => self.direct(),
             2 => self.plain(),
             _ => self.read_only(),
@@ -153,7 +153,7 @@ fn allocate(file: &File, flags: FallocateFlags, (off, len): Range) {
 }
 
 /// Applies one random change both through a mount and to the model `bytes`.
-fn change(side: &mut Side, rng: &mut Rng, align: usize, bytes: &mut Vec<u8>) {
+fn change(side: &mut MountView, rng: &mut Rng, align: usize, bytes: &mut Vec<u8>) {
     let (off, len) = range(rng, align);
     let size = bytes.len();
     let end = size.min(off + len);
@@ -213,7 +213,7 @@ fn change(side: &mut Side, rng: &mut Rng, align: usize, bytes: &mut Vec<u8>) {
 }
 
 /// Checks a random range, and sometimes the file size, against the model on every mount.
-fn compare(sides: &mut [Side], rng: &mut Rng, align: usize, bytes: &[u8], step: &str) {
+fn compare(sides: &mut [MountView], rng: &mut Rng, align: usize, bytes: &[u8], step: &str) {
     for (nth, side) in sides.iter_mut().enumerate() {
         // Stat only occasionally, because it needs a lease on the whole file and the test should mostly use
         // range leases.
@@ -222,21 +222,21 @@ fn compare(sides: &mut [Side], rng: &mut Rng, align: usize, bytes: &[u8], step: 
             assert_eq!(size, bytes.len() as u64, "{step}: size at {nth}");
         }
         let (off, len) = range(rng, align);
-        let way = rng.below(4);
-        let found = side.read(way, (off, len), bytes.len());
+        let method = rng.below(4);
+        let found = side.read(method, (off, len), bytes.len());
         let end = bytes.len().min(off + len);
         let wanted = &bytes[off.min(end)..end];
-        assert_eq!(found.len(), wanted.len(), "{step}: {len} bytes at {off} at {nth} by way {way}");
+        assert_eq!(found.len(), wanted.len(), "{step}: {len} bytes at {off} at {nth} by way {method}");
         let wrong = found.iter().zip(wanted).position(|(a, b)| a != b);
-        assert_eq!(wrong, None, "{step}: {len} bytes at {off} at {nth} by way {way}");
+        assert_eq!(wrong, None, "{step}: {len} bytes at {off} at {nth} by way {method}");
     }
 }
 
 fn alternate(align: usize, steps: usize) {
     let mut daemon = Daemon::with_ram(512 << 20);
-    in_memory(&daemon);
-    let second = Second::place();
-    let mut sides = [daemon.mem(), second.mem()].map(|dir| Side::new(dir.join("file")));
+    use_memory_class(&daemon);
+    let second = SecondMount::unmounted();
+    let mut sides = [daemon.mem(), second.mem()].map(|dir| MountView::new(dir.join("file")));
     drop(sides[0].open(0));
     let seed = seed();
     let mut rng = Rng::new(seed);
@@ -246,7 +246,7 @@ fn alternate(align: usize, steps: usize) {
         change(&mut sides[0], &mut rng, align, &mut bytes);
         compare(&mut sides[..1], &mut rng, align, &bytes, &format!("KOS_SEED={seed} step {step} alone"));
     }
-    assert_eq!(second.run(&source(&daemon, ""), &as_member(&daemon, "rw")), (Some(0), String::new()));
+    assert_eq!(second.run(&source(&daemon, ""), &with_credentials(&daemon, "rw")), (Some(0), String::new()));
     for step in 0..steps {
         let by = rng.below(2) as usize;
         if rng.below(8) == 0 {

@@ -11,7 +11,7 @@ use kos_tests::{Daemon, Rng};
 use memmap2::{Mmap, MmapMut, MmapOptions};
 use rustix::process::{Signal, kill_process};
 
-use crate::second::*;
+use crate::second_mount::*;
 
 /// The stripe size, which is the smallest range that a lease can cover.
 const STRIPE: u64 = 4 << 20;
@@ -32,11 +32,11 @@ fn open(path: &Path) -> File {
 }
 
 #[test]
-fn who_uses_another_part_is_not_waited_for() {
+fn disjoint_ranges_do_not_block_each_other() {
     let mut daemon = Daemon::with_ram(256 << 20);
-    in_memory(&daemon);
-    let second = Second::mount(&daemon);
-    let process = process(&daemon);
+    use_memory_class(&daemon);
+    let second = SecondMount::mount(&daemon);
+    let process = mount_pid(&daemon);
     let dirs = [daemon.mem(), second.mem()];
     let mut model = Rng::new(5).bytes(3 * STRIPE as usize);
     fs::write(dirs[0].join("file"), &model).expect("write");
@@ -70,10 +70,10 @@ fn who_uses_another_part_is_not_waited_for() {
 }
 
 #[test]
-fn what_one_makes_longer_the_other_sees_also_in_the_hole_before() {
+fn extension_and_its_hole_are_visible_to_other_mount() {
     let mut daemon = Daemon::with_ram(256 << 20);
-    in_memory(&daemon);
-    let second = Second::mount(&daemon);
+    use_memory_class(&daemon);
+    let second = SecondMount::mount(&daemon);
     let path = daemon.mem().join("file");
     fs::write(&path, b"short").expect("write");
     let [first, other] = [path, second.mem().join("file")].map(|path| open(&path));
@@ -96,10 +96,10 @@ fn what_one_makes_longer_the_other_sees_also_in_the_hole_before() {
 }
 
 #[test]
-fn the_last_write_is_the_files_time_whoever_commits_it_first() {
+fn mtime_is_last_write_regardless_of_commit_order() {
     let mut daemon = Daemon::with_ram(256 << 20);
-    in_memory(&daemon);
-    let second = Second::mount(&daemon);
+    use_memory_class(&daemon);
+    let second = SecondMount::mount(&daemon);
     let path = daemon.mem().join("file");
     fs::write(&path, vec![1; 2 * STRIPE as usize]).expect("write");
     let [first, other] = [path.clone(), second.mem().join("file")].map(|path| open(&path));
@@ -141,13 +141,13 @@ fn load(map: *const u8, off: u64) -> u64 {
 /// Both mounts access pages around a stripe boundary through mmap, write and read. Page locks and leases must
 /// not deadlock, no store may be lost, and no value may go backwards.
 #[test]
-fn pages_of_two_stripes_are_wanted_by_both_and_nobody_waits_for_ever() {
+fn contention_at_stripe_boundary_does_not_deadlock() {
     const ROUNDS: u64 = 150;
     /// Number of pages used on each side of the stripe boundary.
     const AROUND: u64 = 40;
     let mut daemon = Daemon::with_ram(256 << 20);
-    in_memory(&daemon);
-    let second = Second::mount(&daemon);
+    use_memory_class(&daemon);
+    let second = SecondMount::mount(&daemon);
     let paths = [daemon.mem(), second.mem()].map(|dir| dir.join("file"));
     fs::write(&paths[0], vec![0; 2 * STRIPE as usize]).expect("write");
     let pages = || (STRIPE / PAGE - AROUND..STRIPE / PAGE + AROUND).map(|page| page * PAGE);
@@ -214,11 +214,11 @@ fn pages_of_two_stripes_are_wanted_by_both_and_nobody_waits_for_ever() {
 /// Checks for a deadlock: the kernel suspends writeback during a truncate, while a lease recall waits for
 /// writeback.
 #[test]
-fn sizes_are_set_beside_changed_pages_of_both() {
+fn truncate_with_dirty_mappings_does_not_deadlock() {
     const ROUNDS: u64 = 60;
     let mut daemon = Daemon::with_ram(256 << 20);
-    in_memory(&daemon);
-    let second = Second::mount(&daemon);
+    use_memory_class(&daemon);
+    let second = SecondMount::mount(&daemon);
     let paths = [daemon.mem(), second.mem()].map(|dir| dir.join("file"));
     fs::write(&paths[0], vec![0; 2 * STRIPE as usize]).expect("write");
     let ended = AtomicBool::new(false);

@@ -10,12 +10,12 @@ use std::time::Duration;
 use kos_tests::{Daemon, Rng};
 use rustix::process::{Signal, kill_process};
 
-use crate::second::*;
+use crate::second_mount::*;
 
 #[test]
 fn a_snapshot_has_what_every_mount_has_buffered() {
     let mut daemon = Daemon::with_ram(256 << 20);
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let mut rng = Rng::new(1);
     let (dirs, tops) = ([daemon.mem(), second.mem()], [daemon.mount(), second.dir().to_path_buf()]);
     for (round, taker) in [0, 1, 1, 0].into_iter().enumerate() {
@@ -48,8 +48,8 @@ fn a_snapshot_has_what_every_mount_has_buffered() {
 #[test]
 fn a_snapshot_right_after_a_start_has_what_was_buffered_before() {
     let mut daemon = Daemon::with_ram(256 << 20);
-    let second = Second::mount(&daemon);
-    let process = process(&daemon);
+    let second = SecondMount::mount(&daemon);
+    let process = mount_pid(&daemon);
     fs::write(daemon.mem().join("file"), b"old").expect("write");
     // Open the file in another process. Otherwise the daemon spawned below would inherit the descriptor, and
     // block on the paused mount when exec closes it.
@@ -61,8 +61,8 @@ fn a_snapshot_right_after_a_start_has_what_was_buffered_before() {
         .stdout(Stdio::piped())
         .spawn()
         .expect("sh");
-    let mut said = [0; 8];
-    writer.stdout.as_mut().expect("piped").read_exact(&mut said).expect("it says so");
+    let mut output = [0; 8];
+    writer.stdout.as_mut().expect("piped").read_exact(&mut output).expect("it says so");
     // Pause the mount, so that it reclaims its leases only some time after the new daemon starts.
     kill_process(process, Signal::STOP).expect("stop");
     daemon.kill();
@@ -85,10 +85,10 @@ fn a_snapshot_right_after_a_start_has_what_was_buffered_before() {
 }
 
 #[test]
-fn an_orderly_end_commits_what_every_mount_has_buffered() {
+fn clean_shutdown_flushes_all_mounts() {
     let mut daemon = Daemon::with_ram(256 << 20);
-    let second = Second::mount(&daemon);
-    let process = process(&daemon);
+    let second = SecondMount::mount(&daemon);
+    let process = mount_pid(&daemon);
     let data = Rng::new(2).bytes(9_000_000);
     fs::write(daemon.mem().join("first"), &data).expect("write");
     fs::write(second.mem().join("second"), &data).expect("write");
@@ -107,15 +107,15 @@ fn an_orderly_end_commits_what_every_mount_has_buffered() {
 }
 
 #[test]
-fn what_another_mount_has_buffered_is_stable_after_a_sync() {
+fn sync_makes_other_mounts_buffers_durable() {
     // Sync both through the `ctl` file and by fsync on the root, as `kos sync` does.
     let by_ctl = |daemon: &Daemon| daemon.ctl("sync");
     let by_root =
         |daemon: &Daemon| File::open(daemon.mount()).and_then(|root| root.sync_all()).expect("fsync");
     for sync in [&by_ctl as &dyn Fn(&Daemon), &by_root] {
         let mut daemon = Daemon::with_ram(256 << 20);
-        let second = Second::mount(&daemon);
-        let process = process(&daemon);
+        let second = SecondMount::mount(&daemon);
+        let process = mount_pid(&daemon);
         let data = Rng::new(3).bytes(5_000_000);
         // Keep the file open, because closing it would flush it.
         let file = File::create(second.mem().join("file")).expect("create");

@@ -14,7 +14,7 @@ use std::time::Duration;
 use kos_tests::{Daemon, Rng, binary, copy_binary, wait_for};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
-use crate::second::*;
+use crate::second_mount::*;
 
 /// Length of the greeting, which consists of the protocol name and a message format number.
 const GREETING_BYTES: usize = 25;
@@ -24,9 +24,9 @@ const CONNECTIONS_MAX: usize = 64 + (FILES - 1024) / 2;
 const NOBODY: u32 = 65534;
 
 #[test]
-fn the_helper_refuses_by_name() {
+fn helper_errors_name_the_cause() {
     let mut daemon = Daemon::start();
-    let place = Second::place();
+    let mount_point = SecondMount::unmounted();
     let good = source(&daemon, "");
     for (from, options, code, name) in [
         (good.as_str(), "rw,subvol=x", 1, "subvol=x"),
@@ -37,22 +37,23 @@ fn the_helper_refuses_by_name() {
         ("/dev/sda1", "rw", 1, "STATE/kos.sock"),
         ("/nowhere/kos.sock", "rw", 32, "kos up"),
     ] {
-        let (status, said) = place.run(from, options);
-        assert_eq!((status, said.contains(name)), (Some(code), true), "{from} {options}: {said}");
+        let (status, output) = mount_point.run(from, options);
+        assert_eq!((status, output.contains(name)), (Some(code), true), "{from} {options}: {output}");
     }
     let helper = || Command::new(binary("mount-kosfs"));
-    let (code, said) = run(helper().arg(&good).arg("/no/such/directory"));
-    assert_eq!((code, said.contains("/no/such/directory")), (Some(32), true), "{said}");
+    let (code, output) = run(helper().arg(&good).arg("/no/such/directory"));
+    assert_eq!((code, output.contains("/no/such/directory")), (Some(32), true), "{output}");
     // Copy the helper to a directory from which the user `nobody` can run it.
     let open = tempfile::tempdir().expect("temporary directory");
     fs::set_permissions(open.path(), Permissions::from_mode(0o755)).expect("chmod");
     let copy = open.path().join("mount.kosfs");
     copy_binary("mount-kosfs", &copy);
-    let (code, said) = run(Command::new(copy).arg(&good).arg(place.dir()).uid(NOBODY).current_dir("/"));
-    assert_eq!((code, said.contains("sudo")), (Some(1), true), "{said}");
-    let (code, said) = run(helper().arg(&good).arg(place.dir()).arg("-f"));
-    assert_eq!((code, said.as_str()), (Some(0), ""), "only checked");
-    assert!(!kos_tests::is_mounted(place.dir()));
+    let (code, output) =
+        run(Command::new(copy).arg(&good).arg(mount_point.dir()).uid(NOBODY).current_dir("/"));
+    assert_eq!((code, output.contains("sudo")), (Some(1), true), "{output}");
+    let (code, output) = run(helper().arg(&good).arg(mount_point.dir()).arg("-f"));
+    assert_eq!((code, output.as_str()), (Some(0), ""), "only checked");
+    assert!(!kos_tests::is_mounted(mount_point.dir()));
     daemon.stop();
     assert!(!daemon.state().join("kos.sock").exists(), "taken away in order");
 }
@@ -69,12 +70,12 @@ fn the_socket_is_for_root() {
     for dir in socket.ancestors().skip(1).take(2) {
         fs::set_permissions(dir, Permissions::from_mode(0o755)).expect("chmod");
     }
-    let said = std::thread::spawn(move || {
+    let output = std::thread::spawn(move || {
         become_nobody();
         say_hello(&UnixStream::connect(socket).expect("connects"))
     });
-    let said = said.join().expect("thread");
-    assert!(said.contains("is not root"), "{said:?}");
+    let output = output.join().expect("thread");
+    assert!(output.contains("is not root"), "{output:?}");
     daemon.stop();
 }
 
@@ -92,22 +93,22 @@ fn say_hello(mut stream: &UnixStream) -> String {
     stream.set_read_timeout(Some(Duration::from_secs(5))).expect("timeout");
     // A server that refuses may have closed already.
     let _refused = stream.write_all(b"kosfs/");
-    let mut said = vec![0; 512];
+    let mut output = vec![0; 512];
     let mut have = 0;
-    while let Ok(count @ 1..) = stream.read(&mut said[have..]) {
+    while let Ok(count @ 1..) = stream.read(&mut output[have..]) {
         have += count;
     }
-    String::from_utf8_lossy(&said[..have]).into_owned()
+    String::from_utf8_lossy(&output[..have]).into_owned()
 }
 
 /// Returns the daemon's greeting, which it sends in reply to a client that uses another protocol.
 fn greeting_of(daemon: &Daemon) -> [u8; GREETING_BYTES] {
     let mut other = UnixStream::connect(daemon.state().join("kos.sock")).expect("connect");
     other.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("write");
-    let mut said = [0; GREETING_BYTES];
-    other.read_exact(&mut said).expect("it says what it speaks");
-    assert!(said.starts_with(b"kosfs/2\n") && said.ends_with(b"\n"), "{said:?}");
-    said
+    let mut output = [0; GREETING_BYTES];
+    other.read_exact(&mut output).expect("it says what it speaks");
+    assert!(output.starts_with(b"kosfs/2\n") && output.ends_with(b"\n"), "{output:?}");
+    output
 }
 
 #[test]
@@ -121,9 +122,9 @@ fn another_build_is_refused_by_both_ends() {
     for _ in 0..3 {
         let mut stream = UnixStream::connect(daemon.state().join("kos.sock")).expect("connect");
         stream.write_all(&other).expect("write");
-        let mut said = Vec::new();
-        stream.read_to_end(&mut said).expect("it says what it speaks, and closes");
-        assert_eq!(said, own);
+        let mut output = Vec::new();
+        stream.read_to_end(&mut output).expect("it says what it speaks, and closes");
+        assert_eq!(output, own);
     }
     assert!(
         daemon.log().matches("another build").count() <= 1,
@@ -132,7 +133,7 @@ fn another_build_is_refused_by_both_ends() {
     );
 
     // Now simulate a daemon of another build, which the helper must refuse.
-    let place = Second::place();
+    let mount_point = SecondMount::unmounted();
     let elsewhere = tempfile::tempdir().expect("temporary directory");
     let socket = elsewhere.path().join("kos.sock");
     let listener = UnixListener::bind(&socket).expect("bind");
@@ -148,21 +149,21 @@ fn another_build_is_refused_by_both_ends() {
                     let _closed = stream.read_to_end(&mut Vec::new());
                 }
             });
-            let (code, said) = place.run(&socket.display().to_string(), "rw");
+            let (code, output) = mount_point.run(&socket.display().to_string(), "rw");
             ended.store(true, Ordering::SeqCst);
             // Connect once to wake the thread that is blocked in `accept`.
             drop(UnixStream::connect(&socket).expect("connect"));
-            assert_eq!((code, said.contains(word)), (Some(32), true), "{said}");
+            assert_eq!((code, output.contains(word)), (Some(32), true), "{output}");
         });
     }
-    assert!(!kos_tests::is_mounted(place.dir()));
+    assert!(!kos_tests::is_mounted(mount_point.dir()));
     daemon.stop();
 }
 
 #[test]
-fn garbage_hurts_nobody_else() {
+fn garbage_input_does_not_affect_other_clients() {
     let mut daemon = Daemon::start();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let seed = std::env::var("KOS_SEED").map_or(7, |seed| seed.parse().expect("KOS_SEED"));
     println!("KOS_SEED={seed}");
     let mut rng = Rng::new(seed);
@@ -202,7 +203,7 @@ fn open_files(daemon: &Daemon) -> usize {
 /// The daemon must not keep unsolicited file descriptors, whether they accompany garbage or valid protocol
 /// data.
 #[test]
-fn open_files_that_are_sent_stay_nowhere() {
+fn unsolicited_descriptors_are_discarded() {
     let mut daemon = Daemon::start();
     let greeting = greeting_of(&daemon);
     let file = tempfile::Builder::new().prefix("kosfs-garbage").tempfile().expect("a file");
@@ -226,13 +227,13 @@ fn open_files_that_are_sent_stay_nowhere() {
     wait_for("the greeting", || streams.iter().all(|mut stream| stream.read(&mut [0]).is_ok()));
     assert_eq!(open_files(&daemon), 0);
     drop(streams);
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     assert!(second.mem().exists());
     daemon.stop();
 }
 
 #[test]
-fn connections_are_bounded_and_come_back() {
+fn connection_limit_is_enforced_and_slots_are_reused() {
     let mut daemon = Daemon::unstarted(0);
     let limited = daemon.state().with_file_name("limited");
     let fabricd = daemon.program.display();
@@ -247,10 +248,11 @@ fn connections_are_bounded_and_come_back() {
         let extra = UnixStream::connect(&socket).expect("connect");
         say_hello(&extra).contains("in use")
     });
-    let (code, said) = Second::place().run(&source(&daemon, ""), &as_member(&daemon, "rw,timeout=2"));
-    assert_eq!((code, said.contains("in use")), (Some(32), true), "{said}");
+    let (code, output) =
+        SecondMount::unmounted().run(&source(&daemon, ""), &with_credentials(&daemon, "rw,timeout=2"));
+    assert_eq!((code, output.contains("in use")), (Some(32), true), "{output}");
     drop(idle);
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     assert!(second.mem().exists());
     daemon.stop();
 }

@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 
 use kos_tests::{Daemon, Rng, wait_for};
 
-use crate::second::*;
+use crate::second_mount::*;
 
 const LEN: usize = 100_000;
 
 /// Starts a daemon whose files have class `memory` and the given consistency, and adds a second mount.
-fn two(consistency: &str) -> (Daemon, Second) {
+fn two_mounts(consistency: &str) -> (Daemon, SecondMount) {
     let daemon = Daemon::with_ram(256 << 20);
-    in_memory(&daemon);
+    use_memory_class(&daemon);
     set_policy(&daemon, "consistency", consistency);
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     (daemon, second)
 }
 
@@ -31,8 +31,8 @@ fn read(file: &File) -> Vec<u8> {
 }
 
 #[test]
-fn who_opens_after_a_close_or_fsync_sees_what_was_written_before() {
-    let (mut daemon, second) = two("release");
+fn open_after_close_or_fsync_sees_earlier_writes() {
+    let (mut daemon, second) = two_mounts("release");
     let paths: [PathBuf; 2] = [daemon.mem(), second.mem()].map(|dir| dir.join("file"));
     let mut rng = Rng::new(21);
     let mut model = rng.bytes(LEN);
@@ -69,7 +69,7 @@ fn who_opens_after_a_close_or_fsync_sees_what_was_written_before() {
 
 #[test]
 fn an_eventual_file_is_the_same_everywhere_after_a_while() {
-    let (mut daemon, second) = two("eventual");
+    let (mut daemon, second) = two_mounts("eventual");
     let paths: [PathBuf; 2] = [daemon.mem(), second.mem()].map(|dir| dir.join("file"));
     let mut rng = Rng::new(22);
     let mut model = rng.bytes(LEN);
@@ -95,7 +95,7 @@ fn an_eventual_file_is_the_same_everywhere_after_a_while() {
 /// Two mounts concurrently write random ranges in their own halves of a file. Neither may lose data.
 #[test]
 fn writers_of_different_bytes_lose_nothing() {
-    let (mut daemon, second) = two("release");
+    let (mut daemon, second) = two_mounts("release");
     let paths: [PathBuf; 2] = [daemon.mem(), second.mem()].map(|dir| dir.join("file"));
     fs::write(&paths[0], vec![0; 2 * LEN]).expect("write");
     let halves: Vec<Vec<u8>> = std::thread::scope(|scope| {

@@ -8,22 +8,22 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use kos_rpc::{Address, Client, Options, near};
+use kos_rpc::{Address, Client, ClientOptions, sealed_cache_paths};
 use kos_tests::seal::{bytes_cached, map, unseal};
 use kos_tests::{Daemon, Rng, caches, wait_for};
-use kos_types::fabric::{Copies as _, Files as _};
+use kos_types::fabric::{Files as _, SealedCacheAccess as _};
 use kos_types::{Access, Ino, Seal};
 use rustix::fs::{Advice, XattrFlags, fadvise, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
-use crate::second::Second;
+use crate::second_mount::SecondMount;
 
 const SEAL: &str = "user.kos.seal";
 
 #[test]
 fn a_seal_holds_in_both_mounts() {
     let mut daemon = Daemon::start();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     let (here, there) = (daemon.mem().join("file"), second.mem().join("file"));
     for (writer, other) in [(&here, &there), (&there, &here)] {
         let mut file = File::create(writer).expect("create");
@@ -46,7 +46,7 @@ fn a_seal_holds_in_both_mounts() {
 #[test]
 fn the_last_close_of_both_mounts_seals() {
     let mut daemon = Daemon::start();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     setxattr(daemon.mem(), SEAL, b"on-close", XattrFlags::empty()).expect("on-close");
     let is_sealed = || {
         let mut value = [0; 8];
@@ -70,15 +70,15 @@ fn the_last_close_of_both_mounts_seals() {
     daemon.stop();
 }
 
-/// Starts a daemon and a second mount, which connects over TCP if `far` is true. There is no memory tier, and
+/// Starts a daemon and a second mount, which connects over TCP if `remote` is true. There is no memory tier, and
 /// so no passthrough.
-fn mounted(far: bool) -> (Daemon, Second) {
+fn mounted(remote: bool) -> (Daemon, SecondMount) {
     let mut daemon = Daemon::unstarted(0);
-    if far {
-        daemon.let_machines_in();
+    if remote {
+        daemon.enable_network_mounts();
     }
     daemon.spawn();
-    let second = Second::mount(&daemon);
+    let second = SecondMount::mount(&daemon);
     (daemon, second)
 }
 
@@ -89,11 +89,11 @@ fn seal_closed(path: &Path) {
 
 /// Asks the leader over RPC for a file's seal, as a mount does.
 fn seal_of(daemon: &Daemon, path: &Path) -> Seal {
-    let options = Options {
+    let options = ClientOptions {
         server: Address::Socket(daemon.state().join("kos.sock")),
         dir: "test".into(),
         source: "test".into(),
-        patience: Duration::from_secs(10),
+        timeout: Duration::from_secs(10),
     };
     let client = Client::connect(options, Duration::from_secs(10)).expect("connect");
     let ino = Ino(fs::metadata(path).expect("stat").ino());
@@ -105,38 +105,38 @@ fn seal_of(daemon: &Daemon, path: &Path) -> Seal {
 }
 
 /// Opens a file and returns how many of its bytes are then in the page cache.
-fn kept(path: &Path) -> usize {
+fn cached_after_open(path: &Path) -> usize {
     bytes_cached(&map(&File::open(path).expect("open")))
 }
 
 #[test]
 fn pages_stay_in_each_mount_as_long_as_the_seal() {
     const BYTES: usize = 3 << 20;
-    for far in [false, true] {
-        let (mut daemon, second) = mounted(far);
+    for remote in [false, true] {
+        let (mut daemon, second) = mounted(remote);
         let (here, there) = (daemon.mem().join("file"), second.mem().join("file"));
         for (seed, writer) in [(1, &here), (2, &there), (3, &here)] {
             let data = Rng::new(seed).bytes(BYTES);
             fs::write(writer, &data).expect("write");
             seal_closed(writer);
-            let _inodes = [&here, &there].map(|path| caches::pinned(path));
+            let _inodes = [&here, &there].map(|path| caches::pin_inode(path));
             let _pages = [&here, &there].map(|reader| {
-                assert_eq!(kept(reader), 0, "what was there before is not the file");
+                assert_eq!(cached_after_open(reader), 0, "what was there before is not the file");
                 wait_for("all in the page cache", || {
                     assert!(fs::read(reader).expect("read") == data, "{}", reader.display());
-                    kept(reader) == BYTES
+                    cached_after_open(reader) == BYTES
                 });
-                caches::pinned_pages(reader)
+                caches::pin_pages(reader)
             });
             fs::set_permissions(writer, Permissions::from_mode(0o640)).expect("chmod");
             if seed == 1 {
                 // Try to evict the pinned pages, as concurrent tests or memory pressure can do at any time.
-                caches::forget_unused();
+                caches::drop_unused_inodes();
                 fadvise(File::open(&there).expect("open"), 0, None, Advice::DontNeed).expect("fadvise");
             }
             for reader in [&here, &there] {
                 assert_eq!(fs::metadata(reader).expect("stat").mode() & 0o777, 0o640);
-                assert_eq!(kept(reader), BYTES, "other modes, and the same bytes");
+                assert_eq!(cached_after_open(reader), BYTES, "other modes, and the same bytes");
             }
             wait_for("the last close", || unseal(writer).is_ok());
         }
@@ -146,9 +146,9 @@ fn pages_stay_in_each_mount_as_long_as_the_seal() {
 }
 
 #[test]
-fn what_grew_elsewhere_before_its_seal_is_read_whole() {
-    for far in [false, true] {
-        let (mut daemon, second) = mounted(far);
+fn file_extended_on_other_mount_before_seal_reads_in_full() {
+    for remote in [false, true] {
+        let (mut daemon, second) = mounted(remote);
         let (here, there) = (daemon.mem().join("file"), second.mem().join("file"));
         for (writer, reader) in [(&here, &there), (&there, &here)] {
             let data = Rng::new(4).bytes(300_000);
@@ -179,7 +179,7 @@ fn what_grew_elsewhere_before_its_seal_is_read_whole() {
 /// A mount reads from its node's cache entry while that entry is still being filled. The test fills the entry
 /// in place of the node.
 #[test]
-fn what_the_page_cache_lacks_comes_from_a_copy_that_grows() {
+fn page_cache_misses_are_served_from_partial_cache_entry() {
     const HALF: usize = 2 << 20;
     let (mut daemon, second) = mounted(true);
     let there = second.mem().join("file");
@@ -187,10 +187,11 @@ fn what_the_page_cache_lacks_comes_from_a_copy_that_grows() {
     seal_closed(&there);
     // Give the cache entry different contents from the file, to reveal where reads are served from.
     let copied = Rng::new(6).bytes(2 * HALF);
-    let (dir, seal) = (near::dir(&daemon.state()), seal_of(&daemon, &there));
+    let (dir, seal) = (sealed_cache_paths::dir(&daemon.state()), seal_of(&daemon, &there));
     fs::create_dir_all(&dir).expect("folder");
-    let [bytes, progress] = [near::growing(&dir, seal), near::progress(&dir, seal)]
-        .map(|path| File::create(path).expect("a file of the copy"));
+    let [bytes, progress] =
+        [sealed_cache_paths::loading_path(&dir, seal), sealed_cache_paths::progress_path(&dir, seal)]
+            .map(|path| File::create(path).expect("a file of the copy"));
     bytes.set_len(copied.len() as u64).expect("length");
     let arrive = |from: usize, to: usize| {
         bytes.write_all_at(&copied[from..to], from as u64).expect("write");

@@ -6,24 +6,24 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_tests::unnamed::own_session;
+use kos_tests::tmpfile::native_backend;
 use kos_tests::{Daemon, Rng};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::second::*;
+use crate::second_mount::*;
 
 /// A generous limit for a killed program to exit.
-const SOON: Duration = Duration::from_secs(30);
+const EXIT_MAX: Duration = Duration::from_secs(30);
 /// Time allowed for a reader to start and block in its read.
-const BEGIN: Duration = Duration::from_millis(500);
+const START_DELAY: Duration = Duration::from_millis(500);
 
 /// Returns mount options under which requests wait two minutes for an unresponsive daemon.
-fn away() -> String {
-    format!("session={},timeout=120", own_session())
+fn long_timeout_options() -> String {
+    format!("session={},timeout=120", native_backend())
 }
 
-fn stop(daemon: &Daemon) -> Stopped {
-    Stopped::new(Pid::from_raw(daemon.pid().cast_signed()).expect("pid"))
+fn stop(daemon: &Daemon) -> SuspendedProcess {
+    SuspendedProcess::new(Pid::from_raw(daemon.pid().cast_signed()).expect("pid"))
 }
 
 fn reader(file: &File) -> Child {
@@ -46,7 +46,7 @@ fn is_killed_at_once(mut reader: Child) {
     reader.kill().expect("kill");
     let killed = Instant::now();
     while reader.try_wait().expect("wait").is_none() {
-        assert!(killed.elapsed() < SOON, "it waits for its answer");
+        assert!(killed.elapsed() < EXIT_MAX, "it waits for its answer");
         thread::sleep(Duration::from_millis(10));
     }
 }
@@ -55,17 +55,17 @@ fn is_killed_at_once(mut reader: Child) {
 fn a_killed_reader_does_not_wait_for_the_daemon() {
     let mut daemon = Daemon::start();
     fs::write(daemon.mem().join("file"), Rng::new(1).bytes(1 << 20)).expect("write");
-    let second = Second::mount_with(&daemon, "", &away());
+    let second = SecondMount::mount_with(&daemon, "", &long_timeout_options());
     let file = File::open(second.mem().join("file")).expect("open");
     // The kernel sends a FUSE interrupt only for the first signal, so also test a kill that follows a handled
     // signal.
     for before in [None, Some(Signal::USR1)] {
         let stopped = stop(&daemon);
         let reader = reader(&file);
-        thread::sleep(BEGIN);
+        thread::sleep(START_DELAY);
         if let Some(before) = before {
             signal(&reader, before);
-            thread::sleep(BEGIN);
+            thread::sleep(START_DELAY);
         }
         is_killed_at_once(reader);
         drop(stopped);
@@ -79,17 +79,17 @@ fn a_killed_reader_does_not_wait_for_the_daemon() {
 /// More readers block than the mount initially has threads, so the FUSE interrupts are queued behind their
 /// requests.
 #[test]
-fn of_many_readers_each_is_killed_at_once() {
+fn many_blocked_readers_are_all_killable() {
     let mut daemon = Daemon::start();
     fs::write(daemon.mem().join("file"), Rng::new(1).bytes(1 << 20)).expect("write");
-    let second = Second::mount_with(&daemon, "", &away());
+    let second = SecondMount::mount_with(&daemon, "", &long_timeout_options());
     let file = second.mem().join("file");
     let files: Vec<_> = (0..30).map(|_| File::open(&file).expect("open")).collect();
     // Acquire the lease first, so that the readers wait only for the daemon's reply.
     fs::read(&file).expect("read");
     let stopped = stop(&daemon);
     let readers: Vec<_> = files.iter().map(reader).collect();
-    thread::sleep(BEGIN);
+    thread::sleep(START_DELAY);
     readers.into_iter().for_each(is_killed_at_once);
     drop((stopped, files));
     second.umount(false);
@@ -98,18 +98,18 @@ fn of_many_readers_each_is_killed_at_once() {
 
 /// As on a local filesystem, a handled signal must not make a read fail with `EINTR`.
 #[test]
-fn a_signal_that_does_not_kill_ends_nothing() {
+fn handled_signal_does_not_interrupt_read() {
     let mut daemon = Daemon::start();
     fs::write(daemon.mem().join("file"), Rng::new(2).bytes(1 << 20)).expect("write");
-    let second = Second::mount_with(&daemon, "", &away());
+    let second = SecondMount::mount_with(&daemon, "", &long_timeout_options());
     let file = File::open(second.mem().join("file")).expect("open");
     let stopped = stop(&daemon);
     let mut reader = reader(&file);
     for _ in 0..5 {
-        thread::sleep(BEGIN / 5);
+        thread::sleep(START_DELAY / 5);
         signal(&reader, Signal::USR1);
     }
-    thread::sleep(BEGIN);
+    thread::sleep(START_DELAY);
     assert!(reader.try_wait().expect("wait").is_none(), "it reads");
     drop(stopped);
     let mut read = Vec::new();

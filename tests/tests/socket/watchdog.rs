@@ -14,7 +14,7 @@ use kos_tests::Daemon;
 use memmap2::{Mmap, MmapMut};
 use rustix::process::{Signal, kill_process};
 
-use crate::second::*;
+use crate::second_mount::*;
 
 const PAGE: usize = 4096;
 const FILES: usize = 12;
@@ -28,7 +28,7 @@ fn map(path: &Path) -> Mmap {
 /// The environment variable that names the file for the [`reads`] child process.
 const PATH: &str = "KOS_WATCHDOG_PATH";
 
-/// The entry point of a `Reader` child process, not a test by itself. Prints the first byte of a mapping at
+/// The entry point of a `MappingReader` child process, not a test by itself. Prints the first byte of a mapping at
 /// startup and after each line on stdin.
 #[test]
 #[ignore = "child process of another test"]
@@ -45,20 +45,20 @@ fn reads() {
 }
 
 /// A process that has a page of a file mapped.
-struct Reader {
+struct MappingReader {
     process: Child,
-    said: BufReader<ChildStderr>,
+    output: BufReader<ChildStderr>,
 }
 
-impl Reader {
+impl MappingReader {
     fn start(path: &Path) -> Self {
         let mut command = Command::new(std::env::current_exe().expect("own path"));
         command.args(["--ignored", "--exact", "--nocapture", "watchdog::reads"]).env(PATH, path);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut process = command.spawn().expect("reader");
-        let said = BufReader::new(process.stderr.take().expect("the output"));
-        let mut reader = Self { process, said };
-        assert_eq!(reader.says(), "byte 1\n");
+        let output = BufReader::new(process.stderr.take().expect("the output"));
+        let mut reader = Self { process, output };
+        assert_eq!(reader.next_line(), "byte 1\n");
         reader
     }
 
@@ -67,14 +67,14 @@ impl Reader {
     }
 
     /// Returns the reader's next line of output, or an empty string if it has exited.
-    fn says(&mut self) -> String {
+    fn next_line(&mut self) -> String {
         let mut line = String::new();
-        self.said.read_line(&mut line).expect("a line");
+        self.output.read_line(&mut line).expect("a line");
         line
     }
 }
 
-impl Drop for Reader {
+impl Drop for MappingReader {
     fn drop(&mut self) {
         // The reader may already have died of SIGBUS.
         let _ended = self.process.kill();
@@ -83,41 +83,41 @@ impl Drop for Reader {
 }
 
 #[test]
-fn mappings_of_a_stopped_mount_show_nothing_old() {
+fn mappings_of_paused_mount_show_no_stale_data() {
     let mut daemon = Daemon::with_ram(256 << 20);
-    let second = Second::mount(&daemon);
-    let process = process(&daemon);
+    let second = SecondMount::mount(&daemon);
+    let process = mount_pid(&daemon);
     let names = (0..FILES).map(|nth| format!("file{nth}"));
     let names: Vec<_> = names.chain(["changed".to_owned()]).collect();
     for name in &names {
         fs::write(daemon.mem().join(name), [1; PAGE]).expect("write");
     }
     let mut readers: Vec<_> =
-        names[..FILES].iter().map(|name| Reader::start(&second.mem().join(name))).collect();
+        names[..FILES].iter().map(|name| MappingReader::start(&second.mem().join(name))).collect();
     // Also dirty a page, which the kernel cannot invalidate until the mount process resumes.
     let changed = OpenOptions::new().read(true).write(true).open(second.mem().join("changed")).expect("open");
     // SAFETY: no other process modifies this file.
     let mut stored = unsafe { MmapMut::map_mut(&changed) }.expect("mmap");
     stored[0] = 7;
 
-    let stopped = Stopped::new(process);
+    let stopped = SuspendedProcess::new(process);
     for name in &names[..FILES] {
         let file = OpenOptions::new().write(true).open(daemon.mem().join(name)).expect("open");
         // This write blocks until the paused mount's lease has expired.
         file.write_all_at(&[2; PAGE], 0).expect("write");
     }
-    readers.iter_mut().for_each(Reader::read);
+    readers.iter_mut().for_each(MappingReader::read);
     // A stale page would be read immediately, whereas an invalidated page blocks until the mount resumes.
     thread::sleep(Duration::from_millis(500));
     drop(stopped);
     for (reader, name) in readers.iter_mut().zip(&names) {
-        let said = reader.says();
+        let output = reader.next_line();
         // A page fault may fail while the session is lost, which kills the reader with SIGBUS.
-        assert!(said == "byte 2\n" || said.is_empty(), "{name}: {said}");
+        assert!(output == "byte 2\n" || output.is_empty(), "{name}: {output}");
     }
     drop((readers, stored, changed));
     // The mount must work normally afterwards.
-    Reader::start(&{
+    MappingReader::start(&{
         fs::write(daemon.mem().join("after"), [1; PAGE]).expect("write");
         second.mem().join("after")
     });
@@ -127,13 +127,13 @@ fn mappings_of_a_stopped_mount_show_nothing_old() {
 
 /// The watchdog process exits with its mount, even if the mount is killed.
 #[test]
-fn the_watchdog_goes_with_its_mount() {
+fn watchdog_exits_with_its_mount() {
     let mut daemon = Daemon::with_ram(0);
     for killed in [false, true] {
         // The status may still name the process of the last round.
         wait_for_mounts(&daemon, 1);
-        let second = Second::mount(&daemon);
-        let process = process(&daemon);
+        let second = SecondMount::mount(&daemon);
+        let process = mount_pid(&daemon);
         let children = format!("/proc/{0}/task/{0}/children", process.as_raw_nonzero());
         let children = fs::read_to_string(children).expect("children");
         let watchdog: u32 = children.trim().parse().expect("one child");

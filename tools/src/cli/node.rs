@@ -2,10 +2,10 @@
 
 use super::values::{parse_address, parse_size};
 use super::{Failure, MOUNT_DEFAULT, Outcome};
-use crate::mounts::{self, Mount};
+use crate::mounts::{self, MountEntry};
 use crate::{mount_servers, rack};
-use kos_fuse::SessionKind;
-use kos_rpc::Token;
+use kos_fuse::FuseBackendKind;
+use kos_rpc::JoinToken;
 use kos_rpc::limits::{MOUNTS_MAX, NODES_MAX};
 use kos_types::FailureTimeout;
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ pub(crate) struct Up {
     #[arg(long, value_name = "DIR", env = "KOS_MOUNT")]
     pub(crate) mount: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: DataDirArgs,
     /// RAM to use for file data (the memory tier), such as 512M or 2G. All nodes on this machine share this amount.
     /// The size is remembered, and a running node is resized [default: a quarter of the available memory]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -54,8 +54,8 @@ pub(crate) struct Up {
     #[arg(long, conflicts_with = "accept_loss")]
     pub(crate) from_backup: bool,
     /// FUSE transport: dev, uring or fuser. The mount survives a crash or an upgrade of the kosfs daemon only if you use dev [default: dev]
-    #[arg(long, value_name = "NAME", env = SessionKind::VARIABLE)]
-    pub(crate) session: Option<SessionKind>,
+    #[arg(long, value_name = "NAME", env = FuseBackendKind::VARIABLE)]
+    pub(crate) session: Option<FuseBackendKind>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -84,7 +84,7 @@ pub(crate) struct Join {
     pub(crate) host: String,
     /// Token from `kos init`, valid for one day. Omit the token if this machine has already joined and you only want to
     /// give it the cluster's new address
-    pub(crate) token: Option<Token>,
+    pub(crate) token: Option<JoinToken>,
     /// Join as a client: mount the filesystem, but store no data and run no jobs
     #[arg(long, requires = "token")]
     pub(crate) only_mount: bool,
@@ -96,7 +96,7 @@ pub(crate) struct Join {
     #[arg(long, value_name = "DIR", env = "KOS_MOUNT")]
     pub(crate) mount: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: DataDirArgs,
     /// RAM to use for file data on this machine (the memory tier), such as 512M or 2G. The size is remembered
     /// [default: a quarter of the available memory]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -123,7 +123,7 @@ pub(crate) struct Recover {
     #[arg(long)]
     pub(crate) from_backup: bool,
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: DataDirArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -135,13 +135,13 @@ pub(crate) struct Forget {
     #[arg(long)]
     pub(crate) accept_loss: bool,
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: DataDirArgs,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Down {
     #[command(flatten)]
-    pub(crate) at: At,
+    pub(crate) at: NodeSelector,
     /// Also delete everything in this machine's data directories. In a terminal, the command asks for confirmation
     /// first; in a script, it does not ask
     #[arg(long)]
@@ -152,7 +152,7 @@ pub(crate) struct Down {
 #[command(after_help = "Exit codes: 0 healthy, 1 failure, 2 usage error, 3 not running, 4 degraded.")]
 pub(crate) struct Status {
     #[command(flatten)]
-    pub(crate) at: At,
+    pub(crate) at: NodeSelector,
     /// Print a JSON object
     #[arg(long)]
     pub(crate) json: bool,
@@ -167,7 +167,7 @@ pub(crate) struct Disk {
     #[arg(value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) at: At,
+    pub(crate) at: NodeSelector,
     /// Print the list as a JSON object
     #[arg(long, conflicts_with = "change")]
     pub(crate) json: bool,
@@ -184,13 +184,13 @@ pub(crate) enum DiskChange {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Sync {
     #[command(flatten)]
-    pub(crate) at: At,
+    pub(crate) at: NodeSelector,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Upgrade {
     #[command(flatten)]
-    pub(crate) at: At,
+    pub(crate) at: NodeSelector,
     /// Continue without this machine if it does not respond and blocks the upgrade. The machine's unflushed writes are
     /// lost. Repeat the option for several machines
     #[arg(long, value_name = "NODE")]
@@ -224,7 +224,7 @@ pub(crate) struct Rescue {
 
 /// The `--state` option, which gives a node's data directories.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Place {
+pub(crate) struct DataDirArgs {
     /// Data directory of the node. For a node with several disks, repeat the option; the first directory identifies the node
     #[arg(long = "state", value_name = "DIR", env = "KOS_STATE", default_value = "/var/lib/kosfs")]
     pub(crate) states: Vec<PathBuf>,
@@ -232,30 +232,30 @@ pub(crate) struct Place {
 
 /// Options that select an existing node by its data directory or mount point.
 #[derive(Debug, clap::Args)]
-pub(crate) struct At {
+pub(crate) struct NodeSelector {
     #[command(flatten)]
-    place: Place,
+    place: DataDirArgs,
     /// Find the node by its mount point instead of its data directory
     #[arg(long, value_name = "DIR")]
     mount: Option<PathBuf>,
 }
 
-impl At {
+impl NodeSelector {
     /// Returns the data directories of the selected node.
-    pub(crate) fn place(&self) -> Outcome<Place> {
+    pub(crate) fn place(&self) -> Outcome<DataDirArgs> {
         let Some(dir) = &self.mount else { return Ok(self.place.clone()) };
         let found = mounts::resolve(dir).and_then(|dir| mounts::at(&dir));
-        let found = found.map_err(|error| Failure::at("access", dir, &error))?.filter(Mount::is_kosfs);
-        let beside = |mount: &Mount| Some(mounts::socket_of(&mount.source)?.parent()?.to_owned());
-        let state =
-            found.and_then(|mount| beside(&mount).or_else(|| mount_servers::state_of_mount(&mount.point)));
+        let found = found.map_err(|error| Failure::io("access", dir, &error))?.filter(MountEntry::is_kosfs);
+        let socket_dir = |mount: &MountEntry| Some(mounts::socket_of(&mount.source)?.parent()?.to_owned());
+        let state = found
+            .and_then(|mount| socket_dir(&mount).or_else(|| mount_servers::data_dir_of_mount(&mount.point)));
         let none = || {
             format!(
                 "{} is not the mount point of a node on this machine; use --state DIR instead",
                 dir.display()
             )
         };
-        state.map(|state| Place { states: vec![state] }).ok_or_else(|| Failure::not_running(none()))
+        state.map(|state| DataDirArgs { states: vec![state] }).ok_or_else(|| Failure::not_running(none()))
     }
 
     /// Returns the mount point to use when the user has no access to the data directory.
@@ -275,7 +275,7 @@ pub(crate) struct Probe {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Units {
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: DataDirArgs,
     #[arg(long)]
     pub(crate) mount: Option<PathBuf>,
     /// Where systemd reads units from.

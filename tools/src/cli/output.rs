@@ -1,7 +1,7 @@
 //! Exit codes, error messages, output and confirmation prompts of `kos` commands.
 
 use crate::config;
-use kos_fuse::SessionKind;
+use kos_fuse::FuseBackendKind;
 use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io::{IsTerminal, Write};
@@ -33,7 +33,7 @@ impl From<Exit> for u8 {
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
-    pub(crate) line: String,
+    pub(crate) message: String,
     /// True if the command failed because a non-root user lacked permission.
     pub(crate) denied: bool,
 }
@@ -42,11 +42,11 @@ pub(crate) type Outcome<T = Exit> = Result<T, Failure>;
 
 impl Failure {
     pub(crate) fn new(line: impl Into<String>) -> Self {
-        Self { exit: Exit::Failed, line: line.into(), denied: false }
+        Self { exit: Exit::Failed, message: line.into(), denied: false }
     }
 
     pub(crate) fn not_running(line: impl Into<String>) -> Self {
-        Self { exit: Exit::NotRunning, line: line.into(), denied: false }
+        Self { exit: Exit::NotRunning, message: line.into(), denied: false }
     }
 
     /// No working kosfs mount was found at `mount`.
@@ -59,24 +59,24 @@ impl Failure {
 
     /// Describes an I/O error on `path`. If a non-root user lacked permission, the message suggests the
     /// `sudo` command line.
-    pub(crate) fn at(doing: &str, path: &Path, error: &std::io::Error) -> Self {
+    pub(crate) fn io(action: &str, path: &Path, error: &std::io::Error) -> Self {
         let denied =
             error.kind() == std::io::ErrorKind::PermissionDenied && !rustix::process::geteuid().is_root();
-        let advice = if denied { format!("; try: {}", sudo_line()) } else { String::new() };
-        let line = format!("cannot {doing} {}: {error}{advice}", path.display());
-        Self { exit: Exit::Failed, line, denied }
+        let advice = if denied { format!("; try: {}", sudo_command()) } else { String::new() };
+        let line = format!("cannot {action} {}: {error}{advice}", path.display());
+        Self { exit: Exit::Failed, message: line, denied }
     }
 }
 
 /// Prints a line to stdout, ignoring errors such as a closed pipe.
-pub(crate) fn say(line: impl Display) {
-    let _unheard = writeln!(std::io::stdout(), "{line}");
+pub(crate) fn print_line(line: impl Display) {
+    let _ignored = writeln!(std::io::stdout(), "{line}");
 }
 
 /// Prints an error or warning to stderr. Write errors are ignored, so that they neither stop the command nor
 /// change its exit code.
-pub(crate) fn complain(line: impl Display) {
-    let _unheard = writeln!(std::io::stderr(), "kos: {line}");
+pub(crate) fn print_error(line: impl Display) {
+    let _ignored = writeln!(std::io::stderr(), "kos: {line}");
 }
 
 /// Asks the user a yes/no question. Without a terminal, returns true without asking.
@@ -84,7 +84,7 @@ pub(crate) fn confirms(question: &str) -> bool {
     if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
         return true;
     }
-    let _unheard = write!(std::io::stderr(), "kos: {question} [y/N] ");
+    let _ignored = write!(std::io::stderr(), "kos: {question} [y/N] ");
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).is_ok()
         && matches!(answer.trim(), "y" | "Y" | "yes" | "Yes" | "YES")
@@ -92,18 +92,18 @@ pub(crate) fn confirms(question: &str) -> bool {
 
 /// Returns the current command line prefixed with `sudo`, including the kosfs environment variables that sudo
 /// would drop.
-pub(crate) fn sudo_line() -> String {
+pub(crate) fn sudo_command() -> String {
     let mut words = vec!["sudo".to_owned()];
-    let kept: Vec<String> = ["KOS_MOUNT", "KOS_STATE", config::VARIABLE, SessionKind::VARIABLE]
+    let variables: Vec<String> = ["KOS_MOUNT", "KOS_STATE", config::VARIABLE, FuseBackendKind::VARIABLE]
         .iter()
-        .filter_map(|name| std::env::var_os(name).map(|value| format!("{name}={}", shell_word(&value))))
+        .filter_map(|name| std::env::var_os(name).map(|value| format!("{name}={}", shell_quote(&value))))
         .collect();
-    if !kept.is_empty() {
+    if !variables.is_empty() {
         words.push("env".to_owned());
-        words.extend(kept);
+        words.extend(variables);
     }
     words.push(program_word());
-    words.extend(std::env::args_os().skip(1).map(|word| shell_word(&word)));
+    words.extend(std::env::args_os().skip(1).map(|word| shell_quote(&word)));
     words.join(" ")
 }
 
@@ -112,14 +112,14 @@ fn program_word() -> String {
     const FOUND_BY_ROOT: [&str; 4] = ["/usr/local/bin", "/usr/bin", "/bin", "/usr/local/sbin"];
     match std::env::current_exe() {
         Ok(path) if !FOUND_BY_ROOT.iter().any(|dir| path.parent() == Some(Path::new(dir))) => {
-            shell_word(path.as_os_str())
+            shell_quote(path.as_os_str())
         }
         _ => "kos".to_owned(),
     }
 }
 
 /// Quotes a word for a POSIX shell if necessary.
-pub(crate) fn shell_word(word: &OsStr) -> String {
+pub(crate) fn shell_quote(word: &OsStr) -> String {
     let text = word.to_string_lossy();
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-=:,@%+".contains(c);
     if !text.is_empty() && text.chars().all(plain) {
@@ -133,10 +133,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_survive_the_shell() {
-        assert_eq!(shell_word(OsStr::new("/var/lib/kosfs")), "/var/lib/kosfs");
-        assert_eq!(shell_word(OsStr::new("")), "''");
-        assert_eq!(shell_word(OsStr::new("a b")), "'a b'");
-        assert_eq!(shell_word(OsStr::new("it's")), r"'it'\''s'");
+    fn words_are_quoted_only_when_needed() {
+        assert_eq!(shell_quote(OsStr::new("/var/lib/kosfs")), "/var/lib/kosfs");
+        assert_eq!(shell_quote(OsStr::new("")), "''");
+        assert_eq!(shell_quote(OsStr::new("a b")), "'a b'");
+        assert_eq!(shell_quote(OsStr::new("it's")), r"'it'\''s'");
     }
 }

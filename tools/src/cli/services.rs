@@ -35,7 +35,7 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     pub(crate) web: Option<String>,
     #[command(flatten)]
-    pub(crate) place: jobs::Place,
+    pub(crate) place: jobs::MountSelector,
 }
 
 #[derive(Debug, clap::Args)]
@@ -51,7 +51,7 @@ pub(crate) struct Login {
     #[arg(long, conflicts_with = "token")]
     pub(crate) list: bool,
     #[command(flatten)]
-    pub(crate) place: jobs::Place,
+    pub(crate) place: jobs::MountSelector,
 }
 
 #[derive(Debug, clap::Args)]
@@ -60,7 +60,7 @@ pub(crate) struct Logout {
     #[arg(long, value_name = "NAME")]
     pub(crate) token: Option<String>,
     #[command(flatten)]
-    pub(crate) place: jobs::Place,
+    pub(crate) place: jobs::MountSelector,
 }
 
 #[derive(Debug, clap::Args)]
@@ -69,5 +69,5 @@ pub(crate) struct Csi {
     #[arg(long, value_name = "PATH")]
     pub(crate) endpoint: Option<String>,
     #[command(flatten)]
-    pub(crate) place: jobs::Place,
+    pub(crate) place: jobs::MountSelector,
 }

@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_size_is_refused() {
+    fn invalid_sizes_are_refused() {
         for text in
             ["", "G", "-1", "1.5G", "2 G", "5X", "1GiBs", "1Mi", "99999999999999999999", "99999999999T"]
         {

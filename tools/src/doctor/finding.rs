@@ -61,7 +61,7 @@ pub(super) fn text(findings: &[Finding]) -> String {
     let count = |level| findings.iter().filter(|finding| finding.level == level).count();
     format!(
         "{}\n\nproblems: {}, warnings: {}",
-        table::text(&iter::once(head).chain(rows).collect::<Vec<_>>(), None),
+        table::render(&iter::once(head).chain(rows).collect::<Vec<_>>(), None),
         count(Level::Problem),
         count(Level::Warning)
     )

@@ -7,15 +7,15 @@ mod checks;
 mod finding;
 mod probes;
 
-use crate::cli::{Exit, Failure, Outcome, say};
-use crate::jobs::Place;
-use crate::jobs::tree::Tree;
+use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::jobs::MountSelector;
+use crate::jobs::tree::JobsDir;
 use crate::progress::{Progress, Unit};
 use crate::status::reading::read_within;
 use crate::{mounts, status};
 use checks::Probe;
 use finding::{Finding, Level};
-use kos_fuse::probe::{self, Answer};
+use kos_fuse::probe::{self, ProbeOutcome};
 use probes::Submitted;
 use serde_json::{Value, json};
 use std::fs::File;
@@ -34,13 +34,13 @@ pub(crate) struct Doctor {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    place: Place,
+    place: MountSelector,
 }
 
 pub(crate) fn run(args: &Doctor) -> Outcome {
     // Check this machine even if kosfs is not running, because the findings may explain why.
     let mount = find_mount(&args.place);
-    let cluster = mount.as_ref().ok().map(|mount| (mount, status::of_cluster(mount).map(Value::Object)));
+    let cluster = mount.as_ref().ok().map(|mount| (mount, status::read_cluster(mount).map(Value::Object)));
     let nodes = match &cluster {
         Some((_, Ok(status))) => list(status, "nodes"),
         _ => &[],
@@ -64,7 +64,7 @@ pub(crate) fn run(args: &Doctor) -> Outcome {
             findings.push(Finding::new(Level::Warning, "health", checks::CLUSTER, message));
         }
         Some((_, Err(failure))) => {
-            findings.push(Finding::new(Level::Problem, "health", checks::CLUSTER, failure.line.as_str()));
+            findings.push(Finding::new(Level::Problem, "health", checks::CLUSTER, failure.message.as_str()));
         }
         None => {}
     }
@@ -73,20 +73,20 @@ pub(crate) fn run(args: &Doctor) -> Outcome {
         findings.extend(checks::ports(probe));
     }
     let findings = finding::merge(findings);
-    say(if args.json { format!("{:#}", json!(findings)) } else { finding::text(&findings) });
+    print_line(if args.json { format!("{:#}", json!(findings)) } else { finding::text(&findings) });
     mount?;
     let has_problems = findings.iter().any(|finding| finding.level == Level::Problem);
     Ok(if has_problems { Exit::Degraded } else { Exit::Done })
 }
 
 /// Finds the mount without accessing it, because it may hang.
-fn find_mount(place: &Place) -> Outcome<PathBuf> {
+fn find_mount(place: &MountSelector) -> Outcome<PathBuf> {
     let given = place.dir()?;
     let found = mounts::resolve(&given).and_then(|dir| mounts::at(&dir));
     match found {
         Ok(Some(mount)) if mount.is_kosfs() => Ok(mount.point),
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(Failure::at("access", &given, &error))
+            Err(Failure::io("access", &given, &error))
         }
         _ => Err(Failure::not_mounted(&given)),
     }
@@ -94,7 +94,7 @@ fn find_mount(place: &Place) -> Outcome<PathBuf> {
 
 /// Returns true if the mount responds but has no control files, as on a guest.
 fn is_subtree(mount: &Path) -> bool {
-    probe::statfs(mount, READ_TIMEOUT).is_ok_and(|answer| answer == Answer::Fuse)
+    probe::statfs(mount, READ_TIMEOUT).is_ok_and(|answer| answer == ProbeOutcome::Fuse)
         && matches!(read_within(&mount.join("sys/version"), READ_TIMEOUT), Ok(None))
 }
 
@@ -114,7 +114,7 @@ fn probe_workers(
     local_host: &str,
     findings: &mut Vec<Finding>,
 ) -> Vec<Probe> {
-    let tree = Tree { dir: mount.join("jobs") };
+    let tree = JobsDir { dir: mount.join("jobs") };
     let submit = |worker: &Value| {
         let name = worker["name"].as_str().unwrap_or_default().to_owned();
         let job = match worker["state"].as_str().unwrap_or_default() {
@@ -141,7 +141,8 @@ fn probe_workers(
             Err(failure) => {
                 let node = list(status, "nodes").iter().find(|node| node_name(node) == name);
                 let host = node.and_then(|node| node["host"].as_str()).filter(|host| !host.is_empty());
-                let message = format!("kernel, clock, ports, users and GPUs not checked: {}", failure.line);
+                let message =
+                    format!("kernel, clock, ports, users and GPUs not checked: {}", failure.message);
                 findings.push(Finding::new(Level::Warning, "jobs", host.unwrap_or(&name), message));
             }
         }
@@ -152,7 +153,7 @@ fn probe_workers(
 /// Returns the job label that selects a worker's machine. Workers that share a machine have no `node` label.
 fn label(mount: &Path, worker: &str) -> Outcome<String> {
     let path = mount.join("nodes").join(worker).join("status");
-    let status = read_within(&path, READ_TIMEOUT).map_err(|error| Failure::at("read", &path, &error))?;
+    let status = read_within(&path, READ_TIMEOUT).map_err(|error| Failure::io("read", &path, &error))?;
     let status = String::from_utf8_lossy(status.as_deref().unwrap_or_default());
     let find = |key| {
         status.lines().filter_map(|line| line.strip_prefix("label ")).find(|label| label.starts_with(key))

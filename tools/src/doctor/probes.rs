@@ -2,9 +2,9 @@
 
 use super::checks::Probe;
 use crate::cli::{Failure, Outcome};
-use crate::jobs::status::{Status, unix_seconds};
+use crate::jobs::status::{StatusFields, unix_seconds};
 use crate::jobs::submit::submit;
-use crate::jobs::tree::{Job, Tree};
+use crate::jobs::tree::{JobHandle, JobsDir};
 use serde_json::{Value, json};
 use std::fs;
 use std::net::SocketAddr;
@@ -33,13 +33,13 @@ pub(super) fn arguments(nodes: &[Value]) -> Vec<String> {
 
 pub(super) fn run_locally(arguments: &[String]) -> Outcome<Probe> {
     let output = Command::new(SHELL).args(arguments).output();
-    let output = output.map_err(|error| Failure::at("run", Path::new(SHELL), &error))?;
+    let output = output.map_err(|error| Failure::io("run", Path::new(SHELL), &error))?;
     Ok(Probe(String::from_utf8_lossy(&output.stdout).into_owned()))
 }
 
 /// A probe that was submitted as a job.
 pub(super) struct Submitted {
-    job: Job,
+    job: JobHandle,
     /// When the job was submitted, by this machine's clock.
     submission: RangeInclusive<u64>,
 }
@@ -56,7 +56,7 @@ pub(super) struct Finished {
 
 impl Submitted {
     /// `label` selects the machine of `worker`.
-    pub(super) fn new(tree: &Tree, worker: &str, label: &str, arguments: &[String]) -> Outcome<Self> {
+    pub(super) fn new(tree: &JobsDir, worker: &str, label: &str, arguments: &[String]) -> Outcome<Self> {
         // The lowest priority keeps the probe from preempting other jobs.
         let spec = json!({
             "command": [SHELL],
@@ -81,12 +81,12 @@ impl Submitted {
             status = job.status();
         }
         let (stdout, why) = (job.read("stdout"), job.read("why"));
-        fs::remove_dir_all(&job.dir).map_err(|error| Failure::at("remove", &job.dir, &error))?;
-        let (status, unreadable) = (status?, |error| Failure::at("read the files in", &job.dir, &error));
-        if status.word("state") != "done" {
+        fs::remove_dir_all(&job.dir).map_err(|error| Failure::io("remove", &job.dir, &error))?;
+        let (status, unreadable) = (status?, |error| Failure::io("read the files in", &job.dir, &error));
+        if status.display("state") != "done" {
             return Err(Failure::new(explain(&status, &why.map_err(unreadable)?)));
         }
-        let time = |key| unix_seconds(&status.word(key));
+        let time = |key| unix_seconds(&status.display(key));
         Ok(Finished {
             probe: Probe(stdout.map_err(unreadable)?),
             submission,
@@ -96,9 +96,9 @@ impl Submitted {
     }
 }
 
-fn explain(status: &Status, why: &str) -> String {
+fn explain(status: &StatusFields, why: &str) -> String {
     if status.has_ended() {
-        let [state, exit, reason] = ["state", "exit", "reason"].map(|key| status.word(key));
+        let [state, exit, reason] = ["state", "exit", "reason"].map(|key| status.display(key));
         return format!("the probe job ended with state {state}, exit status {exit}, reason: {reason}");
     }
     let why = why.lines().next().map(|why| format!(" ({why})")).unwrap_or_default();

@@ -3,8 +3,8 @@
 
 use super::options::{JobOption, job_options};
 use crate::cli::{self, Failure, MOUNT_DEFAULT, Outcome};
-use crate::join::Joined;
-use crate::state::State;
+use crate::data_dir::DataDir;
+use crate::join::LocalMembership;
 use clap::{Arg, ArgAction, ArgMatches, FromArgMatches, Subcommand};
 use kos_types::JobState;
 use std::path::PathBuf;
@@ -38,7 +38,7 @@ pub(crate) enum Command {
     ///
     /// Running tasks receive SIGTERM, and SIGKILL five seconds later. To cancel one task of an array job, give the job
     /// ID and the task index, such as 12_4 for task 4 of job 12.
-    Cancel(Chosen),
+    Cancel(JobSelection),
     /// Pause jobs
     ///
     /// A suspended job keeps its memory and GPUs. The pause does not count towards its time limit.
@@ -46,13 +46,13 @@ pub(crate) enum Command {
     /// Resume suspended jobs
     Resume(Jobs),
     /// Delete finished jobs, including their output and results
-    Rm(Chosen),
+    Rm(JobSelection),
     /// Show the CPU, GPU and memory usage of jobs by month and user
     Usage(Usage),
     /// List the compute kernels that jobs can run, with their versions
     ///
     /// A compute kernel is a function in CUDA C, C or WebAssembly that kosfs runs directly on files.
-    Kernels(Place),
+    Kernels(MountSelector),
 }
 
 #[derive(Debug, clap::Args)]
@@ -72,9 +72,9 @@ pub(crate) struct Submit {
     #[arg(long, requires = COMMAND, conflicts_with = FILES)]
     pub(crate) here: bool,
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: MountSelector,
     #[command(flatten)]
-    pub(crate) options: Options,
+    pub(crate) options: JobOptions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -98,7 +98,7 @@ pub(crate) struct Ps {
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: MountSelector,
 }
 
 #[derive(Debug, clap::Args)]
@@ -107,7 +107,7 @@ pub(crate) struct Usage {
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: MountSelector,
 }
 
 #[derive(Debug, clap::Args)]
@@ -136,7 +136,7 @@ pub(crate) struct Logs {
     #[arg(value_name = "JOB")]
     pub(crate) job: String,
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: MountSelector,
 }
 
 #[derive(Debug, clap::Args)]
@@ -145,12 +145,12 @@ pub(crate) struct Jobs {
     #[arg(required = true, value_name = "JOB")]
     pub(crate) jobs: Vec<String>,
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: MountSelector,
 }
 
 /// Selects either the named jobs or all of the user's jobs.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Chosen {
+pub(crate) struct JobSelection {
     /// Apply to all of your jobs
     #[arg(short, long, conflicts_with = "jobs")]
     pub(crate) all: bool,
@@ -158,7 +158,7 @@ pub(crate) struct Chosen {
     #[arg(required_unless_present = "all", value_name = "JOB")]
     pub(crate) jobs: Vec<String>,
     #[command(flatten)]
-    pub(crate) place: Place,
+    pub(crate) place: MountSelector,
 }
 
 /// Parses a job state for `kos ps --is`. The state `new` is refused, because new jobs are not listed.
@@ -172,7 +172,7 @@ fn state(word: &str) -> Result<JobState, String> {
 
 /// Options that select the mount on which a command operates.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Place {
+pub(crate) struct MountSelector {
     /// Mount point of kosfs
     #[arg(long, value_name = "DIR", env = "KOS_MOUNT", default_value = MOUNT_DEFAULT)]
     pub(crate) mount: PathBuf,
@@ -181,14 +181,14 @@ pub(crate) struct Place {
     pub(crate) state: Option<PathBuf>,
 }
 
-impl Place {
+impl MountSelector {
     /// Returns the selected mount point.
     pub(crate) fn dir(&self) -> Outcome<PathBuf> {
         let Some(state) = &self.state else { return Ok(self.mount.clone()) };
-        let failed = |error| Failure::at("read", state, &error);
-        let node = State::of_node(&cli::Place { states: vec![state.clone()] })?;
-        let run = node.run().map_err(failed)?.map(|run| run.mount);
-        let joined = Joined::of(&node)?.map(|joined| joined.mount().to_owned());
+        let failed = |error| Failure::io("read", state, &error);
+        let node = DataDir::primary(&cli::DataDirArgs { states: vec![state.clone()] })?;
+        let run = node.run_file().map_err(failed)?.map(|run| run.mount);
+        let joined = LocalMembership::load(&node)?.map(|joined| joined.mount().to_owned());
         run.or(joined).ok_or_else(|| {
             Failure::not_running(format!(
                 "kosfs is not running with the data directory {}; start it with `kos up`",
@@ -200,9 +200,9 @@ impl Place {
 
 /// The job specification keys that were given as options, with their values.
 #[derive(Debug)]
-pub(crate) struct Options(pub(crate) Vec<(&'static str, Vec<String>)>);
+pub(crate) struct JobOptions(pub(crate) Vec<(&'static str, Vec<String>)>);
 
-impl clap::Args for Options {
+impl clap::Args for JobOptions {
     fn augment_args(command: clap::Command) -> clap::Command {
         let option = |(heading, &JobOption { key, value, help }): (&'static str, &JobOption)| {
             Arg::new(key)
@@ -222,7 +222,7 @@ impl clap::Args for Options {
     }
 }
 
-impl FromArgMatches for Options {
+impl FromArgMatches for JobOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let given = |key| Some((key, matches.get_many(key)?.cloned().collect()));
         Ok(Self(job_options().map(|(_, option)| option.key).filter_map(given).collect()))

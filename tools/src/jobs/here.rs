@@ -1,6 +1,6 @@
 //! `kos submit --here`: starts a command in the submitter's current directory instead of the job's work directory.
 
-use crate::cli::{Failure, Outcome, complain};
+use crate::cli::{Failure, Outcome, print_error};
 use std::path::Path;
 
 /// The job finds the directory through `KOS_MOUNT`, because the mount point can differ between machines.
@@ -8,8 +8,8 @@ const CHANGE_DIRECTORY: &str = r#"cd "$KOS_MOUNT/$1" && shift && exec "$@""#;
 
 /// Returns a command that runs `command` in the current directory, which must be under `mount`.
 pub(super) fn wrap(mount: &Path, command: &[String]) -> Outcome<Vec<String>> {
-    let current = std::env::current_dir().map_err(|error| Failure::at("access", Path::new("."), &error))?;
-    let mount = mount.canonicalize().map_err(|error| Failure::at("access", mount, &error))?;
+    let current = std::env::current_dir().map_err(|error| Failure::io("access", Path::new("."), &error))?;
+    let mount = mount.canonicalize().map_err(|error| Failure::io("access", mount, &error))?;
     let refused = |why: &str| Failure::new(format!("cannot start the job in {}: {why}", current.display()));
     let Ok(relative) = current.strip_prefix(&mount) else {
         let shared = mount.join("mem");
@@ -37,7 +37,7 @@ pub(super) fn warn_about_relative_paths(command: &[String]) {
         path.is_relative() && path.file_name().is_some() && path.exists()
     };
     if let Some(word) = command.iter().skip(skipped).find(is_relative_file) {
-        complain(format_args!(
+        print_error(format_args!(
             "warning: the job starts in its own directory and will not find {word:?}; add --here or use an absolute path"
         ));
     }

@@ -1,12 +1,12 @@
 //! `kos logs`: prints a job's output, and follows it with `-f`.
 
 use super::args::Logs;
-use super::find::{Meant, find_task};
+use super::find::{JobRef, find_task};
 use super::merge;
 use super::ps::users;
-use super::tree::{Job, Tree};
-use crate::cli::{Exit, Failure, Outcome, complain};
-use kos_core::job::spec::file_pattern::{Printer, fill};
+use super::tree::{JobHandle, JobsDir};
+use crate::cli::{Exit, Failure, Outcome, print_error};
+use kos_core::job::spec::file_pattern::{PatternValues, fill};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -17,7 +17,7 @@ const PERIOD: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 pub(super) const CHUNK: usize = 1 << 20;
 
 pub(super) fn run(args: &Logs) -> Outcome {
-    let Meant { job, task } = find_task(&Tree::of(&args.place)?, &args.job)?;
+    let JobRef { job, task } = find_task(&JobsDir::open(&args.place)?, &args.job)?;
     let stream = if args.err { "stderr" } else { "stdout" };
     let task = match args.task {
         Some(number) => {
@@ -30,11 +30,12 @@ pub(super) fn run(args: &Logs) -> Outcome {
     if args.merge || args.label {
         return merge::run(&job, task, args);
     }
-    let path = task.map_or_else(|| Ok(job.dir.join(stream)), |task| of_task(&job, task, args.err))?;
-    let failed = |e: io::Error| Failure::at("read", &path, &e);
+    let path =
+        task.map_or_else(|| Ok(job.dir.join(stream)), |task| task_output_path(&job, task, args.err))?;
+    let failed = |e: io::Error| Failure::io("read", &path, &e);
     let mut file = File::open(&path).map_err(failed)?;
     if let Some(lines) = args.tail {
-        let at = start_of_last(&mut file, lines).map_err(failed)?;
+        let at = tail_offset(&mut file, lines).map_err(failed)?;
         file.seek(SeekFrom::Start(at)).map_err(failed)?;
     }
     let mut chunk = vec![0; CHUNK];
@@ -57,22 +58,22 @@ pub(super) fn run(args: &Logs) -> Outcome {
         }
     }
     if is_silent && !args.err && fs::metadata(job.dir.join("stderr")).is_ok_and(|errors| errors.len() > 0) {
-        complain(format_args!("job {0} wrote only to stderr; run `kos logs --err {0}`", job.id));
+        print_error(format_args!("job {0} wrote only to stderr; run `kos logs --err {0}`", job.id));
     }
     Ok(Exit::Done)
 }
 
 /// Returns the output file of the task with index `task`. Fails if the job's tasks share one file.
-pub(super) fn of_task(job: &Job, task: u32, errors: bool) -> Outcome<PathBuf> {
+pub(super) fn task_output_path(job: &JobHandle, task: u32, errors: bool) -> Outcome<PathBuf> {
     let spec = job.spec()?;
     let file = if errors { spec.error.or(spec.output) } else { spec.output };
     let status = job.status()?;
-    let [name, node, uid] = ["name", "node", "uid"].map(|key| status.word(key));
+    let [name, node, uid] = ["name", "node", "uid"].map(|key| status.display(key));
     let user = users().remove(&uid).unwrap_or(uid);
     let first = status.count("first_task_id");
     let of = |task, number| {
         let id = if first > 0 { first + task } else { job.id };
-        let of = Printer { job: job.id, id, task: Some(number), name: &name, user: &user, node: &node };
+        let of = PatternValues { job: job.id, id, task: Some(number), name: &name, user: &user, node: &node };
         fill(file.as_deref()?, &of)
     };
     let number = spec.array.number(task);
@@ -88,7 +89,7 @@ pub(super) fn of_task(job: &Job, task: u32, errors: bool) -> Outcome<PathBuf> {
 }
 
 /// Returns the offset at which the last `lines` lines start, scanning backwards from the end.
-pub(super) fn start_of_last(file: &mut (impl Read + Seek), lines: usize) -> io::Result<u64> {
+pub(super) fn tail_offset(file: &mut (impl Read + Seek), lines: usize) -> io::Result<u64> {
     let end = file.seek(SeekFrom::End(0))?;
     let (mut start, mut ends) = (end, 0);
     while start > 0 && lines > 0 {
@@ -133,8 +134,8 @@ mod tests {
     use std::io::Cursor;
 
     #[test]
-    fn the_last_lines_are_found_from_behind() {
-        let last = |text: &[u8], lines| start_of_last(&mut Cursor::new(text), lines).expect("reads");
+    fn tail_offset_finds_last_lines() {
+        let last = |text: &[u8], lines| tail_offset(&mut Cursor::new(text), lines).expect("reads");
         assert_eq!([0, 1, 2, 3, 9].map(|lines| last(b"a\nbb\nccc\n", lines)), [9, 5, 2, 0, 0]);
         assert_eq!([1, 2].map(|lines| last(b"a\nbb", lines)), [2, 0], "no trailing newline");
         assert_eq!(last(b"", 3), 0);

@@ -1,8 +1,8 @@
 //! `kos logs --merge` and `--label`: prints several output files of a job as one stream, line by line.
 
 use super::args::Logs;
-use super::logs::{CHUNK, of_task, pause, print, start_of_last};
-use super::tree::Job;
+use super::logs::{CHUNK, pause, print, tail_offset, task_output_path};
+use super::tree::JobHandle;
 use crate::cli::{Exit, Failure, Outcome};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -20,14 +20,14 @@ struct Source {
 }
 
 /// `task` is the position of the only task to print.
-pub(super) fn run(job: &Job, task: Option<u32>, args: &Logs) -> Outcome {
+pub(super) fn run(job: &JobHandle, task: Option<u32>, args: &Logs) -> Outcome {
     let mut sources = sources(job, task, args)?;
     loop {
         let is_last = !args.follow || job.status()?.has_ended();
         for source in &mut sources {
             loop {
                 let lines =
-                    source.read(args.tail, is_last).map_err(|e| Failure::at("read", &source.path, &e))?;
+                    source.read(args.tail, is_last).map_err(|e| Failure::io("read", &source.path, &e))?;
                 if lines.is_empty() {
                     break;
                 }
@@ -42,7 +42,7 @@ pub(super) fn run(job: &Job, task: Option<u32>, args: &Logs) -> Outcome {
     }
 }
 
-fn sources(job: &Job, task: Option<u32>, args: &Logs) -> Outcome<Vec<Source>> {
+fn sources(job: &JobHandle, task: Option<u32>, args: &Logs) -> Outcome<Vec<Source>> {
     let count = job.status()?.count("tasks");
     let tasks: Vec<Option<u32>> = match task {
         None if args.label && count > TASKS_MAX => {
@@ -60,7 +60,7 @@ fn sources(job: &Job, task: Option<u32>, args: &Logs) -> Outcome<Vec<Source>> {
     for task in tasks {
         for &is_stderr in streams {
             let path = match task {
-                Some(task) => of_task(job, task, is_stderr)?,
+                Some(task) => task_output_path(job, task, is_stderr)?,
                 None => job.dir.join(if is_stderr { "stderr" } else { "stdout" }),
             };
             let prefix =
@@ -87,7 +87,7 @@ impl Source {
             file => file?,
         };
         let offset = match (self.offset, tail) {
-            (None, Some(lines)) => start_of_last(&mut file, lines)?,
+            (None, Some(lines)) => tail_offset(&mut file, lines)?,
             (offset, _) => offset.unwrap_or(0),
         };
         file.seek(SeekFrom::Start(offset))?;

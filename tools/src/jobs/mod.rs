@@ -24,9 +24,9 @@ pub(crate) mod tree;
 mod usage;
 pub(crate) mod wait;
 
-pub(crate) use args::{Command, Place};
+pub(crate) use args::{Command, MountSelector};
 
-use crate::cli::{Exit, Failure, Outcome, complain};
+use crate::cli::{Exit, Failure, Outcome, print_error};
 use crate::up;
 pub(crate) use kos_view::status;
 use rustix::process::geteuid;
@@ -35,7 +35,7 @@ use std::io::IsTerminal;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::process;
-use tree::{Job, Tree};
+use tree::{JobHandle, JobsDir};
 
 /// The `ctl` command that cancels a job, or a single task if the task's index follows.
 pub(crate) const CANCEL: &str = "kill";
@@ -47,9 +47,9 @@ pub(crate) fn run(command: &Command) -> Outcome {
         Command::Logs(args) => logs::run(args),
         Command::Wait(args) => wait::run(args),
         Command::Cancel(args) if args.all => cancel_all(&args.place),
-        Command::Cancel(args) => tell(&args.place, &args.jobs, CANCEL),
-        Command::Suspend(args) => tell(&args.place, &args.jobs, "suspend"),
-        Command::Resume(args) => tell(&args.place, &args.jobs, "resume"),
+        Command::Cancel(args) => send_command(&args.place, &args.jobs, CANCEL),
+        Command::Suspend(args) => send_command(&args.place, &args.jobs, "suspend"),
+        Command::Resume(args) => send_command(&args.place, &args.jobs, "resume"),
         Command::Rm(args) => rm::run(args),
         Command::Usage(args) => usage::run(args),
         Command::Kernels(place) => kernels(place),
@@ -57,62 +57,65 @@ pub(crate) fn run(command: &Command) -> Outcome {
 }
 
 /// Lists the compute kernels by running `kos-kernel`.
-fn kernels(place: &Place) -> Outcome {
-    Tree::of(place)?;
-    let program = up::program()?.with_file_name("kos-kernel");
+fn kernels(place: &MountSelector) -> Outcome {
+    JobsDir::open(place)?;
+    let program = up::daemon_binary()?.with_file_name("kos-kernel");
     let ended = process::Command::new(&program).env("KOS_MOUNT", place.dir()?).status();
-    let ended = ended.map_err(|e| Failure::at("start", &program, &e))?;
+    let ended = ended.map_err(|e| Failure::io("start", &program, &e))?;
     Ok(if ended.success() { Exit::Done } else { Exit::Failed })
 }
 
 /// Returns the number of jobs running on `worker`, or 0 if the jobs cannot be listed.
 pub(crate) fn running_on(mount: &Path, worker: &str) -> usize {
-    let tree = Tree { dir: mount.join("jobs") };
+    let tree = JobsDir { dir: mount.join("jobs") };
     let jobs = ps::find(&tree, false, args::LISTED_MAX).map_or_else(|_unknown| Vec::new(), |(jobs, _)| jobs);
-    jobs.iter().filter(|job| job.count("tasks_running") > 0 && job.word("node") == worker).count()
+    jobs.iter().filter(|job| job.count("tasks_running") > 0 && job.display("node") == worker).count()
 }
 
 /// Sends a `ctl` command to each job, and reports each failure.
-fn tell(place: &Place, jobs: &[String], word: &str) -> Outcome {
-    let tree = Tree::of(place)?;
-    let (mut exit, mut meant) = (Exit::Done, Vec::new());
+fn send_command(place: &MountSelector, jobs: &[String], command: &str) -> Outcome {
+    let tree = JobsDir::open(place)?;
+    let (mut exit, mut selected) = (Exit::Done, Vec::new());
     for name in jobs {
-        let told = find::find_live(&tree, name).and_then(|found| {
-            meant.push((name.as_str(), found.job.id));
+        let result = find::find_live(&tree, name).and_then(|found| {
+            selected.push((name.as_str(), found.job.id));
             match found.task {
-                None => found.job.tell(word),
-                Some(task) if word == CANCEL => found.job.tell(&format!("{word} {task}")),
+                None => found.job.send_command(command),
+                Some(task) if command == CANCEL => found.job.send_command(&format!("{command} {task}")),
                 Some(_) => Err(Failure::new(format!(
-                    "cannot {word} {name}: it is a single task; name the whole job instead"
+                    "cannot {command} {name}: it is a single task; name the whole job instead"
                 ))),
             }
         });
-        if let Err(failure) = told {
-            complain(&failure.line);
+        if let Err(failure) = result {
+            print_error(&failure.message);
             exit = Exit::Failed;
         }
     }
-    find::name_others(&tree, &meant);
+    find::warn_ambiguous_names(&tree, &selected);
     Ok(exit)
 }
 
 /// Cancels all unfinished jobs of the current user. A job that finishes or is removed meanwhile is not an
 /// error.
-fn cancel_all(place: &Place) -> Outcome {
-    let tree = Tree::of(place)?;
-    let own = ps::own(&tree, geteuid().as_raw(), false)?;
-    Ok(each(own.into_iter().map(|id| Ok(tree.job(id))), |job| match job.write(CANCEL) {
+fn cancel_all(place: &MountSelector) -> Outcome {
+    let tree = JobsDir::open(place)?;
+    let own = ps::owned_by(&tree, geteuid().as_raw(), false)?;
+    Ok(for_each_job(own.into_iter().map(|id| Ok(tree.job(id))), |job| match job.write_ctl(CANCEL) {
         Err(_) if !job.dir.exists() => Ok(()),
-        told => told,
+        result => result,
     }))
 }
 
 /// Applies `act` to each job, reporting failures without stopping.
-fn each(jobs: impl Iterator<Item = Outcome<Job>>, act: impl Fn(&Job) -> Outcome<()>) -> Exit {
+fn for_each_job(
+    jobs: impl Iterator<Item = Outcome<JobHandle>>,
+    act: impl Fn(&JobHandle) -> Outcome<()>,
+) -> Exit {
     let mut exit = Exit::Done;
     for job in jobs {
         if let Err(failure) = job.and_then(|job| act(&job)) {
-            complain(&failure.line);
+            print_error(&failure.message);
             exit = Exit::Failed;
         }
     }
@@ -120,7 +123,7 @@ fn each(jobs: impl Iterator<Item = Outcome<Job>>, act: impl Fn(&Job) -> Outcome<
 }
 
 /// Returns the width of the terminal, or `None` if the stream is not a terminal.
-pub(crate) fn columns(of: &(impl AsFd + IsTerminal)) -> Option<usize> {
+pub(crate) fn terminal_width(of: &(impl AsFd + IsTerminal)) -> Option<usize> {
     const UNKNOWN: usize = 80;
     let size = || tcgetwinsize(of).ok().map(|size| size.ws_col.into()).filter(|&columns| columns > 0);
     of.is_terminal().then(|| size().unwrap_or(UNKNOWN))

@@ -4,10 +4,10 @@
 //! shown are then read: individually if there are few, otherwise from the table `sched/jobs`.
 
 use super::args::Ps;
-use super::status::{Status, span};
-use super::tree::{Job, Tree};
-use super::{columns, table};
-use crate::cli::{Exit, Failure, Outcome, complain, say};
+use super::status::{StatusFields, format_span};
+use super::tree::{JobHandle, JobsDir};
+use super::{table, terminal_width};
+use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
 use kos_types::{JOBS_VIEWS, JobState};
 pub(crate) use kos_view::{names, users};
 use serde_json::Value;
@@ -20,87 +20,88 @@ use std::{fs, iter};
 
 const HEAD: [&str; 9] = ["ID", "NAME", "USER", "STATE", "TASKS", "TIME", "NODE", "EXIT", "WHY"];
 /// Up to this many jobs are read individually instead of from the table of all jobs.
-const FEW: usize = 64;
+const INDIVIDUAL_READS_MAX: usize = 64;
 /// The number of leading entries in `JOBS_VIEWS` that list unfinished jobs.
-const LIVE: usize = 2;
+const UNFINISHED_VIEWS: usize = 2;
 
 /// The filters of `kos ps`. An empty filter matches all jobs.
-struct Wanted<'a> {
+struct PsFilter<'a> {
     states: &'a [JobState],
     uid: Option<u64>,
     name: Option<&'a str>,
 }
 
-impl Wanted<'_> {
+impl PsFilter<'_> {
     fn is_all(&self) -> bool {
         self.states.is_empty() && self.uid.is_none() && self.name.is_none()
     }
 
-    fn takes(&self, job: &Status) -> bool {
-        (self.states.is_empty() || self.states.iter().any(|state| state.to_string() == job.word("state")))
+    fn matches(&self, job: &StatusFields) -> bool {
+        (self.states.is_empty() || self.states.iter().any(|state| state.to_string() == job.display("state")))
             && self.uid.is_none_or(|uid| job.0.get("uid").and_then(Value::as_u64) == Some(uid))
             && self.name.is_none_or(|name| job.0.get("name").and_then(Value::as_str) == Some(name))
     }
 }
 
 pub(super) fn run(args: &Ps) -> Outcome {
-    let (tree, users) = (Tree::of(&args.place)?, users());
+    let (tree, users) = (JobsDir::open(&args.place)?, users());
     let uid = args.user.as_ref().map(|user| uid_of(user, &users)).transpose()?;
-    let wanted = Wanted { states: &args.is, uid, name: args.name.as_deref() };
+    let filter = PsFilter { states: &args.is, uid, name: args.name.as_deref() };
     let all = args.all || args.is.iter().any(|state| state.is_ended());
-    let (jobs, left_out) = if wanted.is_all() {
+    let (jobs, left_out) = if filter.is_all() {
         find(&tree, all, args.last)?
     } else {
         let (mut jobs, _) = find(&tree, all, usize::MAX)?;
-        jobs.retain(|job| wanted.takes(job));
+        jobs.retain(|job| filter.matches(job));
         let left_out = jobs.len().saturating_sub(args.last);
         if left_out > 0 {
-            jobs.sort_by_key(|job| (job.word("state") == "running", job.count("id")));
+            jobs.sort_by_key(|job| (job.display("state") == "running", job.count("id")));
             jobs.drain(..left_out);
             jobs.sort_by_key(|job| job.count("id"));
         }
         (jobs, left_out)
     };
     if left_out > 0 {
-        complain(format_args!(
+        print_error(format_args!(
             "{left_out} older jobs are not shown; to list them, add -n {}",
             jobs.len() + left_out
         ));
     }
     if args.json {
         let jobs: Value = jobs.into_iter().map(|job| Value::Object(job.0)).collect();
-        say(format_args!("{jobs:#}"));
+        print_line(format_args!("{jobs:#}"));
     } else {
         let now = SystemTime::now();
         let rows = jobs.iter().map(|job| row(job, &users, now));
         let rows: Vec<_> = iter::once(HEAD.map(str::to_owned)).chain(rows).collect();
-        say(table::text(&rows, columns(&io::stdout())));
+        print_line(table::render(&rows, terminal_width(&io::stdout())));
     }
     Ok(Exit::Done)
 }
 
 /// Returns the status of at most `max` jobs, and the number of jobs omitted. `all` includes finished jobs.
-pub(crate) fn find(tree: &Tree, all: bool, max: usize) -> Outcome<(Vec<Status>, usize)> {
+pub(crate) fn find(tree: &JobsDir, all: bool, max: usize) -> Outcome<(Vec<StatusFields>, usize)> {
     let mut listed = BTreeMap::new();
     // Read the views in lifecycle order, so that a job that advances meanwhile is not missed.
-    for (view, _) in &JOBS_VIEWS[..if all { JOBS_VIEWS.len() } else { LIVE }] {
-        listed.extend(tree.numbers(view)?.into_iter().map(|id| (id, *view)));
+    for (view, _) in &JOBS_VIEWS[..if all { JOBS_VIEWS.len() } else { UNFINISHED_VIEWS }] {
+        listed.extend(tree.ids(view)?.into_iter().map(|id| (id, *view)));
     }
     let left_out = listed.len().saturating_sub(max);
     let shown = newest(listed, max);
-    let mut known = if shown.len() > FEW { table_of(tree, &shown) } else { HashMap::new() };
-    let looked = shown.into_iter().map(|(id, view)| match known.remove(&id) {
+    let mut known =
+        if shown.len() > INDIVIDUAL_READS_MAX { read_job_table(tree, &shown) } else { HashMap::new() };
+    let statuses = shown.into_iter().map(|(id, view)| match known.remove(&id) {
         Some(status) => Ok(Some(status)),
-        None => look(tree, &tree.job(id), view),
+        None => read_status(tree, &tree.job(id), view),
     });
-    Ok((looked.filter_map(Outcome::transpose).collect::<Outcome<_>>()?, left_out))
+    Ok((statuses.filter_map(Outcome::transpose).collect::<Outcome<_>>()?, left_out))
 }
 
 /// Reads the status of many jobs from `sched/jobs`, keyed by ID. That file omits jobs that are not
 /// world-readable, and older versions do not provide it.
-fn table_of(tree: &Tree, shown: &BTreeMap<u64, &str>) -> HashMap<u64, Status> {
+fn read_job_table(tree: &JobsDir, shown: &BTreeMap<u64, &str>) -> HashMap<u64, StatusFields> {
     let text = fs::read_to_string(tree.dir.join("../sched/jobs")).unwrap_or_default();
-    let mut found = Status::parse_table(&text, |id| shown.contains_key(&id));
+    let mut found = StatusFields::parse_table(&text, |id| shown.contains_key(&id));
     for status in found.values_mut() {
         let why = status.0.get("why").filter(|why| !why.is_null()).or_else(|| status.0.get("reason"));
         let why = why.cloned().unwrap_or_default();
@@ -111,22 +112,22 @@ fn table_of(tree: &Tree, shown: &BTreeMap<u64, &str>) -> HashMap<u64, Status> {
 
 /// Returns the IDs of a user's finished or unfinished jobs. Jobs that appear in no per-state directory are
 /// checked individually, because their link may have been removed or be moving between directories.
-pub(crate) fn own(tree: &Tree, uid: u32, has_ended: bool) -> Outcome<Vec<u64>> {
-    let mut others: BTreeSet<u64> = tree.numbers(".")?.into_iter().collect();
+pub(crate) fn owned_by(tree: &JobsDir, uid: u32, has_ended: bool) -> Outcome<Vec<u64>> {
+    let mut others: BTreeSet<u64> = tree.ids(".")?.into_iter().collect();
     let mut own = Vec::new();
     for (at, (view, _)) in JOBS_VIEWS.iter().enumerate() {
-        for id in tree.numbers(view)? {
+        for id in tree.ids(view)? {
             others.remove(&id);
-            if (at >= LIVE) == has_ended && owner(&tree.dir.join(view), id) == Some(uid) {
+            if (at >= UNFINISHED_VIEWS) == has_ended && owner(&tree.dir.join(view), id) == Some(uid) {
                 own.push(id);
             }
         }
     }
-    let is_one = |&id: &u64| {
+    let is_match = |&id: &u64| {
         owner(&tree.dir, id) == Some(uid)
             && tree.job(id).status().is_ok_and(|status| status.has_ended() == has_ended)
     };
-    own.extend(others.into_iter().filter(is_one));
+    own.extend(others.into_iter().filter(is_match));
     Ok(own)
 }
 
@@ -144,17 +145,19 @@ fn newest(listed: BTreeMap<u64, &str>, max: usize) -> BTreeMap<u64, &str> {
 
 /// Reads a job's status and adds `why`, the reason it is not running. Returns `None` if the job was removed.
 /// For an unreadable job, returns only its ID, state and owner.
-fn look(tree: &Tree, job: &Job, view: &str) -> Outcome<Option<Status>> {
+fn read_status(tree: &JobsDir, job: &JobHandle, view: &str) -> Outcome<Option<StatusFields>> {
     let is_gone = |e: &io::Error| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle);
     let mut status = match job.read("status") {
-        Ok(text) => Status::parse(&text),
+        Ok(text) => StatusFields::parse(&text),
         Err(e) if is_gone(&e) => return Ok(None),
         Err(e) if e.kind() == ErrorKind::PermissionDenied => {
             let owner = owner(&tree.dir.join(view), job.id);
             let known = [("id", job.id.into()), ("state", view.into()), ("uid", owner.into())];
-            return Ok(Some(Status(known.map(|(key, value)| (key.to_owned(), value)).into_iter().collect())));
+            return Ok(Some(StatusFields(
+                known.map(|(key, value)| (key.to_owned(), value)).into_iter().collect(),
+            )));
         }
-        Err(e) => return Err(Failure::at("read", &job.dir.join("status"), &e)),
+        Err(e) => return Err(Failure::io("read", &job.dir.join("status"), &e)),
     };
     let mut why = status.0.get("reason").cloned().unwrap_or_default();
     if view == "queued" {
@@ -164,12 +167,12 @@ fn look(tree: &Tree, job: &Job, view: &str) -> Outcome<Option<Status>> {
     Ok(Some(status))
 }
 
-fn row(job: &Status, users: &HashMap<String, String>, now: SystemTime) -> [String; HEAD.len()] {
+fn row(job: &StatusFields, users: &HashMap<String, String>, now: SystemTime) -> [String; HEAD.len()] {
     let [id, name, uid, state, node, exit, why] =
-        ["id", "name", "uid", "state", "node", "exit", "why"].map(|key| job.word(key));
+        ["id", "name", "uid", "state", "node", "exit", "why"].map(|key| job.display(key));
     let user = users.get(&uid).cloned().unwrap_or(uid);
     let tasks = format!("{}/{}", job.count("tasks_done"), job.count("tasks"));
-    [id, name, user, state, tasks, span(job.seconds(now)), node, exit, why]
+    [id, name, user, state, tasks, format_span(job.seconds(now)), node, exit, why]
 }
 
 /// Resolves a user name or numeric user ID to a UID.

@@ -3,7 +3,7 @@
 use kos_types::quoted;
 
 /// Returns the specification as TOML. Validating the keys and values is left to the leader.
-pub(super) fn text(options: &[(&str, Vec<String>)], command: &[String]) -> String {
+pub(super) fn to_toml(options: &[(&str, Vec<String>)], command: &[String]) -> String {
     let mut out = format!("command = {}\n", list(command));
     for (key, values) in options {
         let variable = |value: &String| {
@@ -35,7 +35,7 @@ mod tests {
     }
 
     #[test]
-    fn every_word_arrives_as_it_was_typed() {
+    fn arguments_round_trip_unchanged() {
         let every_char: String = (1..=0x2ff).filter_map(char::from_u32).collect();
         let command = words(&[
             "/bin/echo",
@@ -48,12 +48,12 @@ mod tests {
             "ü🦀",
             &every_char,
         ]);
-        let spec = parse(text(&[], &command).as_bytes()).expect("a specification");
+        let spec = parse(to_toml(&[], &command).as_bytes()).expect("a specification");
         assert_eq!(spec.command, Some(command));
     }
 
     #[test]
-    fn options_mean_what_they_mean_in_a_script() {
+    fn options_match_script_directives() {
         let options = [
             ("name", words(&["a b"])),
             ("env", words(&["A=1", "B b=\"=\""])),
@@ -64,7 +64,7 @@ mod tests {
             ("after", words(&["3", "x"])),
             ("afterok", words(&["4,5"])),
         ];
-        let spec = parse(text(&options, &words(&["true"])).as_bytes()).expect("a specification");
+        let spec = parse(to_toml(&options, &words(&["true"])).as_bytes()).expect("a specification");
         let script = b"#!/bin/sh\n#KOS --name=\"a b\" --env=A=1 --time=10m --cpus=4 --array=0-99%100\n\
                        #KOS --gang=yes --after=3 --after=x --afterok=4,5\n";
         let mut expected = parse(script).expect("a script");
@@ -74,9 +74,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_left_to_be_refused() {
+    fn invalid_values_reach_the_spec_parser() {
         for (key, value) in [("cpus", "many"), ("env", "A"), ("env", "PATH=/")] {
-            let text = text(&[(key, words(&[value]))], &words(&["true"]));
+            let text = to_toml(&[(key, words(&[value]))], &words(&["true"]));
             let refused = parse(text.as_bytes()).expect_err(&text).to_string();
             assert!(refused.starts_with("line 2: "), "{refused}");
         }

@@ -1,10 +1,10 @@
 //! `kos submit`: writes job files into the jobs directory, as `cp` would, and prints the job IDs.
 
 use super::args::Submit;
-use super::tree::{Job, Tree};
+use super::tree::{JobHandle, JobsDir};
 use super::{here, spec, wait};
-use crate::cli::{Exit, Failure, Outcome, complain, say};
-use kos_core::job::sched::is_nowhere;
+use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
+use kos_core::job::sched::is_unschedulable;
 use kos_types::limits::JOB_SPEC_BYTES_MAX;
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -16,39 +16,39 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// How long to wait for a concurrent submission that uses the same file name.
-const TAKEN_MAX: Duration = Duration::from_secs(10);
+const NAME_IN_USE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The sticky bit marks the files that [`submit`] writes. Other programs may take any time to write theirs.
 const SUBMISSION: u32 = 0o1000;
-const TAKEN: Duration = Duration::from_millis(5);
+const POLL: Duration = Duration::from_millis(5);
 /// How long to wait for a job to leave the state `new`. The kernel reports the last close only after close(2)
 /// has returned.
-const BEGINS_MAX: Duration = Duration::from_secs(1);
+const LISTED_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn run(args: &Submit) -> Outcome {
-    let tree = Tree::of(&args.place)?;
+    let tree = JobsDir::open(&args.place)?;
     let program = (!args.command.is_empty()).then(|| command(&tree, args));
     let (mut jobs, mut status) = (Vec::new(), 0);
-    for job in args.files.iter().map(|path| copy(&tree, path)).chain(program) {
+    for job in args.files.iter().map(|path| submit_file(&tree, path)).chain(program) {
         match job {
             Ok(job) => {
-                say(job.id);
-                remark(&job);
+                print_line(job.id);
+                warn_if_unschedulable(&job);
                 jobs.push(job);
             }
             Err(failure) => {
-                complain(failure.line);
+                print_error(failure.message);
                 status = 1;
             }
         }
     }
     if args.wait {
-        status = status.max(wait::until_end(&jobs)?);
+        status = status.max(wait::until_finished(&jobs)?);
     }
     Ok(Exit::Job(status))
 }
 
-pub(super) fn copy(tree: &Tree, path: &Path) -> Outcome<Job> {
-    let failed = |e: io::Error| Failure::at("read", path, &e);
+pub(super) fn submit_file(tree: &JobsDir, path: &Path) -> Outcome<JobHandle> {
+    let failed = |e: io::Error| Failure::io("read", path, &e);
     let file = File::open(path).map_err(|e| {
         let hint = if e.kind() == ErrorKind::NotFound {
             "; to run a program: kos submit -- PROGRAM ARG…"
@@ -56,7 +56,7 @@ pub(super) fn copy(tree: &Tree, path: &Path) -> Outcome<Job> {
             ""
         };
         let mut failure = failed(e);
-        failure.line += hint;
+        failure.message += hint;
         failure
     })?;
     let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o777;
@@ -68,7 +68,7 @@ pub(super) fn copy(tree: &Tree, path: &Path) -> Outcome<Job> {
     }
     for (number, line) in (1..).zip(text.split(|&byte| byte == b'\n')) {
         if line.starts_with(b"# KOS --") {
-            complain(format_args!(
+            print_error(format_args!(
                 "{}:{number}: this is a comment, not an option; write #KOS without a space",
                 path.display()
             ));
@@ -77,7 +77,7 @@ pub(super) fn copy(tree: &Tree, path: &Path) -> Outcome<Job> {
     submit(tree, path, &text, mode)
 }
 
-fn command(tree: &Tree, args: &Submit) -> Outcome<Job> {
+fn command(tree: &JobsDir, args: &Submit) -> Outcome<JobHandle> {
     let options = &args.options.0;
     let name = options.iter().find(|(key, _)| *key == "name").and_then(|(_, names)| names.last());
     let name = name.or_else(|| args.command.first()).map(String::as_str).unwrap_or_default();
@@ -87,7 +87,7 @@ fn command(tree: &Tree, args: &Submit) -> Outcome<Job> {
         here::warn_about_relative_paths(&args.command);
         args.command.clone()
     };
-    submit(tree, Path::new(name), spec::text(options, &command).as_bytes(), 0o666)
+    submit(tree, Path::new(name), spec::to_toml(options, &command).as_bytes(), 0o666)
 }
 
 /// Submits `text` as a job file with the file name of `path`, and returns the job.
@@ -95,25 +95,25 @@ fn command(tree: &Tree, args: &Submit) -> Outcome<Job> {
 /// The file is parsed whenever one of its descriptors is closed, but leaves the directory only at the last
 /// close. Holding a second descriptor therefore reserves the name, which guarantees that the newest job with
 /// that name is this submission.
-pub(crate) fn submit(tree: &Tree, path: &Path, text: &[u8], mode: u32) -> Outcome<Job> {
+pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Outcome<JobHandle> {
     let refused = |why: String| Failure::new(format!("{}: {why}", path.display()));
     let name = path.file_name().ok_or_else(|| refused("not a valid job name; use a file name".to_owned()))?;
-    let dropped = tree.dir.join(name);
-    let failed = |e: io::Error| Failure::at("write", &dropped, &e);
-    let mut file = create(&dropped, mode).map_err(|e| match e.kind() {
+    let job_file = tree.dir.join(name);
+    let failed = |e: io::Error| Failure::io("write", &job_file, &e);
+    let mut file = create(&job_file, mode).map_err(|e| match e.kind() {
         ErrorKind::InvalidInput => {
             refused("a number is reserved for a job ID; choose another name".to_owned())
         }
         ErrorKind::AlreadyExists => refused(format!(
             "{} is still being written by another program; wait, or remove that file",
-            dropped.display()
+            job_file.display()
         )),
         _ => failed(e),
     })?;
     let written = file.try_clone().and_then(|copy| file.write_all(text).map(|()| copy));
     let last = written.map_err(|e| {
         // Remove the file, so that a partially written script does not run.
-        let _left = fs::remove_file(&dropped);
+        let _left = fs::remove_file(&job_file);
         failed(e)
     })?;
     close(file).map_err(|e| match why_rejected(tree, name, &e) {
@@ -121,7 +121,7 @@ pub(crate) fn submit(tree: &Tree, path: &Path, text: &[u8], mode: u32) -> Outcom
         None => failed(e),
     })?;
     let Some(job) = tree.named(Path::new(name)) else {
-        fs::remove_file(&dropped).map_err(failed)?;
+        fs::remove_file(&job_file).map_err(failed)?;
         return Err(refused(
             "names like .*, *~, *.tmp and *.part mark unfinished files; choose another name".to_owned(),
         ));
@@ -130,7 +130,7 @@ pub(crate) fn submit(tree: &Tree, path: &Path, text: &[u8], mode: u32) -> Outcom
     if last.metadata().map_err(failed)?.nlink() == 0 {
         return Err(refused(format!(
             "{} was removed during the submission; submit the job again",
-            dropped.display()
+            job_file.display()
         )));
     }
     close(last).map_err(failed)?;
@@ -147,10 +147,10 @@ fn create(path: &Path, mode: u32) -> io::Result<File> {
         match File::options().write(true).create_new(true).mode(mode | SUBMISSION).open(path) {
             Err(e) if e.kind() == ErrorKind::AlreadyExists => {
                 let first = *first_seen.get_or_insert_with(submission);
-                if start.elapsed() < TAKEN_MAX {
-                    sleep(TAKEN);
+                if start.elapsed() < NAME_IN_USE_TIMEOUT {
+                    sleep(POLL);
                 } else if first.is_some() && first == submission() {
-                    kos_types::gone(fs::remove_file(path))?;
+                    kos_types::ignore_not_found(fs::remove_file(path))?;
                     (start, first_seen) = (Instant::now(), Some(None));
                 } else {
                     return Err(e);
@@ -170,26 +170,28 @@ fn close(file: File) -> io::Result<()> {
 }
 
 /// Waits briefly until the job leaves the state `new` and appears in job listings.
-pub(crate) fn await_listed(job: &Job) {
+pub(crate) fn await_listed(job: &JobHandle) {
     let start = Instant::now();
-    while start.elapsed() < BEGINS_MAX && job.status().is_ok_and(|status| status.word("state") == "new") {
-        sleep(TAKEN);
+    while start.elapsed() < LISTED_TIMEOUT
+        && job.status().is_ok_and(|status| status.display("state") == "new")
+    {
+        sleep(POLL);
     }
 }
 
 /// Warns if no node can run the job. The job stays queued, because a suitable node may join later.
-fn remark(job: &Job) {
+fn warn_if_unschedulable(job: &JobHandle) {
     await_listed(job);
     // Ignore read errors, because the job may already have run and been removed.
     let why = job.read("why").unwrap_or_default();
-    if let Some(why) = why.lines().next().filter(|line| is_nowhere(line)) {
-        complain(format_args!("job {} is waiting: {why}", job.id));
+    if let Some(why) = why.lines().next().filter(|line| is_unschedulable(line)) {
+        print_error(format_args!("job {} is waiting: {why}", job.id));
     }
 }
 
 /// Returns the reason why a job file was rejected, if the error from close(2) indicates a rejection.
-fn why_rejected(tree: &Tree, name: &OsStr, e: &io::Error) -> Option<String> {
-    let judged =
+fn why_rejected(tree: &JobsDir, name: &OsStr, e: &io::Error) -> Option<String> {
+    let is_rejection =
         matches!(e.kind(), ErrorKind::InvalidInput | ErrorKind::WouldBlock | ErrorKind::QuotaExceeded);
-    judged.then(|| tree.why_refused(name))?
+    is_rejection.then(|| tree.rejection_reason(name))?
 }

@@ -6,7 +6,7 @@ const NAME: usize = 1;
 const NAME_MIN: usize = 12;
 const LAST_MIN: usize = 20;
 
-pub(crate) fn text<const N: usize>(rows: &[[String; N]], columns: Option<usize>) -> String {
+pub(crate) fn render<const N: usize>(rows: &[[String; N]], columns: Option<usize>) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
     let mut widths: [usize; N] = std::array::from_fn(width);
     if let Some(columns) = columns {
@@ -14,15 +14,15 @@ pub(crate) fn text<const N: usize>(rows: &[[String; N]], columns: Option<usize>)
         widths[NAME] = widths[NAME].min(columns.saturating_sub(others + LAST_MIN).max(NAME_MIN));
     }
     let line = |row: &[String; N]| {
-        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", cut(cell, width)));
+        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{:width$}", truncate(cell, width)));
         let line = cells.collect::<Vec<_>>().join(&" ".repeat(GAP));
-        cut(line.trim_end(), columns.unwrap_or(usize::MAX))
+        truncate(line.trim_end(), columns.unwrap_or(usize::MAX))
     };
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// Truncates `text` to `width` characters, marking the cut with an ellipsis.
-fn cut(text: &str, width: usize) -> String {
+fn truncate(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
     }
@@ -40,13 +40,13 @@ mod tests {
             .map(|row| row.map(str::to_owned));
         let wide =
             format!("ID  NAME{}  WHY\n1   {long}  it begins after the end of 4", " ".repeat(long.len() - 4));
-        assert_eq!(text(&rows, None), wide);
-        assert_eq!(text(&rows, Some(200)), wide);
+        assert_eq!(render(&rows, None), wide);
+        assert_eq!(render(&rows, Some(200)), wide);
         assert_eq!(
-            text(&rows, Some(40)),
+            render(&rows, Some(40)),
             "ID  NAME            WHY\n1   a name that i…  it begins after the…"
         );
-        let narrow = text(&rows, Some(10));
+        let narrow = render(&rows, Some(10));
         assert!(narrow.lines().all(|line| line.chars().count() <= 10), "{narrow}");
     }
 }

@@ -1,9 +1,9 @@
 //! Tests the job commands on plain files that imitate `/kos/jobs`, which is their only interface to kosfs.
 
-use super::args::{Command, Jobs, Place};
+use super::args::{Command, Jobs, MountSelector};
 use super::find::find;
-use super::tree::Tree;
-use super::{cancel_all, ps, submit, tell, wait};
+use super::tree::JobsDir;
+use super::{cancel_all, ps, send_command, submit, wait};
 use crate::cli::{self, Args, Exit, Outcome};
 use clap::Parser;
 use std::fs;
@@ -12,14 +12,14 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 /// The final state and exit status of a job, or `None` if it has not finished.
-type End = Option<(&'static str, u8)>;
+type FinalState = Option<(&'static str, u8)>;
 
-struct Files(TempDir);
+struct FakeJobsDir(TempDir);
 
-impl Files {
+impl FakeJobsDir {
     /// Creates a fake jobs directory. Each job is given by its name, the per-state directory that lists it,
     /// and its result.
-    fn new(jobs: &[(&str, &str, End)]) -> Self {
+    fn new(jobs: &[(&str, &str, FinalState)]) -> Self {
         let files = Self(tempfile::tempdir().expect("temporary directory"));
         for dir in ["by-name", "queued", "running", "done", "failed", "rejected"] {
             fs::create_dir_all(files.path(dir)).expect("mkdir");
@@ -30,7 +30,7 @@ impl Files {
         files
     }
 
-    fn job(&self, id: u32, name: &str, view: &str, end: End) -> std::io::Result<()> {
+    fn job(&self, id: u32, name: &str, view: &str, end: FinalState) -> std::io::Result<()> {
         let (dir, target) = (self.path(&id.to_string()), format!("../{id}"));
         fs::create_dir(&dir)?;
         let (state, exit) =
@@ -52,12 +52,12 @@ impl Files {
         self.0.path().join("jobs").join(name)
     }
 
-    fn place(&self) -> Place {
-        Place { mount: self.0.path().to_owned(), state: None }
+    fn place(&self) -> MountSelector {
+        MountSelector { mount: self.0.path().to_owned(), state: None }
     }
 
-    fn tree(&self) -> Tree {
-        Tree::of(&self.place()).expect("a tree")
+    fn tree(&self) -> JobsDir {
+        JobsDir::open(&self.place()).expect("a tree")
     }
 
     fn words(&self, jobs: &[&str]) -> Jobs {
@@ -66,16 +66,16 @@ impl Files {
 
     fn listed(&self, all: bool, max: usize) -> (Vec<String>, usize) {
         let (jobs, left_out) = ps::find(&self.tree(), all, max).expect("jobs");
-        (jobs.iter().map(|job| format!("{} {}", job.word("id"), job.word("why"))).collect(), left_out)
+        (jobs.iter().map(|job| format!("{} {}", job.display("id"), job.display("why"))).collect(), left_out)
     }
 }
 
 fn line<T>(outcome: Outcome<T>) -> String {
-    outcome.err().expect("a failure").line
+    outcome.err().expect("a failure").message
 }
 
 #[test]
-fn options_are_of_a_program() {
+fn job_options_require_a_command() {
     let typed = |words: &str| Args::try_parse_from(words.split(' '));
     let submit = typed("kos submit --wait --after=3 --cpus 4 --after=x -- /bin/ls -l --wait");
     let Ok(Args { command: cli::Command::Jobs(Command::Submit(submit)) }) = submit else {
@@ -95,21 +95,21 @@ fn options_are_of_a_program() {
 
 #[test]
 fn a_job_is_found_by_its_number_or_the_newest_by_its_name() {
-    let files = Files::new(&[("a", "done", None), ("a", "running", None), ("b", "queued", None)]);
+    let files = FakeJobsDir::new(&[("a", "done", None), ("a", "running", None), ("b", "queued", None)]);
     let tree = files.tree();
     let id = |word: &str| find(&tree, word).map(|job| job.id);
     assert_eq!((id("1").ok(), id("a").ok(), id("b").ok()), (Some(1), Some(2), Some(3)));
     for word in ["4", "c", "", "../1", "99999999999999999999"] {
         assert!(line(id(word)).contains("no such job"), "{word:?}");
     }
-    let none = Place { mount: files.path("none"), state: None };
-    assert_eq!(Tree::of(&none).expect_err("no mount").exit, Exit::NotRunning);
+    let none = MountSelector { mount: files.path("none"), state: None };
+    assert_eq!(JobsDir::open(&none).expect_err("no mount").exit, Exit::NotRunning);
 }
 
 #[test]
-fn those_that_run_and_the_newest_are_listed() {
+fn ps_prefers_running_then_newest_jobs() {
     let (done, failed) = (Some(("done", 0)), Some(("failed", 3)));
-    let files = Files::new(&[
+    let files = FakeJobsDir::new(&[
         ("a", "running", None),
         ("b", "queued", None),
         ("c", "done", done),
@@ -124,9 +124,9 @@ fn those_that_run_and_the_newest_are_listed() {
 }
 
 #[test]
-fn the_highest_exit_status_is_answered_and_no_failure_is_zero() {
+fn wait_returns_highest_status_and_nonzero_for_failure() {
     let ends = [("a", "done", Some(("done", 0))), ("b", "failed", Some(("failed", 3)))];
-    let files = Files::new(&[ends[0], ends[1], ("c", "failed", Some(("failed", 0)))]);
+    let files = FakeJobsDir::new(&[ends[0], ends[1], ("c", "failed", Some(("failed", 0)))]);
     let exit = |jobs: &[&str]| wait::run(&files.words(jobs)).expect("ended");
     assert_eq!(
         (exit(&["a"]), exit(&["a", "b", "c"]), exit(&["c"])),
@@ -135,29 +135,29 @@ fn the_highest_exit_status_is_answered_and_no_failure_is_zero() {
 }
 
 #[test]
-fn words_go_to_the_jobs_that_have_not_ended() {
+fn commands_reach_only_unfinished_jobs() {
     let files =
-        Files::new(&[("a", "running", None), ("b", "done", Some(("done", 0))), ("c", "queued", None)]);
-    let told = |jobs: &[&str], word| {
+        FakeJobsDir::new(&[("a", "running", None), ("b", "done", Some(("done", 0))), ("c", "queued", None)]);
+    let send = |jobs: &[&str], word| {
         let Jobs { jobs, place } = files.words(jobs);
-        tell(&place, &jobs, word).expect("sent")
+        send_command(&place, &jobs, word).expect("sent")
     };
-    assert_eq!(told(&["a", "b", "c"], "kill"), Exit::Failed);
-    let heard = || ["1", "2", "3"].map(|id| fs::read_to_string(files.path(id).join("ctl")).expect("ctl"));
-    assert_eq!(heard(), ["kill", "", "kill"]);
-    assert_eq!(told(&["a", "c"], "suspend"), Exit::Done);
+    assert_eq!(send(&["a", "b", "c"], "kill"), Exit::Failed);
+    let received = || ["1", "2", "3"].map(|id| fs::read_to_string(files.path(id).join("ctl")).expect("ctl"));
+    assert_eq!(received(), ["kill", "", "kill"]);
+    assert_eq!(send(&["a", "c"], "suspend"), Exit::Done);
     for id in ["1", "3"] {
         fs::write(files.path(id).join("ctl"), "").expect("ctl");
     }
     assert_eq!(cancel_all(&files.place()).expect("sent"), Exit::Done);
-    assert_eq!(heard(), ["kill", "", "kill"], "all that have not ended");
+    assert_eq!(received(), ["kill", "", "kill"], "all that have not ended");
 }
 
 #[test]
-fn a_file_that_becomes_no_job_is_taken_back() {
-    let files = Files::new(&[]);
+fn file_that_creates_no_job_is_removed() {
+    let files = FakeJobsDir::new(&[]);
     let script = files.0.path().join("x.tmp");
     fs::write(&script, "#!/bin/sh\n").expect("write");
-    assert!(line(submit::copy(&files.tree(), &script)).contains("another name"));
+    assert!(line(submit::submit_file(&files.tree(), &script)).contains("another name"));
     assert!(!files.path("x.tmp").exists() && script.exists());
 }

@@ -4,9 +4,9 @@
 use super::args::Usage;
 use super::ps::names;
 use super::table;
-use super::tree::Tree;
-use super::{columns, status::Status};
-use crate::cli::{Exit, Failure, Outcome, say};
+use super::tree::JobsDir;
+use super::{status::StatusFields, terminal_width};
+use crate::cli::{Exit, Failure, Outcome, print_line};
 use serde_json::Value;
 use std::{fs, io, iter};
 
@@ -14,17 +14,17 @@ const HEAD: [&str; 7] = ["MONTH", "USER", "GROUP", "TASKS", "CORE-HOURS", "GPU-H
 const KEYS: [&str; 7] = ["month", "uid", "gid", "tasks", "core_hours", "gpu_hours", "gib_hours"];
 
 pub(super) fn run(args: &Usage) -> Outcome {
-    let path = Tree::of(&args.place)?.dir.join("../sched/usage");
-    let text = fs::read_to_string(&path).map_err(|e| Failure::at("read", &path, &e))?;
-    let accounts = Status::rows(&text);
+    let path = JobsDir::open(&args.place)?.dir.join("../sched/usage");
+    let text = fs::read_to_string(&path).map_err(|e| Failure::io("read", &path, &e))?;
+    let accounts = StatusFields::rows(&text);
     if args.json {
         let accounts: Value = accounts.map(|account| Value::Object(account.0)).collect();
-        say(format_args!("{accounts:#}"));
+        print_line(format_args!("{accounts:#}"));
         return Ok(Exit::Done);
     }
     let (users, groups) = (names("/etc/passwd"), names("/etc/group"));
-    let row = |account: Status| {
-        let mut row = KEYS.map(|key| account.word(key));
+    let row = |account: StatusFields| {
+        let mut row = KEYS.map(|key| account.display(key));
         for (at, names) in [(1, &users), (2, &groups)] {
             if let Some(name) = names.get(&row[at]) {
                 row[at].clone_from(name);
@@ -33,6 +33,6 @@ pub(super) fn run(args: &Usage) -> Outcome {
         row
     };
     let rows: Vec<_> = iter::once(HEAD.map(str::to_owned)).chain(accounts.map(row)).collect();
-    say(table::text(&rows, columns(&io::stdout())));
+    print_line(table::render(&rows, terminal_width(&io::stdout())));
     Ok(Exit::Done)
 }

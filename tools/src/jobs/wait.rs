@@ -2,10 +2,10 @@
 
 use super::args::Jobs;
 use super::find::find;
-use super::status::Status;
-use super::tree::{Job, Tree};
-use super::{columns, progress};
-use crate::cli::{Exit, Outcome, complain};
+use super::status::StatusFields;
+use super::tree::{JobHandle, JobsDir};
+use super::{progress, terminal_width};
+use crate::cli::{Exit, Outcome, print_error};
 use crate::progress::draw;
 use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -16,40 +16,40 @@ use std::{fs, panic, thread};
 const PERIOD: Duration = Duration::from_millis(200);
 
 pub(super) fn run(args: &Jobs) -> Outcome {
-    let tree = Tree::of(&args.place)?;
+    let tree = JobsDir::open(&args.place)?;
     let jobs = args.jobs.iter().map(|job| find(&tree, job)).collect::<Outcome<Vec<_>>>()?;
-    until_end(&jobs).map(Exit::Job)
+    until_finished(&jobs).map(Exit::Job)
 }
 
 /// Waits for the jobs, reports each one that did not succeed, and returns the highest exit status.
-pub(crate) fn until_end(jobs: &[Job]) -> Outcome<u8> {
-    match columns(&io::stderr()) {
+pub(crate) fn until_finished(jobs: &[JobHandle]) -> Outcome<u8> {
+    match terminal_width(&io::stderr()) {
         Some(columns) => watch(jobs, columns)?,
-        None => jobs.iter().try_for_each(Job::await_end)?,
+        None => jobs.iter().try_for_each(JobHandle::await_end)?,
     }
     let mut highest = 0;
     for job in jobs {
         let status = job.status()?;
-        if status.word("state") != "done" {
+        if status.display("state") != "done" {
             let exit = status.count("exit");
-            if status.word("state") == "failed" && exit > 0 && status.word("reason") == "-" {
+            if status.display("state") == "failed" && exit > 0 && status.display("reason") == "-" {
                 let id = job.id;
                 // `stderr` is empty if both streams go to one file, in which case the errors are in `stdout`.
                 let has_errors = fs::metadata(job.dir.join("stderr")).is_ok_and(|errors| errors.len() > 0);
                 let errors = if has_errors { "--err " } else { "" };
-                complain(format_args!(
+                print_error(format_args!(
                     "job {id} failed with exit status {exit}; run `kos logs {errors}{id}` to see its output"
                 ));
             } else {
-                let how = match status.word("state").as_str() {
+                let how = match status.display("state").as_str() {
                     "failed" => "failed".to_owned(),
                     other => format!("was {other}"),
                 };
-                let why = match status.word("reason").as_str() {
+                let why = match status.display("reason").as_str() {
                     "-" => String::new(),
                     reason => format!(": {reason}"),
                 };
-                complain(format_args!("job {} {how}{why}", job.id));
+                print_error(format_args!("job {} {how}{why}", job.id));
             }
             highest = highest.max(u8::try_from(exit).unwrap_or(u8::MAX).max(1));
         }
@@ -58,18 +58,18 @@ pub(crate) fn until_end(jobs: &[Job]) -> Outcome<u8> {
 }
 
 /// Waits for the jobs on another thread while this thread draws the progress line.
-fn watch(jobs: &[Job], columns: usize) -> Outcome<()> {
+fn watch(jobs: &[JobHandle], columns: usize) -> Outcome<()> {
     let (end, ended) = mpsc::channel::<()>();
     thread::scope(|scope| {
         let waiter = scope.spawn(move || {
-            let waited = jobs.iter().try_for_each(Job::await_end);
+            let waited = jobs.iter().try_for_each(JobHandle::await_end);
             drop(end);
             waited
         });
-        let mut seen = vec![Status::default(); jobs.len()];
+        let mut seen = vec![StatusFields::default(); jobs.len()];
         let mut turns = 0;
         while ended.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
-            look(jobs, &mut seen);
+            refresh(jobs, &mut seen);
             let line = progress::line(&seen, turns, SystemTime::now());
             draw(&line.chars().take(columns - 1).collect::<String>());
             turns += 1;
@@ -81,10 +81,10 @@ fn watch(jobs: &[Job], columns: usize) -> Outcome<()> {
 
 /// Refreshes the status of unfinished jobs. Read errors are ignored here, because the waiting thread reports
 /// them.
-fn look(jobs: &[Job], seen: &mut [Status]) {
+fn refresh(jobs: &[JobHandle], seen: &mut [StatusFields]) {
     for (job, seen) in jobs.iter().zip(seen).filter(|(_, seen)| !seen.has_ended()) {
         if let Ok(text) = job.read("status") {
-            *seen = Status::parse(&text);
+            *seen = StatusFields::parse(&text);
         }
     }
 }

@@ -4,12 +4,12 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 
-use kos_rpc::site::next_agent_file;
+use kos_rpc::cluster_files::next_agent_file;
 use kos_types::NodeId;
 
-use super::Joined;
+use super::LocalMembership;
 use crate::cli::{Failure, Outcome};
-use crate::state::State;
+use crate::data_dir::DataDir;
 use crate::{daemon, up};
 
 /// The option that names the file from which an idle agent takes its next command line.
@@ -17,20 +17,21 @@ const NEXT: &str = "--next";
 /// The option that gives an agent its share of the machine.
 const PART: &str = "--part";
 
-impl Joined {
+impl LocalMembership {
     pub(super) fn agent_count(&self) -> u32 {
         self.agents.max(1)
     }
 
     /// Starts the agents that are missing. A running agent of another version keeps its jobs, and switches to this
     /// version when it is idle.
-    pub(crate) fn start_agents(&self, state: &State) -> Outcome<()> {
-        let failed = |error| Failure::at("find the agents of", &state.path, &error);
+    pub(crate) fn start_agents(&self, state: &DataDir) -> Outcome<()> {
+        let failed = |error| Failure::io("find the agents of", &state.path, &error);
         let Some(node) = self.node else { return Ok(()) };
-        let (mut running, program) = (daemon::agents(state).map_err(failed)?, up::program()?);
+        let (mut running, program) = (daemon::agents(state).map_err(failed)?, up::daemon_binary()?);
         let has_number = |pid: i32, number: u32| {
-            daemon::option(pid, PART) == self.agent_share(number)
-                && daemon::option(pid, NEXT).is_some_and(|file| file.ends_with(&next_agent_file(number)))
+            daemon::option_value(pid, PART) == self.agent_share(number)
+                && daemon::option_value(pid, NEXT)
+                    .is_some_and(|file| file.ends_with(&next_agent_file(number)))
         };
         if !running.iter().all(|&pid| (1..=self.agent_count()).any(|number| has_number(pid, number))) {
             self.stop_agents(state)?;
@@ -39,7 +40,10 @@ impl Joined {
         for number in 1..=self.agent_count() {
             let (args, next) = (self.agent_args(state, NodeId(node), number), next_agent_file(number));
             match running.iter().find(|&&pid| has_number(pid, number)) {
-                Some(&pid) if daemon::is_of(pid, &program) && daemon::option(pid, "--cluster").is_some() => {
+                Some(&pid)
+                    if daemon::runs_executable(pid, &program)
+                        && daemon::option_value(pid, "--cluster").is_some() =>
+                {
                     state.remove(&next).map_err(failed)?;
                 }
                 Some(_) => {
@@ -50,7 +54,7 @@ impl Joined {
                 None => {
                     state.remove(&next).map_err(failed)?;
                     let (log, _) =
-                        state.open_log().map_err(|error| Failure::at("open", &state.log_file(), &error))?;
+                        state.open_log().map_err(|error| Failure::io("open", &state.log_file(), &error))?;
                     up::spawn(&args, std::slice::from_ref(state), log)?;
                 }
             }
@@ -58,20 +62,20 @@ impl Joined {
         Ok(())
     }
 
-    pub(super) fn stop_agents(&self, state: &State) -> Outcome<()> {
-        let failed = |error: io::Error| Failure::at("stop the agents of", &state.path, &error);
+    pub(super) fn stop_agents(&self, state: &DataDir) -> Outcome<()> {
+        let failed = |error: io::Error| Failure::io("stop the agents of", &state.path, &error);
         // An exiting agent would otherwise run the command line in its file.
         (1..=self.agent_count())
             .try_for_each(|number| state.remove(&next_agent_file(number)))
             .map_err(failed)?;
-        daemon::end_agents(state).map(drop).map_err(failed)
+        daemon::stop_agents(state).map(drop).map_err(failed)
     }
 
     fn agent_share(&self, number: u32) -> Option<String> {
         (self.agents > 0).then(|| format!("{number}/{}", self.agents))
     }
 
-    fn agent_args(&self, state: &State, node: NodeId, number: u32) -> Vec<OsString> {
+    fn agent_args(&self, state: &DataDir, node: NodeId, number: u32) -> Vec<OsString> {
         let node = node.name();
         let name = if self.agents > 1 { format!("{node}-{number}") } else { node.clone() };
         let options: [(&str, OsString); 7] = [

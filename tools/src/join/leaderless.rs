@@ -1,8 +1,8 @@
 //! Diagnoses why the cluster has no leader. The local node's status lists the metadata replicas, and each of
 //! their machines is probed over TCP.
 
+use crate::data_dir::DataDir;
 use crate::flush;
-use crate::state::State;
 use crate::status;
 use kos_types::NodeId;
 use serde::Deserialize;
@@ -11,7 +11,7 @@ use std::thread;
 
 /// A machine that votes in elections or holds a metadata replica.
 #[derive(Debug, Deserialize)]
-struct Copy {
+struct ReplicaMachine {
     id: u16,
     host: String,
     addr: Option<SocketAddr>,
@@ -21,37 +21,38 @@ struct Copy {
 
 /// Explains to the user why no leader can be elected. Returns `None` if an election is possible or the
 /// replicas are unknown.
-pub(super) fn why(state: &State) -> Option<String> {
-    let copies = Vec::<Copy>::deserialize(status::written(state)?.get("copies")?).ok()?;
-    let answers: Vec<bool> = thread::scope(|scope| {
+pub(super) fn diagnose(data_dir: &DataDir) -> Option<String> {
+    let replicas = Vec::<ReplicaMachine>::deserialize(status::read_local(data_dir)?.get("copies")?).ok()?;
+    let reachable: Vec<bool> = thread::scope(|scope| {
         let call = |addr: Option<SocketAddr>| {
-            scope.spawn(move || addr.is_some_and(|addr| flush::call(addr).is_ok()))
+            scope.spawn(move || addr.is_some_and(|addr| flush::try_connect(addr).is_ok()))
         };
-        let calls: Vec<_> = copies.iter().map(|copy| call(copy.addr)).collect();
+        let calls: Vec<_> = replicas.iter().map(|replica| call(replica.addr)).collect();
         calls.into_iter().map(|call| call.join().unwrap_or(false)).collect()
     });
-    decide(&copies.iter().zip(answers).collect::<Vec<_>>())
+    decide(&replicas.iter().zip(reachable).collect::<Vec<_>>())
 }
 
-fn decide(copies: &[(&Copy, bool)]) -> Option<String> {
-    let missing = |is_one: fn(&Copy) -> bool| {
-        let away = copies.iter().filter(|(copy, answers)| is_one(copy) && !answers);
-        let names = away.map(|(copy, _)| format!("{} ({})", NodeId(copy.id).name(), copy.host));
-        (names.collect::<Vec<_>>(), copies.iter().filter(|(copy, _)| is_one(copy)).count())
+fn decide(replicas: &[(&ReplicaMachine, bool)]) -> Option<String> {
+    let missing = |is_relevant: fn(&ReplicaMachine) -> bool| {
+        let down = replicas.iter().filter(|(replica, reachable)| is_relevant(replica) && !reachable);
+        let names = down.map(|(replica, _)| format!("{} ({})", NodeId(replica.id).name(), replica.host));
+        (names.collect::<Vec<_>>(), replicas.iter().filter(|(replica, _)| is_relevant(replica)).count())
     };
-    let ((voters, of), (whole, in_sync)) = (missing(|copy| copy.votes), missing(|copy| copy.in_sync));
-    let (away, what) = match () {
-        () if in_sync > 0 && whole.len() == in_sync => {
-            (whole, "no other machine has all of the metadata".to_owned())
+    let ((voters, of), (missing_in_sync, in_sync)) =
+        (missing(|replica| replica.votes), missing(|replica| replica.in_sync));
+    let (down, what) = match () {
+        () if in_sync > 0 && missing_in_sync.len() == in_sync => {
+            (missing_in_sync, "no other machine has all of the metadata".to_owned())
         }
         () if of > 0 && 2 * voters.len() >= of => {
             (voters, format!("an election needs {} of the {of} voting machines", of / 2 + 1))
         }
         () => return None,
     };
-    let away = away.join(", ");
+    let down = down.join(", ");
     Some(format!(
-        "the cluster has no leader: no answer from {away}, and {what}; run `kos up` on those machines, or \
+        "the cluster has no leader: no answer from {down}, and {what}; run `kos up` on those machines, or \
          if they are permanently lost, run: kos recover"
     ))
 }
@@ -61,17 +62,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_are_named_without_whom_nobody_can_lead() {
+    fn diagnosis_names_machines_needed_for_election() {
         let why = |machines: &[(bool, bool, bool)]| {
-            let copy = |(id, &(votes, in_sync, _))| Copy {
+            let replica = |(id, &(votes, in_sync, _))| ReplicaMachine {
                 id,
                 host: format!("box{id}"),
                 addr: None,
                 votes,
                 in_sync,
             };
-            let copies: Vec<_> = (1..).zip(machines).map(copy).collect();
-            decide(&copies.iter().zip(machines.iter().map(|one| one.2)).collect::<Vec<_>>())
+            let replicas: Vec<_> = (1..).zip(machines).map(replica).collect();
+            decide(&replicas.iter().zip(machines.iter().map(|one| one.2)).collect::<Vec<_>>())
                 .unwrap_or_default()
         };
         assert_eq!(why(&[(true, true, true), (true, true, true), (true, true, false)]), "");

@@ -1,13 +1,13 @@
 //! Mounts, probes, upgrades and unmounts the filesystem on a cluster member.
 
-use super::Joined;
-use crate::cli::{Failure, Outcome, complain, say};
+use super::LocalMembership;
+use crate::cli::{Failure, Outcome, print_error, print_line};
+use crate::data_dir::DataDir;
 use crate::mount_servers::{self, MountServer};
 use crate::mounts;
 use crate::notify;
-use crate::state::State;
-use crate::up::PROBE_LIMIT;
-use kos_fuse::probe::{self, Answer};
+use crate::up::PROBE_TIMEOUT;
+use kos_fuse::probe::{self, ProbeOutcome};
 use kos_fuse::supervisor::TAKE_OVER;
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
@@ -22,9 +22,9 @@ use std::time::{Duration, Instant};
 const MOUNT_PROGRAMS: [&str; 2] = ["mount-kosfs", "/sbin/mount.kosfs"];
 
 /// How long to wait for buffered writes to be flushed before unmounting anyway.
-const FLUSH_LIMIT: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait after unmounting for the mount process to close its session.
-const LEAVE_LIMIT: Duration = Duration::from_secs(3);
+const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(20);
 
 fn mount_program() -> Outcome<PathBuf> {
@@ -35,120 +35,123 @@ fn mount_program() -> Outcome<PathBuf> {
     found.ok_or_else(|| Failure::new("mount.kosfs is missing; install it: make install"))
 }
 
-impl Joined {
+impl LocalMembership {
     pub(super) fn is_mounted(&self) -> Outcome<bool> {
         let found = mounts::at(&self.mount);
-        let found = found.map_err(|error| Failure::at("access the mount directory", &self.mount, &error))?;
+        let found = found.map_err(|error| Failure::io("access the mount directory", &self.mount, &error))?;
         Ok(found.is_some_and(|mount| mount.is_kosfs()))
     }
 
     /// Returns whether the mount responds, or `None` if nothing is mounted.
-    pub(crate) fn mounted(&self) -> Outcome<Option<bool>> {
-        Ok(self.answer()?.map(|answer| answer == Answer::Fuse))
+    pub(crate) fn mount_responds(&self) -> Outcome<Option<bool>> {
+        Ok(self.probe_mount()?.map(|answer| answer == ProbeOutcome::Fuse))
     }
 
     /// Probes the mount with statfs(2). Returns `None` if nothing is mounted.
-    fn answer(&self) -> Outcome<Option<Answer>> {
-        let answer = self.is_mounted()?.then(|| probe::statfs(&self.mount, PROBE_LIMIT)).transpose();
-        answer.map_err(|error| Failure::at("access", &self.mount, &error))
+    fn probe_mount(&self) -> Outcome<Option<ProbeOutcome>> {
+        let answer = self.is_mounted()?.then(|| probe::statfs(&self.mount, PROBE_TIMEOUT)).transpose();
+        answer.map_err(|error| Failure::io("access", &self.mount, &error))
     }
 
-    /// Like [`Self::mounted`], but removes a mount that returns errors. Call this only while the leader is
+    /// Like [`Self::mount_responds`], but removes a mount that returns errors. Call this only while the leader is
     /// reachable. Errors then mean that the mount process is dead or incompatible with the leader.
-    pub(super) fn usable(&self) -> Outcome<Option<bool>> {
-        let answer = self.answer()?;
-        if !matches!(answer, Some(Answer::Error(_))) {
-            return Ok(answer.map(|answer| answer == Answer::Fuse));
+    pub(super) fn probe_and_remove_dead(&self) -> Outcome<Option<bool>> {
+        let answer = self.probe_mount()?;
+        if !matches!(answer, Some(ProbeOutcome::Error(_))) {
+            return Ok(answer.map(|answer| answer == ProbeOutcome::Fuse));
         }
-        self.cut_off()?;
+        self.force_unmount()?;
         let dir = self.mount.display();
-        say(format_args!(
+        print_line(format_args!(
             "removed the dead mount at {dir}: programs must reopen their files, and their most recent writes are lost"
         ));
         Ok(None)
     }
 
     /// Forcibly unmounts the filesystem, even if it is in use.
-    fn cut_off(&self) -> Outcome<()> {
+    fn force_unmount(&self) -> Outcome<()> {
         if !rustix::process::geteuid().is_root() {
             return kos_fuse::detach_dead(&self.mount)
-                .map_err(|error| Failure::at("unmount", &self.mount, &error));
+                .map_err(|error| Failure::io("unmount", &self.mount, &error));
         }
         let cut = unmount(&self.mount, UnmountFlags::FORCE | UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
-        cut.map_err(|errno| Failure::at("unmount", &self.mount, &errno.into()))
+        cut.map_err(|errno| Failure::io("unmount", &self.mount, &errno.into()))
     }
 
     /// Flushes buffered writes and unmounts. Programs that still use the mount lose access to it.
-    pub(super) fn detach(&self, state: &State) -> Outcome<()> {
-        let failed = |error| Failure::at("stop the mount at", &self.mount, &error);
-        let mut servers = MountServer::all(state).map_err(failed)?;
+    pub(super) fn detach(&self, data_dir: &DataDir) -> Outcome<()> {
+        let failed = |error| Failure::io("stop the mount at", &self.mount, &error);
+        let mut servers = MountServer::all(data_dir).map_err(failed)?;
         servers.retain(|server| server.dir == self.mount);
-        self.take_away(state, &servers)?;
+        self.flush_and_unmount(data_dir, &servers)?;
         // Wait for the mount process to close its session. If a local leader stopped first, the next leader
         // would wait for this mount and stall all others.
-        servers.iter().try_for_each(|server| server.await_end(LEAVE_LIMIT)).map_err(failed)
+        servers.iter().try_for_each(|server| server.await_exit(SESSION_CLOSE_TIMEOUT)).map_err(failed)
     }
 
-    fn take_away(&self, state: &State, servers: &[MountServer]) -> Outcome<()> {
-        let (dir, log) = (self.mount.display(), state.path.join("log/mount.log"));
-        let flushed = probe::fsync(&self.mount, FLUSH_LIMIT, |_waited| ());
-        let serves = match flushed.map_err(|error| Failure::at("flush", &self.mount, &error))? {
-            Answer::Fuse | Answer::Other => true,
-            Answer::Error(errno) => {
+    fn flush_and_unmount(&self, data_dir: &DataDir, servers: &[MountServer]) -> Outcome<()> {
+        let (dir, log) = (self.mount.display(), data_dir.path.join("log/mount.log"));
+        let flushed = probe::fsync(&self.mount, FLUSH_TIMEOUT, |_waited| ());
+        let serves = match flushed.map_err(|error| Failure::io("flush", &self.mount, &error))? {
+            ProbeOutcome::Fuse | ProbeOutcome::Other => true,
+            ProbeOutcome::Error(errno) => {
                 let log = log.display();
-                complain(format_args!("some writes to {dir} could not be flushed: {errno}; see {log}"));
+                print_error(format_args!("some writes to {dir} could not be flushed: {errno}; see {log}"));
                 false
             }
-            Answer::Silence => {
+            ProbeOutcome::TimedOut => {
                 let log = log.display();
-                complain(format_args!("{dir} does not answer: recent writes may be lost; see {log}"));
+                print_error(format_args!("{dir} does not answer: recent writes may be lost; see {log}"));
                 // Force the unmount, because the blocked fsync probe keeps the mount busy.
-                return self.cut_off();
+                return self.force_unmount();
             }
         };
         match unmount(&self.mount, UnmountFlags::empty()) {
-            Err(Errno::BUSY) => say(format_args!(
+            Err(Errno::BUSY) => print_line(format_args!(
                 "{dir} is in use: programs lose access to the files that they have open there"
             )),
             // A user other than root leaves the unmount to the mount process.
             Err(Errno::PERM) => {}
-            other => return other.map_err(|errno| Failure::at("unmount", &self.mount, &errno.into())),
+            other => return other.map_err(|errno| Failure::io("unmount", &self.mount, &errno.into())),
         }
         if serves {
             // Let the mount process unmount, because it also flushes the dirty pages of memory mappings.
             servers
                 .iter()
-                .try_for_each(MountServer::end)
-                .map_err(|error| Failure::at("stop the mount at", &self.mount, &error))?;
-            let began = Instant::now();
-            while self.is_mounted()? && began.elapsed() < FLUSH_LIMIT {
+                .try_for_each(MountServer::terminate)
+                .map_err(|error| Failure::io("stop the mount at", &self.mount, &error))?;
+            let started = Instant::now();
+            while self.is_mounted()? && started.elapsed() < FLUSH_TIMEOUT {
                 thread::sleep(POLL);
             }
         }
-        if self.is_mounted()? { self.cut_off() } else { Ok(()) }
+        if self.is_mounted()? { self.force_unmount() } else { Ok(()) }
     }
 
     /// Upgrades this machine's mounts to the installed `mount.kosfs`, and prints each result. Returns whether
     /// there are any mounts.
-    pub(super) fn upgrade_mounts(&self, state: &State) -> Outcome<bool> {
-        let answers = mount_servers::upgrade(state, &mount_program()?);
-        let answers = answers.map_err(|error| Failure::at("upgrade the mounts of", &state.path, &error))?;
-        for (dir, why) in &answers {
+    pub(super) fn upgrade_mounts(&self, data_dir: &DataDir) -> Outcome<bool> {
+        let results = mount_servers::upgrade(data_dir, &mount_program()?);
+        let results =
+            results.map_err(|error| Failure::io("upgrade the mounts of", &data_dir.path, &error))?;
+        for (dir, why) in &results {
             let how =
                 if *dir == self.mount { "run: kos down; kos up" } else { "unmount it and mount it again" };
             let dir = dir.display();
             match why {
-                None => say(format_args!("upgraded {dir}")),
-                Some(why) => say(format_args!("{dir} was not upgraded: {why}; to upgrade the mount, {how}")),
+                None => print_line(format_args!("upgraded {dir}")),
+                Some(why) => {
+                    print_line(format_args!("{dir} was not upgraded: {why}; to upgrade the mount, {how}"))
+                }
             }
         }
-        Ok(!answers.is_empty())
+        Ok(!results.is_empty())
     }
 
     /// Builds the `mount.kosfs` command line for this machine's mount.
-    fn mount_command(&self, state: &State, mode: Option<&str>) -> Outcome<Command> {
+    fn mount_command(&self, data_dir: &DataDir, mode: Option<&str>) -> Outcome<Command> {
         let mut options = OsString::from("state=");
-        options.push(&state.path);
+        options.push(&data_dir.path);
         if let Some(session) = &self.session {
             options.push(format!(",session={session}"));
         }
@@ -165,16 +168,16 @@ impl Joined {
     }
 
     /// Replaces this process with `mount.kosfs`, which takes over the mount that the supervisor holds open.
-    pub(crate) fn take_over(&self, state: &State) -> Outcome {
-        let mut command = self.mount_command(state, Some(TAKE_OVER))?;
+    pub(crate) fn take_over(&self, data_dir: &DataDir) -> Outcome {
+        let mut command = self.mount_command(data_dir, Some(TAKE_OVER))?;
         let error = command.arg0("mount.kosfs").exec();
-        Err(Failure::at("run", Path::new(command.get_program()), &error))
+        Err(Failure::io("run", Path::new(command.get_program()), &error))
     }
 
-    pub(super) fn attach(&self, state: &State) -> Outcome<()> {
-        let mut command = self.mount_command(state, None)?;
+    pub(super) fn attach(&self, data_dir: &DataDir) -> Outcome<()> {
+        let mut command = self.mount_command(data_dir, None)?;
         let output = command.env_remove(notify::SOCKET).stdin(Stdio::null()).output();
-        let output = output.map_err(|error| Failure::at("run", Path::new(command.get_program()), &error))?;
+        let output = output.map_err(|error| Failure::io("run", Path::new(command.get_program()), &error))?;
         if output.status.success() {
             return Ok(());
         }

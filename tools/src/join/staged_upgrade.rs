@@ -8,43 +8,48 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use kos_rpc::site::COPY;
-use kos_types::state_files::TABLES;
+use kos_rpc::cluster_files::REPLICA_DIR;
+use kos_types::state_files::METADATA_DIR;
 
-use super::Joined;
-use crate::cli::{Exit, Failure, Outcome, say};
-use crate::daemon::Daemon;
+use super::LocalMembership;
+use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::daemon::DaemonProcess;
+use crate::data_dir::DataDir;
 use crate::recover;
-use crate::state::State;
 
 const POLL: Duration = Duration::from_millis(500);
 /// The followers restart this far apart, so that a quorum keeps running.
 const STAGGER: Duration = Duration::from_secs(3);
 
-pub(super) fn is_needed(state: &State) -> Outcome<bool> {
-    let has_legacy_replica = !recover::keeps_record(state) && state.path.join(COPY).join(TABLES).exists();
-    Ok(has_legacy_replica && recover::first_here(state)?.is_none() && Daemon::find_store(state)?.is_some())
+pub(super) fn is_needed(state: &DataDir) -> Outcome<bool> {
+    let has_legacy_replica =
+        !recover::uses_raft(state) && state.path.join(REPLICA_DIR).join(METADATA_DIR).exists();
+    Ok(has_legacy_replica
+        && recover::local_leader_dir(state)?.is_none()
+        && DaemonProcess::find_store(state)?.is_some())
 }
 
-pub(super) fn stage(state: &State) -> Outcome {
+pub(super) fn stage(state: &DataDir) -> Outcome {
     let spawn = || {
         let (log, _) = state.open_log()?;
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["upgrade", "--staged", "--state"]).arg(&state.path).current_dir("/").process_group(0);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()
     };
-    spawn().map_err(|error| Failure::at("stage the upgrade of", &state.path, &error))?;
-    say("the upgrade is staged: this machine switches to the new version after you upgrade the leader");
+    spawn().map_err(|error| Failure::io("stage the upgrade of", &state.path, &error))?;
+    print_line(
+        "the upgrade is staged: this machine switches to the new version after you upgrade the leader",
+    );
     Ok(Exit::Done)
 }
 
-impl Joined {
+impl LocalMembership {
     /// Waits until the upgrade may proceed. Returns false if the machine was stopped in the meantime.
-    pub(crate) fn await_staged_upgrade(&self, state: &State) -> Outcome<bool> {
+    pub(crate) fn await_staged_upgrade(&self, state: &DataDir) -> Outcome<bool> {
         while is_needed(state)? {
             thread::sleep(POLL);
         }
-        for pause in [POLL, STAGGER * u32::from(self.number())] {
+        for pause in [POLL, STAGGER * u32::from(self.node_id())] {
             thread::sleep(pause);
             let _lock = state.lock()?;
             if !self.is_mounted()? {

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use kos_fuse::{MountFlags, SessionKind};
+use kos_fuse::{FuseBackendKind, MountFlags};
 use kos_rpc::hosts;
 
 /// The first argument of the process that serves the mount.
@@ -17,62 +17,62 @@ const FORM: &str = "mount -t kosfs SOURCE DIR [-o OPTIONS]; run `mount.kosfs --h
 /// The output of `mount.kosfs --help`.
 pub(crate) const HELP: &str = include_str!("help.txt");
 /// The data directory that holds the machine's certificate, unless `state=` overrides it.
-const STATE: &str = "/var/lib/kosfs";
+const DEFAULT_DATA_DIR: &str = "/var/lib/kosfs";
 /// How long requests wait for an unreachable daemon, unless `timeout=` overrides it.
-const PATIENCE: Duration = Duration::from_mins(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long the mount command waits for its first connection by default. It is short because the command may
 /// delay the boot.
-const FIRST_PATIENCE: Duration = Duration::from_secs(30);
-const PATIENCE_SECS_MAX: u64 = 3600;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT_SECS_MAX: u64 = 3600;
 
 /// How the mount reaches the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Server {
+pub(crate) enum MountSource {
     /// Through this Unix socket on the local machine.
     Socket(PathBuf),
     /// Over the network, through any of the addresses in `HOST:PORT,…`.
-    Machine(String),
+    Remote(String),
 }
 
 /// The parsed arguments of `mount.kosfs`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Args {
+pub(crate) struct MountArgs {
     /// The source exactly as it was given, for display in the mount table.
     pub(crate) source: OsString,
-    pub(crate) server: Server,
+    pub(crate) server: MountSource,
     /// The data directory that holds this machine's certificate.
-    pub(crate) state: PathBuf,
+    pub(crate) data_dir: PathBuf,
     /// The directory to mount, relative to the filesystem's root. Empty for the whole filesystem.
     pub(crate) subtree: PathBuf,
     pub(crate) dir: PathBuf,
     pub(crate) flags: MountFlags,
-    pub(crate) patience: Duration,
+    pub(crate) request_timeout: Duration,
     /// How long the mount command waits for its first connection to a remote leader.
-    pub(crate) first_patience: Duration,
-    pub(crate) session: SessionKind,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) backend: FuseBackendKind,
     /// Whether ID-mapped mounts of this mount are allowed (the `idmap` option).
-    pub(crate) shifts_users: bool,
+    pub(crate) allows_idmap: bool,
     /// Whether to only validate the arguments, as `mount -f` requests.
     pub(crate) fake: bool,
 }
 
-impl Args {
+impl MountArgs {
     /// Returns the data directory of this machine's node.
-    pub(crate) fn own_state(&self) -> &Path {
+    pub(crate) fn local_data_dir(&self) -> &Path {
         match &self.server {
-            Server::Socket(socket) => socket.parent().unwrap_or(&self.state),
-            Server::Machine(_) => &self.state,
+            MountSource::Socket(socket) => socket.parent().unwrap_or(&self.data_dir),
+            MountSource::Remote(_) => &self.data_dir,
         }
     }
 }
 
-pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
-    let (mut places, mut options) = (Vec::new(), Vec::new());
+pub(crate) fn parse(words: &[OsString]) -> Result<MountArgs, String> {
+    let (mut positional, mut options) = (Vec::new(), Vec::new());
     let (mut fake, mut sloppy) = (false, false);
     let mut words = words.iter();
     while let Some(word) = words.next() {
         let Some(letters) = word.as_bytes().strip_prefix(b"-").filter(|letters| !letters.is_empty()) else {
-            places.push(word);
+            positional.push(word);
             continue;
         };
         match letters {
@@ -91,21 +91,21 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
             _ => return Err(format!("unknown flag {word:?}; usage: {FORM}")),
         }
     }
-    let [source, dir] = places[..] else { return Err(format!("usage: {FORM}")) };
-    let (server, subtree) = source_of(source)?;
-    let mut state = PathBuf::from(STATE);
+    let [source, dir] = positional[..] else { return Err(format!("usage: {FORM}")) };
+    let (server, subtree) = parse_source(source)?;
+    let mut data_dir = PathBuf::from(DEFAULT_DATA_DIR);
     let mut flags = MountFlags::empty();
     let mut timeout = None;
-    let mut session = SessionKind::of_environment()?;
-    let mut shifts_users = false;
+    let mut backend = FuseBackendKind::from_env()?;
+    let mut allows_idmap = false;
     for option in options.iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b',')) {
-        shifts_users |= option == b"idmap";
+        allows_idmap |= option == b"idmap";
         let known = option == b"idmap"
             || set_flag(&mut flags, option)
-            || is_for_others(option)
-            || set_state(&mut state, option)
+            || is_userspace_option(option)
+            || set_data_dir(&mut data_dir, option)
             || set_timeout(&mut timeout, option)?
-            || set_session(&mut session, option)?;
+            || set_backend(&mut backend, option)?;
         if !known && !sloppy {
             let option = String::from_utf8_lossy(option);
             return Err(format!(
@@ -113,41 +113,42 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Args, String> {
             ));
         }
     }
-    if shifts_users && session == SessionKind::Fuser {
+    if allows_idmap && backend == FuseBackendKind::Fuser {
         return Err("idmap does not work with session=fuser; use session=dev or session=uring".to_owned());
     }
     let (source, dir) = (source.clone(), PathBuf::from(dir));
-    let (patience, first_patience) = (timeout.unwrap_or(PATIENCE), timeout.unwrap_or(FIRST_PATIENCE));
-    Ok(Args {
+    let (request_timeout, connect_timeout) =
+        (timeout.unwrap_or(REQUEST_TIMEOUT), timeout.unwrap_or(CONNECT_TIMEOUT));
+    Ok(MountArgs {
         source,
         server,
-        state,
+        data_dir,
         subtree,
         dir,
         flags,
-        patience,
-        first_patience,
-        session,
-        shifts_users,
+        request_timeout,
+        connect_timeout,
+        backend,
+        allows_idmap,
         fake,
     })
 }
 
 /// Splits a mount source into the server and the subtree to mount.
-fn source_of(source: &OsStr) -> Result<(Server, PathBuf), String> {
+fn parse_source(source: &OsStr) -> Result<(MountSource, PathBuf), String> {
     let text = source.as_bytes();
     let shown = source.to_string_lossy();
     let (named, below) = shown.find(":/").map_or((&*shown, ""), |at| (&shown[..at], &shown[at + 1..]));
     // Do not mistake the scheme of a URL such as `kos://host` for a host name.
     let may_be_hosts = named.as_bytes() != SOCKET && !named.contains('/') && !below.starts_with("//");
-    let hosts = may_be_hosts.then(|| hosts(named)).transpose();
+    let hosts = may_be_hosts.then(|| normalize_hosts(named)).transpose();
     if let Ok(Some(hosts)) = hosts {
-        return Ok((Server::Machine(hosts), subtree(below, &shown)?));
+        return Ok((MountSource::Remote(hosts), subtree(below, &shown)?));
     }
     let is_socket =
         |path: &[u8]| Path::new(OsStr::from_bytes(path)).file_name() == Some(OsStr::from_bytes(SOCKET));
     if is_socket(text) {
-        return Ok((Server::Socket(source.into()), PathBuf::new()));
+        return Ok((MountSource::Socket(source.into()), PathBuf::new()));
     }
     let split = (0..text.len()).rev().find(|&at| text[at..].starts_with(b":/") && is_socket(&text[..at]));
     let Some(split) = split else {
@@ -156,7 +157,7 @@ fn source_of(source: &OsStr) -> Result<(Server, PathBuf), String> {
             "{shown} is not a valid kosfs source{why}; use HOST, HOST,HOST:/subtree or, on the same machine, STATE/kos.sock"
         ));
     };
-    let socket = Server::Socket(OsStr::from_bytes(&text[..split]).into());
+    let socket = MountSource::Socket(OsStr::from_bytes(&text[..split]).into());
     Ok((socket, subtree(OsStr::from_bytes(&text[split + 1..]), &shown)?))
 }
 
@@ -199,7 +200,7 @@ fn set_flag(flags: &mut MountFlags, option: &[u8]) -> bool {
 }
 
 /// Options that mount(8), fstab(5) and systemd read themselves.
-fn is_for_others(option: &[u8]) -> bool {
+fn is_userspace_option(option: &[u8]) -> bool {
     const WORDS: [&[u8]; 13] = [
         b"",
         b"defaults",
@@ -219,25 +220,25 @@ fn is_for_others(option: &[u8]) -> bool {
     WORDS.contains(&option) || STARTS.iter().any(|start| option.starts_with(start))
 }
 
-fn set_state(state: &mut PathBuf, option: &[u8]) -> bool {
+fn set_data_dir(data_dir: &mut PathBuf, option: &[u8]) -> bool {
     let Some(dir) = option.strip_prefix(b"state=").filter(|dir| !dir.is_empty()) else { return false };
-    *state = OsStr::from_bytes(dir).into();
+    *data_dir = OsStr::from_bytes(dir).into();
     true
 }
 
 fn set_timeout(timeout: &mut Option<Duration>, option: &[u8]) -> Result<bool, String> {
     let Some(value) = option.strip_prefix(b"timeout=") else { return Ok(false) };
     let secs = std::str::from_utf8(value).ok().and_then(|value| value.parse().ok());
-    let secs = secs.filter(|secs| (1..=PATIENCE_SECS_MAX).contains(secs));
+    let secs = secs.filter(|secs| (1..=TIMEOUT_SECS_MAX).contains(secs));
     let secs =
-        secs.ok_or_else(|| format!("timeout= must be a number of seconds from 1 to {PATIENCE_SECS_MAX}"))?;
+        secs.ok_or_else(|| format!("timeout= must be a number of seconds from 1 to {TIMEOUT_SECS_MAX}"))?;
     *timeout = Some(Duration::from_secs(secs));
     Ok(true)
 }
 
-fn set_session(session: &mut SessionKind, option: &[u8]) -> Result<bool, String> {
+fn set_backend(backend: &mut FuseBackendKind, option: &[u8]) -> Result<bool, String> {
     let Some(word) = option.strip_prefix(b"session=") else { return Ok(false) };
-    *session = String::from_utf8_lossy(word).parse()?;
+    *backend = String::from_utf8_lossy(word).parse()?;
     Ok(true)
 }
 
@@ -245,29 +246,32 @@ fn set_session(session: &mut SessionKind, option: &[u8]) -> Result<bool, String>
 mod tests {
     use super::*;
 
-    fn parse_words(words: &str) -> Result<Args, String> {
+    fn parse_words(words: &str) -> Result<MountArgs, String> {
         parse(&words.split(' ').map(OsString::from).collect::<Vec<_>>())
     }
 
     #[test]
-    fn what_mount_gives_is_understood() {
+    fn arguments_from_mount_are_parsed() {
         let args = parse_words("/s/kos.sock /mnt -sfnv -o rw,nodev,nosuid,noatime,_netdev,x-systemd.automount,timeout=7 -t kosfs")
             .expect("good");
         assert_eq!(
             (args.server, args.subtree, args.dir),
-            (Server::Socket("/s/kos.sock".into()), "".into(), "/mnt".into())
+            (MountSource::Socket("/s/kos.sock".into()), "".into(), "/mnt".into())
         );
         assert_eq!(args.flags, MountFlags::NODEV | MountFlags::NOSUID | MountFlags::NOATIME);
-        assert_eq!((args.patience, args.fake), (Duration::from_secs(7), true));
+        assert_eq!((args.request_timeout, args.fake), (Duration::from_secs(7), true));
         let fstab = "s/kos.sock /mnt -o rw,_netdev,nofail,x-systemd.requires=kosfs.service";
         assert_eq!(parse_words(fstab).expect("good").flags, MountFlags::empty());
         let args = parse_words("-o ro,exec -ouser=me,rw s/kos.sock:/mem/a:/b /mnt").expect("good");
-        assert_eq!((args.server, args.subtree), (Server::Socket("s/kos.sock".into()), "mem/a:/b".into()));
-        assert_eq!(args.state, Path::new(STATE));
-        assert_eq!((args.flags, args.patience), (MountFlags::empty(), PATIENCE));
+        assert_eq!(
+            (args.server, args.subtree),
+            (MountSource::Socket("s/kos.sock".into()), "mem/a:/b".into())
+        );
+        assert_eq!(args.data_dir, Path::new(DEFAULT_DATA_DIR));
+        assert_eq!((args.flags, args.request_timeout), (MountFlags::empty(), REQUEST_TIMEOUT));
         assert_eq!(args.source, "s/kos.sock:/mem/a:/b");
         let args = parse_words("node1:/ /kos -o rw,_netdev,state=/srv/k").expect("good");
-        assert_eq!((args.server, args.state), (Server::Machine("node1:7660".into()), "/srv/k".into()));
+        assert_eq!((args.server, args.data_dir), (MountSource::Remote("node1:7660".into()), "/srv/k".into()));
     }
 
     #[test]
@@ -281,9 +285,9 @@ mod tests {
 
     #[test]
     fn a_source_is_a_socket_or_a_host() {
-        let of = |source: &str| source_of(OsStr::new(source));
-        let socket = |path: &str, below: &str| Ok((Server::Socket(path.into()), below.into()));
-        let host = |name: &str, below: &str| Ok((Server::Machine(name.into()), below.into()));
+        let of = |source: &str| parse_source(OsStr::new(source));
+        let socket = |path: &str, below: &str| Ok((MountSource::Socket(path.into()), below.into()));
+        let host = |name: &str, below: &str| Ok((MountSource::Remote(name.into()), below.into()));
         assert_eq!(of("/a:/kos.sock"), socket("/a:/kos.sock", ""));
         assert_eq!(of("/a:/kos.sock:/"), socket("/a:/kos.sock", ""));
         assert_eq!(of("kos.sock:/mem//x/"), socket("kos.sock", "mem/x"));
@@ -316,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_is_refused_by_name() {
+    fn invalid_argument_is_named_in_error() {
         for (words, name) in [
             ("s/kos.sock /mnt -o ro,subvol=x", "subvol=x"),
             ("s/kos.sock /mnt -o remount,ro", "remount"),

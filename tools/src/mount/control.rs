@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use kos_fuse::{AddControl, AskControl, ControlFile, Edit, FIND, SETTINGS, WriteControl};
+use kos_fuse::{AddControl, ControlFile, FIND, QueryControl, SETTINGS, SettingsEdit, WriteControl};
 use kos_kernels::gpu_memory;
 use kos_rpc::{Client, ControlInfo};
 use kos_types::{Kind, Result, lock};
@@ -14,9 +14,9 @@ use kos_types::{Kind, Result, lock};
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The control files on this mount, in the order that determines their inode numbers.
-pub(crate) type Shown = Arc<Mutex<Vec<ControlInfo>>>;
+pub(crate) type ControlFileList = Arc<Mutex<Vec<ControlInfo>>>;
 
-pub(crate) fn files(client: &Arc<Client>, state: &Path, files: &[ControlInfo]) -> Vec<ControlFile> {
+pub(crate) fn files(client: &Arc<Client>, data_dir: &Path, files: &[ControlInfo]) -> Vec<ControlFile> {
     let file = |info: ControlInfo| {
         let (reader, name) = (Arc::clone(client), info.path.clone());
         let read = move || read_control(&reader, &name);
@@ -30,20 +30,20 @@ pub(crate) fn files(client: &Arc<Client>, state: &Path, files: &[ControlInfo]) -
         let write = info.writable.then_some(write);
         if info.path == gpu_memory::FILE {
             // This file describes the local GPUs, so it is not fetched from the leader.
-            let state = state.to_owned();
-            let read = Box::new(move || gpu_memory::line(&state).into_bytes());
-            return ControlFile { path: info.path, read, live: info.live, write, ask: None };
+            let data_dir = data_dir.to_owned();
+            let read = Box::new(move || gpu_memory::control_file_text(&data_dir).into_bytes());
+            return ControlFile { path: info.path, read, live: info.live, write, query: None };
         }
         let ask = (info.path == FIND).then(|| {
             let client = Arc::clone(client);
-            Box::new(move |name: &str| read_control(&client, &FIND.replace("help", name))) as AskControl
+            Box::new(move |name: &str| read_control(&client, &FIND.replace("help", name))) as QueryControl
         });
-        ControlFile { path: info.path, read: Box::new(read), live: info.live, write, ask }
+        ControlFile { path: info.path, read: Box::new(read), live: info.live, write, query: ask }
     };
     files.iter().cloned().map(file).collect()
 }
 
-fn edit_settings(client: &Client, path: &str, edit: Edit, bytes: &[u8]) -> Result<()> {
+fn edit_settings(client: &Client, path: &str, edit: SettingsEdit, bytes: &[u8]) -> Result<()> {
     match client.write_control(&edit.path(path), bytes) {
         Err(e) if e.kind() == Kind::NotFound => {}
         done => return done,
@@ -62,7 +62,12 @@ fn read_control(client: &Client, path: &str) -> Vec<u8> {
 
 /// Starts a thread that adds new control files, such as those of newly joined nodes, whenever the leader's
 /// term changes.
-pub(crate) fn follow(client: Arc<Client>, state: PathBuf, shown: Shown, add: Arc<AddControl>) {
+pub(crate) fn watch_for_new_files(
+    client: Arc<Client>,
+    data_dir: PathBuf,
+    shown: ControlFileList,
+    add: Arc<AddControl>,
+) {
     thread::spawn(move || {
         let mut known = None;
         loop {
@@ -73,7 +78,7 @@ pub(crate) fn follow(client: Arc<Client>, state: PathBuf, shown: Shown, add: Arc
             {
                 let mut shown = lock(&shown);
                 new.retain(|info| shown.iter().all(|old| old.path != info.path));
-                add(files(&client, &state, &new));
+                add(files(&client, &data_dir, &new));
                 shown.extend(new);
                 known = term;
             }

@@ -4,22 +4,22 @@ use std::mem;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use kos_core::lease::{self, Limits};
-use kos_lease::{LeaseClient, Link, Opened};
-use kos_rpc::{Client, LeaseEnd, LeaseLink};
-use kos_types::lease::{Cache, Epoch, Holdings, ToClient, ToLeader};
+use kos_core::lease::{self, LeaseLimits};
+use kos_lease::{LeaseClient, LeaseClientTransport, OpenedSession};
+use kos_rpc::{Client, LeaseHandler, LeaseLink};
+use kos_types::lease::{Epoch, LeaseHandoff, LeasedCache, ToClient, ToLeader};
 use kos_types::{Result, SessionId, lock};
 
 /// The transport through which the lease client opens sessions and sends messages to the leader.
-struct Socket {
+struct LeaseTransport {
     client: Arc<Client>,
     link: LeaseLink,
-    current: Mutex<Current>,
+    current: Mutex<CurrentSession>,
 }
 
 /// The lease client's current session. Messages for any other session are ignored.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Current {
+enum CurrentSession {
     /// No session is open. The next open adopts the RPC client's session.
     None,
     /// The RPC client's session must be replaced, because it may hold locks that the mount considers lost.
@@ -27,24 +27,24 @@ enum Current {
     Open(SessionId),
 }
 
-impl Link for Socket {
+impl LeaseClientTransport for LeaseTransport {
     fn send(&self, epoch: Epoch, message: ToLeader) {
-        if let Current::Open(session) = *lock(&self.current) {
+        if let CurrentSession::Open(session) = *lock(&self.current) {
             self.link.send(session, epoch, message);
         }
     }
 
-    fn open(&self) -> Result<Opened> {
-        if mem::replace(&mut *lock(&self.current), Current::None) != Current::None {
+    fn open(&self) -> Result<OpenedSession> {
+        if mem::replace(&mut *lock(&self.current), CurrentSession::None) != CurrentSession::None {
             if let Err(e) = self.client.leave() {
                 kos_types::log!("mount.kosfs: cannot close the lost session, which will expire instead: {e}");
             }
-            self.client.renew_session()?;
+            self.client.replace_session()?;
             self.link.reconnect();
         }
         let (claim, term) = self.client.lease_session()?;
-        *lock(&self.current) = Current::Open(claim.session);
-        Ok(Opened { session: claim.session, epoch: Epoch(claim.epoch), term })
+        *lock(&self.current) = CurrentSession::Open(claim.session);
+        Ok(OpenedSession { session: claim.session, epoch: Epoch(claim.epoch), term })
     }
 
     fn valid_until(&self, micros: u64) {
@@ -53,25 +53,25 @@ impl Link for Socket {
 }
 
 /// Forwards messages and events from the lease connection to the lease client.
-struct End {
+struct LeaseReceiver {
     holder: Weak<LeaseClient>,
-    socket: Arc<Socket>,
+    socket: Arc<LeaseTransport>,
 }
 
-impl End {
+impl LeaseReceiver {
     /// Returns the lease client if `session` is the current session.
     fn holder(&self, session: SessionId) -> Option<Arc<LeaseClient>> {
-        self.holder.upgrade().filter(|_| *lock(&self.socket.current) == Current::Open(session))
+        self.holder.upgrade().filter(|_| *lock(&self.socket.current) == CurrentSession::Open(session))
     }
 }
 
-impl LeaseEnd for End {
+impl LeaseHandler for LeaseReceiver {
     fn connected(&self, session: SessionId, term: u64) -> bool {
         let present = *lock(&self.socket.current);
         // Session IDs increase, so a higher ID means that the current session ended while the mount was
         // disconnected.
-        if matches!(present, Current::Open(present) if present < session) {
-            self.holder.upgrade().iter().for_each(|holder| holder.replaced());
+        if matches!(present, CurrentSession::Open(present) if present < session) {
+            self.holder.upgrade().iter().for_each(|holder| holder.session_replaced());
         }
         self.holder(session).inspect(|holder| holder.connected(term)).is_some()
     }
@@ -96,13 +96,13 @@ impl LeaseEnd for End {
 }
 
 /// The session that the kernel's caches and the write buffers belong to when the mount process starts.
-pub(crate) enum Start {
+pub(crate) enum InitialLeases {
     /// There is no earlier session, or the leader is still waiting for this mount to be taken over.
-    Anew,
+    Fresh,
     /// The caches and buffers belong to a session that was lost.
     AfterLoss,
     /// The previous process's session continues with these leases.
-    With(Holdings),
+    Resumed(LeaseHandoff),
 }
 
 /// Starts the lease client that manages the leases for `cache`. The duration is how long requests wait for an
@@ -110,23 +110,25 @@ pub(crate) enum Start {
 ///
 /// # Errors
 /// `Io` if a thread cannot be started.
-pub(crate) fn hold(
+pub(crate) fn start_client(
     client: &Arc<Client>,
-    away: Duration,
-    cache: Arc<dyn Cache>,
-    start: Start,
+    leader_wait: Duration,
+    cache: Arc<dyn LeasedCache>,
+    start: InitialLeases,
 ) -> Result<Arc<LeaseClient>> {
-    let away = u64::try_from(away.as_micros()).unwrap_or(u64::MAX);
-    let limits = Limits { away, ..Limits::DEFAULT };
+    let leader_wait = u64::try_from(leader_wait.as_micros()).unwrap_or(u64::MAX);
+    let limits = LeaseLimits { leader_outage: leader_wait, ..LeaseLimits::DEFAULT };
     let link = LeaseLink::new(Arc::clone(client));
     let (current, leases) = match start {
-        Start::Anew => (Current::None, lease::Client::new(limits)),
-        Start::AfterLoss => (Current::Lost, lease::Client::after_loss(limits)),
-        Start::With(holdings) => (Current::Open(holdings.session), lease::Client::going_on(limits, holdings)),
+        InitialLeases::Fresh => (CurrentSession::None, lease::MountLeaseState::new(limits)),
+        InitialLeases::AfterLoss => (CurrentSession::Lost, lease::MountLeaseState::after_loss(limits)),
+        InitialLeases::Resumed(holdings) => {
+            (CurrentSession::Open(holdings.session), lease::MountLeaseState::resume(limits, holdings))
+        }
     };
-    let socket = Arc::new(Socket { client: Arc::clone(client), link, current: Mutex::new(current) });
+    let socket = Arc::new(LeaseTransport { client: Arc::clone(client), link, current: Mutex::new(current) });
     let holder = Arc::new(LeaseClient::start(leases, cache, Arc::clone(&socket) as _)?);
-    let end = End { holder: Arc::downgrade(&holder), socket: Arc::clone(&socket) };
+    let end = LeaseReceiver { holder: Arc::downgrade(&holder), socket: Arc::clone(&socket) };
     socket.link.start(Arc::new(end))?;
     Ok(holder)
 }

@@ -5,15 +5,15 @@
 //! responds.
 //!
 //! `serve` is the main loop of that process. `leases` and `control` connect its leases and control files to
-//! the leader, `report` and `history` handle metrics, and `next` replaces the binary during an upgrade.
+//! the leader, `report` and `history` handle metrics, and `upgrade` replaces the binary during an upgrade.
 
 mod args;
 mod control;
 mod history;
 mod leases;
-mod next;
 mod report;
 mod serve;
+mod upgrade;
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -24,9 +24,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use args::{Args, SERVE, Server, WATCH};
+use args::{MountArgs, MountSource, SERVE, WATCH};
 use kos_fuse::supervisor::TAKE_OVER;
-use serve::Origin;
+use serve::MountOrigin;
 
 /// mount(8)'s exit codes.
 const USAGE: u8 = 1;
@@ -39,12 +39,12 @@ const START_DEADLINE: Duration = Duration::from_secs(60);
 fn main() -> ExitCode {
     let words: Vec<_> = std::env::args_os().skip(1).collect();
     if words.first().is_some_and(|word| word == WATCH) {
-        return kos_fuse::supervisor::watch();
+        return kos_fuse::supervisor::run_watchdog();
     }
     if let [first, format] = &words[..]
-        && first == next::TAKES
+        && first == upgrade::CHECK_FORMAT_FLAG
     {
-        return ExitCode::from(u8::from(*format != *next::format()));
+        return ExitCode::from(u8::from(*format != *upgrade::format()));
     }
     if words.first().is_some_and(|word| word == "--help" || word == "-h") {
         return match write!(io::stdout(), "{}", args::HELP) {
@@ -59,22 +59,22 @@ fn main() -> ExitCode {
         Err(why) => return fail(USAGE, &why),
     };
     if serving {
-        let origin = match std::env::var_os(next::GOES_ON) {
-            Some(_) => Origin::GoesOn,
-            None if takes_over => Origin::TakenOver,
-            None => Origin::New,
+        let origin = match std::env::var_os(upgrade::RESUME_VARIABLE) {
+            Some(_) => MountOrigin::Upgraded,
+            None if takes_over => MountOrigin::TakenOver,
+            None => MountOrigin::New,
         };
         // Log from a separate thread, so that a stalled local disk does not block filesystem requests.
-        kos_types::log_in_thread();
+        kos_types::start_log_thread();
         let served = serve::run(&args, origin);
-        kos_types::log_written();
+        kos_types::flush_log();
         let code = match served {
             Ok(()) => 0,
             Err(why) => {
                 // During startup, the parent process reads the error from stdout. Later errors only reach the
                 // log, through stderr.
-                if origin == Origin::New {
-                    let _unheard = write!(io::stdout(), "{why}").and_then(|()| io::stdout().flush());
+                if origin == MountOrigin::New {
+                    let _ignored = write!(io::stdout(), "{why}").and_then(|()| io::stdout().flush());
                 }
                 eprintln!("mount.kosfs: {}: {why}", args.dir.display());
                 FAILED
@@ -97,32 +97,34 @@ fn main() -> ExitCode {
 }
 
 /// Root may mount anything. Another user may mount only the cluster that the user's own node belongs to.
-fn may_mount(args: &Args) -> bool {
+fn may_mount(args: &MountArgs) -> bool {
     let user = rustix::process::geteuid();
     let owns_node = || {
-        std::fs::metadata(args.state.join(kos_rpc::site::JOINED))
+        std::fs::metadata(args.data_dir.join(kos_rpc::cluster_files::JOINED))
             .is_ok_and(|file| file.uid() == user.as_raw())
     };
-    user.is_root() || matches!(args.server, Server::Machine(_)) && owns_node()
+    user.is_root() || matches!(args.server, MountSource::Remote(_)) && owns_node()
 }
 
 fn fail(code: u8, why: &str) -> ExitCode {
-    let _unheard = writeln!(io::stderr(), "mount.kosfs: {why}");
+    let _ignored = writeln!(io::stderr(), "mount.kosfs: {why}");
     ExitCode::from(code)
 }
 
 /// Starts the serving process, and waits until its mount responds.
-fn start(words: &[std::ffi::OsString], args: &Args) -> Result<(), String> {
+fn start(words: &[std::ffi::OsString], args: &MountArgs) -> Result<(), String> {
     let log = open_log(args).map_err(|e| format!("cannot open the log: {e}"))?;
     let mut command = Command::new("/proc/self/exe");
     command.arg0("mount.kosfs").arg(SERVE).args(words);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
     let mut child = command.spawn().map_err(|e| format!("cannot start the mount process: {e}"))?;
     let deadline = START_DEADLINE + serve::connect_wait(args);
-    match hear(&mut child, deadline) {
-        Some(said) if said == READY => Ok(()),
-        Some(said) if said.is_empty() => Err("the mount process exited without an error message".to_owned()),
-        Some(said) => Err(said),
+    match read_startup_output(&mut child, deadline) {
+        Some(output) if output == READY => Ok(()),
+        Some(output) if output.is_empty() => {
+            Err("the mount process exited without an error message".to_owned())
+        }
+        Some(output) => Err(output),
         None => {
             // Killing the child is safe, because its mount is not in use yet.
             let killed = child
@@ -134,27 +136,27 @@ fn start(words: &[std::ffi::OsString], args: &Args) -> Result<(), String> {
 }
 
 /// Reads the serving process's stdout until the process is ready or exits. Returns `None` on a timeout.
-fn hear(child: &mut Child, deadline: Duration) -> Option<String> {
+fn read_startup_output(child: &mut Child, deadline: Duration) -> Option<String> {
     let mut stdout = child.stdout.take()?;
-    let (said, heard) = mpsc::channel();
+    let (output, receiver) = mpsc::channel();
     thread::spawn(move || {
         let mut text = String::new();
         // Ignore read errors, because the serving process prints only valid UTF-8.
         let _ended = stdout.read_to_string(&mut text);
-        said.send(text)
+        output.send(text)
     });
-    heard.recv_timeout(deadline).ok()
+    receiver.recv_timeout(deadline).ok()
 }
 
 /// Opens `log/mount.log` in the data directory. Falls back to `/dev/null` if that directory is unwritable,
 /// missing or empty, because a log file would prevent an empty directory from being initialized later.
-fn open_log(args: &Args) -> io::Result<File> {
-    let state = match &args.server {
-        Server::Socket(socket) => socket.with_file_name("."),
-        Server::Machine(_) => args.state.clone(),
+fn open_log(args: &MountArgs) -> io::Result<File> {
+    let data_dir = match &args.server {
+        MountSource::Socket(socket) => socket.with_file_name("."),
+        MountSource::Remote(_) => args.data_dir.clone(),
     };
-    let dir = state.join("log");
-    let is_used = std::fs::read_dir(state).and_then(|mut entries| match entries.next() {
+    let dir = data_dir.join("log");
+    let is_used = std::fs::read_dir(data_dir).and_then(|mut entries| match entries.next() {
         Some(_) => Ok(()),
         None => Err(io::ErrorKind::NotFound.into()),
     });

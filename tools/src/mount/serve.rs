@@ -12,20 +12,20 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
-use kos_fuse::supervisor::{Kept, Link};
+use kos_fuse::supervisor::{Inherited, SupervisorLink};
 use kos_fuse::{MountOptions, Mounted};
 use kos_kernels::gpu_memory;
-use kos_rpc::{Address, Client, ControlInfo, Identity, Options, site};
-use kos_types::{FailureTimeout, gone};
+use kos_rpc::{Address, Client, ClientOptions, ControlInfo, Identity, cluster_files};
+use kos_types::{FailureTimeout, ignore_not_found};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 
 use crate::READY;
-use crate::args::{Args, Server, WATCH};
-use crate::leases::{self, Start};
-use crate::next::{self, Note, Serving};
+use crate::args::{MountArgs, MountSource, WATCH};
+use crate::leases::{self, InitialLeases};
+use crate::upgrade::{self, RunningMount, UpgradeHandoff};
 use crate::{control, history, report};
 
 /// How long a mount waits for a daemon of this machine that is just starting.
@@ -37,7 +37,7 @@ const THREADS: usize = kos_rpc::limits::CLIENT_CONNECTIONS_MAX;
 
 type Outcome<T = ()> = Result<T, String>;
 
-enum News {
+enum MountEvent {
     Signal,
     Upgrade,
     Unmounted,
@@ -45,41 +45,42 @@ enum News {
 
 /// How this process obtained its mount.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum MountOrigin {
     New,
     /// The mount was taken over from a daemon, whose supervisor kept it open.
     TakenOver,
     /// This process already served the mount before it executed a new binary.
-    GoesOn,
+    Upgraded,
 }
 
 /// The state with which the process starts serving.
-struct Beginning {
-    origin: Origin,
+struct MountStartup {
+    origin: MountOrigin,
     dir: PathBuf,
-    supervised: (Link, Kept),
+    supervised: (SupervisorLink, Inherited),
     control: Vec<ControlInfo>,
-    leases: Start,
+    leases: InitialLeases,
 }
 
 /// Returns how long to wait for the first connection. A remote leader gets more time, because at boot that
 /// machine or the network may come up later.
-pub(crate) const fn connect_wait(args: &Args) -> Duration {
+pub(crate) const fn connect_wait(args: &MountArgs) -> Duration {
     match args.server {
-        Server::Socket(_) => CONNECT_WAIT,
-        Server::Machine(_) => args.first_patience,
+        MountSource::Socket(_) => CONNECT_WAIT,
+        MountSource::Remote(_) => args.connect_timeout,
     }
 }
 
 /// Serves the mount until it is unmounted, then closes its session.
-pub(crate) fn run(args: &Args, origin: Origin) -> Outcome {
+pub(crate) fn run(args: &MountArgs, origin: MountOrigin) -> Outcome {
     // Fails only for a group leader, which has its own session already.
     let _own_session = rustix::process::setsid();
     // Set the process name, which top(1) would otherwise show as `exe`.
     let _named = rustix::thread::set_name(c"mount.kosfs");
-    FailureTimeout::load(args.own_state()).map_err(|e| e.to_string())?;
-    let (client, beginning) = if origin == Origin::GoesOn { go_on(args)? } else { begin(args, origin)? };
-    let outcome = serve(args, &client, beginning);
+    FailureTimeout::load(args.local_data_dir()).map_err(|e| e.to_string())?;
+    let (client, startup) =
+        if origin == MountOrigin::Upgraded { resume(args)? } else { connect(args, origin)? };
+    let outcome = serve(args, &client, startup);
     if let Err(e) = client.leave() {
         eprintln!(
             "mount.kosfs: {}: cannot close the session, which will expire instead: {e}",
@@ -89,56 +90,61 @@ pub(crate) fn run(args: &Args, origin: Origin) -> Outcome {
     outcome
 }
 
-fn options(args: &Args, dir: &Path) -> Outcome<Options> {
+fn options(args: &MountArgs, dir: &Path) -> Outcome<ClientOptions> {
     let server = match &args.server {
-        Server::Socket(path) => {
+        MountSource::Socket(path) => {
             let path = std::path::absolute(path).map_err(|e| e.to_string())?;
-            Address::beside(path).map_err(|e| e.to_string())?
+            Address::local_node(path).map_err(|e| e.to_string())?
         }
-        Server::Machine(name) => {
+        MountSource::Remote(name) => {
             let joins = |e| {
                 format!(
                     "this machine has not joined a cluster ({e}); run `kos join`, \
                      or give its data directory with -o state=DIR"
                 )
             };
-            let identity = Identity::of(&args.state).map_err(joins)?;
-            Address::machine(name, identity).map_err(|e| e.to_string())?
+            let identity = Identity::load(&args.data_dir).map_err(joins)?;
+            Address::cluster(name, identity).map_err(|e| e.to_string())?
         }
     };
     let (dir, source) = (dir.to_string_lossy().into_owned(), args.source.to_string_lossy().into_owned());
-    Ok(Options { server, dir, source, patience: args.patience })
+    Ok(ClientOptions { server, dir, source, timeout: args.request_timeout })
 }
 
 /// Returns the marker file that exists while the leader waits for the previous daemon's mount to be taken
 /// over. Without it, other mounts may have made changes in the meantime.
-fn awaited(args: &Args) -> PathBuf {
-    args.state.join(site::COPY).join(site::TAKES_OVER)
+fn takeover_marker(args: &MountArgs) -> PathBuf {
+    args.data_dir.join(cluster_files::REPLICA_DIR).join(cluster_files::MOUNT_HANDOFF_PENDING)
 }
 
-fn begin(args: &Args, origin: Origin) -> Outcome<(Arc<Client>, Beginning)> {
-    let is_new = origin == Origin::New;
+fn connect(args: &MountArgs, origin: MountOrigin) -> Outcome<(Arc<Client>, MountStartup)> {
+    let is_new = origin == MountOrigin::New;
     // Do not resolve the path of an inherited mount, because no process serves it yet.
     let dir = if is_new { directory(&args.dir)? } else { args.dir.clone() };
     let supervised = if is_new {
-        (start_watchdog().map_err(|e| format!("cannot start the watchdog: {e}"))?, Kept::default())
+        (start_watchdog().map_err(|e| format!("cannot start the watchdog: {e}"))?, Inherited::default())
     } else {
-        Link::take().map_err(|e| format!("cannot connect to the supervisor: {e}"))?
+        SupervisorLink::take().map_err(|e| format!("cannot connect to the supervisor: {e}"))?
     };
     let client = Client::connect(options(args, &dir)?, connect_wait(args)).map_err(|e| e.to_string())?;
     let control = client.control_files().map_err(|e| e.to_string())?;
-    let leases = if is_new || awaited(args).exists() { Start::Anew } else { Start::AfterLoss };
-    Ok((Arc::new(client), Beginning { origin, dir, supervised, control, leases }))
+    let leases = if is_new || takeover_marker(args).exists() {
+        InitialLeases::Fresh
+    } else {
+        InitialLeases::AfterLoss
+    };
+    Ok((Arc::new(client), MountStartup { origin, dir, supervised, control, leases }))
 }
 
-fn go_on(args: &Args) -> Outcome<(Arc<Client>, Beginning)> {
+fn resume(args: &MountArgs) -> Outcome<(Arc<Client>, MountStartup)> {
     let failed = |e: io::Error| format!("cannot take over the state of the previous mount process: {e}");
-    let (link, kept) = Link::take().map_err(failed)?;
-    let Note { dir, control, standing, holdings, leftovers } =
-        serde_json::from_str(&kept.note).map_err(|e| failed(e.into()))?;
-    let client = Arc::new(Client::going_on(options(args, &dir)?, standing));
-    let (supervised, leases) = ((link, Kept { note: leftovers, ..kept }), Start::With(holdings));
-    Ok((client, Beginning { origin: Origin::GoesOn, dir, supervised, control, leases }))
+    let (link, inherited) = SupervisorLink::take().map_err(failed)?;
+    let UpgradeHandoff { dir, control, standing, holdings, leftovers } =
+        serde_json::from_str(&inherited.handover_state).map_err(|e| failed(e.into()))?;
+    let client = Arc::new(Client::from_handoff(options(args, &dir)?, standing));
+    let (supervised, leases) =
+        ((link, Inherited { handover_state: leftovers, ..inherited }), InitialLeases::Resumed(holdings));
+    Ok((client, MountStartup { origin: MountOrigin::Upgraded, dir, supervised, control, leases }))
 }
 
 fn directory(given: &Path) -> Outcome<PathBuf> {
@@ -146,74 +152,81 @@ fn directory(given: &Path) -> Outcome<PathBuf> {
     if dir.is_dir() { Ok(dir) } else { Err(format!("{} is not a directory", dir.display())) }
 }
 
-fn serve(args: &Args, client: &Arc<Client>, beginning: Beginning) -> Outcome {
-    let Beginning { origin, dir, supervised: (link, kept), control, leases } = beginning;
-    let (tells, news) = mpsc::channel();
-    watch_signals(tells.clone()).map_err(|e| format!("cannot install the signal handlers: {e}"))?;
-    let (own, state) = (args.subtree.as_os_str().is_empty(), args.own_state());
-    let is_hidden = !own && origin == Origin::New;
-    let first = if is_hidden { hidden_dir()? } else { dir.clone() };
-    let wanted_on_gpus = gpu_memory::loads(state, &dir).map_err(|e| format!("cannot start a thread: {e}"))?;
+fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outcome {
+    let MountStartup { origin, dir, supervised: (link, inherited), control, leases } = startup;
+    let (sender, event) = mpsc::channel();
+    watch_signals(sender.clone()).map_err(|e| format!("cannot install the signal handlers: {e}"))?;
+    let (is_whole_tree, data_dir) = (args.subtree.as_os_str().is_empty(), args.local_data_dir());
+    let is_hidden = !is_whole_tree && origin == MountOrigin::New;
+    let initial_dir = if is_hidden { hidden_dir()? } else { dir.clone() };
+    let wanted_on_gpus =
+        gpu_memory::spawn_preloader(data_dir, &dir).map_err(|e| format!("cannot start a thread: {e}"))?;
     let options = MountOptions {
-        dir: first.clone(),
+        dir: initial_dir.clone(),
         source: args.source.to_string_lossy().into_owned(),
         threads: THREADS,
         flags: args.flags,
         remote: true,
-        leader_wait: args.patience,
+        leader_wait: args.request_timeout,
         share_locks: true,
-        shifts_users: args.shifts_users,
-        wanted_on_gpus: Some(wanted_on_gpus),
-        session: args.session,
-        first: false,
+        idmapped: args.allows_idmap,
+        gpu_prefetch: Some(wanted_on_gpus),
+        backend: args.backend,
+        recovers_submissions: false,
     };
-    let (files, mut holder) = (control::files(client, state, &control), Weak::new());
+    let (files, mut holder) = (control::files(client, data_dir, &control), Weak::new());
     let lease = |cache| {
-        let held = leases::hold(client, args.patience, cache, leases)?;
-        holder = Arc::downgrade(&held);
-        Ok(Some(held as _))
+        let lease_client = leases::start_client(client, args.request_timeout, cache, leases)?;
+        holder = Arc::downgrade(&lease_client);
+        Ok(Some(lease_client as _))
     };
     // The send can fail harmlessly: when this process itself unmounts, it no longer waits for events.
-    let ended = move || _ = tells.send(News::Unmounted);
+    let ended = move || _ = sender.send(MountEvent::Unmounted);
     let failed = |e: kos_types::Error| e.to_string();
-    let mounted = kos_fuse::mount(Arc::clone(client), &options, Some((&link, kept)), files, lease, ended);
+    let mounted =
+        kos_fuse::mount(Arc::clone(client), &options, Some((&link, inherited)), files, lease, ended);
     let mounted = mounted.map_err(failed)?;
-    mounted.forget_leases_before();
+    mounted.flush_inherited_caches();
     if is_hidden {
-        show_subtree(&first, &args.subtree, &dir)?;
+        mount_subtree(&initial_dir, &args.subtree, &dir)?;
     }
-    if let Err(e) = say_ready(args, origin, &link) {
-        end(mounted, &dir)?;
+    if let Err(e) = report_ready(args, origin, &link) {
+        flush_and_detach(mounted, &dir)?;
         return Err(format!("cannot report that the mount is ready: {e}"));
     }
     let control = Arc::new(Mutex::new(control));
-    control::follow(Arc::clone(client), state.to_owned(), Arc::clone(&control), mounted.add_control());
+    control::watch_for_new_files(
+        Arc::clone(client),
+        data_dir.to_owned(),
+        Arc::clone(&control),
+        mounted.add_control(),
+    );
     let _reports = report::start(Arc::clone(client));
     let _history = history::start(Arc::clone(client));
     loop {
-        let news = news.recv();
-        if !matches!(news, Ok(News::Upgrade)) {
+        let event = event.recv();
+        if !matches!(event, Ok(MountEvent::Upgrade)) {
             client.begin_stopping();
         }
-        match (news, holder.upgrade()) {
-            (Ok(News::Upgrade), Some(leases)) => {
+        match (event, holder.upgrade()) {
+            (Ok(MountEvent::Upgrade), Some(leases)) => {
                 let (mounted, link, leases, control) = (&mounted, &link, &*leases, &control);
-                Serving { state, dir: &dir, mounted, link, client, leases, control }.upgrade();
+                RunningMount { data_dir, dir: &dir, mounted, link, client, leases, control }.upgrade();
             }
-            (Ok(News::Unmounted), _) => break mounted.finish().map_err(failed),
+            (Ok(MountEvent::Unmounted), _) => break mounted.finish().map_err(failed),
             // Unmount as a standalone node does: write back mapped pages, and disconnect programs that still
             // use the mount.
-            _ if own => break mounted.unmount().map_err(failed),
-            _ => break end(mounted, &dir),
+            _ if is_whole_tree => break mounted.unmount().map_err(failed),
+            _ => break flush_and_detach(mounted, &dir),
         }
     }
 }
 
 /// Starts the watchdog process, which invalidates the kernel's caches if this process is suspended or hangs.
-fn start_watchdog() -> io::Result<Link> {
+fn start_watchdog() -> io::Result<SupervisorLink> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("mount.kosfs").arg(WATCH);
-    kos_fuse::supervisor::watched(command)
+    kos_fuse::supervisor::spawn_watchdog(command)
 }
 
 /// Creates a root-only directory on which the whole filesystem is mounted briefly while a subtree is
@@ -225,7 +238,7 @@ fn hidden_dir() -> Outcome<PathBuf> {
 }
 
 /// Bind-mounts `subtree` at `dir`, then removes the temporary mount of the whole filesystem at `whole`.
-fn show_subtree(whole: &Path, subtree: &Path, dir: &Path) -> Outcome {
+fn mount_subtree(whole: &Path, subtree: &Path, dir: &Path) -> Outcome {
     let shown = bind(whole, subtree, dir).map_err(|e| match e.kind() {
         io::ErrorKind::NotFound => format!("there is no directory /{} in the filesystem", subtree.display()),
         _ => format!("subtree /{}: {e}", subtree.display()),
@@ -244,12 +257,14 @@ fn bind(whole: &Path, subtree: &Path, dir: &Path) -> io::Result<()> {
     Ok(mount_bind(format!("/proc/self/fd/{}", found.as_raw_fd()), dir)?)
 }
 
-fn say_ready(args: &Args, origin: Origin, link: &Link) -> io::Result<()> {
+fn report_ready(args: &MountArgs, origin: MountOrigin, link: &SupervisorLink) -> io::Result<()> {
     match origin {
-        Origin::New => tell_starter(),
-        Origin::TakenOver => gone(std::fs::remove_file(awaited(args))).and_then(|()| link.serving()),
-        Origin::GoesOn => {
-            next::answer(args.own_state(), "");
+        MountOrigin::New => notify_parent(),
+        MountOrigin::TakenOver => {
+            ignore_not_found(std::fs::remove_file(takeover_marker(args))).and_then(|()| link.notify_ready())
+        }
+        MountOrigin::Upgraded => {
+            upgrade::write_result(args.local_data_dir(), "");
             Ok(())
         }
     }
@@ -257,7 +272,7 @@ fn say_ready(args: &Args, origin: Origin, link: &Link) -> io::Result<()> {
 
 /// Tells the parent process that the mount is ready. The parent then exits, so stdout is redirected to
 /// `/dev/null`.
-fn tell_starter() -> io::Result<()> {
+fn notify_parent() -> io::Result<()> {
     io::stdout().write_all(READY.as_bytes())?;
     io::stdout().flush()?;
     std::env::set_current_dir("/")?;
@@ -266,15 +281,15 @@ fn tell_starter() -> io::Result<()> {
 }
 
 /// Flushes buffered writes and unmounts lazily.
-fn end(mounted: Mounted, dir: &Path) -> Outcome {
+fn flush_and_detach(mounted: Mounted, dir: &Path) -> Outcome {
     let flushed = mounted.flush_all();
     unmount(dir, UnmountFlags::DETACH).map_err(|e| format!("cannot unmount {}: {e}", dir.display()))?;
     flushed.map_err(|e| e.to_string())
 }
 
-fn watch_signals(tells: Sender<News>) -> io::Result<()> {
+fn watch_signals(sender: Sender<MountEvent>) -> io::Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGUSR1])?;
-    let news = |signal| if signal == SIGUSR1 { News::Upgrade } else { News::Signal };
-    thread::spawn(move || signals.forever().try_for_each(|signal| tells.send(news(signal))));
+    let event = |signal| if signal == SIGUSR1 { MountEvent::Upgrade } else { MountEvent::Signal };
+    thread::spawn(move || signals.forever().try_for_each(|signal| sender.send(event(signal))));
     Ok(())
 }

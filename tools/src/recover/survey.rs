@@ -1,15 +1,15 @@
 //! The metadata replicas that `kos recover` can choose from, and what it tells the user about them.
 
 use crate::cli::{Failure, Outcome};
-use crate::state::State;
-use crate::up::program;
-use kos_view::status::span;
+use crate::data_dir::DataDir;
+use crate::up::daemon_binary;
+use kos_view::status::format_span;
 use serde::Deserialize;
 use std::process::Command;
 
 /// A machine that has a replica, or should have one.
 #[derive(Debug, Deserialize)]
-pub(super) struct Replica {
+pub(super) struct SurveyedReplica {
     node: String,
     host: String,
     pub(super) is_own: bool,
@@ -22,17 +22,17 @@ pub(super) struct Replica {
 }
 
 /// Asks every reachable machine about its replica.
-pub(super) fn run(state: &State) -> Outcome<Vec<Replica>> {
-    let program = program()?;
+pub(super) fn run(state: &DataDir) -> Outcome<Vec<SurveyedReplica>> {
+    let program = daemon_binary()?;
     let output = Command::new(&program).args(["--from-backup", "--survey", "--"]).arg(&state.path).output();
-    let output = output.map_err(|error| Failure::at("start", &program, &error))?;
+    let output = output.map_err(|error| Failure::io("start", &program, &error))?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
         let why = String::from_utf8_lossy(&output.stderr);
         Failure::new(format!("cannot list the metadata replicas: {}", why.trim_end()))
     })
 }
 
-impl Replica {
+impl SurveyedReplica {
     pub(super) fn name(&self) -> String {
         format!("{} ({})", self.node, if self.is_own { "this machine" } else { &self.host })
     }
@@ -42,7 +42,7 @@ impl Replica {
         let state = match self.age {
             _ if !self.answers => "no answer".to_owned(),
             _ if !self.is_usable => "no usable replica".to_owned(),
-            Some(age) => format!("last change {} ago", span(age)),
+            Some(age) => format!("last change {} ago", format_span(age)),
             None => "time of the last change unknown".to_owned(),
         };
         let sync = if self.was_in_sync { "was in sync" } else { "was out of sync" };

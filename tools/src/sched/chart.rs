@@ -1,7 +1,7 @@
 //! Draws the policy comparison as an SVG: a Gantt chart for each policy, followed by bars for the average
 //! times.
 
-use super::Run;
+use super::PolicyRun;
 use super::workload::Workload;
 use std::fmt::Write;
 
@@ -18,20 +18,20 @@ const GAP: u64 = 26;
 const BAR: u64 = 12;
 
 /// The SVG text so far, and the vertical position of the next element.
-struct Page {
+struct SvgCanvas {
     svg: String,
     y: u64,
 }
 
-pub(super) fn draw(workload: &Workload, runs: &[Run<'_>]) -> String {
-    let mut page = Page { svg: String::new(), y: 10 };
+pub(super) fn draw(workload: &Workload, runs: &[PolicyRun<'_>]) -> String {
+    let mut page = SvgCanvas { svg: String::new(), y: 10 };
     let owners: Vec<_> =
         (0..).zip(&workload.owners).map(|(uid, owner)| (owner.as_str(), colour(uid))).collect();
     page.legend(&owners);
     let ends = runs.iter().map(|run| run.report.makespan_ms).max().unwrap_or(1);
     let first = workload.loads.iter().map(|load| load.request.submitted_ms).min().unwrap_or(0);
     for run in runs {
-        page.plan(workload, run, first, ends.max(1));
+        page.gantt(workload, run, first, ends.max(1));
     }
     page.axis(ends.max(1));
     page.y += GAP;
@@ -49,7 +49,7 @@ fn colour(uid: usize) -> &'static str {
     COLOURS[uid.min(COLOURS.len() - 1)]
 }
 
-impl Page {
+impl SvgCanvas {
     fn text(&mut self, x: u64, y: u64, anchor: &str, text: &str) {
         let text = text.replace('&', "&amp;").replace('<', "&lt;");
         let _never_fails =
@@ -76,7 +76,7 @@ impl Page {
     }
 
     /// Adds one policy's Gantt chart, with a row for each core of each node.
-    fn plan(&mut self, workload: &Workload, run: &Run<'_>, first: u64, ends: u64) {
+    fn gantt(&mut self, workload: &Workload, run: &PolicyRun<'_>, first: u64, ends: u64) {
         let cores: u64 = workload.nodes.iter().map(|node| u64::from(node.capacity.cpus)).sum();
         let row = (80 / cores).clamp(1, 10);
         self.text(10, self.y + 12, "start", run.name);
@@ -113,8 +113,8 @@ impl Page {
         self.y += 12;
     }
 
-    fn averages(&mut self, runs: &[Run<'_>]) {
-        let of = |run: &Run<'_>| [run.report.wait_ms, run.report.response_ms, run.report.turnaround_ms];
+    fn averages(&mut self, runs: &[PolicyRun<'_>]) {
+        let of = |run: &PolicyRun<'_>| [run.report.wait_ms, run.report.response_ms, run.report.turnaround_ms];
         let most = runs.iter().flat_map(of).max().unwrap_or(1).max(1);
         for run in runs {
             self.text(10, self.y + 22, "start", run.name);

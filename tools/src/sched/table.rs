@@ -11,14 +11,14 @@ const ERRORS: [&str; 7] = ["#N/A", "#REF!", "#VALUE!", "#DIV/0!", "#NAME?", "#NU
 
 /// A row's cells, and its line number in the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Row {
+pub(super) struct CsvRow {
     pub(super) line: usize,
     pub(super) cells: Vec<String>,
 }
 
-impl Row {
+impl CsvRow {
     /// Counts the numeric cells. A row with only one cell counts as 0, because it contains no separator.
-    pub(super) fn numbers(&self) -> usize {
+    pub(super) fn numeric_cells(&self) -> usize {
         let is_number = |cell: &&String| thousandths(cell).is_some();
         if self.cells.len() > 1 { self.cells.iter().filter(is_number).count() } else { 0 }
     }
@@ -26,7 +26,7 @@ impl Row {
 
 /// Normalizes line endings. Fails if a line starts with a spreadsheet error such as `#N/A`, which would be
 /// mistaken for a comment.
-pub(super) fn plain(text: &str) -> Result<Cow<'_, str>, String> {
+pub(super) fn normalize(text: &str) -> Result<Cow<'_, str>, String> {
     // Classic Mac OS ends lines with a carriage return alone.
     let text = if text.contains('\n') { Cow::Borrowed(text) } else { Cow::Owned(text.replace('\r', "\n")) };
     for (number, line) in (1..).zip(text.lines()) {
@@ -41,15 +41,15 @@ pub(super) fn plain(text: &str) -> Result<Cow<'_, str>, String> {
 
 /// Returns the separator that yields the most numeric cells, and the non-empty rows. Lines that start with
 /// `#` are comments.
-pub(super) fn read(text: &str) -> Result<(char, Vec<Row>), String> {
+pub(super) fn read(text: &str) -> Result<(char, Vec<CsvRow>), String> {
     let mut found = SEPARATORS.map(|separator| {
         let rows = split(text, separator);
-        (rows.iter().map(Row::numbers).sum::<usize>(), separator, rows)
+        (rows.iter().map(CsvRow::numeric_cells).sum::<usize>(), separator, rows)
     });
     found.sort_by_key(|&(numbers, ..)| Reverse(numbers));
     let [(most, separator, rows), (next, other, _), ..] = found;
     if most > 0 && next == most {
-        let line = rows.iter().find(|row| row.numbers() > 0).map_or(1, |row| row.line);
+        let line = rows.iter().find(|row| row.numeric_cells() > 0).map_or(1, |row| row.line);
         return Err(format!(
             "line {line}: cannot tell whether the separator is {separator:?} or {other:?}: use only one of them"
         ));
@@ -57,7 +57,7 @@ pub(super) fn read(text: &str) -> Result<(char, Vec<Row>), String> {
     Ok((separator, rows))
 }
 
-fn split(text: &str, separator: char) -> Vec<Row> {
+fn split(text: &str, separator: char) -> Vec<CsvRow> {
     let mut reader = ReaderBuilder::new();
     reader.has_headers(false).flexible(true).comment(Some(b'#')).trim(Trim::All).delimiter(separator as u8);
     // Reading cannot fail, because the input is valid UTF-8 in memory.
@@ -66,7 +66,7 @@ fn split(text: &str, separator: char) -> Vec<Row> {
         let (at, line) = record.position().map_or((0, 1), |at| (at.byte() as usize, at.line() as usize));
         // A record's reported position precedes the blank lines and comments that the reader skipped.
         let passed = text[at..].lines().take_while(|line| line.is_empty() || line.starts_with('#'));
-        Row { line: line + passed.count(), cells: record.iter().map(str::to_owned).collect() }
+        CsvRow { line: line + passed.count(), cells: record.iter().map(str::to_owned).collect() }
     });
     rows.filter(|row| row.cells.iter().any(|cell| !cell.is_empty())).collect()
 }
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn cells_are_the_same_whatever_separates_them() {
-        let wanted = |line, cells: [&str; 3]| Row { line, cells: cells.map(str::to_owned).into() };
+        let wanted = |line, cells: [&str; 3]| CsvRow { line, cells: cells.map(str::to_owned).into() };
         for separator in SEPARATORS {
             let text = "# it's \"one\n\n\"1,5\"|2|\"a \"\"b\"\" c\"\n||\n\n# two\n3|4|d\n";
             let text = text.replace('|', &separator.to_string());

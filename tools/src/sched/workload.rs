@@ -1,17 +1,19 @@
 //! Parses a recorded workload. Each line is one job, `submit,run,cpus,priority,owner,name[,tasks[,limit]]`,
 //! with times in seconds. A header may reorder the columns.
 
-use kos_core::job::sched::sim::Load;
-use kos_core::job::sched::{NodeView, Preempt, Request, Resources, USER, Wishes};
+use kos_core::job::sched::sim::SimJob;
+use kos_core::job::sched::{
+    DEFAULT_JOB_TYPE, NodeView, PlacementConstraints, Preempt, Resources, SchedRequest,
+};
 use kos_types::JobId;
 
-use super::table::{self, Row};
+use super::table::{self, CsvRow};
 
 /// The maximum number of tasks. More would be unreadable in the chart and take minutes to simulate.
 const TASKS_MAX: u32 = 10_000;
 
 pub(super) struct Workload {
-    pub(super) loads: Vec<Load>,
+    pub(super) loads: Vec<SimJob>,
     pub(super) nodes: Vec<NodeView>,
     /// The names of the job owners, indexed by their simulated UID.
     pub(super) owners: Vec<String>,
@@ -24,11 +26,11 @@ const LINE: &str = "submit,run,cpus,priority,owner,name[,tasks[,limit]]";
 const SECONDS_MAX: u32 = 10_000_000;
 
 /// For each entry of `COLUMNS`, the index of its cell in a row.
-type Order = [Option<usize>; COLUMNS.len()];
+type ColumnOrder = [Option<usize>; COLUMNS.len()];
 
 /// Derives the column order from a header. Only the first word of each cell counts, so `# submit` and `Limit
 /// (seconds)` both match.
-fn named<'a>(heading: impl Iterator<Item = &'a str>) -> Order {
+fn order_from_header<'a>(heading: impl Iterator<Item = &'a str>) -> ColumnOrder {
     let word = |cell: &str| {
         let mut words = cell.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty());
         words.next().unwrap_or_default().to_lowercase()
@@ -38,20 +40,21 @@ fn named<'a>(heading: impl Iterator<Item = &'a str>) -> Order {
 }
 
 /// Returns the column order given by a comment or header above the first data row, or else the default order.
-fn order(text: &str, separator: char, titles: &[Row], first: usize) -> Result<Order, String> {
-    let usual: Order = std::array::from_fn(Some);
-    let is_whole = |order: &Order| order[..NEEDED].iter().all(Option::is_some);
-    let is_other = |order: &Order| order.iter().zip(usual).any(|(at, usual)| at.is_some() && *at != usual);
+fn order(text: &str, separator: char, titles: &[CsvRow], first: usize) -> Result<ColumnOrder, String> {
+    let usual: ColumnOrder = std::array::from_fn(Some);
+    let is_complete = |order: &ColumnOrder| order[..NEEDED].iter().all(Option::is_some);
+    let is_other =
+        |order: &ColumnOrder| order.iter().zip(usual).any(|(at, usual)| at.is_some() && *at != usual);
     let comments = text.lines().take(first - 1).filter(|line| line.starts_with('#'));
-    let orders = comments.map(|line| named(line.split(separator)));
-    let mut order = orders.filter(|order| is_whole(order) && is_other(order)).last().unwrap_or(usual);
-    for Row { line, cells } in titles {
-        let found = named(cells.iter().map(String::as_str));
+    let orders = comments.map(|line| order_from_header(line.split(separator)));
+    let mut order = orders.filter(|order| is_complete(order) && is_other(order)).last().unwrap_or(usual);
+    for CsvRow { line, cells } in titles {
+        let found = order_from_header(cells.iter().map(String::as_str));
         let is_heading = cells.iter().filter(|cell| !cell.is_empty()).count() >= NEEDED;
         if !is_heading || !is_other(&found) {
             continue;
         }
-        if !is_whole(&found) {
+        if !is_complete(&found) {
             return Err(format!("line {line}: the header names only some of the columns: expected {LINE}"));
         }
         order = found;
@@ -72,14 +75,14 @@ impl Workload {
         };
         let mut workload =
             Self { loads: Vec::new(), nodes: (1..=nodes).map(node).collect(), owners: Vec::new() };
-        let text = &*table::plain(text)?;
+        let text = &*table::normalize(text)?;
         let (separator, rows) = table::read(text)?;
-        let first = rows.iter().position(|row| row.numbers() > 0).ok_or("the file contains no jobs")?;
+        let first = rows.iter().position(|row| row.numeric_cells() > 0).ok_or("the file contains no jobs")?;
         let (titles, rows) = rows.split_at(first);
         let order = order(text, separator, titles, rows[0].line)?;
         let mut tasks = 0;
         // A spreadsheet may have put a comment into quotes.
-        for Row { line, cells } in rows.iter().filter(|row| !row.cells[0].starts_with('#')) {
+        for CsvRow { line, cells } in rows.iter().filter(|row| !row.cells[0].starts_with('#')) {
             let load = workload.load(cells, &order, cpus).map_err(|why| format!("line {line}: {why}"))?;
             tasks += load.tasks;
             if tasks > TASKS_MAX {
@@ -90,7 +93,7 @@ impl Workload {
         Ok(workload)
     }
 
-    fn load(&mut self, cells: &[String], order: &Order, cpus_max: u32) -> Result<Load, String> {
+    fn load(&mut self, cells: &[String], order: &ColumnOrder, cpus_max: u32) -> Result<SimJob, String> {
         if order[..NEEDED].iter().any(|at| at.is_none_or(|at| at >= cells.len())) {
             return Err(format!("too few fields: expected {LINE}"));
         }
@@ -120,7 +123,7 @@ impl Workload {
         };
         let count = |column, most| number(column, 1000, most, 1000).map(|number| (number / 1000) as u32);
         let millis = |column, least| number(column, least, SECONDS_MAX, 1);
-        let is_said = |column| !cell(column).is_empty();
+        let is_given = |column| !cell(column).is_empty();
         let (owner, name) = (cell("owner"), cell("name").to_owned());
         // Owner names are case-insensitive.
         let known = self.owners.iter().position(|known| known.to_lowercase() == owner.to_lowercase());
@@ -128,23 +131,23 @@ impl Workload {
             self.owners.push(owner.to_owned());
             self.owners.len() - 1
         });
-        let request = Request {
+        let request = SchedRequest {
             job: JobId(self.loads.len() as u64 + 1),
             workload: name.clone(),
             name,
             uid: uid as u32,
             gid: 0,
-            of_type: USER.to_owned(),
+            job_type: DEFAULT_JOB_TYPE.to_owned(),
             need: Resources { cpus: count("cpus", cpus_max)?, mem_bytes: 0, gpus: 0 },
             priority: count("priority", 10)? as u8,
             submitted_ms: millis("submit", 0)?,
-            limit_ms: is_said("limit").then(|| millis("limit", 1)).transpose()?,
+            limit_ms: is_given("limit").then(|| millis("limit", 1)).transpose()?,
             gang: false,
             preempt: Preempt::Freeze,
-            wishes: Wishes::default(),
+            constraints: PlacementConstraints::default(),
         };
-        let tasks = if is_said("tasks") { count("tasks", TASKS_MAX)? } else { 1 };
-        Ok(Load { request, tasks, run_ms: millis("run", 1)? })
+        let tasks = if is_given("tasks") { count("tasks", TASKS_MAX)? } else { 1 };
+        Ok(SimJob { request, tasks, run_ms: millis("run", 1)? })
     }
 }
 
@@ -179,16 +182,16 @@ mod tests {
     }
 
     /// Parses a workload and returns its jobs and owners as strings for comparison.
-    fn said(text: &str) -> Vec<String> {
+    fn describe(text: &str) -> Vec<String> {
         let workload = Workload::parse(text, 1, 4).unwrap_or_else(|why| panic!("{text:?}: {why}"));
         let owners = workload.owners;
-        let load = |load: &Load| format!("{:?} {} {}", load.request, load.tasks, load.run_ms);
+        let load = |load: &SimJob| format!("{:?} {} {}", load.request, load.tasks, load.run_ms);
         workload.loads.iter().map(load).chain(owners).collect()
     }
 
     #[test]
     fn a_workload_is_the_same_however_it_was_saved() {
-        let wanted = said("0,1.5,2,5,ann,train,,150\n2,90,1,5,ann,\"a, b\",3\n");
+        let wanted = describe("0,1.5,2,5,ann,train,,150\n2,90,1,5,ann,\"a, b\",3\n");
         for text in [
             "0;1,5;2;5;ann;train;;150\n2;90;1;5;ann;a, b;3;\n",
             "0\t1,50\t2\t5\tann\ttrain\t\t150\n2\t90\t1\t5\tAnn\ta, b\t3\n",
@@ -200,7 +203,7 @@ mod tests {
             "# name,owner,priority,cpus,run,submit,tasks,limit\n\
              train,ann,5,2,1.5,0,,150\n\"a, b\",ann,5,1,90,2,3\n",
         ] {
-            assert_eq!(said(text), wanted, "{text}");
+            assert_eq!(describe(text), wanted, "{text}");
         }
     }
 }

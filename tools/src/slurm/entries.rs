@@ -1,10 +1,10 @@
 //! Lists jobs as Slurm does, with one entry per plain job and one per task of an array job.
 
-use super::state::State;
+use super::state::SlurmState;
 use crate::cli::Outcome;
-use crate::jobs::find::{Meant, find_task};
-use crate::jobs::status::Status;
-use crate::jobs::tree::Tree;
+use crate::jobs::find::{JobRef, find_task};
+use crate::jobs::status::StatusFields;
+use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::{Array, Spec};
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -16,14 +16,14 @@ const JOBS_MAX: usize = 10_000;
 
 /// A job's status, and its specification, which is loaded on first use.
 #[derive(Debug)]
-pub(super) struct Job {
-    pub(super) status: Status,
+pub(super) struct SlurmJob {
+    pub(super) status: StatusFields,
     spec: OnceCell<Spec>,
 }
 
-impl Job {
+impl SlurmJob {
     /// Whether the job was submitted to one of these partitions, or none is named. Every job is also in the default partition.
-    pub(super) fn is_in_partition(&self, tree: &Tree, partitions: &[&str]) -> bool {
+    pub(super) fn is_in_partition(&self, tree: &JobsDir, partitions: &[&str]) -> bool {
         if partitions.is_empty() || partitions.contains(&super::PARTITION) {
             return true;
         }
@@ -34,7 +34,7 @@ impl Job {
 
     /// Returns the job's specification. Falls back to the default if it cannot be read, for example because
     /// another version accepted it.
-    pub(super) fn spec(&self, tree: &Tree) -> &Spec {
+    pub(super) fn spec(&self, tree: &JobsDir) -> &Spec {
         self.spec.get_or_init(|| tree.job(self.status.count("id")).spec().unwrap_or_default())
     }
 }
@@ -56,19 +56,19 @@ fn partition_of(script: &str) -> Option<&str> {
 
 /// One row of Slurm output: a plain job, or one task of an array job.
 #[derive(Debug)]
-pub(super) struct Entry {
-    pub(super) job: Rc<Job>,
+pub(super) struct SlurmEntry {
+    pub(super) job: Rc<SlurmJob>,
     /// The unique numeric ID of this job or task.
     pub(super) number: u64,
     /// The task's array index, or `None` for a plain job.
     pub(super) task: Option<u32>,
-    pub(super) state: State,
+    pub(super) state: SlurmState,
     pub(super) exit: Option<u64>,
     /// The node on which the job or task runs or ran.
     pub(super) node: Option<String>,
 }
 
-impl Entry {
+impl SlurmEntry {
     /// Returns the Slurm job ID: `12` for a job, or `12_3` for an array task.
     pub(super) fn id(&self) -> String {
         let id = self.job.status.count("id");
@@ -78,7 +78,7 @@ impl Entry {
 
 /// The filters of a Slurm command. An empty list matches everything.
 #[derive(Debug, Default)]
-pub(super) struct Wanted<'a> {
+pub(super) struct SlurmFilter<'a> {
     /// IDs of jobs (`12`), array tasks (`12_3`) or job steps (`12.0`).
     pub(super) jobs: Vec<&'a str>,
     pub(super) uids: Vec<u64>,
@@ -86,86 +86,87 @@ pub(super) struct Wanted<'a> {
     /// Slurm state names, in short or long form.
     pub(super) states: Vec<&'a str>,
     /// Whether to include finished jobs.
-    pub(super) ended: bool,
+    pub(super) includes_finished: bool,
 }
 
-impl Wanted<'_> {
-    fn takes(&self, job: &Status) -> bool {
-        (self.ended || !job.has_ended())
+impl SlurmFilter<'_> {
+    fn matches_job(&self, job: &StatusFields) -> bool {
+        (self.includes_finished || !job.has_ended())
             && (self.uids.is_empty() || self.uids.contains(&job.count("uid")))
-            && (self.names.is_empty() || self.names.contains(&&*job.word("name")))
+            && (self.names.is_empty() || self.names.contains(&&*job.display("name")))
     }
 
-    fn takes_one(&self, entry: &Entry) -> bool {
-        let state = |&state: &&str| entry.state.is_called(state);
-        (self.ended || !entry.state.is_ended()) && (self.states.is_empty() || self.states.iter().any(state))
+    fn matches_entry(&self, entry: &SlurmEntry) -> bool {
+        let state = |&state: &&str| entry.state.matches_name(state);
+        (self.includes_finished || !entry.state.is_ended())
+            && (self.states.is_empty() || self.states.iter().any(state))
     }
 }
 
 /// Returns the newest readable jobs. The per-state directories are not used, because a job that moves between
 /// them could be missed, and clients treat a missing job as finished.
-fn newest(tree: &Tree) -> Outcome<Vec<Status>> {
-    let mut ids = tree.numbers(".")?;
+fn newest(tree: &JobsDir) -> Outcome<Vec<StatusFields>> {
+    let mut ids = tree.ids(".")?;
     ids.sort_unstable();
     let text = fs::read_to_string(tree.dir.join("../sched/jobs")).unwrap_or_default();
-    let mut known = Status::parse_table(&text, |_| true);
+    let mut known = StatusFields::parse_table(&text, |_| true);
     let job = |id: u64| known.remove(&id).or_else(|| tree.job(id).status().ok());
     Ok(ids.split_off(ids.len().saturating_sub(JOBS_MAX)).into_iter().filter_map(job).collect())
 }
 
 /// Returns the entries that match the filter, and the requested job IDs that do not exist.
-pub(super) fn find<'a>(tree: &Tree, wanted: &Wanted<'a>) -> Outcome<(Vec<Entry>, Vec<&'a str>)> {
+pub(super) fn find<'a>(tree: &JobsDir, filter: &SlurmFilter<'a>) -> Outcome<(Vec<SlurmEntry>, Vec<&'a str>)> {
     let (mut entries, mut missing) = (Vec::new(), Vec::new());
-    if wanted.jobs.is_empty() {
-        let jobs = newest(tree)?.into_iter().filter(|job| wanted.takes(job));
-        jobs.for_each(|job| entries.extend(of(tree, job)));
+    if filter.jobs.is_empty() {
+        let jobs = newest(tree)?.into_iter().filter(|job| filter.matches_job(job));
+        jobs.for_each(|job| entries.extend(job_entries(tree, job)));
     }
-    for &id in &wanted.jobs {
+    for &id in &filter.jobs {
         if id.contains('.') {
             // kosfs keeps no records of job steps.
             continue;
         }
         let is_number = id.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_');
-        let meant = is_number.then(|| find_task(tree, id).ok()).flatten();
-        let status = meant.as_ref().and_then(|meant| meant.job.status().ok());
-        let Some((Meant { job, task }, status)) = meant.zip(status) else {
+        let resolved = is_number.then(|| find_task(tree, id).ok()).flatten();
+        let status = resolved.as_ref().and_then(|resolved| resolved.job.status().ok());
+        let Some((JobRef { job, task }, status)) = resolved.zip(status) else {
             missing.push(id);
             continue;
         };
-        if !wanted.takes(&status) {
+        if !filter.matches_job(&status) {
             continue;
         }
         let number = task.map(|task| status.count("first_task_id") + u64::from(task));
-        let own = of(tree, status).into_iter();
+        let own = job_entries(tree, status).into_iter();
         entries.extend(
             own.filter(|entry| number.is_none_or(|number| number == entry.number || number == job.id)),
         );
     }
-    entries.retain(|entry| wanted.takes_one(entry));
+    entries.retain(|entry| filter.matches_entry(entry));
     Ok((entries, missing))
 }
 
 /// Returns one entry for a plain job, or one per task for an array job.
-fn of(tree: &Tree, status: Status) -> Vec<Entry> {
+fn job_entries(tree: &JobsDir, status: StatusFields) -> Vec<SlurmEntry> {
     let first = status.count("first_task_id");
-    let job = Rc::new(Job { status, spec: OnceCell::new() });
+    let job = Rc::new(SlurmJob { status, spec: OnceCell::new() });
     if first > 0 {
-        return tasks(tree, &job, first);
+        return array_entries(tree, &job, first);
     }
     let status = &job.status;
-    let state = State::of(
-        &status.word("state"),
-        &status.word("reason"),
+    let state = SlurmState::from_job(
+        &status.display("state"),
+        &status.display("reason"),
         status.0.get("started").is_some_and(|at| !at.is_null()),
     );
     let exit = status.0.get("exit").and_then(serde_json::Value::as_u64);
     let node = status.0.get("node").and_then(|node| Some(node.as_str()?.to_owned()));
-    vec![Entry { number: status.count("id"), task: None, state, exit, node, job: Rc::clone(&job) }]
+    vec![SlurmEntry { number: status.count("id"), task: None, state, exit, node, job: Rc::clone(&job) }]
 }
 
 /// Returns the entries of an array job. The job's `tasks` file lists only some tasks. Of the unlisted tasks,
 /// those with low indexes have completed and the rest have not started.
-fn tasks(tree: &Tree, job: &Rc<Job>, first: u64) -> Vec<Entry> {
+fn array_entries(tree: &JobsDir, job: &Rc<SlurmJob>, first: u64) -> Vec<SlurmEntry> {
     let status = &job.status;
     let text = tree.job(status.count("id")).read("tasks").unwrap_or_default();
     let lines: HashMap<u64, Vec<&str>> = text
@@ -174,8 +175,8 @@ fn tasks(tree: &Tree, job: &Rc<Job>, first: u64) -> Vec<Entry> {
         .map(|line| line.split('\t').collect::<Vec<_>>())
         .filter_map(|line| Some((line.first()?.parse().ok()?, line)))
         .collect();
-    let again = lines.values().filter(|line| line.get(1) == Some(&"ready")).count() as u64;
-    let begun = again
+    let requeued = lines.values().filter(|line| line.get(1) == Some(&"ready")).count() as u64;
+    let started = requeued
         + ["tasks_running", "tasks_done", "tasks_failed"].map(|key| status.count(key)).iter().sum::<u64>();
     let array = &job.spec(tree).array;
     let node = status.0.get("node").and_then(|node| Some(node.as_str()?.to_owned()));
@@ -185,15 +186,15 @@ fn tasks(tree: &Tree, job: &Rc<Job>, first: u64) -> Vec<Entry> {
         let (state, exit, node) = match line {
             Some(_) => {
                 let node = Some(field(4)).filter(|node| !node.is_empty()).map(str::to_owned);
-                (State::of(field(1), field(6), field(1) != "ready"), field(3).parse().ok(), node)
+                (SlurmState::from_job(field(1), field(6), field(1) != "ready"), field(3).parse().ok(), node)
             }
-            None if index < begun => (State::Completed, Some(0), node.clone()),
-            None if status.has_ended() => (State::Cancelled, None, None),
-            None => (State::Pending, None, None),
+            None if index < started => (SlurmState::Completed, Some(0), node.clone()),
+            None if status.has_ended() => (SlurmState::Cancelled, None, None),
+            None => (SlurmState::Pending, None, None),
         };
         let task = u32::try_from(index).unwrap_or(u32::MAX);
         let number = if *array == Array::ONE { task } else { array.number(task) };
-        Entry { job: Rc::clone(job), number: first + index, task: Some(number), state, exit, node }
+        SlurmEntry { job: Rc::clone(job), number: first + index, task: Some(number), state, exit, node }
     };
     (0..status.count("tasks")).map(entry).collect()
 }

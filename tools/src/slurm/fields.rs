@@ -1,11 +1,11 @@
 //! The names and values of the output columns of `squeue` and `sacct`.
 
 use super::PARTITION;
-use super::entries::Entry;
-use super::state::State;
+use super::entries::SlurmEntry;
+use super::state::SlurmState;
 use crate::jobs::ps::users;
 use crate::jobs::status::unix_seconds;
-use crate::jobs::tree::Tree;
+use crate::jobs::tree::JobsDir;
 use serde_json::Value;
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -25,9 +25,9 @@ pub(super) enum Field {
     Uid,
     Gid,
     State,
-    Compact,
+    StateCompact,
     Reason,
-    Where,
+    NodeOrReason,
     Nodes,
     FirstNode,
     NodeCount,
@@ -44,7 +44,7 @@ pub(super) enum Field {
     Exit,
     Dir,
     /// A Slurm field that kosfs has no equivalent for, such as the account. It is always empty.
-    Nothing,
+    Unsupported,
 }
 
 /// Each field with its `squeue -o` letter, `squeue -O` name, `squeue -o` heading and `sacct` name.
@@ -59,9 +59,9 @@ const FIELDS: &[(Field, char, &str, &str, &str)] = &[
     (Field::Uid, 'U', "UserID", "UID", "UID"),
     (Field::Gid, 'G', "GroupID", "GROUP", "GID"),
     (Field::State, 'T', "State", "STATE", "State"),
-    (Field::Compact, 't', "StateCompact", "ST", ""),
+    (Field::StateCompact, 't', "StateCompact", "ST", ""),
     (Field::Reason, 'r', "Reason", "REASON", "Reason"),
-    (Field::Where, 'R', "ReasonList", "NODELIST(REASON)", ""),
+    (Field::NodeOrReason, 'R', "ReasonList", "NODELIST(REASON)", ""),
     (Field::Nodes, 'N', "NodeList", "NODELIST", "NodeList"),
     (Field::FirstNode, 'B', "BatchHost", "EXEC_HOST", ""),
     (Field::NodeCount, 'D', "NumNodes", "NODES", "NNodes"),
@@ -79,12 +79,12 @@ const FIELDS: &[(Field, char, &str, &str, &str)] = &[
     (Field::Ended, 'e', "EndTime", "END_TIME", "End"),
     (Field::Exit, ' ', "exit_code", "", "ExitCode"),
     (Field::Dir, 'Z', "WorkDir", "WORK_DIR", "WorkDir"),
-    (Field::Nothing, 'a', "Account", "ACCOUNT", "Account"),
-    (Field::Nothing, 'q', "QOS", "QOS", "QOS"),
-    (Field::Nothing, 'k', "Comment", "COMMENT", "Comment"),
-    (Field::Nothing, 'E', "Dependency", "DEPENDENCY", "WCKey"),
-    (Field::Nothing, ' ', "", "", "MaxRSS"),
-    (Field::Nothing, ' ', "", "", "AllocTRES"),
+    (Field::Unsupported, 'a', "Account", "ACCOUNT", "Account"),
+    (Field::Unsupported, 'q', "QOS", "QOS", "QOS"),
+    (Field::Unsupported, 'k', "Comment", "COMMENT", "Comment"),
+    (Field::Unsupported, 'E', "Dependency", "DEPENDENCY", "WCKey"),
+    (Field::Unsupported, ' ', "", "", "MaxRSS"),
+    (Field::Unsupported, ' ', "", "", "AllocTRES"),
 ];
 
 /// Returns the field and heading for a format letter of `squeue -o`.
@@ -100,14 +100,14 @@ pub(super) fn by_name(name: &str) -> Option<Field> {
 }
 
 /// Returns the field and heading for a column name of `sacct`, ignoring case.
-pub(super) fn by_account(name: &str) -> Option<(Field, &'static str)> {
+pub(super) fn by_sacct_name(name: &str) -> Option<(Field, &'static str)> {
     let found = FIELDS.iter().find(|(.., own)| !own.is_empty() && own.eq_ignore_ascii_case(name));
     found.map(|&(field, .., own)| (field, own))
 }
 
 /// Formats field values, using lookup tables that all entries share.
-pub(super) struct Look<'a> {
-    tree: &'a Tree,
+pub(super) struct FieldFormatter<'a> {
+    tree: &'a JobsDir,
     /// User names by UID.
     users: HashMap<String, String>,
     /// Host names by node name, loaded on first use.
@@ -116,34 +116,34 @@ pub(super) struct Look<'a> {
     pub(super) now: u64,
 }
 
-impl<'a> Look<'a> {
-    pub(super) fn new(tree: &'a Tree) -> Self {
+impl<'a> FieldFormatter<'a> {
+    pub(super) fn new(tree: &'a JobsDir) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         Self { tree, users: users(), hosts: OnceCell::new(), now }
     }
 
-    pub(super) fn value(&self, entry: &Entry, field: Field) -> String {
+    pub(super) fn value(&self, entry: &SlurmEntry, field: Field) -> String {
         let job = &entry.job.status;
         let spec = || entry.job.spec(self.tree);
         let text = |key: &str| job.0.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
         match field {
             Field::Id => entry.id(),
             Field::Number => entry.number.to_string(),
-            Field::ArrayId => job.word("id"),
+            Field::ArrayId => job.display("id"),
             Field::Task => entry.task.map_or_else(|| "N/A".to_owned(), |task| task.to_string()),
-            Field::Name => job.word("name"),
+            Field::Name => job.display("name"),
             Field::User => {
-                let uid = job.word("uid");
+                let uid = job.display("uid");
                 self.users.get(&uid).cloned().unwrap_or(uid)
             }
-            Field::Uid => job.word("uid"),
-            Field::Gid => job.word("gid"),
+            Field::Uid => job.display("uid"),
+            Field::Gid => job.display("gid"),
             Field::State => entry.state.names().0.to_owned(),
-            Field::Compact => entry.state.names().1.to_owned(),
-            Field::Reason if job.word("state") == "waiting" => "Dependency".to_owned(),
+            Field::StateCompact => entry.state.names().1.to_owned(),
+            Field::Reason if job.display("state") == "waiting" => "Dependency".to_owned(),
             Field::Reason => entry.state.reason().to_owned(),
-            Field::Where if entry.state == State::Running => self.node(entry),
-            Field::Where => format!("({})", self.value(entry, Field::Reason)),
+            Field::NodeOrReason if entry.state == SlurmState::Running => self.node(entry),
+            Field::NodeOrReason => format!("({})", self.value(entry, Field::Reason)),
             Field::Nodes | Field::FirstNode => self.node(entry),
             Field::NodeCount => "1".to_owned(),
             Field::Cores => spec().cores().unwrap_or(1).to_string(),
@@ -151,43 +151,43 @@ impl<'a> Look<'a> {
                 spec().mem_bytes.map_or_else(|| "0".to_owned(), |bytes| format!("{}M", bytes >> 20))
             }
             Field::Partition | Field::Cluster => PARTITION.to_owned(),
-            Field::Used => clock(self.seconds(entry)),
+            Field::Used => format_duration(self.seconds(entry)),
             Field::UsedSeconds => self.seconds(entry).to_string(),
-            Field::Limit => spec().time_secs.map_or_else(|| "UNLIMITED".to_owned(), clock),
+            Field::Limit => spec().time_secs.map_or_else(|| "UNLIMITED".to_owned(), format_duration),
             Field::Submitted => time(&text("submitted")),
             Field::Started => time(&text("started")),
             Field::Ended => time(&text("ended")),
             Field::Exit => exit(entry.exit.unwrap_or_default()),
             Field::Dir => {
-                let begins = spec().slurm.as_ref().and_then(|slurm| slurm.chdir.clone());
-                begins
+                let work_dir = spec().slurm.as_ref().and_then(|slurm| slurm.chdir.clone());
+                work_dir
                     .unwrap_or_else(|| self.tree.job(job.count("id")).dir.join("work").display().to_string())
             }
-            Field::Nothing => String::new(),
+            Field::Unsupported => String::new(),
         }
     }
 
     /// Returns the host name of the entry's node, because clients use this value to connect.
-    fn node(&self, entry: &Entry) -> String {
+    fn node(&self, entry: &SlurmEntry) -> String {
         let node = entry.node.clone().unwrap_or_default();
         let hosts = self.hosts.get_or_init(|| hosts(self.tree));
         hosts.get(&node).cloned().unwrap_or(node)
     }
 
     /// Returns how many seconds the entry's job has run.
-    fn seconds(&self, entry: &Entry) -> u64 {
-        let ended = at(entry, "ended").unwrap_or(self.now);
-        at(entry, "started").map_or(0, |from| ended.saturating_sub(from))
+    fn seconds(&self, entry: &SlurmEntry) -> u64 {
+        let ended = timestamp(entry, "ended").unwrap_or(self.now);
+        timestamp(entry, "started").map_or(0, |from| ended.saturating_sub(from))
     }
 }
 
 /// Returns the job's timestamp `key`, such as `started`, in seconds since the Unix epoch.
-pub(super) fn at(entry: &Entry, key: &str) -> Option<u64> {
+pub(super) fn timestamp(entry: &SlurmEntry, key: &str) -> Option<u64> {
     unix_seconds(entry.job.status.0.get(key)?.as_str()?)
 }
 
 /// Reads the host name of each node from the `nodes` directory.
-fn hosts(tree: &Tree) -> HashMap<String, String> {
+fn hosts(tree: &JobsDir) -> HashMap<String, String> {
     let nodes = fs::read_dir(tree.dir.join("../nodes")).into_iter().flatten().flatten();
     let host = |node: fs::DirEntry| {
         let status = fs::read_to_string(node.path().join("status")).ok()?;
@@ -200,7 +200,7 @@ fn hosts(tree: &Tree) -> HashMap<String, String> {
 }
 
 /// Formats a duration as `[D-]HH:MM:SS`.
-fn clock(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
     let days = if days > 0 { format!("{days}-") } else { String::new() };
     format!("{days}{hours:02}:{minutes:02}:{:02}", seconds % 60)
@@ -227,12 +227,12 @@ mod tests {
             (Some((Field::State, "STATE")), None, None)
         );
         assert_eq!((by_name("jobarrayid"), by_name("none")), (Some(Field::Id), None));
-        assert_eq!((by_account("jobidraw"), by_account("")), (Some((Field::Id, "JobIDRaw")), None));
+        assert_eq!((by_sacct_name("jobidraw"), by_sacct_name("")), (Some((Field::Id, "JobIDRaw")), None));
     }
 
     #[test]
-    fn times_and_ends_are_written_as_slurm_does() {
-        assert_eq!([0, 61, 90_000].map(clock), ["00:00:00", "00:01:01", "1-01:00:00"]);
+    fn times_and_exit_codes_use_slurm_format() {
+        assert_eq!([0, 61, 90_000].map(format_duration), ["00:00:00", "00:01:01", "1-01:00:00"]);
         assert_eq!([0, 3, 143].map(exit), ["0:0", "3:0", "0:15"]);
         assert_eq!([time("2026-12-23T04:15:00.123Z"), time("")], ["2026-12-23T04:15:00Z", "Unknown"]);
     }

@@ -2,7 +2,7 @@
 //! the user to add to `PATH`.
 
 use super::NAMES;
-use crate::cli::{Exit, Failure, Outcome, complain, say, shell_word};
+use crate::cli::{Exit, Failure, Outcome, print_error, print_line, shell_quote};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
@@ -15,11 +15,11 @@ pub(crate) struct Install {
 }
 
 pub(crate) fn run(args: &Install) -> Outcome {
-    let own = env::current_exe().map_err(|e| Failure::at("find", Path::new("kos"), &e))?;
-    fs::create_dir_all(&args.dir).map_err(|e| Failure::at("make", &args.dir, &e))?;
-    let dir = fs::canonicalize(&args.dir).map_err(|e| Failure::at("resolve", &args.dir, &e))?;
+    let own = env::current_exe().map_err(|e| Failure::io("find", Path::new("kos"), &e))?;
+    fs::create_dir_all(&args.dir).map_err(|e| Failure::io("make", &args.dir, &e))?;
+    let dir = fs::canonicalize(&args.dir).map_err(|e| Failure::io("resolve", &args.dir, &e))?;
     // Check all names first, so that a conflict installs nothing.
-    let others = NAMES.map(|name| dir.join(name)).into_iter().filter(|path| !is_ours(path, &own));
+    let others = NAMES.map(|name| dir.join(name)).into_iter().filter(|path| !is_replaceable(path, &own));
     let others: Vec<_> = others.map(|path| path.display().to_string()).collect();
     if !others.is_empty() {
         let why = format!(
@@ -31,16 +31,16 @@ pub(crate) fn run(args: &Install) -> Outcome {
     for name in NAMES {
         let path = dir.join(name);
         if path.is_symlink() {
-            fs::remove_file(&path).map_err(|e| Failure::at("replace", &path, &e))?;
+            fs::remove_file(&path).map_err(|e| Failure::io("replace", &path, &e))?;
         }
-        symlink(&own, &path).map_err(|e| Failure::at("make", &path, &e))?;
+        symlink(&own, &path).map_err(|e| Failure::io("make", &path, &e))?;
     }
-    tell_path(&dir);
+    print_path_advice(&dir);
     Ok(Exit::Done)
 }
 
 /// Returns whether `path` is missing or is a link to `kos` from an earlier installation.
-fn is_ours(path: &Path, own: &Path) -> bool {
+fn is_replaceable(path: &Path, own: &Path) -> bool {
     match fs::read_link(path) {
         Ok(target) => target.file_name() == own.file_name(),
         Err(_) => fs::symlink_metadata(path).is_err(),
@@ -48,7 +48,7 @@ fn is_ours(path: &Path, own: &Path) -> bool {
 }
 
 /// Prints an `export PATH` command, unless `PATH` already resolves all Slurm commands to `dir`.
-fn tell_path(dir: &Path) {
+fn print_path_advice(dir: &Path) {
     let path = env::var_os("PATH").unwrap_or_default();
     let found = |name: &str| env::split_paths(&path).map(|dir| dir.join(name)).find(|path| path.exists());
     let is_here =
@@ -56,10 +56,10 @@ fn tell_path(dir: &Path) {
     let first = NAMES.into_iter().map(found).find(|found| !found.as_deref().is_some_and(is_here));
     let Some(first) = first else { return };
     if let Some(other) = first {
-        complain(format_args!(
+        print_error(format_args!(
             "warning: {} comes first in PATH and hides the installed command",
             other.display()
         ));
     }
-    say(format_args!("export PATH={}:\"$PATH\"", shell_word(dir.as_os_str())));
+    print_line(format_args!("export PATH={}:\"$PATH\"", shell_quote(dir.as_os_str())));
 }

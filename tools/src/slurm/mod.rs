@@ -20,10 +20,10 @@ mod state;
 
 pub(crate) use install::{Install, run as install};
 
-use crate::cli::{Exit, Failure, Outcome, say};
-use crate::jobs::Place;
+use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::jobs::MountSelector;
 use crate::jobs::ps::{uid_of, users};
-use crate::jobs::tree::Tree;
+use crate::jobs::tree::JobsDir;
 use rustix::process::geteuid;
 use std::ffi::OsStr;
 use std::io::Write;
@@ -43,53 +43,53 @@ pub(crate) const NAMES: [&str; 9] =
 #[command(disable_help_flag = true)]
 pub(crate) struct Call {
     #[command(flatten)]
-    place: Place,
+    place: MountSelector,
     name: String,
     #[arg(last = true)]
     words: Vec<String>,
 }
 
 /// Returns the Slurm command that `program` (`argv[0]`) names, if any.
-pub(crate) fn called(program: &OsStr) -> Option<&'static str> {
+pub(crate) fn command_name(program: &OsStr) -> Option<&'static str> {
     let name = Path::new(program).file_name()?;
     NAMES.into_iter().find(|own| name == *own)
 }
 
 /// The error message of a Slurm command, which is printed after the command's name.
-struct Why(String);
+struct SlurmError(String);
 
-impl From<String> for Why {
+impl From<String> for SlurmError {
     fn from(why: String) -> Self {
         Self(why)
     }
 }
 
-impl From<&str> for Why {
+impl From<&str> for SlurmError {
     fn from(why: &str) -> Self {
         Self(why.to_owned())
     }
 }
 
-impl From<Failure> for Why {
+impl From<Failure> for SlurmError {
     fn from(failure: Failure) -> Self {
-        Self(format!("error: {}", failure.line))
+        Self(format!("error: {}", failure.message))
     }
 }
 
-type Said<T = ()> = Result<T, Why>;
+type SlurmResult<T = ()> = Result<T, SlurmError>;
 
 pub(crate) fn run(call: &Call) -> Outcome {
     let words = &call.words[..];
     let is_version = |word: &String| ["--version", "-V"].contains(&word.as_str());
     if words.first().is_some_and(is_version) {
-        say(VERSION);
+        print_line(VERSION);
         return Ok(Exit::Done);
     }
     if ["sacctmgr", "sshare"].contains(&&*call.name) {
         return Ok(Exit::Done);
     }
-    let tree = Tree::of(&call.place);
-    let done = tree.map_err(Why::from).and_then(|tree| match &*call.name {
+    let tree = JobsDir::open(&call.place);
+    let done = tree.map_err(SlurmError::from).and_then(|tree| match &*call.name {
         "sbatch" => sbatch::run(&tree, words),
         "squeue" => squeue::run(&tree, words).map(|()| Exit::Done),
         "sacct" => sacct::run(&tree, words).map(|()| Exit::Done),
@@ -98,19 +98,19 @@ pub(crate) fn run(call: &Call) -> Outcome {
         "scontrol" => scontrol::run(&tree, words).map(|()| Exit::Done),
         _ => srun::run(&tree, words),
     });
-    Ok(done.unwrap_or_else(|Why(why)| {
-        complain(&call.name, &why);
+    Ok(done.unwrap_or_else(|SlurmError(why)| {
+        print_slurm_error(&call.name, &why);
         Exit::Failed
     }))
 }
 
 /// Prints an error to stderr, prefixed with the command's name. Write errors are ignored.
-fn complain(name: &str, why: &str) {
-    let _unheard = writeln!(std::io::stderr(), "{name}: {why}");
+fn print_slurm_error(name: &str, why: &str) {
+    let _ignored = writeln!(std::io::stderr(), "{name}: {why}");
 }
 
 /// Resolves user names or numeric IDs to UIDs. If `me` is set, adds the current user.
-fn users_of(names: &[&str], me: bool) -> Said<Vec<u64>> {
+fn resolve_uids(names: &[&str], me: bool) -> SlurmResult<Vec<u64>> {
     let users = users();
     let mut uids = names.iter().map(|name| uid_of(name, &users)).collect::<Outcome<Vec<_>>>()?;
     uids.extend(me.then(|| u64::from(geteuid().as_raw())));

@@ -4,7 +4,7 @@
 /// The definition of an option. Its text form is the long name, a marker and an optional short letter, as in
 /// `jobs=j`. The marker is `,` for no value, `=` for a required value, or `:` for an optional attached value.
 #[derive(Clone, Copy)]
-struct Known<'a> {
+struct OptionDefinition<'a> {
     name: &'a str,
     value: char,
     letter: Option<char>,
@@ -12,13 +12,13 @@ struct Known<'a> {
 
 /// A parsed command line.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Typed {
+pub(super) struct ParsedArgs {
     /// The options with their values, each under its full long name.
     options: Vec<(String, Option<String>)>,
-    pub(super) words: Vec<String>,
+    pub(super) positional: Vec<String>,
 }
 
-impl Typed {
+impl ParsedArgs {
     pub(super) fn has(&self, name: &str) -> bool {
         self.options.iter().any(|(own, _)| own == name)
     }
@@ -35,7 +35,7 @@ impl Typed {
     }
 
     /// Returns the options that are not listed in `but`, in command-line order.
-    pub(super) fn others<'a>(
+    pub(super) fn except<'a>(
         &'a self,
         but: &'a [&str],
     ) -> impl Iterator<Item = (&'a str, Option<&'a str>)> + 'a {
@@ -46,16 +46,16 @@ impl Typed {
 
 /// Parses `words` against the option definitions in `known`. If `stops` is set, parsing stops at the first
 /// positional argument, because the remaining arguments belong to a script.
-pub(super) fn parse(known: &str, words: &[String], stops: bool) -> Result<Typed, String> {
-    let known: Vec<_> = known.split_whitespace().map(known_one).collect();
-    let (mut typed, mut words) = (Typed::default(), words.iter());
+pub(super) fn parse(known: &str, words: &[String], stops: bool) -> Result<ParsedArgs, String> {
+    let known: Vec<_> = known.split_whitespace().map(parse_definition).collect();
+    let (mut parsed, mut words) = (ParsedArgs::default(), words.iter());
     while let Some(word) = words.next() {
-        let options: Vec<(Known<'_>, Option<String>)> = match word.strip_prefix('-') {
+        let options: Vec<(OptionDefinition<'_>, Option<String>)> = match word.strip_prefix('-') {
             Some("-") => break,
-            Some(long) if long.starts_with('-') => vec![long_one(&known, &long[1..])?],
-            Some(letters) if !letters.is_empty() => lettered(&known, letters)?,
+            Some(long) if long.starts_with('-') => vec![parse_long(&known, &long[1..])?],
+            Some(letters) if !letters.is_empty() => parse_short(&known, letters)?,
             _ => {
-                typed.words.push(word.clone());
+                parsed.positional.push(word.clone());
                 if stops {
                     break;
                 }
@@ -68,20 +68,23 @@ pub(super) fn parse(known: &str, words: &[String], stops: bool) -> Result<Typed,
                     words.next().ok_or_else(|| format!("option '{word}' requires an argument"))?.clone(),
                 );
             }
-            typed.options.push((option.name.to_owned(), value));
+            parsed.options.push((option.name.to_owned(), value));
         }
     }
-    typed.words.extend(words.cloned());
-    Ok(typed)
+    parsed.positional.extend(words.cloned());
+    Ok(parsed)
 }
 
-fn known_one(text: &str) -> Known<'_> {
+fn parse_definition(text: &str) -> OptionDefinition<'_> {
     let at = text.find([',', '=', ':']).unwrap_or(text.len());
     let mut rest = text[at..].chars();
-    Known { name: &text[..at], value: rest.next().unwrap_or(','), letter: rest.next() }
+    OptionDefinition { name: &text[..at], value: rest.next().unwrap_or(','), letter: rest.next() }
 }
 
-fn long_one<'a>(known: &[Known<'a>], word: &str) -> Result<(Known<'a>, Option<String>), String> {
+fn parse_long<'a>(
+    known: &[OptionDefinition<'a>],
+    word: &str,
+) -> Result<(OptionDefinition<'a>, Option<String>), String> {
     let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
     let mut found = known.iter().filter(|option| option.name.starts_with(name));
     let whole = known.iter().find(|option| option.name == name);
@@ -97,7 +100,10 @@ fn long_one<'a>(known: &[Known<'a>], word: &str) -> Result<(Known<'a>, Option<St
 }
 
 /// Parses a group of short options such as `hj12`, the last of which may have an attached value.
-fn lettered<'a>(known: &[Known<'a>], letters: &str) -> Result<Vec<(Known<'a>, Option<String>)>, String> {
+fn parse_short<'a>(
+    known: &[OptionDefinition<'a>],
+    letters: &str,
+) -> Result<Vec<(OptionDefinition<'a>, Option<String>)>, String> {
     let mut options = Vec::new();
     for (at, letter) in letters.char_indices() {
         let option = known.iter().find(|option| option.letter == Some(letter));
@@ -119,36 +125,36 @@ mod tests {
 
     const KNOWN: &str = "jobs=j job-name=J noheader,h exclusive: nice:n parsable, parsable2,P";
 
-    fn typed(line: &str, stops: bool) -> Result<Typed, String> {
+    fn typed(line: &str, stops: bool) -> Result<ParsedArgs, String> {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
         parse(KNOWN, &words, stops)
     }
 
     #[test]
-    fn options_stand_anywhere_and_may_be_shortened() {
+    fn options_can_be_interleaved_and_abbreviated() {
         let line = "12 --jobs=1,2 -hj 3 13 --noh --job-name x -Jy --exclusive -n5 --parsable -- -h";
-        let typed = typed(line, false).expect("options");
-        assert_eq!(typed.words, ["12", "13", "-h"]);
-        assert_eq!(typed.list("jobs"), ["1", "2", "3"]);
+        let parsed = typed(line, false).expect("options");
+        assert_eq!(parsed.positional, ["12", "13", "-h"]);
+        assert_eq!(parsed.list("jobs"), ["1", "2", "3"]);
         assert_eq!(
-            (typed.value("job-name"), typed.value("nice"), typed.value("exclusive")),
+            (parsed.value("job-name"), parsed.value("nice"), parsed.value("exclusive")),
             (Some("y"), Some("5"), None)
         );
-        assert!(typed.has("noheader") && typed.has("exclusive") && !typed.has("parsable2"));
-        assert_eq!(typed.others(&["jobs", "job-name", "nice"]).count(), 4);
+        assert!(parsed.has("noheader") && parsed.has("exclusive") && !parsed.has("parsable2"));
+        assert_eq!(parsed.except(&["jobs", "job-name", "nice"]).count(), 4);
     }
 
     #[test]
-    fn a_scripts_words_are_its_own() {
-        let typed = typed("-h script -j --what", true).expect("options");
+    fn arguments_after_script_are_not_parsed() {
+        let parsed = typed("-h script -j --what", true).expect("options");
         assert_eq!(
-            (typed.has("noheader"), typed.words),
+            (parsed.has("noheader"), parsed.positional),
             (true, ["script", "-j", "--what"].map(str::to_owned).into())
         );
     }
 
     #[test]
-    fn what_is_wrong_is_told_as_getopt_tells_it() {
+    fn error_messages_match_getopt() {
         for (line, why) in [
             ("tail -1", "invalid option -- '1'"),
             ("--none", "unrecognized option '--none'"),

@@ -1,13 +1,13 @@
 //! `sacct`: lists jobs, including finished ones. kosfs keeps no records of job steps, so `-X`, which hides
 //! them, has no effect.
 
-use super::cells::{Cell, Side};
-use super::entries::{Wanted, find};
-use super::fields::{Field, Look, by_account};
-use super::state::State;
-use super::{Said, options, users_of};
-use crate::cli::say;
-use crate::jobs::tree::Tree;
+use super::cells::{Alignment, ColumnFormat};
+use super::entries::{SlurmFilter, find};
+use super::fields::{Field, FieldFormatter, by_sacct_name};
+use super::state::SlurmState;
+use super::{SlurmResult, options, resolve_uids};
+use crate::cli::print_line;
+use crate::jobs::tree::JobsDir;
 
 const OPTIONS: &str = "accounts=A allclusters,L allocations,X allusers,a array, associations=x brief,b clusters=M completion,c \
     constraints=C delimiter= duplicates,D endtime=E env-vars, federation, file=f flags=F format=o group=g gid= groups= \
@@ -21,62 +21,62 @@ const WIDTH: usize = 10;
 const ID_WIDTH: usize = 12;
 const TIME_WIDTH: usize = 20;
 
-pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
-    let typed = options::parse(OPTIONS, words, false)?;
-    let usual = if typed.has("brief") { BRIEF } else { FORMAT };
-    let columns = columns(typed.value("format").unwrap_or(usual))?;
-    let mut users = typed.list("user");
-    users.extend(typed.list("uid"));
+pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
+    let parsed = options::parse(OPTIONS, words, false)?;
+    let usual = if parsed.has("brief") { BRIEF } else { FORMAT };
+    let columns = columns(parsed.value("format").unwrap_or(usual))?;
+    let mut users = parsed.list("user");
+    users.extend(parsed.list("uid"));
     // Show only the current user's jobs, unless users or job IDs were specified.
-    let is_own = users.is_empty() && !typed.has("allusers") && !typed.has("jobs");
-    let wanted = Wanted {
-        jobs: typed.list("jobs"),
-        uids: users_of(&users, is_own)?,
-        names: typed.list("name"),
-        states: typed.list("state"),
-        ended: true,
+    let is_own = users.is_empty() && !parsed.has("allusers") && !parsed.has("jobs");
+    let filter = SlurmFilter {
+        jobs: parsed.list("jobs"),
+        uids: resolve_uids(&users, is_own)?,
+        names: parsed.list("name"),
+        states: parsed.list("state"),
+        includes_finished: true,
     };
-    let (mut entries, _missing) = find(tree, &wanted)?;
-    entries.retain(|entry| entry.job.is_in_partition(tree, &typed.list("partition")));
-    let look = Look::new(tree);
-    let delimiter = typed.value("delimiter").unwrap_or("|");
-    let parsable = typed.has("parsable") || typed.has("parsable2");
+    let (mut entries, _missing) = find(tree, &filter)?;
+    entries.retain(|entry| entry.job.is_in_partition(tree, &parsed.list("partition")));
+    let formatter = FieldFormatter::new(tree);
+    let delimiter = parsed.value("delimiter").unwrap_or("|");
+    let parsable = parsed.has("parsable") || parsed.has("parsable2");
     let line = |value: &dyn Fn(Field, &'static str) -> String| {
         let values = columns.iter().map(|&(field, name, cell)| {
             let value = value(field, name);
-            if parsable { value } else { cell.of(&value) + " " }
+            if parsable { value } else { cell.render(&value) + " " }
         });
-        let end = if typed.has("parsable") { delimiter } else { "" };
+        let end = if parsed.has("parsable") { delimiter } else { "" };
         values.collect::<Vec<_>>().join(if parsable { delimiter } else { "" }) + end
     };
-    if !typed.has("noheader") {
-        say(line(&|_, name| name.to_owned()));
+    if !parsed.has("noheader") {
+        print_line(line(&|_, name| name.to_owned()));
         if !parsable {
-            say(line(&|field, name| "-".repeat(width(field, name))));
+            print_line(line(&|field, name| "-".repeat(width(field, name))));
         }
     }
     for entry in &entries {
-        say(line(&|field, _| match field {
-            Field::Nodes if entry.state == State::Pending => "None assigned".to_owned(),
-            _ => look.value(entry, field),
+        print_line(line(&|field, _| match field {
+            Field::Nodes if entry.state == SlurmState::Pending => "None assigned".to_owned(),
+            _ => formatter.value(entry, field),
         }));
     }
     Ok(())
 }
 
 /// Parses a list of column names with optional widths, such as `JobID,State%20`.
-fn columns(format: &str) -> Result<Vec<(Field, &'static str, Cell)>, String> {
+fn columns(format: &str) -> Result<Vec<(Field, &'static str, ColumnFormat)>, String> {
     let one = |word: &str| {
-        let (name, width_said) = word.split_once('%').unwrap_or((word, ""));
+        let (name, given_width) = word.split_once('%').unwrap_or((word, ""));
         let (field, name) =
-            by_account(name).ok_or_else(|| format!("error: Invalid field requested: \"{name}\""))?;
-        let side = if field == Field::Id { Side::Left } else { Side::Right };
-        let cell = match width_said.strip_prefix('-') {
-            Some(digits) => Cell::of_width(digits, Side::Left)?,
-            None => Cell::of_width(width_said, side)?,
+            by_sacct_name(name).ok_or_else(|| format!("error: Invalid field requested: \"{name}\""))?;
+        let side = if field == Field::Id { Alignment::Left } else { Alignment::Right };
+        let cell = match given_width.strip_prefix('-') {
+            Some(digits) => ColumnFormat::parse(digits, Alignment::Left)?,
+            None => ColumnFormat::parse(given_width, side)?,
         };
         let width = cell.width.or_else(|| Some(width(field, name)));
-        Ok((field, name, Cell { width, marks: true, ..cell }))
+        Ok((field, name, ColumnFormat { width, marks_truncation: true, ..cell }))
     };
     format.split(',').map(str::trim).filter(|word| !word.is_empty()).map(one).collect()
 }

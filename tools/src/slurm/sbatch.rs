@@ -1,11 +1,11 @@
 //! `sbatch`: submits a script and prints the job ID. Command-line options are appended to the script's header
 //! as `#SBATCH` lines, so that they override the script's own.
 
-use super::options::{self, Typed};
-use super::{Said, Why};
-use crate::cli::{Exit, Failure, say};
+use super::options::{self, ParsedArgs};
+use super::{SlurmError, SlurmResult};
+use crate::cli::{Exit, Failure, print_line};
 use crate::jobs::status::unix_seconds;
-use crate::jobs::tree::Tree;
+use crate::jobs::tree::JobsDir;
 use crate::jobs::{ps, submit, wait};
 use kos_core::job::spec::{self, Array, Spec};
 use kos_types::limits::JOB_SPEC_BYTES_MAX;
@@ -28,48 +28,48 @@ const OPTIONS: &str = "account=A acctg-freq= array=a batch= begin=b chdir=D clus
     spread-job, switches= thread-spec= threads-per-core= time=t time-min= tmp= use-min-nodes, verbose,v version,V wait,W \
     wait-all-nodes= wckey= wrap=";
 /// The options that `sbatch` handles itself instead of adding them to the script.
-const OWN: &[&str] = &["parsable", "quiet", "verbose", "wait", "wrap"];
+const LOCAL_OPTIONS: &[&str] = &["parsable", "quiet", "verbose", "wait", "wrap"];
 /// The header line added to every script. It grants network access, as Slurm does, and its comment marks the
 /// job for automatic removal.
 const MARK: &str = "#KOS --network=yes # sbatch";
 /// How long finished `sbatch` jobs are kept, since Slurm clients never remove them. The cleanup runs when a
-/// new job's ID is a multiple of `LOOKS_EACH`.
-const KEPT_SECS: u64 = 7 * 86_400;
-const LOOKS_EACH: u64 = 100;
+/// new job's ID is a multiple of `CLEANUP_EVERY`.
+const RETENTION_SECS: u64 = 7 * 86_400;
+const CLEANUP_EVERY: u64 = 100;
 
-pub(super) fn run(tree: &Tree, words: &[String]) -> Said<Exit> {
-    let typed = options::parse(OPTIONS, words, true)?;
-    let (name, script, mode) = script(&typed)?;
-    let text = with_options(&script, &name, &typed, &mount(tree))?;
-    let job = submit::submit(tree, Path::new(&dropped_as(&name)), text.as_bytes(), mode)?;
+pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<Exit> {
+    let parsed = options::parse(OPTIONS, words, true)?;
+    let (name, script, mode) = script(&parsed)?;
+    let text = with_options(&script, &name, &parsed, &mount(tree))?;
+    let job = submit::submit(tree, Path::new(&job_file_name(&name)), text.as_bytes(), mode)?;
     // Wait until the job is listed, so that an immediate `squeue` finds it.
     submit::await_listed(&job);
-    if typed.has("parsable") {
-        say(job.id);
-    } else if !typed.has("quiet") {
-        say(format_args!("Submitted batch job {}", job.id));
+    if parsed.has("parsable") {
+        print_line(job.id);
+    } else if !parsed.has("quiet") {
+        print_line(format_args!("Submitted batch job {}", job.id));
     }
-    if job.id % LOOKS_EACH == 0 {
+    if job.id % CLEANUP_EVERY == 0 {
         remove_old(tree)?;
     }
-    if typed.has("wait") { Ok(Exit::Job(wait::until_end(&[job])?)) } else { Ok(Exit::Done) }
+    if parsed.has("wait") { Ok(Exit::Job(wait::until_finished(&[job])?)) } else { Ok(Exit::Done) }
 }
 
 /// Returns the script's name, text and file mode. The script comes from `--wrap`, a file or stdin.
-fn script(typed: &Typed) -> Said<(String, String, u32)> {
-    let (name, mut text, mode) = match (typed.value("wrap"), typed.words.first()) {
+fn script(parsed: &ParsedArgs) -> SlurmResult<(String, String, u32)> {
+    let (name, mut text, mode) = match (parsed.value("wrap"), parsed.positional.first()) {
         (Some(_), Some(_)) => return Err("error: Script arguments not permitted with --wrap option".into()),
         (Some(line), None) => ("wrap".to_owned(), format!("#!/bin/sh\n{line}\n").into_bytes(), 0o666),
         (None, Some(path)) => {
             let path = Path::new(path);
-            let failed = |e: io::Error| Failure::at("read", path, &e);
+            let failed = |e: io::Error| Failure::io("read", path, &e);
             let file = File::open(path).map_err(failed)?;
             let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o777;
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             (name, read(file).map_err(failed)?, mode)
         }
         (None, None) => {
-            let failed = |e: io::Error| Failure::at("read", Path::new("/dev/stdin"), &e);
+            let failed = |e: io::Error| Failure::io("read", Path::new("/dev/stdin"), &e);
             ("sbatch".to_owned(), read(io::stdin()).map_err(failed)?, 0o666)
         }
     };
@@ -80,7 +80,7 @@ fn script(typed: &Typed) -> Said<(String, String, u32)> {
     if !text.ends_with(b"\n") {
         text.push(b'\n');
     }
-    let text = spec::plain(&text).map_err(|e| format!("error: {e}"))?.into_owned();
+    let text = spec::normalize(&text).map_err(|e| format!("error: {e}"))?.into_owned();
     let text = String::from_utf8(text).map_err(|_no| "error: the script is not UTF-8")?;
     Ok((name, text, mode))
 }
@@ -93,22 +93,22 @@ fn read(from: impl Read) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the canonical mount point, for comparison with the working directory.
-fn mount(tree: &Tree) -> PathBuf {
+fn mount(tree: &JobsDir) -> PathBuf {
     let dir = tree.dir.parent().unwrap_or(&tree.dir);
     fs::canonicalize(dir).unwrap_or_else(|_unknown| dir.to_owned())
 }
 
 /// Adds the command-line options to the script's header, along with Slurm's defaults for the job name and the
 /// output file.
-fn with_options(script: &str, name: &str, typed: &Typed, mount: &Path) -> Said<String> {
+fn with_options(script: &str, name: &str, parsed: &ParsedArgs, mount: &Path) -> SlurmResult<String> {
     let mut lines = vec![MARK.to_owned()];
-    for (option, value) in typed.others(OWN) {
+    for (option, value) in parsed.except(LOCAL_OPTIONS) {
         lines.push(match value {
-            Some(value) => line(&format!("{option}="), value)?,
+            Some(value) => directive(&format!("{option}="), value)?,
             None => format!("#SBATCH --{option}"),
         });
     }
-    for word in typed.words.iter().skip(1) {
+    for word in parsed.positional.iter().skip(1) {
         if word.contains(['"', '\n']) {
             return Err(format!(
                 "error: script argument {word:?} contains a double quote or a newline: put \
@@ -118,35 +118,37 @@ fn with_options(script: &str, name: &str, typed: &Typed, mount: &Path) -> Said<S
         }
         lines.push(format!("#KOS \"--args={word}\""));
     }
-    let asked = spec::parse(inserted(script, &lines).as_bytes()).map_err(|e| format!("error: {e}"))?;
-    if asked.name.is_none() {
-        lines.push(line("job-name=", name)?);
+    let requested =
+        spec::parse(append_to_header(script, &lines).as_bytes()).map_err(|e| format!("error: {e}"))?;
+    if requested.name.is_none() {
+        lines.push(directive("job-name=", name)?);
     }
-    let chdir = asked.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref());
-    let here = std::env::current_dir().unwrap_or_default();
-    let begins = chdir.map_or_else(|| here.clone(), |chdir| here.join(chdir));
+    let chdir = requested.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref());
+    let current_dir = std::env::current_dir().unwrap_or_default();
+    let work_dir = chdir.map_or_else(|| current_dir.clone(), |chdir| current_dir.join(chdir));
     // Jobs cannot write outside these directories. A job that starts elsewhere keeps its output in its own
     // job directory.
-    if ["mem", "home"].iter().any(|dir| begins.starts_with(mount.join(dir))) {
+    if ["mem", "home"].iter().any(|dir| work_dir.starts_with(mount.join(dir))) {
         // Escape `%`, so that the directory's path is not expanded as a filename pattern.
-        let dir = begins.to_string_lossy().replace('%', "%%");
-        for (option, file) in printed(&asked).into_iter().filter(|(_, file)| !file.starts_with('/')) {
-            lines.push(line(&format!("{option}="), &format!("{dir}/{file}"))?);
+        let dir = work_dir.to_string_lossy().replace('%', "%%");
+        for (option, file) in output_files(&requested).into_iter().filter(|(_, file)| !file.starts_with('/'))
+        {
+            lines.push(directive(&format!("{option}="), &format!("{dir}/{file}"))?);
         }
     }
-    Ok(inserted(script, &lines))
+    Ok(append_to_header(script, &lines))
 }
 
 /// Returns the job's `output` and `error` file patterns. Relative paths start at the job's working directory.
-fn printed(asked: &Spec) -> Vec<(&'static str, &str)> {
-    let is_one = asked.array == Array::ONE || asked.ranks.is_some();
-    let own = if is_one { "slurm-%j.out" } else { "slurm-%A_%a.out" };
-    let output = Some(("output", asked.output.as_deref().unwrap_or(own)));
-    output.into_iter().chain(asked.error.as_deref().map(|error| ("error", error))).collect()
+fn output_files(requested: &Spec) -> Vec<(&'static str, &str)> {
+    let is_single = requested.array == Array::ONE || requested.ranks.is_some();
+    let own = if is_single { "slurm-%j.out" } else { "slurm-%A_%a.out" };
+    let output = Some(("output", requested.output.as_deref().unwrap_or(own)));
+    output.into_iter().chain(requested.error.as_deref().map(|error| ("error", error))).collect()
 }
 
 /// Formats an option as a quoted `#SBATCH` line.
-fn line(option: &str, value: &str) -> Result<String, Why> {
+fn directive(option: &str, value: &str) -> Result<String, SlurmError> {
     let quote = if value.contains('"') { '\'' } else { '"' };
     if value.contains('\n') || value.contains(quote) {
         return Err(format!(
@@ -158,7 +160,7 @@ fn line(option: &str, value: &str) -> Result<String, Why> {
 }
 
 /// Inserts `lines` at the end of the script's comment header, where they override earlier options.
-fn inserted(script: &str, lines: &[String]) -> String {
+fn append_to_header(script: &str, lines: &[String]) -> String {
     let is_head = |line: &&str| line.trim().is_empty() || line.trim_start().starts_with('#');
     let end: usize = script.split_inclusive('\n').take_while(is_head).map(str::len).sum();
     [&script[..end], &lines.join("\n"), "\n", &script[end..]].concat()
@@ -166,29 +168,29 @@ fn inserted(script: &str, lines: &[String]) -> String {
 
 /// Returns a valid job file name for the script. Numeric names are reserved for job IDs, and temporary-file
 /// names do not create jobs.
-fn dropped_as(name: &str) -> String {
+fn job_file_name(name: &str) -> String {
     let is_plain = !name.starts_with('.') && !["~", ".tmp", ".part"].iter().any(|end| name.ends_with(end));
     let is_number = name.bytes().all(|byte| byte.is_ascii_digit());
     if is_plain && !is_number { name.to_owned() } else { format!("sbatch{name}.sh") }
 }
 
-/// Removes the current user's `sbatch` jobs that finished more than `KEPT_SECS` ago.
-fn remove_old(tree: &Tree) -> Said {
+/// Removes the current user's `sbatch` jobs that finished more than `RETENTION_SECS` ago.
+fn remove_old(tree: &JobsDir) -> SlurmResult {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let mut ended = ps::own(tree, geteuid().as_raw(), true)?;
+    let mut ended = ps::owned_by(tree, geteuid().as_raw(), true)?;
     ended.sort_unstable();
     for job in ended.into_iter().map(|id| tree.job(id)) {
         // Another process may have removed the job.
         let Ok(status) = job.status() else { continue };
         let is_old = |key: &str| {
             let at = status.0.get(key).and_then(|at| unix_seconds(at.as_str()?));
-            at.is_none_or(|at| now.saturating_sub(at) > KEPT_SECS)
+            at.is_none_or(|at| now.saturating_sub(at) > RETENTION_SECS)
         };
         if !is_old("submitted") {
             break;
         }
         if is_old("ended") && job.read("spec").is_ok_and(|text| text.lines().any(|line| line == MARK)) {
-            fs::remove_dir_all(&job.dir).map_err(|e| Failure::at("remove", &job.dir, &e))?;
+            fs::remove_dir_all(&job.dir).map_err(|e| Failure::io("remove", &job.dir, &e))?;
         }
     }
     Ok(())
@@ -200,8 +202,9 @@ mod tests {
 
     fn text(script: &str, words: &[&str]) -> Result<Spec, String> {
         let words: Vec<_> = words.iter().map(|&word| word.to_owned()).collect();
-        let typed = options::parse(OPTIONS, &words, true)?;
-        let text = with_options(script, "job.sh", &typed, Path::new("/none")).map_err(|Why(why)| why)?;
+        let parsed = options::parse(OPTIONS, &words, true)?;
+        let text =
+            with_options(script, "job.sh", &parsed, Path::new("/none")).map_err(|SlurmError(why)| why)?;
         assert!(text.contains("\necho\n"), "{text}");
         Ok(spec::parse(text.as_bytes()).expect("a script"))
     }
@@ -209,7 +212,7 @@ mod tests {
     const SCRIPT: &str = "#!/bin/sh\n#SBATCH -t 5 -J 'a b'\n\n# words\necho\n#SBATCH -t 7\n";
 
     #[test]
-    fn what_is_typed_counts_more_than_what_the_script_says() {
+    fn command_line_overrides_script_header() {
         let spec = text(SCRIPT, &["-n2", "--time", "6", "--exclusive", "x.sh", "a b", "--c"]).expect("good");
         assert_eq!((spec.time_secs, spec.cpus, spec.name.as_deref()), (Some(360), Some(2), Some("a b")));
         assert_eq!((spec.args, spec.network), (vec!["a b".to_owned(), "--c".to_owned()], true));
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_refused_with_the_reason() {
+    fn invalid_options_are_refused_with_reason() {
         assert!(text(SCRIPT, &["--nodelist=x", "x.sh"]).is_err_and(|why| why.contains("nodelist")));
         assert!(
             text(SCRIPT, &["-J", "a\nb", "x.sh"]).is_err_and(|why| why.contains("cannot contain a newline"))
@@ -230,11 +233,11 @@ mod tests {
     }
 
     #[test]
-    fn files_are_dropped_under_names_that_make_jobs() {
-        for (name, dropped) in
+    fn reserved_file_names_are_rewritten() {
+        for (name, expected) in
             [("a.sh", "a.sh"), (".command.run", "sbatch.command.run.sh"), ("12", "sbatch12.sh")]
         {
-            assert_eq!(dropped_as(name), dropped);
+            assert_eq!(job_file_name(name), expected);
         }
     }
 }

@@ -1,12 +1,12 @@
 //! `scancel`: cancels jobs and array tasks. Cancelling a job that has already finished is not an error.
 
-use super::entries::{Entry, Wanted, find};
-use super::options::{self, Typed};
-use super::state::State;
-use super::{PARTITION, Said, complain, users_of};
-use crate::cli::say;
+use super::entries::{SlurmEntry, SlurmFilter, find};
+use super::options::{self, ParsedArgs};
+use super::state::SlurmState;
+use super::{PARTITION, SlurmResult, print_slurm_error, resolve_uids};
+use crate::cli::print_line;
 use crate::jobs::CANCEL;
-use crate::jobs::tree::Tree;
+use crate::jobs::tree::JobsDir;
 
 const OPTIONS: &str = "account=A batch,b clusters=M ctld, full,f help, hurry,H interactive,i jobname=n name= me, nodelist=w \
     partition=p qos=q quiet,Q reservation=R signal=s state=t user=u verbose,v version,V wckey=";
@@ -15,89 +15,95 @@ const USAGE: &str =
     "Usage: scancel [-i] [-n NAME] [-p PARTITION] [-t STATE] [-u USER] [--me] [-w NODE,...] [JOB[_TASK]...]";
 
 /// Refuses every filter that cannot be evaluated, because ignoring it would cancel too many jobs.
-fn refuse_unsupported(typed: &Typed) -> Said {
-    if let Some(name) = ["account", "qos", "reservation", "wckey"].into_iter().find(|name| typed.has(name)) {
+fn refuse_unsupported(parsed: &ParsedArgs) -> SlurmResult {
+    if let Some(name) = ["account", "qos", "reservation", "wckey"].into_iter().find(|name| parsed.has(name)) {
         return Err(format!("error: --{name} is not supported; no job was cancelled").into());
     }
     let filters = ["clusters", "jobname", "name", "nodelist", "partition", "state", "user"];
-    if let Some(name) = filters.into_iter().find(|name| typed.has(name) && typed.list(name).is_empty()) {
+    if let Some(name) = filters.into_iter().find(|name| parsed.has(name) && parsed.list(name).is_empty()) {
         return Err(format!("error: --{name} is empty; no job was cancelled").into());
     }
-    if typed.list("clusters").iter().any(|cluster| !["all", PARTITION].contains(cluster)) {
+    if parsed.list("clusters").iter().any(|cluster| !["all", PARTITION].contains(cluster)) {
         return Err(
             format!("error: --clusters: the only cluster is {PARTITION}; no job was cancelled").into()
         );
     }
-    if typed.list("nodelist").iter().any(|node| node.contains(['[', '/'])) {
+    if parsed.list("nodelist").iter().any(|node| node.contains(['[', '/'])) {
         return Err("error: --nodelist takes names separated by commas, not ranges or files".into());
     }
     Ok(())
 }
 
 /// Asks on standard input. Any answer but yes, and the end of the input, keeps the job.
-fn confirms(job: &str) -> Said<bool> {
-    say(format_args!("Cancel job_id={job} [y/n]?"));
+fn confirms(job: &str) -> SlurmResult<bool> {
+    print_line(format_args!("Cancel job_id={job} [y/n]?"));
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).map_err(|e| format!("error: cannot read the answer: {e}"))?;
     Ok(["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str()))
 }
 
-pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
-    let typed = options::parse(OPTIONS, words, false)?;
-    if typed.has("help") {
-        say(USAGE);
+pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
+    let parsed = options::parse(OPTIONS, words, false)?;
+    if parsed.has("help") {
+        print_line(USAGE);
         return Ok(());
     }
-    refuse_unsupported(&typed)?;
-    let (partitions, nodes) = (typed.list("partition"), typed.list("nodelist"));
-    let mut names = typed.list("name");
-    names.extend(typed.list("jobname"));
-    let jobs: Vec<_> = typed.words.iter().flat_map(|word| word.split(',')).collect();
-    let (users, states) = (typed.list("user"), typed.list("state"));
+    refuse_unsupported(&parsed)?;
+    let (partitions, nodes) = (parsed.list("partition"), parsed.list("nodelist"));
+    let mut names = parsed.list("name");
+    names.extend(parsed.list("jobname"));
+    let jobs: Vec<_> = parsed.positional.iter().flat_map(|word| word.split(',')).collect();
+    let (users, states) = (parsed.list("user"), parsed.list("state"));
     let is_nothing = [&jobs, &names, &users, &states, &partitions, &nodes].iter().all(|list| list.is_empty())
-        && !typed.has("me");
+        && !parsed.has("me");
     if is_nothing {
         return Err("error: No job identification provided".into());
     }
-    let wanted = Wanted { jobs, uids: users_of(&users, typed.has("me"))?, names, states, ended: false };
-    let (mut entries, missing) = find(tree, &wanted)?;
-    let runs_there = |entry: &Entry| {
-        entry.state == State::Running && entry.node.as_deref().is_some_and(|node| nodes.contains(&node))
+    let filter = SlurmFilter {
+        jobs,
+        uids: resolve_uids(&users, parsed.has("me"))?,
+        names,
+        states,
+        includes_finished: false,
+    };
+    let (mut entries, missing) = find(tree, &filter)?;
+    let runs_there = |entry: &SlurmEntry| {
+        entry.state == SlurmState::Running && entry.node.as_deref().is_some_and(|node| nodes.contains(&node))
     };
     entries.retain(|entry| {
         (nodes.is_empty() || runs_there(entry)) && entry.job.is_in_partition(tree, &partitions)
     });
-    let signal = typed.value("signal").map_or("TERM", |signal| signal.trim_start_matches("SIG"));
+    let signal = parsed.value("signal").map_or("TERM", |signal| signal.trim_start_matches("SIG"));
     if !["TERM", "KILL", "15", "9"].contains(&signal) {
         return Err(format!(
             "error: --signal={signal} is not supported: scancel can only end jobs, with TERM and then KILL"
         )
         .into());
     }
-    let mut told = Vec::new();
+    let mut sent = Vec::new();
     for entry in &entries {
         let id = entry.job.status.count("id");
         // Cancel a whole array with one command instead of one per task.
-        let is_whole = wanted.states.is_empty()
+        let is_whole = filter.states.is_empty()
             && nodes.is_empty()
-            && (wanted.jobs.is_empty() || wanted.jobs.iter().any(|job| job.parse() == Ok(id)));
-        let order = match entry.task {
+            && (filter.jobs.is_empty() || filter.jobs.iter().any(|job| job.parse() == Ok(id)));
+        let command = match entry.task {
             Some(_) if !is_whole => {
                 format!("{CANCEL} {}", entry.number - entry.job.status.count("first_task_id"))
             }
             _ => CANCEL.to_owned(),
         };
-        if !told.contains(&(id, order.clone())) {
+        if !sent.contains(&(id, command.clone())) {
             let name = if is_whole { id.to_string() } else { entry.id() };
-            if !typed.has("interactive") || confirms(&name)? {
-                tree.job(id).write(&order)?;
+            if !parsed.has("interactive") || confirms(&name)? {
+                tree.job(id).write_ctl(&command)?;
             }
-            told.push((id, order));
+            sent.push((id, command));
         }
     }
     let unknown = |id: &&str| format!("error: Kill job error on job id {id}: Invalid job id specified");
     let Some((last, others)) = missing.split_last() else { return Ok(()) };
-    others.iter().for_each(|id| complain("scancel", &unknown(id)));
+    others.iter().for_each(|id| print_slurm_error("scancel", &unknown(id)));
     Err(unknown(last).into())
 }
 

@@ -1,9 +1,9 @@
 //! `sinfo`: shows the only partition and its workers.
 
-use super::cells::{parts, unknown};
-use super::{PARTITION, Said, options};
-use crate::cli::{Failure, say};
-use crate::jobs::tree::Tree;
+use super::cells::{parse_format, unsupported_field};
+use super::{PARTITION, SlurmResult, options};
+use crate::cli::{Failure, print_line};
+use crate::jobs::tree::JobsDir;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,38 +15,38 @@ const FORMAT: &str = "%9P %5a %.10l %.6D %6t %N";
 
 /// The workers that are in the same Slurm state.
 #[derive(Default)]
-struct Group {
+struct WorkerGroup {
     names: Vec<String>,
     cores: u64,
 }
 
-pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
-    let typed = options::parse(OPTIONS, words, false)?;
-    if typed.value("Format").is_some() {
+pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
+    let parsed = options::parse(OPTIONS, words, false)?;
+    if parsed.value("Format").is_some() {
         return Err("error: --Format is not supported: choose columns with -o, such as -o %P".into());
     }
-    let format = typed.value("format").unwrap_or(FORMAT);
+    let format = parsed.value("format").unwrap_or(FORMAT);
     let groups = groups(tree)?;
-    if !typed.has("noheader") {
-        say(line(format, heading)?);
+    if !parsed.has("noheader") {
+        print_line(line(format, heading)?);
     }
     let mut lines = Vec::new();
     for (state, group) in groups {
         let line = line(format, |letter| value(letter, state, &group))?;
         // Print identical lines only once.
         if !lines.contains(&line) {
-            say(&line);
+            print_line(&line);
             lines.push(line);
         }
     }
     Ok(())
 }
 
-fn groups(tree: &Tree) -> Said<BTreeMap<&'static str, Group>> {
+fn groups(tree: &JobsDir) -> SlurmResult<BTreeMap<&'static str, WorkerGroup>> {
     let path = tree.dir.join("../sys/status");
-    let text = fs::read_to_string(&path).map_err(|e| Failure::at("read", &path, &e))?;
+    let text = fs::read_to_string(&path).map_err(|e| Failure::io("read", &path, &e))?;
     let status: Value = serde_json::from_str(&text).map_err(|e| format!("error: {}: {e}", path.display()))?;
-    let mut groups = BTreeMap::<_, Group>::new();
+    let mut groups = BTreeMap::<_, WorkerGroup>::new();
     for worker in status["workers"].as_array().into_iter().flatten() {
         let (slots, busy) = (worker["slots"].as_u64().unwrap_or(0), worker["busy"].as_u64().unwrap_or(0));
         let state = match worker["state"].as_str() {
@@ -77,7 +77,7 @@ fn heading(letter: char) -> Option<String> {
     Some(heading.to_owned())
 }
 
-fn value(letter: char, state: &str, group: &Group) -> Option<String> {
+fn value(letter: char, state: &str, group: &WorkerGroup) -> Option<String> {
     Some(match letter {
         // The asterisk marks the default partition.
         'P' => format!("{PARTITION}*"),
@@ -100,10 +100,10 @@ fn value(letter: char, state: &str, group: &Group) -> Option<String> {
 }
 
 fn line(format: &str, value: impl Fn(char) -> Option<String>) -> Result<String, String> {
-    parts(format)?.into_iter().try_fold(String::new(), |mut line, (text, field)| {
+    parse_format(format)?.into_iter().try_fold(String::new(), |mut line, (text, field)| {
         line += text;
         if let Some((letter, cell)) = field {
-            line += &cell.of(&value(letter).ok_or_else(|| unknown(letter))?);
+            line += &cell.render(&value(letter).ok_or_else(|| unsupported_field(letter))?);
         }
         Ok(line)
     })

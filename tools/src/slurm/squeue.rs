@@ -1,11 +1,11 @@
 //! `squeue`: lists unfinished jobs. With `-t`, it can also list recently finished jobs.
 
-use super::cells::{Cell, Part, Side, parts, unknown};
-use super::entries::{Wanted, find};
-use super::fields::{Field, Look, at, by_letter, by_name};
-use super::{Said, options, users_of};
-use crate::cli::say;
-use crate::jobs::tree::Tree;
+use super::cells::{Alignment, ColumnFormat, FormatPart, parse_format, unsupported_field};
+use super::entries::{SlurmFilter, find};
+use super::fields::{Field, FieldFormatter, by_letter, by_name, timestamp};
+use super::{SlurmResult, options, resolve_uids};
+use crate::cli::print_line;
+use crate::jobs::tree::JobsDir;
 
 const OPTIONS: &str = "account=A all,a array,r array-unique, clusters=M cluster= Format=O format=o federation, help, hide, \
     iterate=i jobs=j licenses=L local, long,l me, name=n noconvert, noheader,h nodelist=w partition=p priority,P qos=q \
@@ -13,74 +13,76 @@ const OPTIONS: &str = "account=A all,a array,r array-unique, clusters=M cluster=
 const FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const WIDTH: usize = 20;
 /// How long a finished job remains visible to `squeue -t`.
-const KEPT_SECS: u64 = 3600;
+const FINISHED_VISIBLE_SECS: u64 = 3600;
 
 /// Literal text, optionally followed by a field with its heading and column format.
 struct Column {
     text: String,
-    field: Option<(Field, String, Cell)>,
+    field: Option<(Field, String, ColumnFormat)>,
 }
 
-pub(super) fn run(tree: &Tree, words: &[String]) -> Said {
-    let typed = options::parse(OPTIONS, words, false)?;
-    let columns = match typed.value("Format") {
-        Some(names) => named(names)?,
-        None => lettered(typed.value("format").unwrap_or(FORMAT))?,
+pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
+    let parsed = options::parse(OPTIONS, words, false)?;
+    let columns = match parsed.value("Format") {
+        Some(names) => parse_long_format(names)?,
+        None => parse_short_format(parsed.value("format").unwrap_or(FORMAT))?,
     };
-    let mut users = typed.list("user");
-    users.extend(typed.list("users"));
-    let mut states = typed.list("states");
-    states.extend(typed.list("state"));
-    let wanted = Wanted {
-        jobs: typed.list("jobs"),
-        uids: users_of(&users, typed.has("me"))?,
-        names: typed.list("name"),
-        ended: !states.is_empty(),
+    let mut users = parsed.list("user");
+    users.extend(parsed.list("users"));
+    let mut states = parsed.list("states");
+    states.extend(parsed.list("state"));
+    let filter = SlurmFilter {
+        jobs: parsed.list("jobs"),
+        uids: resolve_uids(&users, parsed.has("me"))?,
+        names: parsed.list("name"),
+        includes_finished: !states.is_empty(),
         states,
     };
-    let (mut entries, missing) = find(tree, &wanted)?;
+    let (mut entries, missing) = find(tree, &filter)?;
     if !missing.is_empty() && entries.is_empty() {
         return Err("slurm_load_jobs error: Invalid job id specified".into());
     }
-    let look = Look::new(tree);
-    entries
-        .retain(|entry| at(entry, "ended").is_none_or(|ended| look.now.saturating_sub(ended) <= KEPT_SECS));
-    entries.retain(|entry| entry.job.is_in_partition(tree, &typed.list("partition")));
-    if !typed.has("noheader") {
-        say(line(&columns, |_, heading| heading.to_owned()));
+    let formatter = FieldFormatter::new(tree);
+    entries.retain(|entry| {
+        timestamp(entry, "ended")
+            .is_none_or(|ended| formatter.now.saturating_sub(ended) <= FINISHED_VISIBLE_SECS)
+    });
+    entries.retain(|entry| entry.job.is_in_partition(tree, &parsed.list("partition")));
+    if !parsed.has("noheader") {
+        print_line(line(&columns, |_, heading| heading.to_owned()));
     }
     for entry in &entries {
-        say(line(&columns, |field, _| look.value(entry, field)));
+        print_line(line(&columns, |field, _| formatter.value(entry, field)));
     }
     Ok(())
 }
 
 fn line(columns: &[Column], value: impl Fn(Field, &str) -> String) -> String {
-    let cell = |(field, heading, cell): &(Field, String, Cell)| cell.of(&value(*field, heading));
+    let cell = |(field, heading, cell): &(Field, String, ColumnFormat)| cell.render(&value(*field, heading));
     let column = |column: &Column| column.text.clone() + &column.field.as_ref().map(cell).unwrap_or_default();
     columns.iter().map(column).collect()
 }
 
 /// Parses a `-o` format such as `%i %.9P`.
-fn lettered(format: &str) -> Result<Vec<Column>, String> {
-    let column = |(text, field): Part<'_>| {
+fn parse_short_format(format: &str) -> Result<Vec<Column>, String> {
+    let column = |(text, field): FormatPart<'_>| {
         let named = |(letter, cell)| {
-            let (field, heading) = by_letter(letter).ok_or_else(|| unknown(letter))?;
+            let (field, heading) = by_letter(letter).ok_or_else(|| unsupported_field(letter))?;
             Ok::<_, String>((field, heading.to_owned(), cell))
         };
         Ok(Column { text: text.to_owned(), field: field.map(named).transpose()? })
     };
-    parts(format)?.into_iter().map(column).collect()
+    parse_format(format)?.into_iter().map(column).collect()
 }
 
 /// Parses a `-O` format such as `JobArrayID:10,State`. The default column width is 20.
-fn named(names: &str) -> Result<Vec<Column>, String> {
+fn parse_long_format(names: &str) -> Result<Vec<Column>, String> {
     let one = |name: &str| {
         let (name, width) = name.split_once(':').unwrap_or((name, ""));
         let field =
             by_name(name).ok_or_else(|| format!("error: Invalid job format specification: {name}"))?;
-        let cell = Cell { width: Some(WIDTH), ..Cell::default() };
-        let cell = if width.is_empty() { cell } else { Cell::of_width(width, Side::Left)? };
+        let cell = ColumnFormat { width: Some(WIDTH), ..ColumnFormat::default() };
+        let cell = if width.is_empty() { cell } else { ColumnFormat::parse(width, Alignment::Left)? };
         Ok(Column { text: String::new(), field: Some((field, name.to_ascii_uppercase(), cell)) })
     };
     names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(one).collect()
@@ -96,32 +98,32 @@ mod tests {
 
     #[test]
     fn formats_have_widths_and_text_between_them() {
-        assert_eq!(headed(lettered("%T %B")), "STATE EXEC_HOST");
-        assert_eq!(headed(lettered("<%.4t|%6t|%3i>")), "<  ST|ST    |JOB>");
+        assert_eq!(headed(parse_short_format("%T %B")), "STATE EXEC_HOST");
+        assert_eq!(headed(parse_short_format("<%.4t|%6t|%3i>")), "<  ST|ST    |JOB>");
     }
 
     #[test]
-    fn names_make_columns_of_twenty() {
-        assert_eq!(headed(named("jobid:8,State")), "JOBID   STATE               ");
-        assert_eq!(headed(named("JobID:.8")), "   JOBID");
+    fn long_format_defaults_to_width_20() {
+        assert_eq!(headed(parse_long_format("jobid:8,State")), "JOBID   STATE               ");
+        assert_eq!(headed(parse_long_format("JobID:.8")), "   JOBID");
     }
 
     #[test]
-    fn jobs_are_named_as_clients_name_them() {
+    fn all_spellings_of_jobs_option_parse() {
         for words in ["-h -j 12 -o %T", "--noheader --job 12", "-hj12", "--jobs=12"] {
             let words: Vec<_> = words.split(' ').map(str::to_owned).collect();
-            let typed = options::parse(OPTIONS, &words, false).expect("options");
-            assert_eq!((typed.list("jobs"), typed.words.len()), (vec!["12"], 0), "{words:?}");
+            let parsed = options::parse(OPTIONS, &words, false).expect("options");
+            assert_eq!((parsed.list("jobs"), parsed.positional.len()), (vec!["12"], 0), "{words:?}");
         }
     }
 
     #[test]
-    fn what_is_not_known_is_told() {
+    fn invalid_formats_are_refused() {
         assert!(
-            lettered("%?").is_err()
-                && lettered("%").is_err()
-                && named("x").is_err()
-                && named("State:x").is_err()
+            parse_short_format("%?").is_err()
+                && parse_short_format("%").is_err()
+                && parse_long_format("x").is_err()
+                && parse_long_format("State:x").is_err()
         );
     }
 }

@@ -2,7 +2,7 @@
 
 /// The Slurm state of a job or task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum SlurmState {
     Pending,
     Running,
     Completed,
@@ -13,13 +13,13 @@ pub(super) enum State {
     NodeFail,
 }
 
-impl State {
+impl SlurmState {
     /// Converts a state and reason from a job's `status` or `tasks` file. A suspended job is reported as
     /// running or pending, because clients treat `SUSPENDED` as finished.
-    pub(super) fn of(state: &str, reason: &str, has_begun: bool) -> Self {
+    pub(super) fn from_job(state: &str, reason: &str, has_started: bool) -> Self {
         match state {
             "running" => Self::Running,
-            "suspended" if has_begun => Self::Running,
+            "suspended" if has_started => Self::Running,
             "done" => Self::Completed,
             "failed" if reason == "its time was over" => Self::Timeout,
             "failed" if reason.starts_with("used more than its ") && reason.ends_with(" of memory") => {
@@ -46,7 +46,7 @@ impl State {
         }
     }
 
-    pub(super) fn is_called(self, name: &str) -> bool {
+    pub(super) fn matches_name(self, name: &str) -> bool {
         let (long, short) = self.names();
         [long, short].iter().any(|own| own.eq_ignore_ascii_case(name)) || name.eq_ignore_ascii_case("all")
     }
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_end_has_its_name() {
+    fn job_states_map_to_slurm_names() {
         for (state, reason, name) in [
             ("done", "-", "CD"),
             ("failed", "", "F"),
@@ -82,18 +82,21 @@ mod tests {
             ("cancelled", "cancelled before it began", "CA"),
             ("lost", "its worker ended", "NF"),
         ] {
-            let state = State::of(state, reason, true);
+            let state = SlurmState::from_job(state, reason, true);
             assert!(state.names().1 == name && state.is_ended(), "{name}: {state:?}");
         }
-        assert_eq!(["new", "ready", "waiting"].map(|state| State::of(state, "", false)), [State::Pending; 3]);
         assert_eq!(
-            [true, false].map(|begun| State::of("suspended", "", begun)),
-            [State::Running, State::Pending]
+            ["new", "ready", "waiting"].map(|state| SlurmState::from_job(state, "", false)),
+            [SlurmState::Pending; 3]
+        );
+        assert_eq!(
+            [true, false].map(|begun| SlurmState::from_job("suspended", "", begun)),
+            [SlurmState::Running, SlurmState::Pending]
         );
         assert!(
-            State::Timeout.is_called("timeout")
-                && State::Timeout.is_called("to")
-                && !State::Failed.is_called("fail")
+            SlurmState::Timeout.matches_name("timeout")
+                && SlurmState::Timeout.matches_name("to")
+                && !SlurmState::Failed.matches_name("fail")
         );
     }
 }

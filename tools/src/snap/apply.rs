@@ -1,10 +1,10 @@
 //! Applies the operations of a snapshot stream to the destination directory. Symbolic links in paths are
 //! never followed, so a stream cannot modify anything outside that directory.
 
-use super::attributes::{self, by_descriptor, let_owner_in};
+use super::attributes::{self, by_descriptor, grant_owner_access};
 use super::bytes;
-use super::stream::Op;
-use kos_types::gone;
+use super::stream::StreamOp;
+use kos_types::ignore_not_found;
 use rustix::fs::{CWD, FallocateFlags, FileType, Mode, OFlags, fallocate, mknodat, open, openat};
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
@@ -18,24 +18,24 @@ use std::path::{Path, PathBuf};
 const UNSYNCED_MAX: usize = 256;
 
 /// A directory entry, addressed through an open descriptor of its parent directory.
-struct Name {
+struct ResolvedEntry {
     _dir: File,
     dir: PathBuf,
     path: PathBuf,
 }
 
 /// The file that the stream's data operations currently apply to.
-struct Current {
-    name: Name,
+struct CurrentFile {
+    name: ResolvedEntry,
     /// Opened at the first modification, so that a file that was only renamed stays sealed.
     writer: Option<File>,
 }
 
-pub(super) struct Target {
+pub(super) struct ReceiveTarget {
     top: File,
     /// The temporary directory in `top` that holds inodes while they are being renamed or linked.
-    held: PathBuf,
-    current: Option<Current>,
+    holding_dir: PathBuf,
+    current: Option<CurrentFile>,
     /// The files that await a sync. They are open read-only, because a file that is open for writing cannot
     /// be sealed.
     unsynced: Vec<File>,
@@ -55,18 +55,18 @@ fn make_dir(path: &Path) -> io::Result<()> {
         {
             Ok(())
         }
-        made => made,
+        result => result,
     }
 }
 
 /// Creates an entry at `path` with the given function, replacing any file left there by an interrupted
 /// transfer.
-fn make(path: &Path, make: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+fn create_or_replace(path: &Path, make: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
     match make(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             fs::remove_file(path).and_then(|()| make(path))
         }
-        made => made,
+        result => result,
     }
 }
 
@@ -77,11 +77,11 @@ fn open_file(path: &Path, how: OFlags) -> io::Result<File> {
     if file.metadata()?.is_file() { Ok(file) } else { Err(refused("it is not a regular file")) }
 }
 
-impl Target {
+impl ReceiveTarget {
     /// `top` is the destination directory, and `held` is an unused name in it for the temporary directory.
     pub(super) fn new(top: File, held: &str) -> Self {
         Self {
-            held: by_descriptor(&top).join(held),
+            holding_dir: by_descriptor(&top).join(held),
             top,
             current: None,
             unsynced: Vec::new(),
@@ -89,10 +89,10 @@ impl Target {
         }
     }
 
-    fn name(&self, below: &[u8]) -> io::Result<Name> {
+    fn resolve(&self, relative: &[u8]) -> io::Result<ResolvedEntry> {
         let mut dir = self.top.try_clone()?;
-        let mut names: Vec<&[u8]> = below.split(|byte| *byte == b'/').collect();
-        if !below.is_empty() && names.iter().any(|name| matches!(*name, b"" | b"." | b"..")) {
+        let mut names: Vec<&[u8]> = relative.split(|byte| *byte == b'/').collect();
+        if !relative.is_empty() && names.iter().any(|name| matches!(*name, b"" | b"." | b"..")) {
             return Err(refused("the stream contains a path outside of the directory"));
         }
         let last = names.pop().filter(|last| !last.is_empty()).unwrap_or(b".");
@@ -101,82 +101,90 @@ impl Target {
             dir = openat(&dir, name, how, Mode::empty())?.into();
         }
         let path = by_descriptor(&dir);
-        Ok(Name { path: path.join(OsStr::from_bytes(last)), dir: path.join("."), _dir: dir })
+        Ok(ResolvedEntry { path: path.join(OsStr::from_bytes(last)), dir: path.join("."), _dir: dir })
     }
 
     /// Resolves a path that is about to be created or removed, and makes its parent directory writable.
-    fn changing(&self, below: &[u8]) -> io::Result<Name> {
-        let name = self.name(below)?;
-        let_owner_in(&name.dir).map(|()| name)
+    fn resolve_for_change(&self, relative: &[u8]) -> io::Result<ResolvedEntry> {
+        let name = self.resolve(relative)?;
+        grant_owner_access(&name.dir).map(|()| name)
     }
 
     /// Applies one operation with its payload `data`. The last argument is the offset up to which the current
     /// file has already been received.
-    pub(super) fn apply(&mut self, op: &Op, data: &[u8], came: u64) -> io::Result<()> {
+    pub(super) fn apply(&mut self, op: &StreamOp, data: &[u8], received_bytes: u64) -> io::Result<()> {
         match op {
-            Op::Hold(path, number) => self.hold(path, *number),
-            Op::Remove(path) => {
-                gone(self.changing(path).and_then(|name| match fs::remove_file(&name.path) {
+            StreamOp::Hold(path, number) => self.hold(path, *number),
+            StreamOp::Remove(path) => ignore_not_found(self.resolve_for_change(path).and_then(|name| {
+                match fs::remove_file(&name.path) {
                     Err(error) if error.kind() == io::ErrorKind::IsADirectory => fs::remove_dir(&name.path),
                     removed => removed,
-                }))
+                }
+            })),
+            StreamOp::Place(path, number) => self.place(path, *number),
+            StreamOp::Link(path, first) => {
+                let first = self.resolve(first)?;
+                create_or_replace(&self.resolve_for_change(path)?.path, |path| {
+                    fs::hard_link(&first.path, path)
+                })
             }
-            Op::Place(path, number) => self.place(path, *number),
-            Op::Link(path, first) => {
-                let first = self.name(first)?;
-                make(&self.changing(path)?.path, |path| fs::hard_link(&first.path, path))
-            }
-            Op::Directory(path) => make_dir(&self.changing(path)?.path),
-            Op::Symlink(path, to) => {
-                make(&self.changing(path)?.path, |path| symlink(OsStr::from_bytes(to), path))
-            }
-            Op::Special(path, mode, device) => make(&self.changing(path)?.path, |path| {
-                Ok(mknodat(CWD, path, FileType::from_raw_mode(*mode), Mode::RUSR | Mode::WUSR, *device)?)
+            StreamOp::Directory(path) => make_dir(&self.resolve_for_change(path)?.path),
+            StreamOp::Symlink(path, to) => create_or_replace(&self.resolve_for_change(path)?.path, |path| {
+                symlink(OsStr::from_bytes(to), path)
             }),
-            Op::File { path, size, is_new } => self.begin_file(path, *size, *is_new && came == 0),
-            Op::Write(at) if at.saturating_add(data.len() as u64) <= came => Ok(()),
-            Op::Write(at) => self.writer()?.write_all_at(data, *at),
-            Op::Hole(at, len) => Ok(fallocate(
+            StreamOp::Special(path, mode, device) => {
+                create_or_replace(&self.resolve_for_change(path)?.path, |path| {
+                    Ok(mknodat(CWD, path, FileType::from_raw_mode(*mode), Mode::RUSR | Mode::WUSR, *device)?)
+                })
+            }
+            StreamOp::File { path, size, is_new } => {
+                self.begin_file(path, *size, *is_new && received_bytes == 0)
+            }
+            StreamOp::Write(at) if at.saturating_add(data.len() as u64) <= received_bytes => Ok(()),
+            StreamOp::Write(at) => self.writer()?.write_all_at(data, *at),
+            StreamOp::Hole(at, len) => Ok(fallocate(
                 self.writer()?,
                 FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
                 *at,
                 *len,
             )?),
-            Op::Sum(sum) if bytes::sum(&open_file(&self.current()?.name.path, OFlags::RDONLY)?)? == *sum => {
+            StreamOp::Checksum(sum)
+                if bytes::checksum(&open_file(&self.current()?.name.path, OFlags::RDONLY)?)? == *sum =>
+            {
                 Ok(())
             }
-            Op::Sum(_) => Err(refused(
+            StreamOp::Checksum(_) => Err(refused(
                 "the file was modified at the destination; restore its previous contents and receive the stream again",
             )),
-            Op::Attributes(path, wanted) => {
+            StreamOp::Attributes(path, wanted) => {
                 self.current = None;
-                attributes::give(&self.name(path)?.path, wanted)
+                attributes::apply(&self.resolve(path)?.path, wanted)
             }
-            Op::Tidy => gone(fs::remove_dir_all(&self.held)),
-            Op::Turn | Op::End => Ok(()),
+            StreamOp::Cleanup => ignore_not_found(fs::remove_dir_all(&self.holding_dir)),
+            StreamOp::Barrier | StreamOp::End => Ok(()),
         }
     }
 
     fn hold(&self, path: &[u8], number: u64) -> io::Result<()> {
-        let held = self.held.join(number.to_string());
+        let held = self.holding_dir.join(number.to_string());
         if fs::symlink_metadata(&held).is_ok() {
             return Ok(());
         }
-        let_owner_in(&self.name(b"")?.path)?;
-        make_dir(&self.held)?;
-        let name = self.name(path)?;
+        grant_owner_access(&self.resolve(b"")?.path)?;
+        make_dir(&self.holding_dir)?;
+        let name = self.resolve(path)?;
         if !fs::symlink_metadata(&name.path)?.is_dir() {
             return fs::hard_link(&name.path, held);
         }
-        let_owner_in(&name.dir).and_then(|()| let_owner_in(&name.path))?;
+        grant_owner_access(&name.dir).and_then(|()| grant_owner_access(&name.path))?;
         fs::rename(&name.path, held)
     }
 
     fn place(&self, path: &[u8], number: u64) -> io::Result<()> {
-        let (held, name) = (self.held.join(number.to_string()), self.changing(path)?);
+        let (held, name) = (self.holding_dir.join(number.to_string()), self.resolve_for_change(path)?);
         match fs::symlink_metadata(&held) {
             Ok(found) if found.is_dir() => fs::rename(held, &name.path),
-            Ok(_) => make(&name.path, |path| fs::hard_link(&held, path)),
+            Ok(_) => create_or_replace(&name.path, |path| fs::hard_link(&held, path)),
             // An interrupted transfer has already moved the directory into place.
             Err(_) if fs::symlink_metadata(&name.path).is_ok_and(|found| found.is_dir()) => Ok(()),
             Err(error) => Err(error),
@@ -184,19 +192,19 @@ impl Target {
     }
 
     fn begin_file(&mut self, path: &[u8], size: u64, is_empty: bool) -> io::Result<()> {
-        let name = if is_empty { self.changing(path)? } else { self.name(path)? };
+        let name = if is_empty { self.resolve_for_change(path)? } else { self.resolve(path)? };
         if is_empty {
-            make(&name.path, |path| {
+            create_or_replace(&name.path, |path| {
                 Ok(mknodat(CWD, path, FileType::RegularFile, Mode::RUSR | Mode::WUSR, 0)?)
             })?;
         }
-        let_owner_in(&name.path)?;
-        let has = fs::symlink_metadata(&name.path)?.len();
-        self.current = Some(Current { name, writer: None });
-        if has == size { Ok(()) } else { self.writer()?.set_len(size) }
+        grant_owner_access(&name.path)?;
+        let current_size = fs::symlink_metadata(&name.path)?.len();
+        self.current = Some(CurrentFile { name, writer: None });
+        if current_size == size { Ok(()) } else { self.writer()?.set_len(size) }
     }
 
-    fn current(&mut self) -> io::Result<&mut Current> {
+    fn current(&mut self) -> io::Result<&mut CurrentFile> {
         self.current.as_mut().ok_or_else(|| refused("the stream is malformed: it has data before any file"))
     }
 
@@ -238,18 +246,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_done_outside_of_the_directory() {
+    fn stream_cannot_escape_destination() {
         let root = tempfile::tempdir().expect("a directory");
         let [top, outside] = ["top", "outside"].map(|name| root.path().join(name));
         fs::create_dir(&top).and_then(|()| fs::write(&outside, "mine")).expect("makes");
-        let mut target = Target::new(File::open(&top).expect("opens"), "held");
+        let mut target = ReceiveTarget::new(File::open(&top).expect("opens"), "held");
         for (link, to) in [("up", ".."), ("file", "../outside")] {
-            target.apply(&Op::Symlink(link.into(), to.into()), &[], 0).expect("a link");
+            target.apply(&StreamOp::Symlink(link.into(), to.into()), &[], 0).expect("a link");
         }
         for path in ["../outside", "up/outside", outside.to_str().expect("text")] {
-            assert!(target.apply(&Op::Remove(path.into()), &[], 0).is_err(), "{path}");
+            assert!(target.apply(&StreamOp::Remove(path.into()), &[], 0).is_err(), "{path}");
         }
-        let file = Op::File { path: "file".into(), size: 0, is_new: false };
+        let file = StreamOp::File { path: "file".into(), size: 0, is_new: false };
         assert!(target.apply(&file, &[], 0).is_err());
         assert_eq!(fs::read(outside).expect("it is there"), b"mine");
     }

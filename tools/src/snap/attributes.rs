@@ -22,7 +22,7 @@ pub(super) const MARK: &str = "user.kosfs.received";
 
 /// Returns whether an attribute is excluded from transfers because it is specific to one cluster, like memory
 /// placement and quotas.
-fn stays(name: &[u8]) -> bool {
+fn is_cluster_specific(name: &[u8]) -> bool {
     matches!(name, PIN | TYPE | NEAR | TIER) || xattr::is_quota(name) || name == MARK.as_bytes()
 }
 
@@ -30,7 +30,8 @@ fn names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     // The kernel limits the list of names to the same size as a value.
     let mut list = vec![0; XATTR_VALUE_BYTES_MAX];
     let len = llistxattr(path, &mut list[..])?;
-    let names = list[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty() && !stays(name));
+    let names =
+        list[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_cluster_specific(name));
     Ok(names.map(<[u8]>::to_vec).collect())
 }
 
@@ -64,8 +65,8 @@ pub(super) fn read(path: &Path, found: &Metadata) -> io::Result<Attributes> {
     Ok(Attributes {
         mode: found.mode() & 0o7777,
         owner: (found.uid(), found.gid()),
-        read: (found.atime(), found.atime_nsec()),
-        written: (found.mtime(), found.mtime_nsec()),
+        atime: (found.atime(), found.atime_nsec()),
+        mtime: (found.mtime(), found.mtime_nsec()),
         extended,
         is_sealed: is_sealed(path, found)?,
     })
@@ -89,12 +90,12 @@ fn change_mode(path: &Path, change: impl FnOnce(u32) -> u32) -> io::Result<()> {
 
 /// Gives the owner full access to `path`, unless this process is root. The mode is restored when the inode's
 /// attributes are applied.
-pub(super) fn let_owner_in(path: &Path) -> io::Result<()> {
+pub(super) fn grant_owner_access(path: &Path) -> io::Result<()> {
     if geteuid().is_root() { Ok(()) } else { change_mode(path, |mode| mode | 0o700) }
 }
 
 /// Applies `wanted` to `path`, and removes the extended attributes that are not in `wanted`.
-pub(super) fn give(path: &Path, wanted: &Attributes) -> io::Result<()> {
+pub(super) fn apply(path: &Path, wanted: &Attributes) -> io::Result<()> {
     let (uid, gid) = (Uid::from_raw(wanted.owner.0), Gid::from_raw(wanted.owner.1));
     let mode = match chownat(CWD, path, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW) {
         // A non-root receiver owns all received files, so clear setuid and setgid, which would grant that
@@ -102,7 +103,7 @@ pub(super) fn give(path: &Path, wanted: &Attributes) -> io::Result<()> {
         Err(Errno::PERM) if !geteuid().is_root() => wanted.mode & 0o1777,
         owned => owned.map(|()| wanted.mode)?,
     };
-    let_owner_in(path)?;
+    grant_owner_access(path)?;
     // Unseal without checking first, because a `seal=on-close` policy may be about to seal the file that was
     // just closed.
     if !wanted.is_sealed && fs::symlink_metadata(path)?.is_file() {
@@ -125,6 +126,6 @@ pub(super) fn give(path: &Path, wanted: &Attributes) -> io::Result<()> {
     }
     change_mode(path, |_| mode)?;
     let time = |(tv_sec, tv_nsec): Time| Timespec { tv_sec, tv_nsec };
-    let times = Timestamps { last_access: time(wanted.read), last_modification: time(wanted.written) };
+    let times = Timestamps { last_access: time(wanted.atime), last_modification: time(wanted.mtime) };
     Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }

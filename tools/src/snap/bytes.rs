@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt as _;
 const BLOCK: usize = 4096;
 
 /// Returns the first range of data within `at..end`, skipping holes.
-pub(super) fn data(file: &File, at: u64, end: u64) -> io::Result<Option<Range<u64>>> {
+pub(super) fn next_data_range(file: &File, at: u64, end: u64) -> io::Result<Option<Range<u64>>> {
     if at >= end {
         return Ok(None);
     }
@@ -32,8 +32,8 @@ pub(super) fn pieces(range: Range<u64>) -> impl Iterator<Item = (u64, usize)> {
 /// Reads `len` bytes at offset `at`, padding with zeros beyond the file's `size`.
 pub(super) fn read(file: &File, size: u64, (at, len): (u64, usize)) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; len];
-    let there = size.saturating_sub(at).min(len as u64) as usize;
-    file.read_exact_at(&mut bytes[..there], at).map(|()| bytes)
+    let available = size.saturating_sub(at).min(len as u64) as usize;
+    file.read_exact_at(&mut bytes[..available], at).map(|()| bytes)
 }
 
 /// Returns the ranges of blocks in which two buffers of equal length differ.
@@ -50,11 +50,11 @@ pub(super) fn differences(old: &[u8], new: &[u8]) -> Vec<Range<usize>> {
 }
 
 /// Hashes a file's size and contents. A hole gives the same hash as written zeros.
-pub(super) fn sum(file: &File) -> io::Result<Hash> {
+pub(super) fn checksum(file: &File) -> io::Result<Hash> {
     let (size, block) = (file.metadata()?.len(), BLOCK as u64);
     let (mut hasher, mut done) = (blake3::Hasher::new(), 0);
     hasher.update(&size.to_le_bytes());
-    while let Some(range) = data(file, done, size)? {
+    while let Some(range) = next_data_range(file, done, size)? {
         done = range.end.next_multiple_of(block);
         for piece in pieces(range.start / block * block..done) {
             let bytes = read(file, size, piece)?;
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_that_differ_side_by_side_are_one_range() {
+    fn adjacent_differing_blocks_are_merged() {
         let (old, mut new) = (vec![0; 4 * BLOCK + 9], vec![0; 4 * BLOCK + 9]);
         assert_eq!(differences(&old, &new), []);
         [5, 3 * BLOCK + 1, 4 * BLOCK + 8].into_iter().for_each(|at| new[at] = 1);
@@ -80,11 +80,11 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_is_of_bytes_and_not_of_holes() {
+    fn checksum_treats_holes_as_zeros() {
         let sum_of = |zeros: usize, at: u64, size: u64| {
             let file = tempfile::tempfile().expect("a file");
             let written = file.write_all_at(&vec![0; zeros], 0).and_then(|()| file.write_all_at(b"x", at));
-            written.and_then(|()| file.set_len(size)).and_then(|()| sum(&file)).expect("a sum")
+            written.and_then(|()| file.set_len(size)).and_then(|()| checksum(&file)).expect("a sum")
         };
         let sparse = sum_of(0, 3 << 20, 5 << 20);
         assert_eq!(sparse, sum_of(5 << 20, 3 << 20, 5 << 20));

@@ -1,8 +1,8 @@
 //! `kos snap create`, `list` and `rm`: mkdir, readdir and rmdir in the mount's snapshot directory.
 
-use crate::cli::{Exit, Failure, Outcome, complain, say, shell_word};
+use crate::cli::{Exit, Failure, Outcome, print_error, print_line, shell_quote};
 use crate::jobs::table;
-use crate::past::{self, SNAPSHOTS};
+use crate::snapshot_paths::{self, SNAPSHOTS};
 use kos_types::utc;
 use serde_json::{Value, json};
 use std::ffi::{OsStr, OsString};
@@ -40,35 +40,35 @@ pub(super) fn create(mount: &Path, args: &Create) -> Outcome {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let name = args.name.clone().unwrap_or_else(|| time(now.cast_signed()).replace(':', "").into());
     let path = path_of(&directory(mount)?, &name)?;
-    let refused = |why| Failure::new(format!("cannot create the snapshot {}: {why}", shell_word(&name)));
+    let refused = |why| Failure::new(format!("cannot create the snapshot {}: {why}", shell_quote(&name)));
     if name.as_bytes().starts_with(AUTOMATIC) {
         return Err(refused("the prefix `auto-` is reserved for scheduled snapshots; choose another name"));
     }
     fs::create_dir(&path).map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => refused("it already exists; choose another name"),
         ErrorKind::WouldBlock => refused("there are too many snapshots; delete some with `kos snap rm`"),
-        _ => Failure::at("create the snapshot", &path, &error),
+        _ => Failure::io("create the snapshot", &path, &error),
     })?;
-    say(name.to_string_lossy());
+    print_line(name.to_string_lossy());
     Ok(Exit::Done)
 }
 
 pub(super) fn list(mount: &Path, args: &List) -> Outcome {
-    let snapshots = past::snapshots(&directory(mount)?)?;
+    let snapshots = snapshot_paths::snapshots(&directory(mount)?)?;
     let is_automatic = |name: &OsStr| name.as_bytes().starts_with(AUTOMATIC);
     if args.json {
         let objects = snapshots.iter().map(|snapshot| {
             json!({ "name": snapshot.name.to_string_lossy(), "created": time(snapshot.taken.0),
                 "automatic": is_automatic(&snapshot.name) })
         });
-        say(format_args!("{:#}", objects.collect::<Value>()));
+        print_line(format_args!("{:#}", objects.collect::<Value>()));
     } else {
         let rows = snapshots.iter().map(|snapshot| {
             let kind = if is_automatic(&snapshot.name) { "automatic" } else { "manual" };
-            [shell_word(&snapshot.name), time(snapshot.taken.0), kind.to_owned()]
+            [shell_quote(&snapshot.name), time(snapshot.taken.0), kind.to_owned()]
         });
         let rows: Vec<_> = iter::once(["NAME", "CREATED", "KIND"].map(str::to_owned)).chain(rows).collect();
-        say(table::text(&rows, None));
+        print_line(table::render(&rows, None));
     }
     Ok(Exit::Done)
 }
@@ -79,12 +79,12 @@ pub(super) fn remove(mount: &Path, args: &Remove) -> Outcome {
     for name in &args.names {
         let removed = path_of(&dir, name).and_then(|path| {
             fs::remove_dir(&path).map_err(|error| match error.kind() {
-                ErrorKind::NotFound => past::no_such_snapshot(name),
-                _ => Failure::at("delete the snapshot", &path, &error),
+                ErrorKind::NotFound => snapshot_paths::no_such_snapshot(name),
+                _ => Failure::io("delete the snapshot", &path, &error),
             })
         });
         if let Err(failure) = removed {
-            complain(failure.line);
+            print_error(failure.message);
             exit = Exit::Failed;
         }
     }
@@ -105,7 +105,7 @@ fn path_of(dir: &Path, name: &OsStr) -> Outcome<PathBuf> {
     if Path::new(name).file_name() != Some(name) {
         return Err(Failure::new(format!(
             "{} is not a valid snapshot name; use a file name without `/`",
-            shell_word(name)
+            shell_quote(name)
         )));
     }
     Ok(dir.join(name))

@@ -18,7 +18,7 @@ mod tree;
 use crate::cli::{MOUNT_DEFAULT, Outcome};
 use std::ffi::OsString;
 use std::path::PathBuf;
-use stream::Position;
+use stream::StreamPosition;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Snap {
@@ -26,11 +26,11 @@ pub(crate) struct Snap {
     #[arg(long, global = true, value_name = "DIR", env = "KOS_MOUNT", default_value = MOUNT_DEFAULT)]
     mount: PathBuf,
     #[command(subcommand)]
-    way: Way,
+    way: SnapCommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Way {
+enum SnapCommand {
     /// Take a snapshot of /kos/mem and print its name
     ///
     /// A snapshot is a read-only view under /kos/snap/NAME. It shares data with the live files and stays until you
@@ -62,7 +62,7 @@ struct Send {
     since: Option<OsString>,
     /// Resume an interrupted transfer at the position that `kos snap receive` printed
     #[arg(long, value_name = "STEP:BYTE")]
-    resume: Option<Position>,
+    resume: Option<StreamPosition>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -74,10 +74,10 @@ struct Receive {
 
 pub(crate) fn run(args: &Snap) -> Outcome {
     match &args.way {
-        Way::Create(create) => manage::create(&args.mount, create),
-        Way::List(list) => manage::list(&args.mount, list),
-        Way::Rm(remove) => manage::remove(&args.mount, remove),
-        Way::Send(send) => send::run(&args.mount, send),
-        Way::Receive(receive) => receive::run(&receive.dir),
+        SnapCommand::Create(create) => manage::create(&args.mount, create),
+        SnapCommand::List(list) => manage::list(&args.mount, list),
+        SnapCommand::Rm(remove) => manage::remove(&args.mount, remove),
+        SnapCommand::Send(send) => send::run(&args.mount, send),
+        SnapCommand::Receive(receive) => receive::run(&receive.dir),
     }
 }

@@ -6,7 +6,7 @@
 //! 3. Directories get their attributes. This comes last because changing their entries changes their
 //!    timestamps.
 
-use super::tree::Entry;
+use super::tree::SnapshotEntry;
 use std::collections::{HashMap, HashSet};
 
 /// One step of a plan. The numbers are entry indexes: into the old tree before the first `Turn`, which ends a
@@ -15,7 +15,7 @@ use std::collections::{HashMap, HashSet};
 /// The `Debug` text is hashed to identify a plan, so renaming a variant prevents interrupted transfers from
 /// resuming.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum PlanStep {
     Hold(usize),
     Remove(usize),
     Turn,
@@ -31,57 +31,57 @@ pub(super) enum Step {
 }
 
 /// Returns the identity of a directory entry: its parent's inode, its name and its own inode.
-fn edge(tree: &[Entry], nth: usize) -> (u64, &[u8], u64) {
+fn edge(tree: &[SnapshotEntry], nth: usize) -> (u64, &[u8], u64) {
     (tree[tree[nth].parent].ino, &tree[nth].name, tree[nth].ino)
 }
 
 /// Returns for each entry of `tree` whether `other` lacks it. The root always counts as present.
-fn only_in(tree: &[Entry], other: &[Entry]) -> Vec<bool> {
+fn only_in(tree: &[SnapshotEntry], other: &[SnapshotEntry]) -> Vec<bool> {
     let known: HashSet<_> = (1..other.len()).map(|nth| edge(other, nth)).collect();
     (0..tree.len()).map(|nth| nth > 0 && !known.contains(&edge(tree, nth))).collect()
 }
 
-pub(super) fn plan(old: &[Entry], new: &[Entry]) -> Vec<Step> {
-    let (goes, comes) = (only_in(old, new), only_in(new, old));
+pub(super) fn plan(old: &[SnapshotEntry], new: &[SnapshotEntry]) -> Vec<PlanStep> {
+    let (removed, added) = (only_in(old, new), only_in(new, old));
     let before: HashMap<u64, usize> = old.iter().enumerate().map(|(nth, entry)| (entry.ino, nth)).collect();
     let named: HashSet<u64> =
-        new.iter().zip(&comes).filter(|(_, comes)| **comes).map(|(new, _)| new.ino).collect();
+        new.iter().zip(&added).filter(|(_, added)| **added).map(|(new, _)| new.ino).collect();
     let mut steps = Vec::new();
     for (nth, entry) in old.iter().enumerate().rev() {
         // Hold an inode only once, through its last link, which this reverse loop visits first.
         let is_held = named.contains(&entry.ino) && before.get(&entry.ino) == Some(&nth);
-        steps.extend(is_held.then_some(Step::Hold(nth)));
-        steps.extend((goes[nth] && !(is_held && entry.is_dir)).then_some(Step::Remove(nth)));
+        steps.extend(is_held.then_some(PlanStep::Hold(nth)));
+        steps.extend((removed[nth] && !(is_held && entry.is_dir)).then_some(PlanStep::Remove(nth)));
     }
-    steps.push(Step::Turn);
+    steps.push(PlanStep::Turn);
     let (mut first, mut dirs) = (HashMap::new(), Vec::new());
     for (nth, entry) in new.iter().enumerate() {
-        let (was, first) = (before.get(&entry.ino).copied(), *first.entry(entry.ino).or_insert(nth));
-        steps.extend(comes[nth].then_some(match was {
-            Some(_) => Step::Place(nth),
-            None if first < nth => Step::Link(nth, first),
-            None => Step::Make(nth),
+        let (old_index, first) = (before.get(&entry.ino).copied(), *first.entry(entry.ino).or_insert(nth));
+        steps.extend(added[nth].then_some(match old_index {
+            Some(_) => PlanStep::Place(nth),
+            None if first < nth => PlanStep::Link(nth, first),
+            None => PlanStep::Make(nth),
         }));
-        let changed = was.filter(|&was| old[was].stamp != entry.stamp);
-        if entry.is_dir && (nth == 0 || was.is_none() || changed.is_some()) {
-            dirs.push(Step::Attributes(nth));
+        let changed = old_index.filter(|&old_index| old[old_index].stamp != entry.stamp);
+        if entry.is_dir && (nth == 0 || old_index.is_none() || changed.is_some()) {
+            dirs.push(PlanStep::Attributes(nth));
         } else if first == nth {
-            steps.extend(changed.map(|was| Step::Change(nth, was)));
+            steps.extend(changed.map(|old_index| PlanStep::Change(nth, old_index)));
         }
     }
-    steps.extend([Step::Turn, Step::Tidy]);
+    steps.extend([PlanStep::Turn, PlanStep::Tidy]);
     steps.extend(dirs.into_iter().rev());
     steps
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Step::*;
+    use super::PlanStep::*;
     use super::*;
 
     /// Builds a tree from `(parent index, name, inode, ctime)` tuples. A directory's name ends in a slash.
-    fn tree(entries: &[(usize, &str, u64, i64)]) -> Vec<Entry> {
-        let entry = |&(parent, name, ino, changed): &(usize, &str, u64, i64)| Entry {
+    fn tree(entries: &[(usize, &str, u64, i64)]) -> Vec<SnapshotEntry> {
+        let entry = |&(parent, name, ino, changed): &(usize, &str, u64, i64)| SnapshotEntry {
             parent,
             name: name.into(),
             ino,
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_made_at_first_and_nothing_that_stays_as_it_is() {
+    fn full_plan_creates_everything_and_unchanged_tree_nothing() {
         let one = tree(&[(0, "d/", 2, 0), (0, "f", 3, 0), (1, "same", 3, 0)]);
         let all = [Turn, Make(1), Make(2), Link(3, 2), Turn, Tidy, Attributes(1), Attributes(0)];
         assert_eq!(plan(&[], &one), all);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_that_change_places_take_their_files_along() {
+    fn swapped_directories_do_not_resend_files() {
         let old = tree(&[(0, "a/", 2, 0), (1, "b/", 3, 0), (2, "f", 4, 0)]);
         let new = tree(&[(0, "b/", 3, 1), (1, "a/", 2, 1), (1, "f", 4, 0)]);
         let steps = [Hold(2), Hold(1), Turn, Place(1), Place(2), Turn, Tidy];
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_held_before_its_names_go() {
+    fn renamed_file_is_held_before_old_links_are_removed() {
         let old = tree(&[(0, "a", 2, 0), (0, "b", 2, 0), (0, "c", 3, 0)]);
         let new = tree(&[(0, "c", 2, 1), (0, "d", 2, 1)]);
         let gone = [Remove(3), Hold(2), Remove(2), Remove(1), Turn];

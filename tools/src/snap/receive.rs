@@ -1,10 +1,10 @@
 //! `kos snap receive`: checks that a stream fits the destination directory, applies it, and records
 //! checkpoints in an attribute of that directory. A checkpoint covers only changes that are already durable.
 
-use super::apply::Target;
-use super::attributes::{self, MARK, by_descriptor, let_owner_in};
-use super::stream::{Head, Op, Position, Reader, Snapshot};
-use crate::cli::{Exit, Failure, Outcome, say};
+use super::apply::ReceiveTarget;
+use super::attributes::{self, MARK, by_descriptor, grant_owner_access};
+use super::stream::{FrameReader, Snapshot, StreamHeader, StreamOp, StreamPosition};
+use crate::cli::{Exit, Failure, Outcome, print_line};
 use rustix::fs::{XattrFlags, fsetxattr};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
@@ -15,50 +15,54 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The interval between checkpoints, which bounds the work that is lost if the process is killed.
-const NOTE: Duration = Duration::from_secs(2);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The transfer state that a destination directory stores, as JSON, in an extended attribute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Mark {
+enum TransferState {
     Has(Snapshot),
     /// A transfer is incomplete, and a stream with this header resumes it.
-    Gets(Head),
+    Gets(StreamHeader),
 }
 
 /// The decision on how to handle an incoming stream.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum StreamDecision {
     /// Apply the stream, starting at this position.
-    Take(Position),
-    IsThere,
+    Accept(StreamPosition),
+    AlreadyReceived,
     /// Reject the stream for this reason.
     Refuse(String),
 }
 
 /// Returns a message with the command that resumes the transfer.
-fn resume(head: &Head) -> String {
+fn resume_advice(head: &StreamHeader) -> String {
     let since = head.since.as_ref().map(|since| format!(" --since {since}")).unwrap_or_default();
     format!("to resume, run: kos snap send {}{since} --resume {}", head.snapshot, head.from)
 }
 
-fn judge(mark: Option<&Mark>, is_empty: bool, head: &Head) -> Verdict {
-    let (snapshot, start) = (&head.snapshot, Position::default());
+fn decide(mark: Option<&TransferState>, is_empty: bool, head: &StreamHeader) -> StreamDecision {
+    let (snapshot, start) = (&head.snapshot, StreamPosition::default());
     let why = match (mark, &head.since) {
-        (Some(Mark::Gets(begun)), _) if begun.plan == head.plan && head.from <= begun.from => {
-            return Verdict::Take(begun.from);
+        (Some(TransferState::Gets(begun)), _) if begun.plan == head.plan && head.from <= begun.from => {
+            return StreamDecision::Accept(begun.from);
         }
-        (Some(Mark::Gets(begun)), _) => {
-            format!("has an incomplete transfer of {}; {}", begun.snapshot, resume(begun))
+        (Some(TransferState::Gets(begun)), _) => {
+            format!("has an incomplete transfer of {}; {}", begun.snapshot, resume_advice(begun))
         }
-        (Some(Mark::Has(has)), _) if has == snapshot => return Verdict::IsThere,
-        (Some(Mark::Has(has)), Some(since)) if has != since && has.name == since.name => {
+        (Some(TransferState::Has(received)), _) if received == snapshot => {
+            return StreamDecision::AlreadyReceived;
+        }
+        (Some(TransferState::Has(received)), Some(since))
+            if received != since && received.name == since.name =>
+        {
             format!(
-                "holds a different snapshot that was also named {has}; omit --since and use a new directory"
+                "holds a different snapshot that was also named {received}; omit --since and use a new directory"
             )
         }
-        (Some(Mark::Has(has)), since) if since.as_ref() != Some(has) => {
+        (Some(TransferState::Has(received)), since) if since.as_ref() != Some(received) => {
             format!(
-                "contains the snapshot {has}; run: kos snap send {snapshot} --since {has}, or use a new directory"
+                "contains the snapshot {received}; run: kos snap send {snapshot} --since {received}, or use a new directory"
             )
         }
         (None, _) if !is_empty => {
@@ -66,64 +70,75 @@ fn judge(mark: Option<&Mark>, is_empty: bool, head: &Head) -> Verdict {
         }
         (None, Some(since)) => format!("does not have {since}; send that snapshot first, or omit --since"),
         _ if head.from != start => "has no partial transfer of this stream; omit --resume".to_owned(),
-        _ => return Verdict::Take(start),
+        _ => return StreamDecision::Accept(start),
     };
-    Verdict::Refuse(why)
+    StreamDecision::Refuse(why)
 }
 
 pub(super) fn run(dir: &Path) -> Outcome {
-    let (shown, failed) = (dir.display(), |error: io::Error| Failure::at("receive into", dir, &error));
+    let (shown, failed) = (dir.display(), |error: io::Error| Failure::io("receive into", dir, &error));
     let begun = match io::stdin().is_terminal() {
         true => Err(io::Error::other("it is a terminal; run: kos snap send NAME | kos snap receive DIR")),
-        false => Reader::begin(io::stdin().lock()),
+        false => FrameReader::begin(io::stdin().lock()),
     };
     let (mut stream, head) = begun.map_err(|error| {
         // Include the directory's state, so that a user who has lost the resume command can get it again.
         let more = match mark(dir) {
-            Ok(Some(Mark::Gets(begun))) => {
-                format!("; {shown} has an incomplete transfer of {}; {}", begun.snapshot, resume(&begun))
+            Ok(Some(TransferState::Gets(begun))) => {
+                format!(
+                    "; {shown} has an incomplete transfer of {}; {}",
+                    begun.snapshot,
+                    resume_advice(&begun)
+                )
             }
-            Ok(Some(Mark::Has(has))) => format!("; {shown} contains the snapshot {has}"),
+            Ok(Some(TransferState::Has(received))) => format!("; {shown} contains the snapshot {received}"),
             _ => String::new(),
         };
         Failure::new(format!("cannot read the standard input: {error}{more}"))
     })?;
-    let top = take(dir).map_err(failed)?;
+    let top = open_and_lock(dir).map_err(failed)?;
     let is_empty = fs::read_dir(dir).map_err(failed)?.next().is_none();
-    let from = match judge(mark(&by_descriptor(&top)).map_err(failed)?.as_ref(), is_empty, &head) {
-        Verdict::Take(from) => from,
-        Verdict::IsThere => {
+    let from = match decide(mark(&by_descriptor(&top)).map_err(failed)?.as_ref(), is_empty, &head) {
+        StreamDecision::Accept(from) => from,
+        StreamDecision::AlreadyReceived => {
             // Consume the rest of the stream, so that the sender does not fail with a broken pipe.
             drop(stream);
             io::copy(&mut io::stdin(), &mut io::sink()).map_err(failed)?;
-            say(format_args!("{shown} already contains the snapshot {}", head.snapshot));
+            print_line(format_args!("{shown} already contains the snapshot {}", head.snapshot));
             return Ok(Exit::Done);
         }
-        Verdict::Refuse(why) => return Err(Failure::new(format!("{shown} {why}"))),
+        StreamDecision::Refuse(why) => return Err(Failure::new(format!("{shown} {why}"))),
     };
     let held = format!(".kos-receive-{}", &blake3::Hash::from(head.plan).to_hex()[..16]);
-    let target = Target::new(top.try_clone().map_err(failed)?, &held);
-    let mut receiver =
-        Receiver { top, target, head: Head { from, ..head }, noted: from, subject: Vec::new() };
-    let_owner_in(&by_descriptor(&receiver.top).join(".")).and_then(|()| receiver.note()).map_err(failed)?;
-    if let Err(error) = receiver.all(&mut stream) {
-        let path = dir.join(OsStr::from_bytes(&receiver.subject));
-        let unnoted =
-            receiver.note().err().map(|error| format!("; the last bytes could not be synced: {error}"));
-        let goes_on = resume(&Head { from: receiver.noted, ..receiver.head });
+    let target = ReceiveTarget::new(top.try_clone().map_err(failed)?, &held);
+    let mut receiver = SnapshotReceiver {
+        top,
+        target,
+        head: StreamHeader { from, ..head },
+        checkpointed: from,
+        current_path: Vec::new(),
+    };
+    grant_owner_access(&by_descriptor(&receiver.top).join("."))
+        .and_then(|()| receiver.checkpoint())
+        .map_err(failed)?;
+    if let Err(error) = receiver.apply_all(&mut stream) {
+        let path = dir.join(OsStr::from_bytes(&receiver.current_path));
+        let checkpoint_error =
+            receiver.checkpoint().err().map(|error| format!("; the last bytes could not be synced: {error}"));
+        let advice = resume_advice(&StreamHeader { from: receiver.checkpointed, ..receiver.head });
         return Err(Failure::new(format!(
-            "{}: {error}{}; {goes_on}",
+            "{}: {error}{}; {advice}",
             path.display(),
-            unnoted.unwrap_or_default()
+            checkpoint_error.unwrap_or_default()
         )));
     }
-    say(format_args!("{shown} now matches the snapshot {}", receiver.head.snapshot));
+    print_line(format_args!("{shown} now matches the snapshot {}", receiver.head.snapshot));
     Ok(Exit::Done)
 }
 
 /// Opens the destination directory, creating it if necessary, and locks it against other receivers on this
 /// machine.
-fn take(dir: &Path) -> io::Result<File> {
+fn open_and_lock(dir: &Path) -> io::Result<File> {
     match fs::create_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
@@ -137,7 +152,7 @@ fn take(dir: &Path) -> io::Result<File> {
     }
 }
 
-fn mark(dir: &Path) -> io::Result<Option<Mark>> {
+fn mark(dir: &Path) -> io::Result<Option<TransferState>> {
     let unknown = |_| {
         io::Error::other(format!(
             "its attribute {MARK} was written by another version of kosfs; use a new directory"
@@ -147,79 +162,79 @@ fn mark(dir: &Path) -> io::Result<Option<Mark>> {
     bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(unknown)).transpose()
 }
 
-struct Receiver {
+struct SnapshotReceiver {
     top: File,
-    target: Target,
+    target: ReceiveTarget,
     /// The stream's header, whose `from` field advances as operations are applied.
-    head: Head,
+    head: StreamHeader,
     /// The position of the last durable checkpoint.
-    noted: Position,
+    checkpointed: StreamPosition,
     /// The path that is being processed, relative to the destination, for error messages.
-    subject: Vec<u8>,
+    current_path: Vec<u8>,
 }
 
-impl Receiver {
-    fn all(&mut self, stream: &mut Reader<impl Read>) -> io::Result<()> {
-        let mut noted = Instant::now();
+impl SnapshotReceiver {
+    fn apply_all(&mut self, stream: &mut FrameReader<impl Read>) -> io::Result<()> {
+        let mut last_checkpoint = Instant::now();
         loop {
-            let (step, op): (u64, Op) = stream.frame().inspect_err(|_| self.subject.clear())?;
+            let (step, op): (u64, StreamOp) = stream.frame().inspect_err(|_| self.current_path.clear())?;
             if step < self.head.from.step {
                 continue;
             }
-            self.head.from = self.head.from.max(Position { step, byte: 0 });
+            self.head.from = self.head.from.max(StreamPosition { step, byte: 0 });
             self.apply(&op, &stream.data)?;
             match op {
-                Op::End => {
+                StreamOp::End => {
                     return self
                         .target
                         .sync()
-                        .and_then(|()| self.mark(&Mark::Has(self.head.snapshot.clone())));
+                        .and_then(|()| self.mark(&TransferState::Has(self.head.snapshot.clone())));
                 }
-                Op::Turn => self.note()?,
-                _ if noted.elapsed() >= NOTE => {
-                    self.note()?;
-                    noted = Instant::now();
+                StreamOp::Barrier => self.checkpoint()?,
+                _ if last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL => {
+                    self.checkpoint()?;
+                    last_checkpoint = Instant::now();
                 }
                 _ => {}
             }
         }
     }
 
-    fn apply(&mut self, op: &Op, data: &[u8]) -> io::Result<()> {
+    fn apply(&mut self, op: &StreamOp, data: &[u8]) -> io::Result<()> {
         match op {
-            Op::Hold(path, _)
-            | Op::Remove(path)
-            | Op::Place(path, _)
-            | Op::Link(path, _)
-            | Op::Directory(path)
-            | Op::Symlink(path, _)
-            | Op::Special(path, ..)
-            | Op::File { path, .. }
-            | Op::Attributes(path, _) => self.subject.clone_from(path),
-            Op::Turn | Op::Tidy | Op::End => self.subject.clear(),
-            Op::Write(_) | Op::Hole(..) | Op::Sum(_) => {}
+            StreamOp::Hold(path, _)
+            | StreamOp::Remove(path)
+            | StreamOp::Place(path, _)
+            | StreamOp::Link(path, _)
+            | StreamOp::Directory(path)
+            | StreamOp::Symlink(path, _)
+            | StreamOp::Special(path, ..)
+            | StreamOp::File { path, .. }
+            | StreamOp::Attributes(path, _) => self.current_path.clone_from(path),
+            StreamOp::Barrier | StreamOp::Cleanup | StreamOp::End => self.current_path.clear(),
+            StreamOp::Write(_) | StreamOp::Hole(..) | StreamOp::Checksum(_) => {}
         }
         let done = self.target.apply(op, data, self.head.from.byte);
         let byte = &mut self.head.from.byte;
         match op {
-            Op::Write(at) if done.is_ok() => *byte = at.saturating_add(data.len() as u64).max(*byte),
+            StreamOp::Write(at) if done.is_ok() => *byte = at.saturating_add(data.len() as u64).max(*byte),
             // After a checksum mismatch the user must restore the file, so a resumed transfer has to apply
             // all of its changes again.
-            Op::Sum(_) if done.is_err() => *byte = 0,
+            StreamOp::Checksum(_) if done.is_err() => *byte = 0,
             _ => {}
         }
         done
     }
 
     /// Syncs all changes, then records the current position in the directory's attribute.
-    fn note(&mut self) -> io::Result<()> {
+    fn checkpoint(&mut self) -> io::Result<()> {
         self.target.sync()?;
-        self.mark(&Mark::Gets(self.head.clone()))?;
-        self.noted = self.head.from;
+        self.mark(&TransferState::Gets(self.head.clone()))?;
+        self.checkpointed = self.head.from;
         Ok(())
     }
 
-    fn mark(&self, mark: &Mark) -> io::Result<()> {
+    fn mark(&self, mark: &TransferState) -> io::Result<()> {
         fsetxattr(&self.top, MARK, &serde_json::to_vec(mark)?, XattrFlags::empty())?;
         self.top.sync_all()
     }

@@ -1,11 +1,11 @@
 //! `kos snap send`: writes each step of a plan to the stream, with the data and attributes from the snapshot.
 
-use super::plan::{Step, plan};
-use super::stream::{Hash, Head, Op, Position, Snapshot, Writer};
-use super::tree::Tree;
+use super::plan::{PlanStep, plan};
+use super::stream::{FrameWriter, Hash, Snapshot, StreamHeader, StreamOp, StreamPosition};
+use super::tree::SnapshotTree;
 use super::{Send, attributes, bytes};
-use crate::cli::{Exit, Failure, Outcome, shell_word};
-use crate::past::{SNAPSHOTS, no_such_snapshot};
+use crate::cli::{Exit, Failure, Outcome, shell_quote};
+use crate::snapshot_paths::{SNAPSHOTS, no_such_snapshot};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal as _};
@@ -21,13 +21,13 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
     let (snapshot, top) = find(mount, &args.name)?;
     let since = args.since.as_ref().map(|name| find(mount, name)).transpose()?;
     if io::stdout().is_terminal() {
-        let name = shell_word(&args.name);
+        let name = shell_quote(&args.name);
         let how =
             format!("kos snap send {name} > FILE, or kos snap send {name} | ssh HOST kos snap receive DIR");
         return Err(Failure::new(format!("refusing to write a binary stream to a terminal; use: {how}")));
     }
-    let old = since.as_ref().map(|(_, top)| Tree::read(top)).transpose()?.unwrap_or_default();
-    let new = Tree::read(&top)?;
+    let old = since.as_ref().map(|(_, top)| SnapshotTree::read(top)).transpose()?.unwrap_or_default();
+    let new = SnapshotTree::read(&top)?;
     let steps = plan(&old.entries, &new.entries);
     let (from, since) = (args.resume.unwrap_or_default(), since.map(|(since, _)| since));
     if from.step > steps.len() as u64 {
@@ -35,20 +35,22 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
             "the --resume position belongs to another stream; run the exact command that `kos snap receive` printed",
         ));
     }
-    let head = Head { plan: hash(&snapshot, since.as_ref(), &steps), snapshot, since, from };
+    let head = StreamHeader { plan: hash(&snapshot, since.as_ref(), &steps), snapshot, since, from };
     let unwritten = |error: io::Error| Failure::new(format!("cannot write the stream: {error}"));
     // Write to the descriptor directly, to avoid the line buffering of `Stdout`.
     let out = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(unwritten)?);
-    let out = Writer::begin(BufWriter::with_capacity(BUFFER_BYTES, out), &head).map_err(unwritten)?;
-    let mut sender = Sender { old, new, out, at: from, is_unheard: false };
+    let out = FrameWriter::begin(BufWriter::with_capacity(BUFFER_BYTES, out), &head).map_err(unwritten)?;
+    let mut sender = SnapshotSender { old, new, out, at: from, write_failed: false };
     for &step in &steps[from.step as usize..] {
         sender.step(step).map_err(|error| match step {
-            Step::Make(nth) | Step::Change(nth, _) | Step::Attributes(nth) if !sender.is_unheard => {
-                Failure::at("read", &sender.new.path(nth), &error)
+            PlanStep::Make(nth) | PlanStep::Change(nth, _) | PlanStep::Attributes(nth)
+                if !sender.write_failed =>
+            {
+                Failure::io("read", &sender.new.path(nth), &error)
             }
             _ => unwritten(error),
         })?;
-        sender.at = Position { step: sender.at.step + 1, byte: 0 };
+        sender.at = StreamPosition { step: sender.at.step + 1, byte: 0 };
     }
     // If a snapshot was deleted and recreated under the same name during the transfer, the stream may mix
     // data from both.
@@ -59,7 +61,7 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
             )));
         }
     }
-    sender.say(&Op::End).and_then(|()| sender.out.end()).map_err(unwritten)?;
+    sender.send_op(&StreamOp::End).and_then(|()| sender.out.end()).map_err(unwritten)?;
     Ok(Exit::Done)
 }
 
@@ -78,11 +80,11 @@ fn find(mount: &Path, name: &OsStr) -> Outcome<(Snapshot, PathBuf)> {
             mount.display()
         ))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(none()),
-        Err(error) => Err(Failure::at("access", &top, &error)),
+        Err(error) => Err(Failure::io("access", &top, &error)),
     }
 }
 
-fn hash(snapshot: &Snapshot, since: Option<&Snapshot>, steps: &[Step]) -> Hash {
+fn hash(snapshot: &Snapshot, since: Option<&Snapshot>, steps: &[PlanStep]) -> Hash {
     let mut hasher = blake3::Hasher::new();
     hasher.update(format!("{snapshot:?} {since:?}").as_bytes());
     for step in steps {
@@ -91,86 +93,101 @@ fn hash(snapshot: &Snapshot, since: Option<&Snapshot>, steps: &[Step]) -> Hash {
     hasher.finalize().into()
 }
 
-struct Sender {
-    old: Tree,
-    new: Tree,
-    out: Writer<BufWriter<File>>,
-    at: Position,
+struct SnapshotSender {
+    old: SnapshotTree,
+    new: SnapshotTree,
+    out: FrameWriter<BufWriter<File>>,
+    at: StreamPosition,
     /// True if writing the stream failed, as opposed to reading a file.
-    is_unheard: bool,
+    write_failed: bool,
 }
 
-impl Sender {
-    fn say(&mut self, op: &Op) -> io::Result<()> {
-        self.say_with(op, &[])
+impl SnapshotSender {
+    fn send_op(&mut self, op: &StreamOp) -> io::Result<()> {
+        self.send_op_with_data(op, &[])
     }
 
-    fn say_with(&mut self, op: &Op, data: &[u8]) -> io::Result<()> {
-        self.out.frame(&(self.at.step, op), data).inspect_err(|_| self.is_unheard = true)
+    fn send_op_with_data(&mut self, op: &StreamOp, data: &[u8]) -> io::Result<()> {
+        self.out.frame(&(self.at.step, op), data).inspect_err(|_| self.write_failed = true)
     }
 
-    fn step(&mut self, step: Step) -> io::Result<()> {
+    fn step(&mut self, step: PlanStep) -> io::Result<()> {
         let op = match step {
-            Step::Hold(nth) => Op::Hold(self.old.below(nth), self.old.entries[nth].ino),
-            Step::Remove(nth) => Op::Remove(self.old.below(nth)),
-            Step::Turn => Op::Turn,
-            Step::Place(nth) => Op::Place(self.new.below(nth), self.new.entries[nth].ino),
-            Step::Link(nth, first) => Op::Link(self.new.below(nth), self.new.below(first)),
-            Step::Make(nth) if self.new.entries[nth].is_dir => Op::Directory(self.new.below(nth)),
-            Step::Make(nth) => return self.inode(nth, None),
-            Step::Change(nth, was) => return self.inode(nth, Some(was)),
-            Step::Attributes(nth) => return self.inode(nth, Some(nth)),
-            Step::Tidy => Op::Tidy,
+            PlanStep::Hold(nth) => StreamOp::Hold(self.old.relative_path(nth), self.old.entries[nth].ino),
+            PlanStep::Remove(nth) => StreamOp::Remove(self.old.relative_path(nth)),
+            PlanStep::Turn => StreamOp::Barrier,
+            PlanStep::Place(nth) => StreamOp::Place(self.new.relative_path(nth), self.new.entries[nth].ino),
+            PlanStep::Link(nth, first) => {
+                StreamOp::Link(self.new.relative_path(nth), self.new.relative_path(first))
+            }
+            PlanStep::Make(nth) if self.new.entries[nth].is_dir => {
+                StreamOp::Directory(self.new.relative_path(nth))
+            }
+            PlanStep::Make(nth) => return self.send_inode(nth, None),
+            PlanStep::Change(nth, was) => return self.send_inode(nth, Some(was)),
+            PlanStep::Attributes(nth) => return self.send_inode(nth, Some(nth)),
+            PlanStep::Tidy => StreamOp::Cleanup,
         };
-        self.say(&op)
+        self.send_op(&op)
     }
 
     /// Sends the new or changed contents of entry `nth`, then its attributes. `was` is `None` for a new
     /// inode. For an existing file, it is the file's index in the old tree.
-    fn inode(&mut self, nth: usize, was: Option<usize>) -> io::Result<()> {
-        let (path, below) = (self.new.path(nth), self.new.below(nth));
+    fn send_inode(&mut self, nth: usize, was: Option<usize>) -> io::Result<()> {
+        let (path, relative) = (self.new.path(nth), self.new.relative_path(nth));
         let found = fs::symlink_metadata(&path)?;
         if found.is_file() {
             let old = was.map(|was| File::open(self.old.path(was))).transpose()?;
-            self.say(&Op::File { path: below.clone(), size: found.len(), is_new: old.is_none() })?;
-            self.bytes(&File::open(&path)?, old.as_ref())?;
+            self.send_op(&StreamOp::File {
+                path: relative.clone(),
+                size: found.len(),
+                is_new: old.is_none(),
+            })?;
+            self.send_contents(&File::open(&path)?, old.as_ref())?;
         } else if was.is_none() && found.is_symlink() {
-            self.say(&Op::Symlink(below.clone(), fs::read_link(&path)?.into_os_string().into_vec()))?;
+            self.send_op(&StreamOp::Symlink(
+                relative.clone(),
+                fs::read_link(&path)?.into_os_string().into_vec(),
+            ))?;
         } else if was.is_none() {
-            self.say(&Op::Special(below.clone(), found.mode(), found.rdev()))?;
+            self.send_op(&StreamOp::Special(relative.clone(), found.mode(), found.rdev()))?;
         }
-        self.say(&Op::Attributes(below, attributes::read(&path, &found)?))
+        self.send_op(&StreamOp::Attributes(relative, attributes::read(&path, &found)?))
     }
 
     /// Sends the ranges of `new` that differ from `old`, in order of offset.
-    fn bytes(&mut self, new: &File, old: Option<&File>) -> io::Result<()> {
+    fn send_contents(&mut self, new: &File, old: Option<&File>) -> io::Result<()> {
         let (size, old_size) =
             (new.metadata()?.len(), old.map_or(Ok(0), |old| old.metadata().map(|old| old.len()))?);
         let mut at = self.at.byte;
         let mut differs = at > 0 || size != old_size;
         while at < size {
-            let data = bytes::data(new, at, size)?.unwrap_or(size..size);
+            let data = bytes::next_data_range(new, at, size)?.unwrap_or(size..size);
             if let Some(old) = old
-                && bytes::data(old, at, data.start)?.is_some()
+                && bytes::next_data_range(old, at, data.start)?.is_some()
             {
-                self.say(&Op::Hole(at, data.start - at))?;
+                self.send_op(&StreamOp::Hole(at, data.start - at))?;
                 differs = true;
             }
             at = data.end;
             for piece in bytes::pieces(data) {
-                let has = bytes::read(new, size, piece)?;
+                let contents = bytes::read(new, size, piece)?;
                 let ranges = match old {
-                    Some(old) => bytes::differences(&bytes::read(old, old_size, piece)?, &has),
-                    None => std::iter::once(0..has.len()).collect(),
+                    Some(old) => bytes::differences(&bytes::read(old, old_size, piece)?, &contents),
+                    None => std::iter::once(0..contents.len()).collect(),
                 };
                 for range in ranges {
-                    self.say_with(&Op::Write(piece.0 + range.start as u64), &has[range])?;
+                    self.send_op_with_data(&StreamOp::Write(piece.0 + range.start as u64), &contents[range])?;
                     differs = true;
                 }
             }
         }
         // Send a checksum, because the unsent ranges are correct only if the file was not modified at the
         // destination.
-        if old.is_some() && differs { self.say(&Op::Sum(bytes::sum(new)?)) } else { Ok(()) }
+        if old.is_some() && differs {
+            self.send_op(&StreamOp::Checksum(bytes::checksum(new)?))
+        } else {
+            Ok(())
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The format of a snapshot stream: a magic line followed by frames. Each frame holds a message, file data,
 //! and a hash chained over all frames so far. The hash is verified before the frame is used.
 
-use crate::cli::shell_word;
+use crate::cli::shell_quote;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 /// The first line of a stream. Increase the format number whenever a message changes, because users store
 /// streams in files.
-const BEGIN: &[u8] = b"kosfs snapshot, format 1\n";
+const MAGIC: &[u8] = b"kosfs snapshot, format 1\n";
 /// The maximum amount of file data in one frame.
 pub(super) const DATA_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a message, which must fit an inode's 1024 extended attributes of 64 KiB each.
@@ -20,7 +20,7 @@ const MESSAGE_BYTES_MAX: usize = 65 << 20;
 
 pub(super) type Hash = [u8; blake3::OUT_LEN];
 /// A slash-separated path relative to the snapshot's root. Empty for the root itself.
-pub(super) type Below = Vec<u8>;
+pub(super) type RelativePath = Vec<u8>;
 /// Seconds and nanoseconds since the Unix epoch.
 pub(super) type Time = (i64, i64);
 
@@ -36,25 +36,25 @@ pub(super) struct Snapshot {
 
 impl fmt::Display for Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&shell_word(OsStr::from_bytes(&self.name)))
+        f.write_str(&shell_quote(OsStr::from_bytes(&self.name)))
     }
 }
 
 /// A resume point. All steps before `step` are complete, and that step's file is complete up to offset
 /// `byte`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub(super) struct Position {
+pub(super) struct StreamPosition {
     pub(super) step: u64,
     pub(super) byte: u64,
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for StreamPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.step, self.byte)
     }
 }
 
-impl FromStr for Position {
+impl FromStr for StreamPosition {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -67,14 +67,14 @@ impl FromStr for Position {
 
 /// The first message of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct StreamHeader {
     pub(super) snapshot: Snapshot,
     pub(super) since: Option<Snapshot>,
     /// A hash of the snapshots and all steps. Step numbers are comparable only between streams with the same
     /// hash.
     pub(super) plan: Hash,
     /// The position at which this stream starts. A resumed stream omits everything before it.
-    pub(super) from: Position,
+    pub(super) from: StreamPosition,
 }
 
 /// The metadata of an inode.
@@ -82,34 +82,34 @@ pub(super) struct Head {
 pub(super) struct Attributes {
     pub(super) mode: u32,
     pub(super) owner: (u32, u32),
-    pub(super) read: Time,
-    pub(super) written: Time,
+    pub(super) atime: Time,
+    pub(super) mtime: Time,
     /// The names and values of the extended attributes, including ACLs.
     pub(super) extended: Vec<(Vec<u8>, Vec<u8>)>,
     pub(super) is_sealed: bool,
 }
 
 /// An operation. Each message after the header is a step number and an operation. Operations can safely be
-/// replayed, but not across a `Turn`.
+/// replayed, but not across a `Barrier`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Op {
+pub(super) enum StreamOp {
     /// Keeps an inode in a temporary directory under this number, so that it can get new names later. A
     /// directory is moved there, and anything else is hard-linked.
-    Hold(Below, u64),
-    Remove(Below),
+    Hold(RelativePath, u64),
+    Remove(RelativePath),
     /// Ends a phase. The receiver records a checkpoint, so earlier operations are never replayed.
-    Turn,
+    Barrier,
     /// Gives this path to the inode that `Hold` stored under this number.
-    Place(Below, u64),
+    Place(RelativePath, u64),
     /// Creates the first path as a hard link to the second.
-    Link(Below, Below),
-    Directory(Below),
-    Symlink(Below, Vec<u8>),
+    Link(RelativePath, RelativePath),
+    Directory(RelativePath),
+    Symlink(RelativePath, Vec<u8>),
     /// Creates a FIFO, socket or device from a mode and a device number.
-    Special(Below, u32, u64),
-    /// Selects the file that the following `Write`, `Hole` and `Sum` operations apply to.
+    Special(RelativePath, u32, u64),
+    /// Selects the file that the following `Write`, `Hole` and `Checksum` operations apply to.
     File {
-        path: Below,
+        path: RelativePath,
         size: u64,
         is_new: bool,
     },
@@ -118,10 +118,10 @@ pub(super) enum Op {
     /// Punches a hole, given by offset and length.
     Hole(u64, u64),
     /// Verifies the checksum of the whole file.
-    Sum(Hash),
-    Attributes(Below, Attributes),
+    Checksum(Hash),
+    Attributes(RelativePath, Attributes),
     /// Removes the temporary directory that `Hold` uses.
-    Tidy,
+    Cleanup,
     End,
 }
 
@@ -133,11 +133,11 @@ fn chain(before: &Hash, parts: [&[u8]; 3]) -> Hash {
     hasher.finalize().into()
 }
 
-pub(super) struct Writer<W>(W, Hash);
+pub(super) struct FrameWriter<W>(W, Hash);
 
-impl<W: Write> Writer<W> {
-    pub(super) fn begin(mut to: W, head: &Head) -> io::Result<Self> {
-        to.write_all(BEGIN)?;
+impl<W: Write> FrameWriter<W> {
+    pub(super) fn begin(mut to: W, head: &StreamHeader) -> io::Result<Self> {
+        to.write_all(MAGIC)?;
         let mut writer = Self(to, Hash::default());
         writer.frame(head, &[]).map(|()| writer)
     }
@@ -155,7 +155,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-pub(super) struct Reader<R> {
+pub(super) struct FrameReader<R> {
     from: R,
     hash: Hash,
     /// The file data of the most recently read frame.
@@ -166,10 +166,10 @@ fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-impl<R: Read> Reader<R> {
-    pub(super) fn begin(from: R) -> io::Result<(Self, Head)> {
+impl<R: Read> FrameReader<R> {
+    pub(super) fn begin(from: R) -> io::Result<(Self, StreamHeader)> {
         let mut reader = Self { from, hash: Hash::default(), data: Vec::new() };
-        if reader.bytes(BEGIN.len())? != BEGIN {
+        if reader.bytes(MAGIC.len())? != MAGIC {
             return Err(invalid("it is not a stream from `kos snap send`, or it comes from a newer version"));
         }
         reader.frame().map(|head| (reader, head))
@@ -207,19 +207,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_byte_is_changed_or_missing_unnoticed() {
+    fn corruption_and_truncation_are_detected() {
         let snapshot = Snapshot { name: b"monday".to_vec(), taken: (1, 2) };
-        let head = Head { snapshot, since: None, plan: [3; 32], from: Position::default() };
-        let said = [((4, Op::Write(5)), b"bytes".to_vec()), ((5_u64, Op::End), Vec::new())];
+        let head = StreamHeader { snapshot, since: None, plan: [3; 32], from: StreamPosition::default() };
+        let frames = [((4, StreamOp::Write(5)), b"bytes".to_vec()), ((5_u64, StreamOp::End), Vec::new())];
         let mut bytes = Vec::new();
-        let mut writer = Writer::begin(&mut bytes, &head).expect("writes");
-        said.iter().for_each(|(message, data)| writer.frame(message, data).expect("writes"));
+        let mut writer = FrameWriter::begin(&mut bytes, &head).expect("writes");
+        frames.iter().for_each(|(message, data)| writer.frame(message, data).expect("writes"));
         let read = |bytes: &[u8]| {
-            let (mut reader, head) = Reader::begin(bytes).ok()?;
-            let mut next = || Some((reader.frame::<(u64, Op)>().ok()?, reader.data.clone()));
+            let (mut reader, head) = FrameReader::begin(bytes).ok()?;
+            let mut next = || Some((reader.frame::<(u64, StreamOp)>().ok()?, reader.data.clone()));
             Some((head, [next()?, next()?]))
         };
-        assert_eq!(read(&bytes), Some((head, said)));
+        assert_eq!(read(&bytes), Some((head, frames)));
         // The encoding must not change, because later versions have to read stored streams.
         assert_eq!(&blake3::hash(&bytes).to_hex()[..16], "010a2d07856e94c1");
         for at in 0..bytes.len() {

@@ -1,6 +1,6 @@
 //! An in-memory listing of all directory entries in a snapshot.
 
-use super::stream::{Below, Time};
+use super::stream::{RelativePath, Time};
 use crate::cli::{Failure, Outcome};
 use kos_types::Ino;
 use std::ffi::OsStr;
@@ -15,7 +15,7 @@ const NAMES_MAX: usize = 50_000_000;
 
 /// One directory entry of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct SnapshotEntry {
     /// The index of the parent directory's entry. The root is its own parent.
     pub(super) parent: usize,
     pub(super) name: Vec<u8>,
@@ -29,24 +29,24 @@ pub(super) struct Entry {
 /// A snapshot's entries in a deterministic order, with the root first and each directory before its contents.
 /// An empty tree is the base of a full transfer.
 #[derive(Debug, Default)]
-pub(super) struct Tree {
-    pub(super) top: PathBuf,
-    pub(super) entries: Vec<Entry>,
+pub(super) struct SnapshotTree {
+    pub(super) root: PathBuf,
+    pub(super) entries: Vec<SnapshotEntry>,
 }
 
-fn entry(parent: usize, name: Vec<u8>, found: &Metadata) -> Entry {
+fn entry(parent: usize, name: Vec<u8>, found: &Metadata) -> SnapshotEntry {
     let stamp = ((found.ctime(), found.ctime_nsec()), (found.mtime(), found.mtime_nsec()), found.size());
-    Entry { parent, name, ino: Ino(found.ino()).in_view(0).0, is_dir: found.is_dir(), stamp }
+    SnapshotEntry { parent, name, ino: Ino(found.ino()).in_view(0).0, is_dir: found.is_dir(), stamp }
 }
 
-impl Tree {
+impl SnapshotTree {
     pub(super) fn read(top: &Path) -> Outcome<Self> {
-        let found = fs::metadata(top).map_err(|error| Failure::at("access", top, &error))?;
-        let mut tree = Self { top: top.to_owned(), entries: vec![entry(0, Vec::new(), &found)] };
+        let found = fs::metadata(top).map_err(|error| Failure::io("access", top, &error))?;
+        let mut tree = Self { root: top.to_owned(), entries: vec![entry(0, Vec::new(), &found)] };
         let mut left = vec![0];
         while let Some(dir) = left.pop() {
             let (path, first) = (tree.path(dir), tree.entries.len());
-            tree.list(dir, &path).map_err(|error| Failure::at("read", &path, &error))?;
+            tree.list(dir, &path).map_err(|error| Failure::io("read", &path, &error))?;
             tree.entries[first..].sort_unstable_by(|one, other| one.name.cmp(&other.name));
             left.extend((first..tree.entries.len()).rev().filter(|&nth| tree.entries[nth].is_dir));
         }
@@ -66,7 +66,7 @@ impl Tree {
         Ok(())
     }
 
-    pub(super) fn below(&self, mut nth: usize) -> Below {
+    pub(super) fn relative_path(&self, mut nth: usize) -> RelativePath {
         let mut names = Vec::new();
         while nth > 0 {
             names.push(self.entries[nth].name.as_slice());
@@ -77,6 +77,6 @@ impl Tree {
     }
 
     pub(super) fn path(&self, nth: usize) -> PathBuf {
-        self.top.join(OsStr::from_bytes(&self.below(nth)))
+        self.root.join(OsStr::from_bytes(&self.relative_path(nth)))
     }
 }

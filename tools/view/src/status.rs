@@ -7,14 +7,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The fields of a job's status, by key. A value that is not known yet is null.
 #[derive(Debug, Clone, Default)]
-pub struct Status(pub Map<String, Value>);
+pub struct StatusFields(pub Map<String, Value>);
 
-impl Status {
+impl StatusFields {
     /// Parses a `status` file, which is TOML with one key per line. All values except timestamps are also
     /// valid JSON, and are parsed as such.
     #[must_use]
     pub fn parse(text: &str) -> Self {
-        Self::of(text.lines().filter_map(|line| line.split_once(" = ")))
+        Self::from_fields(text.lines().filter_map(|line| line.split_once(" = ")))
     }
 
     /// Parses the jobs selected by `is_wanted` from a tab-separated table. The first line holds the keys, and
@@ -24,7 +24,7 @@ impl Status {
         let keys: Vec<_> = lines.next().unwrap_or_default().split('\t').collect();
         let status = |line: &str| {
             let id = line.split('\t').next()?.parse().ok().filter(|&id| is_wanted(id))?;
-            Some((id, Self::of(keys.iter().copied().zip(line.split('\t')))))
+            Some((id, Self::from_fields(keys.iter().copied().zip(line.split('\t')))))
         };
         lines.filter_map(status).collect()
     }
@@ -33,10 +33,10 @@ impl Status {
     pub fn rows(text: &str) -> impl Iterator<Item = Self> {
         let mut lines = text.lines();
         let keys: Vec<_> = lines.next().unwrap_or_default().split('\t').collect();
-        lines.map(move |line| Self::of(keys.iter().copied().zip(line.split('\t'))))
+        lines.map(move |line| Self::from_fields(keys.iter().copied().zip(line.split('\t'))))
     }
 
-    fn of<'a>(fields: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+    fn from_fields<'a>(fields: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let value = |text: &str| match text {
             "\"\"" => Value::Null,
             _ => serde_json::from_str(text).unwrap_or_else(|_time| text.into()),
@@ -46,7 +46,7 @@ impl Status {
 
     /// Formats a field for display on one line, with `-` for a missing value.
     #[must_use]
-    pub fn word(&self, key: &str) -> String {
+    pub fn display(&self, key: &str) -> String {
         match self.0.get(key) {
             None | Some(Value::Null) => "-".to_owned(),
             // Other users control this text, so replace control characters to prevent terminal escape
@@ -65,7 +65,7 @@ impl Status {
     /// Returns whether the job has reached a final state.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        let state = self.word("state");
+        let state = self.display("state");
         JobState::ALL.iter().any(|known| known.is_ended() && known.to_string() == state)
     }
 
@@ -90,7 +90,7 @@ pub fn unix_seconds(time: &str) -> Option<u64> {
 
 /// Formats a duration with its two largest units, such as `1h05m`.
 #[must_use]
-pub fn span(seconds: u64) -> String {
+pub fn format_span(seconds: u64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     match seconds {
         0..60 => format!("{seconds}s"),
@@ -110,31 +110,35 @@ mod tests {
 
     #[test]
     fn a_status_is_read_as_it_was_written() {
-        let status = Status::parse(TEXT);
+        let status = StatusFields::parse(TEXT);
         assert_eq!((status.count("id"), status.count("tasks"), status.count("none")), (7, 9, 0));
         assert_eq!(status.0["name"], "a \"b\"\u{1b} = \\");
-        assert_eq!((status.word("name").as_str(), status.word("exit").as_str()), ("a \"b\"? = \\", "-"));
+        assert_eq!(
+            (status.display("name").as_str(), status.display("exit").as_str()),
+            ("a \"b\"? = \\", "-")
+        );
         assert_eq!(status.0["exit"], Value::Null);
     }
 
     #[test]
-    fn a_table_says_the_same_as_the_files() {
+    fn table_row_matches_status_file() {
         let (keys, values): (Vec<_>, Vec<_>) = TEXT.lines().filter_map(|line| line.split_once(" = ")).unzip();
         let table = format!("{}\n{}\n", keys.join("\t"), values.join("\t"));
-        let jobs = |text, id| Status::parse_table(text, |found| found == id).remove(&id).map(|job| job.0);
-        assert_eq!(jobs(&table, 7), Some(Status::parse(TEXT).0));
+        let jobs =
+            |text, id| StatusFields::parse_table(text, |found| found == id).remove(&id).map(|job| job.0);
+        assert_eq!(jobs(&table, 7), Some(StatusFields::parse(TEXT).0));
         assert_eq!((jobs(&table, 8), jobs("", 7), jobs("# no\n", 7)), (None, None, None));
     }
 
     #[test]
-    fn states_that_end_are_known() {
-        let ended = |state: &str| Status::parse(&format!("state = \"{state}\"\n")).has_ended();
+    fn final_states_are_recognized() {
+        let ended = |state: &str| StatusFields::parse(&format!("state = \"{state}\"\n")).has_ended();
         assert_eq!(["done", "failed", "cancelled", "lost"].map(ended), [true; 4]);
         assert_eq!(["new", "ready", "waiting", "running", "suspended"].map(ended), [false; 5]);
     }
 
     #[test]
-    fn times_are_the_calendars() {
+    fn timestamps_convert_to_unix_seconds() {
         for (time, secs) in [
             ("1970-01-01T00:00:00.000Z", 0),
             ("2000-02-28T23:59:59.999Z", 951_782_399),
@@ -150,16 +154,19 @@ mod tests {
     #[test]
     fn seconds_count_from_the_start_to_the_end() {
         let now = UNIX_EPOCH + Duration::from_secs(951_782_500);
-        assert_eq!(Status::parse(TEXT).seconds(now), 101);
-        assert_eq!(Status::parse(&TEXT.replace("started", "other")).seconds(now), 160);
+        assert_eq!(StatusFields::parse(TEXT).seconds(now), 101);
+        assert_eq!(StatusFields::parse(&TEXT.replace("started", "other")).seconds(now), 160);
         let ended = TEXT.replace("ended = \"\"", "ended = 2000-02-29T00:00:09.000Z");
-        assert_eq!(Status::parse(&ended).seconds(now), 10);
-        assert_eq!(Status::parse(TEXT).seconds(UNIX_EPOCH), 0);
+        assert_eq!(StatusFields::parse(&ended).seconds(now), 10);
+        assert_eq!(StatusFields::parse(TEXT).seconds(UNIX_EPOCH), 0);
     }
 
     #[test]
     fn spans_have_two_units() {
-        assert_eq!([0, 59, 60, 3599].map(span), ["0s", "59s", "1m00s", "59m59s"]);
-        assert_eq!([3600, 86_399, 86_400, 9_000_000].map(span), ["1h00m", "23h59m", "1d00h", "104d04h"]);
+        assert_eq!([0, 59, 60, 3599].map(format_span), ["0s", "59s", "1m00s", "59m59s"]);
+        assert_eq!(
+            [3600, 86_399, 86_400, 9_000_000].map(format_span),
+            ["1h00m", "23h59m", "1d00h", "104d04h"]
+        );
     }
 }

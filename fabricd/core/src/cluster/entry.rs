@@ -1,7 +1,7 @@
 //! The Raft log entries that change the cluster state.
 //!
 //! Entries are encoded as TOML, both in the log and in messages. Later versions may add fields that have
-//! defaults. They may also add kinds of entry, but propose those only once [`super::Record::version`] shows
+//! defaults. They may also add kinds of entry, but propose those only once [`super::ClusterState::version`] shows
 //! that all machines can read them.
 
 use alloc::collections::BTreeSet;
@@ -10,12 +10,12 @@ use alloc::string::String;
 use kos_types::{Error, Kind, NodeId, Result};
 use serde::{Deserialize, Serialize};
 
-use super::record::{About, Machine, State, Token};
+use super::state::{ClusterMachine, JoinTokenRecord, MachineDetails, MachineRole};
 
 /// A change to the [`super::Record`]. Times are Unix seconds on the proposer's clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Entry {
+pub enum ClusterEntry {
     /// Makes `node` the leader from `term` on. A leader proposes this entry first, so once it is applied, all
     /// entries of earlier leaders have been applied too.
     Leads { term: u64, node: NodeId },
@@ -25,23 +25,23 @@ pub enum Entry {
     /// term.
     Copies { term: u64, nodes: BTreeSet<NodeId> },
     /// Registers a join token under its hash.
-    Token { hash: String, token: Token },
+    Token { hash: String, token: JoinTokenRecord },
     /// Admits the machine with certificate key `key`, if `hash` identifies a valid join token.
-    Join { hash: String, key: String, about: About, now: u64 },
+    Join { hash: String, key: String, about: MachineDetails, now: u64 },
     /// Adds a machine that the leader has admitted, or replaces its details, such as its addresses.
-    Machine { node: NodeId, machine: Machine },
+    Machine { node: NodeId, machine: ClusterMachine },
     /// Updates the details of a machine that has started, because its addresses or its version may have
     /// changed.
-    Starts { node: NodeId, about: About, now: u64 },
+    Starts { node: NodeId, about: MachineDetails, now: u64 },
     /// Changes a machine's membership state, for example to drain or remove it.
-    State { node: NodeId, state: State, now: u64 },
+    State { node: NodeId, state: MachineRole, now: u64 },
     /// Revokes the access of the guest with this key.
     Forget { key: String },
     /// Raises the cluster version, which all machines then use.
     Raise { version: u32 },
 }
 
-impl Entry {
+impl ClusterEntry {
     /// Encodes the entry as TOML.
     ///
     /// # Errors
@@ -55,7 +55,7 @@ impl Entry {
     ///
     /// # Errors
     /// `Unsupported` for an entry of a later version. The machine must stop rather than skip the entry.
-    pub fn of_text(text: &str) -> Result<Self> {
+    pub fn from_text(text: &str) -> Result<Self> {
         let failed = |e| {
             Error::new(
                 Kind::Unsupported,

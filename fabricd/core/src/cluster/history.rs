@@ -11,7 +11,7 @@ const TERMS_MAX: usize = 1024;
 /// The position of a metadata change in the replicated log. Two leaders may use the same number, but each
 /// term has only one leader, so the pair is unique.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash, Serialize, Deserialize)]
-pub struct At {
+pub struct LogPosition {
     /// The term of the leader that made the change.
     pub term: u64,
     /// The change's sequence number, which keeps counting across terms.
@@ -21,33 +21,33 @@ pub struct At {
 /// The position of a replica's last change in each term, oldest first. The leader uses it to detect replicas
 /// that have diverged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History(Vec<At>);
+pub struct TermHistory(Vec<LogPosition>);
 
-impl Default for History {
+impl Default for TermHistory {
     fn default() -> Self {
-        Self([At::default()].into())
+        Self([LogPosition::default()].into())
     }
 }
 
 /// Builds a history from positions in log order. The last position of each term is sufficient.
-impl FromIterator<At> for History {
-    fn from_iter<T: IntoIterator<Item = At>>(changes: T) -> Self {
+impl FromIterator<LogPosition> for TermHistory {
+    fn from_iter<T: IntoIterator<Item = LogPosition>>(changes: T) -> Self {
         let mut history = Self::default();
-        changes.into_iter().for_each(|at| history.add(at));
+        changes.into_iter().for_each(|at| history.extend_to(at));
         history
     }
 }
 
-impl History {
+impl TermHistory {
     /// Returns the position of the newest change.
     #[must_use]
-    pub fn last(&self) -> At {
+    pub fn last(&self) -> LogPosition {
         self.0.last().copied().unwrap_or_default()
     }
 
     /// Returns true if the change at position `at` is part of this history.
     #[must_use]
-    pub fn has(&self, at: At) -> bool {
+    pub fn contains(&self, at: LogPosition) -> bool {
         let nth = self.0.partition_point(|end| end.term < at.term);
         let is_behind = |before: usize| self.0.get(before).is_some_and(|end| end.number < at.number);
         self.0.get(nth).is_some_and(|end| {
@@ -59,19 +59,19 @@ impl History {
     /// Returns the last position in the term of the change that follows `after`, or `after` itself if no
     /// change follows.
     #[must_use]
-    pub fn run(&self, after: At) -> At {
+    pub fn term_end_after(&self, after: LogPosition) -> LogPosition {
         self.0.iter().find(|end| end.number > after.number).copied().unwrap_or(after)
     }
 
     /// Returns this history extended up to `last`. All added changes must belong to the term of `last`.
     #[must_use]
-    pub fn then(mut self, last: At) -> Self {
-        self.add(last);
+    pub fn extended_to(mut self, last: LogPosition) -> Self {
+        self.extend_to(last);
         self
     }
 
     /// Extends the history up to `last`. All added changes must belong to the term of `last`.
-    pub(super) fn add(&mut self, last: At) {
+    pub(super) fn extend_to(&mut self, last: LogPosition) {
         match self.0.last_mut() {
             Some(end) if end.term == last.term => *end = last,
             _ => self.0.push(last),
@@ -85,34 +85,34 @@ impl History {
 mod tests {
     use super::*;
 
-    const fn at(term: u64, number: u64) -> At {
-        At { term, number }
+    const fn at(term: u64, number: u64) -> LogPosition {
+        LogPosition { term, number }
     }
 
     #[test]
     fn a_change_is_known_by_term_and_number() {
-        let mut history = History::default();
-        assert!(history.has(At::default()) && !history.has(at(1, 1)));
+        let mut history = TermHistory::default();
+        assert!(history.contains(LogPosition::default()) && !history.contains(at(1, 1)));
         for last in [at(1, 3), at(1, 5), at(4, 9)] {
-            history.add(last);
+            history.extend_to(last);
         }
         for known in [at(0, 0), at(1, 1), at(1, 5), at(4, 6), at(4, 9)] {
-            assert!(history.has(known), "{known:?}");
+            assert!(history.contains(known), "{known:?}");
         }
         for other in [at(1, 0), at(1, 6), at(2, 3), at(4, 5), at(4, 10), at(5, 9)] {
-            assert!(!history.has(other), "{other:?}");
+            assert!(!history.contains(other), "{other:?}");
         }
         assert_eq!(
-            [at(0, 0), at(1, 4), at(1, 5), at(4, 9)].map(|at| history.run(at)),
+            [at(0, 0), at(1, 4), at(1, 5), at(4, 9)].map(|at| history.term_end_after(at)),
             [at(1, 5), at(1, 5), at(4, 9), at(4, 9)]
         );
     }
 
     #[test]
-    fn what_is_forgotten_is_not_taken_for_known() {
-        let mut history = History::default();
-        (1..=2000).for_each(|term| history.add(at(term, 10 * term)));
-        assert!(history.0.len() == TERMS_MAX && history.has(at(1990, 19_895)));
-        assert!(!history.has(at(5, 45)) && !history.has(at(0, 0)));
+    fn history_does_not_contain_trimmed_terms() {
+        let mut history = TermHistory::default();
+        (1..=2000).for_each(|term| history.extend_to(at(term, 10 * term)));
+        assert!(history.0.len() == TERMS_MAX && history.contains(at(1990, 19_895)));
+        assert!(!history.contains(at(5, 45)) && !history.contains(at(0, 0)));
     }
 }

@@ -8,60 +8,63 @@
 
 use alloc::collections::BTreeMap;
 
-use super::{LEASE, MS, STOOD};
+use super::{LEASE, MS, PAUSE_THRESHOLD};
 
 /// How long a clock sample stays usable. Clocks drift by at most 0.1 ms per second, so the drift over this
-/// time stays well below [`STOOD`].
-const MET: u64 = 60_000 * MS;
+/// time stays well below [`PAUSE_THRESHOLD`].
+const CLOCK_SAMPLE_TTL: u64 = 60_000 * MS;
 
 /// Tracks for how long the leader can be sure that no other leader exists.
 #[derive(Debug, Default)]
-pub struct Lease {
+pub struct LeaderLease {
     /// The send time of the newest heartbeat that a quorum has acknowledged.
-    heard: Option<u64>,
+    quorum_acked: Option<u64>,
     /// For each client machine, a reading of its clock paired with the leader's clock.
-    met: BTreeMap<u64, Met>,
+    clock_samples: BTreeMap<u64, ClockSample>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Met {
-    its: u64,
-    own: u64,
+struct ClockSample {
+    remote: u64,
+    local: u64,
 }
 
-impl Lease {
+impl LeaderLease {
     /// Renews the lease: a quorum has acknowledged the heartbeat that was sent at time `sent`.
-    pub(super) fn heard(&mut self, sent: u64) {
-        self.heard = self.heard.max(Some(sent));
+    pub(super) fn quorum_acked(&mut self, sent: u64) {
+        self.quorum_acked = self.quorum_acked.max(Some(sent));
     }
 
     /// Compares clocks for a request that `machine` sent at time `sent` on its own clock. Returns the time
     /// since which a quorum must have confirmed the leader before the response may be sent.
-    pub(super) fn meet(&mut self, now: u64, machine: u64, sent: u64) -> u64 {
-        let knows = |met: &&Met| now - met.own < MET && sent.saturating_sub(met.its) <= now - met.own + STOOD;
-        if let Some(met) = self.met.get(&machine).filter(knows) {
-            return met.own;
+    pub(super) fn compare_clocks(&mut self, now: u64, machine: u64, sent: u64) -> u64 {
+        let is_consistent = |sample: &&ClockSample| {
+            now - sample.local < CLOCK_SAMPLE_TTL
+                && sent.saturating_sub(sample.remote) <= now - sample.local + PAUSE_THRESHOLD
+        };
+        if let Some(sample) = self.clock_samples.get(&machine).filter(is_consistent) {
+            return sample.local;
         }
-        self.met.retain(|_, met| now - met.own < MET);
-        self.met.insert(machine, Met { its: sent, own: now });
+        self.clock_samples.retain(|_, sample| now - sample.local < CLOCK_SAMPLE_TTL);
+        self.clock_samples.insert(machine, ClockSample { remote: sent, local: now });
         now
     }
 
     /// Returns true if a quorum has acknowledged a heartbeat that was sent at or after `since`.
-    pub(super) fn is_since(&self, since: u64) -> bool {
-        self.heard.is_some_and(|heard| heard >= since)
+    pub(super) fn is_confirmed_since(&self, since: u64) -> bool {
+        self.quorum_acked.is_some_and(|acked| acked >= since)
     }
 
     /// Returns the microseconds until the lease expires.
     #[must_use]
-    pub fn left(&self, now: u64) -> u64 {
-        self.heard.map_or(0, |heard| heard.saturating_add(LEASE).saturating_sub(now))
+    pub fn remaining(&self, now: u64) -> u64 {
+        self.quorum_acked.map_or(0, |acked| acked.saturating_add(LEASE).saturating_sub(now))
     }
 
     /// Returns true if the lease has not expired, so no other leader can exist.
     #[must_use]
-    pub fn lasts(&self, now: u64) -> bool {
-        self.left(now) > 0
+    pub fn is_valid(&self, now: u64) -> bool {
+        self.remaining(now) > 0
     }
 }
 
@@ -70,16 +73,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_stood_still_is_heard_anew_before_it_answers() {
-        let mut lease = Lease::default();
-        assert!(!lease.lasts(0));
-        assert_eq!(lease.meet(1000 * MS, 7, 50 * MS), 1000 * MS, "the first clock sample");
-        lease.heard(1000 * MS);
-        assert!(lease.lasts(1799 * MS) && !lease.lasts(1800 * MS));
-        assert_eq!(lease.meet(1500 * MS, 7, 550 * MS), 1000 * MS, "both clocks advanced");
-        assert_eq!(lease.meet(1600 * MS, 7, 751 * MS), 1600 * MS, "the leader was paused");
-        assert!(!lease.is_since(1600 * MS), "no quorum has confirmed the leader since");
-        assert_eq!(lease.meet(1700 * MS, 7, 800 * MS), 1600 * MS);
-        assert_eq!(lease.meet(1600 * MS + MET, 7, 751 * MS + MET), 1600 * MS + MET, "they may have drifted");
+    fn paused_leader_reconfirms_lease_before_responding() {
+        let mut lease = LeaderLease::default();
+        assert!(!lease.is_valid(0));
+        assert_eq!(lease.compare_clocks(1000 * MS, 7, 50 * MS), 1000 * MS, "the first clock sample");
+        lease.quorum_acked(1000 * MS);
+        assert!(lease.is_valid(1799 * MS) && !lease.is_valid(1800 * MS));
+        assert_eq!(lease.compare_clocks(1500 * MS, 7, 550 * MS), 1000 * MS, "both clocks advanced");
+        assert_eq!(lease.compare_clocks(1600 * MS, 7, 751 * MS), 1600 * MS, "the leader was paused");
+        assert!(!lease.is_confirmed_since(1600 * MS), "no quorum has confirmed the leader since");
+        assert_eq!(lease.compare_clocks(1700 * MS, 7, 800 * MS), 1600 * MS);
+        assert_eq!(
+            lease.compare_clocks(1600 * MS + CLOCK_SAMPLE_TTL, 7, 751 * MS + CLOCK_SAMPLE_TTL),
+            1600 * MS + CLOCK_SAMPLE_TTL,
+            "they may have drifted"
+        );
     }
 }

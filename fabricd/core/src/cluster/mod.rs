@@ -1,7 +1,7 @@
 //! The rules for metadata replication and failover. This module has no clock and performs no I/O: its state
 //! machines take events and return the actions to carry out.
 //!
-//! Raft replicates only the small cluster state ([`Record`]), whose entries take effect once a quorum has
+//! Raft replicates only the small cluster state ([`ClusterState`]), whose entries take effect once a quorum has
 //! them on disk. The Raft leader is also the filesystem's leader. It sends metadata changes directly to its
 //! followers, because with Raft every create would wait for disks. A change is acknowledged once all in-sync
 //! replicas have it in memory, and an `fsync` once they have it on disk. Any in-sync replica can therefore
@@ -9,30 +9,32 @@
 //!
 //! | Rule | Implemented in |
 //! |---|---|
-//! | Which machines hold replicas and vote | [`place`] |
-//! | Identifying changes and detecting divergence | [`History`] |
-//! | Appends, resyncs and recovery after a reboot | [`Copy`] |
-//! | Acknowledgements, takeover, leadership transfer and the in-sync set | [`Leader`] |
-//! | Preventing two leaders from serving at once | [`Lease`] |
-//! | Raising the cluster version after an upgrade | [`Record::raises`] |
+//! | Which machines hold replicas and vote | [`placement`] |
+//! | Identifying changes and detecting divergence | [`TermHistory`] |
+//! | Appends, resyncs and recovery after a reboot | [`ReplicaStateMachine`] |
+//! | Acknowledgements, takeover, leadership transfer and the in-sync set | [`LeaderStateMachine`] |
+//! | Preventing two leaders from serving at once | [`LeaderLease`] |
+//! | Raising the cluster version after an upgrade | [`ClusterState::due_version_raise`] |
 //!
 //! Times are microseconds on the local `CLOCK_BOOTTIME`, which keeps counting during suspend. The transport
 //! may lose messages, but must not reorder them or deliver a message across a restart of either machine.
 
-mod copy;
 mod entry;
 mod history;
 mod leader;
 mod lease;
-pub mod place;
-mod record;
+pub mod placement;
+mod replica;
+mod state;
 
-pub use copy::{Copy, Has, Replaced, Request, Task};
-pub use entry::Entry;
-pub use history::{At, History};
-pub use leader::{Ask, Effect, Event, Leader, Line};
-pub use lease::Lease;
-pub use record::{About, Machine, Record, Rights, State, Token, VERSION};
+pub use entry::ClusterEntry;
+pub use history::{LogPosition, TermHistory};
+pub use leader::{LeaderEffect, LeaderEvent, LeaderStateMachine, PendingResponse, ReplicationChannel};
+pub use lease::LeaderLease;
+pub use replica::{ReplicaProgress, ReplicaStateMachine, ReplicaTask, ReplicationRequest, StaleTerm};
+pub use state::{
+    ClusterMachine, ClusterState, GuestGrant, JoinTokenRecord, MachineDetails, MachineRole, VERSION,
+};
 
 const MS: u64 = 1000;
 
@@ -40,34 +42,34 @@ const MS: u64 = 1000;
 pub const HEARTBEAT: u64 = 100 * MS;
 /// A voter takes part in no election for this long after a heartbeat. It also waits this long after it
 /// starts, because it may have acknowledged a heartbeat just before the restart.
-pub const SILENCE: u64 = 1000 * MS;
+pub const ELECTION_HOLDOFF: u64 = 1000 * MS;
 /// How long a leader may serve after sending a heartbeat that a quorum acknowledged. It is shorter than
-/// `SILENCE` to allow for clock drift and for an undetected pause of up to [`STOOD`].
+/// `ELECTION_HOLDOFF` to allow for clock drift and for an undetected pause of up to [`PAUSE_THRESHOLD`].
 pub const LEASE: u64 = 800 * MS;
 /// If the leader's clock falls behind another machine's by more than this, the leader assumes that it was
 /// paused.
-pub const STOOD: u64 = 100 * MS;
+pub const PAUSE_THRESHOLD: u64 = 100 * MS;
 /// A replica's response counts as overdue after this time.
-const LATE: u64 = 250 * MS;
+const OVERDUE_AFTER: u64 = 250 * MS;
 /// A replica leaves the in-sync set once its responses have been overdue for this long in total. Clients then
 /// wait at most three seconds for a dead machine, and five for a slow one.
-const HELD_MAX: u64 = 2000 * MS;
+const REPLICA_DELAY_MAX: u64 = 2000 * MS;
 /// How long a new leader waits for the remaining in-sync replicas, which may have newer changes, if an
 /// up-to-date replica has responded.
-const HEAR: u64 = 300 * MS;
+const TAKEOVER_WAIT: u64 = 300 * MS;
 /// How long a new leader waits for the remaining in-sync replicas if no up-to-date replica has responded. It
 /// is long enough for a machine to boot.
-const SURE: u64 = 40_000 * MS;
+const LOSSY_TAKEOVER_WAIT: u64 = 40_000 * MS;
 /// The interval between background syncs of each replica. It bounds the loss in a power failure, and reveals
 /// stalled disks.
-const SYNC: u64 = 500 * MS;
+const REPLICA_SYNC_INTERVAL: u64 = 500 * MS;
 /// The leader asks an idle replica for its progress at this interval.
-const PROBE: u64 = 500 * MS;
+const REPLICA_PROBE_INTERVAL: u64 = 500 * MS;
 /// How long the target of a leadership transfer has to take over before the leader tries another machine.
-const HAND_OVER: u64 = 1000 * MS;
+const LEADER_TRANSFER_TIMEOUT: u64 = 1000 * MS;
 /// If the leader cannot reach a machine for this long, it looks for a better-connected machine to transfer
 /// the leadership to.
-pub const MISSED: u64 = 2000 * MS;
+pub const CONNECTIVITY_CHECK_AFTER: u64 = 2000 * MS;
 /// If a machine is unreachable for this long, its replica moves to another machine, so that the cluster can
-/// survive a further failure ([`place::copies`]).
-pub const GONE: u64 = 60_000 * MS;
+/// survive a further failure ([`placement::replicas`]).
+pub const REPLACE_REPLICA_AFTER: u64 = 60_000 * MS;

@@ -10,9 +10,9 @@ use core::ops::RangeInclusive;
 use kos_types::{Error, Job, JobId, Kind, Result};
 
 use super::read;
-use crate::record::Reader;
+use crate::record::RecordReader;
 use crate::txn::Txn;
-use crate::{Tables, keys};
+use crate::{MetadataRead, keys};
 
 /// The maximum number of active services. It is limited because each machine receives all service instances
 /// in one message.
@@ -24,27 +24,27 @@ const PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn port<T: Tables>(tables: &T, id: JobId) -> Result<Option<u16>> {
+pub fn port<T: MetadataRead>(tables: &T, id: JobId) -> Result<Option<u16>> {
     tables.get(&keys::job_port(id))?.map(|record| decode(&record)).transpose()
 }
 
 fn decode(record: &[u8]) -> Result<u16> {
-    u16::try_from(Reader(record).u32()?).map_err(|_| Error::new(Kind::Io, "job record: no port"))
+    u16::try_from(RecordReader(record).u32()?).map_err(|_| Error::new(Kind::Io, "job record: no port"))
 }
 
 /// Returns all port assignments, oldest service first. A finished service's entry remains until the next
 /// allocation, so that finishing a job never has to touch this table.
-fn all<T: Tables>(tables: &T) -> Result<Vec<(JobId, u16)>> {
-    let found = tables.scan(keys::PORTS, &keys::end_of(keys::PORTS), SERVICES_MAX)?;
+fn all<T: MetadataRead>(tables: &T) -> Result<Vec<(JobId, u16)>> {
+    let found = tables.scan(keys::PORTS, &keys::prefix_end(keys::PORTS), SERVICES_MAX)?;
     found.iter().map(|(key, port)| Ok((JobId(keys::field(key, keys::PORTS.len())), decode(port)?))).collect()
 }
 
-fn is_active<T: Tables>(tables: &T, id: JobId) -> Result<bool> {
+fn is_active<T: MetadataRead>(tables: &T, id: JobId) -> Result<bool> {
     Ok(tables.get(&keys::job_active(id))?.is_some())
 }
 
 /// Assigns a port to a service: the port of its previous version, or else a free one.
-pub(super) fn give<T: Tables>(txn: &mut Txn<'_, T>, job: &Job) -> Result<u16> {
+pub(super) fn assign_port<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) -> Result<u16> {
     let (mut taken, mut inherited) = (Vec::new(), None);
     for (id, port) in all(&txn.tables)? {
         if !is_active(&txn.tables, id)? {
@@ -52,7 +52,7 @@ pub(super) fn give<T: Tables>(txn: &mut Txn<'_, T>, job: &Job) -> Result<u16> {
             continue;
         }
         let other = read::job(&txn.tables, id)?;
-        if other.dropped == job.dropped && other.submitter.uid == job.submitter.uid {
+        if other.file_name == job.file_name && other.submitter.uid == job.submitter.uid {
             inherited = Some(port);
         }
         taken.push(port);
@@ -74,7 +74,7 @@ pub(super) fn give<T: Tables>(txn: &mut Txn<'_, T>, job: &Job) -> Result<u16> {
 }
 
 /// Returns the newest active job that replaces service `id`, if there is one.
-pub(super) fn heir<T: Tables>(tables: &T, id: JobId) -> Result<Option<JobId>> {
+pub(super) fn successor<T: MetadataRead>(tables: &T, id: JobId) -> Result<Option<JobId>> {
     let Some(own) = port(tables, id)? else { return Ok(None) };
     for (other, port) in all(tables)?.into_iter().rev() {
         if other > id && port == own && is_active(tables, other)? {

@@ -11,11 +11,11 @@ use kos_types::{Job, JobState, Result, quoted};
 
 use super::submit::{put, submit};
 use super::{read, spec};
-use crate::Tables;
+use crate::MetadataRead;
 use crate::txn::Txn;
 
 /// Submits the callback job for a finished job, if its specification has a `callback`.
-pub(super) fn tell<T: Tables>(txn: &mut Txn<'_, T>, job: &Job) -> Result<()> {
+pub(super) fn submit_callback<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) -> Result<()> {
     const KEY: &[u8] = b"callback";
     let text = read::text(&txn.tables, job.id)?;
     // Most jobs have no callback, and this search is cheaper than parsing.
@@ -26,18 +26,19 @@ pub(super) fn tell<T: Tables>(txn: &mut Txn<'_, T>, job: &Job) -> Result<()> {
     let Some(url) = spec::parse(&text).ok().and_then(|spec| spec.callback) else { return Ok(()) };
     let name = format!("callback-{}", job.id.0);
     // Bypass quotas, because finishing a job must not fail.
-    txn.unlimited = true;
-    let mut teller = submit(txn, name.as_bytes(), &job.submitter, 0o600, post(&url, job).as_bytes())?;
-    teller.state = JobState::Ready;
-    put(txn, teller).map(drop)
+    txn.ignores_quotas = true;
+    let mut callback_job =
+        submit(txn, name.as_bytes(), &job.submitter, 0o600, callback_spec(&url, job).as_bytes())?;
+    callback_job.state = JobState::Ready;
+    put(txn, callback_job).map(drop)
 }
 
 /// Returns the specification of a job that posts the outcome of `job` to `url` as JSON.
-fn post(url: &str, job: &Job) -> String {
+fn callback_spec(url: &str, job: &Job) -> String {
     let at = |time: Option<kos_types::Time>| {
         time.map_or_else(|| "null".into(), |time| format!("{}.{:03}", time.secs, time.nanos / 1_000_000))
     };
-    let said = format!(
+    let body = format!(
         r#"{{"id":{},"name":{},"state":"{}","exit":{},"reason":{},"tasks":{},"tasks_done":{},"submitted":{},"started":{},"ended":{}}}"#,
         job.id.0,
         quoted(&String::from_utf8_lossy(&job.name)),
@@ -55,7 +56,7 @@ fn post(url: &str, job: &Job) -> String {
         "command = [\"curl\", \"--globoff\", \"--silent\", \"--show-error\", \"--fail\", \"--proto\", \"=http,https\", \"--location\", \"--max-redirs\", \"9\", \
          \"--post301\", \"--post302\", \"--max-time\", \"30\", \"--json\", {}, {}]\n\
          network = true\ntime = \"1m\"\nretries = 8\nbackoff = \"10s\"\n",
-        quoted(&said),
+        quoted(&body),
         quoted(url),
     )
 }

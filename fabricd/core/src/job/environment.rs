@@ -10,27 +10,27 @@ use kos_types::{Error, JobId, Kind, Result, limits};
 
 use super::spec::{Export, Spec};
 use crate::txn::Txn;
-use crate::{Tables, keys};
+use crate::{MetadataRead, keys};
 
 /// Variables that `--export=ALL` omits. They describe the submitter's login session or machine, which is
 /// useless or unsafe in a job, or kosfs sets them for each task.
-const LEFT_OUT: &str = " HOME USER LOGNAME PWD OLDPWD SHLVL _ TMPDIR TMP TEMP XDG_RUNTIME_DIR DBUS_SESSION_BUS_ADDRESS DISPLAY \
+const EXCLUDED_NAMES: &str = " HOME USER LOGNAME PWD OLDPWD SHLVL _ TMPDIR TMP TEMP XDG_RUNTIME_DIR DBUS_SESSION_BUS_ADDRESS DISPLAY \
      WAYLAND_DISPLAY XAUTHORITY TMUX TMUX_PANE STY LD_PRELOAD LD_AUDIT CUDA_VISIBLE_DEVICES JOB_COMPLETION_INDEX ";
-const LEFT_OUT_BEGIN: [&str; 5] = ["KOS_", "SLURM", "SBATCH_", "SSH_", "XDG_SESSION_"];
+const EXCLUDED_PREFIXES: [&str; 5] = ["KOS_", "SLURM", "SBATCH_", "SSH_", "XDG_SESSION_"];
 
 /// Environment variables as `(name, value)` pairs.
 pub type Variables = Vec<(String, String)>;
 
 /// Stores the variables that the job exports. `env` is the submitter's environment as NUL-terminated
 /// `NAME=VALUE` entries, or empty if it is unknown.
-pub(super) fn keep<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec, env: &[u8]) -> Result<()> {
+pub(super) fn store<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec, env: &[u8]) -> Result<()> {
     let export = spec.slurm.as_ref().map_or(&Export::Nothing, |slurm| &slurm.export);
     let invalid = |why: String| Err(Error::new(Kind::Invalid, why));
     // A job file can be resubmitted by a mount process that took over from another one and never saw the
     // environment. The stored record is then the only source.
-    let is_kept = txn.tables.get(&keys::job_env(id))?.is_some();
+    let is_stored = txn.tables.get(&keys::job_env(id))?.is_some();
     match export {
-        Export::Nothing if is_kept => txn.tables.delete(keys::job_env(id)),
+        Export::Nothing if is_stored => txn.tables.delete(keys::job_env(id)),
         Export::Nothing => {}
         _ if env.len() > limits::JOB_ENV_BYTES_MAX => {
             let max = limits::JOB_ENV_BYTES_MAX >> 10;
@@ -38,7 +38,7 @@ pub(super) fn keep<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec, env:
                 "export: the environment exceeds the limit of {max} KiB; use --export=NONE,NAME=VALUE"
             ));
         }
-        _ if env.is_empty() && is_kept => {}
+        _ if env.is_empty() && is_stored => {}
         Export::Named(names) if env.is_empty() => {
             let name = &names[0];
             return invalid(format!(
@@ -50,18 +50,19 @@ pub(super) fn keep<T: Tables>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec, env:
         Export::All | Export::Named(_) => {
             let wanted = variables(env).into_iter().filter(|(name, _)| match export {
                 Export::Named(names) => names.contains(name),
-                _ => is_of_programs(name),
+                _ => is_exportable(name),
             });
-            let kept: String =
+            let encoded: String =
                 wanted.flat_map(|(name, value)| [name, "=".into(), value, "\0".into()]).collect();
-            txn.tables.put(keys::job_env(id), kept.into_bytes());
+            txn.tables.put(keys::job_env(id), encoded.into_bytes());
         }
     }
     Ok(())
 }
 
-fn is_of_programs(name: &str) -> bool {
-    !LEFT_OUT.contains(&format!(" {name} ")) && !LEFT_OUT_BEGIN.iter().any(|begin| name.starts_with(begin))
+fn is_exportable(name: &str) -> bool {
+    !EXCLUDED_NAMES.contains(&format!(" {name} "))
+        && !EXCLUDED_PREFIXES.iter().any(|begin| name.starts_with(begin))
 }
 
 /// Parses NUL-terminated `NAME=VALUE` entries. Entries that are not UTF-8 are dropped, because they cannot be
@@ -77,7 +78,7 @@ fn variables(env: &[u8]) -> Variables {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn environment<T: Tables>(tables: &T, id: JobId, spec: &Spec) -> Result<Option<Variables>> {
+pub fn environment<T: MetadataRead>(tables: &T, id: JobId, spec: &Spec) -> Result<Option<Variables>> {
     if spec.slurm.as_ref().is_none_or(|slurm| slurm.export == Export::Nothing) {
         return Ok(Some(Variables::new()));
     }

@@ -7,16 +7,16 @@ use alloc::vec::Vec;
 
 use kos_types::{Error, JobId, JobState, Kind, Result};
 
-use super::why::WHY_KINDS;
+use super::explain::WHY_KINDS;
 use crate::units::digits;
 
 /// The default number of jobs in a listing.
-const ROWS: usize = 50;
+const ROWS_DEFAULT: usize = 50;
 const ROWS_MAX: usize = 1000;
 
 /// The conditions that a job must all meet to be listed, and the order and size of the listing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Filter {
+pub struct JobListFilter {
     /// Matches jobs in any of these states. An empty list matches all jobs.
     pub states: Vec<JobState>,
     /// Matches jobs that wait for any of these [`WHY_KINDS`]. An empty list matches all jobs.
@@ -35,7 +35,7 @@ pub struct Filter {
     pub max: usize,
 }
 
-impl Filter {
+impl JobListFilter {
     /// The help text that describes the filter syntax.
     pub const HELP: &str = "\
 To list jobs, read a file in this directory whose name is the filter: all, or terms separated by commas.
@@ -53,9 +53,9 @@ max=N         number of jobs to list (default 50, at most 1000)
     /// # Errors
     /// `Invalid`, naming the first invalid term.
     pub fn parse(text: &str) -> Result<Self> {
-        let mut filter = Self { max: ROWS, ..Self::default() };
+        let mut filter = Self { max: ROWS_DEFAULT, ..Self::default() };
         for term in text.split(',').filter(|term| *term != "all") {
-            let taken = term.split_once('=').and_then(|(key, value)| filter.take(key, value));
+            let taken = term.split_once('=').and_then(|(key, value)| filter.set_term(key, value));
             taken.ok_or_else(|| {
                 Error::new(
                     Kind::Invalid,
@@ -66,7 +66,7 @@ max=N         number of jobs to list (default 50, at most 1000)
         Ok(filter)
     }
 
-    fn take(&mut self, key: &str, value: &str) -> Option<()> {
+    fn set_term(&mut self, key: &str, value: &str) -> Option<()> {
         let state = |word: &str| JobState::ALL.into_iter().find(|state| state.to_string() == word);
         let kind = |word: &str| WHY_KINDS.into_iter().find(|kind| *kind == word);
         match key {
@@ -74,7 +74,7 @@ max=N         number of jobs to list (default 50, at most 1000)
             "why" => self.kinds = value.split('+').map(kind).collect::<Option<_>>()?,
             "uid" => self.uid = Some(digits(value)?),
             "id" => self.id = Some(JobId(digits(value)?)),
-            "name" => self.name = unescaped(value)?.to_lowercase(),
+            "name" => self.name = percent_decode(value)?.to_lowercase(),
             "after" => self.after = Some(JobId(digits(value)?)),
             "order" if ["oldest", "newest"].contains(&value) => self.oldest_first = value == "oldest",
             "max" => {
@@ -88,7 +88,7 @@ max=N         number of jobs to list (default 50, at most 1000)
 
 /// Decodes percent escapes such as `%2C`. Returns `None` if an escape is malformed or the result is not
 /// UTF-8.
-fn unescaped(text: &str) -> Option<String> {
+fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = Vec::from(parts.next()?);
     for part in parts {
@@ -104,10 +104,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terms_are_read_and_others_refused() {
-        assert_eq!(Filter::parse("all").expect("all"), Filter { max: ROWS, ..Filter::default() });
+    fn filter_parses_valid_terms_and_rejects_others() {
+        assert_eq!(
+            JobListFilter::parse("all").expect("all"),
+            JobListFilter { max: ROWS_DEFAULT, ..JobListFilter::default() }
+        );
         let all = "state=failed+lost,why=never,uid=5,id=7,name=A%2cb+%C3%84,after=9,order=oldest,max=1000";
-        let meant = Filter {
+        let meant = JobListFilter {
             states: [JobState::Failed, JobState::Lost].into(),
             kinds: ["never"].into(),
             uid: Some(5),
@@ -117,19 +120,19 @@ mod tests {
             oldest_first: true,
             max: 1000,
         };
-        assert_eq!(Filter::parse(all).expect("all terms"), meant);
+        assert_eq!(JobListFilter::parse(all).expect("all terms"), meant);
         for bad in
             ["", "x", "state=", "why=x", "uid=ann", "name=%2", "name=%ff", "max=0", "max=1001", "order=up"]
         {
-            let refused = Filter::parse(bad).expect_err(bad).to_string();
+            let refused = JobListFilter::parse(bad).expect_err(bad).to_string();
             assert!(refused.contains(&format!("invalid filter term {bad:?}")), "{refused}");
         }
     }
 
     #[test]
-    fn the_help_has_each_word() {
+    fn help_lists_all_states_and_wait_reasons() {
         let states = JobState::ALL.map(|state| state.to_string());
-        assert!(states.iter().all(|state| Filter::HELP.contains(state)));
-        assert!(Filter::HELP.contains(&WHY_KINDS.join(", ")));
+        assert!(states.iter().all(|state| JobListFilter::HELP.contains(state)));
+        assert!(JobListFilter::HELP.contains(&WHY_KINDS.join(", ")));
     }
 }

@@ -5,9 +5,9 @@ use alloc::string::String;
 
 use kos_types::{Error, Kind, Result, Submitter};
 
-use super::inputs::Finder;
+use super::inputs::InputFinder;
 use super::spec::Spec;
-use crate::Tables;
+use crate::MetadataRead;
 
 /// The directory in which container images are stored under their names.
 const IMAGES: &str = "/kos/mem/images";
@@ -17,19 +17,23 @@ const IMAGES: &str = "/kos/mem/images";
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn find_image<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Result<Option<String>> {
+pub fn find_image<T: MetadataRead>(tables: &T, spec: &Spec, user: &Submitter) -> Result<Option<String>> {
     let Some(name) = spec.kubernetes.as_ref().and_then(|asked| asked.image.as_ref()) else {
         return Ok(spec.image.clone());
     };
     let path = format!("{IMAGES}/{name}");
-    Ok(Finder { tables, mount: "/kos", user }.is_there(&path)?.then_some(path))
+    Ok(InputFinder { tables, mount: "/kos", user }.exists(&path)?.then_some(path))
 }
 
 /// If the image of a Kubernetes Job is missing, returns a message with the commands that add it.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn lacks_image<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Result<Option<String>> {
+pub fn missing_image_hint<T: MetadataRead>(
+    tables: &T,
+    spec: &Spec,
+    user: &Submitter,
+) -> Result<Option<String>> {
     let Some(name) = spec.kubernetes.as_ref().and_then(|asked| asked.image.as_ref()) else { return Ok(None) };
     if find_image(tables, spec, user)?.is_some() {
         return Ok(None);
@@ -42,9 +46,9 @@ pub fn lacks_image<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Resu
 }
 
 /// Rejects a job whose image is missing, unless the job has its own command and can run without the image.
-pub(super) fn check<T: Tables>(tables: &T, spec: &Spec, user: &Submitter) -> Result<()> {
+pub(super) fn check<T: MetadataRead>(tables: &T, spec: &Spec, user: &Submitter) -> Result<()> {
     let has_program = spec.command.as_ref().is_none_or(|command| !command.is_empty());
-    match lacks_image(tables, spec, user)?.filter(|_| !has_program) {
+    match missing_image_hint(tables, spec, user)?.filter(|_| !has_program) {
         Some(why) => Err(Error::new(
             Kind::Invalid,
             format!("{why}. Alternatively, set `command` to run a program without the image"),

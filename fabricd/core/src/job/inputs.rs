@@ -9,14 +9,14 @@ use alloc::vec::Vec;
 use kos_types::{Attr, FileKind, HOMES, Ino, JOBS, Kind, ROOT, Result, Submitter};
 
 use super::spec::Spec;
-use crate::{Tables, read};
+use crate::{MetadataRead, read};
 
 /// The maximum number of directory entries examined for one job.
 pub const NAMES_MAX: usize = 1000;
 /// The path at which jobs see the filesystem, regardless of the host's mount point.
 const KOS: &str = "/kos";
 /// The mount's top-level directories that can hold job inputs, with their inodes.
-const TOP: [(&str, Ino); 3] = [("mem", ROOT), ("home", HOMES), ("jobs", JOBS)];
+const TOP_LEVEL_DIRS: [(&str, Ino); 3] = [("mem", ROOT), ("home", HOMES), ("jobs", JOBS)];
 /// The maximum number of symbolic links followed in one path, as in Linux.
 const LINKS_MAX: usize = 40;
 /// Programs whose first argument is the script that they run.
@@ -24,7 +24,7 @@ const INTERPRETERS: [&str; 8] = ["python", "bash", "sh", "perl", "Rscript", "jul
 
 /// Resolves paths in the metadata with the permissions of a job's submitter.
 #[derive(Debug)]
-pub struct Finder<'a, T> {
+pub struct InputFinder<'a, T> {
     /// The metadata store.
     pub tables: &'a T,
     /// The filesystem's mount point. Paths may start with either this or `/kos`.
@@ -44,26 +44,26 @@ fn program(words: &[String]) -> Option<&str> {
 
 /// The sealed files found under a path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct SealedInputs {
     /// The inode and size of each sealed file, in breadth-first order.
     pub files: Vec<(Ino, u64)>,
     /// The number of directory entries examined.
     pub names: usize,
 }
 
-impl<T: Tables> Finder<'_, T> {
+impl<T: MetadataRead> InputFinder<'_, T> {
     /// Returns the paths that a job is expected to use: its `reads` and `writes`, the files among a kernel's
     /// arguments, and its program's directory. `dropped` is the name of the job file.
     ///
     /// # Errors
     /// `Io` if the metadata cannot be read.
     pub fn inputs(&self, spec: &Spec, dropped: &[u8]) -> Result<Vec<String>> {
-        let regions = spec.args.iter().filter(|word| spec.kernel.is_some() && word.starts_with('/'));
+        let kernel_files = spec.args.iter().filter(|word| spec.kernel.is_some() && word.starts_with('/'));
         let named: Vec<_> = spec.reads.iter().chain(&spec.writes).cloned().collect();
         // A job that declares `reads` or `writes` cannot open other paths, so its program's directory is
         // irrelevant.
         let program = if named.is_empty() { self.program_dir(spec, dropped)? } else { None };
-        Ok(named.into_iter().chain(regions.cloned()).chain(program).collect())
+        Ok(named.into_iter().chain(kernel_files.cloned()).chain(program).collect())
     }
 
     /// Returns the directory that contains the job's program. For a submitted script this is the submitter's
@@ -74,16 +74,20 @@ impl<T: Tables> Finder<'_, T> {
             None => Some([&self.user.cwd, &b"/"[..], dropped].concat()),
             Some(words) => program(words).map(|program| program.as_bytes().to_vec()),
         };
-        let path = path.and_then(|path| String::from_utf8(path).ok()).filter(|path| self.is_of_one(path));
+        let path =
+            path.and_then(|path| String::from_utf8(path).ok()).filter(|path| self.is_in_subdirectory(path));
         let Some(path) = path else { return Ok(None) };
-        let is_there = spec.command.is_some() || self.resolve(&path)?.is_some();
-        Ok(path.rsplit_once('/').filter(|_| is_there).map(|(dir, _)| dir.to_owned()))
+        let exists = spec.command.is_some() || self.resolve(&path)?.is_some();
+        Ok(path.rsplit_once('/').filter(|_| exists).map(|(dir, _)| dir.to_owned()))
     }
 
     /// Returns true if `path` is on the mount and not directly inside a shared top-level directory such as
     /// `mem`.
-    fn is_of_one(&self, path: &str) -> bool {
-        let names = self.below(path.as_bytes()).into_iter().flat_map(|path| path.split(|&byte| byte == b'/'));
+    fn is_in_subdirectory(&self, path: &str) -> bool {
+        let names = self
+            .strip_mount_point(path.as_bytes())
+            .into_iter()
+            .flat_map(|path| path.split(|&byte| byte == b'/'));
         names.filter(|name| !name.is_empty()).count() > 2
     }
 
@@ -91,25 +95,28 @@ impl<T: Tables> Finder<'_, T> {
     ///
     /// # Errors
     /// `Io` if the metadata cannot be read.
-    pub fn sealed(&self, path: &str) -> Result<Found> {
+    pub fn sealed(&self, path: &str) -> Result<SealedInputs> {
         let mut found: Vec<Attr> = self.resolve(path)?.into_iter().collect();
         let mut at = 0;
         while let Some(attr) = found.get(at) {
-            if attr.kind == FileKind::Dir && self.may(attr, 5) && found.len() < NAMES_MAX {
+            if attr.kind == FileKind::Dir && self.has_permission(attr, 5) && found.len() < NAMES_MAX {
                 let entries = read::list(self.tables, attr.ino, 0, NAMES_MAX - found.len());
-                found.extend(there(entries)?.into_iter().flatten().map(|entry| entry.attr));
+                found.extend(if_found(entries)?.into_iter().flatten().map(|entry| entry.attr));
             }
             at += 1;
         }
-        let files = found.iter().filter(|attr| attr.sealed && self.may(attr, 4));
-        Ok(Found { files: files.map(|attr| (attr.ino, attr.size)).collect(), names: found.len().max(1) })
+        let files = found.iter().filter(|attr| attr.sealed && self.has_permission(attr, 4));
+        Ok(SealedInputs {
+            files: files.map(|attr| (attr.ino, attr.size)).collect(),
+            names: found.len().max(1),
+        })
     }
 
     /// Returns true if `path` exists and the user can reach it.
     ///
     /// # Errors
     /// `Io` if the metadata cannot be read.
-    pub fn is_there(&self, path: &str) -> Result<bool> {
+    pub fn exists(&self, path: &str) -> Result<bool> {
         Ok(self.resolve(path)?.is_some())
     }
 
@@ -120,7 +127,7 @@ impl<T: Tables> Finder<'_, T> {
         let Some(top) = self.enter(path.as_bytes(), &mut names) else { return Ok(None) };
         let mut at = read::inode(self.tables, top)?.attr;
         while let Some(name) = names.pop_front() {
-            if !self.may(&at, 1) {
+            if !self.has_permission(&at, 1) {
                 return Ok(None);
             }
             let next = match &name[..] {
@@ -129,13 +136,14 @@ impl<T: Tables> Finder<'_, T> {
                     .map(|dir| dir.attr),
                 name => read::lookup(self.tables, at.ino, name),
             };
-            let Some(next) = there(next)? else { return Ok(None) };
+            let Some(next) = if_found(next)? else { return Ok(None) };
             if next.kind != FileKind::Symlink {
                 at = next;
                 continue;
             }
             links += 1;
-            let Some(target) = there(read::readlink(self.tables, next.ino))?.filter(|_| links <= LINKS_MAX)
+            let Some(target) =
+                if_found(read::readlink(self.tables, next.ino))?.filter(|_| links <= LINKS_MAX)
             else {
                 return Ok(None);
             };
@@ -143,7 +151,7 @@ impl<T: Tables> Finder<'_, T> {
                 let Some(top) = self.enter(&target, &mut names) else { return Ok(None) };
                 at = read::inode(self.tables, top)?.attr;
             } else {
-                push(&mut names, &target);
+                push_components(&mut names, &target);
             }
         }
         Ok(Some(at))
@@ -152,19 +160,19 @@ impl<T: Tables> Finder<'_, T> {
     /// Returns the top-level directory of an absolute `path`, and pushes the remaining components onto the
     /// front of `names`.
     fn enter(&self, path: &[u8], names: &mut VecDeque<Vec<u8>>) -> Option<Ino> {
-        push(names, self.below(path)?);
+        push_components(names, self.strip_mount_point(path)?);
         let first = names.pop_front()?;
-        TOP.iter().find(|(name, _)| name.as_bytes() == first).map(|&(_, ino)| ino)
+        TOP_LEVEL_DIRS.iter().find(|(name, _)| name.as_bytes() == first).map(|&(_, ino)| ino)
     }
 
     /// Strips the mount point from an absolute path. Returns `None` if the path is outside the mount.
-    fn below<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
+    fn strip_mount_point<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
         let below = |mount: &str| path.strip_prefix(mount.trim_end_matches('/').as_bytes());
         [self.mount, KOS].into_iter().filter_map(below).find(|rest| rest.is_empty() || rest.starts_with(b"/"))
     }
 
     /// Returns true if the inode's mode grants the user all the `rwx` permission `bits`.
-    fn may(&self, attr: &Attr, bits: u32) -> bool {
+    fn has_permission(&self, attr: &Attr, bits: u32) -> bool {
         let Submitter { uid, gid, groups, .. } = self.user;
         let shift = match () {
             () if *uid == attr.uid => 6,
@@ -178,29 +186,29 @@ impl<T: Tables> Finder<'_, T> {
 /// Describes for users how much of a job's input data a node has cached. Returns an empty string if the job
 /// has no input data.
 #[must_use]
-pub fn part_of_data(held: u64, whole: u64) -> String {
-    let (unit, name) = match whole {
+pub fn describe_cached_share(cached: u64, total: u64) -> String {
+    let (unit, name) = match total {
         0 => return String::new(),
         1..10_000_000 => (1000, "kB"),
         10_000_000..10_000_000_000 => (1_000_000, "MB"),
         _ => (1_000_000_000, "GB"),
     };
-    let size = whole.div_ceil(unit);
-    match held {
+    let size = total.div_ceil(unit);
+    match cached {
         0 => format!("none of its data, {size} {name}"),
-        held if held >= whole => format!("all of its data, {size} {name}"),
-        held => format!("{} of {size} {name} of its data", held / unit),
+        cached if cached >= total => format!("all of its data, {size} {name}"),
+        cached => format!("{} of {size} {name} of its data", cached / unit),
     }
 }
 
 /// Pushes the components of `path` onto the front of `names`, the queue of components still to resolve.
-fn push(names: &mut VecDeque<Vec<u8>>, path: &[u8]) {
+fn push_components(names: &mut VecDeque<Vec<u8>>, path: &[u8]) {
     let new = path.split(|&byte| byte == b'/').filter(|name| !name.is_empty() && name != b".");
     new.rev().for_each(|name| names.push_front(name.to_vec()));
 }
 
 /// Converts lookup failures, such as a missing file, to `None`. Only I/O errors are passed on.
-fn there<V>(found: Result<V>) -> Result<Option<V>> {
+fn if_found<V>(found: Result<V>) -> Result<Option<V>> {
     match found {
         Ok(found) => Ok(Some(found)),
         Err(e) if e.kind() == Kind::Io => Err(e),

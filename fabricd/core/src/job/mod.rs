@@ -4,60 +4,62 @@
 //! once and survives a failover. A job's output, working directory and results are ordinary inodes in the
 //! job's directory.
 //!
-//! `spec` parses job files, `submit` creates jobs, `life` advances their state, and `remove` deletes them.
-//! `sched` decides where tasks run, `plan` decides when running attempts are paused or stopped, and `rolling`
+//! `spec` parses job files, `submit` creates jobs, `lifecycle` advances their state, and `remove` deletes them.
+//! `sched` decides where tasks run, `plan` decides when running attempts are paused or stopped, and `rollout`
 //! replaces the versions of a service.
 
+mod accounting;
 mod address;
-mod after;
+mod admission;
 mod callback;
+mod dependencies;
 mod environment;
+mod explain;
 mod filter;
 mod image;
 mod inputs;
-mod life;
-mod owners;
+mod job_limits;
+mod lifecycle;
 pub mod plan;
 mod read;
 mod record;
 mod remove;
-pub mod rolling;
+pub mod rollout;
 pub mod sched;
 pub mod spec;
 mod state;
 mod submit;
 mod tree;
-mod used;
-mod whole;
-mod why;
 
 use kos_types::{JobId, JobOp, Reply, Result};
 
+pub use accounting::{UsageAccount, UsageTotals, monthly_usage};
 pub use address::{SERVICES_MAX, port};
 pub use environment::{Variables, environment};
-pub use filter::Filter;
-pub use image::{find_image, lacks_image};
-pub use inputs::{Finder, Found, NAMES_MAX, part_of_data};
-pub(crate) use read::skip;
-pub use read::{active, all, is_open, job, newest_open, of_dir, policy, spec as spec_of, task, tasks, text};
+pub use explain::{NOT_YET_SCHEDULED, WHY_KINDS, spec_warnings, state_kind, why, why_kind};
+pub use filter::JobListFilter;
+pub use image::{find_image, missing_image_hint};
+pub use inputs::{InputFinder, NAMES_MAX, SealedInputs, describe_cached_share};
+pub use job_limits::exceeded_limit;
+pub(crate) use read::skip_job_ids;
+pub use read::{
+    active, all, is_public, job, newest_public, of_dir, policy, spec as spec_of, task, tasks, text,
+};
 pub(crate) use record::{decode, encode};
 pub(crate) use remove::rmdir;
-pub use used::{Account, Sums, used};
-pub use whole::over;
-pub use why::{JUST_CAME, WHY_KINDS, state_kind, unmet, why, why_kind};
 
-pub use crate::site::{quotas, quotas_text};
+pub use crate::quotas::{quotas, quotas_text};
 
 use crate::txn::Txn;
-use crate::{Tables, keys, site};
+use crate::{MetadataRead, keys, quotas};
 
-pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<Reply> {
+pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<Reply> {
     // Quotas apply only to submission. An accepted job must be able to update its symbolic links even if its
     // owner is over quota.
-    txn.unlimited |= !matches!(op, JobOp::Submit { .. });
+    txn.ignores_quotas |= !matches!(op, JobOp::Submit { .. });
     let job = match op {
         JobOp::Open { resumes } => return open(txn, *resumes).map(|()| Reply::Done),
-        JobOp::Submit { dropped, submitter, mode, text, again } => match again {
+        JobOp::Submit { file_name: dropped, submitter, mode, text, again } => match again {
             None => {
                 submit::admit(txn, submitter)?;
                 submit::submit(txn, dropped, submitter, *mode, text)?
@@ -71,24 +73,24 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<Reply> 
             },
         },
         JobOp::Withdraw(id) => remove::withdraw(txn, *id)?,
-        JobOp::Ready(id) => life::ready(txn, *id)?,
-        JobOp::Divide(id, tasks) => life::divide(txn, *id, *tasks)?,
-        JobOp::Start { id, task, node, data } => life::start(txn, *id, *task, (node, data))?,
+        JobOp::Ready(id) => lifecycle::ready(txn, *id)?,
+        JobOp::SetTaskCount(id, tasks) => lifecycle::set_task_count(txn, *id, *tasks)?,
+        JobOp::Start { id, task, node, data } => lifecycle::start(txn, *id, *task, (node, data))?,
         JobOp::End { id, task, attempt, exit, reason, cause, usage } => {
-            let end = life::End { exit: *exit, reason, cause: *cause, usage: *usage };
-            life::end(txn, *id, (*task, *attempt), &end)?
+            let end = lifecycle::AttemptEnd { exit: *exit, reason, cause: *cause, usage: *usage };
+            lifecycle::end(txn, *id, (*task, *attempt), &end)?
         }
-        JobOp::Pause(id, pause) => life::pause(txn, *id, *pause)?,
-        JobOp::Cancel(id) => life::cancel(txn, *id)?,
-        JobOp::CancelTask(id, task) => life::cancel_task(txn, *id, *task)?,
-        JobOp::Requeue(id, task) => life::requeue(txn, *id, *task)?,
+        JobOp::Pause(id, pause) => lifecycle::pause(txn, *id, *pause)?,
+        JobOp::Cancel(id) => lifecycle::cancel(txn, *id)?,
+        JobOp::CancelTask(id, task) => lifecycle::cancel_task(txn, *id, *task)?,
+        JobOp::Requeue(id, task) => lifecycle::requeue(txn, *id, *task)?,
         JobOp::Policy(text) => {
-            sched::Policy::parse(text)?;
+            sched::SchedulingPolicy::parse(text)?;
             txn.tables.put(keys::POLICY.to_vec(), text.clone().into_bytes());
             return Ok(Reply::Done);
         }
         JobOp::Quotas(text) => {
-            site::set_quotas(&mut txn.tables, text)?;
+            quotas::set_quotas(&mut txn.tables, text)?;
             return Ok(Reply::Done);
         }
     };
@@ -96,7 +98,7 @@ pub(crate) fn run<T: Tables>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<Reply> 
 }
 
 /// Creates any missing job directories, and recovers the active jobs after the node has started.
-fn open<T: Tables>(txn: &mut Txn<'_, T>, resumes: bool) -> Result<()> {
+fn open<T: MetadataRead>(txn: &mut Txn<'_, T>, resumes: bool) -> Result<()> {
     tree::make_tree(txn)?;
     let mut after = JobId(0);
     loop {
@@ -104,7 +106,7 @@ fn open<T: Tables>(txn: &mut Txn<'_, T>, resumes: bool) -> Result<()> {
         let Some(last) = jobs.last() else { return Ok(()) };
         after = last.id;
         for job in jobs {
-            life::recover(txn, job, resumes)?;
+            lifecycle::recover(txn, job, resumes)?;
         }
     }
 }

@@ -8,7 +8,7 @@ pub const GRACE_MS: u64 = 5_000;
 
 /// An attempt that is in progress on a worker. Timestamps are Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Run {
+pub struct ActiveAttempt {
     pub id: JobId,
     /// The task's index in the job.
     pub task: u32,
@@ -19,7 +19,7 @@ pub struct Run {
     /// The run time between two checkpoints.
     pub checkpoint_ms: Option<u64>,
     /// The attempt's total run time at its last checkpoint.
-    pub saved_ms: u64,
+    pub last_checkpoint_ms: u64,
     /// The run time accumulated before the attempt was last started or resumed.
     pub ran_ms: u64,
     /// The time at which the attempt was last started or resumed, or `None` while it is frozen.
@@ -27,16 +27,16 @@ pub struct Run {
     /// True if the attempt is frozen because its job is paused.
     pub paused: bool,
     /// True if the attempt is being preempted, and its task will be requeued.
-    pub gives_way: bool,
+    pub is_preempted: bool,
     /// The time at which the attempt was asked to terminate.
-    pub asked_ms: Option<u64>,
+    pub terminate_sent_ms: Option<u64>,
     /// True if the attempt was killed and its exit has not been reported yet.
-    pub forced: bool,
+    pub is_killed: bool,
 }
 
 /// An action to take on a running attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum AttemptAction {
     /// Freeze the attempt, because its job is paused.
     Pause,
     /// The job is no longer paused, so the scheduler may thaw the attempt.
@@ -44,12 +44,12 @@ pub enum Step {
     /// Signal the attempt to write a checkpoint.
     Checkpoint,
     /// Ask the attempt to terminate gracefully.
-    Ask,
+    Terminate,
     /// Kill the attempt.
-    Force,
+    Kill,
 }
 
-impl Run {
+impl ActiveAttempt {
     /// Returns the attempt's total run time at `now_ms`.
     #[must_use]
     pub fn ran_by(&self, now_ms: u64) -> u64 {
@@ -58,37 +58,41 @@ impl Run {
 
     /// Returns true if the attempt has reached its time limit.
     #[must_use]
-    pub fn is_over(&self, now_ms: u64) -> bool {
+    pub fn is_timed_out(&self, now_ms: u64) -> bool {
         self.limit_ms.is_some_and(|limit| limit <= self.ran_by(now_ms))
     }
 
     /// Records that the attempt was frozen or thawed, which stops or restarts its run-time clock.
-    pub fn stands(&mut self, still: bool, now_ms: u64) {
+    pub fn set_frozen(&mut self, is_frozen: bool, now_ms: u64) {
         self.ran_ms = self.ran_by(now_ms);
-        self.since_ms = (!still).then_some(now_ms);
+        self.since_ms = (!is_frozen).then_some(now_ms);
     }
 
     /// Shifts the timestamps forward by `ms`, to discount a clock jump during which nothing ran.
     pub fn skip(&mut self, ms: u64) {
-        for at in [&mut self.since_ms, &mut self.asked_ms].into_iter().flatten() {
+        for at in [&mut self.since_ms, &mut self.terminate_sent_ms].into_iter().flatten() {
             *at += ms;
         }
     }
 
     /// Returns the action that is due for this attempt, if any. `job` is `None` if the job has been removed.
     #[must_use]
-    pub fn step(&self, now_ms: u64, job: Option<&Job>) -> Option<Step> {
-        match (job, self.asked_ms) {
-            _ if self.forced => None,
+    pub fn next_action(&self, now_ms: u64, job: Option<&Job>) -> Option<AttemptAction> {
+        match (job, self.terminate_sent_ms) {
+            _ if self.is_killed => None,
             // The job's directory was removed, so there is no output to wait for and no need for a grace
             // period.
-            (None, _) => Some(Step::Force),
-            (_, Some(asked)) => (asked.saturating_add(GRACE_MS) <= now_ms).then_some(Step::Force),
-            (Some(job), None) if job.cancel || self.gives_way || self.is_over(now_ms) => Some(Step::Ask),
-            (Some(job), None) if job.pause != self.paused => {
-                Some(if job.pause { Step::Pause } else { Step::Resume })
+            (None, _) => Some(AttemptAction::Kill),
+            (_, Some(asked)) => (asked.saturating_add(GRACE_MS) <= now_ms).then_some(AttemptAction::Kill),
+            (Some(job), None) if job.cancel || self.is_preempted || self.is_timed_out(now_ms) => {
+                Some(AttemptAction::Terminate)
             }
-            (Some(_), None) => (self.until_checkpoint_ms(now_ms) == Some(0)).then_some(Step::Checkpoint),
+            (Some(job), None) if job.pause != self.paused => {
+                Some(if job.pause { AttemptAction::Pause } else { AttemptAction::Resume })
+            }
+            (Some(_), None) => {
+                (self.until_checkpoint_ms(now_ms) == Some(0)).then_some(AttemptAction::Checkpoint)
+            }
         }
     }
 
@@ -96,19 +100,20 @@ impl Run {
     /// checkpoints.
     fn until_checkpoint_ms(&self, now_ms: u64) -> Option<u64> {
         let every_ms = self.checkpoint_ms.filter(|_| self.since_ms.is_some())?;
-        Some((self.saved_ms + every_ms).saturating_sub(self.ran_by(now_ms)))
+        Some((self.last_checkpoint_ms + every_ms).saturating_sub(self.ran_by(now_ms)))
     }
 
     /// Returns the attempt's next deadline: its time limit, its next checkpoint, or the end of its grace
     /// period.
     #[must_use]
     pub fn due_ms(&self) -> Option<u64> {
-        match self.asked_ms {
-            _ if self.forced => None,
+        match self.terminate_sent_ms {
+            _ if self.is_killed => None,
             Some(asked) => Some(asked.saturating_add(GRACE_MS)),
             None => {
                 let since_ms = self.since_ms?;
-                let next_ms = [self.limit_ms, self.checkpoint_ms.map(|every| self.saved_ms + every)];
+                let next_ms =
+                    [self.limit_ms, self.checkpoint_ms.map(|every| self.last_checkpoint_ms + every)];
                 let next_ms = next_ms.into_iter().flatten().min()?;
                 Some(since_ms.saturating_add(next_ms.saturating_sub(self.ran_ms)))
             }

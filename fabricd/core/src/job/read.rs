@@ -5,12 +5,12 @@ use alloc::vec::Vec;
 
 use kos_types::{Error, Ino, JOBS, Job, JobId, JobTask, Kind, Result};
 
-use super::record::{self, Counters};
-use super::sched::Policy;
+use super::record::{self, JobCounters};
+use super::sched::SchedulingPolicy;
 use super::spec::{self, Spec};
-use crate::{Tables, keys, read};
+use crate::{MetadataRead, keys, read};
 
-fn none(id: JobId) -> Error {
+fn not_found(id: JobId) -> Error {
     Error::new(Kind::NotFound, alloc::format!("job {} does not exist", id.0))
 }
 
@@ -18,26 +18,26 @@ fn none(id: JobId) -> Error {
 ///
 /// # Errors
 /// `NotFound` if the job does not exist.
-pub fn job<T: Tables>(tables: &T, id: JobId) -> Result<Job> {
-    let bytes = tables.get(&keys::job(id))?.ok_or_else(|| none(id))?;
+pub fn job<T: MetadataRead>(tables: &T, id: JobId) -> Result<Job> {
+    let bytes = tables.get(&keys::job(id))?.ok_or_else(|| not_found(id))?;
     record::decode(id, &bytes)
 }
 
 /// If `id` is the job ID of a task in a Slurm array, returns the ID of the array job.
-pub(super) fn of_task<T: Tables>(tables: &T, id: JobId) -> Result<Option<JobId>> {
+pub(super) fn of_task<T: MetadataRead>(tables: &T, id: JobId) -> Result<Option<JobId>> {
     // Task IDs directly follow their job's ID, so the only candidate is the nearest job at or below `id`.
     let Some((key, _)) = tables.last(&keys::job(JobId(1)), &keys::job(id))? else { return Ok(None) };
     let of = JobId(keys::field(&key, 1));
     let job = job(tables, of);
-    Ok(job.is_ok_and(|job| id.0 - of.0 <= job.numbers.into()).then_some(of))
+    Ok(job.is_ok_and(|job| id.0 - of.0 <= job.reserved_ids.into()).then_some(of))
 }
 
 /// Returns a job's specification as it was submitted.
 ///
 /// # Errors
 /// `NotFound` if the job does not exist.
-pub fn text<T: Tables>(tables: &T, id: JobId) -> Result<Vec<u8>> {
-    tables.get(&keys::job_text(id))?.ok_or_else(|| none(id))
+pub fn text<T: MetadataRead>(tables: &T, id: JobId) -> Result<Vec<u8>> {
+    tables.get(&keys::job_text(id))?.ok_or_else(|| not_found(id))
 }
 
 /// Returns a job's parsed specification, adjusted to the number of machines that was chosen for it.
@@ -45,9 +45,9 @@ pub fn text<T: Tables>(tables: &T, id: JobId) -> Result<Vec<u8>> {
 /// # Errors
 /// `NotFound` if the job does not exist, or `Invalid` if only another kosfs version can parse the
 /// specification.
-pub fn spec<T: Tables>(tables: &T, job: &Job) -> Result<Spec> {
+pub fn spec<T: MetadataRead>(tables: &T, job: &Job) -> Result<Spec> {
     let spec = spec::parse(&text(tables, job.id)?)?;
-    Ok(spec::on_machines(&spec, job.tasks.total).unwrap_or(spec))
+    Ok(spec::split_across_machines(&spec, job.tasks.total).unwrap_or(spec))
 }
 
 /// Returns a task's record. A task has one while it runs or waits for a retry, and after it has failed or
@@ -55,7 +55,7 @@ pub fn spec<T: Tables>(tables: &T, job: &Job) -> Result<Spec> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn task<T: Tables>(tables: &T, id: JobId, index: u32) -> Result<Option<JobTask>> {
+pub fn task<T: MetadataRead>(tables: &T, id: JobId, index: u32) -> Result<Option<JobTask>> {
     let record = tables.get(&keys::job_task(id, index))?;
     record.map(|record| record::decode_task(index, &record)).transpose()
 }
@@ -64,8 +64,8 @@ pub fn task<T: Tables>(tables: &T, id: JobId, index: u32) -> Result<Option<JobTa
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn tasks<T: Tables>(tables: &T, id: JobId, from: u32, max: usize) -> Result<Vec<JobTask>> {
-    let end = keys::end_of(&keys::job_task(id, u32::MAX));
+pub fn tasks<T: MetadataRead>(tables: &T, id: JobId, from: u32, max: usize) -> Result<Vec<JobTask>> {
+    let end = keys::prefix_end(&keys::job_task(id, u32::MAX));
     let found = tables.scan(&keys::job_task(id, from), &end, max)?;
     found.iter().map(|(key, value)| record::decode_task(keys::last_u32(key), value)).collect()
 }
@@ -74,21 +74,21 @@ pub fn tasks<T: Tables>(tables: &T, id: JobId, from: u32, max: usize) -> Result<
 ///
 /// # Errors
 /// `Io`, or `Invalid` if only another kosfs version can parse the stored policy.
-pub fn policy<T: Tables>(tables: &T) -> Result<Policy> {
+pub fn policy<T: MetadataRead>(tables: &T) -> Result<SchedulingPolicy> {
     let text = tables.get(keys::POLICY)?.unwrap_or_default();
-    Policy::parse(&String::from_utf8_lossy(&text))
+    SchedulingPolicy::parse(&String::from_utf8_lossy(&text))
 }
 
 /// Returns up to `max` jobs with IDs above `after`, in order, including finished jobs.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn all<T: Tables>(tables: &T, after: JobId, max: usize) -> Result<Vec<Job>> {
+pub fn all<T: MetadataRead>(tables: &T, after: JobId, max: usize) -> Result<Vec<Job>> {
     let mut out = Vec::new();
     let mut from = keys::job(JobId(after.0.saturating_add(1)));
     while out.len() < max {
         // A job's main record sorts before its other records, so read one key and then seek to the next job.
-        let Some((key, value)) = tables.scan(&from, &keys::end_of(b"J"), 1)?.pop() else { break };
+        let Some((key, value)) = tables.scan(&from, &keys::prefix_end(b"J"), 1)?.pop() else { break };
         let id = JobId(keys::field(&key, 1));
         out.push(record::decode(id, &value)?);
         from = keys::job(JobId(id.0.saturating_add(1)));
@@ -98,7 +98,7 @@ pub fn all<T: Tables>(tables: &T, after: JobId, max: usize) -> Result<Vec<Job>> 
 
 /// Returns true if all users may enter a job's directory. Returns false if the directory is missing because
 /// the job is being removed.
-pub fn is_open<T: Tables>(tables: &T, dir: Ino) -> bool {
+pub fn is_public<T: MetadataRead>(tables: &T, dir: Ino) -> bool {
     const ENTERED_BY_ALL: u32 = 0o001;
     read::inode(tables, dir).is_ok_and(|dir| dir.attr.mode & ENTERED_BY_ALL != 0)
 }
@@ -107,7 +107,7 @@ pub fn is_open<T: Tables>(tables: &T, dir: Ino) -> bool {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn newest_open<T: Tables>(tables: &T, max: u64) -> Result<Vec<Job>> {
+pub fn newest_public<T: MetadataRead>(tables: &T, max: u64) -> Result<Vec<Job>> {
     let (mut jobs, mut left, mut id) = (Vec::new(), max, counters(tables)?.last);
     while left > 0 && id > 0 {
         let Some(record) = tables.get(&keys::job(JobId(id)))? else {
@@ -118,7 +118,7 @@ pub fn newest_open<T: Tables>(tables: &T, max: u64) -> Result<Vec<Job>> {
             continue;
         };
         let job = record::decode(JobId(id), &record)?;
-        if is_open(tables, job.dir) {
+        if is_public(tables, job.dir) {
             jobs.push(job);
         }
         (left, id) = (left - 1, id - 1);
@@ -131,10 +131,10 @@ pub fn newest_open<T: Tables>(tables: &T, max: u64) -> Result<Vec<Job>> {
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn active<T: Tables>(tables: &T, after: JobId, max: usize) -> Result<Vec<Job>> {
+pub fn active<T: MetadataRead>(tables: &T, after: JobId, max: usize) -> Result<Vec<Job>> {
     let from = keys::job_active(JobId(after.0.saturating_add(1)));
     let mut out = Vec::new();
-    for (key, _) in tables.scan(&from, &keys::end_of(b"W"), max)? {
+    for (key, _) in tables.scan(&from, &keys::prefix_end(b"W"), max)? {
         // Reads run concurrently with commits, so the job may have been removed since the scan.
         match job(tables, JobId(keys::field(&key, 1))) {
             Ok(job) => out.push(job),
@@ -149,9 +149,9 @@ pub fn active<T: Tables>(tables: &T, after: JobId, max: usize) -> Result<Vec<Job
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
-pub fn of_dir<T: Tables>(tables: &T, dir: Ino) -> Result<Option<JobId>> {
+pub fn of_dir<T: MetadataRead>(tables: &T, dir: Ino) -> Result<Option<JobId>> {
     let prefix = keys::back_link(dir, JOBS, b"");
-    let found = tables.scan(&prefix, &keys::end_of(&prefix), 1)?;
+    let found = tables.scan(&prefix, &keys::prefix_end(&prefix), 1)?;
     let Some((key, _)) = found.first() else { return Ok(None) };
     let Some(id) = id_of(&key[prefix.len()..]) else { return Ok(None) };
     // A submitted job file can also have a numeric name, so compare the inode.
@@ -163,15 +163,15 @@ pub fn of_dir<T: Tables>(tables: &T, dir: Ino) -> Result<Option<JobId>> {
 }
 
 /// Returns the last allocated job ID and the number of stored jobs.
-pub(super) fn counters<T: Tables>(tables: &T) -> Result<Counters> {
-    tables.get(keys::JOBS)?.map_or_else(|| Ok(Counters::default()), |bytes| Counters::decode(&bytes))
+pub(super) fn counters<T: MetadataRead>(tables: &T) -> Result<JobCounters> {
+    tables.get(keys::JOBS)?.map_or_else(|| Ok(JobCounters::default()), |bytes| JobCounters::decode(&bytes))
 }
 
 /// Returns the encoded job counters with the next `numbers` job IDs skipped, or `None` if no job was ever
 /// submitted.
-pub(crate) fn skip<T: Tables>(tables: &T, numbers: u64) -> Result<Option<Vec<u8>>> {
-    let Counters { last, kept } = counters(tables)?;
-    Ok((last > 0).then(|| Counters { last: last + numbers, kept }.encode()))
+pub(crate) fn skip_job_ids<T: MetadataRead>(tables: &T, numbers: u64) -> Result<Option<Vec<u8>>> {
+    let JobCounters { last, stored } = counters(tables)?;
+    Ok((last > 0).then(|| JobCounters { last: last + numbers, stored }.encode()))
 }
 
 /// Parses the name of a job's directory as a job ID.

@@ -4,28 +4,28 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use kos_types::{
-    Error, Ino, Job, JobId, JobState, JobTask, Kind, Result, Seq, Submitter, Tasks, Time, Usage,
+    Error, Ino, Job, JobId, JobState, JobTask, Kind, Result, Seq, Submitter, TaskCounts, Time, Usage,
 };
 
-use crate::record::{Reader, put_time};
+use crate::record::{RecordReader, put_time};
 
 /// The counters for allocating job IDs and limiting the number of jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Counters {
+pub(super) struct JobCounters {
     /// The last job ID that was allocated.
     pub(super) last: u64,
     /// The number of stored jobs, including finished ones.
-    pub(super) kept: u64,
+    pub(super) stored: u64,
 }
 
-impl Counters {
+impl JobCounters {
     pub(super) fn encode(self) -> Vec<u8> {
-        [self.last, self.kept].iter().flat_map(|v| v.to_le_bytes()).collect()
+        [self.last, self.stored].iter().flat_map(|v| v.to_le_bytes()).collect()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self> {
-        let mut r = Reader(bytes);
-        Ok(Self { last: r.u64()?, kept: r.u64()? })
+        let mut r = RecordReader(bytes);
+        Ok(Self { last: r.u64()?, stored: r.u64()? })
     }
 }
 
@@ -40,16 +40,16 @@ fn put_maybe_time(out: &mut Vec<u8>, time: Option<Time>) {
     put_time(out, time.unwrap_or_default());
 }
 
-fn bytes(r: &mut Reader<'_>) -> Result<Vec<u8>> {
+fn bytes(r: &mut RecordReader<'_>) -> Result<Vec<u8>> {
     let len = r.u32()? as usize;
     Ok(r.take(len)?.to_vec())
 }
 
-fn text(r: &mut Reader<'_>) -> Result<String> {
+fn text(r: &mut RecordReader<'_>) -> Result<String> {
     String::from_utf8(bytes(r)?).map_err(|_| Error::new(Kind::Io, "job record: not UTF-8"))
 }
 
-fn maybe_time(r: &mut Reader<'_>) -> Result<Option<Time>> {
+fn maybe_time(r: &mut RecordReader<'_>) -> Result<Option<Time>> {
     let is_set = r.u8()? != 0;
     let time = r.time()?;
     Ok(is_set.then_some(time))
@@ -60,7 +60,7 @@ fn put_state(out: &mut Vec<u8>, state: JobState) {
     out.push(JobState::ALL.iter().position(|one| *one == state).map_or(0, |at| at as u8));
 }
 
-fn state(r: &mut Reader<'_>) -> Result<JobState> {
+fn state(r: &mut RecordReader<'_>) -> Result<JobState> {
     let state = JobState::ALL.get(usize::from(r.u8()?)).copied();
     state.ok_or_else(|| Error::new(Kind::Io, "job record: unknown state"))
 }
@@ -81,11 +81,11 @@ pub(crate) fn encode(birth: Seq, job: &Job) -> Vec<u8> {
     put_time(&mut out, job.submitted);
     put_maybe_time(&mut out, job.started);
     put_maybe_time(&mut out, job.ended);
-    for text in [&job.dropped, &job.name, job.reason.as_bytes(), job.node.as_bytes()] {
+    for text in [&job.file_name, &job.name, job.reason.as_bytes(), job.node.as_bytes()] {
         put_bytes(&mut out, text);
     }
     out.push(u8::from(job.pause));
-    let Tasks { total, begun, again, running, done } = job.tasks;
+    let TaskCounts { total, started: begun, requeued: again, running, done } = job.tasks;
     for v in [total, begun, again, running, done, job.after.len() as u32] {
         out.extend_from_slice(&v.to_le_bytes());
     }
@@ -95,13 +95,13 @@ pub(crate) fn encode(birth: Seq, job: &Job) -> Vec<u8> {
     }
     out.extend_from_slice(&job.failures.to_le_bytes());
     put_bytes(&mut out, &job.submitter.cwd);
-    out.extend_from_slice(&job.numbers.to_le_bytes());
+    out.extend_from_slice(&job.reserved_ids.to_le_bytes());
     put_bytes(&mut out, job.data.as_bytes());
     out
 }
 
 pub(crate) fn decode(id: JobId, record: &[u8]) -> Result<Job> {
-    let mut r = Reader(record);
+    let mut r = RecordReader(record);
     r.u64()?;
     let state = state(&mut r)?;
     let cancel = r.u8()? != 0;
@@ -120,25 +120,25 @@ pub(crate) fn decode(id: JobId, record: &[u8]) -> Result<Job> {
         submitted: r.time()?,
         started: maybe_time(&mut r)?,
         ended: maybe_time(&mut r)?,
-        dropped: bytes(&mut r)?,
+        file_name: bytes(&mut r)?,
         name: bytes(&mut r)?,
         reason: text(&mut r)?,
         node: text(&mut r)?,
         data: String::new(),
         pause: false,
-        tasks: Tasks::default(),
+        tasks: TaskCounts::default(),
         after: Vec::new(),
         usage: Usage::default(),
         failures: 0,
-        numbers: 0,
+        reserved_ids: 0,
     };
     if r.0.is_empty() {
-        before_tasks(&mut job);
+        upgrade_taskless_record(&mut job);
         return Ok(job);
     }
     job.pause = r.u8()? != 0;
     let (total, begun, again, running, done) = (r.u32()?, r.u32()?, r.u32()?, r.u32()?, r.u32()?);
-    job.tasks = Tasks { total, begun, again, running, done };
+    job.tasks = TaskCounts { total, started: begun, requeued: again, running, done };
     let after = r.u32()?;
     job.after = (0..after).map(|_| r.u64().map(JobId)).collect::<Result<_>>()?;
     let (cpu_ms, mem_bytes, read_bytes, written_bytes) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
@@ -148,7 +148,7 @@ pub(crate) fn decode(id: JobId, record: &[u8]) -> Result<Job> {
         job.submitter.cwd = bytes(&mut r)?;
     }
     if !r.0.is_empty() {
-        job.numbers = r.u32()?;
+        job.reserved_ids = r.u32()?;
     }
     if !r.0.is_empty() {
         job.data = text(&mut r)?;
@@ -158,9 +158,9 @@ pub(crate) fn decode(id: JobId, record: &[u8]) -> Result<Job> {
 
 /// Completes a job record from the early format that had no tasks. The job gets a single task, and is queued
 /// again if it was running.
-fn before_tasks(job: &mut Job) {
+fn upgrade_taskless_record(job: &mut Job) {
     let has_ended = u32::from(job.state.is_ended());
-    job.tasks = Tasks { total: 1, begun: has_ended, again: 0, running: 0, done: has_ended };
+    job.tasks = TaskCounts { total: 1, started: has_ended, requeued: 0, running: 0, done: has_ended };
     if job.state == JobState::Running {
         job.state = JobState::Ready;
     }
@@ -184,7 +184,7 @@ pub(super) fn encode_task(task: &JobTask) -> Vec<u8> {
 }
 
 pub(super) fn decode_task(index: u32, record: &[u8]) -> Result<JobTask> {
-    let mut r = Reader(record);
+    let mut r = RecordReader(record);
     let state = state(&mut r)?;
     let has_exit = r.u8()? != 0;
     let exit = r.u32()?.cast_signed();

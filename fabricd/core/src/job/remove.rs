@@ -6,39 +6,39 @@ use alloc::string::ToString;
 use kos_types::{Attr, Error, JOBS, Job, JobId, JobState, Kind, Result, limits};
 
 use super::read::{self, job, tasks};
-use super::record::Counters;
+use super::record::JobCounters;
 use super::submit::{ADDRESS, HOSTS, INBOX};
-use super::tree::{self, drop_link, take};
-use super::{after, owners};
+use super::tree::{self, drop_link, unlink_and_reap};
+use super::{admission, dependencies};
 use crate::txn::Txn;
-use crate::{Tables, keys, namespace};
+use crate::{MetadataRead, keys, namespace};
 
 /// Removes a job whose job file was rejected or deleted before its last close.
-pub(super) fn withdraw<T: Tables>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
+pub(super) fn withdraw<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
     let job = job(&txn.tables, id)?;
     if job.state != JobState::New {
         return Err(Error::new(Kind::Invalid, "cannot withdraw the job: it has already been queued"));
     }
     for file in [&b"stdout"[..], b"stderr", INBOX, HOSTS, ADDRESS] {
-        take(txn, job.dir, file)?;
+        unlink_and_reap(txn, job.dir, file)?;
     }
-    for place in ["work", "result"] {
-        let gone = namespace::rmdir(txn, job.dir, place.as_bytes())?;
-        namespace::reap(txn, gone.ino)?;
+    for subdir in ["work", "result"] {
+        let unlinked = namespace::rmdir(txn, job.dir, subdir.as_bytes())?;
+        namespace::reap(txn, unlinked.ino)?;
     }
-    let gone = rmdir(txn, job.id.0.to_string().as_bytes())?;
-    namespace::reap(txn, gone.ino)?;
+    let unlinked = rmdir(txn, job.id.0.to_string().as_bytes())?;
+    namespace::reap(txn, unlinked.ino)?;
     Ok(job)
 }
 
 /// Handles rmdir(2) of a job's directory, which also deletes the job's records.
-pub(crate) fn rmdir<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<Attr> {
+pub(crate) fn rmdir<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<Attr> {
     let dir = namespace::empty_dir(txn, JOBS, name)?;
-    removed(txn, name)?;
+    delete_records(txn, name)?;
     namespace::remove_dir(txn, JOBS, name, dir)
 }
 
-fn removed<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<()> {
+fn delete_records<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<()> {
     let Some(id) = read::id_of(name) else {
         return Err(Error::new(
             Kind::NotPermitted,
@@ -46,13 +46,13 @@ fn removed<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<()> {
         ));
     };
     let mut job = job(&txn.tables, id)?;
-    drop_link(txn, &job.dropped, Some(id))?;
-    tree::follow(txn, &job, Some(job.state), None)?;
-    owners::follow(txn, &job, Some(job.state), None);
+    drop_link(txn, &job.file_name, Some(id))?;
+    tree::move_state_link(txn, &job, Some(job.state), None)?;
+    admission::update_queued_index(txn, &job, Some(job.state), None);
     if !job.state.is_ended() {
-        after::settle(txn, id, JobState::Cancelled)?;
+        dependencies::resolve_dependents(txn, id, JobState::Cancelled)?;
     }
-    after::leave(txn, &mut job);
+    dependencies::unregister(txn, &mut job);
     for task in tasks(&txn.tables, id, 0, limits::JOB_TASKS_MAX as usize)? {
         txn.tables.delete(keys::job_task(id, task.index));
     }
@@ -62,7 +62,7 @@ fn removed<T: Tables>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<()> {
         txn.tables.delete(key);
     }
     let counters = read::counters(&txn.tables)?;
-    let kept = counters.kept.saturating_sub(1);
-    txn.tables.put(keys::JOBS.to_vec(), Counters { kept, ..counters }.encode());
+    let stored = counters.stored.saturating_sub(1);
+    txn.tables.put(keys::JOBS.to_vec(), JobCounters { stored, ..counters }.encode());
     Ok(())
 }

@@ -9,7 +9,7 @@ pub(super) const EXIT_CANCELLED: i32 = 128 + 15;
 
 /// Recomputes a job's state from its tasks and dependencies. Does nothing if the job file is still open or
 /// the job has finished.
-pub(super) fn restate(job: &mut Job) {
+pub(super) fn recompute_state(job: &mut Job) {
     if job.state == JobState::New || job.state.is_ended() {
         return;
     }
@@ -21,7 +21,7 @@ pub(super) fn restate(job: &mut Job) {
     };
 }
 
-pub(super) fn ended(job: &mut Job, state: JobState, exit: i32, reason: &str, now: Time) {
+pub(super) fn mark_ended(job: &mut Job, state: JobState, exit: i32, reason: &str, now: Time) {
     job.state = state;
     job.exit = Some(exit);
     reason.clone_into(&mut job.reason);
@@ -30,11 +30,11 @@ pub(super) fn ended(job: &mut Job, state: JobState, exit: i32, reason: &str, now
 
 /// Finishes the job if no task is running or left to run, and otherwise recomputes its state. `last` is the
 /// state of the task that just ended.
-pub(super) fn close(job: &mut Job, last: JobState, now: Time) {
+pub(super) fn finish_if_complete(job: &mut Job, last: JobState, now: Time) {
     let tasks = job.tasks;
-    let is_over = tasks.running == 0 && (job.cancel || tasks.begun == tasks.total && tasks.again == 0);
+    let is_over = tasks.running == 0 && (job.cancel || tasks.started == tasks.total && tasks.requeued == 0);
     if !is_over {
-        return restate(job);
+        return recompute_state(job);
     }
     job.state = match last {
         _ if job.cancel => JobState::Cancelled,

@@ -11,17 +11,17 @@ use kos_types::{
 
 use crate::record::Inode;
 use crate::txn::Txn;
-use crate::{Tables, keys, namespace};
+use crate::{MetadataRead, keys, namespace};
 
 /// The mode of /tmp: all users may submit jobs and add kernels, but may remove only their own.
-const TREE_MODE: u32 = 0o1777;
+const SHARED_MODE: u32 = 0o1777;
 /// The mode used if the node does not run as root, and so cannot run other users' jobs. The directories of
 /// symbolic links also use it, because Linux does not follow another user's link in a world-writable sticky
 /// directory (`fs.protected_symlinks`).
-const OWN_MODE: u32 = 0o755;
+const OWNER_ONLY_MODE: u32 = 0o755;
 
 /// Returns the directory that lists jobs in `state`. A job whose file is still open is not listed.
-const fn of(state: JobState) -> Option<Ino> {
+const fn state_dir(state: JobState) -> Option<Ino> {
     let [(_, queued), (_, running), (_, done), (_, failed)] = JOBS_VIEWS;
     match state {
         JobState::New => None,
@@ -33,41 +33,47 @@ const fn of(state: JobState) -> Option<Ino> {
 }
 
 /// Moves a job's symbolic link to the directory for its new state. The new state is `None` for a removed job.
-pub(super) fn follow<T: Tables>(
+pub(super) fn move_state_link<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     job: &Job,
-    was: Option<JobState>,
-    is: Option<JobState>,
+    old: Option<JobState>,
+    new: Option<JobState>,
 ) -> Result<()> {
-    let (was, is) = (was.and_then(of), is.and_then(of));
-    if was == is {
+    let (old, new) = (old.and_then(state_dir), new.and_then(state_dir));
+    if old == new {
         return Ok(());
     }
     let name = job.id.0.to_string();
-    if let Some(view) = was {
-        take(txn, view, name.as_bytes())?;
+    if let Some(view) = old {
+        unlink_and_reap(txn, view, name.as_bytes())?;
     }
-    if let Some(view) = is {
+    if let Some(view) = new {
         let target = format!("../{name}").into_bytes();
         let cred = Cred { uid: job.submitter.uid, gid: job.submitter.gid };
-        let link =
-            namespace::New { kind: FileKind::Symlink, mode: 0o777, umask: 0, cred, rdev: 0, target: &target };
-        make(txn, view, name.as_bytes(), link)?;
+        let link = namespace::NewInode {
+            kind: FileKind::Symlink,
+            mode: 0o777,
+            umask: 0,
+            cred,
+            rdev: 0,
+            target: &target,
+        };
+        create_inode(txn, view, name.as_bytes(), link)?;
     }
     Ok(())
 }
 
 /// Creates the built-in directories that are missing, because the filesystem is new or an older version
 /// created it.
-pub(super) fn make_tree<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
+pub(super) fn make_tree<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     let root = txn.inode(ROOT)?.attr;
-    let mode = if root.uid == 0 { TREE_MODE } else { OWN_MODE };
+    let mode = if root.uid == 0 { SHARED_MODE } else { OWNER_ONLY_MODE };
     make_dir(txn, JOBS, mode, &root)?;
     make_dir(txn, KERNELS, mode, &root)?;
-    make_dir(txn, HOMES, OWN_MODE, &root)?;
-    for (name, ino, mode) in [("by-name", JOBS_BY_NAME, OWN_MODE), ("rejected", JOBS_REJECTED, mode)]
+    make_dir(txn, HOMES, OWNER_ONLY_MODE, &root)?;
+    for (name, ino, mode) in [("by-name", JOBS_BY_NAME, OWNER_ONLY_MODE), ("rejected", JOBS_REJECTED, mode)]
         .into_iter()
-        .chain(JOBS_VIEWS.map(|(name, ino)| (name, ino, OWN_MODE)))
+        .chain(JOBS_VIEWS.map(|(name, ino)| (name, ino, OWNER_ONLY_MODE)))
     {
         if make_dir(txn, ino, mode, &root)? {
             txn.state.seq.0 += 1;
@@ -79,7 +85,7 @@ pub(super) fn make_tree<T: Tables>(txn: &mut Txn<'_, T>) -> Result<()> {
 }
 
 /// Creates a directory inode with a fixed number. Returns false if it already exists.
-fn make_dir<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, mode: u32, root: &Attr) -> Result<bool> {
+fn make_dir<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, mode: u32, root: &Attr) -> Result<bool> {
     if txn.tables.get(&keys::inode(ino))?.is_some() {
         return Ok(false);
     }
@@ -92,32 +98,36 @@ fn make_dir<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, mode: u32, root: &Attr) -
 
 /// Creates one of several inodes within a single command. Each consumes a sequence number, because inode
 /// numbers and directory positions are derived from it.
-pub(super) fn make<T: Tables>(
+pub(super) fn create_inode<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
     name: &[u8],
-    new: namespace::New<'_>,
+    new: namespace::NewInode<'_>,
 ) -> Result<Attr> {
     txn.state.seq.0 += 1;
     namespace::create(txn, parent, name, new)
 }
 
 /// Unlinks `name`, if it exists, and frees its inode immediately. The inode must not be open.
-pub(super) fn take<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<()> {
+pub(super) fn unlink_and_reap<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<()> {
     match namespace::unlink(txn, parent, name) {
-        Ok(gone) => namespace::reap(txn, gone.ino),
+        Ok(unlinked) => namespace::reap(txn, unlinked.ino),
         Err(e) if e.kind() == Kind::NotFound => Ok(()),
         Err(e) => Err(e),
     }
 }
 
 /// Removes the link `by-name/<dropped>`. If `only` is set, removes it only if it points to that job.
-pub(super) fn drop_link<T: Tables>(txn: &mut Txn<'_, T>, dropped: &[u8], only: Option<JobId>) -> Result<()> {
+pub(super) fn drop_link<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    dropped: &[u8],
+    only: Option<JobId>,
+) -> Result<()> {
     if let Some(id) = only {
         let Some(dentry) = crate::read::dentry(&txn.tables, JOBS_BY_NAME, dropped)? else { return Ok(()) };
         if txn.inode(dentry.ino)?.target != format!("../{}", id.0).as_bytes() {
             return Ok(());
         }
     }
-    take(txn, JOBS_BY_NAME, dropped)
+    unlink_and_reap(txn, JOBS_BY_NAME, dropped)
 }

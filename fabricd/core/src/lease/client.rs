@@ -5,16 +5,18 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use kos_types::lease::Holdings;
+use kos_types::lease::LeaseHandoff;
 use kos_types::{Ino, SessionId};
 
-use super::pieces::{Piece, Pieces};
-use super::recall::Recall;
-use super::{Epoch, GrantId, Holds, Lane, Limits, Mode, RequestId, Span, TREE, ToClient, ToLeader, Want};
+use super::ranges::{LeaseRange, LeaseRanges};
+use super::recall::RecallInProgress;
+use super::{
+    Epoch, GrantId, HeldPages, Lane, LeaseLimits, LeaseSpec, Mode, RequestId, Span, TREE, ToClient, ToLeader,
+};
 
 /// An event for the mount's lease state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Input {
+pub enum LeaseInput {
     /// The leader has opened a session for this mount.
     Opened {
         session: SessionId,
@@ -40,39 +42,39 @@ pub enum Input {
         epoch: Epoch,
         message: ToClient,
     },
-    /// A filesystem request needs all of the listed leases at once. It may run after [`Output::Ready`].
+    /// A filesystem request needs all of the listed leases at once. It may run after [`LeaseOutput::Ready`].
     Begin {
         /// A unique ID for the request. `u64::MAX` is reserved.
         request: RequestId,
         /// The leases that the request needs.
-        wants: Vec<Want>,
+        wants: Vec<LeaseSpec>,
         /// The time at which the request fails if it is still waiting.
         deadline: u64,
         /// The pages that the Linux kernel keeps locked until the request completes, which can block a
         /// recall.
-        holds: Holds,
+        holds: HeldPages,
     },
     /// A running request has completed: its changes are buffered or committed, and the kernel has the reply.
     /// A running request must never wait for another lease.
     End { request: RequestId },
     /// A parked request should time out immediately, because its process was killed.
-    GiveUp { request: RequestId },
-    /// An [`Output::Flush`] has completed. The data was either committed, or discarded and reported as lost.
+    Interrupt { request: RequestId },
+    /// An [`LeaseOutput::Flush`] has completed. The data was either committed, or discarded and reported as lost.
     Flushed {
         /// The recall that required the flush.
         recall: GrantId,
     },
-    /// An [`Output::Invalidate`] has completed, so the data is in no cache any more.
+    /// An [`LeaseOutput::Invalidate`] has completed, so the data is in no cache any more.
     Invalidated {
         /// The recall that required the invalidation.
         recall: GrantId,
     },
-    /// An [`Output::FlushAll`] has completed.
+    /// An [`LeaseOutput::FlushAll`] has completed.
     FlushedAll {
         /// The ID of the leader's flush request.
         id: GrantId,
     },
-    /// An [`Output::Abandon`] has completed.
+    /// An [`LeaseOutput::Abandon`] has completed.
     Abandoned,
     /// Breaks a deadlock in which recalls wait for locked pages, while the requests that locked the pages are
     /// parked behind those recalls.
@@ -80,7 +82,7 @@ pub enum Input {
     /// - A request runs now if the mount still holds its leases. The recalls invalidate whatever it caches
     ///   before they finish. Leases under other recalls do not count, because their invalidation may already
     ///   be over.
-    /// - A [`Holds::Several`] request fails if any of its leases is missing.
+    /// - A [`HeldPages::AcrossLeases`] request fails if any of its leases is missing.
     /// - Requests without locked pages stay parked. Otherwise a stream of new requests could delay the recall
     ///   forever.
     /// - If the session is lost, all requests with locked pages fail.
@@ -100,22 +102,22 @@ pub enum Input {
         /// The local time at which the leader was found to be absent.
         at: u64,
     },
-    /// A timer has fired; see `Client::next_deadline`.
+    /// A timer has fired; see `MountLeaseState::next_deadline`.
     Tick,
 }
 
 /// An action that the mount must carry out. Actions must be handled in the order in which they are returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
+pub enum LeaseOutput {
     /// Send a message to the leader over the current connection. Do not resend it if the connection breaks.
     Send {
         /// The epoch of the session that sends the message.
         epoch: Epoch,
         message: ToLeader,
     },
-    /// The request has its leases. Run it, and then report `Input::End`.
+    /// The request has its leases. Run it, and then report `LeaseInput::End`.
     Ready { request: RequestId },
-    /// Run the request although its leases are being recalled, and then report `Input::End`.
+    /// Run the request although its leases are being recalled, and then report `LeaseInput::End`.
     Admitted {
         request: RequestId,
         /// The file whose recall the request is blocking.
@@ -130,7 +132,7 @@ pub enum Output {
     /// Commit the buffered writes in a recalled range. No new writes are buffered there until the recall is
     /// complete.
     Flush {
-        /// The recall to name in `Input::Flushed`.
+        /// The recall to name in `LeaseInput::Flushed`.
         recall: GrantId,
         /// The inode to flush, or [`TREE`] for all inodes.
         ino: Ino,
@@ -147,7 +149,7 @@ pub enum Output {
     /// Drop a recalled range from all caches. To avoid deadlock, never do this on a thread that a request may
     /// wait for.
     Invalidate {
-        /// The recall to name in `Input::Invalidated`.
+        /// The recall to name in `LeaseInput::Invalidated`.
         recall: GrantId,
         /// The inode to invalidate, or [`TREE`] for all inodes.
         ino: Ino,
@@ -169,7 +171,7 @@ pub enum Output {
 }
 
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct MountSessionState {
     pub(super) id: SessionId,
     pub(super) epoch: Epoch,
     term: u64,
@@ -179,31 +181,31 @@ pub(super) struct Session {
 
 /// A request that has its leases and is executing.
 #[derive(Debug)]
-pub(super) struct Running {
-    pub(super) wants: Vec<Want>,
-    holds: Holds,
+pub(super) struct RunningRequest {
+    pub(super) wants: Vec<LeaseSpec>,
+    holds: HeldPages,
     pub(super) lost: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Parked {
-    wants: Vec<Want>,
+pub(super) struct ParkedRequest {
+    wants: Vec<LeaseSpec>,
     deadline: u64,
-    holds: Holds,
+    holds: HeldPages,
     /// The request's deadline while the leader is unreachable. Time without a connection does not count
     /// towards `deadline`.
-    away: Option<u64>,
+    outage_deadline: Option<u64>,
 }
 
-impl Parked {
-    fn ends(&self) -> u64 {
-        self.away.unwrap_or(self.deadline)
+impl ParkedRequest {
+    fn expires_at(&self) -> u64 {
+        self.outage_deadline.unwrap_or(self.deadline)
     }
 }
 
 /// The state of the mount's session, including the steps from losing a session to opening the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum SessionPhase {
     /// The mount has just started and has not requested a session yet.
     New,
     Live,
@@ -226,29 +228,29 @@ const TREE_REQUEST: RequestId = RequestId(u64::MAX);
 
 /// The state machine for one mount's session and leases.
 #[derive(Debug)]
-pub struct Client {
-    pub(super) limits: Limits,
-    pub(super) phase: Phase,
-    pub(super) session: Option<Session>,
+pub struct MountLeaseState {
+    pub(super) limits: LeaseLimits,
+    pub(super) phase: SessionPhase,
+    pub(super) session: Option<MountSessionState>,
     connected: bool,
     renew_at: u64,
-    pub(super) held: BTreeMap<Ino, Pieces>,
-    parked: BTreeMap<RequestId, Parked>,
-    pub(super) running: BTreeMap<RequestId, Running>,
-    pub(super) recalls: BTreeMap<GrantId, Recall>,
-    tree_asked: bool,
+    pub(super) held: BTreeMap<Ino, LeaseRanges>,
+    parked: BTreeMap<RequestId, ParkedRequest>,
+    pub(super) running: BTreeMap<RequestId, RunningRequest>,
+    pub(super) recalls: BTreeMap<GrantId, RecallInProgress>,
+    tree_requested: bool,
     /// True if the mount runs inside the leader's process.
-    resides: bool,
-    pub(super) out: Vec<Output>,
+    is_in_process: bool,
+    pub(super) out: Vec<LeaseOutput>,
 }
 
-impl Client {
+impl MountLeaseState {
     /// Creates the state for a mount without a session. The first `step` requests one.
     #[must_use]
-    pub const fn new(limits: Limits) -> Self {
+    pub const fn new(limits: LeaseLimits) -> Self {
         Self {
             limits,
-            phase: Phase::New,
+            phase: SessionPhase::New,
             session: None,
             connected: false,
             renew_at: 0,
@@ -256,8 +258,8 @@ impl Client {
             parked: BTreeMap::new(),
             running: BTreeMap::new(),
             recalls: BTreeMap::new(),
-            tree_asked: false,
-            resides: false,
+            tree_requested: false,
+            is_in_process: false,
             out: Vec::new(),
         }
     }
@@ -266,116 +268,125 @@ impl Client {
     /// pages while its session is in doubt, because the daemon cannot exit while the kernel waits for a
     /// reply.
     #[must_use]
-    pub const fn beside_leader(limits: Limits) -> Self {
+    pub const fn in_process(limits: LeaseLimits) -> Self {
         let mut client = Self::new(limits);
-        client.resides = true;
+        client.is_in_process = true;
         client
     }
 
     /// Creates the state for a mount that has lost its previous session. The first output discards what was
     /// cached under that session.
     #[must_use]
-    pub fn after_loss(limits: Limits) -> Self {
-        let phase = Phase::Abandoning { again: false };
-        Self { phase, out: Vec::from([Output::Abandon]), ..Self::new(limits) }
+    pub fn after_loss(limits: LeaseLimits) -> Self {
+        let phase = SessionPhase::Abandoning { again: false };
+        Self { phase, out: Vec::from([LeaseOutput::Abandon]), ..Self::new(limits) }
     }
 
     /// Restores the session and leases of a mount that has moved to a new process. The mount starts
     /// disconnected.
     #[must_use]
-    pub fn going_on(limits: Limits, Holdings { session: id, epoch, term, renewed, held }: Holdings) -> Self {
-        let session = Some(Session { id, epoch, term, renewed });
-        let mut client = Self { phase: Phase::Live, session, ..Self::new(limits) };
-        held.iter()
-            .for_each(|want| client.held.entry(want.ino).or_default().insert(Piece::new(id, want, 0), 0));
+    pub fn resume(
+        limits: LeaseLimits,
+        LeaseHandoff { session: id, epoch, term, renewed, held }: LeaseHandoff,
+    ) -> Self {
+        let session = Some(MountSessionState { id, epoch, term, renewed });
+        let mut client = Self { phase: SessionPhase::Live, session, ..Self::new(limits) };
+        held.iter().for_each(|want| {
+            client.held.entry(want.ino).or_default().insert(LeaseRange::new(id, want, 0), 0)
+        });
         client
     }
 
     /// Returns the session and leases to hand to a successor process, or `None` while the session is in
     /// doubt.
     #[must_use]
-    pub fn holdings(&self) -> Option<Holdings> {
-        let is_sure = self.phase == Phase::Live && self.connected;
-        let &Session { id, epoch, term, renewed } = self.session.as_ref().filter(|_| is_sure)?;
-        Some(Holdings { session: id, epoch, term, renewed, held: self.all_held() })
+    pub fn holdings(&self) -> Option<LeaseHandoff> {
+        let is_valid = self.phase == SessionPhase::Live && self.connected;
+        let &MountSessionState { id, epoch, term, renewed } = self.session.as_ref().filter(|_| is_valid)?;
+        Some(LeaseHandoff { session: id, epoch, term, renewed, held: self.all_held() })
     }
 
-    fn all_held(&self) -> Vec<Want> {
-        let of = |(&ino, pieces): (&Ino, &Pieces)| {
-            pieces.iter().map(|p| Want { ino, lane: p.lane, span: p.span, mode: p.mode }).collect::<Vec<_>>()
+    fn all_held(&self) -> Vec<LeaseSpec> {
+        let of = |(&ino, pieces): (&Ino, &LeaseRanges)| {
+            pieces
+                .iter()
+                .map(|p| LeaseSpec { ino, lane: p.lane, span: p.span, mode: p.mode })
+                .collect::<Vec<_>>()
         };
         self.held.iter().flat_map(of).collect()
     }
 
     /// Handles one input and returns the resulting actions. `now` must never decrease.
     #[must_use]
-    pub fn step(&mut self, now: u64, input: Input) -> Vec<Output> {
-        if self.phase == Phase::Live && self.valid_until() <= Some(now) {
-            self.phase = Phase::Frozen;
-            self.out.push(Output::Freeze);
+    pub fn step(&mut self, now: u64, input: LeaseInput) -> Vec<LeaseOutput> {
+        if self.phase == SessionPhase::Live && self.valid_until() <= Some(now) {
+            self.phase = SessionPhase::Frozen;
+            self.out.push(LeaseOutput::Freeze);
         }
         match input {
-            Input::Opened { session, epoch, term, sent } => self.opened(now, session, epoch, term, sent),
-            Input::Connected { term } => self.connect(now, term),
-            Input::Disconnected => self.disconnect(now),
-            Input::Replaced if self.has_session() => self.lose(),
-            Input::Replaced => {}
-            Input::Message { epoch, message } => {
+            LeaseInput::Opened { session, epoch, term, sent } => self.opened(now, session, epoch, term, sent),
+            LeaseInput::Connected { term } => self.connect(now, term),
+            LeaseInput::Disconnected => self.disconnect(now),
+            LeaseInput::Replaced if self.has_session() => self.lose_session(),
+            LeaseInput::Replaced => {}
+            LeaseInput::Message { epoch, message } => {
                 let own = self.session.as_ref().is_some_and(|s| s.epoch == epoch);
                 if own && self.has_session() {
                     self.message(now, message);
                 }
             }
-            Input::Begin { request, wants, deadline, holds } => {
+            LeaseInput::Begin { request, wants, deadline, holds } => {
                 self.begin(now, request, wants, (deadline, holds));
             }
-            Input::End { request } => self.end(request),
-            Input::GiveUp { request } => {
+            LeaseInput::End { request } => self.end(request),
+            LeaseInput::Interrupt { request } => {
                 if let Some(parked) = self.parked.get_mut(&request) {
-                    (parked.deadline, parked.away) = (now, None);
+                    (parked.deadline, parked.outage_deadline) = (now, None);
                 }
             }
-            Input::Flushed { recall } => self.flushed(recall),
-            Input::Invalidated { recall } => self.invalidated(recall),
-            Input::FlushedAll { id } if self.has_session() => self.send(ToLeader::Ack { recall: id, seq: 0 }),
-            Input::FlushedAll { .. } => {}
-            Input::Abandoned => self.abandoned(),
-            Input::Admit { recalls, ino, span } => self.admit(&recalls, ino, span),
-            Input::Leaderless { at } => {
+            LeaseInput::Flushed { recall } => self.flushed(recall),
+            LeaseInput::Invalidated { recall } => self.invalidated(recall),
+            LeaseInput::FlushedAll { id } if self.has_session() => {
+                self.send(ToLeader::Ack { recall: id, seq: 0 })
+            }
+            LeaseInput::FlushedAll { .. } => {}
+            LeaseInput::Abandoned => self.abandoned(),
+            LeaseInput::Admit { recalls, ino, span } => self.admit(&recalls, ino, span),
+            LeaseInput::Leaderless { at } => {
                 if let Some(session) = self.session.as_mut().filter(|_| !self.connected) {
                     session.renewed = session.renewed.max(at);
                 }
             }
-            Input::Tick => {}
+            LeaseInput::Tick => {}
         }
-        self.pass_time(now);
+        self.handle_timers(now);
         core::mem::take(&mut self.out)
     }
 
     /// Returns true if the mount has a session that is not known to be lost.
     const fn has_session(&self) -> bool {
-        matches!(self.phase, Phase::Live | Phase::Frozen)
+        matches!(self.phase, SessionPhase::Live | SessionPhase::Frozen)
     }
 
     /// Returns true if the session was not renewed in time, and the mount does not know yet whether it was
     /// fenced.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.phase == Phase::Frozen
+        self.phase == SessionPhase::Frozen
     }
 
     /// Returns the time at which the session expires unless it is renewed. Entries in the kernel's caches
     /// must expire by then.
     #[must_use]
     pub fn valid_until(&self) -> Option<u64> {
-        let session = self.session.as_ref().filter(|_| self.phase == Phase::Live)?;
+        let session = self.session.as_ref().filter(|_| self.phase == SessionPhase::Live)?;
         Some(session.renewed + self.limits.ttl)
     }
 
-    /// Returns the time at which the next [`Input::Tick`] is needed.
+    /// Returns the time at which the next [`LeaseInput::Tick`] is needed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
-        let parked = self.parked.values().map(Parked::ends);
+        let parked = self.parked.values().map(ParkedRequest::expires_at);
         let renewal = (self.has_session() && self.connected).then_some(self.renew_at);
         parked.chain(renewal).chain(self.valid_until()).min()
     }
@@ -383,40 +394,40 @@ impl Client {
     /// Returns true if the mount may use this lease now, to cache data or, if it is exclusive, to buffer
     /// writes.
     #[must_use]
-    pub fn may(&self, now: u64, want: &Want) -> bool {
+    pub fn may_use(&self, now: u64, want: &LeaseSpec) -> bool {
         self.valid_until().is_some_and(|until| now < until) && self.covers(want)
     }
 
     /// Returns true if the mount holds this lease, even if it is being recalled. Buffered writes are always
     /// covered by such a lease.
     #[must_use]
-    pub fn holds(&self, want: &Want) -> bool {
+    pub fn holds(&self, want: &LeaseSpec) -> bool {
         self.has(want, |_| true)
     }
 
     /// Returns true if the mount holds this lease, or the lease on the whole filesystem, and it is not being
     /// recalled.
-    pub(super) fn covers(&self, want: &Want) -> bool {
+    pub(super) fn covers(&self, want: &LeaseSpec) -> bool {
         self.has(want, |p| p.recall.is_none())
     }
 
     /// Returns true if the held leases that match `which` cover `want`, either directly or through the lease
     /// on the whole filesystem.
-    fn has(&self, want: &Want, which: impl Fn(&Piece) -> bool) -> bool {
+    fn has(&self, want: &LeaseSpec, which: impl Fn(&LeaseRange) -> bool) -> bool {
         let by = |ino, want| self.held.get(&ino).is_some_and(|pieces| pieces.cover(want, &which));
-        by(want.ino, want) || by(TREE, &Want::TREE)
+        by(want.ino, want) || by(TREE, &LeaseSpec::TREE)
     }
 
     pub(super) fn send(&mut self, message: ToLeader) {
         if let Some(session) = self.session.as_ref().filter(|_| self.connected) {
-            self.out.push(Output::Send { epoch: session.epoch, message });
+            self.out.push(LeaseOutput::Send { epoch: session.epoch, message });
         }
     }
 
     fn opened(&mut self, now: u64, id: SessionId, epoch: Epoch, term: u64, sent: u64) {
-        self.session = Some(Session { id, epoch, term, renewed: sent });
-        self.phase = Phase::Live;
-        self.tree_asked = false;
+        self.session = Some(MountSessionState { id, epoch, term, renewed: sent });
+        self.phase = SessionPhase::Live;
+        self.tree_requested = false;
         self.connect(now, term);
     }
 
@@ -425,7 +436,8 @@ impl Client {
     fn connect(&mut self, now: u64, term: u64) {
         self.connected = true;
         for parked in self.parked.values_mut() {
-            let outage = parked.away.take().map_or(0, |until| now - (until - self.limits.away));
+            let outage =
+                parked.outage_deadline.take().map_or(0, |until| now - (until - self.limits.leader_outage));
             parked.deadline = parked.deadline.saturating_add(outage);
         }
         let has_session = self.has_session();
@@ -434,25 +446,25 @@ impl Client {
             session.term = term;
             // Recalls from the previous leader no longer apply.
             self.recalls.clear();
-            self.held.values_mut().flat_map(Pieces::iter_mut).for_each(|piece| piece.recall = None);
+            self.held.values_mut().flat_map(LeaseRanges::iter_mut).for_each(|piece| piece.recall = None);
         }
         self.send(ToLeader::Hello { sent: now, held: self.all_held() });
         self.renew_at = now + self.limits.renew;
-        self.ask_all();
-        self.tree_asked = false;
+        self.request_all_leases();
+        self.tree_requested = false;
     }
 
-    fn ask_all(&mut self) {
+    fn request_all_leases(&mut self) {
         for request in self.parked.keys().copied().collect::<Vec<_>>() {
-            self.ask(request);
+            self.request_leases(request);
         }
     }
 
     fn disconnect(&mut self, now: u64) {
         self.connected = false;
-        let until = now + self.limits.away;
+        let until = now + self.limits.leader_outage;
         for parked in self.parked.values_mut() {
-            parked.away.get_or_insert(until);
+            parked.outage_deadline.get_or_insert(until);
         }
     }
 
@@ -462,10 +474,10 @@ impl Client {
         self.connected
     }
 
-    fn ask(&mut self, request: RequestId) {
-        if let Some(parked) = self.parked.get(&request).filter(|_| self.phase == Phase::Live) {
+    fn request_leases(&mut self, request: RequestId) {
+        if let Some(parked) = self.parked.get(&request).filter(|_| self.phase == SessionPhase::Live) {
             let wants = parked.wants.clone();
-            self.send(ToLeader::Ask { request, wants });
+            self.send(ToLeader::Acquire { request, wants });
         }
     }
 
@@ -477,39 +489,42 @@ impl Client {
                     // The leader gives some sessions a shorter lifetime, so schedule the next renewal by the
                     // time left.
                     let left = (sent + self.limits.ttl).saturating_sub(now);
-                    self.renew_at = self.renew_at.min(now + self.limits.pause(left));
-                    if self.phase == Phase::Frozen && session.renewed + self.limits.ttl > now {
+                    self.renew_at = self.renew_at.min(now + self.limits.renewal_delay(left));
+                    if self.phase == SessionPhase::Frozen && session.renewed + self.limits.ttl > now {
                         // The session was never fenced, so all of its leases have remained valid.
-                        self.phase = Phase::Live;
+                        self.phase = SessionPhase::Live;
                         self.run_ready(None);
-                        self.ask_all();
+                        self.request_all_leases();
                     }
                 }
-                if alone && !self.tree_asked && !self.held.contains_key(&TREE) {
-                    self.tree_asked = true;
-                    self.send(ToLeader::Ask { request: TREE_REQUEST, wants: Vec::from([Want::TREE]) });
+                if alone && !self.tree_requested && !self.held.contains_key(&TREE) {
+                    self.tree_requested = true;
+                    self.send(ToLeader::Acquire {
+                        request: TREE_REQUEST,
+                        wants: Vec::from([LeaseSpec::TREE]),
+                    });
                 }
             }
             ToClient::Granted { request, grants, .. } => self.granted(request, &grants),
             ToClient::Recall { id, ino, lane, span } => self.recall(id, ino, lane, span),
-            ToClient::Refused { request: TREE_REQUEST } => self.tree_asked = false,
+            ToClient::Refused { request: TREE_REQUEST } => self.tree_requested = false,
             ToClient::Refused { request } => {
                 if self.parked.remove(&request).is_some() {
-                    self.out.push(Output::Busy { request });
+                    self.out.push(LeaseOutput::Busy { request });
                 }
             }
-            ToClient::Gone => self.lose(),
-            ToClient::Flush { id } => self.out.push(Output::FlushAll { id }),
+            ToClient::SessionEnded => self.lose_session(),
+            ToClient::Flush { id } => self.out.push(LeaseOutput::FlushAll { id }),
         }
     }
 
-    fn granted(&mut self, request: RequestId, grants: &[Want]) {
+    fn granted(&mut self, request: RequestId, grants: &[LeaseSpec]) {
         let Some(owner) = self.session.as_ref().map(|s| s.id) else { return };
         for want in grants {
-            self.held.entry(want.ino).or_default().insert(Piece::new(owner, want, 0), 0);
+            self.held.entry(want.ino).or_default().insert(LeaseRange::new(owner, want, 0), 0);
         }
-        self.tree_asked &= request != TREE_REQUEST;
-        if self.phase == Phase::Live {
+        self.tree_requested &= request != TREE_REQUEST;
+        if self.phase == SessionPhase::Live {
             self.run_ready(Some(request));
         }
     }
@@ -527,86 +542,92 @@ impl Client {
         }
     }
 
-    fn begin(&mut self, now: u64, request: RequestId, wants: Vec<Want>, (deadline, holds): (u64, Holds)) {
-        if self.phase == Phase::Live && wants.iter().all(|want| self.covers(want)) {
+    fn begin(
+        &mut self,
+        now: u64,
+        request: RequestId,
+        wants: Vec<LeaseSpec>,
+        (deadline, holds): (u64, HeldPages),
+    ) {
+        if self.phase == SessionPhase::Live && wants.iter().all(|want| self.covers(want)) {
             return self.run(request, wants, holds);
         }
         if self.parked.len() >= self.limits.session_requests {
-            return self.out.push(Output::Busy { request });
+            return self.out.push(LeaseOutput::Busy { request });
         }
-        let away = (!self.connected).then(|| now + self.limits.away);
-        self.parked.insert(request, Parked { wants, deadline, holds, away });
-        self.ask(request);
+        let outage_deadline = (!self.connected).then(|| now + self.limits.leader_outage);
+        self.parked.insert(request, ParkedRequest { wants, deadline, holds, outage_deadline });
+        self.request_leases(request);
     }
 
-    fn run(&mut self, request: RequestId, wants: Vec<Want>, holds: Holds) {
-        self.running.insert(request, Running { wants, holds, lost: false });
-        self.out.push(Output::Ready { request });
+    fn run(&mut self, request: RequestId, wants: Vec<LeaseSpec>, holds: HeldPages) {
+        self.running.insert(request, RunningRequest { wants, holds, lost: false });
+        self.out.push(LeaseOutput::Ready { request });
     }
 
     fn admit(&mut self, recalls: &[GrantId], ino: Ino, span: Span) {
-        if self.phase == Phase::Frozen && !self.resides {
+        if self.phase == SessionPhase::Frozen && !self.is_in_process {
             return;
         }
-        let live = self.phase == Phase::Live;
-        let free = |p: &Piece| p.recall.is_none_or(|recall| recalls.contains(&recall));
-        let mut those = Vec::new();
-        for (&request, parked) in self.parked.iter().filter(|(_, parked)| parked.holds.has(span)) {
+        let live = self.phase == SessionPhase::Live;
+        let free = |p: &LeaseRange| p.recall.is_none_or(|recall| recalls.contains(&recall));
+        let mut blocking = Vec::new();
+        for (&request, parked) in self.parked.iter().filter(|(_, parked)| parked.holds.overlaps(span)) {
             let runs = live && parked.wants.iter().all(|want| self.has(want, free));
-            let ends = runs || !live || matches!(parked.holds, Holds::Several(_));
+            let ends = runs || !live || matches!(parked.holds, HeldPages::AcrossLeases(_));
             if ends && parked.wants.iter().any(|want| want.ino == ino) {
-                those.push((request, runs));
+                blocking.push((request, runs));
             }
         }
-        for (request, runs) in those {
-            let Some(Parked { wants, holds, .. }) = self.parked.remove(&request) else { continue };
+        for (request, runs) in blocking {
+            let Some(ParkedRequest { wants, holds, .. }) = self.parked.remove(&request) else { continue };
             if !live {
-                self.out.push(Output::TimedOut { request });
+                self.out.push(LeaseOutput::TimedOut { request });
                 continue;
             }
             self.send(ToLeader::Cancel { request });
             if !runs {
-                self.out.push(Output::Busy { request });
+                self.out.push(LeaseOutput::Busy { request });
                 continue;
             }
-            self.running.insert(request, Running { wants, holds, lost: false });
-            self.out.push(Output::Admitted { request, ino });
+            self.running.insert(request, RunningRequest { wants, holds, lost: false });
+            self.out.push(LeaseOutput::Admitted { request, ino });
         }
     }
 
     /// Returns the ranges of a file whose pages stay locked and unreadable until pending requests complete.
     #[must_use]
-    pub fn pages_held(&self, ino: Ino) -> Vec<Span> {
+    pub fn locked_pages(&self, ino: Ino) -> Vec<Span> {
         let parked = self.parked.values().map(|parked| (&parked.wants, parked.holds));
         let running = self.running.values().map(|running| (&running.wants, running.holds));
         let of_file = parked.chain(running).filter(|(wants, _)| wants.iter().any(|want| want.ino == ino));
-        of_file.filter_map(|(_, holds)| holds.unread()).collect()
+        of_file.filter_map(|(_, holds)| holds.unreadable()).collect()
     }
 
     fn end(&mut self, request: RequestId) {
         let Some(running) = self.running.remove(&request) else { return };
         if running.lost {
-            self.out.push(Output::Lost { request });
+            self.out.push(LeaseOutput::Lost { request });
             self.drained();
         } else {
             self.advance_all();
         }
     }
 
-    fn pass_time(&mut self, now: u64) {
-        if self.phase == Phase::New {
-            self.phase = Phase::Opening;
-            self.out.push(Output::Open);
+    fn handle_timers(&mut self, now: u64) {
+        if self.phase == SessionPhase::New {
+            self.phase = SessionPhase::Opening;
+            self.out.push(LeaseOutput::Open);
         }
         if self.has_session() && self.connected && self.renew_at <= now {
             self.renew_at = now + self.limits.renew;
             self.send(ToLeader::Renew { sent: now });
         }
-        let late = self.parked.iter().filter(|(_, parked)| parked.ends() <= now);
+        let late = self.parked.iter().filter(|(_, parked)| parked.expires_at() <= now);
         for request in late.map(|(&request, _)| request).collect::<Vec<_>>() {
             self.parked.remove(&request);
-            self.out.push(Output::TimedOut { request });
-            if self.phase == Phase::Live {
+            self.out.push(LeaseOutput::TimedOut { request });
+            if self.phase == SessionPhase::Live {
                 self.send(ToLeader::Cancel { request });
             }
         }

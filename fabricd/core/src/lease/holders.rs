@@ -10,65 +10,65 @@ use kos_types::SessionId;
 
 /// The index of a session's bit in the holder bitmaps. Each session gets the lowest free index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Seat(usize);
+pub(super) struct SessionBit(usize);
 
-impl Seat {
+impl SessionBit {
     const fn word(self) -> usize {
         self.0 / 64
     }
 
-    const fn bit(self) -> u64 {
+    const fn mask(self) -> u64 {
         1 << (self.0 % 64)
     }
 
     fn is_in(self, words: &[u64]) -> bool {
-        words.get(self.word()).is_some_and(|word| word & self.bit() != 0)
+        words.get(self.word()).is_some_and(|word| word & self.mask() != 0)
     }
 
     /// Clears this bit in the bitmap `words`. Returns true if it was set.
-    fn leave(self, words: &mut Vec<u64>) -> bool {
-        let was_there = self.is_in(words);
-        if was_there {
-            words[self.word()] &= !self.bit();
+    fn clear_in(self, words: &mut Vec<u64>) -> bool {
+        let was_set = self.is_in(words);
+        if was_set {
+            words[self.word()] &= !self.mask();
             while words.pop_if(|last| *last == 0).is_some() {}
         }
-        was_there
+        was_set
     }
 }
 
 /// Allocates bit indexes, and maps each back to its session.
 #[derive(Debug, Default)]
-pub(super) struct Seats(Vec<Option<SessionId>>);
+pub(super) struct SessionBits(Vec<Option<SessionId>>);
 
-impl Seats {
-    pub(super) fn take(&mut self, session: SessionId) -> Seat {
+impl SessionBits {
+    pub(super) fn allocate(&mut self, session: SessionId) -> SessionBit {
         let free = self.0.iter().position(Option::is_none).unwrap_or(self.0.len());
         self.0.resize(self.0.len().max(free + 1), None);
         self.0[free] = Some(session);
-        Seat(free)
+        SessionBit(free)
     }
 
     /// Makes a bit index available for reuse. The bit must already be clear in all bitmaps.
-    pub(super) fn free(&mut self, seat: Seat) {
-        self.0[seat.0] = None;
+    pub(super) fn free(&mut self, bit: SessionBit) {
+        self.0[bit.0] = None;
     }
 
-    pub(super) fn whose(&self, seat: Seat) -> Option<SessionId> {
-        self.0[seat.0]
+    pub(super) fn session_of(&self, bit: SessionBit) -> Option<SessionId> {
+        self.0[bit.0]
     }
 }
 
 /// For each leased key, a bitmap of the sessions that hold it.
 #[derive(Debug)]
-pub(super) struct Holders<K>(BTreeMap<K, Vec<u64>>);
+pub(super) struct HolderBitmaps<K>(BTreeMap<K, Vec<u64>>);
 
-impl<K> Default for Holders<K> {
+impl<K> Default for HolderBitmaps<K> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<K: Ord + Copy> Holders<K> {
+impl<K: Ord + Copy> HolderBitmaps<K> {
     /// Returns the number of keys that have at least one holder.
     pub(super) fn len(&self) -> usize {
         self.0.len()
@@ -78,8 +78,8 @@ impl<K: Ord + Copy> Holders<K> {
         self.0.contains_key(&key)
     }
 
-    pub(super) fn has(&self, key: K, seat: Seat) -> bool {
-        self.0.get(&key).is_some_and(|words| seat.is_in(words))
+    pub(super) fn has(&self, key: K, bit: SessionBit) -> bool {
+        self.0.get(&key).is_some_and(|words| bit.is_in(words))
     }
 
     pub(super) fn first(&self) -> Option<K> {
@@ -87,38 +87,38 @@ impl<K: Ord + Copy> Holders<K> {
     }
 
     /// Returns the bit indexes of the sessions that hold `key`.
-    pub(super) fn of(&self, key: K) -> Vec<Seat> {
+    pub(super) fn of(&self, key: K) -> Vec<SessionBit> {
         let words = self.0.get(&key).map_or(&[][..], Vec::as_slice);
-        (0..words.len() * 64).map(Seat).filter(|seat| seat.is_in(words)).collect()
+        (0..words.len() * 64).map(SessionBit).filter(|bit| bit.is_in(words)).collect()
     }
 
     /// Returns the keys within the range `keys` that a session holds.
-    pub(super) fn held_by(&self, seat: Seat, keys: impl RangeBounds<K>) -> impl Iterator<Item = K> {
-        self.0.range(keys).filter(move |(_, words)| seat.is_in(words)).map(|(&key, _)| key)
+    pub(super) fn held_by(&self, bit: SessionBit, keys: impl RangeBounds<K>) -> impl Iterator<Item = K> {
+        self.0.range(keys).filter(move |(_, words)| bit.is_in(words)).map(|(&key, _)| key)
     }
 
     /// Adds a session to the holders of `key`. Returns true if it was not a holder before.
-    pub(super) fn insert(&mut self, key: K, seat: Seat) -> bool {
+    pub(super) fn insert(&mut self, key: K, bit: SessionBit) -> bool {
         let words = self.0.entry(key).or_default();
-        let (is_new, len) = (!seat.is_in(words), words.len().max(seat.word() + 1));
+        let (is_new, len) = (!bit.is_in(words), words.len().max(bit.word() + 1));
         words.reserve_exact(len - words.len());
         words.resize(len, 0);
-        words[seat.word()] |= seat.bit();
+        words[bit.word()] |= bit.mask();
         is_new
     }
 
     /// Removes a session from the holders of `key`. Returns true if it was a holder.
-    pub(super) fn remove(&mut self, key: K, seat: Seat) -> bool {
+    pub(super) fn remove(&mut self, key: K, bit: SessionBit) -> bool {
         let Entry::Occupied(mut words) = self.0.entry(key) else { return false };
-        let was_there = seat.leave(words.get_mut());
+        let was_set = bit.clear_in(words.get_mut());
         if words.get().is_empty() {
             words.remove();
         }
-        was_there
+        was_set
     }
 
     /// Removes a session from the holders of every key.
-    pub(super) fn remove_all(&mut self, seat: Seat) {
-        self.0.retain(|_, words| !seat.leave(words) || !words.is_empty());
+    pub(super) fn remove_all(&mut self, bit: SessionBit) {
+        self.0.retain(|_, words| !bit.clear_in(words) || !words.is_empty());
     }
 }

@@ -8,7 +8,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use kos_types::{Ino, SessionId};
-pub use kos_types::{LockAnswer as Answer, LockKind};
+pub use kos_types::{LockKind, LockOutcome as Answer};
 
 use super::Span;
 
@@ -22,7 +22,7 @@ const SEARCH_MAX: usize = 256;
 
 /// The owner of a file lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Owner {
+pub struct LockHolder {
     /// The session of the mount through which the lock was taken.
     pub session: SessionId,
     /// The Linux kernel's lock owner ID, which identifies a process or an open file.
@@ -33,8 +33,8 @@ pub struct Owner {
 
 /// A lock on a range of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lock {
-    pub owner: Owner,
+pub struct RangeLock {
+    pub owner: LockHolder,
     /// Whether this is a read or a write lock.
     pub kind: LockKind,
     /// The locked byte range.
@@ -43,17 +43,17 @@ pub struct Lock {
     pub pid: u32,
 }
 
-impl Lock {
+impl RangeLock {
     fn conflicts(&self, other: &Self) -> bool {
-        let apart = self.owner == other.owner || self.owner.flock != other.owner.flock;
+        let is_independent = self.owner == other.owner || self.owner.flock != other.owner.flock;
         let exclusive = self.kind == LockKind::Write || other.kind == LockKind::Write;
-        !apart && exclusive && self.span.overlaps(other.span)
+        !is_independent && exclusive && self.span.overlaps(other.span)
     }
 }
 
 /// Identifies a blocking lock request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Waiter {
+pub struct LockWaiter {
     /// The session that made the request.
     pub session: SessionId,
     /// The request's ID, unique within its session.
@@ -61,31 +61,31 @@ pub struct Waiter {
 }
 
 #[derive(Debug)]
-struct Wait {
-    waiter: Waiter,
+struct QueuedLock {
+    waiter: LockWaiter,
     ino: Ino,
-    lock: Lock,
+    lock: RangeLock,
 }
 
 /// The held locks and waiting lock requests of all files.
 #[derive(Debug, Default)]
-pub struct Locks {
-    held: BTreeMap<Ino, Vec<Lock>>,
+pub struct LockTable {
+    held: BTreeMap<Ino, Vec<RangeLock>>,
     /// The waiting requests, in arrival order.
-    waiting: Vec<Wait>,
+    waiting: Vec<QueuedLock>,
     counts: BTreeMap<SessionId, usize>,
 }
 
-impl Locks {
+impl LockTable {
     /// Returns the conflicting lock with the lowest offset, if there is one.
     #[must_use]
-    pub fn test(&self, ino: Ino, lock: &Lock) -> Option<Lock> {
+    pub fn test(&self, ino: Ino, lock: &RangeLock) -> Option<RangeLock> {
         self.of(ino).filter(|held| held.conflicts(lock)).min_by_key(|held| held.span).copied()
     }
 
     /// Takes a lock, replacing the owner's locks in that range. On a conflict, queues the request if `wait`
     /// is set. Also returns the waiters that were granted their locks, which a downgrade can cause.
-    pub fn set(&mut self, ino: Ino, lock: Lock, wait: Option<Waiter>) -> (Answer, Vec<Waiter>) {
+    pub fn set(&mut self, ino: Ino, lock: RangeLock, wait: Option<LockWaiter>) -> (Answer, Vec<LockWaiter>) {
         // Locking the middle of an existing lock splits it, which adds two entries.
         let full = self.counts.get(&lock.owner.session).is_some_and(|held| held + 2 > SESSION_LOCKS_MAX);
         if self.test(ino, &lock).is_none() {
@@ -96,30 +96,30 @@ impl Locks {
             return (Answer::Granted, self.wake());
         }
         let Some(waiter) = wait else { return (Answer::Denied, Vec::new()) };
-        if !lock.owner.flock && self.is_ring(ino, &lock) {
+        if !lock.owner.flock && self.would_deadlock(ino, &lock) {
             return (Answer::Deadlock, Vec::new());
         }
         if full || self.waiting.len() >= WAITERS_MAX {
             return (Answer::Full, Vec::new());
         }
-        self.waiting.push(Wait { waiter, ino, lock });
+        self.waiting.push(QueuedLock { waiter, ino, lock });
         (Answer::Waiting, Vec::new())
     }
 
     /// Unlocks a range. Returns the waiters that were granted their locks as a result.
-    pub fn unlock(&mut self, ino: Ino, owner: Owner, span: Span) -> Vec<Waiter> {
-        self.cut(ino, owner, span);
+    pub fn unlock(&mut self, ino: Ino, owner: LockHolder, span: Span) -> Vec<LockWaiter> {
+        self.remove_range(ino, owner, span);
         self.wake()
     }
 
     /// Returns true if the request is still in the wait queue.
     #[must_use]
-    pub fn waits(&self, waiter: Waiter) -> bool {
+    pub fn is_waiting(&self, waiter: LockWaiter) -> bool {
         self.waiting.iter().any(|wait| wait.waiter == waiter)
     }
 
     /// Removes a request from the wait queue. Returns true if it was still waiting.
-    pub fn cancel(&mut self, waiter: Waiter) -> bool {
+    pub fn cancel(&mut self, waiter: LockWaiter) -> bool {
         let before = self.waiting.len();
         self.waiting.retain(|wait| wait.waiter != waiter);
         self.waiting.len() < before
@@ -127,7 +127,7 @@ impl Locks {
 
     /// Drops all locks and waiting requests of a session. Returns the waiters that were granted their locks
     /// as a result.
-    pub fn end_session(&mut self, session: SessionId) -> Vec<Waiter> {
+    pub fn end_session(&mut self, session: SessionId) -> Vec<LockWaiter> {
         self.waiting.retain(|wait| wait.waiter.session != session);
         self.held.retain(|_, locks| {
             locks.retain(|lock| lock.owner.session != session);
@@ -138,17 +138,18 @@ impl Locks {
     }
 
     /// Returns the held locks of a file, in no particular order.
-    pub fn of(&self, ino: Ino) -> impl Iterator<Item = &Lock> {
+    pub fn of(&self, ino: Ino) -> impl Iterator<Item = &RangeLock> {
         self.held.get(&ino).into_iter().flatten()
     }
 
     /// Returns true if waiting for `lock` would deadlock, because a conflicting holder is directly or
     /// indirectly waiting for the lock's owner.
-    fn is_ring(&self, ino: Ino, lock: &Lock) -> bool {
-        let holders =
-            |ino, lock: Lock| self.of(ino).filter(move |held| held.conflicts(&lock)).map(|held| held.owner);
+    fn would_deadlock(&self, ino: Ino, lock: &RangeLock) -> bool {
+        let holders = |ino, lock: RangeLock| {
+            self.of(ino).filter(move |held| held.conflicts(&lock)).map(|held| held.owner)
+        };
         let mut seen = BTreeSet::new();
-        let mut next: Vec<Owner> = holders(ino, *lock).collect();
+        let mut next: Vec<LockHolder> = holders(ino, *lock).collect();
         while let Some(owner) = next.pop() {
             if owner == lock.owner {
                 return true;
@@ -162,7 +163,7 @@ impl Locks {
     }
 
     /// Grants all waiting requests that no longer conflict, in arrival order, and returns them.
-    fn wake(&mut self) -> Vec<Waiter> {
+    fn wake(&mut self) -> Vec<LockWaiter> {
         let mut woken = Vec::new();
         let mut at = 0;
         while let Some(wait) = self.waiting.get(at) {
@@ -179,13 +180,14 @@ impl Locks {
         woken
     }
 
-    fn put(&mut self, ino: Ino, mut lock: Lock) {
-        self.cut(ino, lock.owner, lock.span);
+    fn put(&mut self, ino: Ino, mut lock: RangeLock) {
+        self.remove_range(ino, lock.owner, lock.span);
         let locks = self.held.entry(ino).or_default();
         let before = locks.len();
         locks.retain(|held| {
-            let alike = (held.owner, held.kind) == (lock.owner, lock.kind);
-            let joins = alike && (held.span.end == lock.span.start || lock.span.end == held.span.start);
+            let is_same_kind = (held.owner, held.kind) == (lock.owner, lock.kind);
+            let joins =
+                is_same_kind && (held.span.end == lock.span.start || lock.span.end == held.span.start);
             if joins {
                 lock.span.start = lock.span.start.min(held.span.start);
                 lock.span.end = lock.span.end.max(held.span.end);
@@ -199,13 +201,13 @@ impl Locks {
     }
 
     /// Removes `span` from the owner's locks on a file, splitting locks where necessary.
-    fn cut(&mut self, ino: Ino, owner: Owner, span: Span) {
+    fn remove_range(&mut self, ino: Ino, owner: LockHolder, span: Span) {
         let Some(locks) = self.held.get_mut(&ino) else { return };
         let before = locks.len();
         let mut left = Vec::with_capacity(before + 1);
         for lock in locks.drain(..) {
             if lock.owner == owner && lock.span.overlaps(span) {
-                left.extend(lock.span.minus(span).map(|span| Lock { span, ..lock }));
+                left.extend(lock.span.minus(span).map(|span| RangeLock { span, ..lock }));
             } else {
                 left.push(lock);
             }

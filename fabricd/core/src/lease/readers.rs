@@ -8,54 +8,56 @@ use alloc::vec::Vec;
 
 use kos_types::{Ino, SessionId};
 
-use super::holders::Seat;
-use super::pieces::Piece;
-use super::table::Table;
-use super::{Lane, Mode, Span, Want};
+use super::holders::SessionBit;
+use super::ranges::LeaseRange;
+use super::table::LeaseTable;
+use super::{Lane, LeaseSpec, Mode, Span};
 
 /// The key of a bitmap of shared leases: an inode and a lease category.
-pub(super) type Read = (Ino, Lane);
+pub(super) type LaneKey = (Ino, Lane);
 
-impl Table {
+impl LeaseTable {
     /// Records that `session` holds a lease, as a bit if possible. The caller has checked for conflicts.
-    pub(super) fn hold(&mut self, now: u64, session: SessionId, want: &Want) {
-        let (read, hold) = ((want.ino, want.lane), self.limits.hold);
-        let own = |p: &Piece| p.owner == session && p.lane == want.lane;
-        let has_pieces = self.inodes.get(&want.ino).is_some_and(|inode| inode.pieces.iter().any(own));
-        let Some(known) = self.sessions.get_mut(&session) else { return };
-        let reads_all = want.span == Span::ALL && !has_pieces || self.readers.has(read, known.seat);
+    pub(super) fn record_lease(&mut self, now: u64, session: SessionId, want: &LeaseSpec) {
+        let (key, hold) = ((want.ino, want.lane), self.limits.min_hold);
+        let own = |p: &LeaseRange| p.owner == session && p.lane == want.lane;
+        let has_ranges = self.inodes.get(&want.ino).is_some_and(|inode| inode.ranges.iter().any(own));
+        let Some(state) = self.sessions.get_mut(&session) else { return };
+        let reads_all = want.span == Span::ALL && !has_ranges || self.readers.has(key, state.bit);
         if want.mode == Mode::Shared && reads_all {
-            known.leases += usize::from(self.readers.insert(read, known.seat));
+            state.leases += usize::from(self.readers.insert(key, state.bit));
         } else {
-            let seat = known.seat;
-            self.unfold(read, &[seat]);
-            self.change(session, want.ino, |pieces| pieces.insert(Piece::new(session, want, now), hold));
+            let bit = state.bit;
+            self.expand(key, &[bit]);
+            self.update_ranges(session, want.ino, |ranges| {
+                ranges.insert(LeaseRange::new(session, want, now), hold)
+            });
         }
     }
 
     /// Expands the shared leases that could conflict with `want` from bits into range records.
-    pub(super) fn unfold_for(&mut self, want: &Want) {
+    pub(super) fn expand_conflicting(&mut self, want: &LeaseSpec) {
         if want.mode == Mode::Exclusive {
-            let read = (want.ino, want.lane);
-            self.unfold(read, &self.readers.of(read));
+            let key = (want.ino, want.lane);
+            self.expand(key, &self.readers.of(key));
         }
     }
 
-    pub(super) fn unfold_all(&mut self) {
-        while let Some(read) = self.readers.first() {
-            self.unfold(read, &self.readers.of(read));
+    pub(super) fn expand_all(&mut self) {
+        while let Some(key) = self.readers.first() {
+            self.expand(key, &self.readers.of(key));
         }
     }
 
     /// Expands the given sessions' shared leases from bits into range records, and returns the records.
-    pub(super) fn unfold(&mut self, (ino, lane): Read, seats: &[Seat]) -> Vec<Piece> {
-        let want = Want { ino, lane, span: Span::ALL, mode: Mode::Shared };
-        let held = seats.iter().filter(|&&seat| self.readers.remove((ino, lane), seat));
-        let owners = held.filter_map(|&seat| self.seats.whose(seat));
-        let pieces: Vec<Piece> = owners.map(|owner| Piece::new(owner, &want, 0)).collect();
-        if !pieces.is_empty() {
-            self.inodes.entry(ino).or_default().pieces.extend(pieces.iter().copied());
+    pub(super) fn expand(&mut self, (ino, lane): LaneKey, bits: &[SessionBit]) -> Vec<LeaseRange> {
+        let want = LeaseSpec { ino, lane, span: Span::ALL, mode: Mode::Shared };
+        let held = bits.iter().filter(|&&bit| self.readers.remove((ino, lane), bit));
+        let owners = held.filter_map(|&bit| self.session_bits.session_of(bit));
+        let ranges: Vec<LeaseRange> = owners.map(|owner| LeaseRange::new(owner, &want, 0)).collect();
+        if !ranges.is_empty() {
+            self.inodes.entry(ino).or_default().ranges.extend(ranges.iter().copied());
         }
-        pieces
+        ranges
     }
 }

@@ -134,7 +134,7 @@ impl Reclaims {
 mod tests {
     use super::*;
 
-    const SILENT: SessionId = SessionId(1);
+    const FENCED: SessionId = SessionId(1);
     const OTHER: SessionId = SessionId(2);
     const FILE: Ino = Ino(9);
 
@@ -145,8 +145,8 @@ mod tests {
     fn after_fence() -> Reclaims {
         let mut reclaims = Reclaims::default();
         reclaims.granted(FILE, lock(LockKind::Write, 0));
-        reclaims.fenced(0, SILENT);
-        reclaims.released(SILENT);
+        reclaims.fenced(0, FENCED);
+        reclaims.released(FENCED);
         reclaims
     }
 
@@ -155,11 +155,11 @@ mod tests {
         let mut reclaims = after_fence();
         reclaims.granted(FILE, lock(LockKind::Read, 0));
         reclaims.granted(FILE, lock(LockKind::Write, 1));
-        reclaims.released(SILENT);
-        assert!(reclaims.is_uncontended(SILENT, FILE, &lock(LockKind::Read, 0)));
-        assert!(reclaims.is_uncontended(SILENT, FILE, &lock(LockKind::Write, 2)));
-        assert!(!reclaims.is_uncontended(SILENT, FILE, &lock(LockKind::Write, 0)));
-        assert!(!reclaims.is_uncontended(SILENT, FILE, &lock(LockKind::Read, 1)));
+        reclaims.released(FENCED);
+        assert!(reclaims.is_uncontended(FENCED, FILE, &lock(LockKind::Read, 0)));
+        assert!(reclaims.is_uncontended(FENCED, FILE, &lock(LockKind::Write, 2)));
+        assert!(!reclaims.is_uncontended(FENCED, FILE, &lock(LockKind::Write, 0)));
+        assert!(!reclaims.is_uncontended(FENCED, FILE, &lock(LockKind::Read, 1)));
     }
 
     #[test]
@@ -167,9 +167,9 @@ mod tests {
         let (mut reclaims, wanted) = (after_fence(), lock(LockKind::Write, 0));
         assert!(!reclaims.is_uncontended(OTHER, Ino(10), &wanted));
         reclaims.expire(STALE_MAX - 1);
-        assert!(reclaims.is_uncontended(SILENT, FILE, &wanted));
+        assert!(reclaims.is_uncontended(FENCED, FILE, &wanted));
         reclaims.expire(STALE_MAX);
-        assert!(!reclaims.is_uncontended(SILENT, FILE, &wanted));
+        assert!(!reclaims.is_uncontended(FENCED, FILE, &wanted));
     }
 
     #[test]
@@ -177,12 +177,12 @@ mod tests {
         let wanted = lock(LockKind::Write, 0);
         let mut reclaims = after_fence();
         (0..=GRANTS_MAX as u64).for_each(|start| reclaims.granted(FILE, lock(LockKind::Write, start)));
-        assert!(!reclaims.is_uncontended(SILENT, FILE, &wanted));
+        assert!(!reclaims.is_uncontended(FENCED, FILE, &wanted));
 
         let mut reclaims = after_fence();
         (0..=LOCKED_MAX as u64).for_each(|nth| reclaims.granted(Ino(FILE.0 + nth), wanted));
-        assert!(reclaims.locked.len() <= LOCKED_MAX && !reclaims.is_uncontended(SILENT, FILE, &wanted));
+        assert!(reclaims.locked.len() <= LOCKED_MAX && !reclaims.is_uncontended(FENCED, FILE, &wanted));
         reclaims.granted(FILE, lock(LockKind::Read, 5));
-        assert!(!reclaims.is_uncontended(SILENT, FILE, &wanted));
+        assert!(!reclaims.is_uncontended(FENCED, FILE, &wanted));
     }
 }

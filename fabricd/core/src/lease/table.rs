@@ -8,27 +8,27 @@ use alloc::vec::Vec;
 
 use kos_types::{Ino, SessionId};
 
-use super::holders::{Holders, Seat, Seats};
-use super::keeps::Keeps;
-use super::pieces::Pieces;
-use super::queue::Request;
-use super::{Epoch, GrantId, Lane, Limits, RequestId, TREE, ToClient, ToLeader, Want};
+use super::holders::{HolderBitmaps, SessionBit, SessionBits};
+use super::queue::QueuedLeaseRequest;
+use super::ranges::LeaseRanges;
+use super::read_leases::ReadLeaseTable;
+use super::{Epoch, GrantId, Lane, LeaseLimits, LeaseSpec, RequestId, TREE, ToClient, ToLeader};
 
 /// Where a session's mount runs relative to the leader, which determines the session's lifetime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Site {
+pub enum Locality {
     /// The mount is on the leader's machine, and no failover is possible.
-    Here,
+    Standalone,
     /// The mount is on an elected leader's machine, and may fail together with it. Its session is valid only
     /// as long as the leader's own lease.
-    Beside,
-    /// The mount is on another machine. Its session lasts for [`Limits::ttl_far`].
-    Far,
+    Colocated,
+    /// The mount is on another machine. Its session lasts for [`LeaseLimits::ttl_remote`].
+    Remote,
 }
 
 /// An input to the leader's lease table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum LeaseEvent {
     /// A session was opened, or reopened with a higher epoch, in the metadata.
     Opened {
         session: SessionId,
@@ -37,7 +37,7 @@ pub enum Event {
     },
     /// Registers the session of the mount in the leader's own process. This session never expires, because it
     /// cannot outlive the leader.
-    Resides {
+    OpenedInProcess {
         /// The session's ID, which is not stored in the metadata.
         session: SessionId,
         epoch: Epoch,
@@ -65,35 +65,35 @@ pub enum Event {
     },
     /// Stops granting leases to mounts in other processes, because a new leader is about to take over. Their
     /// current leases stay valid, and `RecallAll` then applies only to those mounts.
-    Hold,
+    StopGranting,
     /// The leader has started accepting connections, so the previous leader's sessions can reconnect.
     Listening,
     /// A session has a new connection.
     Connected {
         session: SessionId,
         /// Where the session's mount runs.
-        site: Site,
+        locality: Locality,
     },
     /// A session's mount understands [`ToClient::Flush`].
-    Flushes(SessionId),
+    SupportsFlush(SessionId),
     /// The previous leader's machine is down, and these sessions belonged to its local mounts. They expire
     /// immediately unless they have reconnected.
-    Silent(Vec<SessionId>),
+    MachineDown(Vec<SessionId>),
     /// Sets whether a local mount has inherited buffered writes from a previous process, without leases for
     /// them. While it has, other mounts get no leases.
-    Resumes(bool),
+    Resuming(bool),
     /// The leader is about to change these inodes. Their read leases are recalled, and no new ones are
-    /// granted. See [`Table::may_change`].
-    Change(Vec<Ino>),
-    /// A change that was announced with `Event::Change` has been applied or abandoned.
-    Changed(Vec<Ino>),
-    /// A timer has fired; see `Table::next_deadline`.
+    /// granted. See [`LeaseTable::may_change`].
+    BeginChange(Vec<Ino>),
+    /// A change that was announced with `LeaseEvent::BeginChange` has been applied or abandoned.
+    EndChange(Vec<Ino>),
+    /// A timer has fired; see `LeaseTable::next_deadline`.
     Tick,
 }
 
 /// An action that the leader must carry out. Actions must be handled in the order in which they are returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum LeaseAction {
     /// Send a message to a session, after confirming that this node was still the leader when the event
     /// occurred. Do not resend it if the connection breaks.
     Send {
@@ -102,7 +102,7 @@ pub enum Action {
         epoch: Epoch,
         message: ToClient,
     },
-    /// Raise the session's epoch in the metadata, and then report [`Event::Fenced`]. Until then, the
+    /// Raise the session's epoch in the metadata, and then report [`LeaseEvent::Fenced`]. Until then, the
     /// session's leases are not granted to other mounts.
     Fence {
         session: SessionId,
@@ -122,7 +122,7 @@ pub enum Action {
 pub(super) const NEVER: u64 = u64::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum SessionStatus {
     /// The session dates from a previous leader, and has not reported its leases yet.
     Unclaimed,
     Live,
@@ -134,39 +134,39 @@ enum State {
 }
 
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct LeaseSession {
     epoch: Epoch,
-    state: State,
+    state: SessionStatus,
     /// True if the session may hold leases from a previous leader that it has not reported.
-    unknown: bool,
+    has_unreported_leases: bool,
     /// The time at which the session expires, or `NEVER` for the mount in the leader's process.
     expires: u64,
     /// If the mount is on the leader's machine, the time at which it first connected to this leader.
-    pub(super) beside: Option<u64>,
+    pub(super) colocated_since: Option<u64>,
     /// The maximum lifetime that a renewal gives this session.
     ttl: u64,
-    pub(super) seat: Seat,
-    /// The number of leases that the session holds, counting both range records and bits in `Table::readers`.
+    pub(super) bit: SessionBit,
+    /// The number of leases that the session holds, counting both range records and bits in `LeaseTable::readers`.
     pub(super) leases: usize,
     /// The last shared lease that was evicted. The next round-robin eviction continues after it.
-    pub(super) hand: (Ino, Lane),
+    pub(super) eviction_cursor: (Ino, Lane),
     pub(super) waiting: usize,
-    pub(super) keeps: usize,
+    pub(super) read_leases: usize,
     /// True if the session's mount understands [`ToClient::Flush`].
-    pub(super) flushes: bool,
+    pub(super) supports_flush: bool,
 }
 
 /// The leases and queued requests of one inode.
 #[derive(Debug, Default)]
-pub(super) struct Inode {
-    pub(super) pieces: Pieces,
+pub(super) struct InodeLeases {
+    pub(super) ranges: LeaseRanges,
     /// The arrival numbers of the queued requests that need a lease on this inode.
     pub(super) waiting: BTreeSet<u64>,
 }
 
 /// A recall that a session has not acknowledged yet.
 #[derive(Debug)]
-pub(super) struct Recall {
+pub(super) struct OutstandingRecall {
     pub(super) session: SessionId,
     pub(super) deadline: u64,
     pub(super) message: ToClient,
@@ -175,35 +175,35 @@ pub(super) struct Recall {
 
 /// The leader's state machine for sessions and leases.
 #[derive(Debug)]
-pub struct Table {
-    pub(super) limits: Limits,
+pub struct LeaseTable {
+    pub(super) limits: LeaseLimits,
     last: GrantId,
     pub(super) arrivals: u64,
-    pub(super) sessions: BTreeMap<SessionId, Session>,
-    pub(super) seats: Seats,
-    pub(super) inodes: BTreeMap<Ino, Inode>,
+    pub(super) sessions: BTreeMap<SessionId, LeaseSession>,
+    pub(super) session_bits: SessionBits,
+    pub(super) inodes: BTreeMap<Ino, InodeLeases>,
     /// Shared leases that cover a whole file or directory and are not being recalled, stored as one bit per
     /// session.
-    pub(super) readers: Holders<(Ino, Lane)>,
-    pub(super) requests: BTreeMap<u64, Request>,
-    pub(super) named: BTreeMap<(SessionId, RequestId), u64>,
-    pub(super) recalls: BTreeMap<GrantId, Recall>,
-    pub(super) keeps: Keeps,
+    pub(super) readers: HolderBitmaps<(Ino, Lane)>,
+    pub(super) requests: BTreeMap<u64, QueuedLeaseRequest>,
+    pub(super) arrival_by_id: BTreeMap<(SessionId, RequestId), u64>,
+    pub(super) recalls: BTreeMap<GrantId, OutstandingRecall>,
+    pub(super) read_leases: ReadLeaseTable,
     /// The arrival numbers of the queued requests that need to be re-evaluated.
-    pub(super) stale: BTreeSet<u64>,
+    pub(super) to_recheck: BTreeSet<u64>,
     /// True if the leader is stepping down, and grants leases only to the mount in its own process.
     pub(super) retired: bool,
     /// True while a local mount commits writes that it inherited from a previous process. Only local mounts
     /// get leases meanwhile.
-    pub(super) resumes: bool,
+    pub(super) is_resuming: bool,
     /// Timers for deferred recalls: the time at which a lease's minimum hold time ends, and its inode.
-    pub(super) holds: BTreeSet<(u64, Ino)>,
+    pub(super) hold_timers: BTreeSet<(u64, Ino)>,
     /// The time left on the leader's own lease, during which no other leader can be elected.
-    lead: u64,
-    pub(super) out: Vec<Action>,
+    leader_lease_left: u64,
+    pub(super) out: Vec<LeaseAction>,
 }
 
-impl Table {
+impl LeaseTable {
     /// Creates the table of a new leader. `logged` lists the sessions stored in the metadata at the start of
     /// its term, including fenced sessions that were not closed or reopened. No lease is granted until each
     /// has reported its leases or expired.
@@ -211,7 +211,7 @@ impl Table {
     pub fn new(
         now: u64,
         term: u64,
-        limits: Limits,
+        limits: LeaseLimits,
         logged: impl IntoIterator<Item = (SessionId, Epoch)>,
     ) -> Self {
         let mut table = Self {
@@ -219,116 +219,125 @@ impl Table {
             last: GrantId { term, counter: 0 },
             arrivals: 0,
             sessions: BTreeMap::new(),
-            seats: Seats::default(),
+            session_bits: SessionBits::default(),
             inodes: BTreeMap::new(),
-            readers: Holders::default(),
+            readers: HolderBitmaps::default(),
             requests: BTreeMap::new(),
-            named: BTreeMap::new(),
+            arrival_by_id: BTreeMap::new(),
             recalls: BTreeMap::new(),
-            keeps: Keeps::default(),
-            stale: BTreeSet::new(),
+            read_leases: ReadLeaseTable::default(),
+            to_recheck: BTreeSet::new(),
             retired: false,
-            resumes: false,
-            holds: BTreeSet::new(),
-            lead: u64::MAX,
+            is_resuming: false,
+            hold_timers: BTreeSet::new(),
+            leader_lease_left: u64::MAX,
             out: Vec::new(),
         };
-        logged.into_iter().for_each(|(session, epoch)| table.add(now, (session, epoch), State::Unclaimed));
+        logged
+            .into_iter()
+            .for_each(|(session, epoch)| table.add(now, (session, epoch), SessionStatus::Unclaimed));
         table
     }
 
-    fn add(&mut self, now: u64, (id, epoch): (SessionId, Epoch), state: State) {
-        let session = Session {
+    fn add(&mut self, now: u64, (id, epoch): (SessionId, Epoch), state: SessionStatus) {
+        let session = LeaseSession {
             epoch,
             state,
-            unknown: state == State::Unclaimed,
+            has_unreported_leases: state == SessionStatus::Unclaimed,
             expires: now + self.limits.ttl + self.limits.margin,
-            beside: None,
+            colocated_since: None,
             ttl: self.limits.ttl,
-            seat: self.seats.take(id),
+            bit: self.session_bits.allocate(id),
             leases: 0,
-            hand: (TREE, Lane::Data),
+            eviction_cursor: (TREE, Lane::Data),
             waiting: 0,
-            keeps: 0,
-            flushes: false,
+            read_leases: 0,
+            supports_flush: false,
         };
         self.sessions.insert(id, session);
     }
 
     /// Handles one event and returns the resulting actions. `now` must never decrease.
     #[must_use]
-    pub fn step(&mut self, now: u64, event: Event) -> Vec<Action> {
-        self.pass_time(now);
+    pub fn step(&mut self, now: u64, event: LeaseEvent) -> Vec<LeaseAction> {
+        self.handle_timers(now);
         match event {
-            Event::Opened { session, epoch } => self.open(now, session, epoch),
-            Event::Resides { session, epoch } => {
+            LeaseEvent::Opened { session, epoch } => self.open(now, session, epoch),
+            LeaseEvent::OpenedInProcess { session, epoch } => {
                 self.open(now, session, epoch);
-                if let Some(known) = self.sessions.get_mut(&session) {
-                    known.expires = NEVER;
+                if let Some(entry) = self.sessions.get_mut(&session) {
+                    entry.expires = NEVER;
                 }
             }
-            Event::Fenced { session, epoch } => {
-                if let Some(known) = self.sessions.get_mut(&session).filter(|s| s.epoch < epoch) {
-                    (known.state, known.epoch) = (State::Fenced, epoch);
-                    self.silence(session);
+            LeaseEvent::Fenced { session, epoch } => {
+                if let Some(entry) = self.sessions.get_mut(&session).filter(|s| s.epoch < epoch) {
+                    (entry.state, entry.epoch) = (SessionStatus::Fenced, epoch);
+                    self.cancel_pending(session);
                 }
-                self.pass_time(now);
+                self.handle_timers(now);
             }
-            Event::Closed { session } => self.forget(session),
-            Event::RecallAll { retire } => self.recall_all(now, retire),
-            Event::Hold => self.retired = true,
-            Event::Message { session, epoch, message } => self.message(now, session, epoch, message),
-            Event::Listening => {
-                self.keeps.listens = true;
+            LeaseEvent::Closed { session } => self.remove_session(session),
+            LeaseEvent::RecallAll { retire } => self.recall_all(now, retire),
+            LeaseEvent::StopGranting => self.retired = true,
+            LeaseEvent::Message { session, epoch, message } => self.message(now, session, epoch, message),
+            LeaseEvent::Listening => {
+                self.read_leases.is_listening = true;
                 let expires = now + self.limits.ttl + self.limits.margin;
-                let unclaimed = self.sessions.values_mut().filter(|s| s.state == State::Unclaimed);
+                let unclaimed = self.sessions.values_mut().filter(|s| s.state == SessionStatus::Unclaimed);
                 unclaimed.for_each(|session| session.expires = expires);
             }
-            Event::Connected { session, site } => match (self.sessions.get_mut(&session), site) {
-                (Some(known), Site::Beside) => _ = known.beside.get_or_insert(now),
-                (Some(known), Site::Far) => known.ttl = self.limits.ttl_far.min(self.limits.ttl),
-                (None, _) | (_, Site::Here) => {}
-            },
-            Event::Flushes(session) => _ = self.sessions.get_mut(&session).map(|known| known.flushes = true),
-            Event::Silent(gone) => {
-                let gone = |(id, known): &(&SessionId, &mut Session)| {
-                    known.state == State::Unclaimed && gone.contains(id)
+            LeaseEvent::Connected { session, locality } => {
+                match (self.sessions.get_mut(&session), locality) {
+                    (Some(entry), Locality::Colocated) => _ = entry.colocated_since.get_or_insert(now),
+                    (Some(entry), Locality::Remote) => {
+                        entry.ttl = self.limits.ttl_remote.min(self.limits.ttl)
+                    }
+                    (None, _) | (_, Locality::Standalone) => {}
+                }
+            }
+            LeaseEvent::SupportsFlush(session) => {
+                _ = self.sessions.get_mut(&session).map(|entry| entry.supports_flush = true)
+            }
+            LeaseEvent::MachineDown(gone) => {
+                let gone = |(id, entry): &(&SessionId, &mut LeaseSession)| {
+                    entry.state == SessionStatus::Unclaimed && gone.contains(id)
                 };
-                self.sessions.iter_mut().filter(gone).for_each(|(_, known)| known.expires = now);
-                self.pass_time(now);
+                self.sessions.iter_mut().filter(gone).for_each(|(_, entry)| entry.expires = now);
+                self.handle_timers(now);
             }
-            Event::Resumes(resumes) => {
-                self.resumes = resumes;
-                self.stale.extend(self.requests.keys());
+            LeaseEvent::Resuming(resumes) => {
+                self.is_resuming = resumes;
+                self.to_recheck.extend(self.requests.keys());
             }
-            Event::Change(inodes) => self.begin_change(now, &inodes),
-            Event::Changed(inodes) => self.end_change(&inodes),
-            Event::Tick => {}
+            LeaseEvent::BeginChange(inodes) => self.begin_change(now, &inodes),
+            LeaseEvent::EndChange(inodes) => self.end_change(&inodes),
+            LeaseEvent::Tick => {}
         }
-        self.settle(now);
+        self.process_queue(now);
         core::mem::take(&mut self.out)
     }
 
-    /// Returns the time at which the next [`Event::Tick`] is needed.
+    /// Returns the time at which the next [`LeaseEvent::Tick`] is needed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
-        let sessions = self.sessions.values().filter(|s| s.state != State::Fencing).map(|s| s.expires);
+        let sessions =
+            self.sessions.values().filter(|s| s.state != SessionStatus::Fencing).map(|s| s.expires);
         let recall = self.recalls.values().map(|recall| recall.deadline).min();
-        sessions.chain(recall).chain(self.holds.first().map(|hold| hold.0)).min()
+        sessions.chain(recall).chain(self.hold_timers.first().map(|hold| hold.0)).min()
     }
 
     /// Sets the time left on the leader's own lease, which caps the session lifetime of colocated mounts.
-    pub const fn leads_for(&mut self, time: u64) {
-        self.lead = time;
+    pub const fn set_leader_lease(&mut self, time: u64) {
+        self.leader_lease_left = time;
     }
 
     /// Returns the colocated sessions that cannot outlast the leader's own lease. After a failover, the new
     /// leader may end them as soon as it knows that this machine is down.
     #[must_use]
-    pub fn beside(&self, now: u64) -> Vec<SessionId> {
+    pub fn colocated_sessions(&self, now: u64) -> Vec<SessionId> {
         let time = self.limits.ttl + self.limits.margin;
-        let since = |known: &Session| known.beside.is_some_and(|since| since + time <= now);
-        self.sessions.iter().filter(|(_, known)| since(known)).map(|(&id, _)| id).collect()
+        let since = |entry: &LeaseSession| entry.colocated_since.is_some_and(|since| since + time <= now);
+        self.sessions.iter().filter(|(_, entry)| since(entry)).map(|(&id, _)| id).collect()
     }
 
     /// Returns true if any session belongs to another process, including sessions that have not reconnected
@@ -341,13 +350,13 @@ impl Table {
     /// Returns whether all recalls up to a marker have been acknowledged, and that marker. Pass `None` to
     /// mark the current point, and pass the returned marker when polling again.
     #[must_use]
-    pub fn recalled(&self, since: Option<GrantId>) -> (bool, GrantId) {
+    pub fn poll_recalls(&self, since: Option<GrantId>) -> (bool, GrantId) {
         let last = since.unwrap_or(self.last);
         (self.recalls.keys().next().is_none_or(|&oldest| oldest > last), last)
     }
 
-    pub(super) fn resides(&self, session: SessionId) -> bool {
-        self.sessions.get(&session).is_some_and(|known| known.expires == NEVER)
+    pub(super) fn is_in_process(&self, session: SessionId) -> bool {
+        self.sessions.get(&session).is_some_and(|entry| entry.expires == NEVER)
     }
 
     pub(super) fn next_id(&mut self) -> GrantId {
@@ -357,46 +366,46 @@ impl Table {
 
     pub(super) fn send(&mut self, session: SessionId, message: ToClient) {
         if let Some(epoch) = self.sessions.get(&session).map(|s| s.epoch) {
-            self.out.push(Action::Send { session, epoch, message });
+            self.out.push(LeaseAction::Send { session, epoch, message });
         }
     }
 
     /// Returns true while a mount may have buffered writes for which this leader knows no lease.
     #[must_use]
-    pub fn is_learning(&self) -> bool {
-        self.resumes || self.has_unknown()
+    pub fn is_recovering(&self) -> bool {
+        self.is_resuming || self.has_unreported_leases()
     }
 
     /// Returns true while a session may hold unreported leases from a previous leader. Queued requests are
     /// not granted until then.
-    pub(super) fn has_unknown(&self) -> bool {
-        self.sessions.values().any(|s| s.unknown)
+    pub(super) fn has_unreported_leases(&self) -> bool {
+        self.sessions.values().any(|s| s.has_unreported_leases)
     }
 
     /// Returns the time by which `session` must acknowledge a recall that is sent now.
     pub(super) fn recall_deadline(&self, now: u64, session: SessionId) -> u64 {
-        if self.resides(session) { NEVER } else { now + self.limits.recall }
+        if self.is_in_process(session) { NEVER } else { now + self.limits.recall }
     }
 
     pub(super) fn is_live(&self, session: SessionId) -> bool {
-        self.sessions.get(&session).is_some_and(|s| s.state == State::Live)
+        self.sessions.get(&session).is_some_and(|s| s.state == SessionStatus::Live)
     }
 
-    fn pass_time(&mut self, now: u64) {
-        let silent = self.recalls.values().filter(|r| r.deadline <= now).map(|r| r.session);
+    fn handle_timers(&mut self, now: u64) {
+        let overdue = self.recalls.values().filter(|r| r.deadline <= now).map(|r| r.session);
         let expired = self.sessions.iter().filter(|(_, s)| s.expires <= now).map(|(&id, _)| id);
-        for session in silent.chain(expired).collect::<Vec<_>>() {
+        for session in overdue.chain(expired).collect::<Vec<_>>() {
             match self.sessions.get(&session) {
-                Some(&Session { state: State::Fenced, epoch, .. }) => {
-                    self.out.push(Action::Close { session, epoch });
-                    self.forget(session);
+                Some(&LeaseSession { state: SessionStatus::Fenced, epoch, .. }) => {
+                    self.out.push(LeaseAction::Close { session, epoch });
+                    self.remove_session(session);
                 }
                 _ => self.fence(session),
             }
         }
-        while let Some(&(at, ino)) = self.holds.first().filter(|hold| hold.0 <= now) {
-            self.holds.remove(&(at, ino));
-            self.look_again(ino);
+        while let Some(&(at, ino)) = self.hold_timers.first().filter(|hold| hold.0 <= now) {
+            self.hold_timers.remove(&(at, ino));
+            self.recheck_waiters(ino);
         }
     }
 
@@ -404,28 +413,30 @@ impl Table {
         if self.sessions.get(&session).is_some_and(|s| s.epoch >= epoch) {
             return;
         }
-        self.forget(session);
-        self.add(now, (session, epoch), State::Live);
+        self.remove_session(session);
+        self.add(now, (session, epoch), SessionStatus::Live);
     }
 
     fn message(&mut self, now: u64, session: SessionId, epoch: Epoch, message: ToLeader) {
-        let Some(known) = self.sessions.get(&session).filter(|s| s.epoch == epoch) else {
-            return self.out.push(Action::Send { session, epoch, message: ToClient::Gone });
+        let Some(entry) = self.sessions.get(&session).filter(|s| s.epoch == epoch) else {
+            return self.out.push(LeaseAction::Send { session, epoch, message: ToClient::SessionEnded });
         };
-        match known.state {
-            State::Fencing | State::Fenced => return self.send(session, ToClient::Gone),
+        match entry.state {
+            SessionStatus::Fencing | SessionStatus::Fenced => {
+                return self.send(session, ToClient::SessionEnded);
+            }
             // Ignore messages until the session has reported its leases with `Hello`.
-            State::Unclaimed if !matches!(message, ToLeader::Hello { .. }) => return,
-            State::Unclaimed | State::Live => {}
+            SessionStatus::Unclaimed if !matches!(message, ToLeader::Hello { .. }) => return,
+            SessionStatus::Unclaimed | SessionStatus::Live => {}
         }
         match message {
             ToLeader::Hello { sent, held } => {
-                if known.state == State::Unclaimed && !self.claim(now, session, &held) {
+                if entry.state == SessionStatus::Unclaimed && !self.claim(now, session, &held) {
                     // The reported leases conflict with another session's, so the two reports cannot both be
                     // correct.
                     return self.fence(session);
                 }
-                self.unkeep(session, TREE);
+                self.release_read_lease(session, TREE);
                 self.renew(now, session, sent);
                 // Resend outstanding recalls, which may have been lost with the old connection.
                 let again = self.recalls.values().filter(|r| r.session == session);
@@ -434,21 +445,23 @@ impl Table {
                 }
             }
             ToLeader::Renew { sent } => self.renew(now, session, sent),
-            ToLeader::Ask { request, wants } => match Want::kept_by(&wants) {
-                Some(ino) => self.keep(session, request, ino),
-                None => self.ask(session, request, wants),
+            ToLeader::Acquire { request, wants } => match LeaseSpec::read_lease_inode(&wants) {
+                Some(ino) => self.grant_read_lease(session, request, ino),
+                None => self.enqueue(session, request, wants),
             },
             ToLeader::Cancel { request } => {
-                if let Some(&arrival) = self.named.get(&(session, request)) {
+                if let Some(&arrival) = self.arrival_by_id.get(&(session, request)) {
                     self.drop_request(arrival);
                 }
             }
-            ToLeader::Release { ino, .. } => self.unkeep(session, ino),
+            ToLeader::Release { ino, .. } => self.release_read_lease(session, ino),
             ToLeader::Ack { recall, .. } => {
                 if self.recalls.get(&recall).is_some_and(|r| r.session == session)
                     && let Some(done) = self.recalls.remove(&recall)
                 {
-                    self.change(session, done.ino, |pieces| pieces.retain(|p| p.recall != Some(recall)));
+                    self.update_ranges(session, done.ino, |ranges| {
+                        ranges.retain(|p| p.recall != Some(recall))
+                    });
                 }
             }
         }
@@ -456,11 +469,11 @@ impl Table {
 
     fn renew(&mut self, now: u64, session: SessionId, sent: u64) {
         let alone = self.sessions.len() == 1;
-        if let Some(known) = self.sessions.get_mut(&session).filter(|known| known.expires != NEVER) {
+        if let Some(entry) = self.sessions.get_mut(&session).filter(|entry| entry.expires != NEVER) {
             // Never move the expiry earlier: the mount may miss this response and still rely on a previous,
             // longer lifetime.
-            known.expires = known.expires.max(now + known.ttl + self.limits.margin);
-            let term = known.beside.map_or(known.ttl, |_| known.ttl.min(self.lead));
+            entry.expires = entry.expires.max(now + entry.ttl + self.limits.margin);
+            let term = entry.colocated_since.map_or(entry.ttl, |_| entry.ttl.min(self.leader_lease_left));
             // Mounts of all versions count the full `ttl` from the returned timestamp, so shorten the
             // lifetime by backdating it.
             let less = self.limits.ttl - term;
@@ -470,34 +483,34 @@ impl Table {
 
     /// Restores the leases that a session holds from the previous leader. Returns false if they conflict with
     /// another session's.
-    fn claim(&mut self, now: u64, session: SessionId, held: &[Want]) -> bool {
+    fn claim(&mut self, now: u64, session: SessionId, held: &[LeaseSpec]) -> bool {
         for want in held {
-            self.unfold_for(want);
+            self.expand_conflicting(want);
             if self.blockers(session, want).next().is_some() {
                 return false;
             }
-            self.hold(now, session, want);
+            self.record_lease(now, session, want);
         }
-        if let Some(known) = self.sessions.get_mut(&session) {
-            (known.state, known.unknown) = (State::Live, false);
+        if let Some(entry) = self.sessions.get_mut(&session) {
+            (entry.state, entry.has_unreported_leases) = (SessionStatus::Live, false);
         }
-        self.stale.extend(self.requests.keys());
+        self.to_recheck.extend(self.requests.keys());
         true
     }
 
     fn fence(&mut self, session: SessionId) {
-        let Some(known) = self.sessions.get_mut(&session) else { return };
-        if matches!(known.state, State::Fencing | State::Fenced) {
+        let Some(entry) = self.sessions.get_mut(&session) else { return };
+        if matches!(entry.state, SessionStatus::Fencing | SessionStatus::Fenced) {
             return;
         }
-        known.state = State::Fencing;
-        self.out.push(Action::Fence { session, epoch: known.epoch });
-        self.send(session, ToClient::Gone);
-        self.silence(session);
+        entry.state = SessionStatus::Fencing;
+        self.out.push(LeaseAction::Fence { session, epoch: entry.epoch });
+        self.send(session, ToClient::SessionEnded);
+        self.cancel_pending(session);
     }
 
     /// Drops a session's queued requests and outstanding recalls.
-    fn silence(&mut self, session: SessionId) {
+    fn cancel_pending(&mut self, session: SessionId) {
         self.recalls.retain(|_, recall| recall.session != session);
         let waiting = self.requests.iter().filter(|(_, r)| r.session == session);
         for arrival in waiting.map(|(&arrival, _)| arrival).collect::<Vec<_>>() {
@@ -506,53 +519,53 @@ impl Table {
     }
 
     /// Removes a session and releases all of its leases.
-    fn forget(&mut self, session: SessionId) {
-        self.silence(session);
-        self.unkeep(session, TREE);
+    fn remove_session(&mut self, session: SessionId) {
+        self.cancel_pending(session);
+        self.release_read_lease(session, TREE);
         let held: Vec<_> =
-            self.inodes.iter().filter(|(_, i)| i.pieces.of(session) > 0).map(|(&ino, _)| ino).collect();
+            self.inodes.iter().filter(|(_, i)| i.ranges.count_of(session) > 0).map(|(&ino, _)| ino).collect();
         for ino in held {
-            self.change(session, ino, |pieces| pieces.retain(|p| p.owner != session));
+            self.update_ranges(session, ino, |ranges| ranges.retain(|p| p.owner != session));
         }
         if let Some(gone) = self.sessions.remove(&session) {
-            self.readers.remove_all(gone.seat);
-            self.seats.free(gone.seat);
+            self.readers.remove_all(gone.bit);
+            self.session_bits.free(gone.bit);
         }
-        self.stale.extend(self.requests.keys());
+        self.to_recheck.extend(self.requests.keys());
     }
 
     /// Modifies a session's leases on an inode, updates its lease count, and marks the affected requests for
     /// re-evaluation.
-    pub(super) fn change<R>(
+    pub(super) fn update_ranges<R>(
         &mut self,
         session: SessionId,
         ino: Ino,
-        how: impl FnOnce(&mut Pieces) -> R,
+        how: impl FnOnce(&mut LeaseRanges) -> R,
     ) -> R {
         let inode = self.inodes.entry(ino).or_default();
-        let before = inode.pieces.of(session);
-        let result = how(&mut inode.pieces);
-        let after = inode.pieces.of(session);
-        if inode.pieces.is_empty() && inode.waiting.is_empty() {
+        let before = inode.ranges.count_of(session);
+        let result = how(&mut inode.ranges);
+        let after = inode.ranges.count_of(session);
+        if inode.ranges.is_empty() && inode.waiting.is_empty() {
             self.inodes.remove(&ino);
         }
-        if let Some(known) = self.sessions.get_mut(&session) {
-            let was_full = known.leases + self.limits.request_wants > self.limits.session_leases;
-            known.leases = known.leases + after - before;
+        if let Some(entry) = self.sessions.get_mut(&session) {
+            let was_full = entry.leases + self.limits.request_wants > self.limits.session_leases;
+            entry.leases = entry.leases + after - before;
             if was_full && after < before {
                 let own = self.requests.iter().filter(|(_, r)| r.session == session);
-                self.stale.extend(own.map(|(&arrival, _)| arrival));
+                self.to_recheck.extend(own.map(|(&arrival, _)| arrival));
             }
         }
-        self.look_again(ino);
+        self.recheck_waiters(ino);
         result
     }
 
-    fn look_again(&mut self, ino: Ino) {
+    fn recheck_waiters(&mut self, ino: Ino) {
         if ino == TREE {
-            self.stale.extend(self.requests.keys());
+            self.to_recheck.extend(self.requests.keys());
         } else if let Some(inode) = self.inodes.get(&ino) {
-            self.stale.extend(&inode.waiting);
+            self.to_recheck.extend(&inode.waiting);
         }
     }
 }

@@ -5,18 +5,18 @@ use alloc::vec::Vec;
 use kos_types::{Attr, Cred, Error, FileKind, Ino, Kind, Result, limits};
 
 use super::rename::Name;
-use super::{check_name, fixed, put_entry, touch_dir};
+use super::{check_name, flags, put_entry, touch_dir};
 use crate::acl::{self, Acl};
 use crate::record::Inode;
 use crate::txn::Txn;
-use crate::{Tables, keys, read};
+use crate::{MetadataRead, keys, read};
 
 /// An inode's number is its creating commit's sequence number plus this offset. Lower numbers are reserved
 /// for built-in inodes.
 const INO_BASE: u64 = 16;
 
 /// The parameters of an inode to create.
-pub(crate) struct New<'a> {
+pub(crate) struct NewInode<'a> {
     pub(crate) kind: FileKind,
     pub(crate) mode: u32,
     pub(crate) umask: u32,
@@ -25,23 +25,23 @@ pub(crate) struct New<'a> {
     pub(crate) target: &'a [u8],
 }
 
-pub(crate) fn create<T: Tables>(
+pub(crate) fn create<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
     name: &[u8],
-    new: New<'_>,
+    new: NewInode<'_>,
 ) -> Result<Attr> {
     check_name(name)?;
     if new.target.len() > limits::SYMLINK_BYTES_MAX {
         return Err(Error::new(Kind::NameTooLong, "symlink: target of more than 4095 bytes"));
     }
     let dir = txn.live_dir(parent)?;
-    fixed::check_adds(&dir.attr)?;
+    flags::check_not_immutable(&dir.attr)?;
     if read::dentry(&txn.tables, parent, name)?.is_some() {
         return Err(Error::new(Kind::Exists, "create"));
     }
     let is_dir = new.kind == FileKind::Dir;
-    let mut inode = make(txn, parent, &dir, &new)?;
+    let mut inode = build_inode(txn, parent, &dir, &new)?;
     inode.attr.nlink = if is_dir { 2 } else { 1 };
     put_entry(txn, parent, name, inode.attr.ino, None);
     touch_dir(txn, parent, i32::from(is_dir))?;
@@ -50,30 +50,30 @@ pub(crate) fn create<T: Tables>(
 
 /// Creates a file without a name, as for `O_TMPFILE`. Its orphan record stores `parent`, which distinguishes
 /// it from an unlinked file.
-pub(crate) fn create_unnamed<T: Tables>(
+pub(crate) fn create_unnamed<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
     (mode, umask): (u32, u32),
     cred: Cred,
 ) -> Result<Attr> {
     let dir = txn.live_dir(parent)?;
-    fixed::check_adds(&dir.attr)?;
-    let new = New { kind: FileKind::File, mode, umask, cred, rdev: 0, target: &[] };
-    let inode = make(txn, parent, &dir, &new)?;
+    flags::check_not_immutable(&dir.attr)?;
+    let new = NewInode { kind: FileKind::File, mode, umask, cred, rdev: 0, target: &[] };
+    let inode = build_inode(txn, parent, &dir, &new)?;
     txn.tables.put(keys::orphan(inode.attr.ino), parent.0.to_be_bytes().to_vec());
     Ok(txn.put_inode(inode))
 }
 
 /// Creates the whiteout for `RENAME_WHITEOUT`: a character device 0:0 with mode 0, at the name and readdir
 /// position that the rename has vacated.
-pub(super) fn put_whiteout<T: Tables>(
+pub(super) fn put_whiteout<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     (parent, name): Name<'_>,
     cookie: u64,
 ) -> Result<()> {
     let (dir, cred) = (txn.inode(parent)?, Cred { uid: 0, gid: 0 });
-    let new = New { kind: FileKind::CharDev, mode: 0, umask: 0, cred, rdev: 0, target: &[] };
-    let mut inode = make(txn, parent, &dir, &new)?;
+    let new = NewInode { kind: FileKind::CharDev, mode: 0, umask: 0, cred, rdev: 0, target: &[] };
+    let mut inode = build_inode(txn, parent, &dir, &new)?;
     inode.attr.nlink = 1;
     put_entry(txn, parent, name, inode.attr.ino, Some(cookie));
     txn.put_inode(inode);
@@ -81,7 +81,12 @@ pub(super) fn put_whiteout<T: Tables>(
 }
 
 /// Builds a new inode with no links, and stores its inherited ACLs. The caller must store the inode itself.
-fn make<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, dir: &Inode, new: &New<'_>) -> Result<Inode> {
+fn build_inode<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    parent: Ino,
+    dir: &Inode,
+    new: &NewInode<'_>,
+) -> Result<Inode> {
     let setgid = dir.attr.mode & libc_mode::SETGID != 0;
     let (mode, inherited) = inherit(txn, parent, new)?;
     let ino = Ino(txn.seq().0 + INO_BASE);
@@ -105,7 +110,7 @@ type Xattr = (&'static [u8], Vec<u8>);
 
 /// Returns a new inode's mode and the ACLs that it inherits from its parent's default ACL. Without a default
 /// ACL, the umask applies.
-fn inherit<T: Tables>(txn: &Txn<'_, T>, parent: Ino, new: &New<'_>) -> Result<(u32, Vec<Xattr>)> {
+fn inherit<T: MetadataRead>(txn: &Txn<'_, T>, parent: Ino, new: &NewInode<'_>) -> Result<(u32, Vec<Xattr>)> {
     let mode = new.mode & 0o7777;
     let default = match new.kind {
         FileKind::Symlink => None,

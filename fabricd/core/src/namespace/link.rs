@@ -2,21 +2,26 @@
 
 use kos_types::{Attr, Error, FileKind, Ino, Kind, Result, limits};
 
-use super::{check_name, fixed, put_entry, touch_dir};
+use super::{check_name, flags, put_entry, touch_dir};
 use crate::txn::Txn;
-use crate::{Tables, keys, read};
+use crate::{MetadataRead, keys, read};
 
-pub(crate) fn link<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino, name: &[u8]) -> Result<Attr> {
+pub(crate) fn link<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    ino: Ino,
+    parent: Ino,
+    name: &[u8],
+) -> Result<Attr> {
     check_name(name)?;
     let dir = txn.live_dir(parent)?;
     let mut inode = txn.inode(ino)?;
     if inode.attr.kind == FileKind::Dir {
         return Err(Error::new(Kind::NotPermitted, "link: a directory"));
     }
-    fixed::check_adds(&dir.attr)?;
-    fixed::check(&inode.attr)?;
+    flags::check_not_immutable(&dir.attr)?;
+    flags::check_modifiable(&inode.attr)?;
     let is_first = inode.attr.nlink == 0;
-    if is_first && read::made_in(&txn.tables, ino)?.is_none() {
+    if is_first && read::tmpfile_dir(&txn.tables, ino)?.is_none() {
         return Err(Error::new(Kind::NotFound, "link: removed"));
     }
     if inode.tree != dir.tree {

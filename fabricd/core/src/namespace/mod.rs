@@ -5,7 +5,7 @@
 //! orphan, because it may still be open, and `reap` deletes it later.
 
 mod create;
-mod fixed;
+mod flags;
 mod link;
 mod rename;
 mod setattr;
@@ -16,7 +16,7 @@ use alloc::vec::Vec;
 
 use kos_types::{Error, Ino, Kind, Result, limits};
 
-pub(crate) use create::{New, create, create_unnamed};
+pub(crate) use create::{NewInode, create, create_unnamed};
 pub(crate) use link::link;
 pub(crate) use rename::rename;
 pub(crate) use setattr::set_attr;
@@ -25,7 +25,7 @@ pub(crate) use xattr::{remove_xattr, set_xattr};
 
 use crate::record::{Dentry, Inode};
 use crate::txn::Txn;
-use crate::{Tables, keys, read};
+use crate::{MetadataRead, keys, read};
 
 /// A readdir position is a sequence number times this step, which leaves the lowest positions free for `.`
 /// and `..`.
@@ -41,7 +41,7 @@ pub(crate) fn check_name(name: &[u8]) -> Result<()> {
     Ok(())
 }
 
-fn entry<T: Tables>(txn: &Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<Dentry> {
+fn entry<T: MetadataRead>(txn: &Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<Dentry> {
     if name.len() > limits::NAME_BYTES_MAX {
         return Err(Error::new(Kind::NameTooLong, "name: at most 255 bytes"));
     }
@@ -49,7 +49,7 @@ fn entry<T: Tables>(txn: &Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<Dentry
 }
 
 /// Writes the records of a directory entry. `cookie` is its readdir position; `None` puts it at the end.
-pub(crate) fn put_entry<T: Tables>(
+pub(crate) fn put_entry<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
     name: &[u8],
@@ -66,14 +66,14 @@ pub(crate) fn put_entry<T: Tables>(
     txn.tables.put(keys::back_link(ino, parent, name), txn.seq().0.to_le_bytes().to_vec());
 }
 
-fn delete_entry<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8], dentry: Dentry) {
+fn delete_entry<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8], dentry: Dentry) {
     txn.tables.delete(keys::dentry(parent, name));
     txn.tables.delete(keys::listing(parent, dentry.cookie));
     txn.tables.delete(keys::back_link(dentry.ino, parent, name));
 }
 
 /// Updates a directory's timestamps after its entries changed, and adds `subdirs` to its link count.
-pub(crate) fn touch_dir<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, subdirs: i32) -> Result<()> {
+pub(crate) fn touch_dir<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, subdirs: i32) -> Result<()> {
     let mut dir = txn.inode(ino)?;
     dir.attr.nlink = dir
         .attr
@@ -88,7 +88,7 @@ pub(crate) fn touch_dir<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, subdirs: i32)
 
 /// Decrements the link count after a name was removed, and marks the inode as an orphan at zero. A directory
 /// has only one name.
-fn drop_link<T: Tables>(txn: &mut Txn<'_, T>, mut inode: Inode) -> kos_types::Attr {
+fn drop_link<T: MetadataRead>(txn: &mut Txn<'_, T>, mut inode: Inode) -> kos_types::Attr {
     let is_dir = inode.attr.kind == kos_types::FileKind::Dir;
     inode.attr.nlink = if is_dir { 0 } else { inode.attr.nlink - 1 };
     inode.attr.ctime = txn.now;

@@ -4,15 +4,15 @@ use alloc::vec::Vec;
 
 use kos_types::{Error, FileKind, Ino, Kind, ROOT, RenameMode, Reply, Result};
 
-use super::{check_name, create, delete_entry, drop_link, entry, fixed, put_entry, touch_dir};
+use super::{check_name, create, delete_entry, drop_link, entry, flags, put_entry, touch_dir};
 use crate::record::{Dentry, Inode};
 use crate::txn::Txn;
-use crate::{Tables, quota, read};
+use crate::{MetadataRead, quota, read};
 
 /// One side of a rename: the directory and the name in it.
 pub(super) type Name<'a> = (Ino, &'a Vec<u8>);
 
-pub(crate) fn rename<T: Tables>(
+pub(crate) fn rename<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     from: Name<'_>,
     to: Name<'_>,
@@ -26,10 +26,12 @@ pub(crate) fn rename<T: Tables>(
         Some(dentry) => Some((dentry, txn.inode(dentry.ino)?)),
         None => None,
     };
-    fixed::check(&dirs[0].attr).and_then(|()| fixed::check(&moved.attr))?;
+    flags::check_modifiable(&dirs[0].attr).and_then(|()| flags::check_modifiable(&moved.attr))?;
     match &target {
-        Some((_, target)) => fixed::check(&dirs[1].attr).and_then(|()| fixed::check(&target.attr))?,
-        None => fixed::check_adds(&dirs[1].attr)?,
+        Some((_, target)) => {
+            flags::check_modifiable(&dirs[1].attr).and_then(|()| flags::check_modifiable(&target.attr))?
+        }
+        None => flags::check_not_immutable(&dirs[1].attr)?,
     }
     if moved.attr.kind == FileKind::Dir && is_inside(txn, to.0, source.ino)? {
         return Err(Error::new(Kind::Invalid, "rename: into itself"));
@@ -52,12 +54,12 @@ pub(crate) fn rename<T: Tables>(
     }
 }
 
-fn replace<T: Tables>(
+fn replace<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     (from, source, mut moved): (Name<'_>, Dentry, Inode),
     (to, target): (Name<'_>, Option<(Dentry, Inode)>),
 ) -> Result<Reply> {
-    quota::enter(txn, source.ino, to.0)?;
+    quota::move_into(txn, source.ino, to.0)?;
     moved.tree = txn.inode(source.ino)?.tree;
     let is_dir = moved.attr.kind == FileKind::Dir;
     let mut subdirs_to = i32::from(is_dir);
@@ -87,7 +89,7 @@ fn replace<T: Tables>(
     Ok(Reply::Renamed { moved: txn.put_inode(moved), replaced })
 }
 
-fn exchange<T: Tables>(
+fn exchange<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     (from, source, mut moved): (Name<'_>, Dentry, Inode),
     (to, (target, mut other)): (Name<'_>, (Dentry, Inode)),
@@ -96,8 +98,8 @@ fn exchange<T: Tables>(
     if other.attr.kind == FileKind::Dir && is_inside(txn, from.0, target.ino)? {
         return Err(Error::new(Kind::Invalid, "rename: into itself"));
     }
-    quota::enter(txn, source.ino, to.0)?;
-    quota::enter(txn, target.ino, from.0)?;
+    quota::move_into(txn, source.ino, to.0)?;
+    quota::move_into(txn, target.ino, from.0)?;
     moved.tree = txn.inode(source.ino)?.tree;
     other.tree = txn.inode(target.ino)?.tree;
     delete_entry(txn, from.0, from.1, source);
@@ -113,7 +115,7 @@ fn exchange<T: Tables>(
 }
 
 /// Returns true if `dir` is `top` or a descendant of it.
-fn is_inside<T: Tables>(txn: &Txn<'_, T>, dir: Ino, top: Ino) -> Result<bool> {
+fn is_inside<T: MetadataRead>(txn: &Txn<'_, T>, dir: Ino, top: Ino) -> Result<bool> {
     let mut at = dir;
     loop {
         if at == top {

@@ -3,14 +3,14 @@
 use kos_types::{Attr, Error, FileKind, Ino, Kind, Result, SetAttr, TimeChange, limits};
 
 use super::create::libc_mode::{GROUP_EXEC, SETGID, SETUID};
-use super::fixed;
+use super::flags;
 use crate::acl::{self, Acl};
 use crate::txn::Txn;
-use crate::{Tables, extents, read};
+use crate::{MetadataRead, extents, read};
 
-pub(crate) fn set_attr<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, set: &SetAttr) -> Result<Attr> {
+pub(crate) fn set_attr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, set: &SetAttr) -> Result<Attr> {
     let mut inode = txn.inode(ino)?;
-    fixed::check_set(&inode.attr, set)?;
+    flags::check_setattr(&inode.attr, set)?;
     let now = txn.now;
     if let Some(size) = set.size {
         match inode.attr.kind {
@@ -24,7 +24,7 @@ pub(crate) fn set_attr<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, set: &SetAttr)
         extents::check_seal(&inode)?;
         // Unmap everything beyond the new size. When the file grows there should be nothing to unmap, but the
         // check is cheap.
-        inode.attr.bytes -= extents::cut(txn, ino, size.size, u64::MAX)?;
+        inode.attr.bytes -= extents::unmap_range(txn, ino, size.size, u64::MAX)?;
         inode.attr.size = size.size;
         inode.attr.mtime = now;
     }

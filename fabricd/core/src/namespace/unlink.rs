@@ -2,38 +2,42 @@
 
 use kos_types::{Attr, Error, FileKind, Ino, Kind, Result};
 
-use super::{delete_entry, drop_link, entry, fixed, touch_dir};
+use super::{delete_entry, drop_link, entry, flags, touch_dir};
 use crate::record::{Dentry, Inode};
 use crate::txn::Txn;
-use crate::{Tables, extents, keys, read};
+use crate::{MetadataRead, extents, keys, read};
 
 /// The number of extended attributes fetched per scan.
-const SCAN: usize = 256;
+const SCAN_BATCH: usize = 256;
 
-pub(crate) fn unlink<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<Attr> {
+pub(crate) fn unlink<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<Attr> {
     let dir = read::dir(&txn.tables, parent)?;
     let dentry = entry(txn, parent, name)?;
     let inode = txn.inode(dentry.ino)?;
     if inode.attr.kind == FileKind::Dir {
         return Err(Error::new(Kind::IsDir, "unlink: a directory"));
     }
-    fixed::check(&dir.attr).and_then(|()| fixed::check(&inode.attr))?;
+    flags::check_modifiable(&dir.attr).and_then(|()| flags::check_modifiable(&inode.attr))?;
     delete_entry(txn, parent, name, dentry);
     touch_dir(txn, parent, 0)?;
     Ok(drop_link(txn, inode))
 }
 
-pub(crate) fn rmdir<T: Tables>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<Attr> {
+pub(crate) fn rmdir<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<Attr> {
     let dir = empty_dir(txn, parent, name)?;
     remove_dir(txn, parent, name, dir)
 }
 
 /// Looks up a directory, and checks that rmdir(2) may remove it.
-pub(crate) fn empty_dir<T: Tables>(txn: &Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<(Dentry, Inode)> {
+pub(crate) fn empty_dir<T: MetadataRead>(
+    txn: &Txn<'_, T>,
+    parent: Ino,
+    name: &[u8],
+) -> Result<(Dentry, Inode)> {
     let above = read::dir(&txn.tables, parent)?;
     let dentry = entry(txn, parent, name)?;
     let inode = read::dir(&txn.tables, dentry.ino)?;
-    fixed::check(&above.attr).and_then(|()| fixed::check(&inode.attr))?;
+    flags::check_modifiable(&above.attr).and_then(|()| flags::check_modifiable(&inode.attr))?;
     if !read::is_empty_dir(&txn.tables, dentry.ino)? {
         return Err(Error::new(Kind::NotEmpty, "rmdir"));
     }
@@ -41,7 +45,7 @@ pub(crate) fn empty_dir<T: Tables>(txn: &Txn<'_, T>, parent: Ino, name: &[u8]) -
 }
 
 /// Removes a directory that [`empty_dir`] has checked.
-pub(crate) fn remove_dir<T: Tables>(
+pub(crate) fn remove_dir<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
     name: &[u8],
@@ -58,7 +62,7 @@ const EXTENTS_MAX: usize = 8192;
 
 /// Deletes an orphan inode that is no longer open. A file with many extents is deleted in parts, so call this
 /// until the inode is gone.
-pub(crate) fn reap<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
+pub(crate) fn reap<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
     if txn.tables.get(&keys::orphan(ino))?.is_none() {
         return Ok(());
     }
@@ -67,17 +71,17 @@ pub(crate) fn reap<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
     if inode.attr.bytes > EXTENTS_MAX as u64 {
         let found = read::starting(&txn.tables, ino, 0, u64::MAX, EXTENTS_MAX + 1)?;
         if let Some(&(next, _)) = found.get(EXTENTS_MAX) {
-            inode.attr.bytes -= extents::cut(txn, ino, 0, next)?;
+            inode.attr.bytes -= extents::unmap_range(txn, ino, 0, next)?;
             txn.put_inode(inode);
             return Ok(());
         }
     }
     if inode.attr.bytes > 0 {
-        extents::cut(txn, ino, 0, u64::MAX)?;
+        extents::unmap_range(txn, ino, 0, u64::MAX)?;
     }
     let prefix = keys::xattrs(ino);
     loop {
-        let found = txn.tables.scan(&prefix, &keys::end_of(&prefix), SCAN)?;
+        let found = txn.tables.scan(&prefix, &keys::prefix_end(&prefix), SCAN_BATCH)?;
         if found.is_empty() {
             break;
         }

@@ -3,12 +3,12 @@
 use kos_types::xattr::FLAGS;
 use kos_types::{Error, Ino, Kind, Result, XattrMode, limits};
 
-use super::fixed;
+use super::flags;
 use crate::acl::{self, Acl};
 use crate::txn::Txn;
-use crate::{Tables, attributes, keys, policy, quota, read};
+use crate::{MetadataRead, attributes, keys, policy, quota, read};
 
-pub(crate) fn set_xattr<T: Tables>(
+pub(crate) fn set_xattr<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     ino: Ino,
     name: &[u8],
@@ -22,7 +22,7 @@ pub(crate) fn set_xattr<T: Tables>(
         return Err(Error::new(Kind::Range, "xattr: value of more than 64 KiB"));
     }
     if name == FLAGS {
-        return fixed::set(txn, ino, value);
+        return flags::set(txn, ino, value);
     }
     attributes::check(name, value)?;
     if name == policy::TYPE {
@@ -32,7 +32,7 @@ pub(crate) fn set_xattr<T: Tables>(
         return Err(Error::new(Kind::Invalid, "trusted.kos.: unknown name"));
     }
     let mut inode = txn.inode(ino)?;
-    fixed::check(&inode.attr)?;
+    flags::check_modifiable(&inode.attr)?;
     let key = keys::xattr(ino, name);
     let exists = txn.tables.get(&key)?.is_some();
     match mode {
@@ -71,12 +71,12 @@ pub(crate) fn set_xattr<T: Tables>(
     Ok(())
 }
 
-pub(crate) fn remove_xattr<T: Tables>(txn: &mut Txn<'_, T>, ino: Ino, name: &[u8]) -> Result<()> {
+pub(crate) fn remove_xattr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, name: &[u8]) -> Result<()> {
     read::xattr(&txn.tables, ino, name)?;
     quota::set(txn, ino, name, None)?;
     txn.tables.delete(keys::xattr(ino, name));
     let mut inode = txn.inode(ino)?;
-    fixed::check(&inode.attr)?;
+    flags::check_modifiable(&inode.attr)?;
     inode.attr.ctime = txn.now;
     inode.attr.sealed &= name != policy::SEAL;
     txn.put_inode(inode);

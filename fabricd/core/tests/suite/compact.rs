@@ -1,7 +1,7 @@
 //! Tests that compaction relocates data without changing it, and fails if a concurrent write changed an
 //! extent.
 
-use kos_core::{AsOf, read};
+use kos_core::{SnapshotView, read};
 use kos_types::{ExtentPut, FileKind, Ino, Kind, Op, Policy, ROOT, Reply, Result, Source, StripeId};
 
 use crate::fs::Fs;
@@ -24,7 +24,7 @@ fn compact(fs: &mut Fs, ino: Ino, id: u64, len: u64, extents: &[ExtentPut]) -> R
 }
 
 #[test]
-fn extents_become_one_and_their_stripes_die() {
+fn compaction_merges_extents_and_frees_old_stripes() {
     let mut fs = Fs::new();
     let (ino, extents) = fragments(&mut fs);
     let before = read::inode(&fs.tables, ino).expect("inode");
@@ -38,7 +38,7 @@ fn extents_become_one_and_their_stripes_die() {
 }
 
 #[test]
-fn whoever_changed_an_extent_wins() {
+fn compaction_fails_after_concurrent_change() {
     let changes: [fn(&mut Fs, Ino); 4] = [
         |fs, ino| drop(fs.commit(ino, StripeId(7), 1, &[(12, 1, 0)]).expect("commit")),
         |fs, ino| drop(fs.run(Op::Punch { ino, off: 25, len: 1 }).expect("punch")),
@@ -58,7 +58,7 @@ fn whoever_changed_an_extent_wins() {
 }
 
 #[test]
-fn what_a_snapshot_shows_stays() {
+fn compaction_keeps_stripes_of_snapshots() {
     let mut fs = Fs::new();
     let (ino, extents) = fragments(&mut fs);
     let Ok(Reply::Snapshot(snapshot)) = fs.run(Op::TakeSnapshot { name: b"s".into() }) else {
@@ -66,7 +66,7 @@ fn what_a_snapshot_shows_stays() {
     };
     assert_eq!(compact(&mut fs, ino, 9, 40, &extents), Ok(Reply::Done));
     assert_eq!(fs.freed, [], "the snapshot has them");
-    let seen = AsOf::seen_by(&fs.tables, ino.in_view(snapshot.view)).expect("view");
+    let seen = SnapshotView::for_inode(&fs.tables, ino.in_view(snapshot.view)).expect("view");
     let map = read::extents(&seen, ino, 0, 100).expect("extents");
     let stripes = map.extents.iter().map(|extent| extent.source.clone());
     assert!(stripes.eq((1..5).map(|id| Source::Stripe(StripeId(id), 5))));
@@ -74,7 +74,7 @@ fn what_a_snapshot_shows_stays() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_compaction_is_rejected() {
     let mut fs = Fs::new();
     let (ino, extents) = fragments(&mut fs);
     let dir = fs.create(ROOT, "d", FileKind::Dir);

@@ -1,9 +1,9 @@
 //! Tests of destaging, which moves inline data into a stripe and skips extents that have changed in the
 //! meantime.
 
-use kos_core::{AsOf, read};
+use kos_core::{SnapshotView, read};
 use kos_types::limits::INLINE_BYTES_MAX;
-use kos_types::{FileKind, Ino, Kind, Op, Policy, ROOT, Reply, Result, Source, Staged, StripeId};
+use kos_types::{FileKind, Ino, Kind, Op, Policy, ROOT, Reply, Result, Source, StagedExtent, StripeId};
 
 use crate::fs::Fs;
 use crate::invariants;
@@ -25,18 +25,18 @@ fn files(fs: &mut Fs) -> [Ino; 2] {
 }
 
 /// Lays out all extents of `files` consecutively in a stripe. Returns them with the stripe's length.
-fn all(fs: &Fs, files: &[Ino]) -> (Vec<Staged>, u64) {
+fn all(fs: &Fs, files: &[Ino]) -> (Vec<StagedExtent>, u64) {
     let (mut found, mut at) = (Vec::new(), 0);
     for &ino in files {
         for (off, record) in read::starting(&fs.tables, ino, 0, u64::MAX, 100).expect("extents") {
-            found.push(Staged { ino, off, len: record.len, birth: record.birth, at });
+            found.push(StagedExtent { ino, off, len: record.len, birth: record.birth, at });
             at += record.len;
         }
     }
     (found, at)
 }
 
-fn destage(fs: &mut Fs, id: u64, (extents, len): (&[Staged], u64)) -> Result<Reply> {
+fn destage(fs: &mut Fs, id: u64, (extents, len): (&[StagedExtent], u64)) -> Result<Reply> {
     fs.run(Op::Destage { stripe: (StripeId(id), Policy::default(), len), extents: extents.to_vec() })
 }
 
@@ -51,7 +51,7 @@ fn staged(fs: &Fs, ino: Ino) -> Vec<(u64, u64, u64)> {
 }
 
 #[test]
-fn files_share_a_stripe_and_neighbours_an_extent() {
+fn destaging_packs_files_and_merges_adjacent_extents() {
     let mut fs = Fs::new();
     let files = files(&mut fs);
     let before = files.map(|ino| read::inode(&fs.tables, ino).expect("inode"));
@@ -65,7 +65,7 @@ fn files_share_a_stripe_and_neighbours_an_extent() {
 }
 
 #[test]
-fn what_changed_meanwhile_stays_and_the_rest_goes() {
+fn destaging_skips_changed_extents() {
     let mut fs = Fs::new();
     let files = files(&mut fs);
     let (extents, len) = all(&fs, &files);
@@ -94,7 +94,7 @@ fn a_snapshot_shows_the_same_bytes() {
     };
     let (extents, len) = all(&fs, &[ino]);
     assert_eq!(destage(&mut fs, 1, (&extents, len)), Ok(Reply::Done));
-    let view = AsOf::seen_by(&fs.tables, ino.in_view(snapshot.view)).expect("view");
+    let view = SnapshotView::for_inode(&fs.tables, ino.in_view(snapshot.view)).expect("view");
     assert_eq!(read::extents(&view, ino, 0, u64::MAX), shown);
     fs.run(Op::DropSnapshot { name: b"s".into() }).expect("drop");
     fs.run(Op::Prune { from: Vec::new(), max: 1000 }).expect("prune");

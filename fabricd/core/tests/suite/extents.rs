@@ -61,7 +61,7 @@ fn size(fs: &mut Fs, ino: Ino, size: u64) {
 }
 
 #[test]
-fn a_large_file_goes_in_parts() {
+fn large_file_is_reaped_in_parts() {
     let mut fs = Fs::new();
     let ino = comb(&mut fs, "comb", 2);
     fs.unlink(ROOT, "comb").expect("unlink");
@@ -171,7 +171,7 @@ fn a_clone_of_nothing_changes_nothing() {
 }
 
 #[test]
-fn references_are_counted_to_the_last() {
+fn stripe_refcount_overflow_is_rejected() {
     let mut fs = Fs::new();
     let ino = fs.create(ROOT, "f", FileKind::File);
     fs.commit(ino, STRIPE, 10, &[(0, 10, 0)]).expect("commit");
@@ -190,7 +190,7 @@ fn references_are_counted_to_the_last() {
             inline: Vec::new(),
             size_min: 0,
             mtime: None,
-            promised: false,
+            may_exceed_quota: false,
         },
         Op::Punch { ino, off: 4, len: 1 },
         Op::Clone { from: ino, from_off: 0, to: ino, to_off: 20, len: 5 },

@@ -1,6 +1,6 @@
 //! An in-memory filesystem for tests, with helper methods that each apply one command.
 
-use kos_core::{Effect, MemTables, apply, initialise};
+use kos_core::{CommandEffect, InMemoryMetadata, apply, initialise};
 use kos_types::{
     Attr, Command, Cred, ExtentPut, FileKind, Ino, Op, Origin, Placement, Policy, RenameMode, Reply, Result,
     StripeId, Time, XattrMode,
@@ -8,7 +8,7 @@ use kos_types::{
 
 #[derive(Debug)]
 pub(crate) struct Fs {
-    pub(crate) tables: MemTables,
+    pub(crate) tables: InMemoryMetadata,
     /// The stripes that the last command freed.
     pub(crate) freed: Vec<StripeId>,
     pub(crate) clock: i64,
@@ -16,7 +16,7 @@ pub(crate) struct Fs {
 
 impl Fs {
     pub(crate) fn new() -> Self {
-        let mut tables = MemTables::default();
+        let mut tables = InMemoryMetadata::default();
         tables.write(initialise(Time::default()));
         Self { tables, freed: Vec::new(), clock: 0 }
     }
@@ -38,9 +38,9 @@ impl Fs {
     ) -> Result<Reply> {
         self.clock += 1;
         let now = Time { secs: self.clock, nanos: 0 };
-        let applied = apply(&self.tables, &Command { now, origin, op, placed })?;
+        let applied = apply(&self.tables, &Command { now, origin, op, placements: placed })?;
         self.tables.write(applied.changes);
-        self.freed = applied.effects.iter().map(|&Effect::Free(id)| id).collect();
+        self.freed = applied.effects.iter().map(|&CommandEffect::Free(id)| id).collect();
         Ok(applied.reply)
     }
 
@@ -101,6 +101,15 @@ impl Fs {
         inline: Vec<(u64, Vec<u8>)>,
     ) -> Result<Reply> {
         let (holes, size_min, mtime, promised) = (Vec::new(), 0, None, false);
-        self.run(Op::Commit { ino, stripes, holes, extents, inline, size_min, mtime, promised })
+        self.run(Op::Commit {
+            ino,
+            stripes,
+            holes,
+            extents,
+            inline,
+            size_min,
+            mtime,
+            may_exceed_quota: promised,
+        })
     }
 }

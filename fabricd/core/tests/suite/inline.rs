@@ -1,9 +1,9 @@
 //! Tests of inline data: its size limits and record layout, which the byte-level reference model does not
 //! check.
 
-use kos_core::record::{ExtentRecord, Place};
-use kos_core::{AsOf, keys, read};
-use kos_types::limits::{EXTENTS_MAX, INLINE_ANSWER_MAX, INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
+use kos_core::record::{ExtentLocation, ExtentRecord};
+use kos_core::{SnapshotView, keys, read};
+use kos_types::limits::{EXTENTS_MAX, INLINE_BYTES_MAX, INLINE_COMMIT_MAX, INLINE_RESPONSE_MAX};
 use kos_types::{FileKind, Ino, Kind, Op, ROOT, Reply, Source, StripeId};
 
 use crate::fs::Fs;
@@ -14,12 +14,12 @@ fn file(fs: &mut Fs, name: &str) -> Ino {
 }
 
 /// Returns the complete contents of a file that has only inline data and holes.
-fn bytes<T: kos_core::Tables>(tables: &T, ino: Ino) -> Vec<u8> {
+fn bytes<T: kos_core::MetadataRead>(tables: &T, ino: Ino) -> Vec<u8> {
     let mut out = Vec::new();
     loop {
         let map = read::extents(tables, ino, out.len() as u64, u64::MAX).expect("extents");
         let inline: usize = map.extents.iter().map(|extent| inline_bytes(&extent.source)).sum();
-        assert!(inline <= INLINE_ANSWER_MAX && map.extents.len() <= EXTENTS_MAX);
+        assert!(inline <= INLINE_RESPONSE_MAX && map.extents.len() <= EXTENTS_MAX);
         if out.len() as u64 == map.size {
             return out;
         }
@@ -42,7 +42,7 @@ fn inline_bytes(source: &Source) -> usize {
 }
 
 #[test]
-fn few_bytes_are_inline_anywhere_in_a_file() {
+fn inline_commit_is_bounded_and_split_into_records() {
     let mut fs = Fs::new();
     let ino = file(&mut fs, "f");
     let dir = fs.create(ROOT, "d", FileKind::Dir);
@@ -66,7 +66,7 @@ fn few_bytes_are_inline_anywhere_in_a_file() {
 }
 
 #[test]
-fn what_is_longer_than_a_record_is_not_written_again_with_each_line() {
+fn append_to_full_inline_record_starts_a_new_one() {
     let mut fs = Fs::new();
     let ino = file(&mut fs, "log");
     let line = [7; 1500];
@@ -82,7 +82,7 @@ fn what_is_longer_than_a_record_is_not_written_again_with_each_line() {
 }
 
 #[test]
-fn what_is_written_line_by_line_is_one_record() {
+fn small_appends_merge_into_one_record() {
     let mut fs = Fs::new();
     let ino = file(&mut fs, "log");
     let mut expected = Vec::new();
@@ -110,7 +110,7 @@ fn a_snapshot_keeps_inline_bytes_and_a_prune_drops_them() {
     };
     fs.inline(ino, &[(4, b"data!")]).expect("commit");
     fs.commit(ino, StripeId(1), 3, &[(0, 3, 0)]).expect("commit");
-    let view = AsOf::seen_by(&fs.tables, ino.in_view(snapshot.view)).expect("view");
+    let view = SnapshotView::for_inode(&fs.tables, ino.in_view(snapshot.view)).expect("view");
     assert_eq!(bytes(&view, ino), b"old bytes");
     fs.run(Op::DropSnapshot { name: b"s".into() }).expect("drop");
     fs.run(Op::Prune { from: Vec::new(), max: 1000 }).expect("prune");
@@ -119,13 +119,13 @@ fn a_snapshot_keeps_inline_bytes_and_a_prune_drops_them() {
 }
 
 #[test]
-fn copies_hold_their_own_bytes_and_long_maps_come_in_parts() {
+fn cloned_inline_data_outlives_its_source() {
     let mut fs = Fs::new();
     let (from, to) = (file(&mut fs, "from"), file(&mut fs, "to"));
     let data: Vec<u8> = (0..INLINE_BYTES_MAX).map(|i| (i % 251) as u8).collect();
     fs.inline(from, &[(0, &data)]).expect("commit");
     let len = data.len() as u64;
-    let copies = 3 * (INLINE_ANSWER_MAX / INLINE_BYTES_MAX) as u64;
+    let copies = 3 * (INLINE_RESPONSE_MAX / INLINE_BYTES_MAX) as u64;
     for copy in 0..copies {
         let (from_off, to_off) = (copy % 100, copy * len);
         fs.run(Op::Clone { from, from_off, to, to_off, len: len - from_off }).expect("clone");
@@ -141,7 +141,7 @@ fn copies_hold_their_own_bytes_and_long_maps_come_in_parts() {
 }
 
 #[test]
-fn a_compaction_that_expects_a_stripe_meets_inline_bytes() {
+fn compaction_fails_if_extent_became_inline() {
     let mut fs = Fs::new();
     let ino = file(&mut fs, "f");
     fs.commit(ino, StripeId(1), 4, &[(0, 4, 0)]).expect("commit");
@@ -155,12 +155,12 @@ fn a_compaction_that_expects_a_stripe_meets_inline_bytes() {
 }
 
 #[test]
-fn records_too_long_or_of_no_form_are_refused() {
+fn malformed_extent_records_are_rejected() {
     let mut fs = Fs::new();
     let ino = file(&mut fs, "f");
     fs.inline(ino, &[(0, b"abc")]).expect("commit");
     let record = read::starting(&fs.tables, ino, 0, 1, 1).expect("extents")[0].1.clone();
-    assert_eq!(record.place, Place::Inline(b"abc".to_vec()));
+    assert_eq!(record.location, ExtentLocation::Inline(b"abc".to_vec()));
     let good = record.encode();
     assert_eq!(ExtentRecord::decode(&good), Ok(record));
     let long = [&good[..9], &[0; INLINE_BYTES_MAX + 1]].concat();

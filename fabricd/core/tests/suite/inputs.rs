@@ -1,6 +1,6 @@
 //! Tests of how a job's sealed input files are found, subject to the submitter's permissions.
 
-use kos_core::job::{Finder, NAMES_MAX, find_image, part_of_data, spec, text, unmet};
+use kos_core::job::{InputFinder, NAMES_MAX, describe_cached_share, find_image, spec, spec_warnings, text};
 use kos_types::{Cred, FileKind, Ino, Op, ROOT, SetAttr, SetSize, Submitter};
 
 use crate::fs::Fs;
@@ -28,7 +28,7 @@ fn user(uid: u32, cwd: &str) -> Submitter {
 
 /// Returns the sizes of the sealed files that user `uid` can read at or below `path`.
 fn sizes(fs: &Fs, uid: u32, path: &str) -> Vec<u64> {
-    let finder = Finder { tables: &fs.tables, mount: "/mnt/k", user: &user(uid, "") };
+    let finder = InputFinder { tables: &fs.tables, mount: "/mnt/k", user: &user(uid, "") };
     finder.sealed(path).expect("reads").files.iter().map(|(_, size)| *size).collect()
 }
 
@@ -64,7 +64,7 @@ fn sealed_files_are_found_at_a_path_and_below_it() {
 }
 
 #[test]
-fn nobody_hears_of_files_that_he_may_not_read() {
+fn unreadable_files_are_not_reported() {
     let mut fs = Fs::new();
     let own = fs.create(ROOT, "own", FileKind::Dir);
     let file = sealed(&mut fs, own, "file", 9);
@@ -83,13 +83,13 @@ fn nobody_hears_of_files_that_he_may_not_read() {
 }
 
 #[test]
-fn only_so_many_names_are_looked_at() {
+fn input_search_is_bounded() {
     let mut fs = Fs::new();
     let dir = fs.create(ROOT, "dir", FileKind::Dir);
     for name in 0..NAMES_MAX + 9 {
         fs.create(dir, &name.to_string(), FileKind::File);
     }
-    let finder = Finder { tables: &fs.tables, mount: "/kos", user: &user(7, "") };
+    let finder = InputFinder { tables: &fs.tables, mount: "/kos", user: &user(7, "") };
     assert_eq!(finder.sealed("/kos/mem/dir").expect("reads").names, NAMES_MAX);
 }
 
@@ -102,7 +102,7 @@ fn a_job_names_its_inputs() {
     fs.create(ROOT, "script", FileKind::File);
     let inputs = |text: &str, cwd: &str| {
         let user = user(7, cwd);
-        let finder = Finder { tables: &fs.tables, mount: "/kos", user: &user };
+        let finder = InputFinder { tables: &fs.tables, mount: "/kos", user: &user };
         let spec = spec::parse(text.as_bytes()).unwrap_or_else(|why| panic!("{text}: {why}"));
         finder.inputs(&spec, b"script").expect("reads")
     };
@@ -125,15 +125,15 @@ fn a_job_names_its_inputs() {
 }
 
 #[test]
-fn what_is_there_of_data_is_said_in_words() {
-    assert_eq!(part_of_data(0, 0), "");
-    assert_eq!(part_of_data(0, 4999), "none of its data, 5 kB");
-    assert_eq!(part_of_data(120_900_000, 300_000_000), "120 of 300 MB of its data");
-    assert_eq!(part_of_data(40_000_000_000, 40_000_000_000), "all of its data, 40 GB");
+fn cached_share_is_described() {
+    assert_eq!(describe_cached_share(0, 0), "");
+    assert_eq!(describe_cached_share(0, 4999), "none of its data, 5 kB");
+    assert_eq!(describe_cached_share(120_900_000, 300_000_000), "120 of 300 MB of its data");
+    assert_eq!(describe_cached_share(40_000_000_000, 40_000_000_000), "all of its data, 40 GB");
 }
 
 #[test]
-fn a_job_of_kubernetes_has_the_image_that_lies_on_the_mount() {
+fn kubernetes_job_uses_image_stored_on_the_mount() {
     let job = |command: &str| {
         let text = format!(
             "apiVersion: batch/v1\nkind: Job\nspec:\n  template:\n    spec:\n      containers:\n      - image: acme/app:1\n{command}"
@@ -145,7 +145,7 @@ fn a_job_of_kubernetes_has_the_image_that_lies_on_the_mount() {
     let typed = "mkdir -p /kos/mem/images/acme; docker save acme/app:1 -o /kos/mem/images/acme/app:1";
     assert!(refused.contains(typed) && refused.contains("set `command`"), "{refused}");
     let id = crate::job::submit(&mut fs, "k", &job("        command: [x]\n"), None).expect("accepted").id;
-    let unmet = |fs: &Fs| unmet(&fs.tables, id, &text(&fs.tables, id).expect("text")).expect("reads");
+    let unmet = |fs: &Fs| spec_warnings(&fs.tables, id, &text(&fs.tables, id).expect("text")).expect("reads");
     assert!(unmet(&fs).contains(typed), "{}", unmet(&fs));
     let image = |fs: &Fs| {
         let spec = spec::parse(&text(&fs.tables, id).expect("text")).expect("a job");

@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kos_core::quota::Account;
-use kos_core::record::{Dentry, ExtentRecord, Inode, Place, SnapshotRecord, State, Stripe, Usage};
-use kos_core::{MemTables, keys};
+use kos_core::record::{
+    Dentry, ExtentLocation, ExtentRecord, Inode, QuotaUsage, SnapshotRecord, StateRecord, Stripe,
+};
+use kos_core::{InMemoryMetadata, keys};
 use kos_types::limits::INLINE_BYTES_MAX;
 use kos_types::{FileKind, HOMES, Ino, JOBS, KERNELS, ROOT, Seq, StripeId};
 
 /// All metadata records, decoded and grouped by table.
 #[derive(Default)]
-struct All {
-    state: State,
+struct DecodedMetadata {
+    state: StateRecord,
     inodes: BTreeMap<Ino, Inode>,
     dentries: BTreeMap<(Ino, Vec<u8>), Dentry>,
     /// The inode and name at each readdir position of each directory.
@@ -25,7 +27,7 @@ struct All {
     orphans: BTreeMap<Ino, Option<Ino>>,
     with_xattrs: BTreeSet<Ino>,
     births: Vec<Seq>,
-    usage: BTreeMap<Account, Usage>,
+    usage: BTreeMap<Account, QuotaUsage>,
     tombstones: BTreeSet<StripeId>,
     snapshots: Vec<SnapshotRecord>,
     /// For each history record: the commits that wrote and replaced it, and the stripe that it references, if
@@ -38,14 +40,14 @@ fn le(bytes: &[u8]) -> u64 {
 }
 
 fn stripe_of(extent: &ExtentRecord) -> Option<StripeId> {
-    match extent.place {
-        Place::Stripe(id, _) => Some(id),
-        Place::Inline(_) => None,
+    match extent.location {
+        ExtentLocation::Stripe(id, _) => Some(id),
+        ExtentLocation::Inline(_) => None,
     }
 }
 
-impl All {
-    fn of(tables: &MemTables) -> Self {
+impl DecodedMetadata {
+    fn of(tables: &InMemoryMetadata) -> Self {
         let mut all = Self::default();
         for (key, value) in tables.iter() {
             all.add(key, value);
@@ -60,7 +62,7 @@ impl All {
             self.births.push(Seq(le(value)));
         }
         match key[0] {
-            b'M' => self.state = State::decode(value).expect("state"),
+            b'M' => self.state = StateRecord::decode(value).expect("state"),
             b'I' => drop(self.inodes.insert(ino, Inode::decode(ino, value).expect("inode"))),
             b'D' => {
                 self.dentries.insert((ino, key[9..].into()), Dentry::decode(value).expect("dentry"));
@@ -82,10 +84,10 @@ impl All {
             b'J' | b'W' | b'Y' | b'Z' => (),
             b'X' => drop(self.with_xattrs.insert(ino)),
             b'Q' => {
-                self.usage.insert(Account::User(first as u32), Usage::decode(value).expect("usage"));
+                self.usage.insert(Account::User(first as u32), QuotaUsage::decode(value).expect("usage"));
             }
             b'U' => {
-                self.usage.insert(Account::Tree(ino), Usage::decode(value).expect("usage"));
+                self.usage.insert(Account::Tree(ino), QuotaUsage::decode(value).expect("usage"));
             }
             b'T' => drop(self.tombstones.insert(StripeId(first))),
             b'V' => self.snapshots.push(SnapshotRecord::decode(value).expect("snapshot")),
@@ -144,7 +146,7 @@ impl All {
             };
             assert_eq!(inode.attr.nlink, links, "links of {ino:?}");
         }
-        self.no_ring();
+        self.no_cycles();
     }
 
     fn accounts(&self) {
@@ -172,7 +174,7 @@ impl All {
         }
     }
 
-    fn no_ring(&self) {
+    fn no_cycles(&self) {
         let parents: BTreeMap<Ino, Ino> = self.back_links.iter().map(|link| (link.0, link.1)).collect();
         for ino in self.inodes.keys() {
             let up = std::iter::successors(Some(*ino), |at| parents.get(at).copied());
@@ -188,13 +190,13 @@ impl All {
             let (end, bytes) = mapped.entry(*ino).or_default();
             assert_eq!(inode.attr.kind, FileKind::File, "{ino:?}");
             assert!(extent.len > 0, "{ino:?}: {extent:?} at {off}");
-            match &extent.place {
-                Place::Stripe(id, at) => {
+            match &extent.location {
+                ExtentLocation::Stripe(id, at) => {
                     let stripe = self.stripes.get(id).unwrap_or_else(|| panic!("{extent:?}: no stripe"));
                     assert!(at + extent.len <= stripe.len, "{extent:?} in {stripe:?}");
                     *refs.entry(*id).or_default() += 1;
                 }
-                Place::Inline(bytes) => {
+                ExtentLocation::Inline(bytes) => {
                     assert!(
                         bytes.len() as u64 == extent.len && bytes.len() <= INLINE_BYTES_MAX,
                         "{extent:?}"
@@ -225,8 +227,8 @@ impl All {
 }
 
 /// Panics if the history has a record that no snapshot needs. Call this after a complete prune.
-pub(crate) fn check_pruned(tables: &MemTables) {
-    let all = All::of(tables);
+pub(crate) fn check_pruned(tables: &InMemoryMetadata) {
+    let all = DecodedMetadata::of(tables);
     for (birth, death, _) in &all.history {
         let held = all.snapshots.iter().any(|s| *birth <= s.seq && s.seq < *death);
         assert!(held, "a record of {birth:?} to {death:?} is held by nobody");
@@ -234,8 +236,8 @@ pub(crate) fn check_pruned(tables: &MemTables) {
 }
 
 /// Panics if the metadata violates any invariant.
-pub(crate) fn check(tables: &MemTables) {
-    let all = All::of(tables);
+pub(crate) fn check(tables: &InMemoryMetadata) {
+    let all = DecodedMetadata::of(tables);
     all.counters();
     all.accounts();
     all.names();

@@ -1,11 +1,11 @@
 //! Tests of the job lifecycle, and of the invariants of job records.
 
-use kos_core::job::plan::{GRACE_MS, Run, Step};
+use kos_core::job::plan::{ActiveAttempt, AttemptAction, GRACE_MS};
 use kos_core::job::spec;
 use kos_core::job::{active, all, job, of_dir, tasks, text};
-use kos_core::{Tables, keys, read};
+use kos_core::{MetadataRead, keys, read};
 use kos_types::{
-    Cause, Cred, FileKind, JOBS, JOBS_BY_NAME, Job, JobId, JobOp, JobState, Kind, Op, ROOT, Reply, Result,
+    Cred, EndCause, FileKind, JOBS, JOBS_BY_NAME, Job, JobId, JobOp, JobState, Kind, Op, ROOT, Reply, Result,
     Submitter, Usage, limits,
 };
 
@@ -31,7 +31,7 @@ pub(crate) fn run(fs: &mut Fs, op: JobOp) -> Result<Job> {
 
 pub(crate) fn submit(fs: &mut Fs, name: &str, text: &[u8], again: Option<JobId>) -> Result<Job> {
     let submitter = Submitter { uid: 7, gid: 8, groups: vec![9, 10], cwd: Vec::new(), env: Vec::new() };
-    run(fs, JobOp::Submit { dropped: name.into(), submitter, mode: 0o644, text: text.to_vec(), again })
+    run(fs, JobOp::Submit { file_name: name.into(), submitter, mode: 0o644, text: text.to_vec(), again })
 }
 
 fn begin(fs: &mut Fs, id: JobId) -> Result<Job> {
@@ -43,7 +43,7 @@ pub(crate) fn begin_task(fs: &mut Fs, id: JobId, task: u32) -> Result<Job> {
 }
 
 fn end(fs: &mut Fs, id: JobId, attempt: u32, exit: i32) -> Result<Job> {
-    end_task(fs, id, (0, attempt), exit, Cause::Itself)
+    end_task(fs, id, (0, attempt), exit, EndCause::Exited)
 }
 
 pub(crate) fn end_task(
@@ -51,14 +51,14 @@ pub(crate) fn end_task(
     id: JobId,
     (task, attempt): (u32, u32),
     exit: i32,
-    cause: Cause,
+    cause: EndCause,
 ) -> Result<Job> {
     let usage = Usage { cpu_ms: 10, mem_bytes: 1 << task, ..Usage::default() };
     run(fs, JobOp::End { id, task, attempt, exit, reason: String::new(), cause, usage })
 }
 
 /// Submits a script with these `#KOS` options, and closes its file so that the job is queued.
-fn drop_job(fs: &mut Fs, name: &str, options: &str) -> Result<Job> {
+fn queue_job(fs: &mut Fs, name: &str, options: &str) -> Result<Job> {
     let id = submit(fs, name, format!("#!/bin/sh\n#KOS {options}\n").as_bytes(), None)?.id;
     run(fs, JobOp::Ready(id))
 }
@@ -75,7 +75,7 @@ fn rmdir(fs: &mut Fs, id: JobId) -> Result<Reply> {
 }
 
 #[test]
-fn a_job_lives_and_leaves_nothing() {
+fn job_runs_and_removal_leaves_no_records() {
     let mut fs = start();
     let new = submit(&mut fs, "x", GOOD, None).expect("accepted");
     assert_eq!((new.id, new.state, new.exit), (JobId(1), JobState::New, None));
@@ -113,23 +113,23 @@ fn a_job_lives_and_leaves_nothing() {
 }
 
 #[test]
-fn a_job_is_divided_before_it_begins_and_never_after() {
+fn task_count_changes_only_before_start() {
     let mut fs = start();
-    let id = drop_job(&mut fs, "x", "").expect("accepted").id;
+    let id = queue_job(&mut fs, "x", "").expect("accepted").id;
     for tasks in [5, 2] {
-        assert_eq!(run(&mut fs, JobOp::Divide(id, tasks)).map(|job| job.tasks.total), Ok(tasks));
+        assert_eq!(run(&mut fs, JobOp::SetTaskCount(id, tasks)).map(|job| job.tasks.total), Ok(tasks));
     }
     begin(&mut fs, id).expect("starts");
-    assert_eq!(run(&mut fs, JobOp::Divide(id, 9)).map(|job| job.tasks.total), Ok(2));
+    assert_eq!(run(&mut fs, JobOp::SetTaskCount(id, 9)).map(|job| job.tasks.total), Ok(2));
     end(&mut fs, id, 1, 0).expect("ends");
     assert_eq!(begin_task(&mut fs, id, 1).map(|job| job.tasks.done), Ok(1));
-    let done = end_task(&mut fs, id, (1, 1), 0, Cause::Itself).expect("ends");
+    let done = end_task(&mut fs, id, (1, 1), 0, EndCause::Exited).expect("ends");
     assert_eq!(done.state, JobState::Done);
-    assert_eq!(run(&mut fs, JobOp::Divide(id, 3)), Ok(done));
+    assert_eq!(run(&mut fs, JobOp::SetTaskCount(id, 3)), Ok(done));
 }
 
 #[test]
-fn what_is_refused_leaves_nothing_and_what_is_withdrawn_neither() {
+fn rejected_and_withdrawn_jobs_leave_no_records() {
     let mut fs = start();
     let before = fs.tables.clone();
     assert_eq!(submit(&mut fs, "x", b"nonsense", None).map_err(|e| e.kind()), Err(Kind::Invalid));
@@ -143,7 +143,7 @@ fn what_is_refused_leaves_nothing_and_what_is_withdrawn_neither() {
 }
 
 #[test]
-fn the_tree_itself_stays() {
+fn built_in_job_directories_cannot_be_removed() {
     let mut fs = start();
     for name in ["by-name", "rejected"] {
         let gone = fs.run(Op::Rmdir { parent: JOBS, name: name.into() });
@@ -154,7 +154,7 @@ fn the_tree_itself_stays() {
 }
 
 #[test]
-fn a_job_whose_worker_is_lost_goes_on_where_it_may() {
+fn job_with_lost_worker_restarts_if_allowed() {
     let mut fs = start();
     let ids: Vec<_> = [GOOD, ONCE, GOOD]
         .iter()
@@ -168,7 +168,7 @@ fn a_job_whose_worker_is_lost_goes_on_where_it_may() {
     fs.run(Op::Job(JobOp::Open { resumes: false })).expect("opens");
     let running = active(&fs.tables, JobId(0), 9).expect("reads");
     assert!(running.iter().all(|job| job.state == JobState::Running), "their workers may live");
-    let lose = |fs: &mut Fs, id, attempt| end_task(fs, id, (0, attempt), 137, Cause::Lost);
+    let lose = |fs: &mut Fs, id, attempt| end_task(fs, id, (0, attempt), 137, EndCause::Lost);
     let states: Vec<_> = ids.iter().map(|&id| lose(&mut fs, id, 1).expect("lost").state).collect();
     use JobState::{Cancelled, Lost, Ready};
     assert_eq!(states, [Ready, Lost, Cancelled]);
@@ -184,7 +184,7 @@ fn a_job_whose_worker_is_lost_goes_on_where_it_may() {
 }
 
 #[test]
-fn what_is_being_dropped_is_so_when_its_mount_goes_on() {
+fn open_job_file_stays_new_if_mount_survives_restart() {
     let mut fs = start();
     let cred = Cred { uid: 0, gid: 0 };
     let (kind, mode, umask, rdev) = (FileKind::File, 0o600, 0, 0);
@@ -198,9 +198,9 @@ fn what_is_being_dropped_is_so_when_its_mount_goes_on() {
 }
 
 #[test]
-fn an_array_runs_its_tasks_in_order_and_tries_again_what_failed() {
+fn array_starts_tasks_in_order_and_retries_failures() {
     let mut fs = start();
-    let id = drop_job(&mut fs, "x", "--array=3 --retries=1 --backoff=10").expect("accepted").id;
+    let id = queue_job(&mut fs, "x", "--array=3 --retries=1 --backoff=10").expect("accepted").id;
     assert_eq!(begin_task(&mut fs, id, 1).map_err(|e| e.kind()), Err(Kind::Busy), "not the next one");
     for task in 0..3 {
         assert_eq!(
@@ -209,16 +209,19 @@ fn an_array_runs_its_tasks_in_order_and_tries_again_what_failed() {
         );
     }
     assert_eq!(begin_task(&mut fs, id, 3).map_err(|e| e.kind()), Err(Kind::Busy), "there is no more");
-    end_task(&mut fs, id, (1, 1), 0, Cause::Itself).expect("ends");
-    end_task(&mut fs, id, (0, 1), 3, Cause::Itself).expect("ends");
-    let half = end_task(&mut fs, id, (2, 1), 4, Cause::Time).expect("ends");
-    assert_eq!((half.state, half.tasks.again, half.tasks.done), (JobState::Ready, 1, 1));
-    let kept = tasks(&fs.tables, id, 0, 9).expect("reads");
-    assert_eq!(kept.iter().map(|task| task.state).collect::<Vec<_>>(), [JobState::Ready, JobState::Failed]);
-    let after = kept[0].not_before.secs - kept[0].started.secs;
+    end_task(&mut fs, id, (1, 1), 0, EndCause::Exited).expect("ends");
+    end_task(&mut fs, id, (0, 1), 3, EndCause::Exited).expect("ends");
+    let half = end_task(&mut fs, id, (2, 1), 4, EndCause::TimeLimit).expect("ends");
+    assert_eq!((half.state, half.tasks.requeued, half.tasks.done), (JobState::Ready, 1, 1));
+    let records = tasks(&fs.tables, id, 0, 9).expect("reads");
+    assert_eq!(
+        records.iter().map(|task| task.state).collect::<Vec<_>>(),
+        [JobState::Ready, JobState::Failed]
+    );
+    let after = records[0].not_before.secs - records[0].started.secs;
     assert!((10..20).contains(&after), "{after} seconds");
     assert_eq!(begin_task(&mut fs, id, 0).map(|job| job.attempt), Ok(2));
-    let over = end_task(&mut fs, id, (0, 2), 3, Cause::Itself).expect("ends");
+    let over = end_task(&mut fs, id, (0, 2), 3, EndCause::Exited).expect("ends");
     assert_eq!((over.state, over.exit, over.tasks.done), (JobState::Failed, Some(4), 1));
     assert_eq!((over.usage.cpu_ms, over.usage.mem_bytes), (40, 4));
     rmdir(&mut fs, id).expect("removed");
@@ -226,7 +229,7 @@ fn an_array_runs_its_tasks_in_order_and_tries_again_what_failed() {
 }
 
 #[test]
-fn a_job_of_kubernetes_ends_as_a_whole() {
+fn kubernetes_job_fails_at_backoff_limit_or_deadline() {
     let text = |spec: &str| {
         format!(
             "apiVersion: batch/v1\nkind: Job\nspec:\n  completions: 9\n  parallelism: 3\n  {spec}\n  template:\n    spec:\n      \
@@ -241,17 +244,17 @@ fn a_job_of_kubernetes_ends_as_a_whole() {
         id
     };
     let id = three_begin(&mut fs, "backoffLimit: 1");
-    let first = end_task(&mut fs, id, (0, 1), 3, Cause::Itself).expect("ends");
-    assert_eq!((first.cancel, first.tasks.again, first.failures), (false, 1, 1));
-    let second = end_task(&mut fs, id, (1, 1), 4, Cause::Itself).expect("ends");
+    let first = end_task(&mut fs, id, (0, 1), 3, EndCause::Exited).expect("ends");
+    assert_eq!((first.cancel, first.tasks.requeued, first.failures), (false, 1, 1));
+    let second = end_task(&mut fs, id, (1, 1), 4, EndCause::Exited).expect("ends");
     assert_eq!((second.cancel, second.state), (true, JobState::Running), "what runs is asked to end");
-    let last = end_task(&mut fs, id, (2, 1), 143, Cause::Itself).expect("ends");
+    let last = end_task(&mut fs, id, (2, 1), 143, EndCause::Exited).expect("ends");
     assert_eq!((last.state, last.exit), (JobState::Failed, Some(143)));
     assert!(last.reason.contains("backoffLimit"), "{}", last.reason);
 
     let id = three_begin(&mut fs, "activeDeadlineSeconds: 100");
     for task in 0..3 {
-        assert_eq!(end_task(&mut fs, id, (task, 1), 0, Cause::Itself).map(|job| job.cancel), Ok(false));
+        assert_eq!(end_task(&mut fs, id, (task, 1), 0, EndCause::Exited).map(|job| job.cancel), Ok(false));
     }
     fs.clock += 100;
     let late = run(&mut fs, JobOp::Cancel(id)).expect("none runs");
@@ -259,15 +262,15 @@ fn a_job_of_kubernetes_ends_as_a_whole() {
     let id = three_begin(&mut fs, "activeDeadlineSeconds: 100");
     run(&mut fs, JobOp::Cancel(id)).expect("somebody asks for it");
     for task in 0..3 {
-        end_task(&mut fs, id, (task, 1), 143, Cause::Itself).expect("ends");
+        end_task(&mut fs, id, (task, 1), 143, EndCause::Exited).expect("ends");
     }
     assert_eq!(job(&fs.tables, id).map(|job| job.state), Ok(JobState::Cancelled));
 }
 
 #[test]
-fn a_record_that_an_earlier_program_wrote_is_read() {
+fn older_job_records_are_decoded() {
     let mut fs = start();
-    let now = drop_job(&mut fs, "x", "--cpus=2").expect("accepted");
+    let now = queue_job(&mut fs, "x", "--cpus=2").expect("accepted");
     let record = fs.tables.get(&keys::job(now.id)).expect("reads").expect("a record");
     // Successively older formats lack `data`, then `numbers`, and then `failures` and the submitter's
     // directory.
@@ -286,25 +289,25 @@ fn a_record_that_an_earlier_program_wrote_is_read() {
 }
 
 #[test]
-fn what_was_taken_away_is_started_again() {
+fn preempted_task_always_restarts() {
     let mut fs = start();
-    let id = drop_job(&mut fs, "x", "--name=x").expect("accepted").id;
+    let id = queue_job(&mut fs, "x", "--name=x").expect("accepted").id;
     for attempt in 1..20 {
         assert_eq!(begin(&mut fs, id).map(|job| job.attempt), Ok(attempt));
-        let state = end_task(&mut fs, id, (0, attempt), 137, Cause::Preempted).map(|job| job.state);
+        let state = end_task(&mut fs, id, (0, attempt), 137, EndCause::Preempted).map(|job| job.state);
         assert_eq!(state, Ok(JobState::Ready));
     }
 }
 
 #[test]
-fn jobs_follow_others() {
+fn dependencies_unblock_or_cancel_jobs() {
     let mut fs = start();
-    let first = drop_job(&mut fs, "first", "--name=a").expect("accepted").id;
-    let done = drop_job(&mut fs, "x", "--afterok=first").expect("accepted");
+    let first = queue_job(&mut fs, "first", "--name=a").expect("accepted").id;
+    let done = queue_job(&mut fs, "x", "--afterok=first").expect("accepted");
     assert_eq!((done.state, &done.after[..]), (JobState::Waiting, &[first][..]));
-    let any = drop_job(&mut fs, "y", &format!("--after={},{}", first.0, done.id.0)).expect("accepted").id;
-    let bad = drop_job(&mut fs, "z", "--afternotok=first").expect("accepted").id;
-    let follower = drop_job(&mut fs, "v", "--afterok=z").expect("accepted").id;
+    let any = queue_job(&mut fs, "y", &format!("--after={},{}", first.0, done.id.0)).expect("accepted").id;
+    let bad = queue_job(&mut fs, "z", "--afternotok=first").expect("accepted").id;
+    let follower = queue_job(&mut fs, "v", "--afterok=z").expect("accepted").id;
     begin(&mut fs, first).expect("starts");
     assert_eq!(begin(&mut fs, done.id).map_err(|e| e.kind()), Err(Kind::Busy), "it waits");
     end(&mut fs, first, 1, 0).expect("ends");
@@ -326,7 +329,7 @@ fn jobs_follow_others() {
         ("--afterok=z", "never start"),
         ("--afternotok=first", "never start"),
     ] {
-        let refused = drop_job(&mut fs, "w", options).expect_err(options);
+        let refused = queue_job(&mut fs, "w", options).expect_err(options);
         assert!(refused.kind() == Kind::Invalid && refused.to_string().contains(why), "{refused}");
     }
 }
@@ -335,7 +338,7 @@ fn jobs_follow_others() {
 fn a_file_written_again_cannot_make_two_jobs_wait_for_each_other() {
     let mut fs = start();
     let first = submit(&mut fs, "a", GOOD, None).expect("accepted").id;
-    let second = drop_job(&mut fs, "b", "--after=a").expect("accepted").id;
+    let second = queue_job(&mut fs, "b", "--after=a").expect("accepted").id;
     let circle = format!("#!/bin/sh\n#KOS --after={}\n", second.0);
     let refused = submit(&mut fs, "a", circle.as_bytes(), Some(first)).expect_err("a circle");
     assert!(refused.to_string().contains("submitted before it"), "{refused}");
@@ -344,9 +347,9 @@ fn a_file_written_again_cannot_make_two_jobs_wait_for_each_other() {
 }
 
 #[test]
-fn a_pause_keeps_a_job_from_beginning_and_ends_with_it() {
+fn paused_job_starts_no_tasks_and_can_be_cancelled() {
     let mut fs = start();
-    let id = drop_job(&mut fs, "x", "--array=2").expect("accepted").id;
+    let id = queue_job(&mut fs, "x", "--array=2").expect("accepted").id;
     begin(&mut fs, id).expect("starts");
     assert_eq!(run(&mut fs, JobOp::Pause(id, true)).map(|job| job.state), Ok(JobState::Suspended));
     assert_eq!(begin_task(&mut fs, id, 1).map_err(|e| e.kind()), Err(Kind::Busy));
@@ -357,10 +360,10 @@ fn a_pause_keeps_a_job_from_beginning_and_ends_with_it() {
 }
 
 #[test]
-fn what_was_accepted_goes_its_way_whatever_its_owners_quota() {
+fn accepted_job_finishes_despite_exceeded_quota() {
     let mut fs = start();
-    let told = b"#!/bin/sh\n#KOS --callback=http://localhost/\n";
-    let id = submit(&mut fs, "x", told, None).expect("accepted").id;
+    let with_callback = b"#!/bin/sh\n#KOS --callback=http://localhost/\n";
+    let id = submit(&mut fs, "x", with_callback, None).expect("accepted").id;
     let open = submit(&mut fs, "y", GOOD, None).expect("accepted").id;
     fs.set_xattr(ROOT, b"trusted.kos.quota.uid.7", b"inodes=1").expect("quota");
     assert_eq!(submit(&mut fs, "z", GOOD, None).map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
@@ -389,27 +392,27 @@ fn jobs_are_bounded() {
 }
 
 #[test]
-fn who_has_as_many_waiting_as_he_may_is_refused_one_more() {
+fn submission_over_queued_limit_is_rejected() {
     let mut fs = start();
     let quotas = |fs: &mut Fs, text: &str| fs.run(Op::Job(JobOp::Quotas(text.into())));
     assert_eq!(quotas(&mut fs, "[users.7]\nqueued = 2\n"), Ok(Reply::Done));
-    let first = drop_job(&mut fs, "a", "").expect("first");
-    drop_job(&mut fs, "b", "").expect("second");
-    let refused = drop_job(&mut fs, "c", "").expect_err("a third");
+    let first = queue_job(&mut fs, "a", "").expect("first");
+    queue_job(&mut fs, "b", "").expect("second");
+    let refused = queue_job(&mut fs, "c", "").expect_err("a third");
     assert_eq!(refused.kind(), Kind::QuotaExceeded);
     assert!(refused.step().starts_with("user 7 has reached the limit of 2 waiting jobs"), "{refused}");
     // Running and finished jobs do not count as queued, but a job that awaits a retry does.
     begin(&mut fs, first.id).expect("begins");
-    drop_job(&mut fs, "c", "").expect("another one waits");
-    end_task(&mut fs, first.id, (0, 1), 1, Cause::Lost).expect("lost");
-    assert!(drop_job(&mut fs, "d", "").is_err());
+    queue_job(&mut fs, "c", "").expect("another one waits");
+    end_task(&mut fs, first.id, (0, 1), 1, EndCause::Lost).expect("lost");
+    assert!(queue_job(&mut fs, "d", "").is_err());
     run(&mut fs, JobOp::Cancel(first.id)).expect("cancelled");
-    assert!(drop_job(&mut fs, "d", "").is_err());
+    assert!(queue_job(&mut fs, "d", "").is_err());
     rmdir(&mut fs, JobId(first.id.0 + 1)).expect("removed");
-    drop_job(&mut fs, "d", "").expect("room for one");
+    queue_job(&mut fs, "d", "").expect("room for one");
     assert_eq!(quotas(&mut fs, "[users.7]\n[groups.'*']\nqueued = 1\n"), Ok(Reply::Done));
     assert!(
-        drop_job(&mut fs, "e", "")
+        queue_job(&mut fs, "e", "")
             .expect_err("the group's")
             .step()
             .starts_with("group 8 has reached the limit of 1 ")
@@ -418,19 +421,19 @@ fn who_has_as_many_waiting_as_he_may_is_refused_one_more() {
 }
 
 #[test]
-fn a_type_is_one_of_the_table() {
+fn job_type_must_be_defined_in_quotas() {
     let mut fs = start();
-    drop_job(&mut fs, "a", "--type=AI_INFERENCE").expect("a preset");
-    let refused = drop_job(&mut fs, "b", "--type=GAMES").expect_err("none");
+    queue_job(&mut fs, "a", "--type=AI_INFERENCE").expect("a preset");
+    let refused = queue_job(&mut fs, "b", "--type=GAMES").expect_err("none");
     assert!(refused.step().contains("GAMES") && refused.step().contains("AI_INFERENCE"), "{refused}");
     fs.run(Op::Job(JobOp::Quotas("[jobs.GAMES]\n".into()))).expect("a table of one's own");
-    drop_job(&mut fs, "b", "--type=GAMES").expect("there is one now");
-    drop_job(&mut fs, "c", "--type=USER").expect("always there");
-    assert!(drop_job(&mut fs, "d", "--type=AI_INFERENCE").is_err());
+    queue_job(&mut fs, "b", "--type=GAMES").expect("there is one now");
+    queue_job(&mut fs, "c", "--type=USER").expect("always there");
+    assert!(queue_job(&mut fs, "d", "--type=AI_INFERENCE").is_err());
 }
 
 #[test]
-fn any_order_of_commands_keeps_the_records_together() {
+fn random_commands_keep_job_records_consistent() {
     for_seeds(4, any_order);
 }
 
@@ -455,7 +458,7 @@ fn any_order(seed: u64) {
             9 => {
                 let options =
                     ["--array=3 --retries=1", "--after=a", "--afterok=1,2"][rng.within(0..3) as usize];
-                drop_job(&mut fs, "c", options).map(|job| known.push(job.id))
+                queue_job(&mut fs, "c", options).map(|job| known.push(job.id))
             }
             10 => run(&mut fs, JobOp::CancelTask(id, rng.within(0..3) as u32)).map(drop),
             _ => rmdir(&mut fs, id).map(drop),
@@ -493,17 +496,20 @@ fn check(fs: &Fs, seed: u64) {
     let mut waits = 0;
     for &id in &jobs {
         let job = job(&fs.tables, id).expect("kept");
-        let kept = tasks(&fs.tables, id, 0, 9999).expect("reads");
-        let count = |state| kept.iter().filter(|task| task.state == state).count() as u32;
+        let records = tasks(&fs.tables, id, 0, 9999).expect("reads");
+        let count = |state| records.iter().filter(|task| task.state == state).count() as u32;
         let (running, again) = (count(JobState::Running), count(JobState::Ready));
         let counted = job.tasks;
         assert_eq!(
-            (counted.running, counted.begun),
+            (counted.running, counted.started),
             // Exclude cancelled tasks that have a record although their turn has not come yet.
-            (running, counted.done + kept.iter().filter(|task| task.index < counted.begun).count() as u32),
+            (
+                running,
+                counted.done + records.iter().filter(|task| task.index < counted.started).count() as u32
+            ),
             "seed {seed}: {job:?}"
         );
-        assert!(counted.again == again && counted.begun <= counted.total, "seed {seed}: {job:?}");
+        assert!(counted.requeued == again && counted.started <= counted.total, "seed {seed}: {job:?}");
         waits += job.after.len();
     }
     assert_eq!(of_table(b'J', 18), waits, "seed {seed}: who follows whom");
@@ -521,71 +527,83 @@ fn check(fs: &Fs, seed: u64) {
 }
 
 #[test]
-fn attempts_end_when_they_must_and_stand_still_when_asked() {
+fn attempt_is_terminated_paused_or_checkpointed_when_due() {
     let mut fs = start();
-    let job = drop_job(&mut fs, "x", "--name=x").expect("accepted");
-    let new = Run {
+    let job = queue_job(&mut fs, "x", "--name=x").expect("accepted");
+    let new = ActiveAttempt {
         id: job.id,
         task: 0,
         attempt: 1,
         limit_ms: Some(100),
         checkpoint_ms: None,
-        saved_ms: 0,
+        last_checkpoint_ms: 0,
         ran_ms: 0,
         since_ms: Some(1000),
         paused: false,
-        gives_way: false,
-        asked_ms: None,
-        forced: false,
+        is_preempted: false,
+        terminate_sent_ms: None,
+        is_killed: false,
     };
-    let step = |run: Run, now_ms| run.step(now_ms, Some(&job));
-    assert_eq!((step(new, 1099), step(new, 1100), new.due_ms()), (None, Some(Step::Ask), Some(1100)));
-    let asked = Run { asked_ms: Some(1100), ..new };
-    assert_eq!((step(asked, 1099 + GRACE_MS), step(asked, 1100 + GRACE_MS)), (None, Some(Step::Force)));
-    assert_eq!(step(Run { forced: true, ..asked }, 99_999), None);
-    assert_eq!(new.step(1000, None), Some(Step::Force), "removed");
-    let saves = Run { checkpoint_ms: Some(30), saved_ms: 20, ..new };
+    let step = |run: ActiveAttempt, now_ms| run.next_action(now_ms, Some(&job));
+    assert_eq!(
+        (step(new, 1099), step(new, 1100), new.due_ms()),
+        (None, Some(AttemptAction::Terminate), Some(1100))
+    );
+    let asked = ActiveAttempt { terminate_sent_ms: Some(1100), ..new };
+    assert_eq!(
+        (step(asked, 1099 + GRACE_MS), step(asked, 1100 + GRACE_MS)),
+        (None, Some(AttemptAction::Kill))
+    );
+    assert_eq!(step(ActiveAttempt { is_killed: true, ..asked }, 99_999), None);
+    assert_eq!(new.next_action(1000, None), Some(AttemptAction::Kill), "removed");
+    let saves = ActiveAttempt { checkpoint_ms: Some(30), last_checkpoint_ms: 20, ..new };
     assert_eq!(
         (step(saves, 1049), step(saves, 1050), saves.due_ms()),
-        (None, Some(Step::Checkpoint), Some(1050))
+        (None, Some(AttemptAction::Checkpoint), Some(1050))
     );
-    assert_eq!(step(Run { gives_way: true, ..new }, 1000), Some(Step::Ask));
+    assert_eq!(step(ActiveAttempt { is_preempted: true, ..new }, 1000), Some(AttemptAction::Terminate));
     let with = |cancel, pause| Job { cancel, pause, ..job.clone() };
-    assert_eq!(new.step(1000, Some(&with(true, true))), Some(Step::Ask));
-    assert_eq!(new.step(1000, Some(&with(false, true))), Some(Step::Pause));
-    let mut paused = Run { paused: true, ..new };
-    paused.stands(true, 1090);
-    assert_eq!((paused.step(9000, Some(&with(false, true))), step(paused, 9000)), (None, Some(Step::Resume)));
-    paused.stands(false, 9000);
-    assert_eq!((paused.ran_by(9009), paused.is_over(9009), paused.is_over(9010)), (99, false, true));
+    assert_eq!(new.next_action(1000, Some(&with(true, true))), Some(AttemptAction::Terminate));
+    assert_eq!(new.next_action(1000, Some(&with(false, true))), Some(AttemptAction::Pause));
+    let mut paused = ActiveAttempt { paused: true, ..new };
+    paused.set_frozen(true, 1090);
+    assert_eq!(
+        (paused.next_action(9000, Some(&with(false, true))), step(paused, 9000)),
+        (None, Some(AttemptAction::Resume))
+    );
+    paused.set_frozen(false, 9000);
+    assert_eq!(
+        (paused.ran_by(9009), paused.is_timed_out(9009), paused.is_timed_out(9010)),
+        (99, false, true)
+    );
 }
 
 #[test]
-fn each_end_is_told_once_to_who_asked_for_it() {
+fn callback_is_submitted_exactly_once() {
     let mut fs = start();
     let asked = br#"name = 'a"b'
 command = "exit 3"
 callback = "http://[::1]:80/x?a=1&b=2""#;
-    let told = submit(&mut fs, "told", asked, None).expect("accepted");
-    run(&mut fs, JobOp::Ready(told.id)).expect("closed");
-    let quiet = drop_job(&mut fs, "quiet", "--name=callback").expect("accepted");
-    for id in [told.id, quiet.id] {
+    let with_callback = submit(&mut fs, "told", asked, None).expect("accepted");
+    run(&mut fs, JobOp::Ready(with_callback.id)).expect("closed");
+    let quiet = queue_job(&mut fs, "quiet", "--name=callback").expect("accepted");
+    for id in [with_callback.id, quiet.id] {
         begin(&mut fs, id).expect("begun");
         end(&mut fs, id, 1, 3).expect("ended");
     }
-    let teller = job(&fs.tables, JobId(3)).expect("the callback job");
+    let callback = job(&fs.tables, JobId(3)).expect("the callback job");
     assert_eq!(
-        (teller.state, &*teller.dropped, teller.submitter.uid),
+        (callback.state, &*callback.file_name, callback.submitter.uid),
         (JobState::Ready, &b"callback-1"[..], 7)
     );
-    let spec = spec::parse(&text(&fs.tables, teller.id).expect("its text")).expect("it is read");
+    let spec = spec::parse(&text(&fs.tables, callback.id).expect("its text")).expect("it is read");
     let words = spec.command.expect("a command");
     assert_eq!(words.last().map(String::as_str), Some("http://[::1]:80/x?a=1&b=2"));
-    let said = &words[words.len() - 2];
-    assert!(said.starts_with(r#"{"id":1,"name":"a\"b","state":"failed","exit":3,"#), "{said}");
+    let body = &words[words.len() - 2];
+    assert!(body.starts_with(r#"{"id":1,"name":"a\"b","state":"failed","exit":3,"#), "{body}");
     // Neither the job without a callback nor the callback job itself triggers another callback.
-    begin(&mut fs, teller.id).expect("begun");
-    end(&mut fs, teller.id, 1, 0).expect("ended");
+    begin(&mut fs, callback.id).expect("begun");
+    end(&mut fs, callback.id, 1, 0).expect("ended");
     assert_eq!(job(&fs.tables, JobId(4)).map_err(|e| e.kind()), Err(Kind::NotFound));
     invariants::check(&fs.tables);
 }
@@ -593,11 +611,11 @@ callback = "http://[::1]:80/x?a=1&b=2""#;
 #[test]
 fn an_actor_is_started_again_however_often_it_fails() {
     let mut fs = start();
-    let actor = drop_job(&mut fs, "actor", "--actor=/kos/mem/state").expect("accepted");
+    let actor = queue_job(&mut fs, "actor", "--actor=/kos/mem/state").expect("accepted");
     assert!(read::lookup(&fs.tables, actor.dir, b"inbox").is_ok());
     for attempt in 1..=3 * limits::JOB_ATTEMPTS_MAX {
         begin(&mut fs, actor.id).expect("begun");
-        let cause = if attempt % 2 == 0 { Cause::Lost } else { Cause::Itself };
+        let cause = if attempt % 2 == 0 { EndCause::Lost } else { EndCause::Exited };
         assert_eq!(
             end_task(&mut fs, actor.id, (0, attempt), 1, cause).map(|job| job.state),
             Ok(JobState::Ready)
@@ -606,6 +624,6 @@ fn an_actor_is_started_again_however_often_it_fails() {
     begin(&mut fs, actor.id).expect("begun");
     let ended = end(&mut fs, actor.id, 3 * limits::JOB_ATTEMPTS_MAX + 1, 0);
     assert_eq!(ended.map(|job| job.state), Ok(JobState::Done), "it may end by itself");
-    let refused = drop_job(&mut fs, "two", "--actor=/kos/mem/state --array=2");
+    let refused = queue_job(&mut fs, "two", "--actor=/kos/mem/state --array=2");
     assert_eq!(refused.map_err(|e| e.kind()), Err(Kind::Invalid));
 }

@@ -12,7 +12,7 @@ fn resize(fs: &mut Fs, ino: Ino, size: u64) -> Result<Reply, Error> {
 }
 
 #[test]
-fn links_end_at_the_bound() {
+fn link_count_is_limited() {
     let mut fs = Fs::new();
     let ino = fs.create(ROOT, "f", FileKind::File);
     let mut inode = read::inode(&fs.tables, ino).expect("inode");
@@ -24,7 +24,7 @@ fn links_end_at_the_bound() {
 }
 
 #[test]
-fn attributes_end_at_the_bound_and_go_with_the_inode() {
+fn xattrs_are_limited_and_deleted_with_inode() {
     let mut fs = Fs::new();
     let ino = fs.create(ROOT, "f", FileKind::File);
     for i in 0..XATTRS_MAX {
@@ -54,7 +54,7 @@ fn attributes_of_a_gone_inode_are_stale() {
 }
 
 #[test]
-fn names_and_files_end_at_the_bound() {
+fn name_length_and_file_size_are_limited() {
     let mut fs = Fs::new();
     let ino = fs.create(ROOT, &"n".repeat(NAME_BYTES_MAX), FileKind::File);
     let long = "n".repeat(NAME_BYTES_MAX + 1);

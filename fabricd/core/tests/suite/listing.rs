@@ -62,7 +62,7 @@ fn change(fs: &mut Fs, rng: &mut Rng) -> Option<String> {
 }
 
 #[test]
-fn what_stays_is_seen_once() {
+fn surviving_entries_are_listed_exactly_once() {
     rng::for_seeds(500, |seed| {
         let rng = &mut Rng::new(seed);
         let fs = &mut Fs::new();
@@ -115,7 +115,7 @@ fn a_replaced_name_keeps_its_position() {
 }
 
 #[test]
-fn a_new_name_comes_behind_all_others() {
+fn new_entry_is_listed_last() {
     let mut fs = Fs::new();
     for name in ["z", "y", "x"] {
         fs.create(ROOT, name, FileKind::File);

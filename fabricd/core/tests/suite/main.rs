@@ -5,12 +5,13 @@
 //! modules test features that the model omits. A failing random test prints the `KOS_SEED` that reproduces
 //! it.
 
-mod automatic;
+mod auto_snapshots;
 mod cluster;
 mod compact;
 mod destage;
 mod extents;
 mod fs;
+mod id_counters;
 mod inline;
 mod inputs;
 mod invariants;
@@ -19,8 +20,6 @@ mod lease;
 mod limits;
 mod listing;
 mod model;
-mod near;
-mod numbers;
 mod ops;
 mod overlay;
 mod placement;
@@ -29,6 +28,7 @@ mod quotas;
 mod ranks;
 mod rng;
 mod sched;
+mod sealed_cache;
 mod services;
 mod sessions;
 mod shares;

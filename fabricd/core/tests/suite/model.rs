@@ -2,44 +2,50 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kos_core::{Applied, AsOf, Effect, MemTables, Overlay, Tables, apply, initialise, read};
+use kos_core::{
+    Applied, CommandEffect, InMemoryMetadata, MetadataRead, Overlay, SnapshotView, apply, initialise, read,
+};
 use kos_types::{Command, Error, FileKind, Ino, Kind, Op, Origin, ROOT, Reply, Source, StripeId, Time};
 
 use crate::ops::Ops;
-use crate::spec::{Byte, Spec};
+use crate::spec::{Byte, ReferenceFs};
 use crate::{invariants, rng};
 
 const SEEDS: u64 = 300;
 const STEPS: u64 = 400;
 
 /// The number of times that each kind of command succeeded, or failed with each kind of error.
-type Seen = BTreeMap<(String, Option<String>), u64>;
+type Coverage = BTreeMap<(String, Option<String>), u64>;
 
 #[test]
 fn random_commands_do_what_the_model_does() {
-    let mut seen = Seen::new();
+    let mut seen = Coverage::new();
     let mut seeds = 0;
     rng::for_seeds(SEEDS, |seed| {
-        side_by_side(seed, &mut seen);
+        compare_with_model(seed, &mut seen);
         seeds += 1;
     });
     if seeds == SEEDS {
-        everything_happened(&seen);
+        check_coverage(&seen);
     }
 }
 
-fn side_by_side(seed: u64, seen: &mut Seen) {
-    let mut tables = MemTables::default();
+fn compare_with_model(seed: u64, seen: &mut Coverage) {
+    let mut tables = InMemoryMetadata::default();
     tables.write(initialise(Time::default()));
-    let mut spec = Spec::new(read::inode(&tables, ROOT).expect("root").attr);
+    let mut spec = ReferenceFs::new(read::inode(&tables, ROOT).expect("root").attr);
     let mut ops = Ops::new(seed);
     let (mut before, mut group) = (tables.clone(), Vec::new());
     for step in 0..STEPS {
-        let command =
-            Command { now: ops.time(), origin: Origin::default(), op: ops.next(&spec), placed: Vec::new() };
+        let command = Command {
+            now: ops.time(),
+            origin: Origin::default(),
+            op: ops.next(&spec),
+            placements: Vec::new(),
+        };
         let what = format!("seed {seed}, step {step}: {command:?}");
         let applied = apply(&tables, &command);
-        same_again(&tables, &command, &applied);
+        check_deterministic(&tables, &command, &applied);
         let fresh = match &applied {
             Ok(Applied { reply: Reply::Attr(attr), .. }) => attr.ino,
             _ => Ino(0),
@@ -51,7 +57,7 @@ fn side_by_side(seed: u64, seen: &mut Seen) {
         count(seen, name_of(&command, is_new), expected.err());
         if let Ok(applied) = applied {
             ops.created(fresh);
-            in_force(&mut tables, applied, &spec.freed, &what);
+            write_and_check(&mut tables, applied, &spec.freed, &what);
             invariants::check(&tables);
             if matches!(command.op, Op::Prune { .. }) {
                 invariants::check_pruned(&tables);
@@ -60,7 +66,7 @@ fn side_by_side(seed: u64, seen: &mut Seen) {
         group.push(command);
         if step % 10 == 9 {
             same_state(&tables, &spec, &what);
-            same_together(before, &std::mem::take(&mut group), &tables, &what);
+            check_group_commit(before, &std::mem::take(&mut group), &tables, &what);
             before = tables.clone();
         }
     }
@@ -68,11 +74,11 @@ fn side_by_side(seed: u64, seen: &mut Seen) {
 
 /// Checks that applying a group of commands in one overlay gives the same metadata as applying them one by
 /// one.
-fn same_together(mut before: MemTables, group: &[Command], after: &MemTables, what: &str) {
+fn check_group_commit(mut before: InMemoryMetadata, group: &[Command], after: &InMemoryMetadata, what: &str) {
     let mut together = Overlay::new(&before);
     for command in group {
         if let Ok(applied) = apply(&together, command) {
-            together.absorb(applied.changes);
+            together.merge(applied.changes);
         }
     }
     let changes = together.into_changes();
@@ -85,7 +91,7 @@ fn reply(applied: &Result<Applied, Error>) -> Result<Reply, Kind> {
 }
 
 /// Checks determinism: applying a command to the same metadata again must give the same result.
-fn same_again(tables: &MemTables, command: &Command, first: &Result<Applied, Error>) {
+fn check_deterministic(tables: &InMemoryMetadata, command: &Command, first: &Result<Applied, Error>) {
     match (first, &apply(tables, command)) {
         (Ok(a), Ok(b)) => {
             assert_eq!((&a.reply, &a.changes, &a.effects), (&b.reply, &b.changes, &b.effects));
@@ -97,10 +103,10 @@ fn same_again(tables: &MemTables, command: &Command, first: &Result<Applied, Err
 
 /// Writes a command's changes. Checks that the sequence number rises by one, and that exactly the `freed`
 /// stripes become garbage.
-fn in_force(tables: &mut MemTables, applied: Applied, freed: &BTreeSet<StripeId>, what: &str) {
+fn write_and_check(tables: &mut InMemoryMetadata, applied: Applied, freed: &BTreeSet<StripeId>, what: &str) {
     let garbage = applied.changes.iter().filter(|(key, value)| key[0] == b'G' && value.is_some());
     let garbage: Vec<StripeId> = garbage.map(|(key, _)| StripeId(kos_core::keys::field(key, 9))).collect();
-    let mut free: Vec<StripeId> = applied.effects.iter().map(|&Effect::Free(id)| id).collect();
+    let mut free: Vec<StripeId> = applied.effects.iter().map(|&CommandEffect::Free(id)| id).collect();
     free.sort_unstable();
     assert_eq!(free, freed.iter().copied().collect::<Vec<_>>(), "freed by {what}");
     assert_eq!(free, garbage, "freed and garbage of {what}");
@@ -115,19 +121,19 @@ fn name_of(command: &Command, is_new: bool) -> String {
     if is_new { "FirstLink".into() } else { op.split(' ').next().unwrap_or_default().into() }
 }
 
-fn count(seen: &mut Seen, op: String, error: Option<Kind>) {
+fn count(seen: &mut Coverage, op: String, error: Option<Kind>) {
     *seen.entry((op, error.map(|kind| format!("{kind:?}")))).or_default() += 1;
 }
 
 /// Checks that all queries agree with the model, for the live filesystem and for each snapshot.
-fn same_state(tables: &MemTables, spec: &Spec, what: &str) {
+fn same_state(tables: &InMemoryMetadata, spec: &ReferenceFs, what: &str) {
     let state = read::state(tables).expect("state");
     assert_eq!((state.batch, state.inodes), (spec.batch, spec.nodes.len() as u64), "{what}");
     same_tree(tables, spec, what);
     for &view in spec.snapshots.keys() {
         let what = format!("{what}, view {view}");
         same_tree(
-            &AsOf::seen_by(tables, ROOT.in_view(view)).expect("a snapshot"),
+            &SnapshotView::for_inode(tables, ROOT.in_view(view)).expect("a snapshot"),
             &spec.seen_in(view),
             &what,
         );
@@ -143,7 +149,7 @@ fn same_state(tables: &MemTables, spec: &Spec, what: &str) {
     assert!(read::orphans(tables).expect("orphans").into_iter().eq(orphans), "{what}");
 }
 
-fn same_tree<T: Tables>(tables: &T, spec: &Spec, what: &str) {
+fn same_tree<T: MetadataRead>(tables: &T, spec: &ReferenceFs, what: &str) {
     for (&ino, node) in &spec.nodes {
         let attr = read::inode(tables, ino).expect("inode").attr;
         assert_eq!(Ok(&attr), spec.stat(ino).as_ref(), "{what}");
@@ -159,7 +165,7 @@ fn same_tree<T: Tables>(tables: &T, spec: &Spec, what: &str) {
     }
 }
 
-fn same_names<T: Tables>(tables: &T, spec: &Spec, ino: Ino, what: &str) {
+fn same_names<T: MetadataRead>(tables: &T, spec: &ReferenceFs, ino: Ino, what: &str) {
     let listed = read::list(tables, ino, 0, usize::MAX).expect("list");
     assert!(listed.is_sorted_by(|a, b| a.cookie < b.cookie), "{what}");
     let names: Vec<_> = listed.into_iter().map(|entry| (entry.name, entry.attr.ino)).collect();
@@ -172,7 +178,7 @@ fn same_names<T: Tables>(tables: &T, spec: &Spec, ino: Ino, what: &str) {
     }
 }
 
-fn same_bytes<T: Tables>(tables: &T, spec: &Spec, ino: Ino, what: &str) {
+fn same_bytes<T: MetadataRead>(tables: &T, spec: &ReferenceFs, ino: Ino, what: &str) {
     let map = read::extents(tables, ino, 0, u64::MAX).expect("extents");
     let (mut bytes, mut at) = (BTreeMap::new(), 0);
     for extent in map.extents {
@@ -194,7 +200,7 @@ fn same_bytes<T: Tables>(tables: &T, spec: &Spec, ino: Ino, what: &str) {
 }
 
 /// Checks that each command succeeded and failed often enough for the comparison to be meaningful.
-fn everything_happened(seen: &Seen) {
+fn check_coverage(seen: &Coverage) {
     let usual = "Create CreateUnnamed Link FirstLink Unlink Rmdir Rename SetAttr SetXattr RemoveXattr Commit Punch Clone Reap \
                  OpenBatch Collected TakeSnapshot DropSnapshot Prune";
     let errors = "Create:Exists,NotDir,NotFound,Stale,Invalid,NameTooLong CreateUnnamed:NotDir,NotFound,Stale \

@@ -7,7 +7,7 @@ use kos_types::{
 };
 
 use crate::rng::Rng;
-use crate::spec::Spec;
+use crate::spec::ReferenceFs;
 
 /// The upper bound for the offsets of ordinary writes.
 const BYTES: u64 = 64;
@@ -64,7 +64,7 @@ impl Ops {
         Time { secs, nanos: self.rng.within(0..1_000_000_000) as u32 }
     }
 
-    pub(crate) fn next(&mut self, spec: &Spec) -> Op {
+    pub(crate) fn next(&mut self, spec: &ReferenceFs) -> Op {
         if std::mem::take(&mut self.prune) {
             return Op::Prune { from: Vec::new(), max: u32::MAX };
         }
@@ -99,7 +99,7 @@ impl Ops {
 
     /// Takes or drops a snapshot. Only a few exist at a time, because otherwise no stripe would ever be
     /// freed.
-    fn snapshot(&mut self, spec: &Spec) -> Op {
+    fn snapshot(&mut self, spec: &ReferenceFs) -> Op {
         self.prune = spec.snapshots.len() > 2 || self.rng.one_in(3);
         if self.prune {
             let names: Vec<&Vec<u8>> = spec.snapshots.values().map(|(name, _)| name).collect();
@@ -115,7 +115,7 @@ impl Ops {
     }
 
     /// Picks a directory at most two levels below the root, or occasionally an arbitrary or deleted inode.
-    fn dir(&mut self, spec: &Spec) -> Ino {
+    fn dir(&mut self, spec: &ReferenceFs) -> Ino {
         if self.rng.one_in(15) {
             return if self.rng.one_in(2) { self.orphan(spec) } else { self.of(&self.inos.clone()) };
         }
@@ -140,7 +140,7 @@ impl Ops {
     }
 
     /// Picks a directory and a name, which usually exists in that directory.
-    fn entry(&mut self, spec: &Spec) -> (Ino, Vec<u8>) {
+    fn entry(&mut self, spec: &ReferenceFs) -> (Ino, Vec<u8>) {
         let dir = self.dir(spec);
         let names = spec.nodes.get(&dir).map_or(&[][..], |dir| &dir.names);
         match self.rng.pick(names) {
@@ -149,7 +149,7 @@ impl Ops {
         }
     }
 
-    fn any(&mut self, spec: &Spec) -> Ino {
+    fn any(&mut self, spec: &ReferenceFs) -> Ino {
         if self.rng.one_in(15) {
             return self.of(&self.inos.clone());
         }
@@ -157,18 +157,18 @@ impl Ops {
         self.of(&alive)
     }
 
-    fn file(&mut self, spec: &Spec) -> Ino {
+    fn file(&mut self, spec: &ReferenceFs) -> Ino {
         let files = spec.nodes.values().filter(|node| node.attr.kind == FileKind::File);
         let files: Vec<Ino> = files.map(|node| node.attr.ino).take(8).collect();
         if files.is_empty() || self.rng.one_in(20) { self.any(spec) } else { self.of(&files) }
     }
 
-    fn orphan(&mut self, spec: &Spec) -> Ino {
+    fn orphan(&mut self, spec: &ReferenceFs) -> Ino {
         let orphans: Vec<Ino> = spec.nodes.keys().copied().filter(|&ino| spec.nlink(ino) == 0).collect();
         if orphans.is_empty() || self.rng.one_in(10) { self.any(spec) } else { self.of(&orphans) }
     }
 
-    fn create(&mut self, spec: &Spec) -> Op {
+    fn create(&mut self, spec: &ReferenceFs) -> Op {
         let kind = self.of(&KINDS);
         let is_symlink = kind == FileKind::Symlink;
         let target = if self.rng.one_in(20) { vec![b't'; 4096] } else { b"a/b".to_vec() };
@@ -184,21 +184,21 @@ impl Ops {
         }
     }
 
-    fn create_unnamed(&mut self, spec: &Spec) -> Op {
+    fn create_unnamed(&mut self, spec: &ReferenceFs) -> Op {
         let cred = Cred { uid: self.rng.within(0..3) as u32, gid: self.rng.within(0..3) as u32 };
         let umask = self.rng.within(0..0o1000) as u32;
         let parent = if self.rng.one_in(10) { self.removed_dir(spec) } else { self.dir(spec) };
         Op::CreateUnnamed { parent, mode: self.mode(), umask, cred }
     }
 
-    fn removed_dir(&mut self, spec: &Spec) -> Ino {
+    fn removed_dir(&mut self, spec: &ReferenceFs) -> Ino {
         let dirs = spec.nodes.keys().copied().filter(|&ino| spec.is_dir(ino) && spec.nlink(ino) == 0);
         let dirs: Vec<Ino> = dirs.collect();
         if dirs.is_empty() { self.dir(spec) } else { self.of(&dirs) }
     }
 
     /// Picks the target of a hard link, which is often an orphan.
-    fn linked(&mut self, spec: &Spec) -> Ino {
+    fn linked(&mut self, spec: &ReferenceFs) -> Ino {
         if self.rng.one_in(3) { self.orphan(spec) } else { self.any(spec) }
     }
 
@@ -210,7 +210,7 @@ impl Ops {
         if self.rng.one_in(50) { u64::MAX - self.rng.within(0..3) } else { self.rng.within(0..BYTES) }
     }
 
-    fn set_attr(&mut self, spec: &Spec) -> Op {
+    fn set_attr(&mut self, spec: &ReferenceFs) -> Op {
         let mut set = SetAttr { kill_suidgid: self.rng.one_in(4), ..SetAttr::default() };
         let times = [None, Some(TimeChange::Now), Some(TimeChange::Set(self.time()))];
         (set.atime, set.mtime) = (self.of(&times), self.of(&times));
@@ -224,7 +224,7 @@ impl Ops {
         Op::SetAttr { ino: self.any(spec), set }
     }
 
-    fn xattr(&mut self, spec: &Spec) -> Op {
+    fn xattr(&mut self, spec: &ReferenceFs) -> Op {
         // Mostly pick among a few files, so that attributes get overwritten.
         let ino = if self.rng.one_in(3) { self.any(spec) } else { self.file(spec) };
         let (name, value) = self.of(&XATTRS);
@@ -240,7 +240,7 @@ impl Ops {
 
     /// Picks an ID for a new stripe: usually an unused one, and occasionally that of a live stripe. It never
     /// picks a freed stripe's ID, because a node never reissues one.
-    fn stripe_id(&mut self, spec: &Spec) -> StripeId {
+    fn stripe_id(&mut self, spec: &ReferenceFs) -> StripeId {
         let live: Vec<StripeId> = spec.stripes.keys().copied().collect();
         if let (true, Some(id)) = (self.rng.one_in(40), self.rng.pick(&live)) {
             return *id;
@@ -251,7 +251,7 @@ impl Ops {
         StripeId::in_batch(batch, self.counter).expect("far below the batch's end")
     }
 
-    fn commit(&mut self, spec: &Spec) -> Op {
+    fn commit(&mut self, spec: &ReferenceFs) -> Op {
         let ino = self.file(spec);
         let mut stripes = Vec::new();
         for _ in 0..self.of(&[0, 1, 1, 1, 2, 2, 3]) {
@@ -281,7 +281,7 @@ impl Ops {
         let mtime = self.rng.one_in(2).then(|| self.time());
         let holes = (0..self.rng.within(0..3)).map(|_| (self.offset(), self.rng.within(0..BYTES))).collect();
         let inline = (0..self.of(&[0, 0, 0, 1, 1, 2])).map(|_| self.inline()).collect();
-        Op::Commit { ino, stripes, holes, extents, inline, size_min, mtime, promised: false }
+        Op::Commit { ino, stripes, holes, extents, inline, size_min, mtime, may_exceed_quota: false }
     }
 
     /// Maps a random part of a stripe to a random file offset. Occasionally the extent is invalid.
@@ -300,7 +300,7 @@ impl Ops {
         (off, (0..len).map(|_| self.rng.within(0..256) as u8).collect())
     }
 
-    fn copy(&mut self, spec: &Spec) -> Op {
+    fn copy(&mut self, spec: &ReferenceFs) -> Op {
         let from = self.file(spec);
         let to = if self.rng.one_in(3) { from } else { self.file(spec) };
         let size = spec.nodes.get(&from).map_or(0, |node| node.attr.size.min(BYTES));
@@ -309,7 +309,7 @@ impl Ops {
         Op::Clone { from, from_off, to, to_off: self.offset(), len }
     }
 
-    fn collected(&mut self, spec: &Spec) -> Op {
+    fn collected(&mut self, spec: &ReferenceFs) -> Op {
         let stripes = spec.garbage.iter().copied().filter(|_| self.rng.one_in(2)).collect();
         Op::Collected { stripes }
     }

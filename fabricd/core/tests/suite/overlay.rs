@@ -1,6 +1,6 @@
 //! Tests that reading through an overlay gives the same results as writing its changes first.
 
-use kos_core::{Changes, MemTables, Overlay, Tables};
+use kos_core::{Changes, InMemoryMetadata, MetadataRead, Overlay};
 
 use crate::rng::{self, Rng};
 
@@ -12,8 +12,8 @@ fn key(rng: &mut Rng, len: u64) -> Vec<u8> {
 }
 
 /// Returns a random store and a random set of changes to it.
-fn some(rng: &mut Rng, mut key: impl FnMut(&mut Rng) -> Vec<u8>) -> (MemTables, Changes) {
-    let mut tables = MemTables::default();
+fn random_store(rng: &mut Rng, mut key: impl FnMut(&mut Rng) -> Vec<u8>) -> (InMemoryMetadata, Changes) {
+    let mut tables = InMemoryMetadata::default();
     let full = rng.within(0..40);
     tables.write((0..full).map(|_| (key(rng), Some(vec![0]))).collect());
     let changed = rng.within(0..30);
@@ -21,7 +21,7 @@ fn some(rng: &mut Rng, mut key: impl FnMut(&mut Rng) -> Vec<u8>) -> (MemTables, 
     (tables, changes.collect())
 }
 
-fn overlay<'a>(base: &'a MemTables, changes: &Changes) -> Overlay<'a, MemTables> {
+fn overlay<'a>(base: &'a InMemoryMetadata, changes: &Changes) -> Overlay<'a, InMemoryMetadata> {
     let mut overlay = Overlay::new(base);
     for (key, value) in changes.clone() {
         match value {
@@ -41,7 +41,7 @@ fn scan_and_get_read_as_after_the_write() {
             let len = rng.within(1..4);
             key(rng, len)
         };
-        let (base, changes) = some(rng, any);
+        let (base, changes) = random_store(rng, any);
         let mut written = base.clone();
         written.write(changes.clone());
         let overlay = overlay(&base, &changes);
@@ -63,7 +63,7 @@ fn last_reads_as_after_the_write() {
     rng::for_seeds(5000, |seed| {
         let rng = &mut Rng::new(seed);
         let len = rng.within(1..4);
-        let (base, changes) = some(rng, |rng| key(rng, len));
+        let (base, changes) = random_store(rng, |rng| key(rng, len));
         let mut written = base.clone();
         written.write(changes.clone());
         let overlay = overlay(&base, &changes);
@@ -81,8 +81,8 @@ fn last_reads_as_after_the_write() {
 fn overlays_stack() {
     rng::for_seeds(500, |seed| {
         let rng = &mut Rng::new(seed);
-        let (base, first) = some(rng, |rng| key(rng, 2));
-        let (_, second) = some(rng, |rng| key(rng, 2));
+        let (base, first) = random_store(rng, |rng| key(rng, 2));
+        let (_, second) = random_store(rng, |rng| key(rng, 2));
         let mut written = base.clone();
         written.write(first.clone());
         written.write(second.clone());

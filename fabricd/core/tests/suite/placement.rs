@@ -1,8 +1,8 @@
 //! Tests of shard placement in stripe records. A standalone node must keep writing the format without
 //! placements.
 
-use kos_core::record::{State, Stripe};
-use kos_core::{MemTables, Tables, keys, read};
+use kos_core::record::{StateRecord, Stripe};
+use kos_core::{InMemoryMetadata, MetadataRead, keys, read};
 use kos_types::{ExtentPut, FileKind, Kind, NodeId, Op, Origin, Placement, Policy, ROOT, Share, StripeId};
 
 use crate::fs::Fs;
@@ -10,7 +10,7 @@ use crate::fs::Fs;
 const STRIPE: StripeId = StripeId(1);
 
 /// Returns the format version in the state record, which older binaries check.
-fn format(tables: &MemTables) -> u8 {
+fn format(tables: &InMemoryMetadata) -> u8 {
     tables.get(keys::STATE).expect("reads").expect("a state")[0]
 }
 
@@ -24,7 +24,7 @@ fn commit(fs: &mut Fs, id: StripeId, placed: Vec<(StripeId, Placement)>) {
         inline: Vec::new(),
         size_min: 0,
         mtime: None,
-        promised: false,
+        may_exceed_quota: false,
     };
     fs.run_placed(Origin::default(), op, placed).expect("commits");
 }
@@ -34,7 +34,7 @@ fn stripe(fs: &Fs, id: StripeId) -> Stripe {
 }
 
 #[test]
-fn shards_on_other_nodes_are_named_and_earlier_programs_refuse_the_state() {
+fn remote_shards_are_recorded_and_raise_the_format() {
     let mut fs = Fs::new();
     commit(&mut fs, STRIPE, Vec::new());
     assert_eq!((format(&fs.tables), stripe(&fs, STRIPE).encode().len()), (5, 24), "as ever");
@@ -46,7 +46,7 @@ fn shards_on_other_nodes_are_named_and_earlier_programs_refuse_the_state() {
     assert_eq!((record.placement, format(&fs.tables)), (placement, 6));
     assert_eq!(Stripe::decode(&record.encode()), Ok(record));
     let state = read::state(&fs.tables).expect("a state");
-    assert!(state.is_cluster && State::decode(&state.encode()) == Ok(state));
+    assert!(state.is_cluster && StateRecord::decode(&state.encode()) == Ok(state));
     // The memory share is encoded before the placement.
     let shared = Stripe { policy: Policy { share: Share(3), ..record.policy }, ..record };
     assert_eq!(Stripe::decode(&shared.encode()), Ok(shared));
@@ -54,7 +54,7 @@ fn shards_on_other_nodes_are_named_and_earlier_programs_refuse_the_state() {
 }
 
 #[test]
-fn a_shard_moves_and_what_is_gone_stays_gone() {
+fn shard_move_updates_placement_and_skips_freed_stripes() {
     let mut fs = Fs::new();
     commit(&mut fs, STRIPE, Vec::new());
     let to = |shard| Op::Move { shards: vec![(StripeId(9), 0, NodeId(2)), (STRIPE, shard, NodeId(2))] };

@@ -25,14 +25,14 @@ fn path(fs: &mut Fs) -> [Ino; 3] {
 }
 
 #[test]
-fn nothing_said_is_the_default() {
+fn file_without_attributes_has_default_policy() {
     let mut fs = Fs::new();
     let [_, _, file] = path(&mut fs);
     assert_eq!(of(&fs, file), is(Class::Disk, 4, 2));
 }
 
 #[test]
-fn the_nearest_says_and_each_attribute_for_itself() {
+fn each_attribute_is_inherited_from_nearest_ancestor() {
     let mut fs = Fs::new();
     let [a, b, file] = path(&mut fs);
     assert_eq!(fs.set_xattr(ROOT, EC, b"8+3"), Ok(Reply::Done));
@@ -74,7 +74,7 @@ fn pinning_is_inherited_and_not_for_disk() {
 }
 
 #[test]
-fn a_type_says_what_the_table_does_where_nothing_else_is_said() {
+fn memory_type_supplies_defaults() {
     let mut fs = Fs::new();
     let [a, b, file] = path(&mut fs);
     assert_eq!(fs.set_xattr(a, TYPE, b"AI_MODEL"), Ok(Reply::Done));
@@ -118,7 +118,7 @@ fn a_file_that_moves_follows_its_new_directory() {
 }
 
 #[test]
-fn what_it_cannot_mean_is_refused() {
+fn invalid_attribute_values_are_rejected() {
     let mut fs = Fs::new();
     let [a, ..] = path(&mut fs);
     let before = fs.tables.clone();
@@ -181,7 +181,7 @@ fn a_seal_is_the_inodes_own_and_on_close_is_inherited() {
 }
 
 #[test]
-fn what_is_to_lie_on_gpus_is_sealed_at_its_close() {
+fn gpu_tier_implies_seal_on_close() {
     let mut fs = Fs::new();
     let [a, b, file] = path(&mut fs);
     let of = |fs: &Fs, ino| {
@@ -199,7 +199,7 @@ fn what_is_to_lie_on_gpus_is_sealed_at_its_close() {
 }
 
 #[test]
-fn the_nearest_says_how_consistent() {
+fn consistency_is_inherited_from_nearest_ancestor() {
     let mut fs = Fs::new();
     let [a, b, file] = path(&mut fs);
     let of = |fs: &Fs, ino| policy::sharing(&fs.tables, ino).expect("sharing").consistency;

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use kos_core::quota::{self, Account};
-use kos_core::{MemTables, apply, read};
+use kos_core::{InMemoryMetadata, apply, read};
 use kos_types::{Command, FileKind, Ino, Kind, Op, Origin, ROOT, RenameMode, SetAttr, StripeId, XattrMode};
 
 use crate::fs::Fs;
 use crate::invariants;
 use crate::ops::Ops;
 use crate::rng::{self, Rng};
-use crate::spec::Spec;
+use crate::spec::ReferenceFs;
 
 const QUOTA: &[u8] = quota::QUOTA;
 
@@ -19,7 +19,7 @@ fn user(uid: u32) -> Vec<u8> {
     [quota::USER_QUOTA, uid.to_string().as_bytes()].concat()
 }
 
-fn limits(tables: &MemTables) -> BTreeMap<Account, quota::Usage> {
+fn limits(tables: &InMemoryMetadata) -> BTreeMap<Account, quota::QuotaUsage> {
     let users = quota::users(tables, usize::MAX).expect("users").into_iter();
     let trees = quota::all_trees(tables, usize::MAX).expect("trees").into_iter();
     users
@@ -33,12 +33,12 @@ fn limits(tables: &MemTables) -> BTreeMap<Account, quota::Usage> {
 fn nothing_grows_beyond_its_limit() {
     rng::for_seeds(150, |seed| {
         let mut fs = Fs::new();
-        let mut spec = Spec::new(read::inode(&fs.tables, ROOT).expect("root").attr);
+        let mut spec = ReferenceFs::new(read::inode(&fs.tables, ROOT).expect("root").attr);
         let (mut ops, rng) = (Ops::new(seed), &mut Rng::new(seed));
         let mut refused = 0;
         for _ in 0..300 {
             let op = if rng.one_in(12) { set_quota(rng, &fs.tables) } else { ops.next(&spec) };
-            let command = Command { now: ops.time(), origin: Origin::default(), op, placed: Vec::new() };
+            let command = Command { now: ops.time(), origin: Origin::default(), op, placements: Vec::new() };
             let before = limits(&fs.tables);
             let applied = match apply(&fs.tables, &command) {
                 Ok(applied) => applied,
@@ -74,7 +74,7 @@ fn nothing_grows_beyond_its_limit() {
     });
 }
 
-fn set_quota(rng: &mut Rng, tables: &MemTables) -> Op {
+fn set_quota(rng: &mut Rng, tables: &InMemoryMetadata) -> Op {
     let dirs: Vec<Ino> = tables
         .iter()
         .filter(|(key, _)| key[0] == b'I')
@@ -179,7 +179,7 @@ fn links_and_renames_between_quotas() {
 }
 
 #[test]
-fn what_is_no_quota_is_refused() {
+fn invalid_quota_is_rejected() {
     let mut fs = Fs::new();
     let file = fs.create(ROOT, "f", FileKind::File);
     let dir = fs.create(ROOT, "d", FileKind::Dir);

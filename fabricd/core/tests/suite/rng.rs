@@ -43,7 +43,7 @@ pub(crate) fn for_seeds(count: u64, mut test: impl FnMut(u64)) {
     let only = std::env::var("KOS_SEED").ok().and_then(|seed| seed.parse().ok());
     let seeds = only.map_or(0..count, |seed| seed..seed + 1);
     for seed in seeds {
-        let _told = TellOnPanic(seed);
+        let _guard = PrintSeedOnPanic(seed);
         test(seed);
     }
 }
@@ -75,9 +75,9 @@ pub(crate) fn sum_of_seeds<S: Default + Send, E: Display>(
     })
 }
 
-struct TellOnPanic(u64);
+struct PrintSeedOnPanic(u64);
 
-impl Drop for TellOnPanic {
+impl Drop for PrintSeedOnPanic {
     fn drop(&mut self) {
         if thread::panicking() {
             eprintln!("repeat with KOS_SEED={}", self.0);

@@ -3,11 +3,11 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use kos_core::{MemTables, Pair, Tables, apply, fences, initialise, keys, outcome_of_fenced};
-use kos_types::limits::ANSWERS_MAX;
+use kos_core::{InMemoryMetadata, MetadataRead, Pair, apply, fences, initialise, keys, outcome_of_fenced};
+use kos_types::limits::STORED_REPLIES_MAX;
 use kos_types::{
-    Command, FileKind, Ino, Kind, Once, Op, Origin, ROOT, Reply, Result, SessionId, SetAttr, SetSize,
-    StripeId, Time,
+    Command, FileKind, IdempotencyKey, Ino, Kind, Op, Origin, ROOT, Reply, Result, SessionId, SetAttr,
+    SetSize, StripeId, Time,
 };
 
 use crate::fs::Fs;
@@ -27,30 +27,36 @@ fn create(name: &str) -> Op {
 }
 
 /// Returns the number of stored replies.
-fn answers(fs: &Fs) -> usize {
+fn stored_replies(fs: &Fs) -> usize {
     fs.tables.scan(b"K", b"L", usize::MAX).expect("scan").len()
 }
 
 /// Models the daemon's own mount, whose process is killed after it has applied a request but before it
 /// replies.
 #[test]
-fn a_request_that_the_next_process_is_asked_again_is_not_done_twice() {
+fn request_retried_after_daemon_restart_applies_once() {
     let mut fs = Fs::new();
-    let once = |slot, request| Origin { once: Some(Once { slot, mount: 7, request }), ..Origin::default() };
+    let once = |slot, request| Origin {
+        idempotency_key: Some(IdempotencyKey { slot, mount: 7, request }),
+        ..Origin::default()
+    };
     let unlink = || Op::Unlink { parent: ROOT, name: b"a".into() };
     let made = fs.run_as(once(3, 10), create("a")).expect("create");
     let before = fs.tables.clone();
     assert_eq!(fs.run_as(once(3, 10), create("a")), Ok(made));
     assert_eq!(fs.tables, before, "done twice");
-    let other = Origin { once: Some(Once { slot: 3, mount: 8, request: 10 }), ..Origin::default() };
+    let other = Origin {
+        idempotency_key: Some(IdempotencyKey { slot: 3, mount: 8, request: 10 }),
+        ..Origin::default()
+    };
     assert_eq!(fs.run_as(other, create("a")).map_err(|e| e.kind()), Err(Kind::Exists), "of another mount");
     let gone = fs.run_as(once(3, 12), unlink()).expect("unlink");
     fs.run_as(once(4, 14), create("a")).expect("somebody else's");
     assert_eq!(fs.run_as(once(3, 12), unlink()), Ok(gone), "its answer stays beside others");
     assert!(kos_core::read::lookup(&fs.tables, ROOT, b"a").is_ok(), "somebody else's was removed");
-    assert_eq!(answers(&fs), 2, "one for each slot");
+    assert_eq!(stored_replies(&fs), 2, "one for each slot");
     fs.run(Op::ForgetSession { session: SessionId::default() }).expect("its mount has ended");
-    assert_eq!(answers(&fs), 0);
+    assert_eq!(stored_replies(&fs), 0);
     invariants::check(&fs.tables);
 }
 
@@ -90,18 +96,18 @@ fn a_repeated_command_is_answered_and_not_done_again() {
 }
 
 #[test]
-fn answers_go_when_the_client_has_them() {
+fn confirmed_replies_are_deleted() {
     let mut fs = Fs::new();
     let origin = open(&mut fs);
     for seq in 1..=300 {
         let at = Origin { seq, answered: seq.saturating_sub(10), ..origin };
         fs.run_as(at, create(&format!("f{seq}"))).expect("create");
-        assert!(answers(&fs) <= 10 + 1, "{} answers after command {seq}", answers(&fs));
+        assert!(stored_replies(&fs) <= 10 + 1, "{} answers after command {seq}", stored_replies(&fs));
     }
     let old = fs.run_as(Origin { seq: 280, answered: 290, ..origin }, create("old"));
     assert_eq!(old.map_err(|e| e.kind()), Err(Kind::Fenced));
-    let far = Origin { seq: ANSWERS_MAX + 291, answered: 290, ..origin };
-    assert_eq!(fs.run_as(far, create("far")).map_err(|e| e.kind()), Err(Kind::Busy));
+    let ahead = Origin { seq: STORED_REPLIES_MAX + 291, answered: 290, ..origin };
+    assert_eq!(fs.run_as(ahead, create("far")).map_err(|e| e.kind()), Err(Kind::Busy));
 }
 
 #[test]
@@ -123,7 +129,7 @@ fn a_fenced_or_ended_session_changes_nothing() {
     assert_eq!(fs.run_as(at(origin, 1), create("a")), Ok(made));
     fs.run(Op::ForgetSession { session: origin.session }).expect("forget");
     fs.run(Op::ForgetSession { session: origin.session }).expect("forget again");
-    assert_eq!(answers(&fs), 0);
+    assert_eq!(stored_replies(&fs), 0);
     assert_eq!(fs.run_as(at(origin, 1), create("a")).map_err(|e| e.kind()), Err(Kind::Fenced));
     let unknown = fs.run(Op::FenceSession { session: SessionId(99) });
     assert_eq!(unknown.map_err(|e| e.kind()), Err(Kind::NotFound));
@@ -212,13 +218,13 @@ fn a_gap_in_the_content_versions_is_a_conflict() {
 /// A store that keeps tombstones of deleted keys, as RocksDB does, and counts how many of them scans pass
 /// over.
 #[derive(Default)]
-struct Worn {
-    tables: MemTables,
+struct TombstoneStore {
+    tables: InMemoryMetadata,
     deleted: BTreeSet<Vec<u8>>,
     walked: Cell<usize>,
 }
 
-impl Tables for Worn {
+impl MetadataRead for TombstoneStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.tables.get(key)
     }
@@ -238,21 +244,21 @@ impl Tables for Worn {
 
 #[test]
 fn a_command_costs_the_same_however_many_came_before() {
-    let mut worn = Worn::default();
-    worn.tables.write(initialise(Time::default()));
+    let mut store = TombstoneStore::default();
+    store.tables.write(initialise(Time::default()));
     let mut run = |origin, op| {
-        worn.walked.set(0);
-        let applied =
-            apply(&worn, &Command { now: Time::default(), origin, op, placed: Vec::new() }).expect("applies");
+        store.walked.set(0);
+        let applied = apply(&store, &Command { now: Time::default(), origin, op, placements: Vec::new() })
+            .expect("applies");
         for (key, value) in &applied.changes {
             if value.is_some() {
-                worn.deleted.remove(key)
+                store.deleted.remove(key)
             } else {
-                worn.deleted.insert(key.clone())
+                store.deleted.insert(key.clone())
             };
         }
-        worn.tables.write(applied.changes);
-        (applied.reply, worn.walked.get())
+        store.tables.write(applied.changes);
+        (applied.reply, store.walked.get())
     };
     let (Reply::Session(session, epoch), _) = run(Origin::default(), Op::OpenSession) else {
         panic!("no session")
@@ -266,5 +272,5 @@ fn a_command_costs_the_same_however_many_came_before() {
         most = most.max(run(origin, op).1);
     }
     assert!(most < 300, "a command walked over {most} records that are gone");
-    assert!(worn.tables.scan(b"K", b"L", usize::MAX).expect("scan").len() < 3, "answers stay");
+    assert!(store.tables.scan(b"K", b"L", usize::MAX).expect("scan").len() < 3, "answers stay");
 }

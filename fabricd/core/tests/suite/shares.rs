@@ -1,7 +1,7 @@
 //! Tests of the memory tier's shares: which share a file counts against, and that share numbers are
 //! permanent.
 
-use kos_core::job::sched::{PRESETS, Quotas};
+use kos_core::job::sched::{DEFAULT_QUOTAS, Quotas};
 use kos_core::policy::{self, DURABILITY, TYPE};
 use kos_core::record::Stripe;
 use kos_core::shares;
@@ -34,7 +34,7 @@ fn the_presets_divide_the_tier() {
         is("system", 1, 240),
     ];
     assert_eq!(all(&fs), wanted);
-    let quotas = Quotas::parse(PRESETS).expect("presets");
+    let quotas = Quotas::parse(DEFAULT_QUOTAS).expect("presets");
     for (of_type, share) in [
         ("SYSTEM", "system"),
         ("USER", "system"),
@@ -50,7 +50,7 @@ fn the_presets_divide_the_tier() {
 }
 
 #[test]
-fn a_type_has_its_share_where_it_is_in_memory() {
+fn memory_type_sets_share_unless_class_is_disk() {
     let mut fs = Fs::new();
     let dir = fs.create(ROOT, "dir", FileKind::Dir);
     let file = fs.create(dir, "file", FileKind::File);
@@ -66,7 +66,7 @@ fn a_type_has_its_share_where_it_is_in_memory() {
 }
 
 #[test]
-fn a_name_keeps_its_number_whatever_becomes_of_the_table() {
+fn share_numbers_survive_quota_changes() {
     let mut fs = Fs::new();
     assert_eq!(write(&mut fs, "shares = { b = '50%', a = '1K' }"), Ok(Reply::Done));
     assert_eq!(all(&fs), [is("a", 6, 1024), is("b", 7, 500)]);
@@ -91,7 +91,7 @@ fn a_name_keeps_its_number_whatever_becomes_of_the_table() {
 }
 
 #[test]
-fn stripes_of_before_have_no_share_and_their_records_stay_as_they_were() {
+fn stripe_without_share_keeps_older_encoding() {
     let policy = Policy { pin: Pin::Ram, ..Policy::default() };
     let stripe = Stripe { birth: Seq(3), refs: 1, policy, len: 4096, placement: Placement::FIRST };
     let before = b"\x03\0\0\0\0\0\0\0\x01\0\0\0\0\x10\0\0\0\0\0\0\x80\x04\x02\0";

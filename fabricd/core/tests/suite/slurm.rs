@@ -1,9 +1,11 @@
 //! Tests of the features for Slurm users: job IDs for array tasks, cancelling and requeueing single tasks,
 //! exported environments, and accounting.
 
-use kos_core::job::{Account, environment, job, newest_open, spec, task, text, unmet, used};
-use kos_core::{Tables, keys};
-use kos_types::{Cause, JobId, JobOp, JobState, Kind, Result, Submitter, limits};
+use kos_core::job::{
+    UsageAccount, environment, job, monthly_usage, newest_public, spec, spec_warnings, task, text,
+};
+use kos_core::{MetadataRead, keys};
+use kos_types::{EndCause, JobId, JobOp, JobState, Kind, Result, Submitter, limits};
 
 use crate::fs::Fs;
 use crate::job::{begin_task, end_task, run, start, submit};
@@ -17,16 +19,16 @@ fn closed(fs: &mut Fs, name: &str, text: &[u8]) -> JobId {
 }
 
 #[test]
-fn tasks_of_an_array_have_numbers_of_their_own() {
+fn array_tasks_have_their_own_job_ids() {
     let mut fs = start();
     let ids = [PLAIN, ARRAY, PLAIN, b"#!/bin/sh\n#KOS --array=9\n", PLAIN];
     let ids = ids.map(|text| closed(&mut fs, "x", text).0);
     assert_eq!(ids, [1, 2, 6, 7, 8]);
     let array = job(&fs.tables, JobId(2)).expect("kept");
-    assert_eq!([0, 2, 3].map(|task| array.number_of(task).0), [3, 5, 2]);
-    assert_eq!(job(&fs.tables, JobId(7)).expect("kept").number_of(3), JobId(7));
+    assert_eq!([0, 2, 3].map(|task| array.task_job_id(task).0), [3, 5, 2]);
+    assert_eq!(job(&fs.tables, JobId(7)).expect("kept").task_job_id(3), JobId(7));
     let newest =
-        |max| newest_open(&fs.tables, max).expect("reads").iter().map(|job| job.id.0).collect::<Vec<_>>();
+        |max| newest_public(&fs.tables, max).expect("reads").iter().map(|job| job.id.0).collect::<Vec<_>>();
     assert_eq!((newest(4), newest(99)), (vec![2, 6, 7, 8], ids.to_vec()));
     let refused = submit(&mut fs, "y", b"#!/bin/sh\n#KOS --after=4\n", None).expect_err("a task").to_string();
     assert!(refused.contains("a task of job 2"), "{refused}");
@@ -38,15 +40,15 @@ fn tasks_of_an_array_have_numbers_of_their_own() {
 /// A shell can close a job file after writing only its first lines, so a job can become an array on
 /// resubmission.
 #[test]
-fn an_array_whose_file_is_written_again_has_numbers_as_well() {
+fn resubmitted_array_gets_task_ids() {
     let mut fs = start();
     let first = submit(&mut fs, "a", PLAIN, None).expect("accepted").id;
     let again = submit(&mut fs, "a", ARRAY, Some(first)).expect("an array now");
-    assert_eq!((again.id, again.number_of(2)), (JobId(1), JobId(4)));
+    assert_eq!((again.id, again.task_job_id(2)), (JobId(1), JobId(4)));
     let other = submit(&mut fs, "b", PLAIN, None).expect("accepted").id;
     closed(&mut fs, "c", PLAIN);
     let moved = submit(&mut fs, "b", ARRAY, Some(other)).expect("an array now");
-    assert_eq!((other, moved.id, moved.number_of(0)), (JobId(5), JobId(7), JobId(8)));
+    assert_eq!((other, moved.id, moved.task_job_id(0)), (JobId(5), JobId(7), JobId(8)));
     assert_eq!(job(&fs.tables, other).map_err(|e| e.kind()), Err(Kind::NotFound));
 }
 
@@ -62,14 +64,14 @@ fn one_task_is_cancelled_whether_it_has_begun_or_not() {
         cancel(&mut fs, task).expect("waits");
     }
     assert!(cancel(&mut fs, 5).is_err());
-    assert_eq!(end_task(&mut fs, id, (0, 1), 143, Cause::Itself).map(|job| job.tasks.again), Ok(0));
-    assert_eq!(job(&fs.tables, id).map(|job| job.tasks.begun), Ok(2), "1 is passed over");
+    assert_eq!(end_task(&mut fs, id, (0, 1), 143, EndCause::Exited).map(|job| job.tasks.requeued), Ok(0));
+    assert_eq!(job(&fs.tables, id).map(|job| job.tasks.started), Ok(2), "1 is passed over");
     assert!(begin_task(&mut fs, id, 1).is_err());
-    assert_eq!(begin_task(&mut fs, id, 2).map(|job| job.tasks.begun), Ok(4));
-    end_task(&mut fs, id, (2, 1), 1, Cause::Itself).expect("is tried again");
+    assert_eq!(begin_task(&mut fs, id, 2).map(|job| job.tasks.started), Ok(4));
+    end_task(&mut fs, id, (2, 1), 1, EndCause::Exited).expect("is tried again");
     cancel(&mut fs, 2).expect("waits again");
     begin_task(&mut fs, id, 4).expect("begins");
-    let over = end_task(&mut fs, id, (4, 1), 0, Cause::Itself).expect("ends");
+    let over = end_task(&mut fs, id, (4, 1), 0, EndCause::Exited).expect("ends");
     assert_eq!(
         (over.state, over.exit, over.tasks.done, over.tasks.running),
         (JobState::Failed, Some(143), 1, 0)
@@ -83,12 +85,12 @@ fn one_task_is_cancelled_whether_it_has_begun_or_not() {
 fn from(fs: &mut Fs, options: &str, env: &[u8]) -> Result<JobId> {
     let text = format!("#!/bin/sh\n#SBATCH {options}\n").into_bytes();
     let submitter = Submitter { uid: 7, gid: 8, groups: Vec::new(), cwd: Vec::new(), env: env.to_vec() };
-    run(fs, JobOp::Submit { dropped: b"x".to_vec(), submitter, mode: 0o644, text, again: None })
+    run(fs, JobOp::Submit { file_name: b"x".to_vec(), submitter, mode: 0o644, text, again: None })
         .map(|job| job.id)
 }
 
 #[test]
-fn a_job_finds_what_it_asks_for_of_its_submitters_environment() {
+fn job_inherits_only_exported_variables() {
     const ENV: &[u8] =
         b"SAMPLE=a=b\0HOME=/root\0KOS_TASK=3\0SLURM_JOB_ID=1\0TMPDIR=/x\0BAD=\xff\0PATH=/a\0EMPTY=\0";
     let mut fs = start();
@@ -105,13 +107,13 @@ fn a_job_finds_what_it_asks_for_of_its_submitters_environment() {
     ] {
         let id = from(&mut fs, options, ENV).expect(options);
         assert_eq!(found(&fs, id).expect("known"), wanted, "{options}");
-        let told = fs.tables.get(&keys::job(id)).expect("reads").expect("kept");
-        assert!(!told.windows(6).any(|word| word == b"SAMPLE"), "others read the record");
-        assert_eq!(unmet(&fs.tables, id, &text(&fs.tables, id).expect("text")), Ok(String::new()));
+        let record = fs.tables.get(&keys::job(id)).expect("reads").expect("kept");
+        assert!(!record.windows(6).any(|word| word == b"SAMPLE"), "others read the record");
+        assert_eq!(spec_warnings(&fs.tables, id, &text(&fs.tables, id).expect("text")), Ok(String::new()));
     }
     let unknown = from(&mut fs, "--time=5", b"").expect("accepted");
     assert_eq!(found(&fs, unknown), None);
-    let why = unmet(&fs.tables, unknown, &text(&fs.tables, unknown).expect("text")).expect("reads");
+    let why = spec_warnings(&fs.tables, unknown, &text(&fs.tables, unknown).expect("text")).expect("reads");
     assert!(why.contains("--export") && why.contains("kos submit"), "{why}");
     let why = |refused: Result<JobId>| refused.expect_err("refused").to_string();
     assert!(why(from(&mut fs, "--export=SAMPLE", b"")).contains("SAMPLE=VALUE"));
@@ -121,7 +123,7 @@ fn a_job_finds_what_it_asks_for_of_its_submitters_environment() {
 }
 
 #[test]
-fn a_task_begins_again_where_somebody_asks_for_it() {
+fn requeued_task_restarts() {
     let mut fs = start();
     let id = closed(&mut fs, "x", b"#!/bin/sh\n#SBATCH --array=0-1\n");
     let requeue = |fs: &mut Fs, task| run(fs, JobOp::Requeue(id, task));
@@ -132,19 +134,19 @@ fn a_task_begins_again_where_somebody_asks_for_it() {
     requeue(&mut fs, Some(1)).expect("runs");
     assert!(task(&fs.tables, id, 1).expect("reads").expect("runs").cancel, "its attempt is to end");
     // A requeued task runs again even if it exits successfully.
-    let job = end_task(&mut fs, id, (1, 1), 0, Cause::Itself).expect("ends");
-    assert_eq!((job.state, job.tasks.again, job.tasks.done), (JobState::Running, 1, 0));
+    let job = end_task(&mut fs, id, (1, 1), 0, EndCause::Exited).expect("ends");
+    assert_eq!((job.state, job.tasks.requeued, job.tasks.done), (JobState::Running, 1, 0));
     assert_eq!(begin_task(&mut fs, id, 1).map(|job| job.attempt), Ok(2));
-    assert_eq!(end_task(&mut fs, id, (1, 2), 0, Cause::Itself).map(|job| job.tasks.done), Ok(1));
+    assert_eq!(end_task(&mut fs, id, (1, 2), 0, EndCause::Exited).map(|job| job.tasks.done), Ok(1));
     // A later cancellation overrides the requeue.
     requeue(&mut fs, None).expect("one runs");
     run(&mut fs, JobOp::CancelTask(id, 0)).expect("runs");
-    let over = end_task(&mut fs, id, (0, 1), 143, Cause::Itself).expect("ends");
-    assert_eq!((over.state, over.tasks.again), (JobState::Failed, 0));
+    let over = end_task(&mut fs, id, (0, 1), 143, EndCause::Exited).expect("ends");
+    assert_eq!((over.state, over.tasks.requeued), (JobState::Failed, 0));
 }
 
 #[test]
-fn what_tasks_had_is_known_when_their_job_is_gone() {
+fn finished_attempts_are_accounted_by_month() {
     let mut fs = start();
     let large = closed(&mut fs, "x", b"#!/bin/sh\n#SBATCH -n 4 --gpus=2 --mem=8G\n");
     let small = closed(&mut fs, "y", PLAIN);
@@ -153,10 +155,10 @@ fn what_tasks_had_is_known_when_their_job_is_gone() {
     }
     fs.clock += 3600;
     for id in [large, small] {
-        end_task(&mut fs, id, (0, 1), 0, Cause::Itself).expect("ends");
+        end_task(&mut fs, id, (0, 1), 0, EndCause::Exited).expect("ends");
     }
-    let sums = used(&fs.tables, 9).expect("reads");
-    let [(Account { month, uid: 7, gid: 8 }, sums)] = &sums[..] else { panic!("{sums:?}") };
+    let sums = monthly_usage(&fs.tables, 9).expect("reads");
+    let [(UsageAccount { month, uid: 7, gid: 8 }, sums)] = &sums[..] else { panic!("{sums:?}") };
     assert_eq!(month, "1970-01");
     let hours = |number: u64| number / 3_600_000;
     assert_eq!(
@@ -165,12 +167,13 @@ fn what_tasks_had_is_known_when_their_job_is_gone() {
     );
     // Months are listed newest first, up to the requested number. Lost attempts are not charged.
     closed(&mut fs, "z", PLAIN);
-    for (attempt, cause) in [(1, Cause::Lost), (2, Cause::Itself)] {
+    for (attempt, cause) in [(1, EndCause::Lost), (2, EndCause::Exited)] {
         begin_task(&mut fs, JobId(3), 0).expect("begins");
         fs.clock += 40 * 86_400;
         end_task(&mut fs, JobId(3), (0, attempt), 0, cause).expect("ends");
     }
-    let months = |max| used(&fs.tables, max).expect("reads").into_iter().map(|(account, _)| account.month);
+    let months =
+        |max| monthly_usage(&fs.tables, max).expect("reads").into_iter().map(|(account, _)| account.month);
     assert!(months(9).count() == 2 && months(9).is_sorted_by(|later, earlier| later > earlier));
     assert_eq!(months(1).next(), months(9).next());
 }

@@ -1,7 +1,7 @@
 //! Tests of the cost, limits and pruning of snapshots. The model tests check their contents under random
 //! changes.
 
-use kos_core::{AsOf, read};
+use kos_core::{SnapshotView, read};
 use kos_types::{FileKind, Ino, Kind, Op, ROOT, Reply, StripeId, VIEWS};
 
 use crate::fs::Fs;
@@ -108,7 +108,7 @@ fn names_and_views_are_bounded() {
     assert_eq!(twice.map_err(|e| e.kind()), Err(Kind::Exists));
     fs.run(Op::DropSnapshot { name: b"s7".into() }).expect("drop");
     fs.run(Op::DropSnapshot { name: b"s9".into() }).expect("drop");
-    let gone = AsOf::seen_by(&fs.tables, Ino(5).in_view(7)).map(drop);
+    let gone = SnapshotView::for_inode(&fs.tables, Ino(5).in_view(7)).map(drop);
     assert_eq!(gone.map_err(|e| e.kind()), Err(Kind::Stale));
     assert_eq!((take(&mut fs, "a"), take(&mut fs, "b")), (7, 9));
     let none = fs.run(Op::DropSnapshot { name: b"s7".into() });
@@ -134,7 +134,7 @@ fn large_directories_and_files_are_shown_as_they_were() {
     let id = StripeId(2);
     fs.commit(file, id, 10_000, &(0..2000).map(|i| (i * 10 + 2, 5, i * 5)).collect::<Vec<_>>())
         .expect("commit");
-    let seen = AsOf::seen_by(&fs.tables, ROOT.in_view(view)).expect("a snapshot");
+    let seen = SnapshotView::for_inode(&fs.tables, ROOT.in_view(view)).expect("a snapshot");
     let mut after = 0;
     loop {
         let page = read::list(&seen, ROOT, after, 700).expect("list");

@@ -2,7 +2,7 @@
 
 use kos_core::policy::{self, DURABILITY};
 use kos_core::quota::{self, Account, QUOTA};
-use kos_core::{MemTables, keys, read};
+use kos_core::{InMemoryMetadata, keys, read};
 use kos_types::{Attr, Class, Cred, FileKind, Ino, Kind, Op, ROOT, Reply, SetAttr, StripeId};
 
 use crate::fs::Fs;
@@ -21,13 +21,13 @@ fn attr(fs: &Fs, ino: Ino) -> Attr {
 }
 
 /// Returns all records except the global counters and the tombstones of freed stripes.
-fn records(tables: &MemTables) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn records(tables: &InMemoryMetadata) -> Vec<(Vec<u8>, Vec<u8>)> {
     let records = tables.iter().filter(|(key, _)| *key != keys::STATE && key[0] != b'T');
     records.map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
 }
 
 #[test]
-fn what_gets_no_name_leaves_nothing() {
+fn reaped_tmpfile_leaves_no_records() {
     let mut fs = Fs::new();
     let dir = fs.create(ROOT, "d", FileKind::Dir);
     let before = (attr(&fs, dir), records(&fs.tables));
@@ -54,7 +54,7 @@ fn what_gets_no_name_leaves_nothing() {
 }
 
 #[test]
-fn a_first_name_is_one_like_any_other() {
+fn linked_tmpfile_behaves_like_regular_file() {
     let mut fs = Fs::new();
     let dir = fs.create(ROOT, "d", FileKind::Dir);
     let file = fs.attr_of(unnamed(dir)).ino;
@@ -81,7 +81,7 @@ fn a_first_name_is_one_like_any_other() {
 }
 
 #[test]
-fn it_is_made_as_a_named_one_is() {
+fn tmpfile_inherits_group_and_acl() {
     let mut fs = Fs::new();
     let dir = fs.create(ROOT, "d", FileKind::Dir);
     let set = SetAttr { mode: Some(0o2775), gid: Some(50), ..SetAttr::default() };
@@ -113,7 +113,7 @@ fn it_is_made_as_a_named_one_is() {
 }
 
 #[test]
-fn its_policies_are_those_of_where_it_was_made_and_then_of_its_name() {
+fn tmpfile_policy_follows_creation_directory_until_linked() {
     let mut fs = Fs::new();
     let (memory, disk) = (fs.create(ROOT, "m", FileKind::Dir), fs.create(ROOT, "d", FileKind::Dir));
     fs.set_xattr(memory, DURABILITY, b"memory").expect("policy");
@@ -137,7 +137,7 @@ fn its_policies_are_those_of_where_it_was_made_and_then_of_its_name() {
 }
 
 #[test]
-fn it_counts_and_its_first_name_is_under_the_same_quota() {
+fn tmpfile_is_charged_and_links_only_within_its_quota() {
     let mut fs = Fs::new();
     let dir = fs.create(ROOT, "d", FileKind::Dir);
     fs.set_xattr(dir, QUOTA, b"bytes=10 inodes=2").expect("quota");
@@ -162,7 +162,7 @@ fn it_counts_and_its_first_name_is_under_the_same_quota() {
 }
 
 #[test]
-fn a_snapshot_shows_it_where_it_had_its_name() {
+fn snapshot_shows_tmpfile_only_if_linked() {
     let mut fs = Fs::new();
     let file = fs.attr_of(unnamed(ROOT)).ino;
     fs.inline(file, &[(0, b"then")]).expect("commit");
@@ -176,7 +176,7 @@ fn a_snapshot_shows_it_where_it_had_its_name() {
     fs.unlink(ROOT, "f").expect("unlink");
     fs.run(Op::Reap { ino: file }).expect("reap");
     let found = |fs: &Fs, view: u64| {
-        let tables = kos_core::AsOf::seen_by(&fs.tables, ROOT.in_view(view)).expect("a snapshot");
+        let tables = kos_core::SnapshotView::for_inode(&fs.tables, ROOT.in_view(view)).expect("a snapshot");
         read::lookup(&tables, ROOT, b"f").map(|attr| attr.nlink).map_err(|e| e.kind())
     };
     assert_eq!((found(&fs, before), found(&fs, after)), (Err(Kind::NotFound), Ok(1)));

@@ -3,32 +3,38 @@
 use std::fs::File;
 use std::time::Duration;
 
-use kos_types::fabric::{self, Changed};
-use kos_types::lease::Unkept;
+use kos_types::fabric::{self, DirOpReply};
+use kos_types::lease::OnReadLeaseEnd;
 use kos_types::{
-    Access, Attr, Dirent, Error, ExtentMap, Fabric, FileLock, Ino, Job, JobId, JobTask, Kind, LockAnswer,
-    Once, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, lock,
+    Access, Attr, Dirent, Error, ExtentMap, Fabric, FileLock, IdempotencyKey, Ino, Job, JobId, JobTask, Kind,
+    LockOutcome, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, lock,
 };
 
-use super::{Client, Gets, Opens, answer, unexpected};
-use crate::kept::Question;
-use crate::message::{Answer, Request};
+use super::{Client, OpenFileCount, ResponsePayload, answer, unexpected};
+use crate::message::{MountRequest, MountResponse};
+use crate::metadata_cache::MetadataCacheKey;
 
 impl Fabric for Client {
     fn propose(&self, op: Op) -> Result<Reply> {
         self.propose_with(op, None).map(|changed| changed.reply)
     }
 
-    fn propose_in(&self, op: Op, _once: Option<Once>, dir: Ino, opens: Option<Access>) -> Result<Changed> {
+    fn propose_in(
+        &self,
+        op: Op,
+        _once: Option<IdempotencyKey>,
+        dir: Ino,
+        opens: Option<Access>,
+    ) -> Result<DirOpReply> {
         self.propose_with(op, Some((dir, opens)))
     }
 
     fn sync(&self) -> Result<()> {
-        self.ask(&Request::Sync).map(drop)
+        self.call(&MountRequest::Sync).map(drop)
     }
 
     fn report_loss(&self, ino: Ino, reason: &str) -> Option<String> {
-        let report = || answer!(Bytes, self.ask_once(&Request::ReportLoss(ino, reason.to_owned())));
+        let report = || answer!(Bytes, self.call_once(&MountRequest::ReportLoss(ino, reason.to_owned())));
         let path = report();
         let unreported = path
             .as_ref()
@@ -39,33 +45,33 @@ impl Fabric for Client {
     }
 
     fn is_unchanged_since(&self, fenced: SessionId, ino: Ino) -> Result<bool> {
-        self.is_allowed(&Request::UnchangedSince(fenced, ino))
+        self.is_allowed(&MountRequest::UnchangedSince(fenced, ino))
     }
 
     fn usage(&self) -> Result<SpaceUsage> {
-        answer!(Usage, self.ask(&Request::Usage))
+        answer!(Usage, self.call(&MountRequest::Usage))
     }
 
     fn shared(&self) -> bool {
         true
     }
 
-    fn on_unkept(&self, hear: Option<Unkept>) {
-        self.keeping.on_unkept(hear);
+    fn on_read_lease_end(&self, callback: Option<OnReadLeaseEnd>) {
+        self.metadata_cache.on_read_lease_end(callback);
     }
 
-    fn while_kept(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
-        if self.keeping.with(|kept, now| kept.lacks_only_attr(now, attr)) {
+    fn with_read_lease(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
+        if self.metadata_cache.with(|cache, now| cache.needs_attr_fetch(now, attr)) {
             // Fetch the attributes into the cache. If that fails, `act` is simply not called.
-            drop(self.ask(&Request::Attr(attr.ino)));
+            drop(self.call(&MountRequest::Attr(attr.ino)));
         }
-        self.keeping.while_kept(attr, act);
+        self.metadata_cache.with_read_lease(attr, act);
     }
 }
 
 impl fabric::Files for Client {
     fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attr> {
-        self.attributes(&Request::Lookup(parent, name.to_vec()))
+        self.attributes(&MountRequest::Lookup(parent, name.to_vec()))
     }
 
     fn reopened(&self) {
@@ -73,48 +79,48 @@ impl fabric::Files for Client {
     }
 
     fn attr(&self, ino: Ino) -> Result<Attr> {
-        self.attributes(&Request::Attr(ino))
+        self.attributes(&MountRequest::Attr(ino))
     }
 
     fn parent(&self, dir: Ino) -> Result<Ino> {
-        answer!(Ino, self.ask(&Request::Parent(dir)))
+        answer!(Ino, self.call(&MountRequest::Parent(dir)))
     }
 
     fn list(&self, dir: Ino, after: u64, max: usize) -> Result<Vec<Dirent>> {
         let max = u32::try_from(max).unwrap_or(u32::MAX);
-        answer!(Entries, self.ask(&Request::List { dir, after, max }))
+        answer!(Entries, self.call(&MountRequest::List { dir, after, max }))
     }
 
     fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
-        self.bytes(&Request::Readlink(ino))
+        self.bytes(&MountRequest::Readlink(ino))
     }
 
     fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
-        self.bytes(&Request::Xattr(ino, name.to_vec()))
+        self.bytes(&MountRequest::Xattr(ino, name.to_vec()))
     }
 
     fn xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
-        answer!(Names, self.ask(&Request::Xattrs(ino)))
+        answer!(Names, self.call(&MountRequest::Xattrs(ino)))
     }
 
     fn policy(&self, ino: Ino) -> Result<Policy> {
-        answer!(Policy, self.ask(&Request::Policy(ino)))
+        answer!(Policy, self.call(&MountRequest::Policy(ino)))
     }
 
     fn sharing(&self, ino: Ino) -> Result<Sharing> {
-        answer!(Sharing, self.ask(&Request::Sharing(ino)))
+        answer!(Sharing, self.call(&MountRequest::Sharing(ino)))
     }
 
     fn sharing_in(&self, dir: Ino) -> Result<Sharing> {
-        answer!(Sharing, self.ask_as(&Request::Sharing(dir), Question::sharing_in(dir)))
+        answer!(Sharing, self.call_cached(&MountRequest::Sharing(dir), MetadataCacheKey::sharing_in(dir)))
     }
 
     fn extents(&self, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {
-        answer!(Extents, self.ask(&Request::Extents { ino, off, len }))
+        answer!(Extents, self.call(&MountRequest::Extents { ino, off, len }))
     }
 
     fn snapshots(&self) -> Result<Vec<Snapshot>> {
-        answer!(Snapshots, self.ask(&Request::Snapshots))
+        answer!(Snapshots, self.call(&MountRequest::Snapshots))
     }
 
     fn open(&self, ino: Ino, access: Access) -> Result<Attr> {
@@ -128,36 +134,38 @@ impl fabric::Files for Client {
 
 impl fabric::Stripes for Client {
     fn reserve(&self, ino: Ino, bytes: u64, grows: u64) -> Result<()> {
-        self.reserve_room(ino, bytes, grows)
+        self.reserve_space(ino, bytes, grows)
     }
 
     fn release(&self, ino: Ino, bytes: u64) {
-        self.release_room(ino, bytes);
+        self.release_space(ino, bytes);
     }
 
     fn write_stripe(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
-        if let Ok(stripe) = self.scatter(policy, data) {
+        if let Ok(stripe) = self.write_direct(policy, data) {
             return Ok(stripe);
         }
-        let request = Request::WriteStripe(policy);
-        answer!(Stripe, self.exchange(&request, data, &mut Gets::default(), self.options.patience))
+        let request = MountRequest::WriteStripe(policy);
+        answer!(Stripe, self.exchange(&request, data, &mut ResponsePayload::default(), self.options.timeout))
     }
 
     fn drop_stripe(&self, stripe: StripeId) {
         // If the request fails, the leader discards the uncommitted stripe after a timeout.
-        drop(self.ask_once(&Request::DropStripe(stripe)));
+        drop(self.call_once(&MountRequest::DropStripe(stripe)));
     }
 
     fn read_stripe(&self, stripe: StripeId, at: u64, out: &mut [u8]) -> Result<()> {
-        if self.gather(stripe, at as usize, out).is_ok() {
+        if self.read_direct(stripe, at as usize, out).is_ok() {
             return Ok(());
         }
         let len = u32::try_from(out.len()).map_err(|_| Error::new(Kind::Invalid, "read: too long"))?;
-        let (request, mut out) =
-            (Request::ReadStripe { stripe, at, len }, Gets { bytes: out, ..Gets::default() });
-        let read = self.exchange(&request, b"", &mut out, self.options.patience);
-        match read.inspect_err(|_| self.keeping.with(|kept, _| kept.forget_extents()))? {
-            Answer::Data => Ok(()),
+        let (request, mut out) = (
+            MountRequest::ReadStripe { stripe, at, len },
+            ResponsePayload { bytes: out, ..ResponsePayload::default() },
+        );
+        let read = self.exchange(&request, b"", &mut out, self.options.timeout);
+        match read.inspect_err(|_| self.metadata_cache.with(|cache, _| cache.invalidate_extents()))? {
+            MountResponse::Data => Ok(()),
             other => Err(unexpected(&other)),
         }
     }
@@ -165,69 +173,69 @@ impl fabric::Stripes for Client {
 
 impl fabric::Locks for Client {
     fn test_lock(&self, ino: Ino, lock: &FileLock) -> Result<Option<FileLock>> {
-        answer!(Lock, self.ask(&Request::TestLock(ino, *lock)))
+        answer!(Lock, self.call(&MountRequest::TestLock(ino, *lock)))
     }
 
-    fn set_lock(&self, ino: Ino, wanted: &FileLock, wait: Option<u64>) -> Result<LockAnswer> {
+    fn set_lock(&self, ino: Ino, wanted: &FileLock, wait: Option<u64>) -> Result<LockOutcome> {
         // Record an unlock locally first, so that the range is not restored on a new leader even if this
         // request fails.
         if wanted.kind.is_none() && !lock(&self.locks).release(ino, *wanted) {
-            return Ok(LockAnswer::Granted);
+            return Ok(LockOutcome::Granted);
         }
         if wanted.kind.is_some() && lock(&self.locks).is_suspended() {
-            return Ok(LockAnswer::Waiting);
+            return Ok(LockOutcome::Waiting);
         }
-        self.take_lock(&Request::SetLock(ino, *wanted, wait), ino, wanted)
+        self.take_lock(&MountRequest::SetLock(ino, *wanted, wait), ino, wanted)
     }
 
-    fn keep_lock(&self, ino: Ino, held: &FileLock) -> Result<LockAnswer> {
-        self.take_lock(&Request::KeepLock(ino, *held), ino, held)
+    fn restore_lock(&self, ino: Ino, held: &FileLock) -> Result<LockOutcome> {
+        self.take_lock(&MountRequest::RestoreLock(ino, *held), ino, held)
     }
 
     fn locks_held(&self, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
-        lock(&self.locks).of(ino, owner, flock)
+        lock(&self.locks).of_owner(ino, owner, flock)
     }
 
     fn suspend_session(&self) -> Option<SessionId> {
         self.suspend()
     }
 
-    fn reclaim_locks(&self, lose: fabric::LoseLocks<'_>) -> Result<()> {
+    fn reclaim_locks(&self, lose: fabric::OnLocksLost<'_>) -> Result<()> {
         self.reclaim(lose)
     }
 
     fn cancel_lock(&self, request: u64) -> Result<()> {
-        self.ask(&Request::CancelLock(request)).map(drop)
+        self.call(&MountRequest::CancelLock(request)).map(drop)
     }
 
     fn locks_changed(&self, seen: u64, wait: Duration) -> Result<u64> {
-        answer!(Count, self.ask(&Request::LocksChanged { seen, wait }))
+        answer!(Count, self.call(&MountRequest::LocksChanged { seen, wait }))
     }
 }
 
 impl Client {
     /// Sends a lock request, and records a granted lock so that it can be restored after a failover.
-    fn take_lock(&self, request: &Request, ino: Ino, wanted: &FileLock) -> Result<LockAnswer> {
-        let leased = *lock(&self.leased);
-        let ask = || answer!(LockSet, self.ask(request));
+    fn take_lock(&self, request: &MountRequest, ino: Ino, wanted: &FileLock) -> Result<LockOutcome> {
+        let leased = *lock(&self.leased_session);
+        let ask = || answer!(LockOutcome, self.call(request));
         let answer = match ask() {
             // The session was fenced. The mount retries a lock in its next session, and replays an unlock
             // after reclaiming its locks.
-            Err(e) if e.kind() == Kind::Fenced && matches!(request, Request::SetLock(..)) => {
-                return Ok(if wanted.kind.is_some() { LockAnswer::Waiting } else { LockAnswer::Granted });
+            Err(e) if e.kind() == Kind::Fenced && matches!(request, MountRequest::SetLock(..)) => {
+                return Ok(if wanted.kind.is_some() { LockOutcome::Waiting } else { LockOutcome::Granted });
             }
             answer => answer?,
         };
-        if answer == LockAnswer::Granted {
+        if answer == LockOutcome::Granted {
             lock(&self.locks).confirm(ino, wanted);
         }
-        if answer == LockAnswer::Granted && wanted.kind.is_some() {
+        if answer == LockOutcome::Granted && wanted.kind.is_some() {
             let mut locks = lock(&self.locks);
             // The session was lost while the response was in flight, so the granted lock is no longer valid.
-            if leased.is_some() && (leased != *lock(&self.leased) || locks.is_suspended()) {
-                return Ok(LockAnswer::Waiting);
+            if leased.is_some() && (leased != *lock(&self.leased_session) || locks.is_suspended()) {
+                return Ok(LockOutcome::Waiting);
             }
-            locks.note(ino, *wanted);
+            locks.record(ino, *wanted);
         }
         Ok(answer)
     }
@@ -235,54 +243,56 @@ impl Client {
 
 impl fabric::Jobs for Client {
     fn job(&self, id: JobId) -> Result<Job> {
-        answer!(Job, self.ask(&Request::Job(id)))
+        answer!(Job, self.call(&MountRequest::Job(id)))
     }
 
     fn job_spec(&self, id: JobId) -> Result<Vec<u8>> {
-        self.bytes(&Request::JobSpec(id))
+        self.bytes(&MountRequest::JobSpec(id))
     }
 
     fn job_tasks(&self, id: JobId, from: u32, max: usize) -> Result<Vec<JobTask>> {
         let max = u32::try_from(max).unwrap_or(u32::MAX);
-        answer!(JobTasks, self.ask(&Request::JobTasks(id, from, max)))
+        answer!(JobTasks, self.call(&MountRequest::JobTasks(id, from, max)))
     }
 
     fn job_why(&self, id: JobId) -> Result<String> {
-        String::from_utf8(self.bytes(&Request::JobWhy(id))?)
+        String::from_utf8(self.bytes(&MountRequest::JobWhy(id))?)
             .map_err(|_| Error::new(Kind::Io, "job: why: not UTF-8"))
     }
 
     fn job_of(&self, dir: Ino) -> Result<Option<JobId>> {
-        answer!(JobOf, self.ask(&Request::JobOf(dir)))
+        answer!(JobOf, self.call(&MountRequest::JobOf(dir)))
     }
 
     fn jobs_changed(&self, seen: u64, wait: Duration) -> Result<u64> {
-        answer!(Count, self.ask(&Request::JobsChanged { seen, wait }))
+        answer!(Count, self.call(&MountRequest::JobsChanged { seen, wait }))
     }
 }
 
-impl fabric::Copies for Client {
+impl fabric::SealedCacheAccess for Client {
     fn seal(&self, ino: Ino) -> Option<Seal> {
-        lock(&self.held).get(&(ino, Access::Read))?.seal
+        lock(&self.open_files).get(&(ino, Access::Read))?.seal
     }
 
-    fn want_copy(&self, ino: Ino) {
+    fn prefetch_sealed(&self, ino: Ino) {
         // The request is only a hint. If it fails, the file's second open triggers the caching.
-        drop(self.ask_once(&Request::WantCopy(ino)));
+        drop(self.call_once(&MountRequest::PrefetchSealed(ino)));
     }
 
-    fn lend_copy(&self, ino: Ino) -> Option<File> {
-        let term = lock(&self.session).map(|had| had.term)?;
-        lock(&self.held).entry((ino, Access::Read)).and_modify(|open| open.asked = true);
+    fn borrow_cached(&self, ino: Ino) -> Option<File> {
+        let term = lock(&self.session).map(|session| session.term)?;
+        lock(&self.open_files).entry((ino, Access::Read)).and_modify(|open| open.cache_requested = true);
         // Record the borrowed copy before requesting it, so that a new leader learns of it if a failover
         // happens meanwhile.
         if !lock(&self.loans).begin(ino, term) {
             return None;
         }
-        let mut out = Gets::default();
-        let file = match self.exchange(&Request::LendCopy(ino), b"", &mut out, Duration::ZERO) {
-            Ok(Answer::Copy(true)) => out.file.map(File::from),
-            Ok(Answer::Near(seal)) => self.copies.whole(seal).inspect(|_| lock(&self.loans).note_near(seal)),
+        let mut out = ResponsePayload::default();
+        let file = match self.exchange(&MountRequest::BorrowCached(ino), b"", &mut out, Duration::ZERO) {
+            Ok(MountResponse::CachedFile(true)) => out.file.map(File::from),
+            Ok(MountResponse::LocalCache(seal)) => {
+                self.sealed_cache.open_complete(seal).inspect(|_| lock(&self.loans).mark_local(seal))
+            }
             _ => None,
         };
         if file.is_none() {
@@ -291,33 +301,34 @@ impl fabric::Copies for Client {
         file
     }
 
-    fn read_copy(&self, ino: Ino, off: u64, out: &mut [u8]) -> bool {
-        let asked = |open: &mut Opens| Some((open.seal?, std::mem::replace(&mut open.asked, true)));
-        let known = lock(&self.held).get_mut(&(ino, Access::Read)).and_then(asked);
+    fn read_cached(&self, ino: Ino, off: u64, out: &mut [u8]) -> bool {
+        let asked =
+            |open: &mut OpenFileCount| Some((open.seal?, std::mem::replace(&mut open.cache_requested, true)));
+        let known = lock(&self.open_files).get_mut(&(ino, Access::Read)).and_then(asked);
         // Skip files in snapshots. They carry the live file's seal, but having them open does not prevent the
         // live file from being unsealed.
-        let known = known.filter(|(seal, _)| seal.ino == ino && self.copies.may_be());
+        let known = known.filter(|(seal, _)| seal.ino == ino && self.sealed_cache.is_enabled());
         let Some((seal, asked)) = known else { return false };
         if !asked {
             // Without FUSE passthrough no cached copy has been requested yet. Request one, so that the leader
             // knows that this machine reads the file.
-            drop(self.ask_once(&Request::LendCopy(ino)));
+            drop(self.call_once(&MountRequest::BorrowCached(ino)));
         }
-        let read = self.copies.read(seal, off, out);
+        let read = self.sealed_cache.read(seal, off, out);
         // Discard the result if the file was closed during the read, or if its seal changed with a new
         // session.
         let is_same = self.seal(ino) == Some(seal);
         if !is_same {
-            self.copies.close(seal);
+            self.sealed_cache.close(seal);
         }
         read && is_same
     }
 
-    fn return_copy(&self, ino: Ino) {
-        let travelled = lock(&self.loans).end(ino);
-        if travelled {
+    fn return_cached(&self, ino: Ino) {
+        let is_from_server = lock(&self.loans).end(ino);
+        if is_from_server {
             // Ignore a failure: a new server is told only about the copies that are still borrowed.
-            drop(self.ask_once(&Request::ReturnCopy(ino)));
+            drop(self.call_once(&MountRequest::ReturnCached(ino)));
         }
     }
 }

@@ -30,7 +30,7 @@ impl Client {
     }
 
     /// Records a failed attempt to reach the leader. `attempt` is the time at which the attempt started.
-    pub(super) fn leader_missed(&self, attempt: Instant) {
+    pub(super) fn leader_unreachable(&self, attempt: Instant) {
         let since = *lock(&self.outage).since.get_or_insert(attempt);
         if since.elapsed() > detection_time(IN_FLIGHT_WAIT) {
             // A network partition produces no socket error. Close the connections so that their requests
@@ -40,7 +40,7 @@ impl Client {
     }
 
     /// Whether the calling thread's request should fail before its timeout.
-    pub(super) fn gives_up(&self) -> bool {
+    pub(super) fn should_give_up(&self) -> bool {
         let Outage { since: Some(since), stopping_since } = *lock(&self.outage) else { return false };
         stopping_since.is_some_and(|stopping| stopping.max(since).elapsed() > STOPPING_WAIT)
             || caller::is_abandoned(since.elapsed())

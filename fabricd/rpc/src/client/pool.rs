@@ -7,108 +7,111 @@ use std::time::{Duration, Instant};
 use kos_types::{Error, Kind, Result, lock};
 
 use super::Client;
-use crate::limits::{ANSWER_DEADLINE, CLIENT_CONNECTIONS_MAX, FRAME_DEADLINE};
-use crate::message::Claim;
+use crate::limits::{CLIENT_CONNECTIONS_MAX, FRAME_DEADLINE, RESPONSE_DEADLINE};
+use crate::message::SessionClaim;
 use crate::stream::Stream;
 
 /// A request that waits for a connection checks this often whether it should give up.
-const RECHECK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(super) struct Pool {
+pub(super) struct ConnectionPool {
     idle: Vec<Connection>,
     /// The connections in use, keyed by connection ID, each with its server's term.
-    asked: BTreeMap<u64, (u64, Stream)>,
+    in_use: BTreeMap<u64, (u64, Stream)>,
     /// The total number of connections, idle or in use.
     open: usize,
     /// The most recently assigned connection ID.
-    pub(super) last: u64,
+    pub(super) last_id: u64,
     /// The IDs of broken connections that have not yet been reported to the server.
-    pub(super) lost: Vec<u64>,
+    pub(super) broken: Vec<u64>,
     /// Connections with IDs up to this value are not reused. Only the handshake of a newer connection tells
     /// the server about a broken connection or a new session.
-    told_after: u64,
+    retired_up_to: u64,
     /// The ID of the latest lease connection.
-    pub(super) leases: u64,
+    pub(super) lease_connection: u64,
 }
 
 pub(crate) struct Connection {
     pub(crate) stream: Stream,
     /// The session that this connection belongs to.
-    pub(crate) claim: Claim,
+    pub(crate) claim: SessionClaim,
     /// The term of the connected leader.
     pub(crate) term: u64,
-    pub(crate) number: u64,
+    pub(crate) id: u64,
     /// True if requests on this connection carry the client's send time.
-    pub(super) takes_clock: bool,
-    pub(super) since: Instant,
+    pub(super) sends_clock: bool,
+    pub(super) idle_since: Instant,
 }
 
 impl Client {
-    pub(super) fn hang_up(&self) {
+    pub(super) fn close_connections(&self) {
         let mut pool = lock(&self.pool);
         // Also close the connections in use, when they return to the pool.
-        pool.told_after = pool.last;
+        pool.retired_up_to = pool.last_id;
         pool.close_idle(|_| true);
     }
 
     /// Records a broken connection. Requests sent on it may still be in transit, so the next handshake tells
     /// the server to ignore them before anything is retried.
-    pub(crate) fn lose(&self, number: u64) {
+    pub(crate) fn mark_broken(&self, number: u64) {
         let mut pool = lock(&self.pool);
-        pool.lost.push(number);
-        pool.told_after = pool.last;
+        pool.broken.push(number);
+        pool.retired_up_to = pool.last_id;
         // The idle connections to the same server are probably broken too, and are cheap to reopen.
         pool.close_idle(|_| true);
     }
 
     /// Closes connections that have been idle for a while, so that a server can support many idle mounts.
-    pub(crate) fn tidy(&self) {
-        lock(&self.pool).close_idle(|connection| connection.since.elapsed() > FRAME_DEADLINE);
-        self.nodes.tidy();
+    pub(crate) fn close_idle_connections(&self) {
+        lock(&self.pool).close_idle(|connection| connection.idle_since.elapsed() > FRAME_DEADLINE);
+        self.nodes.close_idle();
     }
 
-    pub(super) fn lend(&self, until: Instant) -> Result<Lent<'_>> {
+    pub(super) fn checkout(&self, until: Instant) -> Result<PooledConnection<'_>> {
         let mut pool = lock(&self.pool);
         loop {
             if let Some(connection) = pool.idle.pop() {
-                return Ok(pool.lend(self, connection));
+                return Ok(pool.checkout(self, connection));
             }
             if pool.open < CLIENT_CONNECTIONS_MAX {
                 pool.open += 1;
                 break;
             }
-            if Instant::now() > until + ANSWER_DEADLINE || self.gives_up() {
+            if Instant::now() > until + RESPONSE_DEADLINE || self.should_give_up() {
                 return Err(Error::new(Kind::TimedOut, "rpc: every connection is in use"));
             }
-            pool = self.returned.wait_timeout(pool, RECHECK).unwrap_or_else(PoisonError::into_inner).0;
+            pool = self.returned.wait_timeout(pool, POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
         }
         drop(pool);
         let connection = self.connect_until(until).inspect_err(|_| {
             lock(&self.pool).open -= 1;
             self.returned.notify_one();
         })?;
-        Ok(lock(&self.pool).lend(self, connection))
+        Ok(lock(&self.pool).checkout(self, connection))
     }
 }
 
-impl Pool {
+impl ConnectionPool {
     /// Returns the IDs of all connections on which a message could still reach the server.
     pub(super) fn all(&self) -> Vec<u64> {
-        let idle = self.idle.iter().map(|connection| connection.number);
-        idle.chain(self.asked.keys().copied()).chain(self.lost.clone()).chain([self.leases]).collect()
+        let idle = self.idle.iter().map(|connection| connection.id);
+        idle.chain(self.in_use.keys().copied())
+            .chain(self.broken.clone())
+            .chain([self.lease_connection])
+            .collect()
     }
 
-    fn lend<'a>(&mut self, client: &'a Client, connection: Connection) -> Lent<'a> {
-        let number = connection.number;
-        self.asked.insert(number, (connection.term, connection.stream.clone()));
-        Lent { client, number, connection: Some(connection) }
+    fn checkout<'a>(&mut self, client: &'a Client, connection: Connection) -> PooledConnection<'a> {
+        let number = connection.id;
+        self.in_use.insert(number, (connection.term, connection.stream.clone()));
+        PooledConnection { client, id: number, connection: Some(connection) }
     }
 
     /// Shuts down the connections in use whose leader term matches the predicate `which`. A server that has
     /// lost power would never close them itself.
     pub(super) fn end_in_flight(&self, which: impl Fn(u64) -> bool) {
-        for (_, stream) in self.asked.values().filter(|(term, _)| which(*term)) {
+        for (_, stream) in self.in_use.values().filter(|(term, _)| which(*term)) {
             // The socket may already be closed.
             drop(stream.shutdown(std::net::Shutdown::Both));
         }
@@ -122,28 +125,29 @@ impl Pool {
 }
 
 /// A connection borrowed from the pool. Dropping it closes the connection.
-pub(super) struct Lent<'a> {
+pub(super) struct PooledConnection<'a> {
     client: &'a Client,
-    number: u64,
+    id: u64,
     pub(super) connection: Option<Connection>,
 }
 
-impl Lent<'_> {
+impl PooledConnection<'_> {
     /// Returns a healthy connection to the pool for reuse.
-    pub(super) fn give_back(mut self) {
+    pub(super) fn return_to_pool(mut self) {
         let connection = self.connection.take();
         let mut pool = lock(&self.client.pool);
-        let connection = connection.filter(|connection| connection.number > pool.told_after);
+        let connection = connection.filter(|connection| connection.id > pool.retired_up_to);
         pool.open += usize::from(connection.is_some());
-        pool.idle.extend(connection.map(|connection| Connection { since: Instant::now(), ..connection }));
+        pool.idle
+            .extend(connection.map(|connection| Connection { idle_since: Instant::now(), ..connection }));
     }
 }
 
-impl Drop for Lent<'_> {
+impl Drop for PooledConnection<'_> {
     fn drop(&mut self) {
         let mut pool = lock(&self.client.pool);
         pool.open -= 1;
-        pool.asked.remove(&self.number);
+        pool.in_use.remove(&self.id);
         drop(pool);
         self.client.returned.notify_one();
     }

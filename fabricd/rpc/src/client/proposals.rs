@@ -3,69 +3,69 @@
 
 use std::collections::BTreeSet;
 
-use kos_types::fabric::Changed;
+use kos_types::fabric::DirOpReply;
 use kos_types::{Access, Ino, Kind, Op, Reply, Result, lock};
 
 use super::{Client, answer, unexpected};
-use crate::message::{Answer, Request};
+use crate::message::{MountRequest, MountResponse};
 
 /// Tracks the sequence numbers of this client's metadata changes, which start at 1.
 #[derive(Default)]
 pub(super) struct Proposals {
     pub(super) last: u64,
     /// The sequence numbers that are still waiting for a response.
-    waiting: BTreeSet<u64>,
-    /// The term of a leader that was found not to support [`Request::ProposeIn`].
-    earlier: Option<u64>,
+    in_flight: BTreeSet<u64>,
+    /// The term of a leader that was found not to support [`MountRequest::ProposeIn`].
+    legacy_leader_term: Option<u64>,
 }
 
 impl Client {
     /// Proposes a metadata change. For a directory operation, `with` gives the directory whose attributes
     /// should be returned, and the mode in which to open a created file.
-    pub(super) fn propose_with(&self, op: Op, with: Option<(Ino, Option<Access>)>) -> Result<Changed> {
-        let term = lock(&self.session).map(|had| had.term);
+    pub(super) fn propose_with(&self, op: Op, with: Option<(Ino, Option<Access>)>) -> Result<DirOpReply> {
+        let term = lock(&self.session).map(|session| session.term);
         let (numbers, with) = {
             let mut proposals = lock(&self.proposals);
             proposals.last += 1;
             let seq = proposals.last;
-            proposals.waiting.insert(seq);
-            let answered = proposals.waiting.first().map_or(0, |first| first - 1);
-            ((seq, answered), with.filter(|_| proposals.earlier != term))
+            proposals.in_flight.insert(seq);
+            let answered = proposals.in_flight.first().map_or(0, |first| first - 1);
+            ((seq, answered), with.filter(|_| proposals.legacy_leader_term != term))
         };
-        let makes = matches!(op, Op::Create { .. });
+        let is_create = matches!(op, Op::Create { .. });
         let changed = match with {
-            Some(with) => self.ask_with(numbers, op, with, term),
-            None => self.ask_alone(numbers, op),
+            Some(with) => self.send_propose_in(numbers, op, with, term),
+            None => self.send_propose(numbers, op),
         };
         // The proposal has been answered or abandoned, so it will not be retried.
-        lock(&self.proposals).waiting.remove(&numbers.0);
-        if let (true, Ok(Changed { reply: Reply::Attr(made), .. })) = (makes, &changed) {
-            self.keeping.with(|kept, now| kept.made(now, made.ino));
+        lock(&self.proposals).in_flight.remove(&numbers.0);
+        if let (true, Ok(DirOpReply { reply: Reply::Attr(created), .. })) = (is_create, &changed) {
+            self.metadata_cache.with(|cache, now| cache.mark_created(now, created.ino));
         }
         changed
     }
 
-    fn ask_alone(&self, (seq, answered): (u64, u64), op: Op) -> Result<Changed> {
-        answer!(Reply, self.ask(&Request::Propose { seq, answered, op })).map(Changed::from)
+    fn send_propose(&self, (seq, answered): (u64, u64), op: Op) -> Result<DirOpReply> {
+        answer!(Reply, self.call(&MountRequest::Propose { seq, answered, op })).map(DirOpReply::from)
     }
 
-    fn ask_with(
+    fn send_propose_in(
         &self,
         (seq, answered): (u64, u64),
         op: Op,
         (dir, opens): (Ino, Option<Access>),
         term: Option<u64>,
-    ) -> Result<Changed> {
-        match self.ask(&Request::ProposeIn { seq, answered, op: op.clone(), dir, opens }) {
+    ) -> Result<DirOpReply> {
+        match self.call(&MountRequest::ProposeIn { seq, answered, op: op.clone(), dir, opens }) {
             // An older leader rejects `ProposeIn` as invalid, so fall back to `Propose`. If the operation
             // itself is invalid, it fails again.
-            Err(e) if e.kind() == Kind::Invalid => {
-                self.ask_alone((seq, answered), op).inspect(|_| lock(&self.proposals).earlier = term)
-            }
-            said => {
-                let changed: Changed = *answer!(Changed, said)?;
-                if let Some((made, access)) = changed.opened.as_ref().zip(opens) {
-                    lock(&self.held).entry((made.ino, access)).or_default().times += 1;
+            Err(e) if e.kind() == Kind::Invalid => self
+                .send_propose((seq, answered), op)
+                .inspect(|_| lock(&self.proposals).legacy_leader_term = term),
+            response => {
+                let changed: DirOpReply = *answer!(DirOp, response)?;
+                if let Some((created, access)) = changed.opened.as_ref().zip(opens) {
+                    lock(&self.open_files).entry((created.ino, access)).or_default().count += 1;
                 }
                 Ok(changed)
             }

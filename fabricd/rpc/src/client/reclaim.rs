@@ -1,19 +1,19 @@
 //! Client-side recovery after a session was fenced. The client suspends its locks, and then asks the leader
 //! whether it can reclaim them and whether the files with buffered writes are unchanged.
 
-use kos_types::fabric::LoseLocks;
+use kos_types::fabric::OnLocksLost;
 use kos_types::{Error, Kind, Op, Result, SessionId, lock};
 
 use super::{Client, answer, unexpected};
-use crate::limits::LOCKS_TOLD_MAX;
-use crate::message::{Answer, Claim, Request};
+use crate::limits::LOCKS_PER_MESSAGE_MAX;
+use crate::message::{MountRequest, MountResponse, SessionClaim};
 
 impl Client {
     /// Stops everything that needs the lost session's leases or locks. Returns that session, if this process had one.
     pub(super) fn suspend(&self) -> Option<SessionId> {
         let mut locks = lock(&self.locks);
         // Session 0 never belongs to a client, so setting it blocks all requests that need leases.
-        let lost = lock(&self.leased).replace(SessionId::default());
+        let lost = lock(&self.leased_session).replace(SessionId::default());
         let lost = lost.filter(|lost| *lost != SessionId::default());
         let fenced = lost.or_else(|| locks.fenced());
         locks.suspend(lost);
@@ -25,25 +25,25 @@ impl Client {
 
     /// Reclaims either all or none of the suspended locks. Calls `lose` with the locks if they cannot be
     /// reclaimed.
-    pub(super) fn reclaim(&self, lose: LoseLocks<'_>) -> Result<()> {
+    pub(super) fn reclaim(&self, lose: OnLocksLost<'_>) -> Result<()> {
         let (fenced, locks) = {
             let held = lock(&self.locks);
             (held.fenced(), held.suspended().to_vec())
         };
-        let is_back = match fenced {
+        let is_reclaimed = match fenced {
             _ if locks.is_empty() => true,
-            Some(fenced) if locks.len() <= LOCKS_TOLD_MAX => {
-                self.is_allowed(&Request::ReclaimLocks(fenced, locks))?
+            Some(fenced) if locks.len() <= LOCKS_PER_MESSAGE_MAX => {
+                self.is_allowed(&MountRequest::ReclaimLocks(fenced, locks))?
             }
             _ => false,
         };
-        let (lost, released) = lock(&self.locks).resume(is_back);
+        let (lost, released) = lock(&self.locks).resume(is_reclaimed);
         if !lost.is_empty() {
             lose(&lost);
         }
         // New locks wait until these releases are done, because a late release could remove a new lock of the same owner.
         let sent = released.into_iter().try_for_each(|(ino, range)| {
-            answer!(LockSet, self.ask(&Request::SetLock(ino, range, None))).map(drop)
+            answer!(LockOutcome, self.call(&MountRequest::SetLock(ino, range, None))).map(drop)
         });
         // The caller leaves this session after an error, which releases the locks that were just reclaimed.
         sent.inspect_err(|_| lock(&self.locks).suspend(None))?;
@@ -53,17 +53,21 @@ impl Client {
 
     /// Determines the outcome of a proposal that got no response before its session was fenced. The error
     /// `Fenced` means that the caller may retry the operation under new leases.
-    pub(super) fn answer_across_fence(&self, request: &Request, fenced: Claim) -> Result<Answer> {
+    pub(super) fn resolve_fenced_proposal(
+        &self,
+        request: &MountRequest,
+        fenced: SessionClaim,
+    ) -> Result<MountResponse> {
         let not_applied = || Error::new(Kind::Fenced, "the session ended before the request took effect");
         let seq = match request {
-            Request::Propose { seq, .. } | Request::ProposeIn { seq, .. } => *seq,
+            MountRequest::Propose { seq, .. } | MountRequest::ProposeIn { seq, .. } => *seq,
             _ => return Err(Error::new(Kind::Invalid, "rpc: the request is not a proposal")),
         };
-        match self.ask(&Request::OutcomeOfFenced(fenced, seq)) {
-            Ok(Answer::Reply(reply)) if matches!(request, Request::ProposeIn { .. }) => {
-                Ok(Answer::Changed(Box::new(reply.into())))
+        match self.call(&MountRequest::OutcomeOfFenced(fenced, seq)) {
+            Ok(MountResponse::Reply(reply)) if matches!(request, MountRequest::ProposeIn { .. }) => {
+                Ok(MountResponse::DirOp(Box::new(reply.into())))
             }
-            Ok(Answer::Done) => Err(not_applied()),
+            Ok(MountResponse::Done) => Err(not_applied()),
             Ok(answer) => Ok(answer),
             // A commit of data is safe to retry, because the mount first checks that the file is unchanged. A
             // commit that punches holes has no such check.
@@ -79,8 +83,8 @@ impl Client {
 
     /// Sends a yes-or-no reclaim request. A leader of protocol version 1 rejects the request as invalid,
     /// which counts as no.
-    pub(super) fn is_allowed(&self, request: &Request) -> Result<bool> {
-        let ask = || answer!(Allowed, self.ask(request));
+    pub(super) fn is_allowed(&self, request: &MountRequest) -> Result<bool> {
+        let ask = || answer!(Allowed, self.call(request));
         match ask() {
             Err(e) if e.kind() == Kind::Invalid => Ok(false),
             answer => answer,

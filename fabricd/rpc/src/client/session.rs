@@ -6,27 +6,27 @@ use std::sync::PoisonError;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_types::{Error, Kind, LockAnswer, Result, lock};
+use kos_types::{Error, Kind, LockOutcome, Result, lock};
 use serde::{Deserialize, Serialize};
 
-use super::{Client, Connection, Gets, Lost, away, talk};
+use super::{Client, Connection, ResponsePayload, TransportError, round_trip, unreachable_error};
 use crate::address::Address;
 use crate::frame;
-use crate::greeting::{self, Greeting, Speech};
-use crate::leases::refused;
-use crate::limits::{ANSWER_DEADLINE, FRAME_DEADLINE, LOCKS_TOLD_MAX, MOUNT_VERSION};
-use crate::message::{Answer, Claim, ClientId, Hello, Request, Welcome, decode, encode};
+use crate::leases::unexpected_lease_response;
+use crate::limits::{FRAME_DEADLINE, LOCKS_PER_MESSAGE_MAX, MOUNT_VERSION, RESPONSE_DEADLINE};
+use crate::message::{ClientId, Hello, MountRequest, MountResponse, SessionClaim, Welcome, decode, encode};
+use crate::preamble::{self, ClientProtocol, Preamble};
 use crate::stream::Stream;
 
 /// The delay between connection attempts.
-const CONNECT_PAUSE: Duration = Duration::from_millis(50);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long a new connection waits for the session's first connection to start restoring the open files.
-const FIRST_LIMIT: Duration = Duration::from_millis(200);
+const RESTORE_START_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A session that a server has granted to this client.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Had {
-    pub(super) claim: Claim,
+pub(super) struct GrantedSession {
+    pub(super) claim: SessionClaim,
     /// The token with which a guest proves that it owns the session.
     proof: u128,
     /// The term of the leader that last confirmed the session.
@@ -35,71 +35,77 @@ pub(super) struct Had {
 
 /// Tracks which server has received this client's open files, locks and protocol version.
 #[derive(Default)]
-pub(super) struct Told {
+pub(super) struct ServerRegistration {
     /// The client ID and leader term for which the open files and locks were last restored.
     pub(super) server: Option<(ClientId, u64)>,
-    is_telling: bool,
+    is_restoring: bool,
     /// The term of the last server that was told this client's version, and whether it understood that.
     version: Option<(u64, bool)>,
 }
 
 /// Why a connection attempt failed, which determines whether to retry.
 #[derive(Debug)]
-pub enum Refused {
+pub enum ConnectError {
     /// No server is listening on the Unix socket. A server may start later.
-    Nobody(String),
+    NoServer(String),
     /// A temporary failure, such as an overloaded or unreachable server.
-    ForNow(String),
+    Temporary(String),
     /// A permanent failure, which a retry cannot fix.
-    ForGood(Error),
+    Permanent(Error),
 }
 
-impl Refused {
+impl ConnectError {
     /// Classifies a server's rejection as permanent or temporary.
-    pub(crate) fn of(kind: Kind, why: String) -> Self {
+    pub(crate) fn from_rejection(kind: Kind, why: String) -> Self {
         match kind {
-            Kind::NotPermitted | Kind::Invalid => Self::ForGood(Error::new(kind, why)),
-            _ => Self::ForNow(why),
+            Kind::NotPermitted | Kind::Invalid => Self::Permanent(Error::new(kind, why)),
+            _ => Self::Temporary(why),
         }
     }
 
     /// Classifies a network error. A TLS failure is permanent, and any other error is temporary.
-    pub(crate) fn by_network(e: &io::Error) -> Self {
+    pub(crate) fn from_network_error(e: &io::Error) -> Self {
         if e.kind() == ErrorKind::InvalidData {
             let what = format!(
                 "this machine and the server are not in the same cluster ({e}); run `kos join` to join it"
             );
-            return Self::ForGood(Error::new(Kind::NotPermitted, what));
+            return Self::Permanent(Error::new(Kind::NotPermitted, what));
         }
-        Self::ForNow(e.to_string())
+        Self::Temporary(e.to_string())
     }
 }
 
-/// Connects, exchanges protocol preambles and sends the first message. `patience` becomes the read timeout.
+/// Connects, exchanges protocol preambles and sends the first message. `timeout` becomes the read timeout.
 /// The result of the send is returned separately, because an overloaded server rejects a client without
 /// reading, and its rejection should still be read.
 pub(crate) fn open<M: Serialize>(
     server: &Address,
-    (speech, first): (Speech, &M),
-    patience: Duration,
-) -> std::result::Result<(Stream, io::Result<()>), Refused> {
+    (protocol, first): (ClientProtocol, &M),
+    timeout: Duration,
+) -> std::result::Result<(Stream, io::Result<()>), ConnectError> {
     let stream = server.connect()?;
-    let for_now = |e: io::Error| {
-        if stream.is_remote() { Refused::by_network(&e) } else { Refused::ForNow(e.to_string()) }
+    let temporary = |e: io::Error| {
+        if stream.is_remote() {
+            ConnectError::from_network_error(&e)
+        } else {
+            ConnectError::Temporary(e.to_string())
+        }
     };
-    stream.set_read_timeout(Some(patience)).map_err(for_now)?;
-    let first = encode(first).map_err(Refused::ForGood)?;
-    let said = greeting::send(&stream, speech).and_then(|()| frame::send(&stream, &first, b""));
-    match greeting::receive(&stream, Instant::now() + FRAME_DEADLINE).map_err(for_now)? {
-        Greeting::Known(heard) if heard == speech => Ok((stream, said)),
+    stream.set_read_timeout(Some(timeout)).map_err(temporary)?;
+    let first = encode(first).map_err(ConnectError::Permanent)?;
+    let sent = preamble::send(&stream, protocol).and_then(|()| frame::send(&stream, &first, b""));
+    match preamble::receive(&stream, Instant::now() + FRAME_DEADLINE).map_err(temporary)? {
+        Preamble::Compatible(peer_protocol) if peer_protocol == protocol => Ok((stream, sent)),
         // An overloaded server rejects the connection without reading which protocol the client wants.
-        Greeting::Known(_) => Err(Refused::ForNow("the server is not accepting connections now".to_owned())),
-        Greeting::Other(how) => {
+        Preamble::Compatible(_) => {
+            Err(ConnectError::Temporary("the server is not accepting connections now".to_owned()))
+        }
+        Preamble::Incompatible(how) => {
             let why = format!(
                 "the daemon is incompatible with this program: {how}; install the same \
                  version of both, then unmount and mount again"
             );
-            Err(Refused::ForGood(Error::new(Kind::Io, why)))
+            Err(ConnectError::Permanent(Error::new(Kind::Io, why)))
         }
     }
 }
@@ -109,9 +115,9 @@ impl Client {
     ///
     /// # Errors
     /// `Io` if the client has no session.
-    pub fn session(&self) -> Result<(Claim, u64)> {
-        let had = lock(&self.session).map(|had| (had.claim, had.term));
-        had.ok_or_else(|| away("no session"))
+    pub fn session(&self) -> Result<(SessionClaim, u64)> {
+        let session = lock(&self.session).map(|session| (session.claim, session.term));
+        session.ok_or_else(|| unreachable_error("no session"))
     }
 
     /// Returns the current session and the leader's term, and marks the session as the holder of the mount's
@@ -119,33 +125,35 @@ impl Client {
     ///
     /// # Errors
     /// `Io` if the client has no session.
-    pub fn lease_session(&self) -> Result<(Claim, u64)> {
-        self.session().inspect(|(claim, _)| *lock(&self.leased) = Some(claim.session))
+    pub fn lease_session(&self) -> Result<(SessionClaim, u64)> {
+        self.session().inspect(|(claim, _)| *lock(&self.leased_session) = Some(claim.session))
     }
 
     /// Abandons the current session, with its leases and locks, and opens a new session.
     ///
     /// # Errors
     /// `Io` if the server is unreachable.
-    pub fn renew_session(&self) -> Result<()> {
-        *lock(&self.number) = new_number()?;
+    pub fn replace_session(&self) -> Result<()> {
+        *lock(&self.id) = new_client_id()?;
         *lock(&self.session) = None;
-        self.hang_up();
-        self.lend(Instant::now())?.give_back();
+        self.close_connections();
+        self.checkout(Instant::now())?.return_to_pool();
         Ok(())
     }
 
     /// Opens a connection and switches it to the lease protocol.
-    pub(crate) fn connect_for_leases(&self) -> std::result::Result<Connection, Refused> {
+    pub(crate) fn connect_for_leases(&self) -> std::result::Result<Connection, ConnectError> {
         let attempt = Instant::now();
-        let connection = self.connect_once().inspect_err(|_| self.leader_missed(attempt))?;
+        let connection = self.connect_once().inspect_err(|_| self.leader_unreachable(attempt))?;
         self.leader_reached();
-        lock(&self.pool).leases = connection.number;
-        let request = encode(&Request::Leases).map_err(Refused::ForGood)?;
-        match talk(&connection.stream, &request, b"", &mut Gets::default()) {
-            Ok(Ok(Answer::Done)) => Ok(connection),
-            Ok(other) => Err(Refused::ForGood(refused(&other))),
-            Err(Lost::Unsent(e) | Lost::Unanswered(e)) => Err(Refused::ForNow(e.to_string())),
+        lock(&self.pool).lease_connection = connection.id;
+        let request = encode(&MountRequest::Leases).map_err(ConnectError::Permanent)?;
+        match round_trip(&connection.stream, &request, b"", &mut ResponsePayload::default()) {
+            Ok(Ok(MountResponse::Done)) => Ok(connection),
+            Ok(other) => Err(ConnectError::Permanent(unexpected_lease_response(&other))),
+            Err(TransportError::Unsent(e) | TransportError::Unanswered(e)) => {
+                Err(ConnectError::Temporary(e.to_string()))
+            }
         }
     }
 
@@ -153,62 +161,63 @@ impl Client {
         loop {
             match self.connect_once() {
                 Ok(connection) => return Ok(connection),
-                Err(Refused::ForGood(e)) => return Err(e),
-                Err(Refused::Nobody(why) | Refused::ForNow(why))
-                    if Instant::now() + CONNECT_PAUSE > until || self.gives_up() =>
+                Err(ConnectError::Permanent(e)) => return Err(e),
+                Err(ConnectError::NoServer(why) | ConnectError::Temporary(why))
+                    if Instant::now() + CONNECT_RETRY_DELAY > until || self.should_give_up() =>
                 {
                     let server = &self.options.server;
-                    return Err(away(format!(
+                    return Err(unreachable_error(format!(
                         "no daemon answers at {server} ({why}); start it with `kos up`"
                     )));
                 }
-                Err(Refused::Nobody(_) | Refused::ForNow(_)) => thread::sleep(CONNECT_PAUSE),
+                Err(ConnectError::NoServer(_) | ConnectError::Temporary(_)) => {
+                    thread::sleep(CONNECT_RETRY_DELAY)
+                }
             }
         }
     }
 
-    fn connect_once(&self) -> std::result::Result<Connection, Refused> {
-        let for_now = |e: io::Error| Refused::ForNow(e.to_string());
-        let asked_as = *lock(&self.number);
+    fn connect_once(&self) -> std::result::Result<Connection, ConnectError> {
+        let temporary = |e: io::Error| ConnectError::Temporary(e.to_string());
+        let client_id = *lock(&self.id);
         let (number, lost) = {
             let mut pool = lock(&self.pool);
-            pool.last += 1;
-            (pool.last, pool.lost.clone())
+            pool.last_id += 1;
+            (pool.last_id, pool.broken.clone())
         };
         let hello = Hello {
-            client: asked_as,
-            number,
-            lost: lost.clone(),
-            claim: lock(&self.session).map(|had| (had.claim, had.proof)),
+            client: client_id,
+            connection_id: number,
+            broken_connections: lost.clone(),
+            claim: lock(&self.session).map(|session| (session.claim, session.proof)),
             lent: lock(&self.loans).all(),
-            locks: lock(&self.locks).all().into_iter().take(LOCKS_TOLD_MAX).collect(),
+            locks: lock(&self.locks).all().into_iter().take(LOCKS_PER_MESSAGE_MAX).collect(),
             dir: self.options.dir.clone(),
             source: self.options.source.clone(),
         };
-        let (stream, said) = open(&self.options.server, (Speech::Mount, &hello), ANSWER_DEADLINE)?;
+        let (stream, sent) = open(&self.options.server, (ClientProtocol::Mount, &hello), RESPONSE_DEADLINE)?;
         let mut message = Vec::new();
         let welcome = match frame::receive(&stream, &mut message) {
-            Ok(Some(_)) => {
-                decode::<std::result::Result<Welcome, (Kind, String)>>(&message).map_err(Refused::ForGood)?
-            }
-            Ok(None) => return Err(Refused::ForNow("the server closed the connection".to_owned())),
-            Err(e) => return Err(for_now(e)),
+            Ok(Some(_)) => decode::<std::result::Result<Welcome, (Kind, String)>>(&message)
+                .map_err(ConnectError::Permanent)?,
+            Ok(None) => return Err(ConnectError::Temporary("the server closed the connection".to_owned())),
+            Err(e) => return Err(temporary(e)),
         };
-        let welcome = welcome.map_err(|(kind, why)| Refused::of(kind, why))?;
-        said.map_err(for_now)?;
-        lock(&self.pool).lost.retain(|number| !lost.contains(number));
-        if *self.born.get_or_init(|| welcome.born) != welcome.born {
+        let welcome = welcome.map_err(|(kind, why)| ConnectError::from_rejection(kind, why))?;
+        sent.map_err(temporary)?;
+        lock(&self.pool).broken.retain(|number| !lost.contains(number));
+        if *self.root_btime.get_or_init(|| welcome.root_btime) != welcome.root_btime {
             let why = "the server now serves a different filesystem; unmount and mount again";
-            return Err(Refused::ForGood(Error::new(Kind::Io, why)));
+            return Err(ConnectError::Permanent(Error::new(Kind::Io, why)));
         }
         {
             // Do not adopt a session that another thread abandoned during the handshake.
-            let number = lock(&self.number);
-            if *number != asked_as {
-                return Err(Refused::ForNow("the session was abandoned".to_owned()));
+            let number = lock(&self.id);
+            if *number != client_id {
+                return Err(ConnectError::Temporary("the session was abandoned".to_owned()));
             }
             let Welcome { claim, proof, term, .. } = welcome;
-            let before = lock(&self.session).replace(Had { claim, proof, term });
+            let before = lock(&self.session).replace(GrantedSession { claim, proof, term });
             if before.is_some_and(|before| before.claim.session != claim.session) {
                 lock(&self.locks).suspend(None);
             }
@@ -216,113 +225,126 @@ impl Client {
                 lock(&self.pool).end_in_flight(|other| other != term);
                 // Drop the cache now. The lease connection may not have noticed the failover yet, and a
                 // leader of an older version applies changes without waiting for it.
-                self.keeping.with(|kept, _| kept.give_up());
+                self.metadata_cache.with(|cache, _| cache.disable());
             }
         }
-        if let Some(machine) = self.options.server.as_machine() {
-            machine.knows(welcome.nodes);
+        if let Some(locator) = self.options.server.locator() {
+            locator.set_nodes(welcome.nodes);
         }
-        if !welcome.kept {
-            lock(&self.loans).forgotten(welcome.term);
+        if !welcome.was_resumed {
+            lock(&self.loans).invalidate_other_terms(welcome.term);
         }
-        self.tell_what_is_open(&stream, (asked_as, welcome.term), welcome.fresh)?;
+        self.ensure_registered(&stream, (client_id, welcome.term), welcome.fresh)?;
         let (claim, term) = (welcome.claim, welcome.term);
-        let known = lock(&self.told).version.filter(|(of, _)| *of == term);
+        let known = lock(&self.registration).version.filter(|(of, _)| *of == term);
         let is_understood =
-            known.map_or_else(|| self.tell_version(&stream, term), |(_, is_understood)| Ok(is_understood));
-        let takes_clock = is_understood.map_err(Refused::ForNow)? && stream.is_remote();
-        Ok(Connection { stream, claim, term, number, takes_clock, since: Instant::now() })
+            known.map_or_else(|| self.send_version(&stream, term), |(_, is_understood)| Ok(is_understood));
+        let takes_clock = is_understood.map_err(ConnectError::Temporary)? && stream.is_remote();
+        Ok(Connection {
+            stream,
+            claim,
+            term,
+            id: number,
+            sends_clock: takes_clock,
+            idle_since: Instant::now(),
+        })
     }
 
     /// Returns whether the server understands this client's version. A leader of version 1 answers that the request is invalid,
     /// and treats the mount as one of its own version.
-    fn tell_version(&self, stream: &Stream, term: u64) -> std::result::Result<bool, String> {
-        let request = encode(&Request::Version(MOUNT_VERSION)).map_err(|e| e.to_string())?;
-        let answer = talk(stream, &request, b"", &mut Gets::default());
-        let is_understood = answer.map_err(|(Lost::Unsent(e) | Lost::Unanswered(e))| e.to_string())?.is_ok();
-        lock(&self.told).version = Some((term, is_understood));
+    fn send_version(&self, stream: &Stream, term: u64) -> std::result::Result<bool, String> {
+        let request = encode(&MountRequest::Version(MOUNT_VERSION)).map_err(|e| e.to_string())?;
+        let answer = round_trip(stream, &request, b"", &mut ResponsePayload::default());
+        let is_understood = answer
+            .map_err(|(TransportError::Unsent(e) | TransportError::Unanswered(e))| e.to_string())?
+            .is_ok();
+        lock(&self.registration).version = Some((term, is_understood));
         Ok(is_understood)
     }
 
     /// Ensures that the server knows this client's open files and locks. The session's first connection
     /// restores them, and other connections wait for it. If that fails or never starts, the client picks a
     /// new ID, so that the next connection starts over.
-    fn tell_what_is_open(
+    fn ensure_registered(
         &self,
         stream: &Stream,
         server: (ClientId, u64),
         is_first: bool,
-    ) -> std::result::Result<(), Refused> {
+    ) -> std::result::Result<(), ConnectError> {
         let done = if is_first {
-            lock(&self.told).is_telling = true;
-            let done = self.tell_version(stream, server.1).and_then(|_| self.open_again(stream));
-            let mut told = lock(&self.told);
-            told.is_telling = false;
+            lock(&self.registration).is_restoring = true;
+            let done = self.send_version(stream, server.1).and_then(|_| self.restore_opens_and_locks(stream));
+            let mut registration = lock(&self.registration);
+            registration.is_restoring = false;
             if done.is_ok() {
-                told.server = Some(server);
+                registration.server = Some(server);
             }
-            drop(told);
-            self.was_told.notify_all();
+            drop(registration);
+            self.registration_done.notify_all();
             done
         } else {
-            let lacks = |told: &Told| told.server != Some(server);
-            let wait = |told, limit, is_awaited: &dyn Fn(&Told) -> bool| {
-                let waited = self.was_told.wait_timeout_while(told, limit, |told| is_awaited(told));
+            let lacks = |registration: &ServerRegistration| registration.server != Some(server);
+            let wait = |registration, limit, is_awaited: &dyn Fn(&ServerRegistration) -> bool| {
+                let waited = self
+                    .registration_done
+                    .wait_timeout_while(registration, limit, |registration| is_awaited(registration));
                 waited.unwrap_or_else(PoisonError::into_inner).0
             };
             // The first connection may not have started the restore yet.
-            let told = wait(lock(&self.told), FIRST_LIMIT, &lacks);
-            let told = wait(told, ANSWER_DEADLINE, &|told| lacks(told) && told.is_telling);
-            if lacks(&told) {
+            let registration = wait(lock(&self.registration), RESTORE_START_TIMEOUT, &lacks);
+            let registration = wait(registration, RESPONSE_DEADLINE, &|registration| {
+                lacks(registration) && registration.is_restoring
+            });
+            if lacks(&registration) {
                 Err("the list of open files has not been sent to the server yet".to_owned())
             } else {
                 Ok(())
             }
         };
         if done.is_err() {
-            let mut number = lock(&self.number);
+            let mut number = lock(&self.id);
             if *number == server.0 {
-                *number = new_number().map_err(Refused::ForGood)?;
+                *number = new_client_id().map_err(ConnectError::Permanent)?;
             }
         }
-        done.map_err(Refused::ForNow)
+        done.map_err(ConnectError::Temporary)
     }
 
     /// Registers this client's open files and locks with a server that does not know them.
-    fn open_again(&self, stream: &Stream) -> std::result::Result<(), String> {
-        let held: Vec<_> = {
-            let mut held = lock(&self.held);
-            held.values_mut().for_each(|open| open.has_spare = false);
-            held.retain(|_, open| open.times > 0);
-            held.iter().map(|(&of, open)| (of, open.times)).collect()
+    fn restore_opens_and_locks(&self, stream: &Stream) -> std::result::Result<(), String> {
+        let open_files: Vec<_> = {
+            let mut open_files = lock(&self.open_files);
+            open_files.values_mut().for_each(|open| open.has_deferred_close = false);
+            open_files.retain(|_, open| open.count > 0);
+            open_files.iter().map(|(&of, open)| (of, open.count)).collect()
         };
-        for ((ino, access), times) in held {
-            let request = encode(&Request::Open(ino, access, times)).map_err(|e| e.to_string())?;
-            match talk(stream, &request, b"", &mut Gets::default()) {
+        for ((ino, access), times) in open_files {
+            let request = encode(&MountRequest::Open(ino, access, times)).map_err(|e| e.to_string())?;
+            match round_trip(stream, &request, b"", &mut ResponsePayload::default()) {
                 // The file may have been unsealed or resealed between the sessions.
-                Ok(Ok(Answer::Opened(_, seal))) => {
-                    lock(&self.held).entry((ino, access)).and_modify(|open| open.seal = seal);
+                Ok(Ok(MountResponse::Opened(_, seal))) => {
+                    lock(&self.open_files).entry((ino, access)).and_modify(|open| open.seal = seal);
                     lock(&self.loans).reopened(ino, seal);
                 }
                 // Ignore an error response. A deleted inode reports its error when it is next used.
                 Ok(_) => {}
-                Err(Lost::Unsent(e) | Lost::Unanswered(e)) => return Err(e.to_string()),
+                Err(TransportError::Unsent(e) | TransportError::Unanswered(e)) => return Err(e.to_string()),
             }
         }
         for (ino, lock) in lock(&self.locks).all() {
-            let request = encode(&Request::KeepLock(ino, lock)).map_err(|e| e.to_string())?;
-            match talk(stream, &request, b"", &mut Gets::default()) {
-                Ok(Ok(Answer::LockSet(LockAnswer::Granted))) => {}
+            let request = encode(&MountRequest::RestoreLock(ino, lock)).map_err(|e| e.to_string())?;
+            match round_trip(stream, &request, b"", &mut ResponsePayload::default()) {
+                Ok(Ok(MountResponse::LockOutcome(LockOutcome::Granted))) => {}
                 // Another mount acquired a conflicting lock first.
                 Ok(other) => kos_types::log!("kos-rpc: a lock on inode {} is lost: {other:?}", ino.0),
-                Err(Lost::Unsent(e) | Lost::Unanswered(e)) => return Err(e.to_string()),
+                Err(TransportError::Unsent(e) | TransportError::Unanswered(e)) => return Err(e.to_string()),
             }
         }
         Ok(())
     }
 }
 
-pub(super) fn new_number() -> Result<ClientId> {
+pub(super) fn new_client_id() -> Result<ClientId> {
     let mut random = [0; 16];
     let urandom = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut random));
     urandom.map_err(|e| Error::io("session number", &e))?;

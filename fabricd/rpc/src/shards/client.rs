@@ -11,38 +11,39 @@ use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, detection_time, l
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, recv};
 
-use super::fence::{Epochs, Leadership};
+use super::fence::{ClusterTerm, RemovalEpochs};
 use super::message::{
-    Here, MOUNT_PROTOCOL, MachinePart, NearFile, NearStatus, PROTOCOL, Removal, RemovalEpoch, ShardAnswer,
-    ShardName, ShardOutcome, ShardRequest, ShardStatus, TablesRequest, TablesState,
+    LegacyReplicaRequest, LegacyReplicaState, MOUNT_PROTOCOL, MachinePart, PROTOCOL, PeerAnnouncement,
+    Removal, RemovalEpoch, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardOutcome, ShardRequest,
+    ShardResponse, ShardStatus,
 };
-use crate::backups::BackupPiece;
-use crate::frame::{self, is_late};
-use crate::hosts::is_host;
-use crate::limits::{FRAME_DEADLINE, SHARD_CONNECTIONS_IDLE, SHARDS_NAMED_MAX};
+use crate::backups::BackupChunk;
+use crate::frame::{self, is_timeout};
+use crate::hosts::is_valid_hostname;
+use crate::limits::{FRAME_DEADLINE, SHARD_CONNECTIONS_IDLE, SHARDS_PER_MESSAGE_MAX};
 use crate::message::{decode, encode};
-use crate::tls::{ANYBODY, Caller, Identity};
+use crate::tls::{ANY_NODE_ID, Identity, TlsConnector};
 use crate::tls_stream::TlsStream;
 
 /// The TCP connect timeout. It allows for one lost packet.
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum duration of the TLS handshake, even if the request's own timeout is longer.
-const GREETING_LIMIT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client for one storage node, with a pool of connections to it.
 pub struct ShardClient {
     node: NodeId,
     addr: SocketAddr,
-    caller: Caller,
-    idle: Mutex<Vec<Idle>>,
-    epochs: Epochs,
+    connector: TlsConnector,
+    idle: Mutex<Vec<IdleShardConnection>>,
+    epochs: RemovalEpochs,
 }
 
 /// An idle connection in the pool.
-struct Idle {
+struct IdleShardConnection {
     stream: TlsStream,
     /// The read and write timeout that is currently set on the socket.
-    patience: Duration,
+    timeout: Duration,
     since: Instant,
 }
 
@@ -58,17 +59,17 @@ impl fmt::Debug for ShardClient {
 /// A request that has been sent, and whose response has not been read yet.
 #[derive(Debug)]
 #[must_use = "the response must be read"]
-pub struct Asked<'a> {
+pub struct PendingShardResponse<'a> {
     client: &'a ShardClient,
     stream: TlsStream,
-    patience: Duration,
+    timeout: Duration,
     until: Instant,
 }
 
 /// A connection for pipelined reads from a node's sealed cache. Several chunks can be requested at once, and
 /// arrive in request order.
 #[derive(Debug)]
-pub struct Pieces<'a> {
+pub struct CacheChunkStream<'a> {
     client: &'a ShardClient,
     stream: TlsStream,
 }
@@ -79,15 +80,15 @@ impl ShardClient {
     /// # Errors
     /// `Invalid` if `identity` cannot be used for TLS.
     pub fn new(node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
-        Self::speaking(PROTOCOL, node, addr, identity)
+        Self::with_protocol(PROTOCOL, node, addr, identity)
     }
 
     /// Creates a client that accepts any node of the cluster at `addr`.
     ///
     /// # Errors
     /// `Invalid` if `identity` cannot be used for TLS.
-    pub fn anybody(addr: SocketAddr, identity: &Identity) -> Result<Self> {
-        Self::speaking(PROTOCOL, ANYBODY, addr, identity)
+    pub fn any_node(addr: SocketAddr, identity: &Identity) -> Result<Self> {
+        Self::with_protocol(PROTOCOL, ANY_NODE_ID, addr, identity)
     }
 
     /// Creates a client that uses the restricted protocol for mounts, which can only write shards, read
@@ -96,23 +97,23 @@ impl ShardClient {
     /// # Errors
     /// `Invalid` if `identity` cannot be used for TLS.
     pub(crate) fn for_mount(node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
-        Self::speaking(MOUNT_PROTOCOL, node, addr, identity)
+        Self::with_protocol(MOUNT_PROTOCOL, node, addr, identity)
     }
 
-    fn speaking(protocol: &[u8], node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
+    fn with_protocol(protocol: &[u8], node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
         Ok(Self {
             node,
             addr,
-            caller: Caller::new(identity, protocol, node)?,
+            connector: TlsConnector::new(identity, protocol, node)?,
             idle: Mutex::default(),
-            epochs: Epochs::new(None),
+            epochs: RemovalEpochs::new(None),
         })
     }
 
     /// Sets the sending leader's cluster and term, so that requests to remove shards carry a fencing token.
     #[must_use]
-    pub fn of_leader(self, leadership: Option<Leadership>) -> Self {
-        Self { epochs: Epochs::new(leadership), ..self }
+    pub fn with_leader(self, leadership: Option<ClusterTerm>) -> Self {
+        Self { epochs: RemovalEpochs::new(leadership), ..self }
     }
 
     #[must_use]
@@ -126,70 +127,84 @@ impl ShardClient {
     }
 
     /// Converts a transport error to `TimedOut`, because an unreachable node may still have its shards.
-    fn lost(&self, step: &str, e: &io::Error) -> Error {
+    fn transport_error(&self, step: &str, e: &io::Error) -> Error {
         Error::new(Kind::TimedOut, format!("node {}: {step}: {e}", self.node.0))
     }
 
     /// Converts an error response from the node, adding the node's ID to the message.
-    fn refused(&self, (kind, step): (Kind, String)) -> Error {
+    fn remote_error(&self, (kind, step): (Kind, String)) -> Error {
         Error::new(kind, format!("node {}: {step}", self.node.0))
     }
 
-    /// Reads a response. `room` receives the payload's length and returns the buffer for it. After an error,
+    /// Reads a response. `buffer` receives the payload's length and returns the buffer for it. After an error,
     /// the connection must not be reused.
-    fn hear<'o>(
+    fn receive<'o>(
         &self,
         stream: &TlsStream,
         until: Instant,
-        room: impl FnOnce(usize) -> &'o mut [u8],
+        buffer: impl FnOnce(usize) -> &'o mut [u8],
     ) -> Result<ShardOutcome> {
         let mut message = Vec::new();
         let header = frame::receive(stream, &mut message)
             .and_then(|header| header.ok_or_else(|| ErrorKind::UnexpectedEof.into()))
-            .map_err(|e| if is_late(&e) { self.lost("no answer", &e) } else { self.lost("answer", &e) })?;
+            .map_err(|e| {
+                if is_timeout(&e) {
+                    self.transport_error("no answer", &e)
+                } else {
+                    self.transport_error("answer", &e)
+                }
+            })?;
         let outcome: ShardOutcome = decode(&message)?;
-        let has_bytes =
-            matches!(outcome, Ok(ShardAnswer::Data | ShardAnswer::Piece(_) | ShardAnswer::Member(_)));
-        let out = if has_bytes { room(header.data) } else { &mut [] };
+        let has_bytes = matches!(
+            outcome,
+            Ok(ShardResponse::Data | ShardResponse::CacheChunk(_) | ShardResponse::Replica(_))
+        );
+        let out = if has_bytes { buffer(header.data) } else { &mut [] };
         if header.data != out.len() {
             return Err(Error::new(Kind::Io, "shards: the response has the wrong length"));
         }
         if header.data > 0 {
-            frame::fill(stream, out, until).map_err(|e| self.lost("answer", &e))?;
+            frame::read_exact_until(stream, out, until).map_err(|e| self.transport_error("answer", &e))?;
         }
         Ok(outcome)
     }
 
     /// Returns an idle connection that the peer has not closed, or opens a new connection.
-    fn stream(&self, patience: Duration) -> Result<TlsStream> {
+    fn stream(&self, timeout: Duration) -> Result<TlsStream> {
         let (stream, before) = loop {
             let idle = lock(&self.idle).pop();
-            let Some(Idle { stream, patience: before, .. }) = idle else {
-                let limit = patience.min(detection_time(GREETING_LIMIT));
-                let called = self.caller.call(self.addr, limit.min(detection_time(CONNECT_LIMIT)), limit);
-                break (called.map_err(|e| self.lost("connect", &e))?, limit);
+            let Some(IdleShardConnection { stream, timeout: before, .. }) = idle else {
+                let limit = timeout.min(detection_time(HANDSHAKE_TIMEOUT));
+                let called =
+                    self.connector.connect(self.addr, limit.min(detection_time(CONNECT_TIMEOUT)), limit);
+                break (called.map_err(|e| self.transport_error("connect", &e))?, limit);
             };
-            let looked = recv(stream.socket(), &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
-            if looked.is_err_and(|e| e == rustix::io::Errno::AGAIN) {
+            let peeked = recv(stream.socket(), &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+            if peeked.is_err_and(|e| e == rustix::io::Errno::AGAIN) {
                 break (stream, before);
             }
         };
-        if before != patience {
+        if before != timeout {
             let socket = stream.socket();
-            let set = socket.set_read_timeout(Some(patience));
-            let set = set.and_then(|()| socket.set_write_timeout(Some(patience)));
-            set.map_err(|e| self.lost("send", &e))?;
+            let set = socket.set_read_timeout(Some(timeout));
+            let set = set.and_then(|()| socket.set_write_timeout(Some(timeout)));
+            set.map_err(|e| self.transport_error("send", &e))?;
         }
         Ok(stream)
     }
 
     /// Sends a request with the payload `data`. The timeout for the response starts now.
-    fn ask(&self, request: &ShardRequest, data: &[&[u8]], patience: Duration) -> Result<Asked<'_>> {
-        let (message, patience) = (encode(request)?, detection_time(patience));
-        let until = Instant::now() + patience;
-        let stream = self.stream(patience)?;
-        frame::send_parts(&stream, &message, data).map_err(|e| self.lost("send", &e))?;
-        Ok(Asked { client: self, stream, patience, until })
+    fn send_request(
+        &self,
+        request: &ShardRequest,
+        data: &[&[u8]],
+        timeout: Duration,
+    ) -> Result<PendingShardResponse<'_>> {
+        let (message, timeout) = (encode(request)?, detection_time(timeout));
+        let until = Instant::now() + timeout;
+        let stream = self.stream(timeout)?;
+        frame::send_parts(&stream, &message, data).map_err(|e| self.transport_error("send", &e))?;
+        Ok(PendingShardResponse { client: self, stream, timeout, until })
     }
 
     /// Sends a shard for the node to store. `parts` holds the shard's bytes in at most three buffers.
@@ -201,36 +216,42 @@ impl ShardClient {
         shard: ShardName,
         (class, pin): (Class, Pin),
         parts: &[&[u8]],
-        patience: Duration,
-    ) -> Result<Asked<'_>> {
-        self.ask(&ShardRequest::Put { shard, class, pin }, parts, patience)
+        timeout: Duration,
+    ) -> Result<PendingShardResponse<'_>> {
+        self.send_request(&ShardRequest::Put { shard, class, pin }, parts, timeout)
     }
 
     /// Asks the node to make shards durable. The response lists the shards that it does not have.
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
-    pub fn sync(&self, shards: Vec<ShardName>, patience: Duration) -> Result<Asked<'_>> {
-        self.ask(&ShardRequest::Sync(shards), &[], patience)
+    pub fn sync(&self, shards: Vec<ShardName>, timeout: Duration) -> Result<PendingShardResponse<'_>> {
+        self.send_request(&ShardRequest::Sync(shards), &[], timeout)
     }
 
-    /// Requests `len` bytes of a shard. `patience` limits only how long the node may send nothing. The whole
+    /// Requests `len` bytes of a shard. `timeout` limits only how long the node may send nothing. The whole
     /// transfer may take longer, because many reads share the network.
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
-    pub fn read(&self, shard: ShardName, at: u64, len: usize, patience: Duration) -> Result<Asked<'_>> {
+    pub fn read(
+        &self,
+        shard: ShardName,
+        at: u64,
+        len: usize,
+        timeout: Duration,
+    ) -> Result<PendingShardResponse<'_>> {
         let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a shard"))?;
-        let asked = self.ask(&ShardRequest::Read { shard, at, len }, &[], patience)?;
-        Ok(Asked { until: Instant::now() + FRAME_DEADLINE, ..asked })
+        let pending = self.send_request(&ShardRequest::Read { shard, at, len }, &[], timeout)?;
+        Ok(PendingShardResponse { until: Instant::now() + FRAME_DEADLINE, ..pending })
     }
 
-    /// Requests a shard's header and checksum table, which total [`super::server::SUMS_BYTES`].
+    /// Requests a shard's header and checksum table, which total [`super::server::CHECKSUMS_BYTES`].
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
-    pub(crate) fn sums(&self, shard: ShardName, patience: Duration) -> Result<Asked<'_>> {
-        self.ask(&ShardRequest::Sums(shard), &[], patience)
+    pub(crate) fn checksums(&self, shard: ShardName, timeout: Duration) -> Result<PendingShardResponse<'_>> {
+        self.send_request(&ShardRequest::Checksums(shard), &[], timeout)
     }
 
     /// Deletes shards from the node, using several requests if necessary.
@@ -238,31 +259,31 @@ impl ShardClient {
     /// # Errors
     /// `TimedOut` if the outcome is unknown; `Io` if the deletion fails; `Stale` if this leader is
     /// superseded.
-    pub fn free(&self, shards: &[ShardName], patience: Duration) -> Result<()> {
-        shards.chunks(SHARDS_NAMED_MAX).try_for_each(|shards| self.send_free(shards, patience))
+    pub fn free(&self, shards: &[ShardName], timeout: Duration) -> Result<()> {
+        shards.chunks(SHARDS_PER_MESSAGE_MAX).try_for_each(|shards| self.send_free(shards, timeout))
     }
 
     /// Takes shards out of use, but has the node retain their data for `kos rescue`.
     ///
     /// # Errors
     /// `TimedOut`, or the error that the node returns.
-    pub fn set_aside(&self, shards: &[ShardName], patience: Duration) -> Result<()> {
-        self.epochs.send(|epoch| self.remove(epoch, Removal::SetAside, shards, patience))
+    pub fn set_aside(&self, shards: &[ShardName], timeout: Duration) -> Result<()> {
+        self.epochs.send(|epoch| self.remove(epoch, Removal::SetAside, shards, timeout))
     }
 
     /// Makes sure that no delayed request removes a shard from the node after this call.
     ///
     /// # Errors
     /// As [`Self::free`].
-    pub fn fence(&self, patience: Duration) -> Result<()> {
-        if self.epochs.needs_fence() { self.send_free(&[], patience) } else { Ok(()) }
+    pub fn fence(&self, timeout: Duration) -> Result<()> {
+        if self.epochs.needs_fence() { self.send_free(&[], timeout) } else { Ok(()) }
     }
 
-    fn send_free(&self, shards: &[ShardName], patience: Duration) -> Result<()> {
-        self.epochs.send(|epoch| match self.remove(epoch, Removal::Free, shards, patience) {
+    fn send_free(&self, shards: &[ShardName], timeout: Duration) -> Result<()> {
+        self.epochs.send(|epoch| match self.remove(epoch, Removal::Free, shards, timeout) {
             // Release 0.1.0 rejects `Remove` requests, so fall back to the unfenced `Free`.
             Err(e) if e.kind() == Kind::Invalid => {
-                self.ask(&ShardRequest::Free(shards.to_vec()), &[], patience)?.done()
+                self.send_request(&ShardRequest::Free(shards.to_vec()), &[], timeout)?.done()
             }
             removed => removed,
         })
@@ -273,26 +294,26 @@ impl ShardClient {
         epoch: Option<RemovalEpoch>,
         how: Removal,
         shards: &[ShardName],
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<()> {
-        self.ask(&ShardRequest::Remove { epoch, how, shards: shards.to_vec() }, &[], patience)?.done()
+        self.send_request(&ShardRequest::Remove { epoch, how, shards: shards.to_vec() }, &[], timeout)?.done()
     }
 
     /// Lists the unreadable shards on disks that the node is draining.
     ///
     /// # Errors
     /// `TimedOut`; `Invalid` from release 0.1.0.
-    pub fn list_unreadable(&self, patience: Duration) -> Result<Vec<ShardName>> {
-        self.ask(&ShardRequest::ListUnreadable, &[], patience)?.shards()
+    pub fn list_unreadable(&self, timeout: Duration) -> Result<Vec<ShardName>> {
+        self.send_request(&ShardRequest::ListUnreadable, &[], timeout)?.shards()
     }
 
     /// Describes the shards that the node retains for `kos rescue`, with one line for each directory.
     ///
     /// # Errors
     /// `TimedOut`; `Invalid` from release 0.1.0.
-    pub fn list_set_aside(&self, patience: Duration) -> Result<String> {
-        match self.ask(&ShardRequest::ListSetAside, &[], patience)?.answer(&mut [])? {
-            ShardAnswer::Text(text) => Ok(text),
+    pub fn list_set_aside(&self, timeout: Duration) -> Result<String> {
+        match self.send_request(&ShardRequest::ListSetAside, &[], timeout)?.response(&mut [])? {
+            ShardResponse::Text(text) => Ok(text),
             other => Err(unexpected(&other)),
         }
     }
@@ -301,19 +322,19 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut`, `Io`.
-    pub fn list(&self, after: Option<ShardName>, max: usize, patience: Duration) -> Result<Vec<ShardName>> {
+    pub fn list(&self, after: Option<ShardName>, max: usize, timeout: Duration) -> Result<Vec<ShardName>> {
         // The limit is far below `u32::MAX`, so the cast is safe.
-        let max = max.min(SHARDS_NAMED_MAX) as u32;
-        self.ask(&ShardRequest::List { after, max }, &[], patience)?.shards()
+        let max = max.min(SHARDS_PER_MESSAGE_MAX) as u32;
+        self.send_request(&ShardRequest::List { after, max }, &[], timeout)?.shards()
     }
 
     /// Returns the node's capacity and health.
     ///
     /// # Errors
     /// `TimedOut`, `Io`.
-    pub fn status(&self, patience: Duration) -> Result<ShardStatus> {
-        match self.ask(&ShardRequest::Status, &[], patience)?.answer(&mut [])? {
-            ShardAnswer::Status(status) => Ok(status),
+    pub fn status(&self, timeout: Duration) -> Result<ShardStatus> {
+        match self.send_request(&ShardRequest::Status, &[], timeout)?.response(&mut [])? {
+            ShardResponse::Status(status) => Ok(status),
             other => Err(unexpected(&other)),
         }
     }
@@ -322,9 +343,9 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut`, `Io`, or a rejection from an older version.
-    pub fn owed(&self, patience: Duration) -> Result<Duration> {
-        match self.ask(&ShardRequest::Owed, &[], patience)?.answer(&mut [])? {
-            ShardAnswer::Owed(millis) => Ok(Duration::from_millis(millis.into())),
+    pub fn oldest_write_age(&self, timeout: Duration) -> Result<Duration> {
+        match self.send_request(&ShardRequest::OldestWriteAge, &[], timeout)?.response(&mut [])? {
+            ShardResponse::OldestWriteAge(millis) => Ok(Duration::from_millis(millis.into())),
             other => Err(unexpected(&other)),
         }
     }
@@ -333,9 +354,9 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut`, `Io`.
-    pub fn describe(&self, part: MachinePart, patience: Duration) -> Result<String> {
-        match self.ask(&ShardRequest::Describe(part), &[], patience)?.answer(&mut [])? {
-            ShardAnswer::Text(text) => Ok(text),
+    pub fn describe(&self, part: MachinePart, timeout: Duration) -> Result<String> {
+        match self.send_request(&ShardRequest::Describe(part), &[], timeout)?.response(&mut [])? {
+            ShardResponse::Text(text) => Ok(text),
             other => Err(unexpected(&other)),
         }
     }
@@ -344,9 +365,9 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut`, `Io`, or a rejection from an older version.
-    pub fn host(&self, patience: Duration) -> Result<String> {
-        match self.ask(&ShardRequest::Host, &[], patience)?.answer(&mut [])? {
-            ShardAnswer::Text(name) if is_host(&name) => Ok(name),
+    pub fn hostname(&self, timeout: Duration) -> Result<String> {
+        match self.send_request(&ShardRequest::Hostname, &[], timeout)?.response(&mut [])? {
+            ShardResponse::Text(name) if is_valid_hostname(&name) => Ok(name),
             other => Err(unexpected(&other)),
         }
     }
@@ -355,24 +376,24 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut`, `Io`, or the error that the node returns.
-    pub fn drain_gpu(&self, minor: u32, drains: bool, patience: Duration) -> Result<()> {
-        self.ask(&ShardRequest::DrainGpu { minor, drains }, &[], patience)?.done()
+    pub fn drain_gpu(&self, minor: u32, drains: bool, timeout: Duration) -> Result<()> {
+        self.send_request(&ShardRequest::DrainGpu { minor, drains }, &[], timeout)?.done()
     }
 
     /// Tells the node that this machine is the leader and listens on `port`.
     ///
     /// # Errors
     /// `TimedOut`, or the error that the node returns.
-    pub fn lead(&self, port: u16, patience: Duration) -> Result<()> {
-        let stream = self.stream(patience)?;
-        let own = stream.socket().local_addr().map_err(|e| self.lost("own address", &e))?;
-        self.ask(&ShardRequest::Follow((own.ip(), port).into()), &[], patience)?.done()
+    pub fn announce_leader(&self, port: u16, timeout: Duration) -> Result<()> {
+        let stream = self.stream(timeout)?;
+        let own = stream.socket().local_addr().map_err(|e| self.transport_error("own address", &e))?;
+        self.send_request(&ShardRequest::AnnounceLeader((own.ip(), port).into()), &[], timeout)?.done()
     }
 
     /// Asks the node for the leader's address.
-    pub(crate) fn first(&self, patience: Duration) -> Option<SocketAddr> {
-        match self.ask(&ShardRequest::First, &[], patience).ok()?.answer(&mut []) {
-            Ok(ShardAnswer::Text(addr)) => addr.parse().ok(),
+    pub(crate) fn leader_addr(&self, timeout: Duration) -> Option<SocketAddr> {
+        match self.send_request(&ShardRequest::LeaderAddr, &[], timeout).ok()?.response(&mut []) {
+            Ok(ShardResponse::Text(addr)) => addr.parse().ok(),
             _ => None,
         }
     }
@@ -381,10 +402,10 @@ impl ShardClient {
     ///
     /// # Errors
     /// `NotFound` if the node has no such replica; `Unsupported` if it is a Raft member; `TimedOut`.
-    pub fn legacy_replica(&self, timeout: Duration) -> Result<TablesState> {
-        let request = ShardRequest::Tables { life: 0, request: TablesRequest::Look };
-        match self.ask(&request, &[], timeout)?.answer(&mut [])? {
-            ShardAnswer::Tables(state) => Ok(state),
+    pub fn legacy_replica(&self, timeout: Duration) -> Result<LegacyReplicaState> {
+        let request = ShardRequest::LegacyReplica { term: 0, request: LegacyReplicaRequest::Status };
+        match self.send_request(&request, &[], timeout)?.response(&mut [])? {
+            ShardResponse::LegacyReplica(state) => Ok(state),
             other => Err(unexpected(&other)),
         }
     }
@@ -394,16 +415,16 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut`, or the error that the replica returns.
-    pub fn member(&self, message: &[u8], data: &[u8], patience: Duration) -> Result<(Vec<u8>, Vec<u8>)> {
-        let mut with = Vec::new();
-        let asked = self.ask(&ShardRequest::Member(message.to_vec()), &[data], patience)?;
-        let room = &mut with;
-        let answer = asked.answer_in(move |len| {
-            room.resize(len, 0);
-            room
+    pub fn call_replica(&self, message: &[u8], data: &[u8], timeout: Duration) -> Result<(Vec<u8>, Vec<u8>)> {
+        let mut payload = Vec::new();
+        let pending = self.send_request(&ShardRequest::Replica(message.to_vec()), &[data], timeout)?;
+        let buffer = &mut payload;
+        let response = pending.response_with(move |len| {
+            buffer.resize(len, 0);
+            buffer
         });
-        match answer? {
-            ShardAnswer::Member(answer) => Ok((answer, with)),
+        match response? {
+            ShardResponse::Replica(response) => Ok((response, payload)),
             other => Err(unexpected(&other)),
         }
     }
@@ -412,9 +433,9 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut`; `Unsupported` if the node has no metadata replica.
-    pub fn meet(&self, here: Here, patience: Duration) -> Result<Here> {
-        match self.ask(&ShardRequest::Meet(here), &[], patience)?.answer(&mut [])? {
-            ShardAnswer::Met(there) => Ok(there),
+    pub fn exchange_peers(&self, local: PeerAnnouncement, timeout: Duration) -> Result<PeerAnnouncement> {
+        match self.send_request(&ShardRequest::ExchangePeers(local), &[], timeout)?.response(&mut [])? {
+            ShardResponse::Peers(remote) => Ok(remote),
             other => Err(unexpected(&other)),
         }
     }
@@ -424,16 +445,20 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
-    pub fn near(&self, files: Option<Vec<NearFile>>, patience: Duration) -> Result<Asked<'_>> {
-        self.ask(&ShardRequest::Near(files), &[], patience)
+    pub fn update_sealed_cache(
+        &self,
+        files: Option<Vec<SealedCacheAssignment>>,
+        timeout: Duration,
+    ) -> Result<PendingShardResponse<'_>> {
+        self.send_request(&ShardRequest::SealedCache(files), &[], timeout)
     }
 
-    /// Opens a connection for pipelined reads from the node's sealed cache. `patience` is the socket timeout.
+    /// Opens a connection for pipelined reads from the node's sealed cache. `timeout` is the socket timeout.
     ///
     /// # Errors
     /// `TimedOut` if the node is unreachable.
-    pub fn pieces(&self, patience: Duration) -> Result<Pieces<'_>> {
-        Ok(Pieces { client: self, stream: self.stream(patience)? })
+    pub fn cache_chunks(&self, timeout: Duration) -> Result<CacheChunkStream<'_>> {
+        Ok(CacheChunkStream { client: self, stream: self.stream(timeout)? })
     }
 
     /// Sends the next chunk of a metadata backup for the node to store.
@@ -441,34 +466,34 @@ impl ShardClient {
     /// # Errors
     /// `TimedOut`; `Exists` if the node already has the backup; or the error that the node returns, including
     /// a rejection from an older version.
-    pub fn backup(&self, piece: BackupPiece, bytes: &[u8], patience: Duration) -> Result<()> {
-        self.ask(&ShardRequest::Backup(piece), &[bytes], patience)?.done()
+    pub fn backup(&self, chunk: BackupChunk, bytes: &[u8], timeout: Duration) -> Result<()> {
+        self.send_request(&ShardRequest::Backup(chunk), &[bytes], timeout)?.done()
     }
 
     /// Closes all idle connections, which may be stale after the node was down.
-    pub fn hang_up(&self) {
+    pub fn close_connections(&self) {
         lock(&self.idle).clear();
     }
 
     /// Closes the connections that have been idle for at least `age`.
-    pub(crate) fn tidy(&self, age: Duration) {
+    pub(crate) fn close_idle(&self, age: Duration) {
         lock(&self.idle).retain(|idle| idle.since.elapsed() < age);
     }
 }
 
-fn unexpected(answer: &ShardAnswer) -> Error {
-    Error::new(Kind::Io, format!("shards: unexpected answer {answer:?}"))
+fn unexpected(response: &ShardResponse) -> Error {
+    Error::new(Kind::Io, format!("shards: unexpected answer {response:?}"))
 }
 
-impl Pieces<'_> {
+impl CacheChunkStream<'_> {
     /// Requests `len` bytes at offset `at` of a cached sealed file.
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
-    pub fn ask(&self, seal: Seal, at: u64, len: usize) -> Result<()> {
+    pub fn send_request(&self, seal: Seal, at: u64, len: usize) -> Result<()> {
         let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a piece"))?;
-        let message = encode(&ShardRequest::Piece { seal, at, len })?;
-        frame::send_parts(&self.stream, &message, &[]).map_err(|e| self.client.lost("send", &e))
+        let message = encode(&ShardRequest::CacheChunk { seal, at, len })?;
+        frame::send_parts(&self.stream, &message, &[]).map_err(|e| self.client.transport_error("send", &e))
     }
 
     /// Reads the next chunk into `out`, which must have the requested length. Returns the node's checksum of
@@ -476,16 +501,16 @@ impl Pieces<'_> {
     ///
     /// # Errors
     /// `TimedOut`, or the error that the node returns.
-    pub fn hear(&self, out: &mut [u8]) -> Result<u32> {
-        match self.client.hear(&self.stream, Instant::now() + FRAME_DEADLINE, |_| out)? {
-            Ok(ShardAnswer::Piece(sum)) => Ok(sum),
+    pub fn receive(&self, out: &mut [u8]) -> Result<u32> {
+        match self.client.receive(&self.stream, Instant::now() + FRAME_DEADLINE, |_| out)? {
+            Ok(ShardResponse::CacheChunk(sum)) => Ok(sum),
             Ok(other) => Err(unexpected(&other)),
-            Err(refused) => Err(self.client.refused(refused)),
+            Err(refused) => Err(self.client.remote_error(refused)),
         }
     }
 }
 
-impl Asked<'_> {
+impl PendingShardResponse<'_> {
     /// Waits up to `time`, and returns true if the response has started to arrive or the connection has
     /// closed.
     #[must_use]
@@ -498,21 +523,25 @@ impl Asked<'_> {
 
     /// Reads the response, with its payload into `out`. The connection returns to the pool unless reading
     /// fails.
-    fn answer(self, out: &mut [u8]) -> Result<ShardAnswer> {
-        self.answer_in(|_| out)
+    fn response(self, out: &mut [u8]) -> Result<ShardResponse> {
+        self.response_with(|_| out)
     }
 
-    /// Reads a response whose payload length is not known in advance. `room` receives the length and returns
+    /// Reads a response whose payload length is not known in advance. `buffer` receives the length and returns
     /// the buffer.
-    fn answer_in<'o>(self, room: impl FnOnce(usize) -> &'o mut [u8]) -> Result<ShardAnswer> {
+    fn response_with<'o>(self, buffer: impl FnOnce(usize) -> &'o mut [u8]) -> Result<ShardResponse> {
         let client = self.client;
-        let outcome = client.hear(&self.stream, self.until, room)?;
+        let outcome = client.receive(&self.stream, self.until, buffer)?;
         let mut idle = lock(&client.idle);
         if idle.len() < SHARD_CONNECTIONS_IDLE {
-            idle.push(Idle { stream: self.stream, patience: self.patience, since: Instant::now() });
+            idle.push(IdleShardConnection {
+                stream: self.stream,
+                timeout: self.timeout,
+                since: Instant::now(),
+            });
         }
         drop(idle);
-        outcome.map_err(|refused| client.refused(refused))
+        outcome.map_err(|refused| client.remote_error(refused))
     }
 
     /// Waits for the node to acknowledge the request.
@@ -524,11 +553,11 @@ impl Asked<'_> {
         // rather than one after another.
         while !self.wait(self.until.saturating_duration_since(Instant::now())) {
             if Instant::now() >= self.until {
-                return Err(self.client.lost("no answer", &ErrorKind::TimedOut.into()));
+                return Err(self.client.transport_error("no answer", &ErrorKind::TimedOut.into()));
             }
         }
-        match self.answer(&mut [])? {
-            ShardAnswer::Done => Ok(()),
+        match self.response(&mut [])? {
+            ShardResponse::Done => Ok(()),
             other => Err(unexpected(&other)),
         }
     }
@@ -538,8 +567,8 @@ impl Asked<'_> {
     /// # Errors
     /// `TimedOut`, or the error that the node returns.
     pub fn bytes(self, out: &mut [u8]) -> Result<()> {
-        match self.answer(out)? {
-            ShardAnswer::Data => Ok(()),
+        match self.response(out)? {
+            ShardResponse::Data => Ok(()),
             other => Err(unexpected(&other)),
         }
     }
@@ -549,8 +578,8 @@ impl Asked<'_> {
     /// # Errors
     /// `TimedOut`, or the error that the node returns.
     pub fn shards(self) -> Result<Vec<ShardName>> {
-        match self.answer(&mut [])? {
-            ShardAnswer::Shards(shards) => Ok(shards),
+        match self.response(&mut [])? {
+            ShardResponse::Shards(shards) => Ok(shards),
             other => Err(unexpected(&other)),
         }
     }
@@ -558,9 +587,9 @@ impl Asked<'_> {
     ///
     /// # Errors
     /// `TimedOut`, or the error that the node returns.
-    pub fn near(self) -> Result<NearStatus> {
-        match self.answer(&mut [])? {
-            ShardAnswer::Near(status) => Ok(status),
+    pub fn sealed_cache_status(self) -> Result<SealedCacheStatus> {
+        match self.response(&mut [])? {
+            ShardResponse::SealedCache(status) => Ok(status),
             other => Err(unexpected(&other)),
         }
     }

@@ -12,18 +12,18 @@ use rustix::time::{ClockId, clock_gettime};
 use super::message::RemovalEpoch;
 
 /// The cluster id and the term of a leader that Raft has elected.
-pub type Leadership = (u64, u64);
+pub type ClusterTerm = (u64, u64);
 
 /// Generates the fencing tokens for the leader's requests to remove shards from one node.
-pub(super) struct Epochs {
-    leadership: Option<Leadership>,
+pub(super) struct RemovalEpochs {
+    leadership: Option<ClusterTerm>,
     round: AtomicU64,
     /// The latest round that the node has accepted.
     accepted: AtomicU64,
 }
 
-impl Epochs {
-    pub(super) fn new(leadership: Option<Leadership>) -> Self {
+impl RemovalEpochs {
+    pub(super) fn new(leadership: Option<ClusterTerm>) -> Self {
         // Start the round at the monotonic clock. A leader recreates its clients within a term when the
         // membership changes, and its rounds must keep increasing.
         let now = clock_gettime(ClockId::Monotonic);
@@ -51,9 +51,9 @@ impl Epochs {
 
 /// The latest epoch that the node has accepted. It is not stored, because delayed requests end with the process's connections.
 #[derive(Default)]
-pub(super) struct Fence(RwLock<Option<RemovalEpoch>>);
+pub(super) struct RemovalFence(RwLock<Option<RemovalEpoch>>);
 
-impl Fence {
+impl RemovalFence {
     /// Runs `remove` unless a later epoch was accepted. A new epoch first waits for the removals of earlier epochs.
     pub(super) fn run(&self, epoch: RemovalEpoch, remove: impl FnOnce() -> Result<()>) -> Result<()> {
         let is_new = |latest: Option<RemovalEpoch>| {
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     /// Returns the round of a request that ends with this outcome.
-    fn send(epochs: &Epochs, outcome: &Result<()>) -> u64 {
+    fn send(epochs: &RemovalEpochs, outcome: &Result<()>) -> u64 {
         let mut sent = None;
         let result = epochs.send(|epoch| {
             sent = epoch;
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_and_a_failed_request_need_a_fence_in_a_later_round() {
-        let epochs = Epochs::new(Some((7, 2)));
+        let epochs = RemovalEpochs::new(Some((7, 2)));
         assert!(epochs.needs_fence(), "the previous leader's requests may still arrive");
         let first = send(&epochs, &Ok(()));
         assert!(!epochs.needs_fence());

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use kos_types::{Class, Kind, NodeId, Pin, Seal, StripeId};
 use serde::{Deserialize, Serialize};
 
-use crate::backups::BackupPiece;
+use crate::backups::BackupChunk;
 
 /// The ALPN name of the protocol between nodes, including its version.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-shards/1";
@@ -33,35 +33,35 @@ pub(crate) enum ShardRequest {
     /// Returns the node's capacity and health.
     Status,
     /// Reads a shard's header and checksum table, as the response's payload.
-    Sums(ShardName),
+    Checksums(ShardName),
     /// Returns a human-readable description of one part of the machine.
     Describe(MachinePart),
-    /// A request of the legacy (pre-Raft) metadata replication protocol. `life` is the sender's term.
-    Tables { life: u64, request: TablesRequest },
+    /// A request of the legacy (pre-Raft) metadata replication protocol. `term` is the sender's term.
+    LegacyReplica { term: u64, request: LegacyReplicaRequest },
     /// Announces the leader's current address.
-    Follow(SocketAddr),
+    AnnounceLeader(SocketAddr),
     /// Returns the leader's address, as far as the node knows it.
-    First,
+    LeaderAddr,
     /// Retired. The variant only reserves its number.
     Changes(u64),
     /// Sets the sealed files that the node should cache; `None` keeps the current list. Returns the cache's
     /// status.
-    Near(Option<Vec<NearFile>>),
+    SealedCache(Option<Vec<SealedCacheAssignment>>),
     /// Reads a chunk of a cached sealed file. The response holds the checksum, and its payload holds the
     /// data.
-    Piece { seal: Seal, at: u64, len: u32 },
+    CacheChunk { seal: Seal, at: u64, len: u32 },
     /// Evicts all files from a GPU's memory and stops caching there, or resumes caching if `drains` is false.
     DrainGpu { minor: u32, drains: bool },
     /// Returns the machine's host name.
-    Host,
+    Hostname,
     /// An opaque message between metadata replicas. Both the request and the response can have a payload.
-    Member(Vec<u8>),
+    Replica(Vec<u8>),
     /// Exchanges cluster IDs and known machine addresses with the node.
-    Meet(Here),
+    ExchangePeers(PeerAnnouncement),
     /// Stores the request's payload as the next chunk of a metadata backup.
-    Backup(BackupPiece),
+    Backup(BackupChunk),
     /// Returns how long the node's oldest unfinished shard write has been running.
-    Owed,
+    OldestWriteAge,
     /// Remove these shards, unless `epoch` is superseded. Release 0.1.0 rejects this request, and the shards stay.
     Remove { epoch: Option<RemovalEpoch>, how: Removal, shards: Vec<ShardName> },
     /// Describes the shards retained for `kos rescue`, with one line for each directory. Release 0.1.0
@@ -93,7 +93,7 @@ pub struct RemovalEpoch {
 
 /// The discovery information that machines with metadata replicas exchange.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Here {
+pub struct PeerAnnouncement {
     /// The ID of the sender's cluster, and the IDs of the clusters from which it was recovered. Empty if no
     /// cluster exists yet.
     pub clusters: Vec<u64>,
@@ -103,7 +103,7 @@ pub struct Here {
 
 /// A sealed file that a node should cache in its memory tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NearFile {
+pub struct SealedCacheAssignment {
     pub seal: Seal,
     /// The file's length in bytes.
     pub size: u64,
@@ -115,19 +115,19 @@ pub struct NearFile {
 
 /// The contents and capacity of a node's sealed cache.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct NearStatus {
+pub struct SealedCacheStatus {
     /// The cached files, each with the number of bytes loaded so far.
     pub files: Vec<(Seal, u64)>,
     /// The cache's current capacity in bytes.
-    pub room: u64,
+    pub capacity: u64,
 }
 
-/// The requests of the replication protocol that preceded Raft. Nodes still answer `Look`, which the migration
+/// The requests of the replication protocol that preceded Raft. Nodes still answer `Status`, which the migration
 /// uses. The other variants only reserve their numbers, and get `Unsupported`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TablesRequest {
+pub enum LegacyReplicaRequest {
     /// Returns the replica's current state.
-    Look,
+    Status,
     /// Replaces the replica with an empty one, if it is older than the state described by this note.
     Begin(String),
     /// Applies the metadata changes in the request's payload.
@@ -145,23 +145,23 @@ pub enum TablesRequest {
     },
     /// Stores the cluster files in the request's payload, which a machine needs in order to take over as
     /// leader.
-    Site,
+    ClusterFiles,
     /// Closes the replica, because the leader is stopping.
     End,
     /// A heartbeat from the leader.
-    Live,
+    Heartbeat,
     /// Requests a vote for a candidate that wants to replace an unreachable leader in a new term.
     Vote {
         /// The note that describes the state of the candidate's replica.
         note: String,
         /// True for a pre-vote, which does not bind the voter.
-        know: bool,
+        is_pre_vote: bool,
     },
 }
 
 /// The state of a metadata replica in the legacy (pre-Raft) replication protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct TablesState {
+pub struct LegacyReplicaState {
     /// The last state description that the leader stored with the replica.
     pub note: String,
     /// The replica's local sequence number of its last change.
@@ -169,7 +169,7 @@ pub struct TablesState {
     /// The replica refuses leaders with a term lower than this.
     pub promise: u64,
     /// True if the node is stopping, and is waiting for the leader to continue without it.
-    pub ends: bool,
+    pub is_stopping: bool,
 }
 
 /// The parts of a machine that a node can describe for the status files.
@@ -188,30 +188,30 @@ pub enum MachinePart {
 
 /// A storage node's response to a successful request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ShardAnswer {
+pub(crate) enum ShardResponse {
     Done,
     /// The requested data follows as the frame's payload.
     Data,
     Shards(Vec<ShardName>),
     Status(ShardStatus),
     Text(String),
-    Tables(TablesState),
-    Near(NearStatus),
+    LegacyReplica(LegacyReplicaState),
+    SealedCache(SealedCacheStatus),
     /// The checksum of a chunk of a cached file. The data follows as the frame's payload.
-    Piece(u32),
+    CacheChunk(u32),
     /// An opaque response from the metadata replica, which can have a payload.
-    Member(Vec<u8>),
+    Replica(Vec<u8>),
     /// The responding node's cluster IDs and known machine addresses.
-    Met(Here),
+    Peers(PeerAnnouncement),
     /// The age of the oldest unfinished shard write, in milliseconds.
-    Owed(u32),
+    OldestWriteAge(u32),
 }
 
 /// The capacity and health of a storage node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ShardStatus {
     /// Identifies this run of the node. A different value means that the node has restarted.
-    pub start: u64,
+    pub incarnation: u64,
     pub pid: u32,
     /// The total capacity of the node's disks.
     pub bytes_total: u64,
@@ -222,8 +222,8 @@ pub struct ShardStatus {
     /// The bytes in use in the memory tier.
     pub ram_used: u64,
     /// The number of data directories that have failed and accept no shards.
-    pub places_failed: u32,
+    pub failed_dirs: u32,
 }
 
 /// The wire form of a shard request's result.
-pub(crate) type ShardOutcome = Result<ShardAnswer, (Kind, String)>;
+pub(crate) type ShardOutcome = Result<ShardResponse, (Kind, String)>;

@@ -13,38 +13,39 @@ use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
 use kos_types::{Class, Error, Kind, Pin, Result, Seal, lock};
 use rustix::net::shutdown;
 
-use super::fence::Fence;
+use super::fence::RemovalFence;
 use super::message::{
-    Here, MOUNT_PROTOCOL, MachinePart, NearFile, NearStatus, PROTOCOL, Removal, RemovalEpoch, ShardAnswer,
-    ShardName, ShardOutcome, ShardRequest, ShardStatus, TablesRequest, TablesState,
+    LegacyReplicaRequest, LegacyReplicaState, MOUNT_PROTOCOL, MachinePart, PROTOCOL, PeerAnnouncement,
+    Removal, RemovalEpoch, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardOutcome, ShardRequest,
+    ShardResponse, ShardStatus,
 };
-use crate::backups::BackupPiece;
-use crate::frame::{self, is_late};
-use crate::hosts::own_host;
+use crate::backups::BackupChunk;
+use crate::frame::{self, is_timeout};
+use crate::hosts::local_hostname;
+use crate::leader_redirect;
 use crate::limits::{
-    DATA_BYTES_MAX, FRAME_DEADLINE, SHARD_CONNECTIONS_KEPT, SHARD_CONNECTIONS_MAX, SHARDS_NAMED_MAX,
+    DATA_BYTES_MAX, FRAME_DEADLINE, SHARD_CONNECTIONS_MAX, SHARD_CONNECTIONS_RESERVED, SHARDS_PER_MESSAGE_MAX,
 };
-use crate::lobby::Lobby;
+use crate::listener_dispatch::ListenerDispatch;
 use crate::message::{decode, encode};
-use crate::signpost;
-use crate::tls::{Identity, ServerConfig, Who, is_a, is_node};
+use crate::tls::{Identity, PeerRole, ServerConfig, has_role, is_node};
 use crate::tls_stream::TlsStream;
 
 /// The delay after a failed accept, for example when the process is out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The payload size of a response to [`ShardRequest::Sums`]: the shard header plus one block, which fits the
+/// The payload size of a response to [`ShardRequest::Checksums`]: the shard header plus one block, which fits the
 /// checksums of the largest shard.
-pub(crate) const SUMS_BYTES: usize = HEADER_BYTES + BLOCK_BYTES;
+pub(crate) const CHECKSUMS_BYTES: usize = HEADER_BYTES + BLOCK_BYTES;
 const _: () = assert!(shard::table_len(STRIPE_BYTES_MAX) == BLOCK_BYTES);
 
 /// The shard operations that mounts may call directly. The methods are called from many threads.
-pub trait Shelf: Send + Sync + 'static {
+pub trait ShardIo: Send + Sync + 'static {
     /// Stores a shard, replacing any existing version.
     ///
     /// # Errors
     /// `NoSpace`, `Io`.
-    fn put(&self, shard: ShardName, kept: (Class, Pin), bytes: &[u8]) -> Result<()>;
+    fn put(&self, shard: ShardName, storage: (Class, Pin), bytes: &[u8]) -> Result<()>;
 
     /// Fills `out` with a shard's bytes, starting at offset `at`.
     ///
@@ -53,13 +54,13 @@ pub trait Shelf: Send + Sync + 'static {
     fn read(&self, shard: ShardName, at: u64, out: &mut [u8]) -> Result<()>;
 
     /// Returns the last leader address that was announced to this node.
-    fn first(&self) -> Option<SocketAddr> {
+    fn leader_addr(&self) -> Option<SocketAddr> {
         None
     }
 }
 
 /// The operations that a storage node offers only to other nodes, such as syncing and deleting shards.
-pub trait ShardHost: Shelf {
+pub trait ShardStore: ShardIo {
     /// Makes shards durable, and returns the shards that this node does not have.
     ///
     /// # Errors
@@ -109,7 +110,7 @@ pub trait ShardHost: Shelf {
     fn status(&self) -> Result<ShardStatus>;
 
     /// Returns how long the oldest unfinished shard write has been running, or zero if there is none.
-    fn owed(&self) -> Duration;
+    fn oldest_write_age(&self) -> Duration;
 
     /// Returns a human-readable description of one part of the machine.
     fn describe(&self, part: MachinePart) -> String;
@@ -124,26 +125,26 @@ pub trait ShardHost: Shelf {
     ///
     /// # Errors
     /// `NotFound` if the node has no such replica; `Unsupported` if it is a Raft member; `Io`.
-    fn legacy_replica(&self) -> Result<TablesState>;
+    fn legacy_replica(&self) -> Result<LegacyReplicaState>;
 
     /// Passes a message and payload from another machine to the local metadata replica. Returns the response
     /// and its payload.
     ///
     /// # Errors
     /// `Unsupported` if the node has no replica, or the error that the replica returns.
-    fn member(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)>;
+    fn handle_replica_message(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)>;
 
     /// Receives another machine's cluster IDs and known addresses, and returns this machine's.
     ///
     /// # Errors
     /// `Unsupported` if the node has no metadata replica.
-    fn meet(&self, there: &Here) -> Result<Here>;
+    fn exchange_peers(&self, remote: &PeerAnnouncement) -> Result<PeerAnnouncement>;
 
     /// Records the leader's current address.
     ///
     /// # Errors
     /// `Io`.
-    fn follow(&self, first: SocketAddr) -> Result<()>;
+    fn set_leader_addr(&self, leader_addr: SocketAddr) -> Result<()>;
 
     /// Sets the exact list of sealed files to cache; `None` keeps the current list. Returns the cache's
     /// status.
@@ -151,27 +152,27 @@ pub trait ShardHost: Shelf {
     /// # Errors
     /// `Unsupported` if the node has no space for a cache; `Stale` if `files` is `None` but no list has
     /// arrived since startup; `Io`.
-    fn near(&self, files: Option<Vec<NearFile>>) -> Result<NearStatus>;
+    fn update_sealed_cache(&self, files: Option<Vec<SealedCacheAssignment>>) -> Result<SealedCacheStatus>;
 
     /// Fills `out` from offset `at` of a cached sealed file, and returns the data's checksum.
     ///
     /// # Errors
     /// `NotFound` if the range is not cached; `Io` if it is corrupted.
-    fn piece(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32>;
+    fn read_cache_chunk(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32>;
 
     /// Stores the next chunk of a metadata backup.
     ///
     /// # Errors
     /// `Exists` if the node already has the backup; `NoSpace`; `Io`.
-    fn backup(&self, piece: BackupPiece, bytes: &[u8]) -> Result<()>;
+    fn backup(&self, chunk: BackupChunk, bytes: &[u8]) -> Result<()>;
 }
 
-struct Shared<H> {
-    host: Arc<H>,
-    fence: Fence,
+struct ShardServerShared<H> {
+    store: Arc<H>,
+    fence: RemovalFence,
     listener: TcpListener,
     config: Arc<ServerConfig>,
-    lobby: Arc<Lobby>,
+    dispatch: Arc<ListenerDispatch>,
     stopping: AtomicBool,
     connections: Mutex<Vec<(TcpStream, JoinHandle<()>)>>,
 }
@@ -190,22 +191,29 @@ impl fmt::Debug for ShardServer {
 }
 
 /// Starts serving shards to the cluster that `identity` belongs to. Connections meant for a leader in this
-/// process are passed on through `lobby`.
+/// process are passed on through `dispatch`.
 ///
 /// # Errors
 /// `Invalid` if `identity` cannot be used for TLS; `Io`.
-pub fn serve_shards<H: ShardHost>(
+pub fn serve_shards<H: ShardStore>(
     listener: TcpListener,
     identity: &Identity,
-    host: Arc<H>,
-    lobby: Arc<Lobby>,
+    store: Arc<H>,
+    dispatch: Arc<ListenerDispatch>,
 ) -> Result<ShardServer> {
     let failed = |e: io::Error| Error::io("listen", &e);
     let addr = listener.local_addr().map_err(failed)?;
-    let config = identity.server(&[PROTOCOL, MOUNT_PROTOCOL])?;
+    let config = identity.server_config(&[PROTOCOL, MOUNT_PROTOCOL])?;
     let (stopping, connections) = (AtomicBool::new(false), Mutex::default());
-    let shared =
-        Arc::new(Shared { host, fence: Fence::default(), listener, config, lobby, stopping, connections });
+    let shared = Arc::new(ShardServerShared {
+        store,
+        fence: RemovalFence::default(),
+        listener,
+        config,
+        dispatch,
+        stopping,
+        connections,
+    });
     let accepting = Arc::clone(&shared);
     let acceptor = thread::Builder::new().name("shards-accept".into());
     let acceptor = acceptor.spawn(move || accept(&accepting)).map_err(failed)?;
@@ -230,7 +238,7 @@ impl Drop for ShardServer {
     }
 }
 
-impl<H> Shared<H> {
+impl<H> ShardServerShared<H> {
     /// Stops accepting connections, and closes each existing connection after its current request.
     fn stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
@@ -248,7 +256,7 @@ impl<H> Shared<H> {
     }
 }
 
-fn accept<H: ShardHost>(shared: &Arc<Shared<H>>) {
+fn accept<H: ShardStore>(shared: &Arc<ShardServerShared<H>>) {
     while !shared.stopping.load(Ordering::SeqCst) {
         let admitted = shared.listener.accept().and_then(|(stream, peer)| admit(shared, stream, peer));
         if let Err(e) = admitted
@@ -256,12 +264,16 @@ fn accept<H: ShardHost>(shared: &Arc<Shared<H>>) {
             && !shared.stopping.load(Ordering::SeqCst)
         {
             kos_types::log!("kos-rpc: a shard connection failed: {e}");
-            thread::sleep(ACCEPT_PAUSE);
+            thread::sleep(ACCEPT_RETRY_DELAY);
         }
     }
 }
 
-fn admit<H: ShardHost>(shared: &Arc<Shared<H>>, stream: TcpStream, peer: SocketAddr) -> io::Result<()> {
+fn admit<H: ShardStore>(
+    shared: &Arc<ShardServerShared<H>>,
+    stream: TcpStream,
+    peer: SocketAddr,
+) -> io::Result<()> {
     let mut connections = lock(&shared.connections);
     connections.retain(|(_, thread)| !thread.is_finished());
     if shared.stopping.load(Ordering::SeqCst) || connections.len() >= SHARD_CONNECTIONS_MAX {
@@ -270,9 +282,9 @@ fn admit<H: ShardHost>(shared: &Arc<Shared<H>>, stream: TcpStream, peer: SocketA
     }
     let (for_stop, for_end, own) = (stream.try_clone()?, stream.try_clone()?, Arc::clone(shared));
     let run = move || {
-        match converse(&own, stream, peer) {
-            Ok(Ended::Elsewhere) => return,
-            Ok(Ended::Here) => {}
+        match serve_connection(&own, stream, peer) {
+            Ok(ConnectionOutcome::PassedToLeader) => return,
+            Ok(ConnectionOutcome::Finished) => {}
             Err(e) => kos_types::log!("kos-rpc: shards: the connection of {peer} ended: {e}"),
         }
         // Shut down explicitly, because the connection list holds a duplicate of the socket. The peer may
@@ -284,39 +296,43 @@ fn admit<H: ShardHost>(shared: &Arc<Shared<H>>, stream: TcpStream, peer: SocketA
 }
 
 /// Whether a connection is finished, or was passed on to the leader.
-enum Ended {
-    Here,
+enum ConnectionOutcome {
+    Finished,
     /// The leader has taken over the connection, which must stay open.
-    Elsewhere,
+    PassedToLeader,
 }
 
 /// Serves a connection until it closes, or passes it on to the leader.
-fn converse<H: ShardHost>(shared: &Shared<H>, stream: TcpStream, peer: SocketAddr) -> io::Result<Ended> {
-    match signpost::answer(&stream, || shared.host.first()) {
+fn serve_connection<H: ShardStore>(
+    shared: &ShardServerShared<H>,
+    stream: TcpStream,
+    peer: SocketAddr,
+) -> io::Result<ConnectionOutcome> {
+    match leader_redirect::serve_if_requested(&stream, || shared.store.leader_addr()) {
         Ok(false) => {}
         Err(e) if e.kind() != ErrorKind::ConnectionReset => return Err(e),
-        _ => return Ok(Ended::Here),
+        _ => return Ok(ConnectionOutcome::Finished),
     }
-    let leader = shared.lobby.open();
+    let leader = shared.dispatch.active_leader();
     let config = leader.as_ref().map_or(&shared.config, |leader| &leader.config);
     let stream = match TlsStream::accept(stream, config, FRAME_DEADLINE) {
         // The peer was only probing whether the server is up.
         Err(e) if matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
-            return Ok(Ended::Here);
+            return Ok(ConnectionOutcome::Finished);
         }
         // The client wanted the leader, and the failed protocol negotiation has told it that this node is not
         // the leader.
-        Err(e) if e.kind() == ErrorKind::NotConnected => return Ok(Ended::Here),
+        Err(e) if e.kind() == ErrorKind::NotConnected => return Ok(ConnectionOutcome::Finished),
         other => other?,
     };
-    if let Some(leader) = leader.filter(|leader| leader.takes(&stream)) {
-        leader.leader.admit(stream, peer);
-        return Ok(Ended::Elsewhere);
+    if let Some(leader) = leader.filter(|leader| leader.handles(&stream)) {
+        leader.leader.accept(stream, peer);
+        return Ok(ConnectionOutcome::PassedToLeader);
     }
-    serve_greeted(shared, &stream).map(|()| Ended::Here)
+    serve_established(shared, &stream).map(|()| ConnectionOutcome::Finished)
 }
 
-fn serve_greeted<H: ShardHost>(shared: &Shared<H>, stream: &TlsStream) -> io::Result<()> {
+fn serve_established<H: ShardStore>(shared: &ShardServerShared<H>, stream: &TlsStream) -> io::Result<()> {
     if stream.peer().is_none() {
         return Err(io::Error::new(
             ErrorKind::PermissionDenied,
@@ -326,8 +342,8 @@ fn serve_greeted<H: ShardHost>(shared: &Shared<H>, stream: &TlsStream) -> io::Re
     if stream.protocol() == MOUNT_PROTOCOL {
         // The remaining connections are reserved for nodes. A mount that is turned away does its I/O through
         // the leader.
-        let is_full = lock(&shared.connections).len() > SHARD_CONNECTIONS_MAX - SHARD_CONNECTIONS_KEPT;
-        return if is_full { Ok(()) } else { serve_mount(stream, &*shared.host) };
+        let is_full = lock(&shared.connections).len() > SHARD_CONNECTIONS_MAX - SHARD_CONNECTIONS_RESERVED;
+        return if is_full { Ok(()) } else { serve_mount(stream, &*shared.store) };
     }
     if !is_node(stream.peer().as_deref()) {
         return Err(io::Error::new(
@@ -335,45 +351,47 @@ fn serve_greeted<H: ShardHost>(shared: &Shared<H>, stream: &TlsStream) -> io::Re
             "the caller's certificate is not a node certificate",
         ));
     }
-    answer_all(stream, |request, data, len| answer_node(&*shared.host, &shared.fence, request, data, len))
+    serve_requests(stream, |request, data, len| {
+        handle_node_request(&*shared.store, &shared.fence, request, data, len)
+    })
 }
 
 /// Serves a mount's direct shard requests until the connection closes.
-pub(crate) fn serve_mount<S: Shelf + ?Sized>(stream: &TlsStream, shelf: &S) -> io::Result<()> {
-    let is_guest = is_a(stream.peer().as_deref(), Who::Guest);
-    answer_all(stream, |request, data, len| {
-        if is_guest && request != ShardRequest::First {
+pub(crate) fn serve_mount<S: ShardIo + ?Sized>(stream: &TlsStream, shard_io: &S) -> io::Result<()> {
+    let is_guest = has_role(stream.peer().as_deref(), PeerRole::Guest);
+    serve_requests(stream, |request, data, len| {
+        if is_guest && request != ShardRequest::LeaderAddr {
             return Err(Error::new(Kind::NotPermitted, "guests cannot access shards directly"));
         }
         // A mount may not overwrite a shard, so that a stripe ID that was allocated twice cannot destroy
         // existing data.
         if let ShardRequest::Put { shard, .. } = request
-            && shelf.read(shard, 0, &mut [0]).map_err(|e| e.kind()) != Err(Kind::NotFound)
+            && shard_io.read(shard, 0, &mut [0]).map_err(|e| e.kind()) != Err(Kind::NotFound)
         {
             return Err(Error::new(Kind::InUse, "put: the shard already exists"));
         }
-        answer_mount(shelf, request, data, len)
+        handle_mount_request(shard_io, request, data, len)
     })
 }
 
 /// Serves requests one at a time, until the peer disconnects or sends a malformed frame.
-fn answer_all(
+fn serve_requests(
     stream: &TlsStream,
-    answer: impl Fn(ShardRequest, &mut Room, usize) -> Result<(ShardAnswer, usize)>,
+    answer: impl Fn(ShardRequest, &mut AlignedShardBuffer, usize) -> Result<(ShardResponse, usize)>,
 ) -> io::Result<()> {
-    let (mut message, mut data) = (Vec::new(), Room::default());
+    let (mut message, mut data) = (Vec::new(), AlignedShardBuffer::default());
     loop {
         let header = match frame::receive(stream, &mut message) {
             Ok(Some(header)) => header,
             Ok(None) => return Ok(()),
-            Err(e) if is_late(&e) => continue,
+            Err(e) if is_timeout(&e) => continue,
             // These errors are normal when the peer was killed.
             Err(e) if matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
                 return Ok(());
             }
             Err(e) => return Err(e),
         };
-        frame::fill(stream, data.head(header.data), Instant::now() + FRAME_DEADLINE)?;
+        frame::read_exact_until(stream, data.head(header.data), Instant::now() + FRAME_DEADLINE)?;
         let answer = decode(&message).and_then(|request| answer(request, &mut data, header.data));
         let len = if let Ok((_, len)) = answer { len } else { 0 };
         let outcome: ShardOutcome =
@@ -385,9 +403,9 @@ fn answer_all(
 /// A buffer for shard data. It is reused, because zeroing a new buffer costs as much as filling it. It is
 /// page-aligned, because some CPUs copy slowly to unaligned addresses.
 #[derive(Default)]
-pub(crate) struct Room(Vec<u8>);
+pub(crate) struct AlignedShardBuffer(Vec<u8>);
 
-impl Room {
+impl AlignedShardBuffer {
     /// Returns a page-aligned slice of `len` bytes, which may still contain earlier data.
     fn head(&mut self, len: usize) -> &mut [u8] {
         if self.0.len() < len + BLOCK_BYTES {
@@ -400,112 +418,114 @@ impl Room {
 
 /// Executes a request that mounts may make. The request's payload is the first `len` bytes of `data`. Returns
 /// the response and the length of its payload, which is also placed in `data`.
-fn answer_mount<S: Shelf + ?Sized>(
-    shelf: &S,
+fn handle_mount_request<S: ShardIo + ?Sized>(
+    shard_io: &S,
     request: ShardRequest,
-    data: &mut Room,
+    data: &mut AlignedShardBuffer,
     len: usize,
-) -> Result<(ShardAnswer, usize)> {
+) -> Result<(ShardResponse, usize)> {
     match request {
         ShardRequest::Put { shard, class, pin } => {
-            shelf.put(shard, (class, pin), data.head(len)).map(|()| (ShardAnswer::Done, 0))
+            shard_io.put(shard, (class, pin), data.head(len)).map(|()| (ShardResponse::Done, 0))
         }
         ShardRequest::Read { shard, at, len } => {
             let len = len as usize;
             if len > DATA_BYTES_MAX {
                 return Err(Error::new(Kind::Invalid, "read: longer than a shard"));
             }
-            shelf.read(shard, at, data.head(len))?;
-            Ok((ShardAnswer::Data, len))
+            shard_io.read(shard, at, data.head(len))?;
+            Ok((ShardResponse::Data, len))
         }
-        ShardRequest::Sums(name) => {
-            let (before, behind) = data.head(SUMS_BYTES).split_at_mut(HEADER_BYTES);
-            shelf.read(name, 0, before)?;
-            let at = HEADER_BYTES as u64 + shard::decode_header(before)?.payload_len;
-            shelf.read(name, at, behind)?;
-            Ok((ShardAnswer::Data, SUMS_BYTES))
+        ShardRequest::Checksums(name) => {
+            let (header, checksums) = data.head(CHECKSUMS_BYTES).split_at_mut(HEADER_BYTES);
+            shard_io.read(name, 0, header)?;
+            let at = HEADER_BYTES as u64 + shard::decode_header(header)?.payload_len;
+            shard_io.read(name, at, checksums)?;
+            Ok((ShardResponse::Data, CHECKSUMS_BYTES))
         }
-        ShardRequest::First => {
-            let first = shelf.first().ok_or_else(|| {
+        ShardRequest::LeaderAddr => {
+            let leader_addr = shard_io.leader_addr().ok_or_else(|| {
                 Error::new(Kind::NotFound, "this node does not know the address of the leader")
             })?;
-            Ok((ShardAnswer::Text(first.to_string()), 0))
+            Ok((ShardResponse::Text(leader_addr.to_string()), 0))
         }
         _ => Err(Error::new(Kind::NotPermitted, "only a node of this cluster may make this request")),
     }
 }
 
-/// Like `answer_mount`, but also executes the requests that only nodes may make.
-fn answer_node<H: ShardHost>(
-    host: &H,
-    fence: &Fence,
+/// Like `handle_mount_request`, but also executes the requests that only nodes may make.
+fn handle_node_request<H: ShardStore>(
+    store: &H,
+    fence: &RemovalFence,
     request: ShardRequest,
-    data: &mut Room,
+    data: &mut AlignedShardBuffer,
     len: usize,
-) -> Result<(ShardAnswer, usize)> {
+) -> Result<(ShardResponse, usize)> {
     let answer = match request {
-        ShardRequest::Sync(shards) => ShardAnswer::Shards(host.sync(&shards)?),
+        ShardRequest::Sync(shards) => ShardResponse::Shards(store.sync(&shards)?),
         ShardRequest::Free(shards) => {
-            host.free(&shards)?;
-            ShardAnswer::Done
+            store.free(&shards)?;
+            ShardResponse::Done
         }
         ShardRequest::Remove { epoch, how, shards } => {
             let remove = || match how {
                 _ if shards.is_empty() => Ok(()),
-                Removal::Free => host.free(&shards),
-                Removal::SetAside => host.set_aside(&shards),
+                Removal::Free => store.free(&shards),
+                Removal::SetAside => store.set_aside(&shards),
             };
             match epoch {
-                Some(epoch) => host.check_leader(epoch).and_then(|()| fence.run(epoch, remove))?,
+                Some(epoch) => store.check_leader(epoch).and_then(|()| fence.run(epoch, remove))?,
                 None => remove()?,
             }
-            ShardAnswer::Done
+            ShardResponse::Done
         }
-        ShardRequest::ListUnreadable => ShardAnswer::Shards(host.list_unreadable()),
-        ShardRequest::ListSetAside => ShardAnswer::Text(host.list_set_aside().join("\n")),
+        ShardRequest::ListUnreadable => ShardResponse::Shards(store.list_unreadable()),
+        ShardRequest::ListSetAside => ShardResponse::Text(store.list_set_aside().join("\n")),
         ShardRequest::List { after, max } => {
-            ShardAnswer::Shards(host.list(after, (max as usize).min(SHARDS_NAMED_MAX))?)
+            ShardResponse::Shards(store.list(after, (max as usize).min(SHARDS_PER_MESSAGE_MAX))?)
         }
-        ShardRequest::Status => ShardAnswer::Status(host.status()?),
-        ShardRequest::Owed => ShardAnswer::Owed(host.owed().as_millis().try_into().unwrap_or(u32::MAX)),
-        ShardRequest::Describe(part) => ShardAnswer::Text(host.describe(part)),
-        ShardRequest::Host => ShardAnswer::Text(own_host()),
+        ShardRequest::Status => ShardResponse::Status(store.status()?),
+        ShardRequest::OldestWriteAge => {
+            ShardResponse::OldestWriteAge(store.oldest_write_age().as_millis().try_into().unwrap_or(u32::MAX))
+        }
+        ShardRequest::Describe(part) => ShardResponse::Text(store.describe(part)),
+        ShardRequest::Hostname => ShardResponse::Text(local_hostname()),
         ShardRequest::DrainGpu { minor, drains } => {
-            host.drain_gpu(minor, drains)?;
-            ShardAnswer::Done
+            store.drain_gpu(minor, drains)?;
+            ShardResponse::Done
         }
-        ShardRequest::Tables { request: TablesRequest::Look, .. } => {
-            ShardAnswer::Tables(host.legacy_replica()?)
+        ShardRequest::LegacyReplica { request: LegacyReplicaRequest::Status, .. } => {
+            ShardResponse::LegacyReplica(store.legacy_replica()?)
         }
-        ShardRequest::Tables { .. } | ShardRequest::Changes(_) => {
+        ShardRequest::LegacyReplica { .. } | ShardRequest::Changes(_) => {
             return Err(Error::new(
                 Kind::Unsupported,
                 "this node replicates only with Raft; upgrade the leader",
             ));
         }
-        ShardRequest::Follow(first) => {
-            host.follow(first)?;
-            ShardAnswer::Done
+        ShardRequest::AnnounceLeader(leader_addr) => {
+            store.set_leader_addr(leader_addr)?;
+            ShardResponse::Done
         }
-        ShardRequest::Member(message) => {
-            let (answer, with) = host.member(&message, data.head(len))?;
-            data.head(with.len()).copy_from_slice(&with);
-            return Ok((ShardAnswer::Member(answer), with.len()));
+        ShardRequest::Replica(message) => {
+            let (answer, payload) = store.handle_replica_message(&message, data.head(len))?;
+            data.head(payload.len()).copy_from_slice(&payload);
+            return Ok((ShardResponse::Replica(answer), payload.len()));
         }
-        ShardRequest::Meet(there) => ShardAnswer::Met(host.meet(&there)?),
-        ShardRequest::Backup(piece) => {
-            host.backup(piece, data.head(len))?;
-            ShardAnswer::Done
+        ShardRequest::ExchangePeers(remote) => ShardResponse::Peers(store.exchange_peers(&remote)?),
+        ShardRequest::Backup(chunk) => {
+            store.backup(chunk, data.head(len))?;
+            ShardResponse::Done
         }
-        ShardRequest::Near(files) => ShardAnswer::Near(host.near(files)?),
-        ShardRequest::Piece { seal, at, len } => {
+        ShardRequest::SealedCache(files) => ShardResponse::SealedCache(store.update_sealed_cache(files)?),
+        ShardRequest::CacheChunk { seal, at, len } => {
             let len = len as usize;
             if len > DATA_BYTES_MAX {
                 return Err(Error::new(Kind::Invalid, "read: longer than a piece"));
             }
-            return Ok((ShardAnswer::Piece(host.piece(seal, at, data.head(len))?), len));
+            return Ok((ShardResponse::CacheChunk(store.read_cache_chunk(seal, at, data.head(len))?), len));
         }
-        request => return answer_mount(host, request, data, len),
+        request => return handle_mount_request(store, request, data, len),
     };
     Ok((answer, 0))
 }

@@ -15,17 +15,18 @@ use tempfile::TempDir;
 
 use super::client::ShardClient;
 use super::message::{
-    Here, MachinePart, NearFile, NearStatus, RemovalEpoch, ShardName, ShardStatus, TablesState,
+    LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch, SealedCacheAssignment,
+    SealedCacheStatus, ShardName, ShardStatus,
 };
-use super::server::{SUMS_BYTES, ShardHost, ShardServer, Shelf, serve_shards};
-use crate::authority::{Authority, keep};
-use crate::hosts::own_host;
+use super::server::{CHECKSUMS_BYTES, ShardIo, ShardServer, ShardStore, serve_shards};
+use crate::authority::{CertificateAuthority, save_credentials};
+use crate::hosts::local_hostname;
 use crate::limits::DATA_BYTES_MAX;
-use crate::tls::{ANYBODY, Identity, Who};
+use crate::tls::{ANY_NODE_ID, Identity, PeerRole};
 
-const PATIENCE: Duration = Duration::from_secs(20);
-const KEPT: (Class, Pin) = (Class::Disk, Pin::None);
-const FIRST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 7660);
+const TIMEOUT: Duration = Duration::from_secs(20);
+const STORAGE: (Class, Pin) = (Class::Disk, Pin::None);
+const LEADER_ADDR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 7660);
 
 const OWN_CLUSTER: u64 = 7;
 /// For this cluster ID, the fake node rejects fenced removals as invalid, like release 0.1.0.
@@ -33,9 +34,9 @@ const OLD_RELEASE: u64 = 1;
 
 /// A fake storage node that keeps its shards in memory.
 #[derive(Default)]
-struct Map(Mutex<BTreeMap<ShardName, Vec<u8>>>);
+struct FakeShardStore(Mutex<BTreeMap<ShardName, Vec<u8>>>);
 
-impl Shelf for Map {
+impl ShardIo for FakeShardStore {
     fn put(&self, shard: ShardName, _: (Class, Pin), bytes: &[u8]) -> Result<()> {
         lock(&self.0).insert(shard, bytes.to_vec());
         Ok(())
@@ -48,13 +49,13 @@ impl Shelf for Map {
         Ok(())
     }
 
-    fn first(&self) -> Option<SocketAddr> {
-        Some(FIRST)
+    fn leader_addr(&self) -> Option<SocketAddr> {
+        Some(LEADER_ADDR)
     }
 }
 
-impl ShardHost for Map {
-    fn owed(&self) -> Duration {
+impl ShardStore for FakeShardStore {
+    fn oldest_write_age(&self) -> Duration {
         Duration::ZERO
     }
 
@@ -82,7 +83,7 @@ impl ShardHost for Map {
     }
 
     fn status(&self) -> Result<ShardStatus> {
-        Ok(ShardStatus { start: 7, bytes_total: lock(&self.0).len() as u64, ..ShardStatus::default() })
+        Ok(ShardStatus { incarnation: 7, bytes_total: lock(&self.0).len() as u64, ..ShardStatus::default() })
     }
 
     fn describe(&self, part: MachinePart) -> String {
@@ -93,69 +94,70 @@ impl ShardHost for Map {
         Ok(())
     }
 
-    fn legacy_replica(&self) -> Result<TablesState> {
-        Ok(TablesState { last: 9, ..TablesState::default() })
+    fn legacy_replica(&self) -> Result<LegacyReplicaState> {
+        Ok(LegacyReplicaState { last: 9, ..LegacyReplicaState::default() })
     }
 
-    fn member(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)> {
+    fn handle_replica_message(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)> {
         Ok((data.to_vec(), message.to_vec()))
     }
 
-    fn meet(&self, there: &Here) -> Result<Here> {
-        Ok(there.clone())
+    fn exchange_peers(&self, remote: &PeerAnnouncement) -> Result<PeerAnnouncement> {
+        Ok(remote.clone())
     }
 
-    fn follow(&self, _: SocketAddr) -> Result<()> {
+    fn set_leader_addr(&self, _: SocketAddr) -> Result<()> {
         Ok(())
     }
 
-    fn near(&self, files: Option<Vec<NearFile>>) -> Result<NearStatus> {
+    fn update_sealed_cache(&self, files: Option<Vec<SealedCacheAssignment>>) -> Result<SealedCacheStatus> {
         let files = files.into_iter().flatten().map(|file| (file.seal, file.size)).collect();
-        Ok(NearStatus { files, room: 7 })
+        Ok(SealedCacheStatus { files, capacity: 7 })
     }
 
-    fn piece(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
+    fn read_cache_chunk(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
         out.fill(at as u8);
         Ok(seal.since.0 as u32)
     }
 
-    fn backup(&self, _: crate::backups::BackupPiece, _: &[u8]) -> Result<()> {
+    fn backup(&self, _: crate::backups::BackupChunk, _: &[u8]) -> Result<()> {
         Err(Error::new(Kind::NoSpace, "it has no disk"))
     }
 }
 
 /// A test CA, and a temporary directory for the credentials that it issues.
-struct Cluster(TempDir, Authority);
+struct TestCa(TempDir, CertificateAuthority);
 
-impl Cluster {
+impl TestCa {
     fn new() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let authority = Authority::of(dir.path()).expect("an authority");
+        let authority = CertificateAuthority::open_or_create(dir.path()).expect("an authority");
         Self(dir, authority)
     }
 
     fn node(&self, node: u16) -> Identity {
         let state = self.0.path().join(node.to_string());
-        self.1.admit(NodeId(node), &state).expect("signs");
-        Identity::of(&state).expect("an identity")
+        self.1.issue_credentials(NodeId(node), &state).expect("signs");
+        Identity::load(&state).expect("an identity")
     }
 
     /// Issues credentials for a mount-only machine.
     fn mount(&self) -> Identity {
-        self.member(Who::Mount)
+        self.member(PeerRole::Mount)
     }
 
-    fn member(&self, who: Who) -> Identity {
+    fn member(&self, role: PeerRole) -> Identity {
         let (state, key) = (self.0.path().join("mount"), KeyPair::generate().expect("a key"));
         let root = std::fs::read_to_string(self.0.path().join("tls/ca.pem")).expect("a certificate");
-        let signed = self.1.sign(who, &key).expect("signs");
-        keep(&state.join("tls"), &root, &key, &signed).expect("writes");
-        Identity::of(&state).expect("an identity")
+        let signed = self.1.sign(role, &key).expect("signs");
+        save_credentials(&state.join("tls"), &root, &key, &signed).expect("writes");
+        Identity::load(&state).expect("an identity")
     }
 
     fn serve(&self, node: u16) -> ShardServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        serve_shards(listener, &self.node(node), Arc::new(Map::default()), Arc::default()).expect("serves")
+        serve_shards(listener, &self.node(node), Arc::new(FakeShardStore::default()), Arc::default())
+            .expect("serves")
     }
 }
 
@@ -164,153 +166,157 @@ fn client(identity: &Identity, node: u16, server: &ShardServer) -> ShardClient {
 }
 
 #[test]
-fn shards_come_back_as_they_went() {
-    let cluster = Cluster::new();
+fn shards_round_trip() {
+    let cluster = TestCa::new();
     let server = cluster.serve(2);
     let client = client(&cluster.node(1), 2, &server);
     let long: Vec<u8> = (0..DATA_BYTES_MAX).map(|i| (i / 7) as u8).collect();
     let (one, other) = ((StripeId(1), 0), (StripeId(1), 5));
     // Send both requests before reading either response.
     let first =
-        client.put(one, KEPT, &[&long[..100], &long[100..200], &long[200..]], PATIENCE).expect("sent");
-    let second = client.put(other, KEPT, &[b"short"], PATIENCE).expect("sent");
+        client.put(one, STORAGE, &[&long[..100], &long[100..200], &long[200..]], TIMEOUT).expect("sent");
+    let second = client.put(other, STORAGE, &[b"short"], TIMEOUT).expect("sent");
     second.done().expect("kept");
     first.done().expect("kept");
     let mut read = vec![0; long.len() - 5];
-    client.read(one, 5, read.len(), PATIENCE).expect("asked").bytes(&mut read).expect("reads");
+    client.read(one, 5, read.len(), TIMEOUT).expect("asked").bytes(&mut read).expect("reads");
     assert!(read == long[5..]);
     let missing = (StripeId(9), 0);
-    let synced = client.sync(vec![one, missing, other], PATIENCE).expect("asked").shards();
+    let synced = client.sync(vec![one, missing, other], TIMEOUT).expect("asked").shards();
     assert_eq!(synced, Ok(vec![missing]));
-    assert_eq!(client.list(Some(one), 9, PATIENCE), Ok(vec![other]));
-    client.free(&[one, missing], PATIENCE).expect("freed");
-    let gone = client.read(one, 0, 5, PATIENCE).expect("asked").bytes(&mut [0; 5]);
+    assert_eq!(client.list(Some(one), 9, TIMEOUT), Ok(vec![other]));
+    client.free(&[one, missing], TIMEOUT).expect("freed");
+    let gone = client.read(one, 0, 5, TIMEOUT).expect("asked").bytes(&mut [0; 5]);
     assert_eq!(gone.map_err(|e| e.kind()), Err(Kind::NotFound));
-    assert_eq!(client.status(PATIENCE).map(|status| (status.start, status.bytes_total)), Ok((7, 1)));
-    assert_eq!(client.legacy_replica(PATIENCE).map(|replica| replica.last), Ok(9));
+    assert_eq!(client.status(TIMEOUT).map(|status| (status.incarnation, status.bytes_total)), Ok((7, 1)));
+    assert_eq!(client.legacy_replica(TIMEOUT).map(|replica| replica.last), Ok(9));
 }
 
 #[test]
 fn a_node_refuses_removals_of_superseded_epochs() {
-    let cluster = Cluster::new();
+    let cluster = TestCa::new();
     let (server, identity, name) = (cluster.serve(2), cluster.node(1), [(StripeId(1), 0)]);
-    let leader = |id, term| client(&identity, 2, &server).of_leader(Some((id, term)));
+    let leader = |id, term| client(&identity, 2, &server).with_leader(Some((id, term)));
     let (earlier_round, current) = (leader(OWN_CLUSTER, 2), leader(OWN_CLUSTER, 2));
-    let put = || current.put(name[0], KEPT, &[b"shard"], PATIENCE).expect("sent").done().expect("kept");
+    let put = || current.put(name[0], STORAGE, &[b"shard"], TIMEOUT).expect("sent").done().expect("kept");
     put();
-    current.fence(PATIENCE).expect("fences");
+    current.fence(TIMEOUT).expect("fences");
     for stale in [earlier_round, leader(OWN_CLUSTER, 1), leader(OWN_CLUSTER + 1, 9)] {
-        assert_eq!(stale.free(&name, PATIENCE).map_err(|e| e.kind()), Err(Kind::Stale));
-        assert_eq!(stale.set_aside(&name, PATIENCE).map_err(|e| e.kind()), Err(Kind::Stale));
+        assert_eq!(stale.free(&name, TIMEOUT).map_err(|e| e.kind()), Err(Kind::Stale));
+        assert_eq!(stale.set_aside(&name, TIMEOUT).map_err(|e| e.kind()), Err(Kind::Stale));
     }
-    assert_eq!(current.list(None, 9, PATIENCE), Ok(name.to_vec()));
+    assert_eq!(current.list(None, 9, TIMEOUT), Ok(name.to_vec()));
     for accepted in [&current, &leader(OWN_CLUSTER, 3), &leader(OLD_RELEASE, 1)] {
         put();
-        accepted.free(&name, PATIENCE).expect("frees");
-        assert_eq!(current.list(None, 9, PATIENCE), Ok(Vec::new()));
+        accepted.free(&name, TIMEOUT).expect("frees");
+        assert_eq!(current.list(None, 9, TIMEOUT), Ok(Vec::new()));
     }
 }
 
 #[test]
-fn copies_of_sealed_files_are_asked_of_nodes() {
-    let cluster = Cluster::new();
+fn sealed_cache_requests_round_trip() {
+    let cluster = TestCa::new();
     let server = cluster.serve(2);
     let client = client(&cluster.node(1), 2, &server);
     let seal = Seal { ino: Ino(5), since: Seq(9) };
     let from = Some((NodeId(3), server.addr()));
-    let files = vec![NearFile { seal, size: 70, bytes: 64, from }];
-    let status = client.near(Some(files), PATIENCE).expect("asked").near();
-    assert_eq!(status, Ok(NearStatus { files: vec![(seal, 70)], room: 7 }));
-    let (pieces, mut piece) = (client.pieces(PATIENCE).expect("connected"), vec![0; 1 << 20]);
-    (4..9).for_each(|at| pieces.ask(seal, at, piece.len()).expect("asked"));
+    let files = vec![SealedCacheAssignment { seal, size: 70, bytes: 64, from }];
+    let status = client.update_sealed_cache(Some(files), TIMEOUT).expect("asked").sealed_cache_status();
+    assert_eq!(status, Ok(SealedCacheStatus { files: vec![(seal, 70)], capacity: 7 }));
+    let (pieces, mut piece) = (client.cache_chunks(TIMEOUT).expect("connected"), vec![0; 1 << 20]);
+    (4..9).for_each(|at| pieces.send_request(seal, at, piece.len()).expect("asked"));
     for at in 4..9 {
-        assert!(pieces.hear(&mut piece) == Ok(9) && piece.iter().all(|byte| *byte == at));
+        assert!(pieces.receive(&mut piece) == Ok(9) && piece.iter().all(|byte| *byte == at));
     }
 }
 
 #[test]
-fn a_node_that_is_away_times_out_and_is_found_again() {
-    let cluster = Cluster::new();
+fn client_times_out_and_reconnects_after_node_restart() {
+    let cluster = TestCa::new();
     let server = cluster.serve(2);
     let client = client(&cluster.node(1), 2, &server);
-    client.put((StripeId(1), 0), KEPT, &[b"x"], PATIENCE).expect("sent").done().expect("kept");
+    client.put((StripeId(1), 0), STORAGE, &[b"x"], TIMEOUT).expect("sent").done().expect("kept");
     let addr = server.addr();
     drop(server);
-    assert_eq!(client.status(PATIENCE).map_err(|e| e.kind()), Err(Kind::TimedOut));
+    assert_eq!(client.status(TIMEOUT).map_err(|e| e.kind()), Err(Kind::TimedOut));
     let listener = TcpListener::bind(addr).expect("the same port");
     let _server =
-        serve_shards(listener, &cluster.node(2), Arc::new(Map::default()), Arc::default()).expect("serves");
-    assert_eq!(client.status(PATIENCE).map(|status| status.bytes_total), Ok(0));
+        serve_shards(listener, &cluster.node(2), Arc::new(FakeShardStore::default()), Arc::default())
+            .expect("serves");
+    assert_eq!(client.status(TIMEOUT).map(|status| status.bytes_total), Ok(0));
 }
 
 /// Several shards of a stripe may go to the same stalled node, and their timeouts must not add up.
 #[test]
-fn a_node_that_hangs_is_waited_for_once() {
+fn requests_to_stalled_node_time_out_together() {
     const LIMIT: Duration = Duration::from_secs(1);
-    let (cluster, map) = (Cluster::new(), Arc::new(Map::default()));
+    let (cluster, map) = (TestCa::new(), Arc::new(FakeShardStore::default()));
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let server = serve_shards(listener, &cluster.node(2), Arc::clone(&map), Arc::default()).expect("serves");
     let client = client(&cluster.node(1), 2, &server);
-    let hangs = lock(&map.0);
+    let stall = lock(&map.0);
     let began = Instant::now();
-    let put = |index| client.put((StripeId(1), index), KEPT, &[b"x"], LIMIT).expect("sent");
+    let put = |index| client.put((StripeId(1), index), STORAGE, &[b"x"], LIMIT).expect("sent");
     for asked in (0..8).map(put).collect::<Vec<_>>() {
         assert_eq!(asked.done().map_err(|e| e.kind()), Err(Kind::TimedOut));
     }
     assert!(began.elapsed() < 4 * LIMIT);
-    drop(hangs);
+    drop(stall);
 }
 
 #[test]
-fn a_mount_brings_and_reads_shards_and_nothing_more() {
-    let cluster = Cluster::new();
+fn mount_can_only_write_and_read_shards() {
+    let cluster = TestCa::new();
     let server = cluster.serve(2);
     let mount = ShardClient::for_mount(NodeId(2), server.addr(), &cluster.mount()).expect("a client");
     let (name, payload) = ((StripeId(7), 1), vec![5; 2 * BLOCK_BYTES]);
     let layout = Layout::plain(8 * BLOCK_BYTES);
-    let (header, table) = shard::seal(name.0, name.1, Geometry::DEFAULT, &layout, &payload).expect("seals");
+    let (header, table) = shard::frame(name.0, name.1, Geometry::DEFAULT, &layout, &payload).expect("seals");
     let parts: [&[u8]; 3] = [&header, &payload, &table];
-    mount.put(name, KEPT, &parts, PATIENCE).expect("sent").done().expect("kept");
-    let again = mount.put(name, KEPT, &[b"other"], PATIENCE).expect("sent").done();
+    mount.put(name, STORAGE, &parts, TIMEOUT).expect("sent").done().expect("kept");
+    let again = mount.put(name, STORAGE, &[b"other"], TIMEOUT).expect("sent").done();
     assert_eq!(again.map_err(|e| e.kind()), Err(Kind::InUse), "a mount cannot overwrite a shard");
-    let mut sums = [0; SUMS_BYTES];
-    mount.sums(name, PATIENCE).expect("asked").bytes(&mut sums).expect("reads");
+    let mut sums = [0; CHECKSUMS_BYTES];
+    mount.checksums(name, TIMEOUT).expect("asked").bytes(&mut sums).expect("reads");
     assert!(sums[..] == [&header[..], &table].concat()[..]);
     let mut read = vec![0; payload.len()];
     let at = header.len() as u64;
-    mount.read(name, at, read.len(), PATIENCE).expect("asked").bytes(&mut read).expect("reads");
+    mount.read(name, at, read.len(), TIMEOUT).expect("asked").bytes(&mut read).expect("reads");
     assert!(read == payload);
-    for refused in [mount.free(&[name], PATIENCE), mount.list(None, 1, PATIENCE).map(drop)] {
+    for refused in [mount.free(&[name], TIMEOUT), mount.list(None, 1, TIMEOUT).map(drop)] {
         assert_eq!(refused.map_err(|e| e.kind()), Err(Kind::NotPermitted));
     }
 }
 
 #[test]
-fn whoever_belongs_to_the_cluster_hears_from_any_node_who_leads() {
-    let cluster = Cluster::new();
+fn mounts_and_guests_can_query_leader_address() {
+    let cluster = TestCa::new();
     let server = cluster.serve(2);
-    for who in [Who::Mount, Who::Guest] {
+    for role in [PeerRole::Mount, PeerRole::Guest] {
         let asks =
-            |node| ShardClient::for_mount(node, server.addr(), &cluster.member(who)).expect("a client");
-        assert_eq!([asks(ANYBODY).first(PATIENCE), asks(NodeId(3)).first(PATIENCE)], [Some(FIRST), None]);
-        let read = asks(ANYBODY).read((StripeId(1), 0), 0, 1, PATIENCE).expect("asked").bytes(&mut [0]);
-        let refusal = if who == Who::Guest { Kind::NotPermitted } else { Kind::NotFound };
+            |node| ShardClient::for_mount(node, server.addr(), &cluster.member(role)).expect("a client");
+        assert_eq!(
+            [asks(ANY_NODE_ID).leader_addr(TIMEOUT), asks(NodeId(3)).leader_addr(TIMEOUT)],
+            [Some(LEADER_ADDR), None]
+        );
+        let read = asks(ANY_NODE_ID).read((StripeId(1), 0), 0, 1, TIMEOUT).expect("asked").bytes(&mut [0]);
+        let refusal = if role == PeerRole::Guest { Kind::NotPermitted } else { Kind::NotFound };
         assert_eq!(read.map_err(|e| e.kind()), Err(refusal));
     }
-    assert_eq!(client(&cluster.node(1), 2, &server).host(PATIENCE), Ok(own_host()));
+    assert_eq!(client(&cluster.node(1), 2, &server).hostname(TIMEOUT), Ok(local_hostname()));
 }
 
 #[test]
-fn only_nodes_of_the_cluster_are_let_in_and_believed() {
-    let (own, other) = (Cluster::new(), Cluster::new());
+fn node_protocol_requires_matching_node_certificates() {
+    let (own, other) = (TestCa::new(), TestCa::new());
     let server = own.serve(2);
-    assert!(client(&own.node(1), 2, &server).status(PATIENCE).is_ok());
+    assert!(client(&own.node(1), 2, &server).status(TIMEOUT).is_ok());
     let mount = own.mount();
-    for (who, identity, asked) in
+    for (role, identity, asked) in
         [("another cluster's", other.node(1), 2), ("a mount", mount, 2), ("asks for node 3", own.node(1), 3)]
     {
-        assert!(client(&identity, asked, &server).status(PATIENCE).is_err(), "{who}");
+        assert!(client(&identity, asked, &server).status(TIMEOUT).is_err(), "{role}");
     }
-    let missing = Identity::of(Path::new("/nowhere")).expect_err("no files").to_string();
+    let missing = Identity::load(Path::new("/nowhere")).expect_err("no files").to_string();
     assert!(missing.contains("/nowhere/tls/ca.pem"), "{missing}");
 }

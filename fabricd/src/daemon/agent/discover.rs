@@ -5,19 +5,19 @@ use std::fs;
 use std::path::Path;
 use std::str::FromStr;
 
-use fabricd::agent_protocol::Machine;
+use fabricd::agent_protocol::WorkerResources;
 use fabricd::{gpus, machine};
 use kos_types::{Error, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// An equal slice of a machine: slice `number`, counted from 0, out of `of` slices.
+/// An equal slice of a machine: slice `number`, counted from 0, out of `total` slices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Part {
+pub(crate) struct MachineSlice {
     number: usize,
-    of: usize,
+    total: usize,
 }
 
-impl FromStr for Part {
+impl FromStr for MachineSlice {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
@@ -25,15 +25,15 @@ impl FromStr for Part {
         let (number, of) = text.split_once('/').ok_or_else(wrong)?;
         let (number, of): (usize, usize) =
             (number.parse().map_err(|_| wrong())?, of.parse().map_err(|_| wrong())?);
-        if number == 0 || number > of { Err(wrong()) } else { Ok(Self { number: number - 1, of }) }
+        if number == 0 || number > of { Err(wrong()) } else { Ok(Self { number: number - 1, total: of }) }
     }
 }
 
-impl Part {
+impl MachineSlice {
     /// Returns this slice's share of `all`. If the share would be empty and `any` is set, returns one item
     /// that another slice also uses.
     fn share<T: Clone>(self, all: &[T], any: bool) -> Vec<T> {
-        let share = &all[all.len() * self.number / self.of..all.len() * (self.number + 1) / self.of];
+        let share = &all[all.len() * self.number / self.total..all.len() * (self.number + 1) / self.total];
         match all.get(self.number % all.len().max(1)) {
             Some(one) if share.is_empty() && any => vec![one.clone()],
             _ => share.to_vec(),
@@ -43,8 +43,8 @@ impl Part {
 
 /// Returns the agent's resources. With a `part`, returns only that slice of the machine, and pins the process
 /// to the slice's cores.
-pub(super) fn take(part: Option<Part>) -> Result<Machine> {
-    let Some(part) = part else { return Ok(whole()) };
+pub(super) fn claim_resources(part: Option<MachineSlice>) -> Result<WorkerResources> {
+    let Some(part) = part else { return Ok(whole_machine()) };
     let failed = |e: rustix::io::Errno| Error::io("cores", &e.into());
     let usable = sched_getaffinity(None).map_err(failed)?;
     let all: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|&core| usable.is_set(core)).collect();
@@ -52,15 +52,15 @@ pub(super) fn take(part: Option<Part>) -> Result<Machine> {
     let mut own = CpuSet::new();
     cores.iter().for_each(|&core| own.set(core));
     sched_setaffinity(None, &own).map_err(failed)?;
-    let mem_bytes = memory() / part.of as u64;
-    Ok(Machine { cores, mem_bytes, disks: disks(), gpus: part.share(&gpus::find(), false) })
+    let mem_bytes = memory() / part.total as u64;
+    Ok(WorkerResources { cores, mem_bytes, disks: disks(), gpus: part.share(&gpus::find(), false) })
 }
 
 /// Returns the resources of the whole machine. Reports at least two cores, so that even a single-core machine
 /// runs two jobs at once.
-fn whole() -> Machine {
+fn whole_machine() -> WorkerResources {
     let cores = std::thread::available_parallelism().map_or(2, |cores| cores.get().max(2));
-    Machine { cores: (0..cores).collect(), mem_bytes: memory(), disks: disks(), gpus: gpus::find() }
+    WorkerResources { cores: (0..cores).collect(), mem_bytes: memory(), disks: disks(), gpus: gpus::find() }
 }
 
 /// Returns the labels that every worker has: its host name and CPU architecture.
@@ -92,12 +92,12 @@ fn disks() -> Vec<(String, u64)> {
 mod tests {
     use super::*;
 
-    fn part(text: &str) -> Part {
+    fn part(text: &str) -> MachineSlice {
         text.parse().expect("a part")
     }
 
     #[test]
-    fn parts_cover_all_and_nobody_goes_without_a_core() {
+    fn slices_cover_all_cores_and_each_gets_at_least_one() {
         let cores: Vec<usize> = (0..7).collect();
         let shares: Vec<_> = ["1/3", "2/3", "3/3"].map(|text| part(text).share(&cores, true)).into();
         assert_eq!(shares.concat(), cores);
@@ -106,7 +106,7 @@ mod tests {
         assert!(few.iter().all(|share| share.len() == 1), "{few:?}");
         assert_eq!(part("1/2").share(&[0], false).len() + part("2/2").share(&[0], false).len(), 1);
         for wrong in ["0/2", "3/2", "1", "/", "a/b", "1/0"] {
-            assert!(wrong.parse::<Part>().is_err(), "{wrong}");
+            assert!(wrong.parse::<MachineSlice>().is_err(), "{wrong}");
         }
     }
 }

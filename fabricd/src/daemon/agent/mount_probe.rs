@@ -5,17 +5,17 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_fuse::probe::{Answer, Question};
+use kos_fuse::probe::{MountProbe, ProbeOutcome};
 use kos_types::{Error, Kind, Result};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 /// The interval between periodic probes of the mount.
-const PERIOD: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A mount counts as hung if it leaves a probe unanswered for this long while the leader is reachable.
-const SILENT: Duration = Duration::from_secs(15);
+const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of consecutive failed probes after which the mount counts as broken. A single failure may be
 /// caused by a failover.
-const ERRORS: u32 = 2;
+const ERRORS_MAX: u32 = 2;
 const POLL: Duration = Duration::from_millis(1);
 /// A job can start without a new probe if the last success is this recent. The mount is probed again when the
 /// job ends.
@@ -24,44 +24,44 @@ const FRESH: Duration = Duration::from_millis(100);
 const MNT_ID_UNIQUE: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 
 /// The device minor number and mount ID, which distinguish a mount from a later one at the same path.
-type Identity = (u32, u64);
+type MountIdentity = (u32, u64);
 
-pub(super) struct MountProbe {
+pub(super) struct MountMonitor {
     dir: PathBuf,
-    asked: Option<(Question, Instant)>,
+    pending: Option<(MountProbe, Instant)>,
     /// The time of the last successful probe.
-    answered: Option<Instant>,
+    last_success: Option<Instant>,
     errors: u32,
     /// The identity of the mount at the time when the running jobs started.
-    used: Option<Identity>,
+    jobs_mount: Option<MountIdentity>,
 }
 
-impl MountProbe {
+impl MountMonitor {
     pub(super) const fn new(dir: PathBuf) -> Self {
-        Self { dir, asked: None, answered: None, errors: 0, used: None }
+        Self { dir, pending: None, last_success: None, errors: 0, jobs_mount: None }
     }
 
-    /// Probes the mount without blocking, unless it has responded within `PERIOD`.
+    /// Probes the mount without blocking, unless it has responded within `PROBE_INTERVAL`.
     ///
     /// # Errors
     /// `Io` if the mount is broken or hung, so that no job can run.
-    pub(super) fn look(&mut self) -> Result<()> {
-        if self.answered.is_some_and(|answered| answered.elapsed() < PERIOD) {
+    pub(super) fn check(&mut self) -> Result<()> {
+        if self.last_success.is_some_and(|answered| answered.elapsed() < PROBE_INTERVAL) {
             return Ok(());
         }
-        self.ask(Duration::ZERO)
+        self.probe(Duration::ZERO)
     }
 
     /// Probes the mount now, and waits up to `limit` for the result. A probe that is merely still pending is
     /// not an error.
     ///
     /// # Errors
-    /// As [`Self::look`].
-    pub(super) fn ask(&mut self, limit: Duration) -> Result<()> {
+    /// As [`Self::check`].
+    pub(super) fn probe(&mut self, limit: Duration) -> Result<()> {
         let began = Instant::now();
         loop {
-            let answer = self.hear().map_err(|e| Error::io("agent: cannot check the mount", &e))?;
-            if self.note(answer)? || (answer.is_none() && began.elapsed() >= limit) {
+            let answer = self.poll().map_err(|e| Error::io("agent: cannot check the mount", &e))?;
+            if self.record_result(answer)? || (answer.is_none() && began.elapsed() >= limit) {
                 return Ok(());
             }
             if answer.is_none() {
@@ -70,19 +70,19 @@ impl MountProbe {
         }
     }
 
-    /// Checks the mount before a job starts. `beside` is true if other jobs are running; otherwise the
+    /// Checks the mount before a job starts. `has_running_jobs` is true if other jobs are running; otherwise the
     /// mount's identity is recorded.
     ///
     /// # Errors
-    /// As [`Self::look`].
-    pub(super) fn before_job(&mut self, beside: bool, limit: Duration) -> Result<()> {
-        if !beside {
-            self.used = self.identity();
+    /// As [`Self::check`].
+    pub(super) fn before_job(&mut self, has_running_jobs: bool, limit: Duration) -> Result<()> {
+        if !has_running_jobs {
+            self.jobs_mount = self.identity();
         }
-        if self.answered.is_some_and(|answered| answered.elapsed() < FRESH) {
+        if self.last_success.is_some_and(|answered| answered.elapsed() < FRESH) {
             Ok(())
         } else {
-            self.ask(limit)
+            self.probe(limit)
         }
     }
 
@@ -91,61 +91,61 @@ impl MountProbe {
     /// # Errors
     /// If the mount on which the job started is dead or has been replaced.
     pub(super) fn after_job(&mut self, limit: Duration) -> Result<()> {
-        if self.asked.is_some() {
+        if self.pending.is_some() {
             // The pending probe may predate the job's end, so collect it and probe again. If it is still
             // pending, the mount is not dead, because a dead mount fails at once.
-            self.ask(Duration::ZERO)?;
+            self.probe(Duration::ZERO)?;
         }
-        if self.asked.is_none() {
-            self.ask(limit)?;
+        if self.pending.is_none() {
+            self.probe(limit)?;
         }
         let other =
             || Error::new(Kind::Io, format!("{} was remounted while jobs were using it", self.dir.display()));
-        (self.identity() == self.used).then_some(()).ok_or_else(other)
+        (self.identity() == self.jobs_mount).then_some(()).ok_or_else(other)
     }
 
     /// Reads the mount's identity from the kernel, without sending a FUSE request.
-    fn identity(&self) -> Option<Identity> {
+    fn identity(&self) -> Option<MountIdentity> {
         let found = statx(CWD, &self.dir, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID | MNT_ID_UNIQUE);
         found.ok().map(|found| (found.stx_dev_minor, found.stx_mnt_id))
     }
 
     /// Whether any probe has ever succeeded.
-    pub(super) const fn has_answered(&self) -> bool {
-        self.answered.is_some()
+    pub(super) const fn has_responded(&self) -> bool {
+        self.last_success.is_some()
     }
 
     /// Resets the error count and the hang timer. Called while the leader is unreachable, when even a healthy
     /// mount blocks.
-    pub(super) fn excuse(&mut self) {
+    pub(super) fn reset_failures(&mut self) {
         self.errors = 0;
-        self.asked.iter_mut().for_each(|(_, since)| *since = Instant::now());
+        self.pending.iter_mut().for_each(|(_, since)| *since = Instant::now());
     }
 
     /// Starts a probe if none is pending, and returns its result if that is ready.
-    fn hear(&mut self) -> io::Result<Option<Answer>> {
-        let (mut question, since) = match self.asked.take() {
+    fn poll(&mut self) -> io::Result<Option<ProbeOutcome>> {
+        let (mut question, since) = match self.pending.take() {
             Some(asked) => asked,
-            None => (Question::ask(&self.dir)?, Instant::now()),
+            None => (MountProbe::start(&self.dir)?, Instant::now()),
         };
-        let answer = question.answer()?;
-        self.asked = answer.is_none().then_some((question, since));
+        let answer = question.outcome()?;
+        self.pending = answer.is_none().then_some((question, since));
         Ok(answer)
     }
 
     /// Records the result of a poll, and returns whether the mount responded. Fails after repeated errors or
     /// a hang.
-    fn note(&mut self, answer: Option<Answer>) -> Result<bool> {
+    fn record_result(&mut self, answer: Option<ProbeOutcome>) -> Result<bool> {
         match answer {
-            Some(Answer::Fuse) => {
-                (self.answered, self.errors) = (Some(Instant::now()), 0);
+            Some(ProbeOutcome::Fuse) => {
+                (self.last_success, self.errors) = (Some(Instant::now()), 0);
                 return Ok(true);
             }
             Some(_) => self.errors += 1,
             None => {}
         }
-        let is_silent = self.asked.as_ref().is_some_and(|(_, since)| since.elapsed() > SILENT);
-        if self.errors < ERRORS && !is_silent {
+        let is_hung = self.pending.as_ref().is_some_and(|(_, since)| since.elapsed() > HANG_TIMEOUT);
+        if self.errors < ERRORS_MAX && !is_hung {
             return Ok(false);
         }
         let what = format!("{} is not responding; start kosfs with `kos up`", self.dir.display());
@@ -158,14 +158,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_where_nothing_is_mounted_does_not_answer() {
-        let mut probe = MountProbe::new("/kos".into());
-        assert_eq!(probe.note(None), Ok(false));
+    fn probe_of_unmounted_directory_fails_after_repeated_errors() {
+        let mut probe = MountMonitor::new("/kos".into());
+        assert_eq!(probe.record_result(None), Ok(false));
         assert_eq!(
-            [Answer::Other, Answer::Fuse, Answer::Other].map(|said| probe.note(Some(said))),
+            [ProbeOutcome::Other, ProbeOutcome::Fuse, ProbeOutcome::Other]
+                .map(|result| probe.record_result(Some(result))),
             [Ok(false), Ok(true), Ok(false)]
         );
-        let why = probe.note(Some(Answer::Other)).expect_err("nothing is mounted");
+        let why = probe.record_result(Some(ProbeOutcome::Other)).expect_err("nothing is mounted");
         assert!(why.to_string().contains("/kos is not responding"), "{why}");
     }
 }

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use fabricd::agent_protocol::{EXIT_LOST, OUTPUT_LOST};
-use kos_fuse::probe::{self, Answer};
+use kos_fuse::probe::{self, ProbeOutcome};
 use kos_kernels::Ended;
 use kos_types::Losses;
 
 /// The timeout for the mount to commit its buffered writes. It is longer than any request waits while the
 /// leader is reachable.
-const FLUSH_LIMIT: Duration = Duration::from_mins(4);
+const FLUSH_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// Flushes the mount, and returns the result to report: `ended`, or a failure if the mount has discarded any
 /// writes since the attempt `began`. The mount does not know which process made those writes, so every
@@ -23,10 +23,12 @@ pub(super) fn verify(mount: &Path, began: Instant, ended: Ended) -> Ended {
 fn flush(mount: &Path, began: Instant) -> Result<(), String> {
     // Sync `sys` rather than the mount's root. An fsync of the root would consume the report of lost writes
     // that the next `kos sync` should get.
-    match probe::fsync(&mount.join("sys"), FLUSH_LIMIT, |_waited| ()).map_err(|e| e.to_string())? {
-        Answer::Fuse => {}
-        Answer::Error(errno) => return Err(format!("cannot flush {}: {errno}", mount.display())),
-        Answer::Other | Answer::Silence => return Err(format!("{} does not answer", mount.display())),
+    match probe::fsync(&mount.join("sys"), FLUSH_TIMEOUT, |_waited| ()).map_err(|e| e.to_string())? {
+        ProbeOutcome::Fuse => {}
+        ProbeOutcome::Error(errno) => return Err(format!("cannot flush {}: {errno}", mount.display())),
+        ProbeOutcome::Other | ProbeOutcome::TimedOut => {
+            return Err(format!("{} does not answer", mount.display()));
+        }
     }
     match Losses::of_mount(mount).map_err(|e| e.to_string())?.latest.pop() {
         Some(loss) if loss.age <= began.elapsed() => Err(format!("writes to {} were discarded", loss.path)),

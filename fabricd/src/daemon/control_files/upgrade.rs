@@ -1,18 +1,18 @@
 //! Shows and finishes an upgrade, for `sys/upgrade` and `sys/status`.
 
-use fabricd::Upgrade;
+use fabricd::UpgradeStatus;
 use kos_types::{NodeId, Result};
 
-use super::View;
+use super::DaemonView;
 
-impl View {
+impl DaemonView {
     /// Returns the state of an unfinished upgrade.
-    pub(super) fn upgrade_status(&self) -> Option<Upgrade> {
-        let lead = self.lead.as_ref()?;
+    pub(super) fn upgrade_status(&self) -> Option<UpgradeStatus> {
+        let lead = self.leader_handle.as_ref()?;
         lead.set_oldest_mount(self.sessions.oldest_mount_version());
         let pending = lead.pending_upgrade()?;
         let numbers = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
-        Some(Upgrade {
+        Some(UpgradeStatus {
             older: numbers(&pending.older),
             silent: numbers(&pending.unreachable),
             seconds_left: pending.seconds_left,
@@ -22,7 +22,7 @@ impl View {
 
     /// Describes an unfinished upgrade in one line.
     pub(super) fn upgrade_remark(&self) -> Option<String> {
-        let lead = self.lead.as_ref()?;
+        let lead = self.leader_handle.as_ref()?;
         let pending = lead.pending_upgrade()?;
         let advice = pending.obstacle().unwrap_or_else(|| {
             let hours = pending.seconds_left.map(|left| format!(", or wait {} h", left.div_ceil(3600)));
@@ -35,9 +35,9 @@ impl View {
     }
 
     /// Finishes an upgrade at a user's request.
-    pub(super) fn finish_upgrade(&self) -> Result<()> {
-        let Some(lead) = &self.lead else { return Ok(()) };
+    pub(super) fn finalize_upgrade(&self) -> Result<()> {
+        let Some(lead) = &self.leader_handle else { return Ok(()) };
         lead.set_oldest_mount(self.sessions.oldest_mount_version());
-        lead.finish_upgrade()
+        lead.finalize_upgrade()
     }
 }

@@ -4,93 +4,95 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kos_core::{Pair, Tables, keys};
+use kos_core::{MetadataRead, Pair, keys};
 use kos_types::Result;
 use rocksdb::{DB, ErrorKind, ReadOptions, ReadTier};
 
-use super::{Db, WRITE_LIMIT};
-use crate::metadata::rewritten::{self, Known, Records};
+use super::{DISK_WRITE_TIMEOUT, MetadataStore};
+use crate::metadata::overwrite_cache::{self, ExtentRecords, OverwriteLookup};
 
 /// The timeout for a disk read. It is as long as for a write, because there is no other source to fall back
 /// on.
-const READ_LIMIT: Duration = WRITE_LIMIT;
+const READ_TIMEOUT: Duration = DISK_WRITE_TIMEOUT;
 /// The number of tombstones and overwritten keys that an extent search may skip before the file's extents are
-/// loaded into `Rewritten` instead.
+/// loaded into `OverwriteCache` instead.
 const SKIPPED_MAX: u64 = 32;
 /// The text in RocksDB's error when a search exceeds `SKIPPED_MAX`.
 const SKIPPED: &str = "internal keys skipped";
 
-impl Db {
+impl MetadataStore {
     /// Runs `read` against cached data on this thread, and repeats it on a disk thread if it needs the disk.
     fn read<T: Send + 'static>(
         &self,
         step: &'static str,
-        read: impl Fn(&DB, ReadOptions) -> Read<T> + Send + 'static,
+        read: impl Fn(&DB, ReadOptions) -> RocksResult<T> + Send + 'static,
     ) -> Result<T> {
-        match read(&self.own.db, in_memory()) {
+        match read(&self.inner.db, in_memory()) {
             Err(e) if e.kind() == ErrorKind::Incomplete => {}
-            other => return other.map_err(|e| self.own.seen(step, &e)),
+            other => return other.map_err(|e| self.inner.read_error(step, &e)),
         }
-        self.ask(step, move |db| read(db, ReadOptions::default()))
+        self.read_from_disk(step, move |db| read(db, ReadOptions::default()))
     }
 
-    /// Runs a range query between `from` and `to`. For the extents of a heavily overwritten file, `among`
-    /// answers from the cached extents; otherwise `in_tables` queries RocksDB.
+    /// Runs a range query between `from` and `to`. For the extents of a heavily overwritten file, `in_cache`
+    /// answers from the cached extents; otherwise `in_db` queries RocksDB.
     fn search<T: Send + 'static>(
         &self,
         step: &'static str,
         (from, to): (&[u8], &[u8]),
-        among: impl Fn(&Records) -> T,
-        in_tables: impl Fn(&DB, ReadOptions) -> Read<T> + Send + 'static,
+        in_cache: impl Fn(&ExtentRecords) -> T,
+        in_db: impl Fn(&DB, ReadOptions) -> RocksResult<T> + Send + 'static,
     ) -> Result<T> {
-        let file = |key| if keys::is_extent(key) { keys::mapped(key) } else { None };
+        let file = |key| if keys::is_extent(key) { keys::file_of(key) } else { None };
         let Some(ino) = file(from).filter(|ino| file(to) == Some(*ino)) else {
-            return self.read(step, in_tables);
+            return self.read(step, in_db);
         };
-        match self.own.rewritten.find(ino, &among) {
-            Known::Found(found) => return Ok(found),
-            Known::TooMany => {}
-            Known::Nothing => {
+        match self.inner.overwrite_cache.find(ino, &in_cache) {
+            OverwriteLookup::Found(found) => return Ok(found),
+            OverwriteLookup::TooMany => {}
+            OverwriteLookup::Miss => {
                 let mut options = in_memory();
                 options.set_max_skippable_internal_keys(SKIPPED_MAX);
-                match in_tables(&self.own.db, options) {
+                match in_db(&self.inner.db, options) {
                     Err(e) if e.to_string().contains(SKIPPED) => {
                         let (first, end) = (keys::extent(ino, 0), keys::extent(ino, u64::MAX));
-                        let all = scan_in(&first, &end, rewritten::EXTENTS_MAX + 1);
-                        if let Some(found) = self.own.rewritten.learn(ino, among, || self.read(step, all))? {
+                        let all = scan_in(&first, &end, overwrite_cache::EXTENTS_MAX + 1);
+                        if let Some(found) =
+                            self.inner.overwrite_cache.load(ino, in_cache, || self.read(step, all))?
+                        {
                             return Ok(found);
                         }
                     }
                     Err(e) if e.kind() == ErrorKind::Incomplete => {}
-                    found => return found.map_err(|e| self.own.seen(step, &e)),
+                    found => return found.map_err(|e| self.inner.read_error(step, &e)),
                 }
             }
         }
-        self.read(step, in_tables)
+        self.read(step, in_db)
     }
 
-    /// Runs `read` on a disk thread, and waits up to `READ_LIMIT`.
-    fn ask<T: Send + 'static>(
+    /// Runs `read` on a disk thread, and waits up to `READ_TIMEOUT`.
+    fn read_from_disk<T: Send + 'static>(
         &self,
         step: &'static str,
         read: impl FnOnce(&DB) -> std::result::Result<T, rocksdb::Error> + Send + 'static,
     ) -> Result<T> {
         self.queues.check()?;
-        let own = Arc::clone(&self.own);
-        let asked = self.queues.reads.ask(move || (read(&own.db), own), drop)?;
-        let (found, own) = asked.wait_for(READ_LIMIT)?;
-        found.map_err(|e| own.seen(step, &e))
+        let inner = Arc::clone(&self.inner);
+        let pending = self.queues.reads.submit(move || (read(&inner.db), inner), drop)?;
+        let (found, inner) = pending.wait_for(READ_TIMEOUT)?;
+        found.map_err(|e| inner.read_error(step, &e))
     }
 
     /// Calls `f` for every record whose key starts with `prefix`, in key order.
     pub(crate) fn each(&self, prefix: &[u8], f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
         let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(keys::end_of(prefix));
+        options.set_iterate_upper_bound(keys::prefix_end(prefix));
         self.walk(prefix, options, f)
     }
 
     /// Calls `f` for every record of a consistent snapshot, unaffected by concurrent writes.
-    pub(crate) fn each_at_once(&self, f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
+    pub(crate) fn each_in_snapshot(&self, f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
         let mut options = ReadOptions::default();
         // Do not let a full scan evict the blocks that applications are using.
         options.fill_cache(false);
@@ -103,52 +105,52 @@ impl Db {
         options: ReadOptions,
         mut f: impl FnMut(&[u8], &[u8]) -> Result<()>,
     ) -> Result<()> {
-        let mut iter = self.own.db.raw_iterator_opt(options);
+        let mut iter = self.inner.db.raw_iterator_opt(options);
         iter.seek(from);
         while let Some((key, value)) = iter.item() {
             f(key, value)?;
             iter.next();
         }
-        iter.status().map_err(|e| self.own.seen("metadata: scan", &e))
+        iter.status().map_err(|e| self.inner.read_error("metadata: scan", &e))
     }
 }
 
-impl Tables for Db {
+impl MetadataRead for MetadataStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let look_up = || {
-            match self.own.db.get_opt(key, &self.in_memory) {
+            match self.inner.db.get_opt(key, &self.in_memory) {
                 Err(e) if e.kind() == ErrorKind::Incomplete => {}
-                other => return other.map_err(|e| self.own.seen("metadata: get", &e)),
+                other => return other.map_err(|e| self.inner.read_error("metadata: get", &e)),
             }
             let key = key.to_vec();
-            self.ask("metadata: get", move |db| db.get(key))
+            self.read_from_disk("metadata: get", move |db| db.get(key))
         };
-        self.own.recent.get(key, look_up)
+        self.inner.record_cache.get(key, look_up)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<Pair>> {
         if from >= to {
             return Ok(Vec::new());
         }
-        let among = |extents: &Records| extents.scan(from, to, max);
-        self.search("metadata: scan", (from, to), among, scan_in(from, to, max))
+        let in_cache = |extents: &ExtentRecords| extents.scan(from, to, max);
+        self.search("metadata: scan", (from, to), in_cache, scan_in(from, to, max))
     }
 
     fn last(&self, from: &[u8], last: &[u8]) -> Result<Option<Pair>> {
-        let among = |extents: &Records| extents.last(from, last);
-        self.search("metadata: last", (from, last), among, last_in(from, last))
+        let in_cache = |extents: &ExtentRecords| extents.last(from, last);
+        self.search("metadata: last", (from, last), in_cache, last_in(from, last))
     }
 }
 
 /// The result of a RocksDB read.
-type Read<T> = std::result::Result<T, rocksdb::Error>;
+type RocksResult<T> = std::result::Result<T, rocksdb::Error>;
 
 /// Returns a query for at most `max` records with `from <= key < to`, in order.
 fn scan_in(
     from: &[u8],
     to: &[u8],
     max: usize,
-) -> impl Fn(&DB, ReadOptions) -> Read<Vec<Pair>> + Send + use<> {
+) -> impl Fn(&DB, ReadOptions) -> RocksResult<Vec<Pair>> + Send + use<> {
     let (from, to) = (from.to_vec(), to.to_vec());
     move |db, mut options| {
         options.set_iterate_upper_bound(to.clone());
@@ -165,7 +167,10 @@ fn scan_in(
 }
 
 /// Returns a query for the last record with `from <= key <= last`.
-fn last_in(from: &[u8], last: &[u8]) -> impl Fn(&DB, ReadOptions) -> Read<Option<Pair>> + Send + use<> {
+fn last_in(
+    from: &[u8],
+    last: &[u8],
+) -> impl Fn(&DB, ReadOptions) -> RocksResult<Option<Pair>> + Send + use<> {
     let (from, last) = (from.to_vec(), last.to_vec());
     move |db, mut options| {
         options.set_iterate_lower_bound(from.clone());
@@ -188,14 +193,14 @@ mod tests {
     use kos_types::Ino;
 
     use super::*;
-    use crate::metadata::copies::Copies;
     use crate::metadata::epochs::Epochs;
+    use crate::metadata::mirrors::MirrorSet;
 
     #[test]
-    fn a_search_does_not_pass_again_what_was_taken_away() {
+    fn search_over_many_tombstones_caches_the_extents() {
         let dir = tempfile::tempdir().expect("directory");
-        let copies = Copies::new(dir.path().into(), Epochs::default(), Vec::new());
-        let db = Db::open(dir.path(), copies).expect("opens");
+        let copies = MirrorSet::new(dir.path().into(), Epochs::default(), Vec::new());
+        let db = MetadataStore::open(dir.path(), copies).expect("opens");
         for (ino, is_scan) in [(Ino(7), false), (Ino(8), true)] {
             let extent = |off| keys::extent(ino, off);
             let (first, end) = (extent(0), extent(1000));
@@ -207,7 +212,7 @@ mod tests {
                 assert_eq!(db.last(&first, &extent(998)), Ok(Some((first.clone(), vec![1]))));
             }
             assert!(
-                matches!(db.own.rewritten.find(ino, |_| ()), Known::Found(())),
+                matches!(db.inner.overwrite_cache.find(ino, |_| ()), OverwriteLookup::Found(())),
                 "RocksDB's error text has changed"
             );
             db.write([(extent(5), Some(vec![2]))]).expect("writes");

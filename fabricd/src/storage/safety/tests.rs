@@ -9,17 +9,17 @@ use super::*;
 const CODE: Geometry = Geometry::DEFAULT;
 
 fn on(node: u16, index: u8) -> ShardLocation {
-    ShardLocation::on(NodeId(node), (StripeId(1), index))
+    ShardLocation::remote(NodeId(node), (StripeId(1), index))
 }
 
-fn cluster(members: usize, silent: &[u16]) -> WorkingPlaces {
-    let silent: Vec<_> = silent.iter().copied().map(NodeId).collect();
-    WorkingPlaces {
-        others: members - silent.len(),
-        only_others: true,
+fn cluster(members: usize, unreachable: &[u16]) -> PlacementView {
+    let unreachable: Vec<_> = unreachable.iter().copied().map(NodeId).collect();
+    PlacementView {
+        remote_nodes: members - unreachable.len(),
+        remote_only: true,
         members,
-        silent,
-        ..WorkingPlaces::default()
+        unreachable,
+        ..PlacementView::default()
     }
 }
 
@@ -34,7 +34,7 @@ fn placement(nodes: [u16; 6]) -> Placement {
     placement
 }
 
-fn is_useless(nodes: [u16; 6], lost: &[u16], live: &WorkingPlaces) -> bool {
+fn is_useless(nodes: [u16; 6], lost: &[u16], live: &PlacementView) -> bool {
     is_rebuild_useless(CODE, &placement(nodes), &shards(nodes, lost), live)
 }
 
@@ -53,20 +53,32 @@ fn a_stripe_is_exposed_by_crowded_missing_or_unreachable_shards() {
 #[test]
 fn surplus_is_freed_only_with_full_redundancy() {
     let decide = |nodes, node, live| decide_surplus(CODE, &shards(nodes, &[]), (2, on(node, 2)), &live);
-    assert_eq!(decide([1, 2, 3, 1, 2, 3], 4, cluster(4, &[])), Surplus::Free);
+    assert_eq!(decide([1, 2, 3, 1, 2, 3], 4, cluster(4, &[])), SurplusDecision::Free);
     assert_eq!(
         decide([1, 2, 3, 1, 2, 3], 4, cluster(4, &[3])),
-        Surplus::Adopt,
+        SurplusDecision::Adopt,
         "the placed copy is unreachable"
     );
     assert_eq!(
         decide([1, 2, 3, 1, 2, 3], 4, cluster(4, &[1])),
-        Surplus::Keep,
+        SurplusDecision::Keep,
         "other shards are unreachable"
     );
-    assert_eq!(decide([1, 2, 1, 1, 2, 2], 3, cluster(3, &[])), Surplus::Adopt, "3+3 survives no loss");
-    assert_eq!(decide([1, 2, 1, 1, 2, 2], 2, cluster(3, &[3])), Surplus::Keep, "3+3 while a member is away");
-    assert_eq!(decide([1, 2, 1, 1, 2, 2], 2, cluster(2, &[])), Surplus::Free, "two members cannot do better");
+    assert_eq!(
+        decide([1, 2, 1, 1, 2, 2], 3, cluster(3, &[])),
+        SurplusDecision::Adopt,
+        "3+3 survives no loss"
+    );
+    assert_eq!(
+        decide([1, 2, 1, 1, 2, 2], 2, cluster(3, &[3])),
+        SurplusDecision::Keep,
+        "3+3 while a member is away"
+    );
+    assert_eq!(
+        decide([1, 2, 1, 1, 2, 2], 2, cluster(2, &[])),
+        SurplusDecision::Free,
+        "two members cannot do better"
+    );
 }
 
 #[test]
@@ -75,6 +87,6 @@ fn rebuild_starts_only_if_it_adds_fault_tolerance() {
     assert!(!is_useless([1, 2, 3, 1, 2, 3], &[3], &cluster(4, &[3])));
     assert!(!is_useless([1, 2, 3, 4, 5, 6], &[6], &cluster(6, &[6])), "some pairs may fail afterwards");
     assert!(!is_useless([1, 2, 3, 1, 2, 3], &[3], &cluster(2, &[])), "the node was forgotten");
-    let drained = WorkingPlaces { drained: vec![NodeId(3)], ..cluster(3, &[3]) };
+    let drained = PlacementView { drained: vec![NodeId(3)], ..cluster(3, &[3]) };
     assert!(!is_useless([1, 2, 3, 1, 2, 3], &[3], &drained));
 }

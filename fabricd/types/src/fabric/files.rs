@@ -100,7 +100,7 @@ pub trait Files: Send + Sync {
     /// # Errors
     /// `Stale`; `NotPermitted` for writing to a sealed file.
     fn open(&self, ino: Ino, access: Access) -> Result<Attr> {
-        self.attr(ino)?.opened(access)
+        self.attr(ino)?.check_open(access)
     }
 
     /// Releases one open that was registered with [`Self::open`].

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::{Error, FileLock, Ino, Kind, LockAnswer, Result, SessionId};
+use crate::{Error, FileLock, Ino, Kind, LockOutcome, Result, SessionId};
 
 /// Receives the locks that a mount could not reclaim.
-pub type LoseLocks<'a> = &'a dyn Fn(&[(Ino, FileLock)]);
+pub type OnLocksLost<'a> = &'a dyn Fn(&[(Ino, FileLock)]);
 
 /// fcntl(2) and flock(2) locks that apply across all mounts. The default methods implement a backend without
 /// lock support.
@@ -27,7 +27,7 @@ pub trait Locks: Send + Sync {
     ///
     /// # Errors
     /// `Invalid`.
-    fn set_lock(&self, _ino: Ino, _lock: &FileLock, _wait: Option<u64>) -> Result<LockAnswer> {
+    fn set_lock(&self, _ino: Ino, _lock: &FileLock, _wait: Option<u64>) -> Result<LockOutcome> {
         Err(no_locks())
     }
 
@@ -35,7 +35,7 @@ pub trait Locks: Send + Sync {
     ///
     /// # Errors
     /// As [`Self::set_lock`].
-    fn keep_lock(&self, ino: Ino, lock: &FileLock) -> Result<LockAnswer> {
+    fn restore_lock(&self, ino: Ino, lock: &FileLock) -> Result<LockOutcome> {
         self.set_lock(ino, lock, None)
     }
 
@@ -55,7 +55,7 @@ pub trait Locks: Send + Sync {
     ///
     /// # Errors
     /// `Io` or `Fenced` if the outcome is unknown. The caller opens another session and tries again.
-    fn reclaim_locks(&self, _lose: LoseLocks<'_>) -> Result<()> {
+    fn reclaim_locks(&self, _lose: OnLocksLost<'_>) -> Result<()> {
         Ok(())
     }
 

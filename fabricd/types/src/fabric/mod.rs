@@ -5,21 +5,21 @@
 //! and becomes visible only when a commit refers to those stripes.
 //!
 //! The other methods are grouped into supertraits: `Files` (metadata reads and opens), `Stripes` (file data),
-//! `Locks`, `Jobs` and `Copies` (cached sealed files).
+//! `Locks`, `Jobs` and `SealedCacheAccess` (cached sealed files).
 
-mod copies;
 mod files;
 mod jobs;
 mod locks;
+mod sealed_cache;
 mod stripes;
 
-pub use copies::Copies;
 pub use files::Files;
 pub use jobs::Jobs;
-pub use locks::{Locks, LoseLocks};
+pub use locks::{Locks, OnLocksLost};
+pub use sealed_cache::SealedCacheAccess;
 pub use stripes::Stripes;
 
-use crate::{Attr, Ino, Once, Op, Reply, Result, SessionId, SpaceUsage, StripeId};
+use crate::{Attr, IdempotencyKey, Ino, Op, Reply, Result, SessionId, SpaceUsage, StripeId};
 
 /// Where the data of an extent is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct ExtentMap {
     pub size: u64,
     /// Contiguous extents, starting at the requested offset. The list stops at the end of the range or of the
     /// file, or earlier if it reaches [`crate::limits::EXTENTS_MAX`] extents or
-    /// [`crate::limits::INLINE_ANSWER_MAX`] bytes of inline data.
+    /// [`crate::limits::INLINE_RESPONSE_MAX`] bytes of inline data.
     pub extents: Vec<Extent>,
 }
 
@@ -68,7 +68,7 @@ pub enum Access {
 /// The reply to a directory operation, with extra results that a remote server includes to save round trips.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Changed {
+pub struct DirOpReply {
     pub reply: Reply,
     /// The directory's attributes after the operation.
     pub dir: Option<Attr>,
@@ -76,7 +76,7 @@ pub struct Changed {
     pub opened: Option<Attr>,
 }
 
-impl From<Reply> for Changed {
+impl From<Reply> for DirOpReply {
     fn from(reply: Reply) -> Self {
         Self { reply, dir: None, opened: None }
     }
@@ -84,7 +84,7 @@ impl From<Reply> for Changed {
 
 /// The filesystem backend that a mount or tool calls. All methods are thread-safe and return within a
 /// deadline. They call back into the mount only through callbacks that are passed explicitly.
-pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
+pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// Applies one metadata change. The change is visible to all reads once this returns, and durable after
     /// [`Self::sync`].
     ///
@@ -97,7 +97,7 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
     ///
     /// # Errors
     /// As [`Self::propose`].
-    fn propose_once(&self, op: Op, _once: Option<Once>) -> Result<Reply> {
+    fn propose_once(&self, op: Op, _once: Option<IdempotencyKey>) -> Result<Reply> {
         self.propose(op)
     }
 
@@ -107,8 +107,14 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
     ///
     /// # Errors
     /// As [`Self::propose`].
-    fn propose_in(&self, op: Op, once: Option<Once>, _dir: Ino, _opens: Option<Access>) -> Result<Changed> {
-        self.propose_once(op, once).map(Changed::from)
+    fn propose_in(
+        &self,
+        op: Op,
+        once: Option<IdempotencyKey>,
+        _dir: Ino,
+        _opens: Option<Access>,
+    ) -> Result<DirOpReply> {
+        self.propose_once(op, once).map(DirOpReply::from)
     }
 
     /// Applies several operations in order. Each succeeds or fails independently. This is cheaper than
@@ -171,13 +177,13 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + Copies {
         false
     }
 
-    /// Registers a callback that runs when an inode's [read lease](crate::lease::Want::keep) ends, before the
+    /// Registers a callback that runs when an inode's [read lease](crate::lease::LeaseSpec::read_lease) ends, before the
     /// inode can be changed. [`TREE`](crate::lease::TREE) means all inodes. The callback must not call this
     /// backend, or wait for a thread that does.
-    fn on_unkept(&self, _hear: Option<crate::lease::Unkept>) {}
+    fn on_read_lease_end(&self, _callback: Option<crate::lease::OnReadLeaseEnd>) {}
 
-    /// Runs `act` only if a read lease guarantees that `attr` stays current until the `on_unkept` callback
+    /// Runs `act` only if a read lease guarantees that `attr` stays current until the `on_read_lease_end` callback
     /// runs. `act` receives the session's remaining lifetime. It must not call this backend, or wait for a
     /// thread that does.
-    fn while_kept(&self, _attr: &Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
+    fn with_read_lease(&self, _attr: &Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
 }

@@ -1,7 +1,7 @@
 //! `matmul(a, b, c, m, k, n)` stores in c the product of a (m × k) and b (k × n). All matrices are row-major.
 
-use super::{Element, Kernel, named, number, part, region, together};
-use crate::Failed;
+use super::{BuiltinKernel, Element, chunk_len, file_parameter, in_parallel, scalar_parameter, typed_name};
+use crate::KernelError;
 use crate::manifest::Direction::{In, Out};
 
 /// An element type that the `matrixmultiply` crate supports.
@@ -45,28 +45,28 @@ macro_rules! factor {
 factor!(f32, matrixmultiply::sgemm);
 factor!(f64, matrixmultiply::dgemm);
 
-pub(super) fn matmul<T: Factor>() -> Kernel {
-    Kernel {
-        name: named::<T>("matmul"),
+pub(super) fn matmul<T: Factor>() -> BuiltinKernel {
+    BuiltinKernel {
+        name: typed_name::<T>("matmul"),
         parameters: vec![
-            region::<T>("a", In, &["m", "k"]),
-            region::<T>("b", In, &["k", "n"]),
-            region::<T>("c", Out, &["m", "n"]),
-            number::<u64>("m"),
-            number::<u64>("k"),
-            number::<u64>("n"),
+            file_parameter::<T>("a", In, &["m", "k"]),
+            file_parameter::<T>("b", In, &["k", "n"]),
+            file_parameter::<T>("c", Out, &["m", "n"]),
+            scalar_parameter::<u64>("m"),
+            scalar_parameter::<u64>("k"),
+            scalar_parameter::<u64>("n"),
         ],
         run: |values| {
             // The shapes were checked against the file sizes, so the products of these dimensions cannot
             // overflow.
             let [m, k, n] = [3, 4, 5].map(|at| values.number::<u64>(at) as usize);
             if m == 0 || k == 0 || n == 0 {
-                return Err(Failed::new("m, k and n must be greater than 0"));
+                return Err(KernelError::new("m, k and n must be greater than 0"));
             }
             let (a, b, c) = (values.read::<T>(0)?, values.read::<T>(1)?, values.write::<T>(2)?);
-            let rows = part(m);
+            let rows = chunk_len(m);
             let parts = a[..m * k].chunks(rows * k).zip(c[..m * n].chunks_mut(rows * n));
-            together(parts, |(a, c)| T::rows(a, b, c, k, n));
+            in_parallel(parts, |(a, c)| T::rows(a, b, c, k, n));
             Ok(())
         },
     }

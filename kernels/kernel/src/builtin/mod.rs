@@ -12,14 +12,14 @@ use std::cmp::Ordering;
 use std::thread;
 
 use super::manifest::{Direction, Extent, Number, Parameter};
-use super::values::Values;
-use super::{Failed, cores};
+use super::values::KernelArguments;
+use super::{KernelError, cores};
 
 /// A built-in kernel, instantiated for one element type.
-pub(super) struct Kernel {
+pub(super) struct BuiltinKernel {
     name: String,
     pub(super) parameters: Vec<Parameter>,
-    pub(super) run: fn(&Values) -> Result<(), Failed>,
+    pub(super) run: fn(&KernelArguments) -> Result<(), KernelError>,
 }
 
 /// A numeric type that can be stored in a mapped file. Every bit pattern must be a valid value.
@@ -54,7 +54,7 @@ element! {
     f64, F64, f64::total_cmp;
 }
 
-fn all() -> Vec<Kernel> {
+fn all() -> Vec<BuiltinKernel> {
     vec![
         vector::copy(),
         vector::fill::<f32>(),
@@ -76,7 +76,7 @@ fn all() -> Vec<Kernel> {
     ]
 }
 
-pub(super) fn find(name: &str) -> Option<Kernel> {
+pub(super) fn find(name: &str) -> Option<BuiltinKernel> {
     all().into_iter().find(|kernel| kernel.name == name)
 }
 
@@ -86,26 +86,26 @@ pub(super) fn names() -> String {
 }
 
 /// Appends the element type to a kernel name, as in `sort_f32`.
-fn named<T: Element>(name: &str) -> String {
+fn typed_name<T: Element>(name: &str) -> String {
     format!("{name}_{}", format!("{:?}", T::NUMBER).to_lowercase())
 }
 
-fn region<T: Element>(name: &str, direction: Direction, shape: &[&str]) -> Parameter {
+fn file_parameter<T: Element>(name: &str, direction: Direction, shape: &[&str]) -> Parameter {
     let shape = shape.iter().map(|&extent| Extent::Name(extent.to_owned())).collect();
     Parameter { name: name.to_owned(), kind: T::NUMBER, direction: Some(direction), shape }
 }
 
-fn number<T: Element>(name: &str) -> Parameter {
+fn scalar_parameter<T: Element>(name: &str) -> Parameter {
     Parameter { name: name.to_owned(), kind: T::NUMBER, direction: None, shape: Vec::new() }
 }
 
 /// Returns the chunk length that divides `length` elements into one chunk per core.
-fn part(length: usize) -> usize {
+fn chunk_len(length: usize) -> usize {
     length.div_ceil(cores()).max(1)
 }
 
 /// Runs `work` on each item in a separate thread, and returns the results in order.
-pub(super) fn together<T: Send, R: Send>(
+pub(super) fn in_parallel<T: Send, R: Send>(
     parts: impl Iterator<Item = T>,
     work: impl Fn(T) -> R + Sync,
 ) -> Vec<R> {

@@ -2,51 +2,55 @@
 
 use std::ops::{Add, AddAssign, Mul};
 
-use super::{Element, Kernel, named, number, part, region, together};
-use crate::Failed;
+use super::{BuiltinKernel, Element, chunk_len, file_parameter, in_parallel, scalar_parameter, typed_name};
+use crate::KernelError;
 use crate::manifest::Direction::{In, InOut, Out};
 
 /// The number of independent partial sums, which lets the CPU overlap additions.
 const LANES: usize = 16;
 
 /// `copy(from, to)` copies one file to the start of another.
-pub(super) fn copy() -> Kernel {
-    Kernel {
+pub(super) fn copy() -> BuiltinKernel {
+    BuiltinKernel {
         name: "copy".to_owned(),
-        parameters: vec![region::<u8>("from", In, &[]), region::<u8>("to", Out, &[])],
+        parameters: vec![file_parameter::<u8>("from", In, &[]), file_parameter::<u8>("to", Out, &[])],
         run: |values| {
             let (from, to) = (values.read::<u8>(0)?, values.write::<u8>(1)?);
-            let to = as_long("to", to, from.len())?;
-            let part = part(from.len());
-            together(from.chunks(part).zip(to.chunks_mut(part)), |(from, to)| to.copy_from_slice(from));
+            let to = checked_prefix("to", to, from.len())?;
+            let part = chunk_len(from.len());
+            in_parallel(from.chunks(part).zip(to.chunks_mut(part)), |(from, to)| to.copy_from_slice(from));
             Ok(())
         },
     }
 }
 
 /// `fill(x, value)` sets every element of x to the value.
-pub(super) fn fill<T: Element>() -> Kernel {
-    Kernel {
-        name: named::<T>("fill"),
-        parameters: vec![region::<T>("x", Out, &[]), number::<T>("value")],
+pub(super) fn fill<T: Element>() -> BuiltinKernel {
+    BuiltinKernel {
+        name: typed_name::<T>("fill"),
+        parameters: vec![file_parameter::<T>("x", Out, &[]), scalar_parameter::<T>("value")],
         run: |values| {
             let (x, value) = (values.write::<T>(0)?, values.number::<T>(1));
-            together(x.chunks_mut(part(x.len())), |x| x.fill(value));
+            in_parallel(x.chunks_mut(chunk_len(x.len())), |x| x.fill(value));
             Ok(())
         },
     }
 }
 
 /// `axpy(a, x, y)` computes `y[i] += a * x[i]` for every element of x.
-pub(super) fn axpy<T: Element + Mul<Output = T> + Add<Output = T>>() -> Kernel {
-    Kernel {
-        name: named::<T>("axpy"),
-        parameters: vec![number::<T>("a"), region::<T>("x", In, &[]), region::<T>("y", InOut, &[])],
+pub(super) fn axpy<T: Element + Mul<Output = T> + Add<Output = T>>() -> BuiltinKernel {
+    BuiltinKernel {
+        name: typed_name::<T>("axpy"),
+        parameters: vec![
+            scalar_parameter::<T>("a"),
+            file_parameter::<T>("x", In, &[]),
+            file_parameter::<T>("y", InOut, &[]),
+        ],
         run: |values| {
             let (a, x, y) = (values.number::<T>(0), values.read::<T>(1)?, values.write::<T>(2)?);
-            let y = as_long("y", y, x.len())?;
-            let part = part(x.len());
-            together(x.chunks(part).zip(y.chunks_mut(part)), |(x, y)| {
+            let y = checked_prefix("y", y, x.len())?;
+            let part = chunk_len(x.len());
+            in_parallel(x.chunks(part).zip(y.chunks_mut(part)), |(x, y)| {
                 x.iter().zip(y).for_each(|(&x, y)| *y = a * x + *y);
             });
             Ok(())
@@ -55,13 +59,13 @@ pub(super) fn axpy<T: Element + Mul<Output = T> + Add<Output = T>>() -> Kernel {
 }
 
 /// `reduce(x, sum)` adds up the elements of x in the 64-bit accumulator type `S`.
-pub(super) fn reduce<T: Element, S: Element + From<T> + AddAssign + Default>() -> Kernel {
-    Kernel {
-        name: named::<T>("reduce"),
-        parameters: vec![region::<T>("x", In, &[]), region::<S>("sum", Out, &[])],
+pub(super) fn reduce<T: Element, S: Element + From<T> + AddAssign + Default>() -> BuiltinKernel {
+    BuiltinKernel {
+        name: typed_name::<T>("reduce"),
+        parameters: vec![file_parameter::<T>("x", In, &[]), file_parameter::<S>("sum", Out, &[])],
         run: |values| {
             let (x, sum) = (values.read::<T>(0)?, values.write::<S>(1)?);
-            let parts = together(x.chunks(part(x.len())), |x| {
+            let parts = in_parallel(x.chunks(chunk_len(x.len())), |x| {
                 let (mut lanes, rows) = ([S::default(); LANES], x.chunks_exact(LANES));
                 let rest = rows.remainder();
                 rows.for_each(|row| lanes.iter_mut().zip(row).for_each(|(lane, &x)| *lane += x.into()));
@@ -70,30 +74,30 @@ pub(super) fn reduce<T: Element, S: Element + From<T> + AddAssign + Default>() -
             });
             let mut whole = S::default();
             parts.into_iter().flatten().for_each(|lane| whole += lane);
-            as_long("sum", sum, 1)?[0] = whole;
+            checked_prefix("sum", sum, 1)?[0] = whole;
             Ok(())
         },
     }
 }
 
 /// `histogram(x, counts, low, high)` counts the elements of x in bins of equal width between low and high.
-pub(super) fn histogram<T: Element + Into<f64>>() -> Kernel {
-    Kernel {
-        name: named::<T>("histogram"),
+pub(super) fn histogram<T: Element + Into<f64>>() -> BuiltinKernel {
+    BuiltinKernel {
+        name: typed_name::<T>("histogram"),
         parameters: vec![
-            region::<T>("x", In, &[]),
-            region::<u64>("counts", Out, &[]),
-            number::<f64>("low"),
-            number::<f64>("high"),
+            file_parameter::<T>("x", In, &[]),
+            file_parameter::<u64>("counts", Out, &[]),
+            scalar_parameter::<f64>("low"),
+            scalar_parameter::<f64>("high"),
         ],
         run: |values| {
             let (x, counts) = (values.read::<T>(0)?, values.write::<u64>(1)?);
             let (low, high) = (values.number::<f64>(2), values.number::<f64>(3));
             if !(high - low).is_finite() || low >= high {
-                return Err(Failed::new(format!("low = {low} must be less than high = {high}")));
+                return Err(KernelError::new(format!("low = {low} must be less than high = {high}")));
             }
             let (bins, scale) = (counts.len(), counts.len() as f64 / (high - low));
-            let parts = together(x.chunks(part(x.len())), |x| {
+            let parts = in_parallel(x.chunks(chunk_len(x.len())), |x| {
                 let mut counts = vec![0u64; bins];
                 for value in x.iter().map(|&x| x.into()).filter(|x| (low..high).contains(x)) {
                     // Rounding can produce an index just past the last bin.
@@ -111,9 +115,13 @@ pub(super) fn histogram<T: Element + Into<f64>>() -> Kernel {
 }
 
 /// Returns the first `length` elements of the file argument `name`, or an error if the file is too short.
-fn as_long<'a, T: Element>(name: &str, region: &'a mut [T], length: usize) -> Result<&'a mut [T], Failed> {
-    let (bytes, given) = (length * size_of::<T>(), size_of_val(region));
-    region.get_mut(..length).ok_or_else(|| {
-        Failed::new(format!("{name}: the kernel needs {bytes} bytes, but the file has {given}"))
+fn checked_prefix<'a, T: Element>(
+    name: &str,
+    elements: &'a mut [T],
+    length: usize,
+) -> Result<&'a mut [T], KernelError> {
+    let (bytes, given) = (length * size_of::<T>(), size_of_val(elements));
+    elements.get_mut(..length).ok_or_else(|| {
+        KernelError::new(format!("{name}: the kernel needs {bytes} bytes, but the file has {given}"))
     })
 }

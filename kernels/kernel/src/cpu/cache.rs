@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use rustix::process::geteuid;
 
 /// The parent of the cache directory for runs outside a job.
-const ELSEWHERE: &str = "/var/tmp";
+const FALLBACK_DIR: &str = "/var/tmp";
 /// The cache size above which the least recently used files are evicted.
 const BYTES_MAX: u64 = 128 << 20;
 
@@ -27,29 +27,30 @@ pub(crate) fn key<'a>(parts: impl IntoIterator<Item = &'a str>) -> String {
 
 /// A directory that holds compiled kernels and the compiler's unfinished output.
 #[derive(Debug)]
-pub(crate) struct Cache {
+pub(crate) struct CompileCache {
     dir: PathBuf,
     /// A suffix that makes temporary file names unique, because several tasks of a job may compile the same
     /// kernel concurrently.
     unique: String,
     /// Whether the directory is temporary and is removed on drop.
-    is_passing: bool,
+    is_temporary: bool,
 }
 
-impl Cache {
+impl CompileCache {
     /// Opens the user's cache, or a temporary directory if that cache is unusable.
     pub(crate) fn open() -> io::Result<Self> {
         // Prefer the mount, because files that a job writes elsewhere disappear when the job ends.
         let mount = std::env::var_os("KOS_MOUNT").map(|mount| Path::new(&mount).join("kernels"));
-        let place = mount.filter(|dir| dir.is_dir()).unwrap_or_else(|| ELSEWHERE.into());
-        let (dir, unique) = (place.join(format!(".compiled-{}", geteuid().as_raw())), crate::unique());
-        if own(&dir).is_ok() {
-            return Ok(Self { dir, unique, is_passing: false });
+        let parent = mount.filter(|dir| dir.is_dir()).unwrap_or_else(|| FALLBACK_DIR.into());
+        let (dir, unique) =
+            (parent.join(format!(".compiled-{}", geteuid().as_raw())), crate::unique_suffix());
+        if ensure_private_dir(&dir).is_ok() {
+            return Ok(Self { dir, unique, is_temporary: false });
         }
         let dir = std::env::temp_dir().join(format!("kosfs-kernel-{unique}"));
         // This fails if the directory exists, so a directory planted by another user is never used.
         DirBuilder::new().mode(0o700).create(&dir)?;
-        Ok(Self { dir, unique, is_passing: true })
+        Ok(Self { dir, unique, is_temporary: true })
     }
 
     /// Looks up a compiled kernel. Returns an open file, so that a concurrent eviction cannot prevent it from
@@ -69,18 +70,18 @@ impl Cache {
 
     /// Moves the compiler's output from its temporary path into the cache, and evicts old entries if
     /// necessary.
-    pub(crate) fn keep(&self, key: &str) -> io::Result<File> {
+    pub(crate) fn insert(&self, key: &str) -> io::Result<File> {
         let scratch = self.scratch(key);
         let file = File::open(&scratch)?;
         fs::rename(&scratch, self.dir.join(key))?;
-        make_room(&self.dir)?;
+        evict(&self.dir)?;
         Ok(file)
     }
 }
 
-impl Drop for Cache {
+impl Drop for CompileCache {
     fn drop(&mut self) {
-        if self.is_passing
+        if self.is_temporary
             && let Err(e) = fs::remove_dir_all(&self.dir)
         {
             eprintln!("kernel: {}: {e}", self.dir.display());
@@ -89,7 +90,7 @@ impl Drop for Cache {
 }
 
 /// Creates the directory if necessary, and checks that only the current user can access it.
-pub(crate) fn own(dir: &Path) -> io::Result<()> {
+pub(crate) fn ensure_private_dir(dir: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(dir) {
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
         _ => (),
@@ -103,7 +104,7 @@ pub(crate) fn own(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn make_room(dir: &Path) -> io::Result<()> {
+fn evict(dir: &Path) -> io::Result<()> {
     let mut all = Vec::new();
     for entry in fs::read_dir(dir)? {
         // Skip entries that another process has just removed.

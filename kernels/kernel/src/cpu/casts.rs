@@ -3,18 +3,19 @@
 
 /// The clang flags that emit unoptimized LLVM IR, in which each float-to-integer conversion is a call to an
 /// intrinsic.
-pub(super) const ASKED: [&str; 7] =
+pub(super) const EMIT_IR_FLAGS: [&str; 7] =
     ["-fno-strict-float-cast-overflow", "-Xclang", "-disable-llvm-passes", "-S", "-emit-llvm", "-o", "-"];
 
 /// A sample declaration of a conversion intrinsic. Its expansion is part of the cache key.
 pub(super) const EXAMPLE: &str = "declare i32 @llvm.fptosi.sat.i32.f32(float)";
 
 /// Replaces the conversion intrinsics in LLVM IR with functions that behave like a GPU's conversions.
-pub(super) fn defined(text: &str) -> String {
+pub(super) fn replace_intrinsics(text: &str) -> String {
     let mut defined = text.to_owned();
     for line in text.lines().filter(|line| line.starts_with("declare ")) {
-        if let Some((name, own, definition)) = definition(line) {
-            defined = defined.replace(line, &definition).replace(&format!("@{name}("), &format!("@{own}("));
+        if let Some((name, replacement, definition)) = definition(line) {
+            defined =
+                defined.replace(line, &definition).replace(&format!("@{name}("), &format!("@{replacement}("));
         }
     }
     defined
@@ -35,29 +36,29 @@ fn definition(line: &str) -> Option<(&str, String, String)> {
     // Narrower integers saturate at 32 bits and are then truncated.
     let wide = bits.max(32);
     let half = 1_i128 << (wide - 1);
-    let (least, most) = if sign == "s" { (-half, half - 1) } else { (0, 2 * half - 1) };
+    let (min, max) = if sign == "s" { (-half, half - 1) } else { (0, 2 * half - 1) };
     // NaN converts to the same values as in PTX, NVIDIA's instruction set.
     let nan = match (wide, from) {
         (32, "float") => 0,
-        _ if sign == "s" => least,
+        _ if sign == "s" => min,
         _ => half,
     };
-    let [below, above] = [least, most + 1].map(|bound| format!("0x{:016X}", (bound as f64).to_bits()));
+    let [below, above] = [min, max + 1].map(|bound| format!("0x{:016X}", (bound as f64).to_bits()));
     let cut = if bits < wide { format!("trunc i{wide} %w to i{bits}") } else { format!("add i{bits} %w, 0") };
-    let own = name.replacen("llvm", "kos", 1);
+    let replacement = name.replacen("llvm", "kos", 1);
     // Use plain comparisons, because clang 14 does not vectorize LLVM's saturating intrinsics.
     let definition = format!(
-        "define internal i{bits} @{own}({from} %x) alwaysinline nounwind {{
+        "define internal i{bits} @{replacement}({from} %x) alwaysinline nounwind {{
   %high = fcmp oge {from} %x, {above}
   %low = fcmp ole {from} %x, {below}
   %none = fcmp uno {from} %x, %x
   %inside = fpto{sign}i {from} %x to i{wide}
-  %u = select i1 %high, i{wide} {most}, i{wide} %inside
-  %v = select i1 %low, i{wide} {least}, i{wide} %u
+  %u = select i1 %high, i{wide} {max}, i{wide} %inside
+  %v = select i1 %low, i{wide} {min}, i{wide} %u
   %w = select i1 %none, i{wide} {nan}, i{wide} %v
   %y = {cut}
   ret i{bits} %y
 }}"
     );
-    Some((name, own, definition))
+    Some((name, replacement, definition))
 }

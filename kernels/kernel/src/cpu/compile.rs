@@ -8,11 +8,11 @@ use std::process::{Command, Stdio};
 
 use rustix::process::geteuid;
 
-use super::cache::{self, Cache};
+use super::cache::{self, CompileCache};
 use super::{casts, translate};
 use crate::manifest::Manifest;
-use crate::registry::Kernel;
-use crate::{Failed, cuda_text};
+use crate::registry::RegistryKernel;
+use crate::{KernelError, cuda_source};
 
 /// The common compiler flags. They enable fused multiply-add, as on GPUs, and let math functions skip setting
 /// errno, which kernels do not read.
@@ -32,70 +32,74 @@ const LOG: &str = "build.log";
 const MARK: &str = "#pragma kos kernel\n";
 
 /// Returns the kernel's shared library for the given block size, compiling it on a cache miss.
-pub(super) fn library(kernel: &Kernel, block: [u32; 3]) -> Result<File, Failed> {
-    let Kernel { dir, manifest, .. } = kernel;
+pub(super) fn library(kernel: &RegistryKernel, block: [u32; 3]) -> Result<File, KernelError> {
+    let RegistryKernel { dir, manifest, .. } = kernel;
     // If a kernel has both C and CUDA sources, the C source is the one intended for CPUs.
     let (file, is_cuda) = match (&manifest.source.c, &manifest.source.cuda) {
         (Some(file), _) => (file, false),
         (None, Some(file)) => (file, true),
         (None, None) => {
-            return Err(Failed::new(
+            return Err(KernelError::new(
                 "kernel.toml has no source file: add source = { cuda = \"NAME.cu\" } or source = { c = \"NAME.c\" }",
             ));
         }
     };
     let text = kernel.text(file)?;
-    let compiler = find("clang").ok_or_else(|| Failed::new("clang is missing: apt-get install clang"))?;
-    let build = Build { compiler, file, is_cuda, block, manifest };
-    let key = build.key(text).map_err(|e| Failed::new(format!("clang: {e}")))?;
-    built(dir, file, &key, |library| build.compile(text, library))
+    let compiler =
+        find_in_path("clang").ok_or_else(|| KernelError::new("clang is missing: apt-get install clang"))?;
+    let build = ClangBuild { compiler, file, is_cuda, block, manifest };
+    let key = build.key(text).map_err(|e| KernelError::new(format!("clang: {e}")))?;
+    get_or_compile(dir, file, &key, |library| build.compile(text, library))
 }
 
 /// Returns the compiled kernel that is cached under `key`, calling `compile` on a miss. `compile` receives
 /// the output path, and returns the compiler's diagnostics and whether it succeeded.
-pub(crate) fn built(
+pub(crate) fn get_or_compile(
     dir: &Path,
     file: &str,
     key: &str,
     compile: impl FnOnce(&Path) -> io::Result<(Vec<u8>, bool)>,
-) -> Result<File, Failed> {
-    let cache = Cache::open()
-        .map_err(|e| Failed::new(format!("cannot open the cache directory for compiled kernels: {e}")))?;
+) -> Result<File, KernelError> {
+    let cache = CompileCache::open().map_err(|e| {
+        KernelError::new(format!("cannot open the cache directory for compiled kernels: {e}"))
+    })?;
     if let Some(library) = cache.find(key) {
         // Clear the build log, because errors from a previous version of the source would be misleading.
         if fs::metadata(dir.join(LOG)).is_ok_and(|log| log.len() > 0) {
-            log(dir, &[]);
+            write_build_log(dir, &[]);
         }
         return Ok(library);
     }
-    let (said, built) =
-        compile(&cache.scratch(key)).map_err(|e| Failed::new(format!("cannot run the compiler: {e}")))?;
-    let logged = log(dir, &said);
+    let (diagnostics, built) = compile(&cache.scratch(key))
+        .map_err(|e| KernelError::new(format!("cannot run the compiler: {e}")))?;
+    let logged = write_build_log(dir, &diagnostics);
     if built {
-        return cache.keep(key).map_err(|e| Failed::new(format!("cannot store the compiled kernel: {e}")));
+        return cache
+            .insert(key)
+            .map_err(|e| KernelError::new(format!("cannot store the compiled kernel: {e}")));
     }
     // Ignore write errors, because the job is about to fail anyway.
-    let _ = io::stderr().write_all(&said);
-    let place =
+    let _ = io::stderr().write_all(&diagnostics);
+    let hint =
         if logged { format!("; see {}", dir.join(LOG).display()) } else { "; see the errors above".into() };
-    Err(Failed::new(format!("{file} does not compile{place}")))
+    Err(KernelError::new(format!("{file} does not compile{hint}")))
 }
 
-fn find(program: &str) -> Option<PathBuf> {
+fn find_in_path(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path).map(|dir| dir.join(program)).find_map(|file| fs::canonicalize(file).ok())
 }
 
 /// Writes `build.log` and returns whether that succeeded. The log is written only if the user owns `dir`,
 /// because another owner could make the name refer to any file.
-fn log(dir: &Path, said: &[u8]) -> bool {
+fn write_build_log(dir: &Path, diagnostics: &[u8]) -> bool {
     let is_own = fs::metadata(dir).is_ok_and(|dir| dir.uid() == geteuid().as_raw());
     let mut options = File::options();
     options.create(true).truncate(true).write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-    is_own && options.open(dir.join(LOG)).and_then(|mut file| file.write_all(said)).is_ok()
+    is_own && options.open(dir.join(LOG)).and_then(|mut file| file.write_all(diagnostics)).is_ok()
 }
 
-struct Build<'a> {
+struct ClangBuild<'a> {
     compiler: PathBuf,
     file: &'a str,
     is_cuda: bool,
@@ -103,7 +107,7 @@ struct Build<'a> {
     manifest: &'a Manifest,
 }
 
-impl Build<'_> {
+impl ClangBuild<'_> {
     /// Returns a cache key that covers everything on which the library depends. The compiler is identified by
     /// its path, size and modification time, because querying its version takes longer than running a small
     /// kernel.
@@ -113,7 +117,7 @@ impl Build<'_> {
         let features = machine.lines().find(|line| line.starts_with("flags") || line.starts_with("Features"));
         let compiler = format!("{:?} {} {}", self.compiler, compiler.len(), compiler.mtime());
         let what = format!("{:?} {:?} {FLAGS:?} {CXX:?} {C:?} {:?}", self.manifest, self.block, self.is_cuda);
-        let casts = casts::defined(casts::EXAMPLE);
+        let casts = casts::replace_intrinsics(casts::EXAMPLE);
         let parts = [&compiler, features.unwrap_or_default(), &what, &casts, text];
         Ok(cache::key(parts.into_iter().chain(translate::PRELUDE)))
     }
@@ -124,16 +128,18 @@ impl Build<'_> {
         if !self.is_cuda {
             return link(&mut self.clang(&C), library, &translate::c(self.manifest, &marked(text)));
         }
-        let whole = [translate::HEADERS, MARK, &marked(&cuda_text::with_own_headers(text))].concat();
+        let whole = [translate::HEADERS, MARK, &marked(&cuda_source::rewrite_includes(text))].concat();
         let mut preprocess = Command::new(&self.compiler);
         preprocess.args(CXX).args(["-E", "-D__CUDACC__", "-"]);
-        let (said, text, good) = feed(&mut preprocess, &whole)?;
+        let (diagnostics, text, succeeded) = run_with_input(&mut preprocess, &whole)?;
         let text = String::from_utf8(text).map_err(io::Error::other)?;
-        let Some((_, text)) = text.split_once(MARK).filter(|_| good) else { return Ok((said, false)) };
-        if let Some(why) = cuda_text::refused(self.file, text, false) {
+        let Some((_, text)) = text.split_once(MARK).filter(|_| succeeded) else {
+            return Ok((diagnostics, false));
+        };
+        if let Some(why) = cuda_source::find_unsupported(self.file, text, false) {
             return Ok((why.into_bytes(), false));
         }
-        let mut last = (said, false);
+        let mut last = (diagnostics, false);
         for library_text in translate::cuda(self.manifest, text) {
             last = self.cuda(library, &library_text)?;
             if last.1 {
@@ -148,14 +154,15 @@ impl Build<'_> {
     fn cuda(&self, library: &Path, text: &str) -> io::Result<(Vec<u8>, bool)> {
         let [x, y, z] = self.block;
         let extents = [format!("-DKOS_X={x}u"), format!("-DKOS_Y={y}u"), format!("-DKOS_Z={z}u")];
-        let (mut said, code, good) = feed(self.clang(&CXX).args(extents).args(casts::ASKED).arg("-"), text)?;
-        if !good {
-            return Ok((said, false));
+        let (mut diagnostics, code, succeeded) =
+            run_with_input(self.clang(&CXX).args(extents).args(casts::EMIT_IR_FLAGS).arg("-"), text)?;
+        if !succeeded {
+            return Ok((diagnostics, false));
         }
         let code = String::from_utf8(code).map_err(io::Error::other)?;
-        let (more, good) = link(&mut self.clang(&IR), library, &casts::defined(&code))?;
-        said.extend(more);
-        Ok((said, good))
+        let (more, succeeded) = link(&mut self.clang(&IR), library, &casts::replace_intrinsics(&code))?;
+        diagnostics.extend(more);
+        Ok((diagnostics, succeeded))
     }
 
     fn clang(&self, language: &[&str]) -> Command {
@@ -167,12 +174,13 @@ impl Build<'_> {
 
 /// Compiles and links `text` into a shared library. Returns the diagnostics and whether it succeeded.
 fn link(clang: &mut Command, library: &Path, text: &str) -> io::Result<(Vec<u8>, bool)> {
-    let (said, _, good) = feed(clang.args(["-shared", "-o"]).arg(library).args(["-", "-lm"]), text)?;
-    Ok((said, good))
+    let (diagnostics, _, succeeded) =
+        run_with_input(clang.args(["-shared", "-o"]).arg(library).args(["-", "-lm"]), text)?;
+    Ok((diagnostics, succeeded))
 }
 
 /// Runs a command with `input` on its stdin. Returns its stderr, its stdout and whether it succeeded.
-fn feed(command: &mut Command, input: &str) -> io::Result<(Vec<u8>, Vec<u8>, bool)> {
+fn run_with_input(command: &mut Command, input: &str) -> io::Result<(Vec<u8>, Vec<u8>, bool)> {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let stdin = child.stdin.take();
     let output = std::thread::scope(|scope| {

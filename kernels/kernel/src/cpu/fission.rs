@@ -7,55 +7,55 @@
 use std::fmt::Write;
 use std::ops::Range;
 
-use super::names::{Known, Value, changes, declared};
-use super::words::Words;
+use super::tokens::CppTokens;
+use super::variables::{KnownVariables, Uniformity, declared, is_modified};
 
 pub(super) const BARRIER: &str = "__syncthreads";
 
 /// Rewrites a kernel's body so that one call runs all threads of a block. Returns `None` if the body cannot
 /// be split.
-pub(super) fn split(words: &Words<'_>, parameters: &[&str], body: Range<usize>) -> Option<String> {
-    let mut split = Split { words, end: body.end, text: String::new() };
-    let known = Known { uniform: parameters.to_vec(), placed: Vec::new() };
-    split.block(body, Scope { known, shared: parameters.to_vec(), ..Scope::default() })?;
+pub(super) fn split(tokens: &CppTokens<'_>, parameters: &[&str], body: Range<usize>) -> Option<String> {
+    let mut split = LoopSplitter { tokens, end: body.end, text: String::new() };
+    let known = KnownVariables { uniform: parameters.to_vec(), per_thread: Vec::new() };
+    split.block(body, FissionScope { known, shared: parameters.to_vec(), ..FissionScope::default() })?;
     Some(split.text)
 }
 
 #[derive(Debug, Clone, Default)]
-struct Scope<'a> {
-    known: Known<'a>,
+struct FissionScope<'a> {
+    known: KnownVariables<'a>,
     /// The variables that all threads share, and that no thread may modify.
     shared: Vec<&'a str>,
     /// The per-thread declarations with which each loop over the threads starts.
-    own: String,
+    per_thread: String,
     /// Statements since the last barrier.
     pending: String,
 }
 
-struct Split<'a, 'b> {
-    words: &'b Words<'a>,
+struct LoopSplitter<'a, 'b> {
+    tokens: &'b CppTokens<'a>,
     /// The token index at which the kernel's body ends.
     end: usize,
     text: String,
 }
 
-impl<'a> Split<'a, '_> {
-    fn block(&mut self, range: Range<usize>, mut scope: Scope<'a>) -> Option<()> {
-        let words = self.words;
+impl<'a> LoopSplitter<'a, '_> {
+    fn block(&mut self, range: Range<usize>, mut scope: FissionScope<'a>) -> Option<()> {
+        let tokens = self.tokens;
         let mut at = range.start;
         while at < range.end {
-            let end = words.statement(at);
-            if words.is_line(at) {
+            let end = tokens.statement_end(at);
+            if tokens.is_directive(at) {
                 // Drop a pragma that precedes a loop with a barrier, because after the split it would apply
                 // to a different statement.
-                if words.find(end..words.statement(end), BARRIER).is_none() {
-                    writeln!(scope.pending, "\n{}", words.get(at)).ok()?;
+                if tokens.find(end..tokens.statement_end(end), BARRIER).is_none() {
+                    writeln!(scope.pending, "\n{}", tokens.get(at)).ok()?;
                 }
-            } else if words.find(at..end, BARRIER).is_none() {
+            } else if tokens.find(at..end, BARRIER).is_none() {
                 self.statement(at..end, &mut scope)?;
             } else {
                 self.flush(&mut scope);
-                match words.get(at) {
+                match tokens.get(at) {
                     BARRIER if end == at + 4 => (),
                     "{" => self.inner(at + 1..end - 1, scope.clone())?,
                     "for" | "while" | "if" => self.uniform(at..end, scope.clone())?,
@@ -68,7 +68,7 @@ impl<'a> Split<'a, '_> {
         Some(())
     }
 
-    fn inner(&mut self, range: Range<usize>, scope: Scope<'a>) -> Option<()> {
+    fn inner(&mut self, range: Range<usize>, scope: FissionScope<'a>) -> Option<()> {
         self.text.push_str("{\n");
         self.block(range, scope)?;
         self.text.push_str("}\n");
@@ -77,82 +77,86 @@ impl<'a> Split<'a, '_> {
 
     /// Translates a loop or `if` that contains barriers. Its condition must have the same value in all
     /// threads.
-    fn uniform(&mut self, statement: Range<usize>, mut scope: Scope<'a>) -> Option<()> {
-        let words = self.words;
-        let (open, close) = (statement.start + 1, words.close(statement.start + 1));
+    fn uniform(&mut self, statement: Range<usize>, mut scope: FissionScope<'a>) -> Option<()> {
+        let tokens = self.tokens;
+        let (open, close) = (statement.start + 1, tokens.close(statement.start + 1));
         let mut condition = open + 1..close;
         // If the condition modifies a shared variable, values derived from that variable would change when
         // they are recomputed.
-        if scope.shared.iter().any(|name| changes(words, condition.clone(), name)) {
+        if scope.shared.iter().any(|name| is_modified(tokens, condition.clone(), name)) {
             return None;
         }
-        if words.get(statement.start) == "for" {
-            let end = words.until(condition.clone(), &[";"]) + 1;
-            for variable in declared(words, condition.start..end).into_iter().flatten() {
-                (scope.known.value(words, variable.value)? == Value::Uniform).then_some(())?;
+        if tokens.get(statement.start) == "for" {
+            let end = tokens.until(condition.clone(), &[";"]) + 1;
+            for variable in declared(tokens, condition.start..end).into_iter().flatten() {
+                (scope.known.classify(tokens, variable.value)? == Uniformity::Uniform).then_some(())?;
                 scope.known.uniform.push(variable.name);
                 scope.shared.push(variable.name);
             }
             condition.start = end;
         }
-        (scope.known.value(words, condition)? == Value::Uniform).then_some(())?;
+        (scope.known.classify(tokens, condition)? == Uniformity::Uniform).then_some(())?;
         let mut inside = close + 1..statement.end;
-        if words.get(inside.start) == "{" {
+        if tokens.get(inside.start) == "{" {
             // Tokens after the closing brace are an `else` branch, which is not supported.
-            (words.close(inside.start) + 1 == inside.end).then_some(())?;
+            (tokens.close(inside.start) + 1 == inside.end).then_some(())?;
             inside = inside.start + 1..inside.end - 1;
-        } else if words.find(inside.clone(), "else").is_some() {
+        } else if tokens.find(inside.clone(), "else").is_some() {
             return None;
         }
-        writeln!(self.text, "{}", words.slice(statement.start..close + 1)).ok()?;
+        writeln!(self.text, "{}", tokens.slice(statement.start..close + 1)).ok()?;
         self.inner(inside, scope)
     }
 
     /// Translates a statement that contains no barrier.
-    fn statement(&mut self, statement: Range<usize>, scope: &mut Scope<'a>) -> Option<()> {
-        let words = self.words;
-        let first = words.get(statement.start);
+    fn statement(&mut self, statement: Range<usize>, scope: &mut FissionScope<'a>) -> Option<()> {
+        let tokens = self.tokens;
+        let first = tokens.get(statement.start);
         if first == "__shared__" {
-            writeln!(self.text, "{}", words.slice(statement.start + 1..statement.end)).ok()?;
+            writeln!(self.text, "{}", tokens.slice(statement.start + 1..statement.end)).ok()?;
             return Some(());
         }
         let is_loop = matches!(first, "for" | "while" | "do");
         let leaves =
             |word| matches!(word, "return" | "goto") || !is_loop && matches!(word, "break" | "continue");
-        if statement.clone().any(|at| leaves(words.get(at)) || words.get(at) == "__shared__") {
+        if statement.clone().any(|at| leaves(tokens.get(at)) || tokens.get(at) == "__shared__") {
             return None;
         }
-        if let Some(variables) = declared(words, statement.clone()) {
+        if let Some(variables) = declared(tokens, statement.clone()) {
             return variables.into_iter().try_for_each(|variable| self.variable(&variable, scope));
         }
         // Give up on a declaration that could not be parsed, because its variable would go out of scope at
         // the next barrier.
-        let second = words.get(statement.start + 1);
-        let is_declaration = words.is_name(statement.start)
+        let second = tokens.get(statement.start + 1);
+        let is_declaration = tokens.is_name(statement.start)
             && !matches!(first, "if" | "for" | "while" | "do" | "switch")
-            && (words.is_name(statement.start + 1) || matches!(second, "&" | "<" | ":"));
+            && (tokens.is_name(statement.start + 1) || matches!(second, "&" | "<" | ":"));
         (!is_declaration).then_some(())?;
-        writeln!(scope.pending, "{}", words.slice(statement)).ok()
+        writeln!(scope.pending, "{}", tokens.slice(statement)).ok()
     }
 
-    fn variable(&mut self, variable: &super::names::Variable<'a>, scope: &mut Scope<'a>) -> Option<()> {
-        let super::names::Variable { kind, name, extents, value } = variable;
-        let text = self.words.slice(value.clone());
+    fn variable(
+        &mut self,
+        variable: &super::variables::Variable<'a>,
+        scope: &mut FissionScope<'a>,
+    ) -> Option<()> {
+        let super::variables::Variable { kind, name, extents, value } = variable;
+        let text = self.tokens.slice(value.clone());
         let is_constant =
-            extents.is_empty() && !value.is_empty() && !changes(self.words, value.end..self.end, name);
-        match scope.known.value(self.words, value.clone()).filter(|_| is_constant) {
-            Some(Value::Uniform) => {
+            extents.is_empty() && !value.is_empty() && !is_modified(self.tokens, value.end..self.end, name);
+        match scope.known.classify(self.tokens, value.clone()).filter(|_| is_constant) {
+            Some(Uniformity::Uniform) => {
                 scope.known.uniform.push(name);
                 writeln!(self.text, "{kind} const {name} = {text};").ok()
             }
-            Some(Value::Placed) => {
-                scope.known.placed.push(name);
-                writeln!(scope.own, "{kind} const {name} = {text};").ok()
+            Some(Uniformity::PerThread) => {
+                scope.known.per_thread.push(name);
+                writeln!(scope.per_thread, "{kind} const {name} = {text};").ok()
             }
             None => {
                 let kind = if kind.ends_with('*') { kind } else { kind.trim_start_matches("const ") };
                 writeln!(self.text, "{kind} kos_{name}[KOS_THREADS]{extents};").ok()?;
-                writeln!(scope.own, "auto &{name} = kos_{name}[KOS_THREAD];").ok()?;
+                writeln!(scope.per_thread, "auto &{name} = kos_{name}[KOS_THREAD];").ok()?;
                 match (value.is_empty(), extents.is_empty()) {
                     (true, _) => Some(()),
                     (false, true) => writeln!(scope.pending, "{name} = {text};").ok(),
@@ -167,7 +171,7 @@ impl<'a> Split<'a, '_> {
     }
 
     /// Emits a loop that runs the pending statements for every thread.
-    fn flush(&mut self, scope: &mut Scope<'a>) {
+    fn flush(&mut self, scope: &mut FissionScope<'a>) {
         let pending = std::mem::take(&mut scope.pending);
         if pending.trim().is_empty() {
             return;
@@ -182,6 +186,6 @@ impl<'a> Split<'a, '_> {
         for name in &scope.shared {
             self.text.push_str(&format!("const auto {name} = kos_{name};\n"));
         }
-        self.text.push_str(&format!("{}{pending}}}\n}}\n", scope.own));
+        self.text.push_str(&format!("{}{pending}}}\n}}\n", scope.per_thread));
     }
 }

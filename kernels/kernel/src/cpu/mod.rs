@@ -1,44 +1,48 @@
 //! Runs C and CUDA C kernels on CPUs.
 //!
 //! `translate` turns CUDA source into C++ that loops over the threads of a block, using the tokenizer in
-//! `words` and the analyses in `names`, `guard` and `fission`. `compile` builds a shared library for this
+//! `tokens` and the analyses in `variables`, `bounds_check` and `fission`. `compile` builds a shared library for this
 //! machine and one block size, and stores it in the `cache`. `grid` loads the library and runs the blocks on
 //! all cores that the process may use.
 
+mod bounds_check;
 pub(crate) mod cache;
 mod casts;
 mod compile;
 mod fission;
 mod grid;
-mod guard;
-mod names;
+pub(crate) mod tokens;
 mod translate;
-pub(crate) mod words;
+mod variables;
 
-use super::registry::Kernel;
-use super::share::Share;
-use super::values::Values;
-use super::{Failed, Launch, wasm};
+use super::partition::BlockSet;
+use super::registry::RegistryKernel;
+use super::values::KernelArguments;
+use super::{KernelError, KernelLaunch, wasm};
 
 // Other backends use the same cache of compiled kernels.
 pub(super) use cache::key;
-pub(super) use compile::built;
+pub(super) use compile::get_or_compile;
 
 /// Runs a kernel from the registry on CPUs.
-pub(super) fn run(launch: &Launch, kernel: &Kernel, values: &Values) -> Result<(), Failed> {
+pub(super) fn run(
+    launch: &KernelLaunch,
+    kernel: &RegistryKernel,
+    values: &KernelArguments,
+) -> Result<(), KernelError> {
     let source = &kernel.manifest.source;
     // If a kernel has both C source and a WebAssembly module, the C source takes precedence.
     if let (Some(file), None) = (&source.wasm, &source.c) {
         if launch.part.is_some() {
-            return Err(Failed::new("a WebAssembly kernel cannot be split: remove `parts`"));
+            return Err(KernelError::new("a WebAssembly kernel cannot be split: remove `parts`"));
         }
         let (path, module) = (kernel.dir.join(file), kernel.bytes(file));
         return wasm::run_kernel(&path, module, &kernel.manifest, values, launch.blocks()?);
     }
     wasm::refuse_fuel()?;
     let grid = launch.blocks()?;
-    let part = launch.share(kernel)?;
-    let share = part.map_or_else(|| Share::whole(grid), |(part, axis)| Share::of(grid, axis, part));
+    let part = launch.split(kernel)?;
+    let share = part.map_or_else(|| BlockSet::whole(grid), |(part, axis)| BlockSet::of(grid, axis, part));
     let library = compile::library(kernel, launch.block)?;
     grid::run(grid::load(&library)?, &values.pointers(), grid, share);
     Ok(())

@@ -58,7 +58,7 @@ __global__ void kernel(const float *a, float *c, int n) {
 ";
 
 #[test]
-fn loops_are_cut_at_barriers() {
+fn loops_are_split_at_barriers() {
     let arguments = ["f32* a", "f32* c", "i32 n"];
     let (text, count) = fastest(&arguments, TILES);
     assert!(count == 2 && !text.contains("kos_fibers"), "{text}");
@@ -82,7 +82,7 @@ fn loops_are_cut_at_barriers() {
 }
 
 #[test]
-fn a_guard_is_asked_once_for_a_row() {
+fn bounds_check_is_hoisted_per_row() {
     for guarded in [
         "if (i < n) x[i] = 1;",
         "if (i >= n) return; x[i] = 1;",
@@ -106,7 +106,7 @@ fn a_guard_is_asked_once_for_a_row() {
 }
 
 #[test]
-fn what_stands_outside_of_functions_may_stand_in_a_struct() {
+fn file_scope_declarations_compile_as_struct_members() {
     let text = "const int N = 4; static const float HALF = 0.5f; constexpr float SOME[2] = {1, 2}; __constant__ float C[1] = {3};
         extern \"C\" { static __device__ int place() { return threadIdx.x; } }
         struct pair { int a, b; };

@@ -3,9 +3,9 @@
 
 use std::ops::Range;
 
+use super::bounds_check::BoundsCheck;
 use super::fission::{self, BARRIER};
-use super::guard::Guard;
-use super::words::Words;
+use super::tokens::CppTokens;
 use crate::manifest::{Manifest, Parameter};
 
 /// The standard headers that kernels can rely on. The generated library includes no others.
@@ -49,12 +49,12 @@ pub(super) fn cuda(manifest: &Manifest, text: &str) -> Vec<String> {
     let call = format!("{values}KOS_EACH_THREAD {entry}({});\n}}", names(&manifest.arguments));
     let run = |body: &str| format!("void kos_run(void *const *kos) {{\n{body}");
     // If the brackets are unbalanced, pass the source through so that the compiler reports the location.
-    let Some(words) = Words::of(text) else { return vec![library("", text, &run(&call))] };
-    let edits = members(&words);
-    let plain = edited(text, edits.clone());
-    let kernel = Kernel::find(&words, entry);
-    if words.find(0..words.len(), BARRIER).is_none() {
-        let guarded = kernel.and_then(|kernel| kernel.guarded(&words, edits));
+    let Some(tokens) = CppTokens::tokenize(text) else { return vec![library("", text, &run(&call))] };
+    let edits = member_edits(&tokens);
+    let plain = apply_edits(text, edits.clone());
+    let kernel = EntryFunction::find(&tokens, entry);
+    if tokens.find(0..tokens.len(), BARRIER).is_none() {
+        let guarded = kernel.and_then(|kernel| kernel.guarded(&tokens, edits));
         let arguments = names(&manifest.arguments);
         let rows = format!(
             "{values}KOS_EACH_ROW {{\nbool all = true;\nKOS_EACH_IN_ROW all &= kos_inside({arguments});\n\
@@ -64,7 +64,7 @@ pub(super) fn cuda(manifest: &Manifest, text: &str) -> Vec<String> {
         return guarded.into_iter().chain([library("", &plain, &run(&call))]).collect();
     }
     let once = format!("{values}{entry}({});\n}}", names(&manifest.arguments));
-    let split = kernel.and_then(|kernel| kernel.split(&words, edits));
+    let split = kernel.and_then(|kernel| kernel.split(&tokens, edits));
     let split = split.map(|text| library("", &text, &run(&once)));
     let fibers = format!(
         "void kos_thread(void *const *kos) {{\n{once}\nvoid kos_run(void *const *kos) {{ kos_fibers<kos_block>::run(*this, kos); }}"
@@ -78,7 +78,7 @@ pub(super) fn cuda(manifest: &Manifest, text: &str) -> Vec<String> {
 pub(super) fn c(manifest: &Manifest, text: &str) -> String {
     let argument = |(i, parameter): (usize, &Parameter)| match parameter.direction {
         Some(_) => format!(", *(void *const *)kos[{i}]"),
-        None => format!(", *(const {} *)kos[{i}]", parameter.kind.in_c()),
+        None => format!(", *(const {} *)kos[{i}]", parameter.kind.c_type()),
     };
     let arguments: String = manifest.arguments.iter().enumerate().map(argument).collect();
     format!(
@@ -92,7 +92,7 @@ pub(super) fn c(manifest: &Manifest, text: &str) -> String {
 /// Generates local copies of the arguments, so that the kernel's stores cannot alias them.
 fn values(arguments: &[Parameter]) -> String {
     let value = |(i, parameter): (usize, &Parameter)| {
-        let kind = parameter.kind.in_c();
+        let kind = parameter.kind.c_type();
         match parameter.direction {
             Some(_) => format!("const kos_region<{kind}> kos_{i}{{*(void *const *)kos[{i}]}};\n"),
             None => format!("const {kind} kos_{i} = *(const {kind} *)kos[{i}];\n"),
@@ -106,59 +106,59 @@ fn names(arguments: &[Parameter]) -> String {
 }
 
 /// A byte range of the source and its replacement.
-type Edit = (Range<usize>, String);
+type SourceEdit = (Range<usize>, String);
 
-fn edited(text: &str, mut edits: Vec<Edit>) -> String {
-    edits.sort_by_key(|(place, _)| (place.start, place.end));
+fn apply_edits(text: &str, mut edits: Vec<SourceEdit>) -> String {
+    edits.sort_by_key(|(range, _)| (range.start, range.end));
     let (mut all, mut at) = (String::with_capacity(text.len()), 0);
-    for (place, new) in edits {
-        all.push_str(&text[at..place.start]);
+    for (range, new) in edits {
+        all.push_str(&text[at..range.start]);
         all.push_str(&new);
-        at = place.end;
+        at = range.end;
     }
     all + &text[at..]
 }
 
 /// Returns the edits that make file-scope declarations valid as members of a C++ `struct`.
-fn members(words: &Words<'_>) -> Vec<Edit> {
+fn member_edits(tokens: &CppTokens<'_>) -> Vec<SourceEdit> {
     let (mut edits, mut at) = (Vec::new(), 0);
-    while at < words.len() {
-        if words.is_line(at) || words.get(at) == "}" {
+    while at < tokens.len() {
+        if tokens.is_directive(at) || tokens.get(at) == "}" {
             at += 1;
             continue;
         }
         let mut edit =
-            |word: usize, new: &str| edits.push((words.start(word)..words.end(word), new.to_owned()));
-        if words.is(at, &["extern", "\"C\""]) {
+            |word: usize, new: &str| edits.push((tokens.start(word)..tokens.end(word), new.to_owned()));
+        if tokens.is(at, &["extern", "\"C\""]) {
             edit(at, "");
             edit(at + 1, "");
             at += 2;
-            if words.get(at) == "{" {
+            if tokens.get(at) == "{" {
                 edit(at, "");
-                edit(words.close(at), "");
+                edit(tokens.close(at), "");
                 at += 1;
                 continue;
             }
         }
-        let end = words.until(at..words.len(), &[";", "{"]);
-        let is_variable = words.get(words.until(at..end, &["=", "("])) != "(";
-        match (words.get(at), is_variable) {
+        let end = tokens.until(at..tokens.len(), &[";", "{"]);
+        let is_variable = tokens.get(tokens.until(at..end, &["=", "("])) != "(";
+        match (tokens.get(at), is_variable) {
             ("const", true) => edit(at, "static constexpr"),
             ("constexpr", _) => edit(at, "static constexpr"),
-            ("static", true) if words.get(at + 1) == "const" => edit(at + 1, "constexpr"),
+            ("static", true) if tokens.get(at + 1) == "const" => edit(at + 1, "constexpr"),
             ("static", false) => edit(at, ""),
             // Make `__device__` variables static, so that all blocks share one instance.
             ("__device__", true) => edit(at, "static inline"),
-            ("static", true) if words.get(at + 1) == "__device__" => edit(at + 1, "inline"),
+            ("static", true) if tokens.get(at + 1) == "__device__" => edit(at + 1, "inline"),
             _ => (),
         }
-        at = words.close(end) + 1;
+        at = tokens.close(end) + 1;
     }
     edits
 }
 
 /// The location of the kernel's entry function, as token indices.
-struct Kernel<'a> {
+struct EntryFunction<'a> {
     first: usize,
     /// The parameter list, including its parentheses.
     parameters: Range<usize>,
@@ -167,52 +167,53 @@ struct Kernel<'a> {
     body: Range<usize>,
 }
 
-impl<'a> Kernel<'a> {
-    fn find(words: &Words<'a>, entry: &str) -> Option<Self> {
-        let name = (1..words.len()).find(|&at| {
-            let open = words.close(at + 1) + 1;
-            words.get(at) == entry && words.get(at + 1) == "(" && words.get(open) == "{"
+impl<'a> EntryFunction<'a> {
+    fn find(tokens: &CppTokens<'a>, entry: &str) -> Option<Self> {
+        let name = (1..tokens.len()).find(|&at| {
+            let open = tokens.close(at + 1) + 1;
+            tokens.get(at) == entry && tokens.get(at + 1) == "(" && tokens.get(open) == "{"
         })?;
-        let first = (0..name).rev().find(|&at| words.get(at) == "__global__")?;
-        let (parameters, open) = (name + 1..words.close(name + 1) + 1, words.close(name + 1) + 1);
+        let first = (0..name).rev().find(|&at| tokens.get(at) == "__global__")?;
+        let (parameters, open) = (name + 1..tokens.close(name + 1) + 1, tokens.close(name + 1) + 1);
         let mut names = Vec::new();
         let mut at = parameters.start + 1;
         while at < parameters.end - 1 {
-            let end = words.until(at..parameters.end - 1, &[","]);
-            let last = words.until(at..end, &["["]).checked_sub(1)?;
-            names.push(words.get(last));
+            let end = tokens.until(at..parameters.end - 1, &[","]);
+            let last = tokens.until(at..end, &["["]).checked_sub(1)?;
+            names.push(tokens.get(last));
             at = end + 1;
         }
-        Some(Self { first, parameters, names, body: open + 1..words.close(open) })
+        Some(Self { first, parameters, names, body: open + 1..tokens.close(open) })
     }
 
     /// Turns the kernel into a template whose parameter `kos_full` skips the bounds check. Returns `None` if
     /// no bounds check is found.
-    fn guarded(&self, words: &Words<'_>, mut edits: Vec<Edit>) -> Option<String> {
-        let Guard { before, condition, leaves } = Guard::find(words, &self.names, self.body.clone())?;
-        let (from, to) = (words.start(condition.start), words.end(condition.end - 1));
-        edits.push((words.start(self.first)..words.start(self.first), "template <bool kos_full> ".into()));
-        edits.push((from..from, if leaves { "!kos_full && (" } else { "kos_full || (" }.into()));
+    fn guarded(&self, tokens: &CppTokens<'_>, mut edits: Vec<SourceEdit>) -> Option<String> {
+        let BoundsCheck { before, condition, returns_early } =
+            BoundsCheck::find(tokens, &self.names, self.body.clone())?;
+        let (from, to) = (tokens.start(condition.start), tokens.end(condition.end - 1));
+        edits.push((tokens.start(self.first)..tokens.start(self.first), "template <bool kos_full> ".into()));
+        edits.push((from..from, if returns_early { "!kos_full && (" } else { "kos_full || (" }.into()));
         edits.push((to..to, ")".into()));
-        let end = words.end(self.body.end);
+        let end = tokens.end(self.body.end);
         let inside = format!(
             "\nbool kos_inside{} {{\n{}\nreturn {}({});\n}}\n",
-            words.slice(self.parameters.clone()),
-            words.slice(before),
-            if leaves { "!" } else { "" },
-            words.slice(condition)
+            tokens.slice(self.parameters.clone()),
+            tokens.slice(before),
+            if returns_early { "!" } else { "" },
+            tokens.slice(condition)
         );
         edits.push((end..end, inside));
-        Some(edited(words.text, edits))
+        Some(apply_edits(tokens.text, edits))
     }
 
-    fn split(&self, words: &Words<'_>, mut edits: Vec<Edit>) -> Option<String> {
-        let barriers = (0..words.len()).filter(|&at| words.get(at) == BARRIER);
+    fn split(&self, tokens: &CppTokens<'_>, mut edits: Vec<SourceEdit>) -> Option<String> {
+        let barriers = (0..tokens.len()).filter(|&at| tokens.get(at) == BARRIER);
         if !barriers.into_iter().all(|at| self.body.contains(&at)) {
             return None;
         }
-        let body = fission::split(words, &self.names, self.body.clone())?;
-        edits.push((words.start(self.body.start)..words.end(self.body.end - 1), format!("{{\n{body}}}\n")));
-        Some(edited(words.text, edits))
+        let body = fission::split(tokens, &self.names, self.body.clone())?;
+        edits.push((tokens.start(self.body.start)..tokens.end(self.body.end - 1), format!("{{\n{body}}}\n")));
+        Some(apply_edits(tokens.text, edits))
     }
 }

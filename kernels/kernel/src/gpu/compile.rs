@@ -5,11 +5,11 @@ use std::fs;
 use std::io::Read;
 
 use super::cuda::{Cuda, unusable};
-use super::nvrtc::{self, Source};
-use crate::cpu::{built, key};
+use super::nvrtc::{self, NvrtcInput};
+use crate::cpu::{get_or_compile, key};
 use crate::manifest::{Manifest, Parameter};
-use crate::registry::Kernel;
-use crate::{Failed, cuda_text};
+use crate::registry::RegistryKernel;
+use crate::{KernelError, cuda_source};
 
 /// Source that is prepended to every kernel: definitions that need no `#include`, and templates that check
 /// the kernel's signature against `kernel.toml`.
@@ -18,21 +18,21 @@ const PRELUDE: &str = include_str!("prelude.h");
 const PART: &str = include_str!("part.h");
 
 /// The number of registers that the threads of one block share. It is the same on every supported GPU.
-const REGISTERS: u32 = 65536;
+const REGISTERS_PER_BLOCK: u32 = 65536;
 /// The maximum number of registers per thread.
-const REGISTERS_MAX: u32 = 255;
+const REGISTERS_PER_THREAD_MAX: u32 = 255;
 
 /// The NVRTC compiler, configured for the job's GPU.
-pub(super) struct Compiler {
+pub(super) struct GpuCompiler {
     /// The GPU's architecture as NVRTC names it, such as `sm_90`.
     architecture: String,
     version: (c_int, c_int),
 }
 
-impl Compiler {
+impl GpuCompiler {
     /// Checks that NVRTC is installed and can generate code for this GPU and driver. The driver rejects code
     /// from a newer major version of CUDA.
-    pub(super) fn of(gpu: &Cuda) -> Result<Self, Failed> {
+    pub(super) fn of(gpu: &Cuda) -> Result<Self, KernelError> {
         let Some((major, minor)) = nvrtc::version()? else {
             return Err(unusable("the CUDA compiler (libnvrtc.so) is missing, or ldconfig cannot find it"));
         };
@@ -59,40 +59,45 @@ impl Compiler {
     }
 
     /// Returns the kernel's code for this GPU and block size, compiling it on a cache miss.
-    pub(super) fn kernel(&self, kernel: &Kernel, block: [u32; 3], is_part: bool) -> Result<Vec<u8>, Failed> {
+    pub(super) fn kernel(
+        &self,
+        kernel: &RegistryKernel,
+        block: [u32; 3],
+        is_part: bool,
+    ) -> Result<Vec<u8>, KernelError> {
         let manifest = &kernel.manifest;
         let file = manifest.source.cuda.as_deref().unwrap_or_default();
         let prelude = if is_part { [PRELUDE, PART].concat() } else { PRELUDE.to_owned() };
         let kernel_text = kernel.text(file)?;
         let text = prelude + &text(manifest, file, kernel_text);
         let registers = registers(block);
-        let source = Source { file, text: &text, entry: &manifest.entry, registers };
+        let source = NvrtcInput { file, text: &text, entry: &manifest.entry, registers };
         let key = key([&*self.target(), &format!("{registers:?}"), &manifest.entry, &text]);
-        let mut library = built(&kernel.dir, file, &key, |library| {
-            if let Some(why) = cuda_text::refused(file, kernel_text, true) {
+        let mut library = get_or_compile(&kernel.dir, file, &key, |library| {
+            if let Some(why) = cuda_source::find_unsupported(file, kernel_text, true) {
                 return Ok((why.into_bytes(), false));
             }
-            let (said, compiled) = nvrtc::compile(&self.architecture, &source)?;
+            let (diagnostics, compiled) = nvrtc::compile(&self.architecture, &source)?;
             if let Some(compiled) = &compiled {
                 fs::write(library, compiled)?;
             }
-            Ok((said, compiled.is_some()))
+            Ok((diagnostics, compiled.is_some()))
         })?;
         let mut compiled = Vec::new();
         library
             .read_to_end(&mut compiled)
-            .map_err(|e| Failed::new(format!("cannot read the compiled kernel: {e}")))?;
+            .map_err(|e| KernelError::new(format!("cannot read the compiled kernel: {e}")))?;
         Ok(compiled)
     }
 }
 
 /// Rejects splitting a kernel that uses atomic functions. Each GPU works on its own copy of the files, so
 /// atomic updates from different parts would be lost.
-pub(super) fn check_part(kernel: &Kernel) -> Result<(), Failed> {
+pub(super) fn check_splittable(kernel: &RegistryKernel) -> Result<(), KernelError> {
     let file = kernel.manifest.source.cuda.as_deref().unwrap_or_default();
     let mut words = kernel.text(file)?.split("atomic").skip(1);
     if words.any(|rest| rest.starts_with(|first: char| first.is_ascii_uppercase())) {
-        return Err(Failed::new(format!(
+        return Err(KernelError::new(format!(
             "{file} uses atomic functions, so it cannot be split on GPUs: remove `parts`"
         )));
     }
@@ -105,13 +110,13 @@ fn registers(block: [u32; 3]) -> Option<u32> {
     let threads: u32 = block.iter().product();
     // Registers are allocated to four warps of 32 threads at a time, in multiples of eight per thread.
     let threads = threads.next_multiple_of(128).max(128);
-    Some(REGISTERS / threads / 8 * 8).filter(|&count| count <= REGISTERS_MAX)
+    Some(REGISTERS_PER_BLOCK / threads / 8 * 8).filter(|&count| count <= REGISTERS_PER_THREAD_MAX)
 }
 
 fn text(manifest: &Manifest, file: &str, text: &str) -> String {
     let kind = |parameter: &Parameter| {
         let pointer = if parameter.direction.is_some() { " *" } else { "" };
-        format!("{}{pointer}", parameter.kind.in_c())
+        format!("{}{pointer}", parameter.kind.c_type())
     };
     let kinds: Vec<_> = manifest.arguments.iter().map(kind).collect();
     format!(

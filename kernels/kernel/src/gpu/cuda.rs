@@ -9,7 +9,7 @@ use std::ptr;
 use cudarc::driver::result::{self, DriverError};
 use cudarc::driver::sys;
 
-use crate::Failed;
+use crate::KernelError;
 
 /// The CUDA context of the first GPU that is visible to this process. It is retained until the process exits.
 pub(super) struct Cuda {
@@ -21,32 +21,32 @@ pub(super) struct Cuda {
 // SAFETY: the driver API is thread-safe, and the context is never released.
 unsafe impl Sync for Cuda {}
 
-pub(super) fn step<T>(what: &str, result: Result<T, DriverError>) -> Result<T, Failed> {
+pub(super) fn check<T>(what: &str, result: Result<T, DriverError>) -> Result<T, KernelError> {
     result.map_err(|e| {
         let why = e.error_string().map_or_else(|_| "unknown".into(), CStr::to_string_lossy);
-        Failed::new(format!("{what}: {why} ({:?})", e.0))
+        KernelError::new(format!("{what}: {why} ({:?})", e.0))
     })
 }
 
-pub(super) fn unusable(why: &str) -> Failed {
-    Failed::new(format!("no GPU can be used here: {why}"))
+pub(super) fn unusable(why: &str) -> KernelError {
+    KernelError::new(format!("no GPU can be used here: {why}"))
 }
 
 impl Cuda {
     /// Initializes the driver and opens the first GPU. On failure, the message names the missing component.
-    pub(super) fn open() -> Result<Self, Failed> {
+    pub(super) fn open() -> Result<Self, KernelError> {
         // SAFETY: this only loads and unloads NVIDIA's library, whose initialization code is trusted.
         if !unsafe { sys::is_culib_present() } {
             return Err(unusable("the NVIDIA driver (libcuda.so.1) is missing, or ldconfig cannot find it"));
         }
-        step("no GPU can be used here", result::init())?;
-        if step("devices", result::device::get_count())? == 0 {
+        check("no GPU can be used here", result::init())?;
+        if check("devices", result::device::get_count())? == 0 {
             return Err(unusable("the driver reports no GPUs"));
         }
-        let device = step("device", result::device::get(0))?;
-        let name = step("name", result::device::get_name(device))?;
+        let device = check("device", result::device::get(0))?;
+        let name = check("name", result::device::get_name(device))?;
         // SAFETY: `device` is a valid handle from the driver.
-        let context = step("context", unsafe { result::primary_ctx::retain(device) })?;
+        let context = check("context", unsafe { result::primary_ctx::retain(device) })?;
         Ok(Self { name, device, context })
     }
 
@@ -55,8 +55,8 @@ impl Cuda {
     }
 
     /// Returns the GPU's UUID in the format that `CUDA_VISIBLE_DEVICES` accepts.
-    pub(super) fn uuid(&self) -> Result<String, Failed> {
-        let found = step("read the device UUID", result::device::get_uuid(self.device))?;
+    pub(super) fn uuid(&self) -> Result<String, KernelError> {
+        let found = check("read the device UUID", result::device::get_uuid(self.device))?;
         let mut name = "GPU".to_owned();
         for (at, byte) in found.bytes.into_iter().enumerate() {
             let dash = if [0, 4, 6, 8, 10].contains(&at) { "-" } else { "" };
@@ -66,10 +66,10 @@ impl Cuda {
     }
 
     /// Returns the GPU's compute capability as one number, such as 90 for `sm_90`.
-    pub(super) fn architecture(&self) -> Result<c_int, Failed> {
+    pub(super) fn architecture(&self) -> Result<c_int, KernelError> {
         let attribute = |which| {
             // SAFETY: `self.device` is a valid handle from the driver.
-            step("architecture", unsafe { result::device::get_attribute(self.device, which) })
+            check("architecture", unsafe { result::device::get_attribute(self.device, which) })
         };
         let major = attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR)?;
         let minor = attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
@@ -77,19 +77,19 @@ impl Cuda {
     }
 
     /// Returns the newest major CUDA version that the driver supports.
-    pub(super) fn version(&self) -> Result<c_int, Failed> {
-        let mut known = 0;
+    pub(super) fn version(&self) -> Result<c_int, KernelError> {
+        let mut version = 0;
         // SAFETY: the driver writes one integer through a valid pointer.
-        step("version", unsafe { sys::cuDriverGetVersion(&raw mut known) }.result())?;
-        Ok(known / 1000)
+        check("version", unsafe { sys::cuDriverGetVersion(&raw mut version) }.result())?;
+        Ok(version / 1000)
     }
 
     /// Makes the context current on the calling thread, and creates a CUDA stream for that thread.
-    pub(super) fn lane(&self) -> Result<Lane<'_>, Failed> {
+    pub(super) fn stream(&self) -> Result<CudaStream<'_>, KernelError> {
         // SAFETY: the context remains valid until the process exits.
-        step("context", unsafe { result::ctx::set_current(self.context) })?;
-        let stream = step("stream", result::stream::create(result::stream::StreamKind::NonBlocking))?;
-        Ok(Lane { gpu: self, stream })
+        check("context", unsafe { result::ctx::set_current(self.context) })?;
+        let stream = check("stream", result::stream::create(result::stream::StreamKind::NonBlocking))?;
+        Ok(CudaStream { gpu: self, stream })
     }
 
     /// Pins host memory so that the GPU can access it directly. Returns false if the driver cannot pin this
@@ -107,15 +107,15 @@ impl Cuda {
 }
 
 /// A compiled kernel that has been loaded onto the GPU.
-pub(super) struct Loaded {
+pub(super) struct LoadedKernel {
     module: sys::CUmodule,
     function: sys::CUfunction,
 }
 
 /// The address of a GPU memory allocation that is private to this process. The memory is freed on drop.
-pub(super) struct Own(pub(super) u64);
+pub(super) struct DeviceBuffer(pub(super) u64);
 
-impl Drop for Own {
+impl Drop for DeviceBuffer {
     fn drop(&mut self) {
         // SAFETY: the allocation is freed exactly once. If that fails, the driver reclaims it when the
         // process exits.
@@ -125,110 +125,115 @@ impl Drop for Own {
 
 /// A CUDA stream that belongs to one thread. Each method waits for its operation to complete. Addresses of
 /// type `u64` refer to GPU memory.
-pub(super) struct Lane<'a> {
+pub(super) struct CudaStream<'a> {
     pub(super) gpu: &'a Cuda,
     stream: sys::CUstream,
 }
 
-impl Drop for Lane<'_> {
+impl Drop for CudaStream<'_> {
     fn drop(&mut self) {
         // SAFETY: the stream has no pending work, and no other reference to it exists.
         let _ = unsafe { result::stream::destroy(self.stream) };
     }
 }
 
-impl Lane<'_> {
+impl CudaStream<'_> {
     /// Returns the number of free bytes in GPU memory.
-    pub(super) fn free_bytes(&self) -> Result<usize, Failed> {
-        step("memory", result::mem_get_info()).map(|(free, _)| free)
+    pub(super) fn free_bytes(&self) -> Result<usize, KernelError> {
+        check("memory", result::mem_get_info()).map(|(free, _)| free)
     }
 
-    pub(super) fn allocate(&self, bytes: usize) -> Result<Own, Failed> {
+    pub(super) fn allocate(&self, bytes: usize) -> Result<DeviceBuffer, KernelError> {
         // SAFETY: the uninitialized memory is not read before data is copied into it.
-        step(&format!("allocate {} MiB", bytes.div_ceil(1 << 20)), unsafe { result::malloc_sync(bytes) })
-            .map(Own)
+        check(&format!("allocate {} MiB", bytes.div_ceil(1 << 20)), unsafe { result::malloc_sync(bytes) })
+            .map(DeviceBuffer)
     }
 
-    pub(super) fn send(&self, from: &[u8], to: u64) -> Result<(), Failed> {
+    pub(super) fn upload(&self, from: &[u8], to: u64) -> Result<(), KernelError> {
         // SAFETY: the caller's GPU allocation is large enough, and the host buffer stays borrowed until the
         // stream is synchronized.
         let sent = unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.as_ptr().cast(), from.len(), self.stream) };
-        self.done("copy to the device", sent.result())
+        self.synchronize("copy to the device", sent.result())
     }
 
-    pub(super) fn fetch(&self, from: u64, to: &mut [u8]) -> Result<(), Failed> {
+    pub(super) fn download(&self, from: u64, to: &mut [u8]) -> Result<(), KernelError> {
         // SAFETY: the caller's GPU allocation is large enough, and the host buffer stays borrowed until the
         // stream is synchronized.
         let sent = unsafe { sys::cuMemcpyDtoHAsync_v2(to.as_mut_ptr().cast(), from, to.len(), self.stream) };
-        self.done("copy from the device", sent.result())
+        self.synchronize("copy from the device", sent.result())
     }
 
     /// Copies `bytes` bytes within GPU memory.
-    pub(super) fn copy(&self, from: u64, to: u64, bytes: usize) -> Result<(), Failed> {
+    pub(super) fn copy(&self, from: u64, to: u64, bytes: usize) -> Result<(), KernelError> {
         // SAFETY: the caller passes two GPU allocations of at least `bytes` bytes.
         let sent = unsafe { sys::cuMemcpyDtoDAsync_v2(to, from, bytes, self.stream) };
-        self.done("copy on the device", sent.result())
+        self.synchronize("copy on the device", sent.result())
     }
 
     /// Fills a range of GPU memory with zeros.
-    pub(super) fn clear(&self, at: u64, bytes: usize) -> Result<(), Failed> {
+    pub(super) fn clear(&self, at: u64, bytes: usize) -> Result<(), KernelError> {
         // SAFETY: the caller has allocated at least `bytes` bytes of GPU memory at `at`.
-        self.done("clear memory", unsafe { result::memset_d8_async(at, 0, bytes, self.stream) })
+        self.synchronize("clear memory", unsafe { result::memset_d8_async(at, 0, bytes, self.stream) })
     }
 
-    pub(super) fn load(&self, compiled: &[u8]) -> Result<Loaded, Failed> {
+    pub(super) fn load(&self, compiled: &[u8]) -> Result<LoadedKernel, KernelError> {
         let end = compiled.iter().position(|&byte| byte == 0);
         let name = end.and_then(|end| CStr::from_bytes_with_nul(&compiled[..=end]).ok());
-        let name = name.ok_or_else(|| Failed::new("the compiled kernel has no name"))?;
+        let name = name.ok_or_else(|| KernelError::new("the compiled kernel has no name"))?;
         // Copy the code into a new allocation, because the driver needs it to be word-aligned.
         let code = compiled[name.count_bytes() + 1..].to_vec();
         // SAFETY: `code` is the compiler's complete output, and the driver copies it. The module is never
         // unloaded.
-        step("load the kernel", unsafe {
+        check("load the kernel", unsafe {
             result::module::load_data(code.as_ptr().cast()).and_then(|module| {
                 let function = result::module::get_function(module, name.to_owned())?;
-                Ok(Loaded { module, function })
+                Ok(LoadedKernel { module, function })
             })
         })
     }
 
     /// Sets the global variable `name` of a loaded kernel.
-    pub(super) fn set(&self, kernel: &Loaded, name: &CStr, value: &[[u32; 3]]) -> Result<(), Failed> {
+    pub(super) fn set_global(
+        &self,
+        kernel: &LoadedKernel,
+        name: &CStr,
+        value: &[[u32; 3]],
+    ) -> Result<(), KernelError> {
         // SAFETY: the module is never unloaded.
         let found = unsafe { result::module::get_global(kernel.module, name.to_owned()) };
-        let (at, bytes) = step("look up a variable of the kernel", found)?;
+        let (at, bytes) = check("look up a variable of the kernel", found)?;
         if bytes != size_of_val(value) {
-            return Err(Failed::new(format!(
+            return Err(KernelError::new(format!(
                 "a variable of the kernel has an unexpected size of {bytes} bytes"
             )));
         }
         let value: Vec<u8> = value.as_flattened().iter().flat_map(|number| number.to_ne_bytes()).collect();
-        self.send(&value, at)
+        self.upload(&value, at)
     }
 
     /// Launches a kernel and waits for it to finish. Each argument's value occupies the leading bytes of its
     /// `u64`.
     pub(super) fn launch(
         &self,
-        kernel: &Loaded,
+        kernel: &LoadedKernel,
         grid: [u32; 3],
         block: [u32; 3],
         arguments: &[u64],
-    ) -> Result<(), Failed> {
-        let mut places: Vec<*mut c_void> =
+    ) -> Result<(), KernelError> {
+        let mut pointers: Vec<*mut c_void> =
             arguments.iter().map(|word| ptr::from_ref(word).cast_mut().cast()).collect();
         // SAFETY: the argument types were checked against the kernel's signature at compile time, and the
         // driver copies the values during this call.
         let launched = unsafe {
-            result::launch_kernel(kernel.function, grid.into(), block.into(), 0, self.stream, &mut places)
+            result::launch_kernel(kernel.function, grid.into(), block.into(), 0, self.stream, &mut pointers)
         };
-        self.done(&format!("launch of {grid:?} blocks of {block:?} threads"), launched)
+        self.synchronize(&format!("launch of {grid:?} blocks of {block:?} threads"), launched)
     }
 
     /// Waits for an asynchronous operation to complete. The driver may report the operation's error only at
     /// this point.
-    fn done(&self, what: &str, begun: Result<(), DriverError>) -> Result<(), Failed> {
+    fn synchronize(&self, what: &str, enqueued: Result<(), DriverError>) -> Result<(), KernelError> {
         // SAFETY: the stream is valid until `self` is dropped.
-        step(what, begun.and_then(|()| unsafe { result::stream::synchronize(self.stream) }))
+        check(what, enqueued.and_then(|()| unsafe { result::stream::synchronize(self.stream) }))
     }
 }

@@ -9,52 +9,53 @@ use std::time::Duration;
 use rustix::fs::{OFlags, fcntl_getfl};
 
 use super::cuda::Cuda;
-use super::memory::{Shared, whole};
+use super::memory::{SharedGpuMemory, allocation_size};
 use super::packet;
-use super::ring::{self, Piece};
-use crate::Failed;
+use super::transfer::{self, TransferRange};
+use crate::KernelError;
 
 /// The socket timeout. It can be short, because the request is already queued when this process starts.
-const ORDER_DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Handles one request. Errors are sent in the response, so this fails only if the service is unreachable.
-pub(crate) fn run() -> Result<(), Failed> {
-    let (input, alone) =
-        (std::io::stdin(), |e| Failed::new(format!("cannot communicate with the GPU memory service: {e}")));
-    packet::wait_at_most(input.as_fd(), ORDER_DEADLINE).map_err(alone)?;
-    let (order, beside) = packet::receive(input.as_fd()).map_err(alone)?;
-    let (answer, memory) = match Order::parse(&order, beside).and_then(Order::run) {
+pub(crate) fn run() -> Result<(), KernelError> {
+    let (input, socket_error) = (std::io::stdin(), |e| {
+        KernelError::new(format!("cannot communicate with the GPU memory service: {e}"))
+    });
+    packet::set_timeout(input.as_fd(), REQUEST_TIMEOUT).map_err(socket_error)?;
+    let (request, fds) = packet::receive(input.as_fd()).map_err(socket_error)?;
+    let (response, memory) = match MoverRequest::parse(&request, fds).and_then(MoverRequest::run) {
         Ok(Some((bytes, memory))) => (format!("memory {bytes}"), Some(memory)),
         Ok(None) => ("done".to_owned(), None),
-        Err(Failed(why)) => (format!("error {why}"), None),
+        Err(KernelError(why)) => (format!("error {why}"), None),
     };
     let memory: Vec<BorrowedFd<'_>> = memory.iter().map(AsFd::as_fd).collect();
-    packet::send(input.as_fd(), &answer, &memory).map_err(alone)
+    packet::send(input.as_fd(), &response, &memory).map_err(socket_error)
 }
 
 /// A request from the GPU memory service. `size` is the file's size, without rounding to the allocation
 /// granularity.
-enum Order {
+enum MoverRequest {
     /// Allocates GPU memory and uploads the file into it.
     Load { file: File, size: usize },
     /// Allocates zeroed GPU memory.
-    Make { size: usize },
+    Allocate { size: usize },
     /// Writes GPU memory to the file and syncs the file.
     Save { file: File, memory: OwnedFd, size: usize },
 }
 
-impl Order {
-    fn parse(text: &str, beside: Vec<OwnedFd>) -> Result<Self, Failed> {
+impl MoverRequest {
+    fn parse(text: &str, fds: Vec<OwnedFd>) -> Result<Self, KernelError> {
         let (name, size) = text.split_once(' ').unwrap_or((text, ""));
         let size = size.parse().ok().filter(|&size: &usize| size > 0);
-        let mut beside = beside.into_iter();
-        match (name, size, beside.next(), beside.next()) {
+        let mut fds = fds.into_iter();
+        match (name, size, fds.next(), fds.next()) {
             ("load", Some(size), Some(file), None) => Ok(Self::Load { file: file.into(), size }),
-            ("make", Some(size), None, None) => Ok(Self::Make { size }),
+            ("make", Some(size), None, None) => Ok(Self::Allocate { size }),
             ("save", Some(size), Some(file), Some(memory)) => {
                 Ok(Self::Save { file: file.into(), memory, size })
             }
-            _ => Err(Failed::new(format!(
+            _ => Err(KernelError::new(format!(
                 "invalid request {text:?}: expected load SIZE with a file, make SIZE, or save SIZE with a \
                  file and memory"
             ))),
@@ -62,38 +63,45 @@ impl Order {
     }
 
     /// Executes the request. If it allocates memory, returns the allocation's size and descriptor.
-    fn run(self) -> Result<Option<(usize, OwnedFd)>, Failed> {
+    fn run(self) -> Result<Option<(usize, OwnedFd)>, KernelError> {
         let gpu = Cuda::open()?;
-        let lane = gpu.lane()?;
+        let stream = gpu.stream()?;
         // Zero the memory that the file's data does not cover, so that its previous contents cannot leak.
-        let clear = |memory: &Shared, from: usize| match memory.bytes - from {
+        let clear = |memory: &SharedGpuMemory, from: usize| match memory.bytes - from {
             0 => Ok(()),
-            rest => lane.clear(memory.address + from as u64, rest),
+            rest => stream.clear(memory.address + from as u64, rest),
         };
         match self {
             Self::Load { file, size } => {
-                let memory = Shared::new(&gpu, size)?;
+                let memory = SharedGpuMemory::new(&gpu, size)?;
                 clear(&memory, size)?;
-                ring::send(&gpu, &[Piece { file: &file, range: 0..size, memory: memory.address }])?;
-                Ok(Some((memory.bytes, memory.descriptor()?)))
+                transfer::upload(
+                    &gpu,
+                    &[TransferRange { file: &file, range: 0..size, memory: memory.address }],
+                )?;
+                Ok(Some((memory.bytes, memory.export()?)))
             }
-            Self::Make { size } => {
-                let memory = Shared::new(&gpu, size)?;
+            Self::Allocate { size } => {
+                let memory = SharedGpuMemory::new(&gpu, size)?;
                 clear(&memory, 0)?;
-                Ok(Some((memory.bytes, memory.descriptor()?)))
+                Ok(Some((memory.bytes, memory.export()?)))
             }
             Self::Save { file, memory, size } => {
-                let said = |e: std::io::Error| Failed::new(format!("cannot access the file: {e}"));
-                if fcntl_getfl(&file).map_err(|e| said(e.into()))?.contains(OFlags::APPEND) {
-                    return Err(Failed::new(
+                let file_error = |e: std::io::Error| KernelError::new(format!("cannot access the file: {e}"));
+                if fcntl_getfl(&file).map_err(|e| file_error(e.into()))?.contains(OFlags::APPEND) {
+                    return Err(KernelError::new(
                         "the file is open in append mode, but its parts are written out of order: open it \
                          without O_APPEND",
                     ));
                 }
-                let memory = Shared::take(&gpu, memory.as_fd(), whole(&gpu, size)?, true)?;
+                let memory =
+                    SharedGpuMemory::import(&gpu, memory.as_fd(), allocation_size(&gpu, size)?, true)?;
                 clear(&memory, size)?;
-                ring::fetch(&gpu, &[Piece { file: &file, range: 0..size, memory: memory.address }])?;
-                file.sync_all().map_err(said)?;
+                transfer::download(
+                    &gpu,
+                    &[TransferRange { file: &file, range: 0..size, memory: memory.address }],
+                )?;
+                file.sync_all().map_err(file_error)?;
                 Ok(None)
             }
         }

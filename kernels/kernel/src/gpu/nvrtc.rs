@@ -8,7 +8,7 @@ use std::ptr;
 use cudarc::nvrtc::result::{NvrtcError, compile_program, get_program_log};
 use cudarc::nvrtc::sys::{self, nvrtcResult};
 
-use crate::{Failed, cuda_text};
+use crate::{KernelError, cuda_source};
 
 /// C headers that kernels may include. They are supplied as empty files, because their declarations are built
 /// in.
@@ -27,7 +27,7 @@ const HEADERS: [&CStr; 10] = [
 
 /// The input of one compilation.
 #[derive(Debug)]
-pub(super) struct Source<'a> {
+pub(super) struct NvrtcInput<'a> {
     /// The file name to show in diagnostics.
     pub(super) file: &'a str,
     pub(super) text: &'a str,
@@ -39,57 +39,57 @@ pub(super) struct Source<'a> {
 }
 
 /// Returns NVRTC's major and minor version, or `None` if it is not installed.
-pub(super) fn version() -> Result<Option<(c_int, c_int)>, Failed> {
+pub(super) fn version() -> Result<Option<(c_int, c_int)>, KernelError> {
     // SAFETY: this only loads and unloads NVIDIA's library, whose initialization code is trusted.
     if !unsafe { sys::is_culib_present() } {
         return Ok(None);
     }
     let (mut major, mut minor) = (0, 0);
     // SAFETY: the library is present, and writes two integers through valid pointers.
-    known(unsafe { sys::nvrtcVersion(&raw mut major, &raw mut minor) })?;
+    check_query(unsafe { sys::nvrtcVersion(&raw mut major, &raw mut minor) })?;
     Ok(Some((major, minor)))
 }
 
 /// Returns the GPU architectures that NVRTC supports, such as 90 for `sm_90`.
-pub(super) fn architectures() -> Result<Vec<c_int>, Failed> {
+pub(super) fn architectures() -> Result<Vec<c_int>, KernelError> {
     let mut count = 0;
     // SAFETY: NVRTC writes one integer through a valid pointer.
-    known(unsafe { sys::nvrtcGetNumSupportedArchs(&raw mut count) })?;
+    check_query(unsafe { sys::nvrtcGetNumSupportedArchs(&raw mut count) })?;
     let mut all = vec![0; usize::try_from(count).unwrap_or_default()];
     // SAFETY: the vector has as many elements as NVRTC has just reported.
-    known(unsafe { sys::nvrtcGetSupportedArchs(all.as_mut_ptr()) })?;
+    check_query(unsafe { sys::nvrtcGetSupportedArchs(all.as_mut_ptr()) })?;
     Ok(all)
 }
 
-fn known(result: nvrtcResult) -> Result<(), Failed> {
-    result.result().map_err(|e| Failed::new(format!("CUDA's compiler: {e}")))
+fn check_query(result: nvrtcResult) -> Result<(), KernelError> {
+    result.result().map_err(|e| KernelError::new(format!("CUDA's compiler: {e}")))
 }
 
 /// Compiles a kernel. Returns the diagnostics and, on success, a buffer with the entry function's mangled
 /// name, a NUL byte and the machine code.
-pub(super) fn compile(architecture: &str, source: &Source<'_>) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
-    let program = Program::new(source)?;
+pub(super) fn compile(architecture: &str, source: &NvrtcInput<'_>) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
+    let program = NvrtcProgram::new(source)?;
     let compiled = program.compile(architecture, source.registers);
-    let said = program.log()?;
+    let diagnostics = program.log()?;
     match compiled {
-        Ok(()) => Ok((said, Some(program.code()?))),
-        Err(NvrtcError(nvrtcResult::NVRTC_ERROR_COMPILATION)) => Ok((said, None)),
-        Err(e) => Err(io::Error::other(format!("{e}: {}", String::from_utf8_lossy(&said).trim_end()))),
+        Ok(()) => Ok((diagnostics, Some(program.code()?))),
+        Err(NvrtcError(nvrtcResult::NVRTC_ERROR_COMPILATION)) => Ok((diagnostics, None)),
+        Err(e) => Err(io::Error::other(format!("{e}: {}", String::from_utf8_lossy(&diagnostics).trim_end()))),
     }
 }
 
 /// An owned NVRTC program handle.
-struct Program {
+struct NvrtcProgram {
     program: sys::nvrtcProgram,
     /// The entry function's name in the source, before C++ name mangling.
     entry: CString,
 }
 
-impl Program {
-    fn new(source: &Source<'_>) -> io::Result<Self> {
+impl NvrtcProgram {
+    fn new(source: &NvrtcInput<'_>) -> io::Result<Self> {
         let (text, file) = (CString::new(source.text)?, CString::new(source.file)?);
         let entry = CString::new(source.entry)?;
-        let headers = HEADERS.iter().chain(&cuda_text::HEADERS).chain(&cuda_text::HEADERS_OF_C);
+        let headers = HEADERS.iter().chain(&cuda_source::HEADERS).chain(&cuda_source::C_HEADERS);
         let names: Vec<_> = headers.map(|name| name.as_ptr()).collect();
         let empty = vec![c"".as_ptr(); names.len()];
         let mut program = ptr::null_mut();
@@ -146,7 +146,7 @@ impl Program {
     }
 }
 
-impl Drop for Program {
+impl Drop for NvrtcProgram {
     fn drop(&mut self) {
         // SAFETY: the program handle is destroyed exactly once.
         let _ = unsafe { sys::nvrtcDestroyProgram(&raw mut self.program) };

@@ -18,16 +18,16 @@ const BYTES_MAX: usize = 4096;
 const DESCRIPTORS_MAX: usize = 2;
 
 /// Sets the socket's send and receive timeouts.
-pub(super) fn wait_at_most(socket: BorrowedFd<'_>, time: Duration) -> io::Result<()> {
+pub(super) fn set_timeout(socket: BorrowedFd<'_>, time: Duration) -> io::Result<()> {
     set_socket_timeout(socket, Timeout::Recv, Some(time))?;
     Ok(set_socket_timeout(socket, Timeout::Send, Some(time))?)
 }
 
-pub(super) fn send(socket: BorrowedFd<'_>, text: &str, beside: &[BorrowedFd<'_>]) -> io::Result<()> {
+pub(super) fn send(socket: BorrowedFd<'_>, text: &str, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    if !beside.is_empty() {
-        control.push(SendAncillaryMessage::ScmRights(beside));
+    if !fds.is_empty() {
+        control.push(SendAncillaryMessage::ScmRights(fds));
     }
     let text = [IoSlice::new(text.as_bytes())];
     retry_on_intr(|| sendmsg(socket, &text, &mut control, SendFlags::NOSIGNAL))?;
@@ -41,10 +41,10 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<(String, Vec<OwnedFd
     let read = retry_on_intr(|| {
         recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
     })?;
-    let mut beside = Vec::new();
+    let mut fds = Vec::new();
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(descriptors) = message {
-            beside.extend(descriptors);
+            fds.extend(descriptors);
         }
     }
     if read.flags.intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC) {
@@ -54,5 +54,5 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<(String, Vec<OwnedFd
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     let text = str::from_utf8(&bytes[..read.bytes]).map_err(io::Error::other)?;
-    Ok((text.to_owned(), beside))
+    Ok((text.to_owned(), fds))
 }

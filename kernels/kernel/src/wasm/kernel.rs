@@ -10,50 +10,50 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use wasmtime::unix::StoreExt;
 use wasmtime::{Func, Instance, Memory, Module, Store, StoreLimits, Val, ValRaw, ValType};
 
-use super::memory::{PAGE, show};
-use super::{Bounds, module};
-use crate::builtin::together;
+use super::memory::{PAGE, remap_file};
+use super::{WasmLimits, module};
+use crate::builtin::in_parallel;
 use crate::manifest::{Direction, Manifest, Number};
-use crate::values::Values;
-use crate::{Failed, cores};
+use crate::values::KernelArguments;
+use crate::{KernelError, cores};
 
 /// The number of work chunks per core. Small chunks let all cores finish at about the same time.
-const PORTIONS: u64 = 16;
+const CHUNKS_PER_CORE: u64 = 16;
 
 /// Runs the module in `bytes` for every block of the grid. `path` is used only in error messages.
 pub(crate) fn run(
     path: &Path,
     bytes: &[u8],
     manifest: &Manifest,
-    values: &Values,
+    values: &KernelArguments,
     grid: [u32; 3],
-) -> Result<(), Failed> {
-    let bounds = Bounds::of_job()?;
+) -> Result<(), KernelError> {
+    let limits = WasmLimits::from_env()?;
     let blocks: u64 = grid.iter().map(|&extent| u64::from(extent)).product();
     // The fuel limit applies to all blocks together, so a single instance must run them all.
-    let cores = if bounds.fuel.is_some() { 1 } else { cores().min(blocks as usize) };
-    let (regions, arguments) = arguments(manifest, values);
-    let regions_bytes = regions.last().map_or(0, Region::end);
-    let engine = bounds.engine(Some(regions_bytes))?;
+    let cores = if limits.fuel.is_some() { 1 } else { cores().min(blocks as usize) };
+    let (files, arguments) = arguments(manifest, values);
+    let files_bytes = files.last().map_or(0, WasmFile::end);
+    let engine = limits.engine(Some(files_bytes))?;
     let module = module(&engine, path, bytes)?;
     let entry = &manifest.entry;
-    let kernel = Kernel { path, entry, module, bounds, cores, blocks, regions, regions_bytes, arguments };
+    let kernel = WasmKernel { path, entry, module, limits, cores, blocks, files, files_bytes, arguments };
     let next = AtomicU64::new(0);
-    together(0..cores, |_| kernel.work(&next)).into_iter().collect()
+    in_parallel(0..cores, |_| kernel.work(&next)).into_iter().collect()
 }
 
 /// The data of a Wasmtime store. A kernel has no imports, so only the limits are needed.
-type Data = ((), StoreLimits);
+type StoreData = ((), StoreLimits);
 
 /// An argument of the entry function, following the block index and the block count.
-enum Argument {
+enum WasmArgument {
     Number(Val),
     /// A file, given by its offset from the first mapped file in linear memory.
-    Region(usize),
+    WasmFile(usize),
 }
 
 /// A file argument that is mapped in this process, and remapped into each instance's linear memory.
-struct Region {
+struct WasmFile {
     name: String,
     address: usize,
     bytes: usize,
@@ -62,29 +62,29 @@ struct Region {
     is_written: bool,
 }
 
-impl Region {
+impl WasmFile {
     const fn end(&self) -> usize {
         self.offset + self.bytes.next_multiple_of(PAGE)
     }
 }
 
-fn arguments(manifest: &Manifest, values: &Values) -> (Vec<Region>, Vec<Argument>) {
-    let mut regions: Vec<Region> = Vec::new();
+fn arguments(manifest: &Manifest, values: &KernelArguments) -> (Vec<WasmFile>, Vec<WasmArgument>) {
+    let mut files: Vec<WasmFile> = Vec::new();
     let mut argument = |(at, parameter): (usize, &crate::manifest::Parameter)| {
-        let Some((address, bytes)) = values.place(at) else {
-            return Argument::Number(number(parameter.kind, values.number(at)));
+        let Some((address, bytes)) = values.mapping(at) else {
+            return WasmArgument::Number(number(parameter.kind, values.number(at)));
         };
         let is_written = parameter.direction != Some(Direction::In);
-        if let Some(known) = regions.iter_mut().find(|region| region.address == address) {
+        if let Some(known) = files.iter_mut().find(|file| file.address == address) {
             known.is_written |= is_written;
-            return Argument::Region(known.offset);
+            return WasmArgument::WasmFile(known.offset);
         }
-        let offset = regions.last().map_or(0, Region::end);
-        regions.push(Region { name: parameter.name.clone(), address, bytes, offset, is_written });
-        Argument::Region(offset)
+        let offset = files.last().map_or(0, WasmFile::end);
+        files.push(WasmFile { name: parameter.name.clone(), address, bytes, offset, is_written });
+        WasmArgument::WasmFile(offset)
     };
     let arguments = manifest.arguments.iter().enumerate().map(&mut argument).collect();
-    (regions, arguments)
+    (files, arguments)
 }
 
 /// Converts a scalar, stored in the low bits of `bits`, to a WebAssembly value.
@@ -97,31 +97,31 @@ const fn number(kind: Number, bits: u64) -> Val {
     }
 }
 
-struct Kernel<'a> {
+struct WasmKernel<'a> {
     path: &'a Path,
     entry: &'a str,
     module: Module,
-    bounds: Bounds,
+    limits: WasmLimits,
     cores: usize,
     blocks: u64,
-    regions: Vec<Region>,
-    regions_bytes: usize,
-    arguments: Vec<Argument>,
+    files: Vec<WasmFile>,
+    files_bytes: usize,
+    arguments: Vec<WasmArgument>,
 }
 
 /// One core's instance of the module.
-struct Worker {
-    store: Store<Data>,
+struct WasmWorker {
+    store: Store<StoreData>,
     function: Func,
     /// The call arguments: the block index, the block count, and then the kernel's own arguments.
     arguments: Vec<ValRaw>,
     /// The host address of the first mapped file in this instance's linear memory.
-    first: usize,
+    files_address: usize,
     /// The host address of the latest memory fault, as recorded by the signal handler.
     fault: Arc<AtomicUsize>,
 }
 
-impl Worker {
+impl WasmWorker {
     fn call(&mut self, block: u64) -> wasmtime::Result<()> {
         // This also works for 32-bit modules, because `ValRaw` stores 32-bit values zero-extended.
         self.arguments[0] = ValRaw::u64(block);
@@ -133,10 +133,10 @@ impl Worker {
     }
 }
 
-impl Kernel<'_> {
+impl WasmKernel<'_> {
     /// Runs blocks until none are left. `next` is the index of the first block that no thread has claimed.
-    fn work(&self, next: &AtomicU64) -> Result<(), Failed> {
-        let portion = (self.blocks / (self.cores as u64 * PORTIONS)).max(1);
+    fn work(&self, next: &AtomicU64) -> Result<(), KernelError> {
+        let portion = (self.blocks / (self.cores as u64 * CHUNKS_PER_CORE)).max(1);
         let done = self.worker().and_then(|mut worker| {
             loop {
                 let first = next.fetch_add(portion, Ordering::Relaxed);
@@ -152,36 +152,35 @@ impl Kernel<'_> {
         done.inspect_err(|_| next.store(self.blocks, Ordering::Relaxed))
     }
 
-    fn worker(&self) -> Result<Worker, Failed> {
-        let limit = (self.bounds.mem_bytes / self.cores).saturating_add(self.regions_bytes);
-        let mut store = self.bounds.store(self.module.engine(), (), limit)?;
+    fn worker(&self) -> Result<WasmWorker, KernelError> {
+        let limit = (self.limits.mem_bytes / self.cores).saturating_add(self.files_bytes);
+        let mut store = self.limits.store(self.module.engine(), (), limit)?;
         if let Some(import) = self.module.imports().next() {
             let (from, name) = (import.module(), import.name());
             return Err(
-                self.said(format!("the module imports {from}.{name}, but a kernel cannot have imports"))
+                self.error(format!("the module imports {from}.{name}, but a kernel cannot have imports"))
             );
         }
-        let instance =
-            Instance::new(&mut store, &self.module, &[]).map_err(|e| self.said(self.bounds.why(&e)))?;
+        let instance = Instance::new(&mut store, &self.module, &[])
+            .map_err(|e| self.error(self.limits.describe_error(&e)))?;
         let memory = instance.get_memory(&mut store, "memory");
         let is_64 = memory.is_some_and(|memory| memory.ty(&store).is_64());
         if !is_64 && self.blocks > u64::from(u32::MAX) {
             let blocks = self.blocks;
-            return Err(
-                self.said(format!("{blocks} blocks are too many for a 32-bit module: compile it for wasm64"))
-            );
+            return Err(self
+                .error(format!("{blocks} blocks are too many for a 32-bit module: compile it for wasm64")));
         }
-        let first = if self.regions.is_empty() { 0 } else { self.show_regions(&mut store, memory)? };
+        let first = if self.files.is_empty() { 0 } else { self.map_files(&mut store, memory)? };
         let base = memory.map_or(0, |memory| memory.data_ptr(&store).addr());
         let given = self.arguments.iter().map(|argument| match argument {
-            Argument::Number(number) => *number,
-            Argument::Region(offset) => size(is_64, (first - base + offset) as u64),
+            WasmArgument::Number(number) => *number,
+            WasmArgument::WasmFile(offset) => size(is_64, (first - base + offset) as u64),
         });
         let arguments: Vec<_> = [size(is_64, 0), size(is_64, self.blocks)].into_iter().chain(given).collect();
         let function = self.function(&mut store, instance, &arguments)?;
         let arguments =
             arguments.iter().map(|argument| argument.to_raw(&mut store)).collect::<Result<_, _>>();
-        let arguments = arguments.map_err(|e| self.said(e))?;
+        let arguments = arguments.map_err(|e| self.error(e))?;
         let fault = Arc::new(AtomicUsize::new(0));
         let seen = Arc::clone(&fault);
         #[expect(unsafe_code, reason = "only a signal handler receives the fault address")]
@@ -193,29 +192,30 @@ impl Kernel<'_> {
                 false
             });
         }
-        Ok(Worker { store, function, arguments, first, fault })
+        Ok(WasmWorker { store, function, arguments, files_address: first, fault })
     }
 
     /// Maps the file arguments into linear memory after the module's own pages. Returns the host address of
     /// the first file.
-    fn show_regions(&self, store: &mut Store<Data>, memory: Option<Memory>) -> Result<usize, Failed> {
-        let memory = memory
-            .ok_or_else(|| self.said("the module must export \"memory\", into which its files are mapped"))?;
-        let bytes = self.regions_bytes;
+    fn map_files(&self, store: &mut Store<StoreData>, memory: Option<Memory>) -> Result<usize, KernelError> {
+        let memory = memory.ok_or_else(|| {
+            self.error("the module must export \"memory\", into which its files are mapped")
+        })?;
+        let bytes = self.files_bytes;
         let own = memory.grow(&mut *store, (bytes / PAGE) as u64).map_err(|_| {
-            self.said(format!(
+            self.error(format!(
                 "{bytes} bytes of files do not fit into the module's linear memory, which is limited to 4 \
                  GiB or to the maximum set at link time: raise that maximum, or compile for wasm64"
             ))
         })?;
         let first = memory.data_ptr(&*store).wrapping_add(own as usize * PAGE);
-        for region in &self.regions {
-            let from = with_exposed_provenance_mut(region.address);
+        for file in &self.files {
+            let from = with_exposed_provenance_mut(file.address);
             #[expect(unsafe_code, reason = "files are remapped into linear memory")]
             // SAFETY: the linear memory has just grown by the total size of the files, and the module has not
             // used that range yet.
-            let shown = unsafe { show(from, region.bytes, first.wrapping_add(region.offset).cast()) };
-            shown.map_err(|e| self.said(format!("{}: {e}", region.name)))?;
+            let mapped = unsafe { remap_file(from, file.bytes, first.wrapping_add(file.offset).cast()) };
+            mapped.map_err(|e| self.error(format!("{}: {e}", file.name)))?;
         }
         Ok(first.expose_provenance())
     }
@@ -223,44 +223,43 @@ impl Kernel<'_> {
     /// Looks up the exported entry function, and checks that its type matches `arguments`.
     fn function(
         &self,
-        store: &mut Store<Data>,
+        store: &mut Store<StoreData>,
         instance: Instance,
         arguments: &[Val],
-    ) -> Result<Func, Failed> {
+    ) -> Result<Func, KernelError> {
         let entry = self.entry;
         let function = instance.get_func(&mut *store, entry).ok_or_else(|| {
             let exports = self.module.exports().filter(|export| export.ty().func().is_some());
             let names: Vec<_> = exports.map(|export| export.name().to_owned()).collect();
-            self.said(format!("the module exports no function {entry}; it exports [{}]", names.join(", ")))
+            self.error(format!("the module exports no function {entry}; it exports [{}]", names.join(", ")))
         })?;
-        let wanted = arguments.iter().map(|argument| argument.ty(&*store)).collect::<Result<Vec<_>, _>>();
-        let wanted = signature(wanted.map_err(|e| self.said(e))?.into_iter(), [].into_iter());
+        let expected = arguments.iter().map(|argument| argument.ty(&*store)).collect::<Result<Vec<_>, _>>();
+        let expected = signature(expected.map_err(|e| self.error(e))?.into_iter(), [].into_iter());
         let kind = function.ty(&*store);
         let found = signature(kind.params(), kind.results());
-        if found != wanted {
-            return Err(self.said(format!(
-                "{entry} has the type {found}, but kernel.toml requires {wanted}: the block index, the \
+        if found != expected {
+            return Err(self.error(format!(
+                "{entry} has the type {found}, but kernel.toml requires {expected}: the block index, the \
                  block count, and then the arguments, with files passed by address"
             )));
         }
         Ok(function)
     }
 
-    fn trapped(&self, worker: &Worker, error: &wasmtime::Error) -> Failed {
-        let fault = worker.fault.load(Ordering::Relaxed).checked_sub(worker.first);
-        let touched = |region: &&Region| {
-            fault.is_some_and(|at| (region.offset..region.offset + region.bytes).contains(&at))
-        };
-        match self.regions.iter().find(touched) {
-            Some(region) if !region.is_written => {
-                self.said(format!("the kernel wrote to {}, which has direction = \"in\"", region.name))
+    fn trapped(&self, worker: &WasmWorker, error: &wasmtime::Error) -> KernelError {
+        let fault = worker.fault.load(Ordering::Relaxed).checked_sub(worker.files_address);
+        let touched =
+            |file: &&WasmFile| fault.is_some_and(|at| (file.offset..file.offset + file.bytes).contains(&at));
+        match self.files.iter().find(touched) {
+            Some(file) if !file.is_written => {
+                self.error(format!("the kernel wrote to {}, which has direction = \"in\"", file.name))
             }
-            _ => self.said(self.bounds.why(error)),
+            _ => self.error(self.limits.describe_error(error)),
         }
     }
 
-    fn said(&self, why: impl Display) -> Failed {
-        Failed::new(format!("{}: {why}", self.path.display()))
+    fn error(&self, why: impl Display) -> KernelError {
+        KernelError::new(format!("{}: {why}", self.path.display()))
     }
 }
 

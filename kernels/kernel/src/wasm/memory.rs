@@ -17,12 +17,12 @@ use wasmtime::{LinearMemory, MemoryCreator, MemoryType};
 pub(super) const PAGE: usize = 64 << 10;
 
 /// Creates linear memories that reserve this many extra bytes for mapped files.
-pub(super) struct Room(pub(super) usize);
+pub(super) struct FileMemoryCreator(pub(super) usize);
 
 // SAFETY: each memory is zeroed and followed by the requested guard area. Only the mapped files can be
 // modified from outside. Such changes can affect the module's results, but cannot let its code escape the
 // memory.
-unsafe impl MemoryCreator for Room {
+unsafe impl MemoryCreator for FileMemoryCreator {
     fn new_memory(
         &self,
         _kind: MemoryType,
@@ -37,14 +37,14 @@ unsafe impl MemoryCreator for Room {
         // SAFETY: no address is given, so Linux chooses an unused range.
         let base = unsafe { mmap_anonymous(ptr::null_mut(), length, ProtFlags::empty(), flags) }
             .map_err(|e| format!("cannot reserve {length} bytes of address space: {e}"))?;
-        let mut space = Space { base: base.expose_provenance(), length, capacity, size: 0 };
+        let mut space = ReservedMemory { base: base.expose_provenance(), length, capacity, size: 0 };
         space.grow_to(minimum).map_err(|e| e.to_string())?;
         Ok(Box::new(space))
     }
 }
 
 /// One linear memory in a reserved address range.
-struct Space {
+struct ReservedMemory {
     base: usize,
     /// The length of the whole mapping, including the guard area.
     length: usize,
@@ -54,7 +54,7 @@ struct Space {
 
 // SAFETY: the first `size` bytes are readable and writable, except for pages that `show` protects, which trap
 // like the guard area. The memory does not move until it is dropped.
-unsafe impl LinearMemory for Space {
+unsafe impl LinearMemory for ReservedMemory {
     fn byte_size(&self) -> usize {
         self.size
     }
@@ -79,7 +79,7 @@ unsafe impl LinearMemory for Space {
     }
 }
 
-impl Drop for Space {
+impl Drop for ReservedMemory {
     fn drop(&mut self) {
         // SAFETY: `self` owns the mapping, and no references into it remain. Unmapping a whole mapping cannot
         // fail.
@@ -91,13 +91,13 @@ impl Drop for Space {
 /// its last WebAssembly page becomes inaccessible, so that an overrun traps.
 ///
 /// # Safety
-/// The target range, rounded up to a WebAssembly page, must be an unused part of a linear memory that `Room`
+/// The target range, rounded up to a WebAssembly page, must be an unused part of a linear memory that `FileMemoryCreator`
 /// created.
-pub(super) unsafe fn show(region: *mut c_void, bytes: usize, place: *mut c_void) -> io::Result<()> {
+pub(super) unsafe fn remap_file(source: *mut c_void, bytes: usize, target: *mut c_void) -> io::Result<()> {
     // SAFETY: the caller guarantees that the target range is unused linear memory.
-    unsafe { mprotect(place, bytes.next_multiple_of(PAGE), MprotectFlags::empty()) }?;
+    unsafe { mprotect(target, bytes.next_multiple_of(PAGE), MprotectFlags::empty()) }?;
     // SAFETY: the caller guarantees that the target range is unused. With an old size of 0, mremap(2)
     // duplicates a shared mapping instead of moving it.
-    unsafe { mremap_fixed(region, 0, bytes, MremapFlags::MAYMOVE, place) }?;
+    unsafe { mremap_fixed(source, 0, bytes, MremapFlags::MAYMOVE, target) }?;
     Ok(())
 }

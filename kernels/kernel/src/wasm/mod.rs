@@ -17,38 +17,38 @@ use std::sync::Arc;
 use rustix::process::{Resource, getrlimit};
 use wasmtime::{Config, Engine, Module, Store, StoreLimits, StoreLimitsBuilder, Trap};
 
-use super::Failed;
-use super::cpu::cache::Cache;
+use super::KernelError;
+use super::cpu::cache::CompileCache;
 
 pub(super) use kernel::run as run_kernel;
 pub(super) use program::run as run_program;
 
 /// The part of a job's memory limit that is set aside for the runtime itself.
-const OWN_BYTES: usize = 32 << 20;
+const RUNTIME_BYTES: usize = 32 << 20;
 /// The maximum number of entries in a module's function table.
 const TABLE_MAX: usize = 1 << 20;
 
 /// The job's resource limits, read from its environment.
 #[derive(Debug)]
-struct Bounds {
+struct WasmLimits {
     /// The maximum number of instructions to execute.
     fuel: Option<u64>,
     /// The maximum size of linear memory.
     mem_bytes: usize,
 }
 
-impl Bounds {
-    fn of_job() -> Result<Self, Failed> {
-        let mem = variable("KOS_MEM")?.map_or(usize::MAX, |bytes| bytes as usize);
+impl WasmLimits {
+    fn from_env() -> Result<Self, KernelError> {
+        let mem = env_number("KOS_MEM")?.map_or(usize::MAX, |bytes| bytes as usize);
         // Stay below the job's memory limit, so that the module sees a failed allocation before the whole job
         // is killed.
-        let mem_bytes = mem.saturating_sub(OWN_BYTES).max(mem / 2);
-        Ok(Self { fuel: variable("KOS_FUEL")?, mem_bytes })
+        let mem_bytes = mem.saturating_sub(RUNTIME_BYTES).max(mem / 2);
+        Ok(Self { fuel: env_number("KOS_FUEL")?, mem_bytes })
     }
 
     /// Creates a Wasmtime engine. If a size is given, linear memories reserve that many extra bytes for
     /// mapped files.
-    fn engine(&self, regions_bytes: Option<usize>) -> Result<Engine, Failed> {
+    fn engine(&self, files_bytes: Option<usize>) -> Result<Engine, KernelError> {
         let mut config = Config::new();
         config.consume_fuel(self.fuel.is_some());
         // Allow only one linear memory, because the size limit applies to each memory separately.
@@ -58,10 +58,10 @@ impl Bounds {
             // large guard areas.
             config.memory_reservation(0).memory_reservation_for_growth(0).memory_guard_size(0);
         }
-        if let Some(bytes) = regions_bytes {
-            config.with_host_memory(Arc::new(memory::Room(bytes)));
+        if let Some(bytes) = files_bytes {
+            config.with_host_memory(Arc::new(memory::FileMemoryCreator(bytes)));
         }
-        Engine::new(&config).map_err(|e| Failed::new(format!("wasmtime: {e:#}")))
+        Engine::new(&config).map_err(|e| KernelError::new(format!("wasmtime: {e:#}")))
     }
 
     /// Creates the store for one instance, with the job's limits and the `data` that its imports need.
@@ -70,18 +70,18 @@ impl Bounds {
         engine: &Engine,
         data: T,
         mem_bytes: usize,
-    ) -> Result<Store<(T, StoreLimits)>, Failed> {
+    ) -> Result<Store<(T, StoreLimits)>, KernelError> {
         let limits = StoreLimitsBuilder::new().memory_size(mem_bytes).table_elements(TABLE_MAX).build();
         let mut store = Store::new(engine, (data, limits));
         store.limiter(|(_, limits)| limits);
         if let Some(fuel) = self.fuel {
-            store.set_fuel(fuel).map_err(|e| Failed::new(format!("fuel: {e:#}")))?;
+            store.set_fuel(fuel).map_err(|e| KernelError::new(format!("fuel: {e:#}")))?;
         }
         Ok(store)
     }
 
     /// Formats a trap or other Wasmtime error for the user.
-    fn why(&self, error: &wasmtime::Error) -> String {
+    fn describe_error(&self, error: &wasmtime::Error) -> String {
         match (error.downcast_ref(), self.fuel) {
             (Some(Trap::OutOfFuel), Some(fuel)) => format!("it used up its fuel of {fuel} instructions"),
             _ => format!("{error:#}"),
@@ -90,42 +90,43 @@ impl Bounds {
 }
 
 /// Fails if the job sets `fuel`. Call this for native kernels, which cannot count instructions.
-pub(super) fn refuse_fuel() -> Result<(), Failed> {
-    match variable("KOS_FUEL")? {
-        Some(_) => {
-            Err(Failed::new("`fuel` applies only to WebAssembly kernels; use `time` to limit this kernel"))
-        }
+pub(super) fn refuse_fuel() -> Result<(), KernelError> {
+    match env_number("KOS_FUEL")? {
+        Some(_) => Err(KernelError::new(
+            "`fuel` applies only to WebAssembly kernels; use `time` to limit this kernel",
+        )),
         None => Ok(()),
     }
 }
 
-fn variable(name: &str) -> Result<Option<u64>, Failed> {
+fn env_number(name: &str) -> Result<Option<u64>, KernelError> {
     let value = std::env::var(name).ok();
-    let number = value.map(|value| value.parse().map_err(|e| Failed::new(format!("{name}={value}: {e}"))));
+    let number =
+        value.map(|value| value.parse().map_err(|e| KernelError::new(format!("{name}={value}: {e}"))));
     number.transpose()
 }
 
 /// Loads a compiled module from the cache, compiling `bytes` on a miss. `path` is used only in error
 /// messages.
-fn module(engine: &Engine, path: &Path, bytes: &[u8]) -> Result<Module, Failed> {
-    let said = |e: wasmtime::Error| Failed::new(format!("{}: {e:#}", path.display()));
+fn module(engine: &Engine, path: &Path, bytes: &[u8]) -> Result<Module, KernelError> {
+    let module_error = |e: wasmtime::Error| KernelError::new(format!("{}: {e:#}", path.display()));
     // This hash covers Wasmtime's version, its settings and the CPU's features.
     let mut environment = DefaultHasher::new();
     engine.precompile_compatibility_hash().hash(&mut environment);
     let mut key = blake3::Hasher::new();
     let key = key.update(&environment.finish().to_le_bytes()).update(bytes).finalize().to_hex();
-    let kept = |e| Failed::new(format!("cannot cache the compiled module: {e}"));
-    let cache = Cache::open().map_err(kept)?;
+    let cache_error = |e| KernelError::new(format!("cannot cache the compiled module: {e}"));
+    let cache = CompileCache::open().map_err(cache_error)?;
     let compiled = match cache.find(&key) {
         Some(compiled) => compiled,
         None => {
-            let code = engine.precompile_module(bytes).map_err(said)?;
-            fs::write(cache.scratch(&key), code).and_then(|()| cache.keep(&key)).map_err(kept)?
+            let code = engine.precompile_module(bytes).map_err(module_error)?;
+            fs::write(cache.scratch(&key), code).and_then(|()| cache.insert(&key)).map_err(cache_error)?
         }
     };
     #[expect(unsafe_code, reason = "Wasmtime cannot validate precompiled code")]
     // SAFETY: only this user can write to the cache, and a file with this key was produced by a compatible
     // Wasmtime engine.
     let module = unsafe { Module::deserialize_open_file(engine, compiled) };
-    module.map_err(said)
+    module.map_err(module_error)
 }

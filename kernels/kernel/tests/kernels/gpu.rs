@@ -1,7 +1,7 @@
 //! Compares the results of the same kernels on a real GPU and on CPUs. Run it with `make gpu-test`.
 
 use super::compiled::{MATMUL, MATMUL_ARGUMENTS};
-use super::{Place, said, some};
+use super::{FakeMount, sample_values, stderr_of};
 
 /// The allowed difference, relative to the larger value. Functions such as `sinf` round differently on GPUs
 /// and CPUs, although sums and products do not.
@@ -17,35 +17,35 @@ __global__ void waves(const float *x, float *y, int n) {
 
 pub(super) const WAVES_ARGUMENTS: [&str; 3] = ["in f32 x n", "out f32 y n", "i32 n"];
 
-fn compare(place: &Place, words: &[&str], result: &str) {
+fn compare(mount: &FakeMount, words: &[&str], result: &str) {
     let on = |device| {
-        let output = place.command(words).env("KOS_DEVICE", device).output().expect("the program");
-        assert!(output.status.success(), "{device}: {}", said(&output));
-        place.values::<f32>(result)
+        let output = mount.command(words).env("KOS_DEVICE", device).output().expect("the program");
+        assert!(output.status.success(), "{device}: {}", stderr_of(&output));
+        mount.values::<f32>(result)
     };
     let (gpu, cpu) = (on("gpu"), on("cpu"));
     assert_eq!(gpu.len(), cpu.len());
     for (at, (gpu, cpu)) in gpu.iter().zip(&cpu).enumerate() {
-        let far = TOLERANCE * gpu.abs().max(cpu.abs());
-        assert!((gpu - cpu).abs() <= far, "{words:?} at {at}: {gpu} on the GPU, {cpu} on processors");
+        let allowed = TOLERANCE * gpu.abs().max(cpu.abs());
+        assert!((gpu - cpu).abs() <= allowed, "{words:?} at {at}: {gpu} on the GPU, {cpu} on processors");
     }
 }
 
 #[test]
 #[ignore = "needs a GPU: make gpu-test"]
 fn gpus_compute_what_processors_do() {
-    let place = Place::new();
-    place.kernel("waves", &WAVES_ARGUMENTS, WAVES);
+    let mount = FakeMount::new();
+    mount.kernel("waves", &WAVES_ARGUMENTS, WAVES);
     let n = 3_000_017;
-    let x: Vec<f32> = some(n, 1).iter().enumerate().map(|(i, x)| x + i as f32 / n as f32).collect();
-    let (x, y) = (place.region("x", &x), place.region("y", &vec![0f32; n]));
+    let x: Vec<f32> = sample_values(n, 1).iter().enumerate().map(|(i, x)| x + i as f32 / n as f32).collect();
+    let (x, y) = (mount.write_values("x", &x), mount.write_values("y", &vec![0f32; n]));
     let grid = format!("{},1,1", n.div_ceil(256));
-    compare(&place, &["waves", &grid, "256,1,1", &x, &y, &n.to_string()], "y");
-    place.kernel("matmul", &MATMUL_ARGUMENTS, MATMUL);
+    compare(&mount, &["waves", &grid, "256,1,1", &x, &y, &n.to_string()], "y");
+    mount.kernel("matmul", &MATMUL_ARGUMENTS, MATMUL);
     let n = 500;
     // Use positive values, because cancellation in sums would magnify the relative rounding error.
-    let thirds = |seed| some(n * n, seed).iter().map(|x| (x + 9.0) / 3.0).collect::<Vec<_>>();
-    let (a, b) = (place.region("a", &thirds(2)), place.region("b", &thirds(3)));
-    let c = place.region("c", &vec![0f32; n * n]);
-    compare(&place, &["matmul", "32,32,1", "16,16,1", &a, &b, &c, &n.to_string()], "c");
+    let thirds = |seed| sample_values(n * n, seed).iter().map(|x| (x + 9.0) / 3.0).collect::<Vec<_>>();
+    let (a, b) = (mount.write_values("a", &thirds(2)), mount.write_values("b", &thirds(3)));
+    let c = mount.write_values("c", &vec![0f32; n * n]);
+    compare(&mount, &["matmul", "32,32,1", "16,16,1", &a, &b, &c, &n.to_string()], "c");
 }

@@ -15,7 +15,7 @@ use rustix::net::{
 
 use super::compiled::SAXPY;
 use super::gpu_stand_in::stand_in;
-use super::{Place, said};
+use super::{FakeMount, stderr_of};
 
 #[path = "../../src/gpu/packet.rs"]
 mod packet;
@@ -24,43 +24,43 @@ const UNIT: usize = 2 << 20;
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// A fixture that sends requests to `kos-kernel --gpu-memory`.
-struct Mover {
-    place: Place,
+struct MoverFixture {
+    mount: FakeMount,
     libraries: PathBuf,
 }
 
-impl Mover {
+impl MoverFixture {
     fn new() -> Self {
-        let place = Place::new();
-        let libraries = stand_in(&place, &["libcuda.so", "libcuda.so.1", "libnvrtc.so"]);
-        Self { place, libraries }
+        let mount = FakeMount::new();
+        let libraries = stand_in(&mount, &["libcuda.so", "libcuda.so.1", "libnvrtc.so"]);
+        Self { mount, libraries }
     }
 
     fn file(&self, name: &str, bytes: &[u8]) -> File {
-        fs::write(self.place.path(name), bytes).expect("a file");
-        File::options().read(true).write(true).open(self.place.path(name)).expect("it opens")
+        fs::write(self.mount.path(name), bytes).expect("a file");
+        File::options().read(true).write(true).open(self.mount.path(name)).expect("it opens")
     }
 
-    fn order(&self, wishes: &str, text: &str, beside: &[BorrowedFd<'_>]) -> (String, Option<File>) {
+    fn request(&self, settings: &str, text: &str, fds: &[BorrowedFd<'_>]) -> (String, Option<File>) {
         let (ours, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
                 .expect("a pair");
-        packet::wait_at_most(ours.as_fd(), DEADLINE).expect("a deadline");
-        let mut command = self.place.command(&["--gpu-memory"]);
-        command.env("LD_LIBRARY_PATH", &self.libraries).env("STAND_IN", wishes);
+        packet::set_timeout(ours.as_fd(), DEADLINE).expect("a deadline");
+        let mut command = self.mount.command(&["--gpu-memory"]);
+        command.env("LD_LIBRARY_PATH", &self.libraries).env("STAND_IN", settings);
         let child = command.stdin(theirs).stderr(Stdio::piped()).spawn().expect("the program");
         drop(command);
-        packet::send(ours.as_fd(), text, beside).expect("send the request");
-        let (answer, beside) = packet::receive(ours.as_fd()).expect("an answer");
+        packet::send(ours.as_fd(), text, fds).expect("send the request");
+        let (response, fds) = packet::receive(ours.as_fd()).expect("an answer");
         let output = child.wait_with_output().expect("process exit");
-        assert!(output.status.success() && output.stderr.is_empty(), "{text}: {}", said(&output));
-        (answer, beside.into_iter().next().map(File::from))
+        assert!(output.status.success() && output.stderr.is_empty(), "{text}: {}", stderr_of(&output));
+        (response, fds.into_iter().next().map(File::from))
     }
 
-    fn memory(&self, text: &str, beside: &[BorrowedFd<'_>]) -> File {
-        let (answer, memory) = self.order("", text, beside);
-        let memory = memory.unwrap_or_else(|| panic!("{text}: {answer}"));
-        assert_eq!(answer, format!("memory {}", memory.metadata().expect("its size").len()));
+    fn memory(&self, text: &str, fds: &[BorrowedFd<'_>]) -> File {
+        let (response, memory) = self.request("", text, fds);
+        let memory = memory.unwrap_or_else(|| panic!("{text}: {response}"));
+        assert_eq!(response, format!("memory {}", memory.metadata().expect("its size").len()));
         memory
     }
 }
@@ -73,7 +73,7 @@ fn read(memory: &File) -> Vec<u8> {
 
 #[test]
 fn files_go_to_memory_and_back() {
-    let mover = Mover::new();
+    let mover = MoverFixture::new();
     // The sizes cover several transfer chunks, an exact multiple of the allocation unit, and a few bytes.
     for size in [20_000_003, 2 * UNIT, 3] {
         let bytes: Vec<u8> = (0..size).map(|i| (i % 251) as u8 + 1).collect();
@@ -87,9 +87,9 @@ fn files_go_to_memory_and_back() {
             memory.write_all_at(b"left", found.len() as u64 - 4).expect("memory");
         }
         let to = mover.file("to", &[]);
-        let (answer, none) = mover.order("", &format!("save {size}"), &[to.as_fd(), memory.as_fd()]);
-        assert!(answer == "done" && none.is_none(), "{answer}");
-        assert!(fs::read(mover.place.path("to")).expect("a file") == bytes, "{size}");
+        let (response, none) = mover.request("", &format!("save {size}"), &[to.as_fd(), memory.as_fd()]);
+        assert!(response == "done" && none.is_none(), "{response}");
+        assert!(fs::read(mover.mount.path("to")).expect("a file") == bytes, "{size}");
         assert!(read(&memory) == found, "the padding is zeroed again");
     }
     let memory = mover.memory("make 3000000", &[]);
@@ -97,14 +97,14 @@ fn files_go_to_memory_and_back() {
 }
 
 #[test]
-fn what_cannot_be_moved_is_said_in_a_line() {
-    let mover = Mover::new();
+fn failed_request_gets_one_line_error() {
+    let mover = MoverFixture::new();
     let (file, memory) = (mover.file("file", &[7; 10]), mover.memory("make 10", &[]));
-    let append = File::options().append(true).open(mover.place.path("file")).expect("it opens");
-    let only_read = File::open(mover.place.path("file")).expect("it opens");
-    let lost = format!("lost={}", mover.place.path("file").display());
+    let append = File::options().append(true).open(mover.mount.path("file")).expect("it opens");
+    let only_read = File::open(mover.mount.path("file")).expect("it opens");
+    let lost = format!("lost={}", mover.mount.path("file").display());
     let (file, memory) = (file.as_fd(), memory.as_fd());
-    for (wishes, order, beside, why) in [
+    for (settings, request, fds, why) in [
         ("", "load", &[file][..], "load SIZE with a file"),
         ("", "load -1", &[file], "load SIZE with a file"),
         ("", "load 0", &[file], "load SIZE with a file"),
@@ -120,9 +120,9 @@ fn what_cannot_be_moved_is_said_in_a_line() {
         ("free=2097152", "make 3000000", &[], "allocate 4 MiB on a stand-in for tests, which is no GPU: "),
         (&*lost, "load 10", &[file], "CUDA_ERROR_NO_DEVICE"),
     ] {
-        let (answer, none) = mover.order(wishes, order, beside);
-        assert!(answer.starts_with("error ") && answer.contains(why), "{order}: {answer}");
-        assert!(answer.lines().count() == 1 && none.is_none(), "{order}: {answer}");
+        let (response, none) = mover.request(settings, request, fds);
+        assert!(response.starts_with("error ") && response.contains(why), "{request}: {response}");
+        assert!(response.lines().count() == 1 && none.is_none(), "{request}: {response}");
     }
     let loads = [
         "cuInit",
@@ -145,62 +145,69 @@ fn what_cannot_be_moved_is_said_in_a_line() {
     ];
     let saves = ["cuMemImportFromShareableHandle", "cuMemcpyDtoHAsync_v2", "cuStreamSynchronize:2"];
     let saves = saves.map(|call| (call, "save 10", 2));
-    for (call, order, count) in loads.map(|call| (call, "load 10", 1)).into_iter().chain(saves) {
-        let beside = &[file, memory][..count];
-        let (answer, none) = mover.order(&format!("fail={call}"), order, beside);
-        assert!(answer.starts_with("error ") && answer.ends_with("(CUDA_ERROR_UNKNOWN)"), "{call}: {answer}");
+    for (call, request, count) in loads.map(|call| (call, "load 10", 1)).into_iter().chain(saves) {
+        let fds = &[file, memory][..count];
+        let (response, none) = mover.request(&format!("fail={call}"), request, fds);
+        assert!(
+            response.starts_with("error ") && response.ends_with("(CUDA_ERROR_UNKNOWN)"),
+            "{call}: {response}"
+        );
         assert!(none.is_none(), "{call}");
     }
     // Standard input is not a socket, so the error cannot be sent as a response.
-    let output = mover.place.command(&["--gpu-memory"]).stdin(Stdio::null()).output().expect("the program");
-    assert!(said(&output).contains("cannot communicate with the GPU memory service: "), "{}", said(&output));
+    let output = mover.mount.command(&["--gpu-memory"]).stdin(Stdio::null()).output().expect("the program");
+    assert!(
+        stderr_of(&output).contains("cannot communicate with the GPU memory service: "),
+        "{}",
+        stderr_of(&output)
+    );
     assert_eq!(output.status.code(), Some(1));
 }
 
 /// Simulates the GPU memory service for one request. The thread returns the request's text and file.
-fn hold(path: &Path, answer: String, memory: Option<File>) -> thread::JoinHandle<(String, File)> {
+fn fake_service(path: &Path, response: String, memory: Option<File>) -> thread::JoinHandle<(String, File)> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
     let socket: OwnedFd = socket.expect("a socket");
     bind(&socket, &SocketAddrUnix::new(path).expect("an address")).expect("bind");
     listen(&socket, 1).expect("listen");
-    packet::wait_at_most(socket.as_fd(), DEADLINE).expect("a deadline");
+    packet::set_timeout(socket.as_fd(), DEADLINE).expect("a deadline");
     thread::spawn(move || {
         let program = accept(&socket).expect("a program");
-        packet::wait_at_most(program.as_fd(), DEADLINE).expect("a deadline");
-        let (question, mut beside) = packet::receive(program.as_fd()).expect("a request");
-        if !answer.is_empty() {
+        packet::set_timeout(program.as_fd(), DEADLINE).expect("a deadline");
+        let (request, mut fds) = packet::receive(program.as_fd()).expect("a request");
+        if !response.is_empty() {
             let memory: Vec<_> = memory.iter().map(AsFd::as_fd).collect();
-            packet::send(program.as_fd(), &answer, &memory).expect("an answer");
+            packet::send(program.as_fd(), &response, &memory).expect("an answer");
             // Wait for the client to disconnect, because it uses the memory until then.
             packet::receive(program.as_fd()).expect_err("only one request");
         }
-        (question, beside.remove(0).into())
+        (request, fds.remove(0).into())
     })
 }
 
 #[test]
-fn a_region_that_is_held_is_used_in_place() {
+fn resident_file_is_used_in_place() {
     /// Enough elements to exceed the size below which files bypass the GPU memory service.
     const N: usize = 9 << 20;
-    let mover = Mover::new();
-    let place = &mover.place;
-    place.kernel("saxpy", &["f32 a", "in f32 x n", "inout f32 y", "i32 n"], SAXPY);
-    let x = place.region("x", &vec![1f32; N]);
+    let mover = MoverFixture::new();
+    let mount = &mover.mount;
+    mount.kernel("saxpy", &["f32 a", "in f32 x n", "inout f32 y", "i32 n"], SAXPY);
+    let x = mount.write_values("x", &vec![1f32; N]);
     // Put a different value in GPU memory than in the file, so that the result shows which was used.
     let (bytes, whole) = (4 * N, (4 * N).next_multiple_of(UNIT));
     let memory = mover.memory(&format!("make {bytes}"), &[]);
     memory.write_all_at(&10f32.to_ne_bytes(), 0).expect("memory");
-    let run = |wishes: &str, path: &Path| {
-        let y = place.region("y", &[0f32]);
-        let mut command: Command = place.command(&["saxpy", "1,1,1", "1,1,1", "2", &x, &y, &N.to_string()]);
-        command.env("KOS_DEVICE", "gpu").env("LD_LIBRARY_PATH", &mover.libraries).env("STAND_IN", wishes);
+    let run = |settings: &str, path: &Path| {
+        let y = mount.write_values("y", &[0f32]);
+        let mut command: Command = mount.command(&["saxpy", "1,1,1", "1,1,1", "2", &x, &y, &N.to_string()]);
+        command.env("KOS_DEVICE", "gpu").env("LD_LIBRARY_PATH", &mover.libraries).env("STAND_IN", settings);
         command.env("CUDA_VISIBLE_DEVICES", "GPU-01234567-89ab-cdef-0123-456789abcdef");
         let output = command.env("KOS_GPU_MEMORY", path).output().expect("the program");
-        assert!(output.status.success(), "{}", said(&output));
-        (place.values::<f32>("y"), said(&output))
+        assert!(output.status.success(), "{}", stderr_of(&output));
+        (mount.values::<f32>("y"), stderr_of(&output))
     };
     let copy = format!("memory {whole} {bytes} sealed");
-    for (number, (wishes, answer, is_held, why)) in [
+    for (number, (settings, response, is_resident, why)) in [
         ("", &*copy, true, ""),
         // A resident file needs no further free GPU memory.
         ("free=4", &copy, true, ""),
@@ -212,30 +219,30 @@ fn a_region_that_is_held_is_used_in_place() {
     .into_iter()
     .enumerate()
     {
-        let path = place.path(&format!("holder-{number}"));
-        let holder = hold(&path, answer.to_owned(), Some(memory.try_clone().expect("memory")));
-        let (y, said) = run(wishes, &path);
-        let (question, file) = holder.join().expect("the holder");
-        assert_eq!(question, "take GPU-01234567-89ab-cdef-0123-456789abcdef");
+        let path = mount.path(&format!("holder-{number}"));
+        let service = fake_service(&path, response.to_owned(), Some(memory.try_clone().expect("memory")));
+        let (y, stderr) = run(settings, &path);
+        let (request, file) = service.join().expect("the holder");
+        assert_eq!(request, "take GPU-01234567-89ab-cdef-0123-456789abcdef");
         assert_eq!(file.metadata().expect("x").len() as usize, bytes, "only x is requested");
-        assert_eq!(y, [if is_held { 20.0 } else { 2.0 }], "{answer}: {said}");
-        assert!(said.contains(why) && said.is_empty() == why.is_empty(), "{answer}: {said}");
+        assert_eq!(y, [if is_resident { 20.0 } else { 2.0 }], "{response}: {stderr}");
+        assert!(stderr.contains(why) && stderr.is_empty() == why.is_empty(), "{response}: {stderr}");
     }
-    let (y, said) = run("", &place.path("nobody"));
-    assert!(y == [2.0] && said.contains("copying the files to the GPU"), "{said}");
+    let (y, stderr) = run("", &mount.path("nobody"));
+    assert!(y == [2.0] && stderr.contains("copying the files to the GPU"), "{stderr}");
 }
 
 /// Runs the driver probe from `make gpu-test` against the simulated GPU.
 #[test]
-fn what_gpu_memory_rests_on_is_so_here() {
-    let mover = Mover::new();
+fn driver_probe_passes_on_simulated_gpu() {
+    let mover = MoverFixture::new();
     // Use a path relative to the working directory, because the test may run somewhere other than where it
     // was compiled.
     let probe = "../../tests/gpu/probe.py";
     let mut command = Command::new("python3");
     command.args([probe, "32"]).env("LD_LIBRARY_PATH", &mover.libraries);
     let output = command.output().expect("python3");
-    let told = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{told}{}", said(&output));
-    assert!(told.matches(": yes\n").count() >= 3 && told.contains("from pinned memory: "), "{told}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{stdout}{}", stderr_of(&output));
+    assert!(stdout.matches(": yes\n").count() >= 3 && stdout.contains("from pinned memory: "), "{stdout}");
 }

@@ -6,14 +6,14 @@ use std::process::{Command, Output};
 
 use super::compiled::{MATMUL, MATMUL_ARGUMENTS, SAXPY, SAXPY_ARGUMENTS};
 use super::gpu::{WAVES, WAVES_ARGUMENTS};
-use super::{Place, said, some};
+use super::{FakeMount, sample_values, stderr_of};
 
 /// Creates a directory for `LD_LIBRARY_PATH`, in which the given NVIDIA library names are links to the
 /// simulator.
-pub(super) fn stand_in(place: &Place, names: &[&str]) -> PathBuf {
+pub(super) fn stand_in(mount: &FakeMount, names: &[&str]) -> PathBuf {
     let test = std::env::current_exe().expect("own path");
     let library = test.with_file_name("libkos_stand_in.so");
-    let dir = place.path("no-gpu");
+    let dir = mount.path("no-gpu");
     std::fs::create_dir(&dir).expect("a directory");
     for name in names {
         std::os::unix::fs::symlink(&library, dir.join(name)).expect("a link");
@@ -23,58 +23,58 @@ pub(super) fn stand_in(place: &Place, names: &[&str]) -> PathBuf {
 
 /// A fixture that computes `y = 2 * x + y` on the simulated GPU.
 struct Saxpy {
-    place: Place,
+    mount: FakeMount,
     libraries: PathBuf,
 }
 
 impl Saxpy {
     /// Installs the kernel, with `direction` as the direction of its parameter `y`.
     fn new(direction: &str, source: &str) -> Self {
-        let place = Place::new();
+        let mount = FakeMount::new();
         let y = format!("{direction} f32 y n");
-        place.kernel("saxpy", &["f32 a", "in f32 x n", &y, "i32 n"], source);
-        let libraries = stand_in(&place, &["libcuda.so", "libnvrtc.so"]);
-        Self { place, libraries }
+        mount.kernel("saxpy", &["f32 a", "in f32 x n", &y, "i32 n"], source);
+        let libraries = stand_in(&mount, &["libcuda.so", "libnvrtc.so"]);
+        Self { mount, libraries }
     }
 
-    fn run(&self, wishes: &str, [x, y]: [&str; 2], n: usize) -> Output {
+    fn run(&self, settings: &str, [x, y]: [&str; 2], n: usize) -> Output {
         let (grid, path) =
-            (format!("{},1,1", n.div_ceil(256)), |name| self.place.path(name).display().to_string());
+            (format!("{},1,1", n.div_ceil(256)), |name| self.mount.path(name).display().to_string());
         let words = ["saxpy", &grid, "256,1,1", "2", &path(x), &path(y), &n.to_string()];
-        let mut command = self.place.command(&words);
-        command.env("KOS_DEVICE", "gpu").env("STAND_IN", wishes).env("LD_LIBRARY_PATH", &self.libraries);
+        let mut command = self.mount.command(&words);
+        command.env("KOS_DEVICE", "gpu").env("STAND_IN", settings).env("LD_LIBRARY_PATH", &self.libraries);
         command.output().expect("the program")
     }
 
-    fn runs(&self, wishes: &str, regions: [&str; 2], n: usize) {
-        let output = self.run(wishes, regions, n);
-        assert!(output.status.success(), "{wishes}: {}", said(&output));
+    fn runs(&self, settings: &str, files: [&str; 2], n: usize) {
+        let output = self.run(settings, files, n);
+        assert!(output.status.success(), "{settings}: {}", stderr_of(&output));
     }
 
     /// Expects exit status 1 and returns the last line of stderr. A leak of GPU resources would make the
     /// simulator abort the process instead.
-    fn fails(&self, wishes: &str, regions: [&str; 2], n: usize) -> String {
-        let output = self.run(wishes, regions, n);
-        assert_eq!(output.status.code(), Some(1), "{wishes}: {}", said(&output));
-        said(&output).lines().last().expect("why").to_owned()
+    fn fails(&self, settings: &str, files: [&str; 2], n: usize) -> String {
+        let output = self.run(settings, files, n);
+        assert_eq!(output.status.code(), Some(1), "{settings}: {}", stderr_of(&output));
+        stderr_of(&output).lines().last().expect("why").to_owned()
     }
 }
 
 #[test]
-fn regions_are_there_and_back_however_they_are_copied() {
+fn files_round_trip_with_and_without_pinning() {
     let saxpy = Saxpy::new("inout", SAXPY);
     // One size needs several transfer buffers, and the other only part of one. Data beyond the declared shape
     // must be preserved.
     for n in [5_000_001, 3] {
-        let (x, y) = (some(n, 1), some(n + 7, 2));
+        let (x, y) = (sample_values(n, 1), sample_values(n + 7, 2));
         let expected: Vec<_> =
             y.iter().enumerate().map(|(i, y)| 2.0 * x.get(i).copied().unwrap_or(0.0) + y).collect();
         // Make pinning fail for four buffers, for one buffer, and for none.
         for refused in ["refused=4", "refused=1", ""] {
-            saxpy.place.region("x", &x);
-            saxpy.place.region("y", &y);
+            saxpy.mount.write_values("x", &x);
+            saxpy.mount.write_values("y", &y);
             saxpy.runs(refused, ["x", "y"], n);
-            let found = ["x", "y"].map(|name| saxpy.place.values::<f32>(name));
+            let found = ["x", "y"].map(|name| saxpy.mount.values::<f32>(name));
             assert!(found == [x.clone(), expected.clone()], "{n} {refused}");
         }
     }
@@ -82,33 +82,33 @@ fn regions_are_there_and_back_however_they_are_copied() {
 }
 
 #[test]
-fn what_is_only_written_is_not_copied_there() {
+fn output_only_file_is_not_uploaded() {
     let saxpy = Saxpy::new("out", SAXPY);
     for refused in ["refused=4", ""] {
-        saxpy.place.region("x", &[1f32, 2.0]);
-        saxpy.place.region("y", &[5f32, 6.0, 7.0]);
+        saxpy.mount.write_values("x", &[1f32, 2.0]);
+        saxpy.mount.write_values("y", &[5f32, 6.0, 7.0]);
         saxpy.runs(refused, ["x", "y"], 2);
-        let y = saxpy.place.values::<f32>("y");
+        let y = saxpy.mount.values::<f32>("y");
         assert_eq!(y, [2.0, 4.0, 7.0], "the output starts zeroed, and its tail is unchanged");
     }
 }
 
 #[test]
-fn a_region_may_be_given_twice() {
+fn same_file_twice_is_accepted() {
     let saxpy = Saxpy::new("out", SAXPY);
-    saxpy.place.region("x", &[1f32, 2.0]);
-    std::fs::hard_link(saxpy.place.path("x"), saxpy.place.path("other")).expect("another name");
+    saxpy.mount.write_values("x", &[1f32, 2.0]);
+    std::fs::hard_link(saxpy.mount.path("x"), saxpy.mount.path("other")).expect("another name");
     saxpy.runs("", ["x", "x"], 2);
-    assert_eq!(saxpy.place.values::<f32>("x"), [3.0, 6.0]);
+    assert_eq!(saxpy.mount.values::<f32>("x"), [3.0, 6.0]);
     saxpy.runs("", ["x", "other"], 2);
-    assert_eq!(saxpy.place.values::<f32>("x"), [9.0, 18.0]);
+    assert_eq!(saxpy.mount.values::<f32>("x"), [9.0, 18.0]);
 }
 
 #[test]
-fn what_cannot_run_says_why_and_leaves_nothing_on_the_device() {
+fn driver_failure_is_reported_without_leaks() {
     let saxpy = Saxpy::new("inout", SAXPY);
-    saxpy.place.region("x", &vec![1f32; 1 << 20]);
-    saxpy.place.region("y", &[1f32]);
+    saxpy.mount.write_values("x", &vec![1f32; 1 << 20]);
+    saxpy.mount.write_values("y", &[1f32]);
     // Fail the calls in the order in which they occur, because a successful compilation is cached and its
     // calls are not repeated.
     for call in [
@@ -141,56 +141,56 @@ fn what_cannot_run_says_why_and_leaves_nothing_on_the_device() {
         "cuMemcpyDtoHAsync_v2",
         "cuStreamSynchronize:4",
     ] {
-        let said = saxpy.fails(&format!("fail={call}"), ["x", "y"], 1);
+        let stderr = saxpy.fails(&format!("fail={call}"), ["x", "y"], 1);
         assert!(
-            said.contains("CUDA_ERROR_UNKNOWN") || said.contains("NVRTC_ERROR_INTERNAL_ERROR"),
-            "{call}: {said}"
+            stderr.contains("CUDA_ERROR_UNKNOWN") || stderr.contains("NVRTC_ERROR_INTERNAL_ERROR"),
+            "{call}: {stderr}"
         );
     }
-    for (wishes, why) in [
+    for (settings, why) in [
         ("free=3145728", "files need 5 MiB, but a stand-in for tests, which is no GPU has only 3 MiB free"),
         ("version=12", "the CUDA compiler has version 13, but the driver supports only versions up to 12"),
         ("architecture=70 makes=75", "does not support a stand-in for tests, which is no GPU (sm_70)"),
     ] {
-        let said = saxpy.fails(wishes, ["x", "y"], 1);
-        assert!(said.contains(why), "{said}");
+        let stderr = saxpy.fails(settings, ["x", "y"], 1);
+        assert!(stderr.contains(why), "{stderr}");
     }
-    assert_eq!(saxpy.place.values::<f32>("y"), [1.0]);
+    assert_eq!(saxpy.mount.values::<f32>("y"), [1.0]);
     let auto = [
         "saxpy",
         "1,1,1",
         "1,1,1",
         "2",
-        &*saxpy.place.region("x", &[1f32]),
-        &*saxpy.place.region("y", &[1f32]),
+        &*saxpy.mount.write_values("x", &[1f32]),
+        &*saxpy.mount.write_values("y", &[1f32]),
         "1",
     ];
-    let mut auto = saxpy.place.command(&auto);
+    let mut auto = saxpy.mount.command(&auto);
     auto.env("CUDA_VISIBLE_DEVICES", "0")
         .env("STAND_IN", "fail=cuInit")
         .env("LD_LIBRARY_PATH", &saxpy.libraries);
     let output = auto.output().expect("the program");
     assert!(
-        output.status.success() && said(&output).ends_with("; running on the CPU instead\n"),
+        output.status.success() && stderr_of(&output).ends_with("; running on the CPU instead\n"),
         "{}",
-        said(&output)
+        stderr_of(&output)
     );
-    assert_eq!(saxpy.place.values::<f32>("y"), [3.0]);
+    assert_eq!(saxpy.mount.values::<f32>("y"), [3.0]);
 }
 
 #[test]
-fn what_the_compiler_says_is_in_the_log() {
+fn compiler_errors_go_to_build_log() {
     for (source, expected) in [
         (SAXPY.replace("a * x", "a * z"), "saxpy.cu:4:"),
         (SAXPY.replace("float a", "int a"), "types of the arguments in kernel.toml do not match the kernel"),
         (SAXPY.replace(", int n", ", int n, int m"), "the number or types of the arguments"),
     ] {
         let saxpy = Saxpy::new("inout", &source);
-        saxpy.place.region("x", &[1f32]);
-        saxpy.place.region("y", &[1f32]);
+        saxpy.mount.write_values("x", &[1f32]);
+        saxpy.mount.write_values("y", &[1f32]);
         let why = saxpy.fails("", ["x", "y"], 1);
         assert!(why.contains("saxpy.cu does not compile; see ") && why.ends_with("build.log"), "{why}");
-        let log = std::fs::read_to_string(saxpy.place.path("kernels/saxpy/build.log")).expect("the log");
+        let log = std::fs::read_to_string(saxpy.mount.path("kernels/saxpy/build.log")).expect("the log");
         assert!(log.contains(expected), "{log}");
     }
 }
@@ -198,11 +198,11 @@ fn what_the_compiler_says_is_in_the_log() {
 /// Runs the tests in `compiled` on the simulated GPU, as `make gpu-test` does on a real GPU. Tests of CUDA's
 /// numeric behaviour are skipped, because the simulator uses CPU arithmetic.
 #[test]
-fn tests_of_compiled_kernels_pass_by_way_of_a_driver() {
-    let place = Place::new();
+fn compiled_kernel_tests_pass_on_simulated_gpu() {
+    let mount = FakeMount::new();
     let mut tests = Command::new(std::env::current_exe().expect("own path"));
     tests.args(["compiled::", "--skip", "plain_c", "--skip", "those_of_cuda"]).env("KOS_DEVICE", "gpu");
-    let libraries = stand_in(&place, &["libcuda.so", "libnvrtc.so"]);
+    let libraries = stand_in(&mount, &["libcuda.so", "libnvrtc.so"]);
     let output = tests.env("LD_LIBRARY_PATH", libraries).output().expect("the tests");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
@@ -214,30 +214,30 @@ fn tests_of_compiled_kernels_pass_by_way_of_a_driver() {
 #[ignore = "needs CUDA's compiler: docs/GPU.md"]
 fn kernels_compile_for_gpus() {
     let compiler = std::env::var("KOS_NVRTC").expect("KOS_NVRTC: a directory");
-    let place = Place::new();
-    place.kernel("saxpy", &SAXPY_ARGUMENTS, SAXPY);
-    place.kernel("matmul", &MATMUL_ARGUMENTS, MATMUL);
-    place.kernel("waves", &WAVES_ARGUMENTS, WAVES);
+    let mount = FakeMount::new();
+    mount.kernel("saxpy", &SAXPY_ARGUMENTS, SAXPY);
+    mount.kernel("matmul", &MATMUL_ARGUMENTS, MATMUL);
+    mount.kernel("waves", &WAVES_ARGUMENTS, WAVES);
     for name in ["vector_add", "matrix_multiply"] {
         let example = Path::new("../../examples").join(name);
-        place.kernel(name, &[], "");
+        mount.kernel(name, &[], "");
         for file in ["kernel.toml", &format!("{name}.cu")] {
-            std::fs::copy(example.join(file), place.path("kernels").join(name).join(file)).expect("a copy");
+            std::fs::copy(example.join(file), mount.path("kernels").join(name).join(file)).expect("a copy");
         }
     }
     for name in ["saxpy", "matmul", "waves", "vector_add", "matrix_multiply"] {
-        place.splits(name, "x");
+        mount.allow_split(name, "x");
     }
-    let [a, b, c] = ["a", "b", "c"].map(|name| place.region(name, &[1f32]));
-    let libraries = format!("{}:{compiler}", stand_in(&place, &["libcuda.so"]).display());
+    let [a, b, c] = ["a", "b", "c"].map(|name| mount.write_values(name, &[1f32]));
+    let libraries = format!("{}:{compiler}", stand_in(&mount, &["libcuda.so"]).display());
     // With `parts` set to 1 the kernel runs unsplit, and with 2 it runs as the second of two parts.
     let run = |architecture: u32, block: &str, parts: &str, words: &[&str]| {
         let words = [&[words[0], "1,1,1", block], &words[1..]].concat();
-        let mut command = place.command(&words);
+        let mut command = mount.command(&words);
         command.env("KOS_DEVICE", "gpu").env("LD_LIBRARY_PATH", &libraries);
         command.env("STAND_IN", format!("architecture={architecture}"));
         command.env("KOS_TASK", "1").env("KOS_TASKS", parts);
-        said(&command.output().expect("the program"))
+        stderr_of(&command.output().expect("the program"))
     };
     for (architecture, block, parts) in [
         (75, "1,1,1", "1"),
@@ -253,9 +253,9 @@ fn kernels_compile_for_gpus() {
             &["vector_add", &a, &b, &c, "1"],
             &["matrix_multiply", &a, &b, &c, "1"],
         ] {
-            let said = run(architecture, block, parts, words);
-            assert!(said.contains("CUDA_ERROR_NO_BINARY_FOR_GPU"), "{words:?}: {said}");
-            let log = place.path("kernels").join(words[0]).join("build.log");
+            let stderr = run(architecture, block, parts, words);
+            assert!(stderr.contains("CUDA_ERROR_NO_BINARY_FOR_GPU"), "{words:?}: {stderr}");
+            let log = mount.path("kernels").join(words[0]).join("build.log");
             assert_eq!(std::fs::read_to_string(log).expect("the log"), "", "no warnings");
         }
     }
@@ -263,20 +263,20 @@ fn kernels_compile_for_gpus() {
         ("a * x", "a * z", "saxpy.cu(4): error: identifier \"z\" is undefined"),
         ("float a", "int a", "types of the arguments in kernel.toml do not match the kernel"),
     ] {
-        place.kernel("saxpy", &SAXPY_ARGUMENTS, &SAXPY.replace(old, new));
-        let said = run(80, "1,1,1", "1", &["saxpy", "2", &a, &b, "1"]);
-        assert!(said.contains(expected), "{said}");
+        mount.kernel("saxpy", &SAXPY_ARGUMENTS, &SAXPY.replace(old, new));
+        let stderr = run(80, "1,1,1", "1", &["saxpy", "2", &a, &b, "1"]);
+        assert!(stderr.contains(expected), "{stderr}");
     }
 }
 
 #[test]
-fn a_grid_that_no_gpu_takes_is_refused_by_its_numbers() {
+fn oversized_grid_is_rejected_with_limits() {
     let saxpy = Saxpy::new("inout", SAXPY);
-    let (x, y) = (saxpy.place.region("x", &[1f32]), saxpy.place.region("y", &[1f32]));
+    let (x, y) = (saxpy.mount.write_values("x", &[1f32]), saxpy.mount.write_values("y", &[1f32]));
     let run = |device: &str, grid: &str, block: &str| {
-        let mut command = saxpy.place.command(&["saxpy", grid, block, "2", &x, &y, "1"]);
+        let mut command = saxpy.mount.command(&["saxpy", grid, block, "2", &x, &y, "1"]);
         command.env("KOS_DEVICE", device).env("CUDA_VISIBLE_DEVICES", "0");
-        said(&command.env("LD_LIBRARY_PATH", &saxpy.libraries).output().expect("the program"))
+        stderr_of(&command.env("LD_LIBRARY_PATH", &saxpy.libraries).output().expect("the program"))
     };
     let why = run("gpu", "1,65536,1", "1,1,1");
     assert!(why.contains("grid = [1, 65536, 1]: a GPU supports at most [2147483647, 65535, 65535]"), "{why}");

@@ -5,11 +5,11 @@
 
 mod built_in;
 mod compiled;
+mod errors;
 mod gpu;
 mod gpu_memory;
 mod gpu_parts;
 mod gpu_stand_in;
-mod refused;
 mod registry;
 mod speed;
 mod wasi;
@@ -20,11 +20,11 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 /// A directory that is laid out like a mount.
-struct Place {
+struct FakeMount {
     dir: tempfile::TempDir,
 }
 
-impl Place {
+impl FakeMount {
     fn new() -> Self {
         // Use tmpfs, so that a busy disk does not affect the tests.
         let dir = tempfile::tempdir_in("/dev/shm").expect("a directory");
@@ -41,9 +41,9 @@ impl Place {
     fn kernel(&self, name: &str, arguments: &[&str], source: &str) {
         let mut manifest = format!("source = {{ cuda = \"{name}.cu\" }}\n");
         for argument in arguments {
-            let words: Vec<_> = argument.split(' ').collect();
+            let args: Vec<_> = argument.split(' ').collect();
             manifest += "[[args]]\n";
-            manifest += &match words[..] {
+            manifest += &match args[..] {
                 [direction, kind, name, ref shape @ ..] => {
                     format!(
                         "name = {name:?}\ntype = {kind:?}\ndirection = {direction:?}\nshape = {shape:?}\n"
@@ -60,13 +60,13 @@ impl Place {
     }
 
     /// Declares in a kernel's manifest that it can be split along `axis`.
-    fn splits(&self, kernel: &str, axis: &str) {
+    fn allow_split(&self, kernel: &str, axis: &str) {
         let path = self.path("kernels").join(kernel).join("kernel.toml");
         let manifest = fs::read_to_string(&path).expect("kernel.toml");
         fs::write(path, format!("split = {axis:?}\n{manifest}")).expect("kernel.toml");
     }
 
-    fn region<T: Number>(&self, name: &str, values: &[T]) -> String {
+    fn write_values<T: Number>(&self, name: &str, values: &[T]) -> String {
         let bytes: Vec<u8> = values.iter().flat_map(|value| value.bytes()).collect();
         fs::write(self.path(name), bytes).expect("region");
         self.path(name).to_string_lossy().into_owned()
@@ -77,26 +77,26 @@ impl Place {
         bytes.chunks_exact(size_of::<T>()).map(T::of).collect()
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kos-kernel"));
-        command.args(words).env("KOS_MOUNT", self.dir.path());
+        command.args(args).env("KOS_MOUNT", self.dir.path());
         command
     }
 
-    fn run(&self, words: &[&str]) {
-        let output = self.command(words).output().expect("the program");
-        assert!(output.status.success(), "{words:?}: {}", said(&output));
+    fn run(&self, args: &[&str]) {
+        let output = self.command(args).output().expect("the program");
+        assert!(output.status.success(), "{args:?}: {}", stderr_of(&output));
     }
 
     /// Runs `kos-kernel`, asserts that it fails, and returns its stderr.
-    fn fails(&self, words: &[&str]) -> String {
-        let output = self.command(words).output().expect("the program");
-        assert!(output.status.code().is_some_and(|code| code != 0), "{words:?}: {:?}", output.status);
-        said(&output)
+    fn fails(&self, args: &[&str]) -> String {
+        let output = self.command(args).output().expect("the program");
+        assert!(output.status.code().is_some_and(|code| code != 0), "{args:?}: {:?}", output.status);
+        stderr_of(&output)
     }
 }
 
-fn said(output: &Output) -> String {
+fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -121,7 +121,7 @@ macro_rules! number {
 number!(u8 i32 i64 u64 f32 f64);
 
 /// Returns small pseudo-random integers as floats, so that their sums are exact.
-fn some(count: usize, seed: u32) -> Vec<f32> {
+fn sample_values(count: usize, seed: u32) -> Vec<f32> {
     let mut state = seed;
     let next = || {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);

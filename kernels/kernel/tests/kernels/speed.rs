@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use super::compiled::{MATMUL, MATMUL_ARGUMENTS};
-use super::{Place, some, wasm};
+use super::{FakeMount, sample_values, wasm};
 
 /// Each measurement is the best of this many runs, to reduce noise from other processes.
 const ROUNDS: usize = 5;
@@ -37,35 +37,36 @@ const SAXPY: &str = r#"(module
 
 #[test]
 fn speed() {
-    let place = Place::new();
+    let mount = FakeMount::new();
     // Each launch does a large amount of work, so that process startup does not dominate the measurement.
     let saxpy = "__global__ void saxpy(float a, const float *x, float *y, int n) {
         int i = blockIdx.x * blockDim.x + threadIdx.x;
         if (i < n) y[i] = a * x[i] + y[i];
     }";
-    place.kernel("saxpy", &["f32 a", "in f32 x n", "inout f32 y n", "i32 n"], saxpy);
-    place.kernel("matmul", &MATMUL_ARGUMENTS, MATMUL);
+    mount.kernel("saxpy", &["f32 a", "in f32 x n", "inout f32 y n", "i32 n"], saxpy);
+    mount.kernel("matmul", &MATMUL_ARGUMENTS, MATMUL);
     let n = 1 << 24;
-    let (x, y) = (place.region("x", &some(n, 1)), place.region("y", &some(n, 2)));
+    let (x, y) =
+        (mount.write_values("x", &sample_values(n, 1)), mount.write_values("y", &sample_values(n, 2)));
     let words = n.to_string();
-    let compiled = best(|| place.run(&["saxpy", "65536,1,1", "256,1,1", "0.5", &x, &y, &words]));
-    let native = best(|| place.run(&["axpy_f32", "-", "1,1,1", "0.5", &x, &y]));
+    let compiled = best(|| mount.run(&["saxpy", "65536,1,1", "256,1,1", "0.5", &x, &y, &words]));
+    let native = best(|| mount.run(&["axpy_f32", "-", "1,1,1", "0.5", &x, &y]));
     println!("saxpy of 2^24: {compiled:?}, built in {native:?}: {:.2} of its speed", ratio(native, compiled));
-    wasm::kernel(&place, "saxpy_wasm", &["f32 a", "in f32 x n", "inout f32 y n", "i32 n"], SAXPY);
-    let compiled = best(|| place.run(&["saxpy_wasm", "64,1,1", "1,1,1", "0.5", &x, &y, &words]));
+    wasm::kernel(&mount, "saxpy_wasm", &["f32 a", "in f32 x n", "inout f32 y n", "i32 n"], SAXPY);
+    let compiled = best(|| mount.run(&["saxpy_wasm", "64,1,1", "1,1,1", "0.5", &x, &y, &words]));
     println!("in wasm: {compiled:?}: {:.2} of its speed", ratio(native, compiled));
-    wasm::kernel(&place, "empty", &[], r#"(module (func (export "empty") (param i32 i32)))"#);
-    let once = best(|| place.run(&["empty", "1,1,1", "1,1,1"]));
-    let often = best(|| place.run(&["empty", "10000000,1,1", "1,1,1"]));
+    wasm::kernel(&mount, "empty", &[], r#"(module (func (export "empty") (param i32 i32)))"#);
+    let once = best(|| mount.run(&["empty", "1,1,1", "1,1,1"]));
+    let often = best(|| mount.run(&["empty", "10000000,1,1", "1,1,1"]));
     println!(
         "an empty launch in wasm: {once:?}; one of 10^7 empty blocks: {:?}",
         (often - once) / 10_000_000
     );
     let n = 1024;
-    let [a, b, c] = ["a", "b", "c"].map(|name| place.region(name, &some(n * n, 3)));
+    let [a, b, c] = ["a", "b", "c"].map(|name| mount.write_values(name, &sample_values(n * n, 3)));
     let words = n.to_string();
-    let compiled = best(|| place.run(&["matmul", "64,64,1", "16,16,1", &a, &b, &c, &words]));
-    let native = best(|| place.run(&["matmul_f32", "-", "1,1,1", &a, &b, &c, &words, &words, &words]));
+    let compiled = best(|| mount.run(&["matmul", "64,64,1", "16,16,1", &a, &b, &c, &words]));
+    let native = best(|| mount.run(&["matmul_f32", "-", "1,1,1", &a, &b, &c, &words, &words, &words]));
     let rate = 2.0 * (n as f64).powi(3) / compiled.as_secs_f64() / 1e9;
     println!(
         "matmul of 1024^2 in tiles: {compiled:?} ({rate:.0} GFLOP/s), built in {native:?}: {:.2} of its speed",

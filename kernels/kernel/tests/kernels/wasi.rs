@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::{Command, Output};
 
-use super::{Place, said};
+use super::{FakeMount, stderr_of};
 
 /// A program that grows its memory until that fails, and exits with the memory size in MiB as its status.
 const GREEDY: &str = r#"(module
@@ -16,37 +16,37 @@ const GREEDY: &str = r#"(module
 
 /// Assembles `source` and builds a command that runs it in a separate working directory. The argument
 /// `it.wasm` is replaced with the module's path.
-fn command(place: &Place, source: &str, words: &[&str]) -> Command {
-    let module = place.path("it.wasm");
+fn command(mount: &FakeMount, source: &str, words: &[&str]) -> Command {
+    let module = mount.path("it.wasm");
     fs::write(&module, wat::parse_str(source).expect("a module")).expect("module");
-    fs::create_dir_all(place.path("work")).expect("work");
+    fs::create_dir_all(mount.path("work")).expect("work");
     let words: Vec<_> = words.iter().map(|word| word.replace("it.wasm", &module.to_string_lossy())).collect();
-    let mut command = place.command(&["--wasi"]);
+    let mut command = mount.command(&["--wasi"]);
     command.args(words);
-    command.current_dir(place.path("work"));
+    command.current_dir(mount.path("work"));
     command
 }
 
 #[test]
-fn a_program_sees_only_what_is_named() {
-    let place = Place::new();
+fn program_accesses_only_listed_paths() {
+    let mount = FakeMount::new();
     for (file, text) in [("open/file", "seen"), ("closed/file", "secret"), ("work/own", "own")] {
-        let path = place.path(file);
+        let path = mount.path(file);
         fs::create_dir_all(path.parent().expect("its directory")).expect("it");
         fs::write(path, text).expect("a file");
     }
-    symlink("../closed/file", place.path("open/link")).expect("a link");
-    symlink(place.path("closed"), place.path("open/whole")).expect("a link");
-    symlink("file", place.path("open/inside")).expect("a link");
-    let reads = format!("--reads={}", place.path("open").display());
+    symlink("../closed/file", mount.path("open/link")).expect("a link");
+    symlink(mount.path("closed"), mount.path("open/whole")).expect("a link");
+    symlink("file", mount.path("open/inside")).expect("a link");
+    let reads = format!("--reads={}", mount.path("open").display());
     let cat = |path: &str| -> Output {
         let words = [&*reads, "it.wasm", path];
-        command(&place, include_str!("cat.wat"), &words).output().expect("the program")
+        command(&mount, include_str!("cat.wat"), &words).output().expect("the program")
     };
     for (path, text) in [("file", "seen"), ("inside", "seen"), ("own", "own"), ("../open/file", "")] {
         assert_eq!(String::from_utf8_lossy(&cat(path).stdout), text, "{path}");
     }
-    let whole = place.path("closed/file").to_string_lossy().into_owned();
+    let whole = mount.path("closed/file").to_string_lossy().into_owned();
     for path in ["../closed/file", "link", "whole/file", &whole, "/etc/passwd", "../../../../etc/passwd"] {
         let done = cat(path);
         assert!(
@@ -56,41 +56,41 @@ fn a_program_sees_only_what_is_named() {
     }
     // Without `--reads` or `--writes`, the program can access the whole mount.
     let done =
-        command(&place, include_str!("cat.wat"), &["it.wasm", "closed/file"]).output().expect("the program");
+        command(&mount, include_str!("cat.wat"), &["it.wasm", "closed/file"]).output().expect("the program");
     assert_eq!(String::from_utf8_lossy(&done.stdout), "secret");
 }
 
 #[test]
-fn a_program_is_held_to_its_memory_and_fuel() {
-    let place = Place::new();
+fn program_obeys_memory_and_fuel_limits() {
+    let mount = FakeMount::new();
     let done =
-        command(&place, GREEDY, &["it.wasm"]).env("KOS_MEM", "67108864").output().expect("the program");
-    assert_eq!(done.status.code(), Some(32), "{}", said(&done));
+        command(&mount, GREEDY, &["it.wasm"]).env("KOS_MEM", "67108864").output().expect("the program");
+    assert_eq!(done.status.code(), Some(32), "{}", stderr_of(&done));
     let endless = r#"(module (func (export "_start") (loop $next (br $next))))"#;
-    let done = command(&place, endless, &["it.wasm"]).env("KOS_FUEL", "1000").output().expect("the program");
-    assert!(said(&done).contains("it used up its fuel of 1000 instructions"), "{}", said(&done));
+    let done = command(&mount, endless, &["it.wasm"]).env("KOS_FUEL", "1000").output().expect("the program");
+    assert!(stderr_of(&done).contains("it used up its fuel of 1000 instructions"), "{}", stderr_of(&done));
 }
 
 #[test]
-fn what_is_no_program_says_why() {
-    let place = Place::new();
-    let why = |source: &str| said(&command(&place, source, &["it.wasm"]).output().expect("the program"));
-    let said = why("(module)");
-    assert!(said.contains("it.wasm: ") && said.contains("_start"), "{said}");
-    let said = why(r#"(module (import "env" "print" (func)) (func (export "_start")))"#);
-    assert!(said.contains("env::print"), "{said}");
-    let said = why(r#"(module (func (export "_start") unreachable))"#);
-    assert!(said.contains("unreachable"), "{said}");
+fn invalid_program_reports_reason() {
+    let mount = FakeMount::new();
+    let why = |source: &str| stderr_of(&command(&mount, source, &["it.wasm"]).output().expect("the program"));
+    let stderr = why("(module)");
+    assert!(stderr.contains("it.wasm: ") && stderr.contains("_start"), "{stderr}");
+    let stderr = why(r#"(module (import "env" "print" (func)) (func (export "_start")))"#);
+    assert!(stderr.contains("env::print"), "{stderr}");
+    let stderr = why(r#"(module (func (export "_start") unreachable))"#);
+    assert!(stderr.contains("unreachable"), "{stderr}");
 }
 
 #[test]
 fn tasks_of_a_batch_run_as_if_they_were_alone() {
-    let place = Place::new();
-    let mut command = command(&place, include_str!("task.wat"), &["it.wasm"]);
+    let mount = FakeMount::new();
+    let mut command = command(&mount, include_str!("task.wat"), &["it.wasm"]);
     // The tasks together need more than this fuel, which shows that the limit applies per task.
     let bounds = [("KOS_TASK", "0"), ("KOS_TASK_STEP", "1"), ("KOS_TASK_LAST", "39"), ("KOS_FUEL", "200")];
-    let done = command.env_clear().env("KOS_MOUNT", place.path("")).envs(bounds).output().expect("them");
-    let (stdout, stderr) = (String::from_utf8_lossy(&done.stdout), said(&done));
+    let done = command.env_clear().env("KOS_MOUNT", mount.path("")).envs(bounds).output().expect("them");
+    let (stdout, stderr) = (String::from_utf8_lossy(&done.stdout), stderr_of(&done));
     assert_eq!(done.status.code(), Some(3), "the highest: {stderr}");
     for name in ["KOS_TASK", "SLURM_ARRAY_TASK_ID", "JOB_COMPLETION_INDEX"] {
         let numbers =
@@ -99,11 +99,11 @@ fn tasks_of_a_batch_run_as_if_they_were_alone() {
     }
     assert!(!stdout.contains("KOS_TASK_"), "{stdout}");
     // Split at the message prefix, because a trap's message spans several lines.
-    let told: Vec<_> = stderr.split("kernel: ").skip(1).collect();
-    assert_eq!((told.len(), told[10]), (11, "12 of 40 tasks failed\n"), "{stderr}");
+    let messages: Vec<_> = stderr.split("kernel: ").skip(1).collect();
+    assert_eq!((messages.len(), messages[10]), (11, "12 of 40 tasks failed\n"), "{stderr}");
     for (at, task, why) in
         [(0, "task 3: ", "status 3\n"), (1, "task 5: ", "unreachable"), (8, "task 27: ", "fuel of 200")]
     {
-        assert!(told[at].starts_with(task) && told[at].contains(why), "{stderr}");
+        assert!(messages[at].starts_with(task) && messages[at].contains(why), "{stderr}");
     }
 }

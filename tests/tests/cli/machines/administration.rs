@@ -8,13 +8,13 @@ use super::cluster;
 #[test]
 fn settings_and_events_survive_a_failover() {
     let (machines, _switch) = cluster(3);
-    let leader = machines.iter().position(super::Machine::leads).expect("a leader");
+    let leader = machines.iter().position(super::Machine::is_leader).expect("a leader");
     let other = &machines[(leader + 1) % 3];
     let script = "printf 'hourly 24\\ndaily 14\\n' >/kos/sys/snapshots; echo 'weekly 8' >>/kos/sys/snapshots; \
                   echo collect >/kos/nodes/node-1/ctl";
     other.expect(&["bash", "-ec", script]);
     machines[leader].kos(&["down"]);
-    wait_for("a new leader", || (0..3).any(|nth| nth != leader && machines[nth].leads()));
+    wait_for("a new leader", || (0..3).any(|nth| nth != leader && machines[nth].is_leader()));
     wait_for("the earlier event", || other.run(&["cat", "/kos/sys/events"]).1.contains("Z ctl collect\n"));
     assert_eq!(other.expect(&["cat", "/kos/sys/snapshots"]), "hourly 24\ndaily 14\nweekly 8\n");
 }
@@ -25,7 +25,7 @@ fn status_reports_a_hung_mount_and_down_warns_of_a_second_loss() {
     wait_for("a healthy cluster", || machines.iter().all(|machine| machine.status()["health"] == "ok"));
     machines[0].write("file", &vec![7; 3 << 20]);
     let hung = &machines[2];
-    let mounts = hung.with_option(&["mount.kosfs"]);
+    let mounts = hung.processes_with_option(&["mount.kosfs"]);
     let signal = |signal| mounts.iter().for_each(|pid| kill_process(*pid, signal).expect("a signal"));
     signal(Signal::STOP);
     let own = hung.status();
@@ -36,6 +36,6 @@ fn status_reports_a_hung_mount_and_down_warns_of_a_second_loss() {
 
     assert!(!hung.kos(&["down"]).contains("warning"), "one of three machines may stop");
     wait_for("the loss to be counted", || machines[0].status()["nodes_up"] == 2);
-    let said = machines[1].kos(&["down"]);
-    assert!(said.contains("warning: some files may be unreadable"), "{said}");
+    let output = machines[1].kos(&["down"]);
+    assert!(output.contains("warning: some files may be unreadable"), "{output}");
 }

@@ -66,7 +66,7 @@ fn doctor_finds_problems_on_other_machines() {
     assert_found(&findings, third, "users", "ok", "");
 
     // Each remaining machine reports the closed port itself.
-    let stopped = (0..3).rev().find(|&nth| !machines[nth].leads()).expect("a follower");
+    let stopped = (0..3).rev().find(|&nth| !machines[nth].is_leader()).expect("a follower");
     machines[stopped].kos(&["down"]);
     wait_for("the worker to stop", || {
         let status = first.status();

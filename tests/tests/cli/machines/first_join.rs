@@ -5,8 +5,8 @@ use std::thread;
 
 use kos_tests::{Rng, copy_binary, wait_for};
 
-use super::{Machine, join, lan, line};
-use crate::place::LEN;
+use super::{Machine, form_cluster, join_args, lan};
+use crate::test_env::LEN;
 
 /// Holds a lock and appends numbers without fsync until a stop file appears. Prints how many it wrote.
 const HOLD: &str = "
@@ -29,7 +29,7 @@ fn worker_state(machine: &Machine, name: &str) -> Option<String> {
 }
 
 fn join_with(machine: &Machine, init_output: &str) {
-    machine.kos(&[&line(init_output)[..], &["--tier-ram", "64M"]].concat());
+    machine.kos(&[&join_args(init_output)[..], &["--tier-ram", "64M"]].concat());
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn locks_buffered_writes_jobs_and_socket_mounts_survive_the_first_join() {
     let invitation = first.kos(&["init", "--tier-ram", "64M"]);
     first.expect(&["mount", "-t", "kosfs", "/var/lib/kosfs/kos.sock", "/mnt"]);
     let job_file = |file: &str| format!("/kos/jobs/by-name/stays/{file}");
-    first.drop_job(
+    first.submit_job(
         "stays",
         &format!("--on=node={}", first.name()),
         "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT",
@@ -51,7 +51,7 @@ fn locks_buffered_writes_jobs_and_socket_mounts_survive_the_first_join() {
         let joined = std::panic::catch_unwind(|| {
             wait_for("the first numbers", || first.run(&["test", "-s", "/mnt/mem/numbers"]).0 == Some(0));
             join_with(second, &invitation);
-            wait_for("two replicas", || second.copies() == 2);
+            wait_for("two replicas", || second.replicas_in_sync() == 2);
             assert_eq!(
                 second.run(&["flock", "-n", "/kos/mem/numbers", "true"]).0,
                 Some(1),
@@ -92,7 +92,7 @@ fn machine_with_several_agents_and_nodes_becomes_a_member() {
     machines[0].kos(&["up", "--agents", "2", "--nodes", "2", "--tier-ram", "64M"]);
     let data = Rng::new(3).bytes(LEN);
     machines[0].write("file", &data);
-    let (machines, _switch) = join(machines);
+    let (machines, _switch) = form_cluster(machines);
     let [first, second, third] = &machines[..] else { panic!("three machines") };
     let agents_are = |state| {
         ["node-1-1", "node-1-2"].iter().all(|name| worker_state(second, name).as_deref() == Some(state))
@@ -130,8 +130,8 @@ fn node_with_another_fuse_backend_becomes_a_member_at_its_next_start() {
     join_with(second, &invitation);
     wait_for("the advice", || first.try_kos(&["status"]).1.contains("run `kos down` and `kos up`"));
     restart();
-    wait_for("two replicas", || second.copies() == 2);
-    assert_eq!(first.with_option(&["state=/var/lib/kosfs,session=fuser"]).len(), 1);
+    wait_for("two replicas", || second.replicas_in_sync() == 2);
+    assert_eq!(first.processes_with_option(&["state=/var/lib/kosfs,session=fuser"]).len(), 1);
     assert!(first.read("file") == b"words" && second.read("file") == b"words");
 }
 
@@ -152,7 +152,7 @@ fn node_of_an_ordinary_user_becomes_a_member() {
         first.expect(&["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "sh", "-ec", &script])
     };
     join_with(second, &as_user("kos init; echo before >/kos/mem/file"));
-    wait_for("two replicas", || second.copies() == 2);
+    wait_for("two replicas", || second.replicas_in_sync() == 2);
     as_user("echo after >>/kos/mem/file; kos down; kos up; echo again >>/kos/mem/file");
     assert!(second.read("file") == b"before\nafter\nagain\n");
     as_user("kos down");

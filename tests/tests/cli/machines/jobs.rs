@@ -7,15 +7,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use kos_tests::wait_for;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::silence::silence;
+use super::partitions::pause_node;
 use super::{Machine, cluster};
 
 /// Time within which a failed machine's job must restart elsewhere: the documented 10 seconds, plus slack for
 /// a busy host.
-const ELSEWHERE: Duration = Duration::from_secs(10 + 3);
+const RESCHEDULE_MAX: Duration = Duration::from_secs(10 + 3);
 /// If a failover completes within this time, agents find the new leader soon enough that their jobs must not
 /// restart.
-const GOES_ON: Duration = Duration::from_secs(5);
+const SEAMLESS_FAILOVER_MAX: Duration = Duration::from_secs(5);
 
 fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("time")
@@ -24,57 +24,57 @@ fn now() -> Duration {
 impl Machine {
     /// Submits a job that records each attempt's start time, then appends a counter every 100 ms until the
     /// file `<name>-ends` exists.
-    fn drop_clock(&self, name: &str, options: &str) {
+    fn submit_ticker(&self, name: &str, options: &str) {
         let script = format!(
             "date +%s%N > /kos/mem/{name}-$KOS_ATTEMPT; n=0
              until [ -e /kos/mem/{name}-ends ]; do n=$((n + 1)); echo $n >> /kos/mem/{name}; sleep 0.1; done"
         );
-        self.drop_job(name, options, &script);
+        self.submit_job(name, options, &script);
     }
 
     /// Returns the recorded start time of the job's first attempt if `is_first`, otherwise of its earliest
     /// retry.
-    fn began(&self, name: &str, is_first: bool) -> Option<Duration> {
+    fn attempt_start(&self, name: &str, is_first: bool) -> Option<Duration> {
         let attempts = if is_first { "1" } else { "[2-9]" };
-        let (_, said) = self.run(&["sh", "-c", &format!("cat /kos/mem/{name}-{attempts}")]);
-        said.lines().next()?.parse().ok().map(Duration::from_nanos)
+        let (_, output) = self.run(&["sh", "-c", &format!("cat /kos/mem/{name}-{attempts}")]);
+        output.lines().next()?.parse().ok().map(Duration::from_nanos)
     }
 
-    fn of_job(&self, name: &str, file: &str) -> String {
+    fn job_file(&self, name: &str, file: &str) -> String {
         self.run(&["cat", &format!("/kos/jobs/by-name/{name}/{file}")]).1
     }
 
-    /// Starts a `drop_clock` job on a chosen machine without pinning it there, by temporarily occupying the
+    /// Starts a `submit_ticker` job on a chosen machine without pinning it there, by temporarily occupying the
     /// nodes and cores listed in `busy`.
-    fn drop_clock_beside(&self, name: &str, busy: &[(&str, usize)]) {
+    fn submit_ticker_avoiding(&self, name: &str, busy: &[(&str, usize)]) {
         for (number, (node, cores)) in busy.iter().enumerate() {
-            self.drop_job(
+            self.submit_job(
                 &format!("fill-{number}"),
                 &format!("--on=node={node} --cpus={cores}"),
                 "sleep 600",
             );
             wait_for("a busy machine", || {
-                self.of_job(&format!("fill-{number}"), "why").contains("it runs on")
+                self.job_file(&format!("fill-{number}"), "why").contains("it runs on")
             });
         }
-        self.drop_clock(name, "--cpus=1");
-        wait_for("the job to start", || self.began(name, true).is_some());
+        self.submit_ticker(name, "--cpus=1");
+        wait_for("the job to start", || self.attempt_start(name, true).is_some());
         for number in 0..busy.len() {
             self.kos(&["cancel", &format!("fill-{number}")]);
-            assert_eq!(self.of_job(&format!("fill-{number}"), "wait"), "143\n");
+            assert_eq!(self.job_file(&format!("fill-{number}"), "wait"), "143\n");
         }
     }
 }
 
 #[test]
-fn jobs_of_a_dead_machine_begin_elsewhere_within_seconds_and_others_go_on() {
+fn machine_failure_reschedules_only_its_jobs_within_seconds() {
     let (mut machines, switch) = cluster(4);
     let host = machines[0].expect(&["uname", "-n"]);
     let (host, cores) = (host.trim(), available_parallelism().map_or(2, |cores| cores.get().max(2)));
-    machines[0].drop_clock("stays", "--on=node=node-3 --cpus=1");
-    wait_for("the job to start", || machines[0].began("stays", true).is_some());
-    machines[0].drop_clock_beside("one", &[(host, cores), ("node-2", cores), ("node-3", cores - 1)]);
-    assert_eq!(machines[0].of_job("one", "why"), "it runs on node-4\n");
+    machines[0].submit_ticker("stays", "--on=node=node-3 --cpus=1");
+    wait_for("the job to start", || machines[0].attempt_start("stays", true).is_some());
+    machines[0].submit_ticker_avoiding("one", &[(host, cores), ("node-2", cores), ("node-3", cores - 1)]);
+    assert_eq!(machines[0].job_file("one", "why"), "it runs on node-4\n");
     let lose = |machines: &mut Vec<Machine>, number: usize| {
         let died = now();
         // Take the link down first, because the kernel would keep answering packets if only the processes
@@ -84,70 +84,70 @@ fn jobs_of_a_dead_machine_begin_elsewhere_within_seconds_and_others_go_on() {
         died
     };
     let died = lose(&mut machines, 3);
-    wait_for("the job to move", || machines[0].began("one", false).is_some());
-    let took = machines[0].began("one", false).expect("a time") - died;
+    wait_for("the job to move", || machines[0].attempt_start("one", false).is_some());
+    let took = machines[0].attempt_start("one", false).expect("a time") - died;
     println!("a machine dies: its job begins elsewhere after {took:?}");
-    assert!(took < ELSEWHERE, "{took:?}");
+    assert!(took < RESCHEDULE_MAX, "{took:?}");
     machines[0].kos(&["cancel", "one"]);
 
-    machines[0].drop_clock_beside("two", &[("node-2", cores), ("node-3", cores - 1)]);
-    assert_eq!(machines[0].of_job("two", "why"), "it runs on node-1\n");
+    machines[0].submit_ticker_avoiding("two", &[("node-2", cores), ("node-3", cores - 1)]);
+    assert_eq!(machines[0].job_file("two", "why"), "it runs on node-1\n");
     let died = lose(&mut machines, 0);
     let second = &machines[0];
     // This call blocks until there is a new leader.
     second.expect(&["touch", "/kos/mem/two-waits"]);
     let leads = now() - died;
-    wait_for("the job to move", || second.began("two", false).is_some());
-    let took = second.began("two", false).expect("a time") - died;
+    wait_for("the job to move", || second.attempt_start("two", false).is_some());
+    let took = second.attempt_start("two", false).expect("a time") - died;
     println!(
         "the leader's machine dies: another one leads after {leads:?}, its job begins there after {took:?}"
     );
     assert!(took < leads.max(Duration::from_secs(4)) + Duration::from_secs(6), "{took:?}");
     second.expect(&["touch", "/kos/mem/stays-ends", "/kos/mem/two-ends"]);
-    assert_eq!(second.of_job("stays", "wait"), "0\n");
-    if leads < GOES_ON {
-        assert_eq!(second.began("stays", false), None, "{}", second.of_job("stays", "status"));
+    assert_eq!(second.job_file("stays", "wait"), "0\n");
+    if leads < SEAMLESS_FAILOVER_MAX {
+        assert_eq!(second.attempt_start("stays", false), None, "{}", second.job_file("stays", "status"));
         // The job's output must have no missing or duplicate lines.
-        let said = second.expect(&["cat", "/kos/mem/stays"]);
-        assert!(said.lines().map(str::parse).eq((1..=said.lines().count()).map(Ok)), "{said}");
+        let output = second.expect(&["cat", "/kos/mem/stays"]);
+        assert!(output.lines().map(str::parse).eq((1..=output.lines().count()).map(Ok)), "{output}");
     }
-    assert_eq!(second.of_job("two", "wait"), "0\n");
+    assert_eq!(second.job_file("two", "wait"), "0\n");
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
 }
 
 /// Length of the leader's outage in seconds. It exceeds both an agent's lease and the time that the leader
 /// waits for an agent.
-const LAPSES: u64 = 12;
+const OUTAGE_SECS: u64 = 12;
 
 #[test]
-fn jobs_outlive_a_leader_that_is_away_for_longer_than_their_lease() {
+fn jobs_survive_leader_outage_longer_than_their_lease() {
     // A two-machine cluster has no automatic failover, so it has no leader during the outage.
     let (machines, _switch) = cluster(2);
     let (first, second) = (&machines[0], &machines[1]);
     let names = ["node-1", "node-2"];
     let lines = |name: &str| second.run(&["cat", &format!("/kos/mem/{name}")]).1.lines().count();
-    let go_on = |names: &[&str]| {
+    let await_progress = |names: &[&str]| {
         for name in names {
             let before = lines(name);
             wait_for("more lines", || lines(name) > before + 2);
         }
     };
-    names.iter().for_each(|name| first.drop_clock(name, &format!("--on=node={name} --cpus=1")));
-    go_on(&names);
-    silence(first, LAPSES);
-    go_on(&names);
+    names.iter().for_each(|name| first.submit_ticker(name, &format!("--on=node={name} --cpus=1")));
+    await_progress(&names);
+    pause_node(first, OUTAGE_SECS);
+    await_progress(&names);
     first.expect(&["touch", "/kos/mem/node-1-ends"]);
-    assert_eq!(first.of_job("node-1", "wait"), "0\n");
+    assert_eq!(first.job_file("node-1", "wait"), "0\n");
     first.kos(&["down"]);
-    thread::sleep(Duration::from_secs(LAPSES));
+    thread::sleep(Duration::from_secs(OUTAGE_SECS));
     first.kos(&["up", "--tier-ram", "64M"]);
-    go_on(&names[1..]);
+    await_progress(&names[1..]);
     first.expect(&["touch", "/kos/mem/node-2-ends"]);
-    assert_eq!(first.of_job("node-2", "wait"), "0\n");
+    assert_eq!(first.job_file("node-2", "wait"), "0\n");
     for name in names {
-        assert_eq!(first.began(name, false), None, "{}", first.of_job(name, "status"));
-        let said = first.expect(&["cat", &format!("/kos/mem/{name}")]);
-        assert!(said.lines().map(str::parse).eq((1..=said.lines().count()).map(Ok)), "{said}");
+        assert_eq!(first.attempt_start(name, false), None, "{}", first.job_file(name, "status"));
+        let output = first.expect(&["cat", &format!("/kos/mem/{name}")]);
+        assert!(output.lines().map(str::parse).eq((1..=output.lines().count()).map(Ok)), "{output}");
     }
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
 }
@@ -166,7 +166,7 @@ impl Machine {
     }
 
     /// Returns true if the `SPIN` process uses no CPU time for one second.
-    fn spinner_rests(&self) -> bool {
+    fn spinner_is_paused(&self) -> bool {
         let before = self.spinner().expect("its process");
         thread::sleep(Duration::from_secs(1));
         self.spinner() == Some(before)
@@ -174,39 +174,41 @@ impl Machine {
 }
 
 #[test]
-fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended_one_stays_so() {
+fn partitioned_job_pauses_before_rescheduling_and_suspension_persists() {
     let (machines, switch) = cluster(2);
     let (first, second) = (&machines[0], &machines[1]);
     let cable = |how| switch.expect(&["ip", "link", "set", "port2", how]);
     let ctl = |word: &str| first.expect(&["sh", "-c", &format!("echo {word} > /kos/nodes/node-1/ctl")]);
     wait_for("the agent to register as node-1", || first.status()["workers"][0]["name"] == "node-1");
     ctl("drain");
-    first.drop_job("spins", "--cpus=1 --network=yes", SPIN);
+    first.submit_job("spins", "--cpus=1 --network=yes", SPIN);
     wait_for("the job to start", || second.spinner().is_some());
     ctl("undrain");
 
     first.kos(&["suspend", "spins"]);
-    wait_for("its pause", || second.spinner_rests());
+    wait_for("its pause", || second.spinner_is_paused());
     // Pause the leader long enough that the agent disconnects and reconnects.
-    silence(first, 4);
-    first.drop_job("after", "--on=node=node-2 --cpus=1", "true");
-    assert_eq!(first.of_job("after", "wait"), "0\n", "its agent is back");
-    assert!(second.spinner_rests());
+    pause_node(first, 4);
+    first.submit_job("after", "--on=node=node-2 --cpus=1", "true");
+    assert_eq!(first.job_file("after", "wait"), "0\n", "its agent is back");
+    assert!(second.spinner_is_paused());
     first.kos(&["resume", "spins"]);
-    wait_for("the job to resume", || !second.spinner_rests());
+    wait_for("the job to resume", || !second.spinner_is_paused());
 
     cable("down");
     wait_for("the job to move", || first.spinner().is_some());
-    assert!(second.spinner_rests());
-    let (_, stood) = second.spinner().expect("its process");
+    assert!(second.spinner_is_paused());
+    let (_, paused_ticks) = second.spinner().expect("its process");
     cable("up");
     // The old attempt must be killed without running again. Exiting may itself use a tick or two of CPU time.
-    wait_for("its end", || second.spinner().inspect(|(_, ticks)| assert!(*ticks <= stood + 2)).is_none());
-    wait_for("the new attempt to run", || !first.spinner_rests());
+    wait_for("its end", || {
+        second.spinner().inspect(|(_, ticks)| assert!(*ticks <= paused_ticks + 2)).is_none()
+    });
+    wait_for("the new attempt to run", || !first.spinner_is_paused());
 
     // A task is killed if its agent cannot reach a leader for too long.
     first.kos(&["cancel", "spins"]);
-    first.drop_job("waits", "--on=node=node-2 --network=yes", SPIN);
+    first.submit_job("waits", "--on=node=node-2 --network=yes", SPIN);
     wait_for("the job to start", || second.spinner().is_some());
     cable("down");
     wait_for("its end", || second.spinner().is_none());
@@ -214,7 +216,7 @@ fn a_job_that_is_cut_off_stands_still_before_it_begins_elsewhere_and_a_suspended
 
     // A task is also killed if its agent hangs.
     wait_for("its next attempt", || second.spinner().is_some());
-    let agent = second.with_option(&["--agent"])[0];
+    let agent = second.processes_with_option(&["--agent"])[0];
     kill_process(agent, Signal::STOP).expect("a signal");
     wait_for("its end", || second.spinner().is_none());
     kill_process(agent, Signal::CONT).expect("a signal");

@@ -4,8 +4,8 @@ use std::fs;
 
 use kos_tests::{Rng, wait_for};
 
-use super::{Machine, line};
-use crate::place::LEN;
+use super::{Machine, join_args};
+use crate::test_env::LEN;
 
 #[test]
 fn machines_join_and_one_may_be_cut_off() {
@@ -13,21 +13,21 @@ fn machines_join_and_one_may_be_cut_off() {
     let [first, second, third] = &machines;
     first.connect(second, 1);
     first.connect(third, 2);
-    let said = first.kos(&["init", "--joins", "2", "--tier-ram", "64M"]);
-    assert!(said.contains("up to 2"), "{said}");
+    let output = first.kos(&["init", "--joins", "2", "--tier-ram", "64M"]);
+    assert!(output.contains("up to 2"), "{output}");
     let notes = || first.status()["remarks"].to_string();
     for (number, other) in [(1, second), (2, third)] {
         assert!(notes().contains(&format!("{} of 2 machines may still join", 3 - number)), "{}", notes());
         // Each machine has its own link to the leader, and so reaches it at a different address.
         let address = format!("10.77.{number}.1");
-        let said = said.replace("10.77.1.1", &address);
-        let words = line(&said);
+        let output = output.replace("10.77.1.1", &address);
+        let words = join_args(&output);
         let joined = other.kos(&[&words[..], &["--tier-ram", "64M"]].concat());
         assert!(joined.contains(&format!("mounted the cluster of {address}:7660 at /kos")), "{joined}");
     }
     assert!(!notes().contains("may still join"), "{}", notes());
-    let said = said.replace("10.77.1.1", "10.77.2.1");
-    let (code, refused) = third.try_kos(&[&line(&said)[..], &["--state", "/var/lib/other"]].concat());
+    let output = output.replace("10.77.1.1", "10.77.2.1");
+    let (code, refused) = third.try_kos(&[&join_args(&output)[..], &["--state", "/var/lib/other"]].concat());
     assert!(code == Some(1) && refused.contains("used by all 2 machines"), "{refused}");
     let is_whole = || {
         let status = first.status();
@@ -49,14 +49,14 @@ fn machines_join_and_one_may_be_cut_off() {
     for (number, other, name) in [(2, second, "node-2".to_owned()), (3, third, third.name())] {
         let command = format!("cp $KOS_MOUNT/mem/file $KOS_MOUNT/mem/copy-{number}; ip -brief address");
         let options = format!("--on=node={name} --network=yes");
-        first.drop_job(&format!("on-{number}"), &options, &command);
+        first.submit_job(&format!("on-{number}"), &options, &command);
         assert_eq!(first.expect(&["cat", &format!("/kos/jobs/by-name/on-{number}/wait")]), "0\n");
-        let said = first.expect(&["cat", &format!("/kos/jobs/by-name/on-{number}/stdout")]);
-        assert!(said.contains(&format!("10.77.{}.2", number - 1)), "{said}");
+        let output = first.expect(&["cat", &format!("/kos/jobs/by-name/on-{number}/stdout")]);
+        assert!(output.contains(&format!("10.77.{}.2", number - 1)), "{output}");
         assert!(first.read(&format!("copy-{number}")) == data && other.read("copy-2") == data);
     }
     // A running job survives an upgrade of the leader.
-    first.drop_job("stays", "--on=node=node-2", "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT");
+    first.submit_job("stays", "--on=node=node-2", "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT");
     let stays = |file: &str| format!("/kos/jobs/by-name/stays/{file}");
     wait_for("the job", || first.run(&["cat", &stays("why")]).1 == "it runs on node-2\n");
     first.kos(&["upgrade"]);
@@ -64,10 +64,10 @@ fn machines_join_and_one_may_be_cut_off() {
     assert_eq!(first.expect(&["cat", &stays("wait"), &stays("stdout")]), "0\n1\n");
     // During the upgrade another machine may have led. The other two machines cannot reach each other, so
     // wait until the original leader is back and the replicas are in sync.
-    wait_for("node 1 to lead", || first.leads() && first.status()["leader_may_fail"] == true);
+    wait_for("node 1 to lead", || first.is_leader() && first.status()["leader_may_fail"] == true);
     let moves = |file: &str| format!("/kos/jobs/by-name/moves/{file}");
     let options = format!("--on=!node={}", first.expect(&["uname", "-n"]).trim());
-    first.drop_job("moves", &options, "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT");
+    first.submit_job("moves", &options, "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT");
     let runs_on = |node| first.run(&["cat", &moves("why")]).1 == format!("it runs on node-{node}\n");
     wait_for("the job", || runs_on(2) || runs_on(3));
     // Disconnect the job's machine. The other two continue and restart the job, and the machine catches up

@@ -36,8 +36,8 @@ fn pinned_files_stay_in_memory_until_it_is_full() {
     assert!(!machines.iter().any(is_on_disk));
     assert!(machines[2].read("pinned/file") == data);
 
-    let (code, said) = writer.run(&["sh", "-c", "head -c 200M /dev/urandom 2>&1 >/kos/mem/pinned/large"]);
-    assert!(code == Some(1) && said.contains("No space left on device"), "{code:?}: {said}");
+    let (code, output) = writer.run(&["sh", "-c", "head -c 200M /dev/urandom 2>&1 >/kos/mem/pinned/large"]);
+    assert!(code == Some(1) && output.contains("No space left on device"), "{code:?}: {output}");
 }
 
 #[test]

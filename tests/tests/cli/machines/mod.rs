@@ -6,29 +6,29 @@
 //! down and by killing or pausing processes. Dropping a machine kills its processes and discards its files.
 
 mod administration;
-mod data;
 mod disks;
 mod doctor;
+mod failover;
 mod first_join;
-mod firsts;
-mod handover;
 mod jobs;
 mod joining;
+mod leadership;
+mod locality;
 mod membership;
 mod memory;
-mod near;
+mod older_versions;
 mod outages;
+mod partitions;
+mod passthrough;
 mod power_cut;
 mod ranks;
-mod record;
 mod recovery;
 mod redundancy;
 mod replicas;
-mod sealed;
+mod sealed_cache;
 mod service;
-mod silence;
 mod slowness;
-mod states;
+mod upgrades;
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -38,21 +38,21 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use kos_tests::{binary, copy_binary, send, wait_for};
+use kos_tests::{binary, copy_binary, send_signal, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::place::run;
+use crate::test_env::run;
 
 /// A simulated machine: a set of namespaces that a placeholder process keeps alive until drop.
 struct Machine {
     _dir: TempDir,
-    keeper: Child,
+    namespace_holder: Child,
 }
 
 /// Path of the staging file through which the test passes data into and out of a machine.
-const COPY: &str = "/var/lib/copy";
+const STAGING_FILE: &str = "/var/lib/copy";
 /// A script that boots a machine. Its root is an overlay on the host's root, so changes disappear with the
 /// machine.
 const BOOT: &str = r#"
@@ -70,37 +70,46 @@ impl Machine {
         let dir = tempfile::Builder::new().prefix("kos-machine").tempdir().expect("temporary directory");
         let mut command = Command::new("unshare");
         command.args(["--net", "--uts", "--mount", "--propagation", "private", "bash", "-euc", BOOT, "boot"]);
-        let mut keeper =
+        let mut namespace_holder =
             command.arg(dir.path()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare");
-        let mut said = String::new();
-        BufReader::new(keeper.stdout.take().expect("the output")).read_line(&mut said).expect("the output");
-        assert_eq!(said, "up\n");
-        let machine = Self { _dir: dir, keeper };
+        let mut output = String::new();
+        BufReader::new(namespace_holder.stdout.take().expect("the output"))
+            .read_line(&mut output)
+            .expect("the output");
+        assert_eq!(output, "up\n");
+        let machine = Self { _dir: dir, namespace_holder };
         copy_binary("mount-kosfs", &machine.root().join("sbin/mount.kosfs"));
         machine
     }
 
     /// Returns the path at which the host can access the machine's root directory.
     fn root(&self) -> PathBuf {
-        format!("/proc/{}/root", self.keeper.id()).into()
+        format!("/proc/{}/root", self.namespace_holder.id()).into()
     }
 
     /// Returns the machine's host name.
     fn name(&self) -> String {
-        format!("box{}", self.keeper.id())
+        format!("box{}", self.namespace_holder.id())
     }
 
     fn run(&self, words: &[&str]) -> (Option<i32>, String) {
         let mut command = Command::new("nsenter");
-        command.args(["--target", &self.keeper.id().to_string(), "--net", "--uts", "--mount", "--root"]);
+        command.args([
+            "--target",
+            &self.namespace_holder.id().to_string(),
+            "--net",
+            "--uts",
+            "--mount",
+            "--root",
+        ]);
         command.arg("--wdns=/").args(words);
         run(command)
     }
 
     fn expect(&self, words: &[&str]) -> String {
-        let (code, said) = self.run(words);
-        assert_eq!(code, Some(0), "{words:?}: {said}");
-        said
+        let (code, output) = self.run(words);
+        assert_eq!(code, Some(0), "{words:?}: {output}");
+        output
     }
 
     fn try_kos(&self, words: &[&str]) -> (Option<i32>, String) {
@@ -109,24 +118,24 @@ impl Machine {
     }
 
     fn kos(&self, words: &[&str]) -> String {
-        let (code, said) = self.try_kos(words);
-        assert_eq!(code, Some(0), "kos {words:?}: {said}");
-        said
+        let (code, output) = self.try_kos(words);
+        assert_eq!(code, Some(0), "kos {words:?}: {output}");
+        output
     }
 
     fn status(&self) -> Value {
-        let (_, said) = self.try_kos(&["status", "--json"]);
-        serde_json::from_str(&said).expect("json")
+        let (_, output) = self.try_kos(&["status", "--json"]);
+        serde_json::from_str(&output).expect("json")
     }
 
     /// Returns the address and port at which other machines reach this machine's node.
     fn addr(&self) -> String {
-        let said = self.expect(&["sh", "-c", "ip -4 -o addr show eth0 | awk '{ print $4 }'"]);
-        format!("{}:7660", said.trim().split_once('/').expect("an address").0)
+        let output = self.expect(&["sh", "-c", "ip -4 -o addr show eth0 | awk '{ print $4 }'"]);
+        format!("{}:7660", output.trim().split_once('/').expect("an address").0)
     }
 
     /// Returns the number of in-sync metadata replicas, according to this machine's Raft state.
-    fn copies(&self) -> usize {
+    fn replicas_in_sync(&self) -> usize {
         let record =
             fs::read_to_string(self.root().join("var/lib/kosfs/first/raft.json")).unwrap_or_default();
         let Some((_, last)) = record.rsplit_once("in-sync = [") else { return 0 };
@@ -134,33 +143,33 @@ impl Machine {
     }
 
     /// Returns true if this machine is the leader.
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.root().join("var/lib/kosfs/first/leads").exists()
     }
 
     fn read(&self, name: &str) -> Vec<u8> {
-        self.expect(&["cp", &format!("/kos/mem/{name}"), COPY]);
-        fs::read(self.root().join(&COPY[1..])).expect("the copy")
+        self.expect(&["cp", &format!("/kos/mem/{name}"), STAGING_FILE]);
+        fs::read(self.root().join(&STAGING_FILE[1..])).expect("the copy")
     }
 
     fn write(&self, name: &str, bytes: &[u8]) {
-        fs::write(self.root().join(&COPY[1..]), bytes).expect("a copy");
+        fs::write(self.root().join(&STAGING_FILE[1..]), bytes).expect("a copy");
         let path = format!("/kos/mem/{name}");
-        self.expect(&["cp", COPY, &path]);
+        self.expect(&["cp", STAGING_FILE, &path]);
         self.expect(&["sync", &path]);
     }
 
     /// Submits a shell command as a job, with the given `#KOS` options.
-    fn drop_job(&self, name: &str, options: &str, command: &str) {
+    fn submit_job(&self, name: &str, options: &str, command: &str) {
         let script = format!("#!/bin/sh\n#KOS {options}\n{command}\n");
-        fs::write(self.root().join(&COPY[1..]), script).expect("a copy");
-        self.expect(&["cp", COPY, &format!("/kos/jobs/{name}")]);
+        fs::write(self.root().join(&STAGING_FILE[1..]), script).expect("a copy");
+        self.expect(&["cp", STAGING_FILE, &format!("/kos/jobs/{name}")]);
     }
 
     /// Creates a direct link to `other`. This machine gets 10.77.N.1 and `other` gets 10.77.N.2, where N is
     /// `number`.
     fn connect(&self, other: &Self, number: u8) {
-        let (own, theirs) = (format!("to{number}"), other.keeper.id().to_string());
+        let (own, theirs) = (format!("to{number}"), other.namespace_holder.id().to_string());
         self.expect(&["ip", "link", "add", &own, "type", "veth", "peer", "name", "eth0", "netns", &theirs]);
         for (machine, name, end) in [(self, own.as_str(), 1), (other, "eth0", 2)] {
             machine.expect(&["ip", "addr", "add", &format!("10.77.{number}.{end}/24"), "dev", name]);
@@ -173,15 +182,17 @@ impl Machine {
     /// Returns the machine's processes, except the placeholder that keeps its namespaces alive.
     fn processes(&self) -> Vec<Pid> {
         let space = |pid: &str| fs::metadata(format!("/proc/{pid}/ns/net")).map(|space| space.ino()).ok();
-        let own = space(&self.keeper.id().to_string());
+        let own = space(&self.namespace_holder.id().to_string());
         let names = fs::read_dir("/proc").expect("/proc").flatten().map(|entry| entry.file_name());
         let pids = names.filter_map(|name| name.into_string().ok());
         let pids = pids.filter(|pid| own.is_some() && space(pid) == own).filter_map(|pid| pid.parse().ok());
-        pids.filter(|pid| *pid != self.keeper.id().cast_signed()).filter_map(Pid::from_raw).collect()
+        pids.filter(|pid| *pid != self.namespace_holder.id().cast_signed())
+            .filter_map(Pid::from_raw)
+            .collect()
     }
 
     /// Returns the machine's processes that have any of `options` on their command line.
-    fn with_option(&self, options: &[&str]) -> Vec<Pid> {
+    fn processes_with_option(&self, options: &[&str]) -> Vec<Pid> {
         let is_one = |pid: &Pid| {
             let words = fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
             words.is_ok_and(|words| words.split('\0').any(|word| options.contains(&word)))
@@ -220,40 +231,45 @@ impl Drop for Machine {
         if thread::panicking() {
             for log in ["log/fabricd.log", "log/mount.log", "first/log/fabricd.log"] {
                 let text = fs::read(self.root().join("var/lib/kosfs").join(log)).unwrap_or_default();
-                eprintln!("{log} of machine {}:\n{}", self.keeper.id(), String::from_utf8_lossy(&text));
+                eprintln!(
+                    "{log} of machine {}:\n{}",
+                    self.namespace_holder.id(),
+                    String::from_utf8_lossy(&text)
+                );
             }
         }
         self.kill();
-        send(self.keeper.id(), Signal::KILL);
-        let _ended = self.keeper.wait();
+        send_signal(self.namespace_holder.id(), Signal::KILL);
+        let _ended = self.namespace_holder.wait();
     }
 }
 
 /// Extracts the arguments of the join command from the output of `kos init`.
-fn line(said: &str) -> Vec<&str> {
-    let line = said.lines().find_map(|line| line.trim().strip_prefix("sudo kos ")).expect("the join command");
+fn join_args(output: &str) -> Vec<&str> {
+    let line =
+        output.lines().find_map(|line| line.trim().strip_prefix("sudo kos ")).expect("the join command");
     line.split(' ').collect()
 }
 
 /// Replaces the machine's IP addresses with `10.<network>.0.<number>`.
-fn move_to(machine: &Machine, network: u8, number: usize) {
+fn set_address(machine: &Machine, network: u8, number: usize) {
     machine.expect(&["ip", "addr", "flush", "dev", "eth0"]);
     machine.expect(&["ip", "addr", "add", &format!("10.{network}.0.{number}/24"), "dev", "eth0"]);
 }
 
 /// Connects a machine to the switch and gives it the address `10.77.0.<number>`.
 fn connect(switch: &Machine, machine: &Machine, number: usize) {
-    let (port, space) = (format!("port{number}"), machine.keeper.id().to_string());
+    let (port, space) = (format!("port{number}"), machine.namespace_holder.id().to_string());
     switch.expect(&["ip", "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &space]);
     switch.expect(&["ip", "link", "set", &port, "master", "lan", "up"]);
-    move_to(machine, 77, number);
+    set_address(machine, 77, number);
     machine.expect(&["ip", "link", "set", "eth0", "up"]);
 }
 
 /// Boots `count` machines and forms a cluster that the machine at index 0 leads. Returns the machines and
 /// their switch.
 fn cluster(count: usize) -> (Vec<Machine>, Machine) {
-    join((0..count).map(|_| Machine::boot()).collect())
+    form_cluster((0..count).map(|_| Machine::boot()).collect())
 }
 
 /// Creates a virtual switch and connects the machines to it.
@@ -269,19 +285,19 @@ fn lan(machines: &[Machine]) -> Machine {
 
 /// Forms a cluster from booted machines and waits for its metadata replicas. Returns the machines and their
 /// switch.
-fn join(machines: Vec<Machine>) -> (Vec<Machine>, Machine) {
+fn form_cluster(machines: Vec<Machine>) -> (Vec<Machine>, Machine) {
     let switch = lan(&machines);
-    let (first, others) = machines.split_first().expect("a leader");
+    let (leader, others) = machines.split_first().expect("a leader");
     for other in others {
-        let said = first.kos(&["init", "--tier-ram", "64M"]);
-        other.kos(&[&line(&said)[..], &["--tier-ram", "64M"]].concat());
+        let output = leader.kos(&["init", "--tier-ram", "64M"]);
+        other.kos(&[&join_args(&output)[..], &["--tier-ram", "64M"]].concat());
     }
-    let events = || first.expect(&["cat", "/kos/sys/events"]);
-    let copies = match others.len() {
+    let events = || leader.expect(&["cat", "/kos/sys/events"]);
+    let replicas = match others.len() {
         count @ ..3 => count,
         3 => 2,
         _ => 4,
     };
-    wait_for("copies", || events().matches("now has an up-to-date metadata").count() >= copies);
+    wait_for("copies", || events().matches("now has an up-to-date metadata").count() >= replicas);
     (machines, switch)
 }

@@ -98,14 +98,14 @@ fn buffered_writes_of_a_fenced_mount_survive_a_change_of_leader() {
         machine.kos(&["upgrade"]);
         wait_for("a new leader", || leaders() > before);
     };
-    let change_leader = || restart(if other.leads() { other } else { &machines[2] });
+    let change_leader = || restart(if other.is_leader() { other } else { &machines[2] });
 
     assert_eq!(
         across_outage_and(all, "kept-unlocked", "chmod 600 kept-unlocked", change_leader),
         "ok ok ok\n"
     );
     assert_eq!(other.read("kept-unlocked"), b"before,after");
-    wait_for("three replicas", || machines.iter().all(|machine| machine.copies() == 3));
+    wait_for("three replicas", || machines.iter().all(|machine| machine.replicas_in_sync() == 3));
     let taken = across_outage_and(all, "taken-unlocked", "printf theirs, >taken-unlocked", change_leader);
     assert_eq!((taken.as_str(), other.read("taken-unlocked")), ("ok EIO ok\n", b"theirs,after".to_vec()));
 }
@@ -185,10 +185,10 @@ fn job_whose_output_was_discarded_runs_again() {
     let (machines, _switch) = cluster(3);
     let (other, worker) = (&machines[0], &machines[1]);
     other.expect(&["sh", "-c", "install -m 666 /dev/null /kos/mem/output"]);
-    other.drop_job("writes", "--on=node=node-2 --writes=/kos/mem", JOB);
+    other.submit_job("writes", "--on=node=node-2 --writes=/kos/mem", JOB);
     wait_for("the job's write", || worker.expect(&["cat", "/kos/mem/output"]).starts_with('x'));
     // Only the mount is stopped, so the job keeps its worker.
-    let mounts = worker.with_option(&["mount.kosfs"]);
+    let mounts = worker.processes_with_option(&["mount.kosfs"]);
     let signal =
         |signal| mounts.iter().for_each(|pid| rustix::process::kill_process(*pid, signal).expect("a signal"));
     signal(rustix::process::Signal::STOP);

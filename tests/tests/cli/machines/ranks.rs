@@ -6,7 +6,7 @@ use std::thread::available_parallelism;
 
 use kos_tests::wait_for;
 
-use super::{COPY, cluster};
+use super::{STAGING_FILE, cluster};
 
 /// A job in which rank 1 connects to rank 0 by host name and records the greeting that it receives. Both
 /// ranks then sleep.
@@ -27,27 +27,27 @@ else:
 time.sleep(600)'"#;
 
 #[test]
-fn parts_of_a_program_reach_each_other_and_begin_anew_without_a_dead_machine() {
+fn ranks_communicate_and_restart_after_machine_failure() {
     let (mut machines, _switch) = cluster(3);
     let read = |on: &super::Machine, file: &str| on.run(&["cat", file]).1;
     let script = "#!/bin/bash\n#SBATCH --nodes=3\nsrun -l uname -n | sort > /kos/mem/names\n";
-    fs::write(machines[0].root().join(&COPY[1..]), script).expect("a copy");
-    machines[0].expect(&["cp", COPY, "/kos/jobs/nodes"]);
+    fs::write(machines[0].root().join(&STAGING_FILE[1..]), script).expect("a copy");
+    machines[0].expect(&["cp", STAGING_FILE, "/kos/jobs/nodes"]);
     assert_eq!(read(&machines[0], "/kos/jobs/by-name/nodes/wait"), "0\n");
     let names: Vec<_> = machines.iter().map(|machine| machine.expect(&["uname", "-n"])).collect();
-    let said = read(&machines[0], "/kos/mem/names");
-    let said: BTreeSet<_> =
-        said.lines().filter_map(|line| line.split_once(": ")).map(|(_, name)| name).collect();
-    assert_eq!(said, names.iter().map(|name| name.trim()).collect());
+    let output = read(&machines[0], "/kos/mem/names");
+    let output: BTreeSet<_> =
+        output.lines().filter_map(|line| line.split_once(": ")).map(|(_, name)| name).collect();
+    assert_eq!(output, names.iter().map(|name| name.trim()).collect());
 
     // Each rank requests all cores of a machine, so the ranks must run on different machines.
     let cores = available_parallelism().map_or(2, |cores| cores.get().max(2));
-    machines[0].drop_job("ranks", &format!("--ranks=2 --cpus={cores}"), PROGRAM);
+    machines[0].submit_job("ranks", &format!("--ranks=2 --cpus={cores}"), PROGRAM);
     wait_for("rank 0's greeting", || read(&machines[0], "/kos/mem/heard-1") == "hello");
     let hosts = read(&machines[0], "/kos/jobs/by-name/ranks/hosts");
-    let place = |name: &String| hosts.contains(&format!(" {}", name.trim()));
+    let hosts_rank = |name: &String| hosts.contains(&format!(" {}", name.trim()));
     assert!(hosts.lines().all(|line| line.starts_with("10.77.0.")), "{hosts}");
-    let lost = names.iter().rposition(place).expect("a machine of its own");
+    let lost = names.iter().rposition(hosts_rank).expect("a machine of its own");
     assert!(lost > 0, "{hosts}");
     drop(machines.remove(lost));
     wait_for("the second attempt", || read(&machines[0], "/kos/mem/heard-2") == "hello");

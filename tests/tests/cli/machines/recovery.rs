@@ -6,11 +6,11 @@ use std::process::Command;
 
 use kos_tests::{Rng, binary, repository, wait_for};
 
-use super::{Machine, cluster, join};
-use crate::place::{LEN, expect};
+use super::{Machine, cluster, form_cluster};
+use crate::test_env::{LEN, expect};
 
 /// Returns the commands in docs/RECOVERY.md, keyed by section heading.
-pub(super) fn page() -> BTreeMap<String, Vec<String>> {
+pub(super) fn documented_commands() -> BTreeMap<String, Vec<String>> {
     let text = fs::read_to_string(repository().join("docs/RECOVERY.md")).expect("the page");
     let mut sections = BTreeMap::new();
     for section in text.split("\n## ").skip(1) {
@@ -24,7 +24,7 @@ pub(super) fn page() -> BTreeMap<String, Vec<String>> {
 impl Machine {
     /// Puts `kos` on the PATH and mounts tmpfs disks at /disk1 to /disk4, because RocksDB must not run on the
     /// overlay root.
-    pub(super) fn equip(&self) {
+    pub(super) fn prepare_for_recovery(&self) {
         let program = binary("kos");
         self.expect(&["ln", "-sf", program.to_str().expect("a path"), "/usr/local/bin/kos"]);
         let disks = "for disk in 1 2 3 4; do mkdir /disk$disk; mount -t tmpfs disk$disk /disk$disk; done";
@@ -40,7 +40,7 @@ impl Machine {
     }
 
     /// Runs documented commands as root, with `state` as the default data directory.
-    pub(super) fn types(&self, lines: &[String], state: &str) {
+    pub(super) fn run_documented(&self, lines: &[String], state: &str) {
         assert!(!lines.is_empty());
         for line in lines {
             let line = line.strip_prefix("sudo ").unwrap_or(line);
@@ -52,9 +52,9 @@ impl Machine {
 }
 
 #[test]
-fn each_line_for_one_machine_does_what_it_says() {
-    let (page, machine) = (page(), Machine::boot());
-    machine.equip();
+fn documented_standalone_recovery_works() {
+    let (page, machine) = (documented_commands(), Machine::boot());
+    machine.prepare_for_recovery();
     let (first, all) =
         ("/disk1/kosfs", ["--state", "/disk1/kosfs", "--state", "/disk2/kosfs", "--tier-ram", "64M"]);
     let data = Rng::new(41).bytes(LEN);
@@ -64,32 +64,32 @@ fn each_line_for_one_machine_does_what_it_says() {
     machine.write("project/file", &data);
     machine.expect(&["mkdir", "/kos/snap/monday"]);
     machine.expect(&["sh", "-c", "rm -r /kos/mem/*"]);
-    machine.types(&page["Files were deleted or corrupted"], first);
+    machine.run_documented(&page["Files were deleted or corrupted"], first);
     is_there();
 
     // Lose each of the two original disks in turn.
-    let is_well = || machine.run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0);
-    wait_for("good health", is_well);
+    let is_healthy = || machine.run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0);
+    wait_for("good health", is_healthy);
     let lines = &page["A disk died"];
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && rm -r /disk2/kosfs"]);
     machine.kos(&["up", "--state", first, "--tier-ram", "64M"]);
-    machine.types(&lines[..2], first);
+    machine.run_documented(&lines[..2], first);
     let is_gone = || machine.kos(&["disk", "--state", first]).contains("can be removed");
     wait_for("the drain", is_gone);
-    wait_for("good health", is_well);
+    wait_for("good health", is_healthy);
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && rm -r /disk1/kosfs"]);
-    machine.types(&lines[2..], first);
+    machine.run_documented(&lines[2..], first);
     is_there();
-    wait_for("good health", is_well);
+    wait_for("good health", is_healthy);
 
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down"]);
     for disk in [1, 3] {
         let damage = format!("echo damaged > /disk{disk}/kosfs/meta/$(cat /disk{disk}/kosfs/meta/CURRENT)");
         machine.expect(&["sh", "-ec", &damage]);
     }
-    let (code, said) = machine.try_kos(&["up", "--state", first]);
-    assert!(code == Some(1) && said.contains("--accept-loss"), "{said}");
-    machine.types(&page["The metadata is damaged"], first);
+    let (code, output) = machine.try_kos(&["up", "--state", first]);
+    assert!(code == Some(1) && output.contains("--accept-loss"), "{output}");
+    machine.run_documented(&page["The metadata is damaged"], first);
     is_there();
     // Wait for a mirror sync since the latest start, because the next step keeps only the first data
     // directory.
@@ -98,54 +98,54 @@ fn each_line_for_one_machine_does_what_it_says() {
 
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && mkdir /var/lib/kosfs"]);
     machine.expect(&["sh", "-ec", "cp -a /disk1/kosfs/. /var/lib/kosfs && rm -r /disk[123]/*"]);
-    machine.types(&page["Only disks are left"], "/disk4/kosfs");
+    machine.run_documented(&page["Only disks are left"], "/disk4/kosfs");
     is_there();
 
     machine.back_up();
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk4/kosfs kos down && rm -r /disk4/kosfs/meta"]);
-    machine.types(&page["The metadata is gone"], "/disk4/kosfs");
+    machine.run_documented(&page["The metadata is gone"], "/disk4/kosfs");
     is_there();
 
     let lines = &page["Nothing is left"];
     let days = "mkdir /mnt/far /kos/snap/monday && echo more > /kos/mem/more && mkdir /kos/snap/tuesday";
     machine.expect(&["sh", "-ec", days]);
-    machine.types(&lines[..2], "/disk4/kosfs");
+    machine.run_documented(&lines[..2], "/disk4/kosfs");
     machine.kos(&["down", "--wipe", "--state", "/disk4/kosfs"]);
-    machine.types(&lines[2..], "/disk4/kosfs");
+    machine.run_documented(&lines[2..], "/disk4/kosfs");
     is_there();
     assert_eq!(machine.read("more"), b"more\n");
     machine.kos(&["down", "--state", "/disk4/kosfs"]);
 }
 
 #[test]
-fn each_line_for_several_machines_does_what_it_says() {
-    let (page, (mut machines, _switch)) = (page(), cluster(2));
+fn documented_cluster_recovery_works() {
+    let (page, (mut machines, _switch)) = (documented_commands(), cluster(2));
     let data = Rng::new(42).bytes(LEN);
     machines[0].write("file", &data);
-    let is_well = |machine: &Machine| machine.run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0);
-    wait_for("good health", || is_well(&machines[1]));
+    let is_healthy = |machine: &Machine| machine.run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0);
+    wait_for("good health", || is_healthy(&machines[1]));
     drop(machines.remove(0));
     let left = &machines[0];
-    left.equip();
-    left.types(&page["Most machines are gone"], "/var/lib/kosfs");
+    left.prepare_for_recovery();
+    left.run_documented(&page["Most machines are gone"], "/var/lib/kosfs");
     assert!(left.read("file") == data);
-    left.types(&page["A machine is gone for good"], "/var/lib/kosfs");
+    left.run_documented(&page["A machine is gone for good"], "/var/lib/kosfs");
     assert!(left.read("file") == data);
     left.kos(&["down"]);
 }
 
 #[test]
-fn machines_go_on_from_a_backup_when_none_has_the_metadata() {
-    let (page, (machines, _switch)) = (page(), cluster(3));
+fn cluster_restores_backup_after_losing_all_replicas() {
+    let (page, (machines, _switch)) = (documented_commands(), cluster(3));
     let data = Rng::new(43).bytes(LEN);
-    wait_for("copies", || machines[1].copies() == 3);
+    wait_for("copies", || machines[1].replicas_in_sync() == 3);
     wait_for("good health", || machines[1].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
     machines[0].write("file", &data);
     machines[0].back_up();
     machines[0].write("later", &data);
     for machine in machines.iter().rev() {
         machine.kos(&["down"]);
-        machine.equip();
+        machine.prepare_for_recovery();
     }
 
     // Rescue from the followers' data directories only: first with their metadata replicas, then with just
@@ -176,26 +176,26 @@ fn machines_go_on_from_a_backup_when_none_has_the_metadata() {
         machine.expect(&["sh", "-ec", &format!("cd /var/lib/kosfs; {loss}")]);
     }
     for (nth, word) in [(0, "up"), (1, "recover")] {
-        let (code, said) = machines[nth].try_kos(&[word]);
+        let (code, output) = machines[nth].try_kos(&[word]);
         let is_named =
-            said.contains("/var/lib/kosfs/backups/tables-") && said.contains("kos recover --from-backup");
-        assert!(code == Some(1) && is_named, "{said}");
+            output.contains("/var/lib/kosfs/backups/tables-") && output.contains("kos recover --from-backup");
+        assert!(code == Some(1) && is_named, "{output}");
     }
     let lines = &page["No machine has the metadata"];
-    machines[1].types(&lines[..2], "/var/lib/kosfs");
+    machines[1].run_documented(&lines[..2], "/var/lib/kosfs");
     machines[0].kos(&["up"]);
     machines[2].kos(&["up"]);
-    wait_for("copies", || machines[1].copies() == 3);
+    wait_for("copies", || machines[1].replicas_in_sync() == 3);
     machines[2].write("new", &data);
     assert!(machines[0].read("file") == data && machines[0].read("new") == data);
     assert_eq!(machines[2].expect(&["ls", "/kos/mem"]), "file\nnew\n");
 }
 
 #[test]
-fn a_backup_also_outlives_a_first_machine_that_is_not_alike_the_others() {
+fn backup_survives_loss_of_leader_with_two_data_dirs() {
     let first = Machine::boot();
     first.kos(&["up", "--state", "/var/lib/kosfs", "--state", "/var/lib/second", "--tier-ram", "64M"]);
-    let (mut machines, _switch) = join(vec![first, Machine::boot()]);
+    let (mut machines, _switch) = form_cluster(vec![first, Machine::boot()]);
     let data = Rng::new(44).bytes(LEN);
     wait_for("good health", || machines[1].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
     machines[0].write("file", &data);
@@ -203,15 +203,15 @@ fn a_backup_also_outlives_a_first_machine_that_is_not_alike_the_others() {
     machines[1].kos(&["down"]);
     drop(machines.remove(0));
     let left = &machines[0];
-    left.equip();
+    left.prepare_for_recovery();
     left.expect(&["rm", "-r", "/var/lib/kosfs/first"]);
-    left.types(&page()["No machine has the metadata"][..2], "/var/lib/kosfs");
+    left.run_documented(&documented_commands()["No machine has the metadata"][..2], "/var/lib/kosfs");
     assert!(left.read("file") == data);
     left.kos(&["down"]);
 }
 
 #[test]
-fn these_tests_type_all_of_it() {
+fn every_documented_recovery_section_is_tested() {
     let typed = [
         "A disk died",
         "A machine is gone for good",
@@ -224,5 +224,5 @@ fn these_tests_type_all_of_it() {
         "The metadata is damaged",
         "The metadata is gone",
     ];
-    assert_eq!(page().into_keys().collect::<Vec<_>>(), typed);
+    assert_eq!(documented_commands().into_keys().collect::<Vec<_>>(), typed);
 }

@@ -3,7 +3,7 @@
 use kos_tests::{Rng, binary, wait_for};
 
 use super::{Machine, cluster};
-use crate::place::LEN;
+use crate::test_env::LEN;
 
 /// Starts a machine's node with a short rebuild delay.
 fn start(machine: &Machine) {
@@ -59,7 +59,7 @@ fn has_event(machine: &Machine, text: &str) -> bool {
 fn a_cut_off_leader_frees_nothing_on_a_recovered_machine() {
     let (machines, switch) = cluster(2);
     let [old, recovered] = &machines[..] else { panic!("two machines") };
-    wait_for("two replicas", || recovered.copies() == 2 && recovered.status()["health"] == "ok");
+    wait_for("two replicas", || recovered.replicas_in_sync() == 2 && recovered.status()["health"] == "ok");
     switch.expect(&["ip", "link", "set", "port1", "down"]);
     recovered.kos(&["down"]);
     recovered.kos(&["recover"]);
@@ -96,7 +96,7 @@ fn soak_a_returning_machine_has_its_surplus_shards_adopted() {
     wait_until_healthy(&machines[0]);
     let data = Rng::new(23).bytes(LEN);
     machines[0].write("file", &data);
-    let mut followers = machines.iter().rev().filter(|machine| !machine.leads());
+    let mut followers = machines.iter().rev().filter(|machine| !machine.is_leader());
     let [returning, lost, reader] = [(); 3].map(|()| followers.next().expect("a follower"));
 
     returning.reboot();

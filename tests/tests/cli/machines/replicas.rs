@@ -6,8 +6,8 @@ use std::thread;
 
 use kos_tests::{Rng, binary, wait_for};
 
-use super::{Machine, cluster, connect, lan, line};
-use crate::place::LEN;
+use super::{Machine, cluster, connect, join_args, lan};
+use crate::test_env::LEN;
 
 const UP: [&str; 3] = ["up", "--tier-ram", "64M"];
 
@@ -30,8 +30,9 @@ fn start_all(machines: &[Machine]) {
 }
 
 fn await_health(machines: &[Machine], replicas: usize) {
-    let is_well = |machine: &Machine| machine.copies() == replicas && machine.status()["health"] == "ok";
-    wait_for("a healthy cluster", || machines.iter().all(is_well));
+    let is_healthy =
+        |machine: &Machine| machine.replicas_in_sync() == replicas && machine.status()["health"] == "ok";
+    wait_for("a healthy cluster", || machines.iter().all(is_healthy));
 }
 
 #[test]
@@ -62,8 +63,8 @@ fn newer_machine_refuses_to_follow_a_restored_leader_that_started_alone() {
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
     machines[0].shell("rm -r /var/lib/kosfs; mv /var/lib/image /var/lib/kosfs");
     machines[0].kos(&UP);
-    let (code, said) = machines[1].try_kos(&UP);
-    assert!(code == Some(1) && said.contains("node-1 leads with an older state"), "{said}");
+    let (code, output) = machines[1].try_kos(&UP);
+    assert!(code == Some(1) && output.contains("node-1 leads with an older state"), "{output}");
     machines[0].kos(&["down", "--wipe"]);
     machines[1].kos(&["recover"]);
     machines[1].kos(&UP);
@@ -93,8 +94,8 @@ fn newer_data_is_set_aside_when_a_restored_machine_and_a_stale_one_elect_a_leade
     wait_for("set-aside data", || ["meta", "shards"].iter().all(|kind| !newer.listed_aside(kind).is_empty()));
     await_health(&machines, 3);
     assert!(newer.read("other") == data[1]);
-    newer.equip();
-    newer.types(&super::recovery::page()["Data was set aside"], "/var/lib/kosfs");
+    newer.prepare_for_recovery();
+    newer.run_documented(&super::recovery::documented_commands()["Data was set aside"], "/var/lib/kosfs");
     assert!(fs::read(newer.root().join("mnt/files/mem/new")).expect("the file") == data[0]);
 }
 
@@ -125,10 +126,13 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     newer.kos(&["down"]);
 
     let at_terminal = format!("echo n | script -qec '{} recover' /dev/null", binary("kos").display());
-    let (code, said) = stale.run(&["sh", "-c", &at_terminal]);
-    assert!(code == Some(1) && said.contains("[y/N]") && said.contains("nothing was changed"), "{said}");
-    let said = stale.kos(&["recover"]);
-    assert!(said.contains("no answer") && said.contains("ago; was out of sync"), "{said}");
+    let (code, output) = stale.run(&["sh", "-c", &at_terminal]);
+    assert!(
+        code == Some(1) && output.contains("[y/N]") && output.contains("nothing was changed"),
+        "{output}"
+    );
+    let output = stale.kos(&["recover"]);
+    assert!(output.contains("no answer") && output.contains("ago; was out of sync"), "{output}");
     stale.kos(&UP);
     // The new stripes must not reuse the IDs of the stripes that the recovery abandoned.
     stale.write("other", &Rng::new(53).bytes(LEN));
@@ -136,8 +140,8 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     wait_for("set-aside data", || ["meta", "shards"].iter().all(|kind| !newer.listed_aside(kind).is_empty()));
     await_health(&machines, 2);
     assert_eq!(newer.shell("ls /kos/mem"), "other\n");
-    newer.equip();
-    newer.types(&super::recovery::page()["Data was set aside"], "/var/lib/kosfs");
+    newer.prepare_for_recovery();
+    newer.run_documented(&super::recovery::documented_commands()["Data was set aside"], "/var/lib/kosfs");
     assert!(fs::read(newer.root().join("mnt/files/mem/new")).expect("the file") == data);
 
     // Backdate the set-aside replica by more than a week. The event log must warn a day before the replica is
@@ -173,8 +177,8 @@ fn recover_on_a_stale_machine_continues_from_the_newest_reachable_replica() {
     machines[2].kos(&["down"]);
     machines[0].write("new", b"written while the third machine was off");
     machines[0].reboot();
-    let said = machines[2].kos(&["recover"]);
-    assert!(said.contains("the newest reachable replica is on node-2"), "{said}");
+    let output = machines[2].kos(&["recover"]);
+    assert!(output.contains("the newest reachable replica is on node-2"), "{output}");
     machines[2].kos(&UP);
     assert_eq!(machines[2].read("new"), b"written while the third machine was off");
 }
@@ -194,8 +198,8 @@ fn file_whose_shards_moved_after_the_backup_can_be_rescued_after_restoring_it() 
     }
     let at_terminal =
         format!("echo n | script -qec '{} recover --from-backup' /dev/null", binary("kos").display());
-    let (code, said) = first.run(&["sh", "-c", &at_terminal]);
-    assert!(code == Some(1) && said.contains("give up all changes since the backup"), "{said}");
+    let (code, output) = first.run(&["sh", "-c", &at_terminal]);
+    assert!(code == Some(1) && output.contains("give up all changes since the backup"), "{output}");
     first.kos(&["recover", "--from-backup"]);
     start_all(&machines);
     // The moved shards are either set aside or adopted back into the stripe.
@@ -245,10 +249,10 @@ fn clone_of_a_running_member_is_refused() {
     machines[1].kos(&["down"]);
     let mut copy = std::process::Command::new("cp");
     copy.arg("-a").arg(machines[1].root().join("var/lib/kosfs")).arg(clone.root().join("var/lib"));
-    crate::place::expect(copy, 0);
+    crate::test_env::expect(copy, 0);
     machines[1].kos(&UP);
-    let (code, said) = clone.try_kos(&UP);
-    assert!(code == Some(1) && said.contains("node-2 already runs at 10.77.0.2"), "{said}");
+    let (code, output) = clone.try_kos(&UP);
+    assert!(code == Some(1) && output.contains("node-2 already runs at 10.77.0.2"), "{output}");
     assert!(!machines[0].kos(&["status", "--json"]).contains("10.77.0.3"));
 }
 
@@ -268,7 +272,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     machines[0].write("file", b"from the present");
     fs::write(machines[1].root().join("var/lib/clock.c"), CLOCK).expect("the source");
     machines[1].shell("cc -shared -fPIC -o /var/lib/clock.so /var/lib/clock.c");
-    let (kos, words) = (binary("kos"), line(&invitation).join(" "));
+    let (kos, words) = (binary("kos"), join_args(&invitation).join(" "));
     machines[1].shell(&format!("LD_PRELOAD=/var/lib/clock.so {} {words} --only-mount", kos.display()));
     assert_eq!(machines[1].read("file"), b"from the present");
 }
@@ -278,11 +282,11 @@ fn elected_machine_without_the_clusters_keys_lets_another_one_lead() {
     let (machines, _switch) = cluster(3);
     await_health(&machines, 3);
     machines[0].write("file", b"before");
-    let first = machines.iter().position(Machine::leads).expect("a leader");
+    let first = machines.iter().position(Machine::is_leader).expect("a leader");
     let (keyless, other) = (&machines[(first + 1) % 3], &machines[(first + 2) % 3]);
     // Simulate a leader that fails after a join but before sending the cluster's keys. A directory at the key
     // file's path prevents the keys from being stored.
-    let site = format!("/var/lib/kosfs/first/{}", kos_rpc::site::SITE);
+    let site = format!("/var/lib/kosfs/first/{}", kos_rpc::cluster_files::CLUSTER_FILES);
     keyless.shell(&format!("until mkdir {site}; do rm {site}; done; rm -rf /var/lib/kosfs/first/tls"));
     let own = || fs::read(keyless.root().join("var/lib/kosfs/tls/ca.pem")).expect("the authority");
     let trusted = own();

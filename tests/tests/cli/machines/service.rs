@@ -6,7 +6,7 @@ use std::os::unix::net::UnixDatagram;
 use kos_tests::wait_for;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Machine, line};
+use super::{Machine, join_args};
 
 /// Path of the `NOTIFY_SOCKET` on which the test listens in place of systemd.
 const SOCKET: &str = "/var/lib/notify";
@@ -20,11 +20,11 @@ fn process(machine: &Machine, word: &str) -> Option<Pid> {
 }
 
 #[test]
-fn a_joined_machine_is_kept_whole_until_somebody_ends_it() {
+fn service_restarts_member_processes_until_stopped() {
     let [first, second] = [(); 2].map(|()| Machine::boot());
     first.connect(&second, 1);
-    let said = first.kos(&["init", "--tier-ram", "64M"]);
-    second.kos(&[&line(&said)[..], &["--tier-ram", "64M"]].concat());
+    let output = first.kos(&["init", "--tier-ram", "64M"]);
+    second.kos(&[&join_args(&output)[..], &["--tier-ram", "64M"]].concat());
     second.write("file", b"words");
     second.kos(&["down"]);
 

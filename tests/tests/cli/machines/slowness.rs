@@ -6,19 +6,20 @@ use std::time::{Duration, Instant};
 
 use kos_tests::{binary, wait_for};
 
-use super::{Machine, cluster, join, lan, line};
+use super::{Machine, cluster, form_cluster, join_args, lan};
 
 /// Source of a preload library that delays every sync on a machine by 350 ms while `/var/lib/slow` exists.
 const SLOW_SYNC: &str = include_str!("../../../chaos/slow_sync.c");
 
 fn leader(machines: &[Machine]) -> usize {
-    wait_for("a leader", || machines.iter().any(Machine::leads));
-    machines.iter().position(Machine::leads).expect("a leader")
+    wait_for("a leader", || machines.iter().any(Machine::is_leader));
+    machines.iter().position(Machine::is_leader).expect("a leader")
 }
 
 fn await_replicas(machines: &[Machine]) {
-    let is_well = |machine: &Machine| machine.copies() == 3 && machine.status()["health"] == "ok";
-    wait_for("three replicas", || machines.iter().all(is_well));
+    let is_healthy =
+        |machine: &Machine| machine.replicas_in_sync() == 3 && machine.status()["health"] == "ok";
+    wait_for("three replicas", || machines.iter().all(is_healthy));
 }
 
 #[test]
@@ -29,7 +30,7 @@ fn a_leader_is_elected_although_every_fsync_takes_350_ms() {
         let install = "cc -shared -fPIC -o /slow.so /var/lib/slow.c; echo /slow.so >/etc/ld.so.preload";
         machine.expect(&["sh", "-ec", install]);
     }
-    let (machines, _switch) = join(machines);
+    let (machines, _switch) = form_cluster(machines);
     await_replicas(&machines);
     machines[0].write("before", b"fast");
     for machine in &machines {
@@ -56,7 +57,7 @@ fn a_longer_failure_timeout_rides_out_a_silent_leader() {
         machine.expect(&[&start, words, &["--tier-ram", "64M"]].concat())
     };
     for other in &machines[1..] {
-        configured(other, &line(&configured(&machines[0], &["init"])));
+        configured(other, &join_args(&configured(&machines[0], &["init"])));
     }
     await_replicas(&machines);
     let first = leader(&machines);
@@ -117,7 +118,7 @@ fn programs_wait_for_a_leader_until_they_are_killed() {
     machine.expect(&["touch", "/var/lib/go"]);
     thread::sleep(Duration::from_secs(1));
     for &pid in &pids[1..] {
-        kos_tests::send(pid, rustix::process::Signal::TERM);
+        kos_tests::send_signal(pid, rustix::process::Signal::TERM);
     }
     for (pid, (name, _)) in pids.iter().zip(steps).skip(1) {
         let has_ended =

@@ -55,7 +55,7 @@ fn a_file_half_written_at_the_crash_is_submitted_once_by_its_close() {
 
 /// An empty job file stays unsubmitted until it is written, even across a daemon restart.
 #[test]
-fn a_file_without_bytes_waits_for_them_across_a_crash() {
+fn empty_job_file_stays_pending_across_crash() {
     let mut daemon = Daemon::supervised(0);
     let jobs = daemon.mount().join("jobs");
     for (name, is_open) in [("open", true), ("closed", false)] {
@@ -78,7 +78,7 @@ fn a_file_without_bytes_waits_for_them_across_a_crash() {
 /// Closing one of two descriptors creates the job. After a crash, the final close must update that job
 /// instead of creating another.
 #[test]
-fn what_was_accepted_before_the_crash_is_that_job_after_it() {
+fn accepted_job_keeps_its_id_across_crash() {
     let mut daemon = Daemon::supervised(0);
     let jobs = daemon.mount().join("jobs");
     let mut open = File::create(jobs.join("twice")).expect("create");
@@ -100,14 +100,14 @@ fn what_was_accepted_before_the_crash_is_that_job_after_it() {
 /// Every successfully closed job file must become exactly one job and run, no matter when the daemon is
 /// killed.
 #[test]
-fn jobs_that_are_dropped_all_the_time_run_once_each() {
+fn submissions_during_crashes_create_one_job_each() {
     const JOBS: usize = 40;
     let mut daemon = Daemon::supervised(0);
     let jobs = daemon.mount().join("jobs");
     let log = log(&daemon);
     thread::scope(|scope| {
         let (jobs, log) = (&jobs, &log);
-        let dropper = scope.spawn(move || {
+        let submitter = scope.spawn(move || {
             for n in 0..JOBS {
                 let text = format!("#!/bin/sh\n#KOS --restart=yes\necho {n} >> {}.{n}\n", log.display());
                 let mut file = File::create(jobs.join(format!("job-{n}"))).expect("create");
@@ -117,7 +117,7 @@ fn jobs_that_are_dropped_all_the_time_run_once_each() {
             }
         });
         for crash in 1.. {
-            if dropper.is_finished() {
+            if submitter.is_finished() {
                 break;
             }
             thread::sleep(std::time::Duration::from_millis(60));
@@ -130,7 +130,7 @@ fn jobs_that_are_dropped_all_the_time_run_once_each() {
                 names.for_each(|name| drop(wait(jobs, &name.to_string_lossy())));
             }
         }
-        dropper.join().expect("dropper");
+        submitter.join().expect("dropper");
     });
     for n in 0..JOBS {
         let name = format!("job-{n}");
@@ -151,7 +151,7 @@ fn close(file: File) -> i32 {
 }
 
 #[test]
-fn control_files_that_are_open_are_read_on() {
+fn open_control_files_survive_restart() {
     let mut daemon = Daemon::supervised(0);
     let jobs = daemon.mount().join("jobs");
     let text = "#!/bin/sh\necho ran\n";

@@ -1,18 +1,18 @@
 //! Tests of hot restarts. When a supervised daemon crashes or is upgraded, programs that use the mount must
 //! see only a delay, never an error.
 //!
-//! This file runs the self-checking workloads of `programs` and `changes` while restarting the daemon
+//! This file runs the self-checking workloads of `workloads` and `extra_workloads` while restarting the daemon
 //! repeatedly. The other modules each cover one aspect: shutdown, job submission, space reservations,
 //! passthrough, a second mount, and blocked calls.
 
-mod changes;
-mod ends;
+mod extra_workloads;
 mod jobs;
-mod programs;
-mod room;
+mod reservations;
 mod sealed;
-mod second;
+mod second_mount;
+mod shutdown;
 mod waits;
+mod workloads;
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, Write as _};
@@ -22,18 +22,18 @@ use std::thread;
 use std::time::Duration;
 
 use kos_tests::{Daemon, Rng, seed, wait_for};
-use programs::{Program, Run};
 use rustix::process::{Pid, Signal, kill_process};
+use workloads::{Workload, WorkloadControl};
 
 /// Number of times that each test disturbs the daemon.
-const TIMES: u64 = 20;
+const RESTARTS: u64 = 20;
 const RAM_BYTES: u64 = 256 << 20;
 
-/// Runs the given workloads concurrently while calling `disturb` `TIMES` times. Asserts that every workload
+/// Runs the given workloads concurrently while calling `disturb` `RESTARTS` times. Asserts that every workload
 /// makes progress without errors.
-fn programs_go_on(daemon: &Daemon, all: &[(&str, Program)], disturb: impl Fn(u64)) {
+fn run_workloads_during(daemon: &Daemon, all: &[(&str, Workload)], disturb: impl Fn(u64)) {
     let seed = seed();
-    let run = Run::default();
+    let run = WorkloadControl::default();
     let dirs: Vec<_> = all.iter().map(|(name, _)| daemon.mem().join(name)).collect();
     for dir in &dirs {
         fs::create_dir(dir).expect("mkdir");
@@ -48,9 +48,9 @@ fn programs_go_on(daemon: &Daemon, all: &[(&str, Program)], disturb: impl Fn(u64
             })
             .collect();
         let any_ended = || running.iter().any(|(_, program)| program.is_finished());
-        wait_for("all programs", || run.begun.load(Ordering::SeqCst) == all.len() || any_ended());
+        wait_for("all programs", || run.started.load(Ordering::SeqCst) == all.len() || any_ended());
         let mut rng = Rng::new(seed);
-        for round in 0..TIMES {
+        for round in 0..RESTARTS {
             thread::sleep(Duration::from_millis(rng.below(300)));
             disturb(round);
             if any_ended() {
@@ -70,28 +70,28 @@ fn programs_go_on(daemon: &Daemon, all: &[(&str, Program)], disturb: impl Fn(u64
 #[test]
 fn programs_see_no_error_while_the_daemon_is_killed() {
     let mut daemon = Daemon::supervised(RAM_BYTES);
-    programs_go_on(&daemon, &programs::ALL, |_| daemon.crash());
+    run_workloads_during(&daemon, &workloads::ALL, |_| daemon.crash());
     daemon.stop();
 }
 
 #[test]
 fn programs_see_no_error_while_the_daemon_is_replaced() {
     let mut daemon = Daemon::supervised(RAM_BYTES);
-    programs_go_on(&daemon, &programs::ALL, |_| daemon.upgrade());
+    run_workloads_during(&daemon, &workloads::ALL, |_| daemon.upgrade());
     daemon.stop();
 }
 
 #[test]
 fn further_programs_see_no_error_while_the_daemon_is_killed() {
     let mut daemon = Daemon::supervised(RAM_BYTES);
-    programs_go_on(&daemon, &changes::ALL, |_| daemon.crash());
+    run_workloads_during(&daemon, &extra_workloads::ALL, |_| daemon.crash());
     daemon.stop();
 }
 
 #[test]
 fn further_programs_see_no_error_while_the_daemon_is_replaced() {
     let mut daemon = Daemon::supervised(RAM_BYTES);
-    programs_go_on(&daemon, &changes::ALL, |_| daemon.upgrade());
+    run_workloads_during(&daemon, &extra_workloads::ALL, |_| daemon.upgrade());
     daemon.stop();
 }
 
@@ -117,7 +117,7 @@ fn crash_twice(daemon: &Daemon, pause: Duration) {
 #[test]
 fn programs_see_no_error_while_daemons_are_killed_that_are_taking_over() {
     let mut daemon = Daemon::supervised(RAM_BYTES);
-    programs_go_on(&daemon, &programs::ALL, |round| {
+    run_workloads_during(&daemon, &workloads::ALL, |round| {
         crash_twice(&daemon, Duration::from_millis(round * 5));
     });
     daemon.stop();
@@ -126,7 +126,7 @@ fn programs_see_no_error_while_daemons_are_killed_that_are_taking_over() {
 #[test]
 fn further_programs_see_no_error_while_daemons_are_killed_that_are_taking_over() {
     let mut daemon = Daemon::supervised(RAM_BYTES);
-    programs_go_on(&daemon, &changes::ALL, |round| {
+    run_workloads_during(&daemon, &extra_workloads::ALL, |round| {
         crash_twice(&daemon, Duration::from_millis(round * 5));
     });
     daemon.stop();
@@ -134,7 +134,7 @@ fn further_programs_see_no_error_while_daemons_are_killed_that_are_taking_over()
 
 /// Open descriptors, unflushed writes and open but unlinked files must all survive a daemon crash.
 #[test]
-fn what_programs_have_is_theirs_after_a_kill() {
+fn open_files_and_buffered_writes_survive_crash() {
     let mut daemon = Daemon::supervised(RAM_BYTES);
     let at = |name: &str| daemon.mem().join(name);
     let open =

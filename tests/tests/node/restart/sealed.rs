@@ -4,14 +4,14 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use kos_tests::seal::{in_place, map, seal, sealed, unseal};
+use kos_tests::seal::{map, seal, start_if_passthrough, unseal, write_sealed};
 use kos_tests::{Daemon, Rng, wait_for};
 use rustix::io::Errno;
 
 const MIB: usize = 1 << 20;
 
 /// Returns true if a new open of `path` is served by passthrough, without the daemon reading any data.
-fn is_read_in_place(daemon: &Daemon, path: &Path) -> bool {
+fn uses_passthrough(daemon: &Daemon, path: &Path) -> bool {
     let before = daemon.metric("kos_bytes_read_total");
     let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path).expect("open");
     file.read_exact_at(&mut [0; 4096], 0).expect("read");
@@ -19,10 +19,10 @@ fn is_read_in_place(daemon: &Daemon, path: &Path) -> bool {
 }
 
 #[test]
-fn what_is_read_in_place_is_read_on_and_stays_sealed() {
-    let Some(mut daemon) = in_place(|| Daemon::supervised(256 << 20)) else { return };
+fn passthrough_file_stays_readable_and_sealed_across_restarts() {
+    let Some(mut daemon) = start_if_passthrough(|| Daemon::supervised(256 << 20)) else { return };
     let data = Rng::new(1).bytes(9 * MIB + 12_345);
-    let path = sealed(&daemon, daemon.mem().join("file"), &data);
+    let path = write_sealed(&daemon, daemon.mem().join("file"), &data);
     let file = File::open(&path).expect("open");
     let mapping = map(&file);
     assert_eq!(unseal(&path), Err(Errno::BUSY));
@@ -52,11 +52,11 @@ fn what_is_read_in_place_is_read_on_and_stays_sealed() {
     fs::write(&path, &other).expect("write");
     assert!(fs::read(&path).expect("read") == other);
     seal(&path);
-    wait_for("a new copy", || is_read_in_place(&daemon, &path));
+    wait_for("a new copy", || uses_passthrough(&daemon, &path));
     assert!(map(&File::open(&path).expect("open"))[..] == other);
     daemon.crash();
     assert!(fs::read(&path).expect("read") == other);
-    wait_for("a copy", || is_read_in_place(&daemon, &path));
+    wait_for("a copy", || uses_passthrough(&daemon, &path));
     assert!(fs::read(&path).expect("read") == other);
     daemon.stop();
 }
@@ -64,9 +64,9 @@ fn what_is_read_in_place_is_read_on_and_stays_sealed() {
 /// Opens and closes a sealed file in random order across crashes. No read may fail or return wrong data.
 #[test]
 fn opens_in_any_order_across_crashes_read_the_file() {
-    let Some(mut daemon) = in_place(|| Daemon::supervised(256 << 20)) else { return };
+    let Some(mut daemon) = start_if_passthrough(|| Daemon::supervised(256 << 20)) else { return };
     let data = Rng::new(3).bytes(2 * MIB);
-    let path = sealed(&daemon, daemon.mem().join("file"), &data);
+    let path = write_sealed(&daemon, daemon.mem().join("file"), &data);
     let mut rng = Rng::new(kos_tests::seed());
     let mut held = Vec::new();
     for step in 0..120 {

@@ -40,8 +40,8 @@ fn holder(path: &Path, how: &str) -> Child {
     let mut command = Command::new("python3");
     command.arg("-c").arg(script).arg(path).arg(how).stdin(Stdio::null()).stdout(Stdio::piped());
     let mut child = command.spawn().expect("python3");
-    let mut said = [0; 6];
-    child.stdout.as_mut().expect("stdout").read_exact(&mut said).expect("locked");
+    let mut output = [0; 6];
+    child.stdout.as_mut().expect("stdout").read_exact(&mut output).expect("locked");
     child
 }
 
@@ -49,9 +49,9 @@ fn signal(pid: u32, signal: Signal) {
     kill_process(Pid::from_raw(pid.cast_signed()).expect("a process"), signal).expect("signal");
 }
 
-type Take = fn(&File) -> io::Result<()>;
-type Give = fn(&File) -> io::Result<()>;
-const KINDS: [(&str, Take, Give); 2] = [
+type LockFn = fn(&File) -> io::Result<()>;
+type UnlockFn = fn(&File) -> io::Result<()>;
+const KINDS: [(&str, LockFn, UnlockFn); 2] = [
     (
         "flock",
         |file| Ok(flock(file, FlockOperation::LockExclusive)?),
@@ -65,7 +65,7 @@ const KINDS: [(&str, Take, Give); 2] = [
 ];
 
 #[test]
-fn who_waits_for_a_lock_is_granted_it_after_crashes() {
+fn lock_waiter_is_granted_lock_after_crashes() {
     let mut daemon = Daemon::supervised(0);
     for (name, take, give) in KINDS {
         let path = daemon.mem().join(name);
@@ -93,7 +93,7 @@ fn who_waits_for_a_lock_is_granted_it_after_crashes() {
 }
 
 #[test]
-fn a_holder_that_is_killed_while_no_daemon_serves_holds_nothing() {
+fn lock_is_released_if_holder_dies_during_restart() {
     let mut daemon = Daemon::supervised(0);
     for how in ["flock", "fcntl"] {
         let path = daemon.mem().join(how);
@@ -135,13 +135,13 @@ fn a_signal_ends_a_wait_that_began_before_the_crash() {
         let path = daemon.mem().join(name);
         let (held, waits) = (open(&path), open(&path));
         take(&held).expect("lock");
-        let (says, hears) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let ended = thread::scope(|scope| {
             let waiting = scope.spawn(|| {
-                says.send(rustix::thread::gettid().as_raw_nonzero().get()).expect("send");
+                sender.send(rustix::thread::gettid().as_raw_nonzero().get()).expect("send");
                 take(&waits)
             });
-            let thread = hears.recv().expect("receive");
+            let thread = receiver.recv().expect("receive");
             thread::sleep(MOMENT);
             daemon.crash();
             thread::sleep(MOMENT);
@@ -162,7 +162,7 @@ fn a_signal_ends_a_wait_that_began_before_the_crash() {
 /// A read of a job's `wait` file stays blocked across a daemon crash, and returns the exit status when the
 /// job finishes.
 #[test]
-fn who_waits_for_a_job_is_answered_after_the_crash() {
+fn job_waiter_gets_exit_status_after_crash() {
     let mut daemon = Daemon::supervised(0);
     let jobs = daemon.mount().join("jobs");
     fs::write(

@@ -1,9 +1,9 @@
 //! Tests of sealed files, whose contents and size are immutable.
 //!
-//! `rules` checks which operations a seal forbids and allows. `copies` checks the sealed cache and
+//! `rules` checks which operations a seal forbids and allows. `cache` checks the sealed cache and
 //! passthrough reads; its passthrough tests are skipped before Linux 6.9.
 
-mod copies;
+mod cache;
 mod rules;
 
 use std::path::Path;

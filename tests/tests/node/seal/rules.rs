@@ -102,7 +102,7 @@ fn copies_of_a_sealed_file_are_not_sealed() {
 }
 
 #[test]
-fn nobody_seals_what_is_open_for_writing() {
+fn file_open_for_writing_cannot_be_sealed() {
     let mut daemon = Daemon::start();
     let file = daemon.mem().join("file");
     let mut writer = OpenOptions::new().read(true).write(true).create_new(true).open(&file).expect("create");
@@ -190,7 +190,7 @@ fn a_directory_seals_its_files_at_their_close() {
 }
 
 #[test]
-fn what_it_cannot_mean_is_refused() {
+fn invalid_attribute_values_are_refused() {
     let mut daemon = Daemon::start();
     let (file, dir) = (daemon.mem().join("file"), daemon.mem().join("dir"));
     fs::write(&file, b"x").expect("write");
@@ -232,25 +232,28 @@ fn the_command_seals_files_and_trees() {
     std::os::unix::fs::symlink("one", dir.join("link")).expect("symlink");
     assert_eq!(kos(&["seal"], &[&files[0]]), (Some(0), String::new()));
     assert_eq!(get(&files[0], SEAL), "1");
-    let (code, said) = kos(&["seal"], &[&dir]);
-    assert!(code == Some(1) && said.contains("add -r"), "{said}");
+    let (code, output) = kos(&["seal"], &[&dir]);
+    assert!(code == Some(1) && output.contains("add -r"), "{output}");
     assert_eq!(kos(&["seal", "-r"], &[&dir]), (Some(0), "sealed: 3 files\n".into()));
     assert!(files.iter().all(|file| get(file, SEAL) == "1"));
     let outside = daemon.state().with_file_name("outside");
     fs::write(&outside, b"x").expect("write");
-    let (code, said) = kos(&["unseal", "-r"], &[&dir, &outside, &dir.join("none")]);
-    assert!(code == Some(1) && said.contains("unsealed: 3 files"), "{said}");
-    assert!(said.contains("is not on kosfs") && said.contains("No such file"), "{said}");
+    let (code, output) = kos(&["unseal", "-r"], &[&dir, &outside, &dir.join("none")]);
+    assert!(code == Some(1) && output.contains("unsealed: 3 files"), "{output}");
+    assert!(output.contains("is not on kosfs") && output.contains("No such file"), "{output}");
     assert!(files.iter().all(|file| get(file, SEAL) == "0"));
     let _writer = OpenOptions::new().write(true).open(&files[1]).expect("open");
-    let (code, said) = kos(&["seal", "-r"], &[&dir]);
-    assert!(code == Some(1) && said.contains("two: is in use") && said.contains("sealed: 2 files"), "{said}");
+    let (code, output) = kos(&["seal", "-r"], &[&dir]);
+    assert!(
+        code == Some(1) && output.contains("two: is in use") && output.contains("sealed: 2 files"),
+        "{output}"
+    );
     daemon.stop();
 }
 
 /// Copy tools copy every listed extended attribute, so the seal attribute must not be listed.
 #[test]
-fn a_copy_is_not_sealed() {
+fn copying_xattrs_does_not_copy_seal() {
     let mut daemon = Daemon::start();
     let [file, copy] = ["file", "copy"].map(|name| daemon.mem().join(name));
     fs::write(&file, b"data").expect("write");

@@ -1,6 +1,6 @@
 //! The leader's side of metadata replication.
 //!
-//! `Leader` is a state machine that turns events into effects. It sends changes to the replicas, releases a
+//! `LeaderStateMachine` is a state machine that turns events into effects. It sends changes to the replicas, releases a
 //! response once all in-sync replicas have the changes that it reflects, and proposes changes to the in-sync
 //! set.
 //!
@@ -8,86 +8,86 @@
 //! a failover. A lagging replica must therefore be removed from the set through Raft before a change is
 //! acknowledged without it.
 //!
-//! `event` defines the inputs and outputs, `begin` handles takeover and leadership transfer, `in_sync`
+//! `event` defines the inputs and outputs, `takeover` handles takeover and leadership transfer, `in_sync`
 //! maintains the set, and `peer` tracks each replica.
 
-mod begin;
 mod event;
 mod in_sync;
 mod peer;
+mod takeover;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use kos_types::{FailureTimeout, NodeId};
 
-pub use event::{Ask, Effect, Event, Line};
-use peer::Peer;
+pub use event::{LeaderEffect, LeaderEvent, PendingResponse, ReplicationChannel};
+use peer::ReplicaTracker;
 
-use super::{At, Copy, LATE, Lease, Request};
+use super::{LeaderLease, LogPosition, OVERDUE_AFTER, ReplicaStateMachine, ReplicationRequest};
 
 /// The most time that one tick can charge to a slow replica. A longer gap may mean that this machine itself
 /// was paused.
-const TICK_MAX: u64 = 2 * LATE;
+const TICK_MAX: u64 = 2 * OVERDUE_AFTER;
 
 /// The leader's replication state machine for one term.
 #[derive(Debug)]
-pub struct Leader {
-    own: NodeId,
+pub struct LeaderStateMachine {
+    local_node: NodeId,
     term: u64,
-    since: u64,
+    elected_at: u64,
     /// True once the takeover is complete, and the local replica has caught up with the others.
-    has_begun: bool,
-    copies: BTreeSet<NodeId>,
+    is_serving: bool,
+    replicas: BTreeSet<NodeId>,
     in_sync: BTreeSet<NodeId>,
     /// The in-sync set of the pending proposal, which Raft may already have committed.
-    next: Option<BTreeSet<NodeId>>,
-    peers: BTreeMap<NodeId, Peer>,
+    proposed_in_sync: Option<BTreeSet<NodeId>>,
+    peers: BTreeMap<NodeId, ReplicaTracker>,
     /// The last change number at takeover. Earlier leaders may have acknowledged any change up to it.
     base: u64,
     /// The change numbers that all awaited replicas have reached, as `[in memory, on disk]`.
-    all_have: [u64; 2],
+    replicated_up_to: [u64; 2],
     /// Pending responses, as `[awaiting replication, awaiting sync]`. The key is the awaited change number
     /// and the response's ID. The value is the time since which a quorum must have confirmed this leader. The
     /// size is bounded by the number of calls in flight.
-    waits: [BTreeMap<(u64, u64), u64>; 2],
-    lease: Lease,
-    ticked: u64,
+    pending_responses: [BTreeMap<(u64, u64), u64>; 2],
+    lease: LeaderLease,
+    last_tick: u64,
     /// The time of the last attempt to transfer the leadership.
-    handed: Option<u64>,
-    detection: FailureTimeout,
+    transfer_started: Option<u64>,
+    failure_timeout: FailureTimeout,
 }
 
-impl Leader {
-    /// Creates the leader of `term`. Call this only after the term's [`super::Entry::Leads`] has been
+impl LeaderStateMachine {
+    /// Creates the leader of `term`. Call this only after the term's [`super::ClusterEntry::Leads`] has been
     /// applied, because entries of the previous leader can take effect until then. The first event must be
-    /// `Event::Record`.
+    /// `LeaderEvent::ReplicaSets`.
     #[must_use]
-    pub fn new(own: NodeId, term: u64, now: u64) -> Self {
+    pub fn new(local: NodeId, term: u64, now: u64) -> Self {
         Self {
-            own,
+            local_node: local,
             term,
-            since: now,
-            has_begun: false,
-            copies: BTreeSet::new(),
+            elected_at: now,
+            is_serving: false,
+            replicas: BTreeSet::new(),
             in_sync: BTreeSet::new(),
-            next: None,
+            proposed_in_sync: None,
             peers: BTreeMap::new(),
             // Until the takeover is complete, no replica may conclude that it has all acknowledged changes.
             base: u64::MAX,
-            all_have: [0; 2],
-            waits: Default::default(),
-            lease: Lease::default(),
-            ticked: now,
-            handed: None,
-            detection: FailureTimeout::default(),
+            replicated_up_to: [0; 2],
+            pending_responses: Default::default(),
+            lease: LeaderLease::default(),
+            last_tick: now,
+            transfer_started: None,
+            failure_timeout: FailureTimeout::default(),
         }
     }
 
     /// Sets the failure timeout, which scales how long the leader waits for slow replicas.
     #[must_use]
     pub const fn with_failure_timeout(mut self, timeout: FailureTimeout) -> Self {
-        self.detection = timeout;
+        self.failure_timeout = timeout;
         self
     }
 
@@ -99,133 +99,146 @@ impl Leader {
 
     /// Returns true once the takeover is complete and the local replica may be read.
     #[must_use]
-    pub const fn has_begun(&self) -> bool {
-        self.has_begun
+    pub const fn is_serving(&self) -> bool {
+        self.is_serving
     }
 
     /// Returns the microseconds for which this leader may still serve, because no other leader can be
     /// elected. Returns 0 if it may not serve.
     #[must_use]
-    pub fn answers_for(&self, now: u64) -> u64 {
-        if self.has_begun && self.may_answer() { self.lease.left(now) } else { 0 }
+    pub fn lease_remaining(&self, now: u64) -> u64 {
+        if self.is_serving && self.may_respond() { self.lease.remaining(now) } else { 0 }
     }
 
     /// Returns the request that appends `count` new changes to the local replica, or `None` if this leader
     /// may not make changes now.
-    pub fn change(&mut self, now: u64, own: &Copy, count: u64) -> Option<Request> {
-        let stays = self.next.as_ref().unwrap_or(&self.in_sync).contains(&self.own);
-        if !self.has_begun || !stays || !self.may_answer() || own.has().ends {
+    pub fn begin_append(
+        &mut self,
+        now: u64,
+        local: &ReplicaStateMachine,
+        count: u64,
+    ) -> Option<ReplicationRequest> {
+        let stays = self.proposed_in_sync.as_ref().unwrap_or(&self.in_sync).contains(&self.local_node);
+        if !self.is_serving || !stays || !self.may_respond() || local.progress().is_stopping {
             return None;
         }
-        self.peers.get_mut(&self.own)?.ask(now, Line::Changes);
-        let after = own.has().last;
-        let last = At { term: self.term, number: after.number + count };
-        Some(Request::Add { after, last, settled: self.settled()[0] })
+        self.peers.get_mut(&self.local_node)?.on_request(now, ReplicationChannel::Changes);
+        let after = local.progress().last;
+        let last = LogPosition { term: self.term, number: after.number + count };
+        Some(ReplicationRequest::Append { after, last, acknowledged: self.acknowledged()[0] })
     }
 
     /// Returns true if this leader is in sync and has not started a leadership transfer. After a transfer
     /// starts, the target can take over at any time, regardless of the lease.
-    fn may_answer(&self) -> bool {
-        self.in_sync.contains(&self.own) && self.handed.is_none()
+    fn may_respond(&self) -> bool {
+        self.in_sync.contains(&self.local_node) && self.transfer_started.is_none()
     }
 
     /// Handles `event`, given the current state of the local replica, and returns the effects to carry out.
-    pub fn step(&mut self, now: u64, own: &Copy, event: Event) -> Vec<Effect> {
+    pub fn step(&mut self, now: u64, local: &ReplicaStateMachine, event: LeaderEvent) -> Vec<LeaderEffect> {
         let mut effects = Vec::new();
         match event {
-            Event::Tick => self.tick(now, own),
-            Event::Record { copies, in_sync, is_decided } => {
-                self.peers.retain(|node, _| copies.contains(node) || in_sync.contains(node));
-                for &node in copies.union(&in_sync) {
+            LeaderEvent::Tick => self.tick(now, local),
+            LeaderEvent::ReplicaSets { replicas, in_sync, is_decided } => {
+                self.peers.retain(|node, _| replicas.contains(node) || in_sync.contains(node));
+                for &node in replicas.union(&in_sync) {
                     self.peers.entry(node).or_default();
                 }
-                (self.copies, self.in_sync) = (copies, in_sync);
-                self.next = self.next.take().filter(|_| !is_decided);
+                (self.replicas, self.in_sync) = (replicas, in_sync);
+                self.proposed_in_sync = self.proposed_in_sync.take().filter(|_| !is_decided);
             }
-            Event::Has(node, line, has) => {
-                self.peers.entry(node).and_modify(|peer| peer.answers(now, line, has));
+            LeaderEvent::Progress(node, channel, progress) => {
+                self.peers.entry(node).and_modify(|peer| peer.on_response(now, channel, progress));
             }
-            Event::Silent(node, line) => {
+            LeaderEvent::RequestFailed(node, channel) => {
                 self.peers.entry(node).and_modify(|peer| {
-                    peer.fails(line);
-                    peer.has = peer.has.filter(|_| self.has_begun);
+                    peer.on_failure(channel);
+                    peer.progress = peer.progress.filter(|_| self.is_serving);
                 });
             }
-            Event::Ask(Ask { id, shows, on_disk, machine, sent }) => {
-                let since = self.lease.meet(now, machine, sent);
-                self.waits[usize::from(on_disk)].insert((shows, id), since);
-                if !self.lease.is_since(since) {
-                    effects.push(Effect::Confirm);
+            LeaderEvent::AwaitReplication(PendingResponse { id, depends_on, on_disk, machine, sent }) => {
+                let since = self.lease.compare_clocks(now, machine, sent);
+                self.pending_responses[usize::from(on_disk)].insert((depends_on, id), since);
+                if !self.lease.is_confirmed_since(since) {
+                    effects.push(LeaderEffect::ConfirmLeadership);
                 }
             }
-            Event::Forget(gone) => {
-                self.waits.iter_mut().for_each(|waits| waits.retain(|(_, id), _| *id != gone));
+            LeaderEvent::Cancel(cancelled) => {
+                self.pending_responses
+                    .iter_mut()
+                    .for_each(|waits| waits.retain(|(_, id), _| *id != cancelled));
             }
-            Event::Better(node) => {
+            LeaderEvent::BetterConnected(node) => {
                 let others = self.peers.iter_mut().filter(|(other, _)| **other != node);
-                others.for_each(|(_, peer)| peer.offered += 1);
-                if self.has_begun {
-                    effects.extend(self.hand_over(now));
+                others.for_each(|(_, peer)| peer.transfer_offers += 1);
+                if self.is_serving {
+                    effects.extend(self.transfer_leadership(now));
                 }
             }
-            Event::Heard(sent) => self.lease.heard(sent),
+            LeaderEvent::QuorumAck(sent) => self.lease.quorum_acked(sent),
         }
-        self.peers.entry(self.own).and_modify(|peer| peer.has = Some(own.has()));
-        if self.has_begun {
-            self.settle(own);
-            effects.extend(self.choose(own));
-        } else if self.in_sync.contains(&self.own) {
-            effects.extend(self.take_over(now, own));
+        self.peers.entry(self.local_node).and_modify(|peer| peer.progress = Some(local.progress()));
+        if self.is_serving {
+            self.advance_replicated(local);
+            effects.extend(self.propose_in_sync(local));
+        } else if self.in_sync.contains(&self.local_node) {
+            effects.extend(self.take_over(now, local));
         }
-        self.tell(now, own, &mut effects);
-        if self.may_answer() {
-            self.answer(now, &mut effects);
+        self.replicate(now, local, &mut effects);
+        if self.may_respond() {
+            self.release_responses(now, &mut effects);
         } else {
-            effects.extend(self.hand_over(now));
+            effects.extend(self.transfer_leadership(now));
         }
         effects
     }
 
-    fn tick(&mut self, now: u64, own: &Copy) {
-        let passed = (now - self.ticked).min(TICK_MAX);
-        self.ticked = now;
+    fn tick(&mut self, now: u64, local: &ReplicaStateMachine) {
+        let passed = (now - self.last_tick).min(TICK_MAX);
+        self.last_tick = now;
         for (node, peer) in &mut self.peers {
-            peer.tick(now, passed, self.detection);
-            peer.comes = self.copies.contains(node) && !self.in_sync.contains(node) && peer.is_near(own);
+            peer.tick(now, passed, self.failure_timeout);
+            peer.is_joining = self.replicas.contains(node)
+                && !self.in_sync.contains(node)
+                && peer.is_nearly_caught_up(local);
         }
     }
 
     /// Sends each replica the probes, changes and syncs that are due.
-    fn tell(&mut self, now: u64, own: &Copy, effects: &mut Vec<Effect>) {
-        let (is_asked, settled) = (!self.waits[Line::Syncs as usize].is_empty(), self.settled()[0]);
+    fn replicate(&mut self, now: u64, local: &ReplicaStateMachine, effects: &mut Vec<LeaderEffect>) {
+        let (is_sync_awaited, acknowledged) =
+            (!self.pending_responses[ReplicationChannel::Syncs as usize].is_empty(), self.acknowledged()[0]);
         let awaited = self.awaited();
         for (&node, peer) in &mut self.peers {
             // During takeover, only probe replicas whose progress is unknown. Afterwards the local replica
             // needs a request from here only to learn that it is up to date.
-            let is_told = match peer.has {
+            let needs_request = match peer.progress {
                 None => true,
-                Some(has) => self.has_begun && (node != self.own || !has.is_sure),
+                Some(progress) => self.is_serving && (node != self.local_node || !progress.is_up_to_date),
             };
-            if is_told && let Some(request) = peer.next(now, own, settled, awaited.contains(&node)) {
-                peer.ask(now, Line::Changes);
-                effects.push(Effect::Send(node, request));
+            if needs_request
+                && let Some(request) = peer.next_request(now, local, acknowledged, awaited.contains(&node))
+            {
+                peer.on_request(now, ReplicationChannel::Changes);
+                effects.push(LeaderEffect::Send(node, request));
             }
-            if self.has_begun && peer.is_to_sync(now, is_asked) {
-                peer.ask(now, Line::Syncs);
-                effects.push(Effect::Send(node, Request::Sync));
+            if self.is_serving && peer.start_sync_if_due(now, is_sync_awaited) {
+                peer.on_request(now, ReplicationChannel::Syncs);
+                effects.push(LeaderEffect::Send(node, ReplicationRequest::Sync));
             }
         }
     }
 
     /// Releases the responses whose changes have reached all awaited replicas, provided that the leader's
     /// lease is valid.
-    fn answer(&mut self, now: u64, effects: &mut Vec<Effect>) {
-        if !self.has_begun || !self.lease.lasts(now) {
+    fn release_responses(&mut self, now: u64, effects: &mut Vec<LeaderEffect>) {
+        if !self.is_serving || !self.lease.is_valid(now) {
             return;
         }
-        for (waits, upto) in self.waits.iter_mut().zip(self.all_have) {
-            let ready = waits.extract_if(..=(upto, u64::MAX), |_, since| self.lease.is_since(*since));
-            effects.extend(ready.map(|((_, id), _)| Effect::Answer(id)));
+        for (waits, upto) in self.pending_responses.iter_mut().zip(self.replicated_up_to) {
+            let ready =
+                waits.extract_if(..=(upto, u64::MAX), |_, since| self.lease.is_confirmed_since(*since));
+            effects.extend(ready.map(|((_, id), _)| LeaderEffect::Respond(id)));
         }
     }
 }

@@ -10,19 +10,19 @@ use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
 
-use super::resources::Amount;
-use super::view::{Item, NodeView, Request, State};
+use super::resources::ResourceVector;
+use super::view::{NodeView, SchedRequest, SchedState, SchedTask};
 
 /// The fixed-point usage value that represents the whole cluster.
-const WHOLE: i64 = 1 << 32;
-/// Usage decays in this many steps per half-life. Each step multiplies it by `STEP_LEAVES` / 65536, which is
+const FULL_CLUSTER: i64 = 1 << 32;
+/// Usage decays in this many steps per half-life. Each step multiplies it by `DECAY_FACTOR` / 65536, which is
 /// 2^(-1/16).
-const STEPS: u64 = 16;
-const STEP_LEAVES: u128 = 62_757;
+const DECAY_STEPS: u64 = 16;
+const DECAY_FACTOR: u128 = 62_757;
 
 /// The settings of the fair-share policy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Fair {
+pub struct FairShare {
     /// The half-life of past usage. With 0, only running tasks count, which is plain Dominant Resource
     /// Fairness.
     pub half_life_ms: u64,
@@ -31,7 +31,7 @@ pub struct Fair {
     pub shares: BTreeMap<String, u64>,
 }
 
-impl Fair {
+impl FairShare {
     /// Returns a user's keys in `shares`, as `[user, top level]`. The top level is the user's group, or the
     /// user if there is no group.
     fn keys(&self, uid: u32) -> [String; 2] {
@@ -50,7 +50,7 @@ impl Fair {
 
 /// Each user's decayed past usage, measured as a fraction of the cluster multiplied by milliseconds.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Usage {
+pub(super) struct FairShareUsage {
     users: BTreeMap<u32, u128>,
     /// Each user's usage since the last round. It is stored because tasks that finish are missing from the
     /// next round's input.
@@ -58,17 +58,17 @@ pub(super) struct Usage {
     aged_ms: u64,
 }
 
-impl Usage {
-    pub(super) fn account(&mut self, terms: &Fair, last_ms: u64, now_ms: u64) {
-        if terms.half_life_ms == 0 {
+impl FairShareUsage {
+    pub(super) fn account(&mut self, config: &FairShare, last_ms: u64, now_ms: u64) {
+        if config.half_life_ms == 0 {
             return;
         }
-        let step_ms = (terms.half_life_ms / STEPS).max(1);
+        let step_ms = (config.half_life_ms / DECAY_STEPS).max(1);
         let steps = now_ms.saturating_sub(self.aged_ms) / step_ms;
         self.aged_ms += steps * step_ms;
         // Cap the loop at 64 half-lives, after which any usage is negligible.
-        for _ in 0..steps.min(64 * STEPS) {
-            self.users.values_mut().for_each(|used| *used = (*used * STEP_LEAVES) >> 16);
+        for _ in 0..steps.min(64 * DECAY_STEPS) {
+            self.users.values_mut().for_each(|used| *used = (*used * DECAY_FACTOR) >> 16);
         }
         self.users.retain(|_, used| *used > 0);
         for (&uid, used) in &self.running {
@@ -77,34 +77,44 @@ impl Usage {
     }
 
     /// Records the tasks that run from this round on, so that the next round can charge their users.
-    pub(super) fn note<'a>(&mut self, running: impl Iterator<Item = &'a Item<'a>>, nodes: &[NodeView]) {
-        let whole = whole(nodes);
+    pub(super) fn set_running<'a>(
+        &mut self,
+        running: impl Iterator<Item = &'a SchedTask<'a>>,
+        nodes: &[NodeView],
+    ) {
+        let total = total_capacity(nodes);
         self.running.clear();
         for item in running {
-            *self.running.entry(item.request.uid).or_default() += dominant(item.request, whole);
+            *self.running.entry(item.request.uid).or_default() += dominant_share(item.request, total);
         }
     }
 
     /// Returns the constant usage that is equivalent to a user's decayed total. A constant usage `x`
     /// accumulates to `x * half_life / ln 2`.
-    fn average(&self, terms: &Fair, uid: u32) -> u128 {
+    fn average(&self, config: &FairShare, uid: u32) -> u128 {
         let used = self.users.get(&uid).copied().unwrap_or(0);
-        (used * 693 / 1000).checked_div(terms.half_life_ms.into()).unwrap_or(0)
+        (used * 693 / 1000).checked_div(config.half_life_ms.into()).unwrap_or(0)
     }
 
     /// Sorts `order` from submission order into fair-share order. Each task counts as usage for its owner's
     /// later tasks, so owners alternate within one round.
-    pub(super) fn sort(&self, terms: &Fair, items: &[Item<'_>], nodes: &[NodeView], order: &mut [usize]) {
-        let whole = whole(nodes);
+    pub(super) fn sort(
+        &self,
+        config: &FairShare,
+        items: &[SchedTask<'_>],
+        nodes: &[NodeView],
+        order: &mut [usize],
+    ) {
+        let total = total_capacity(nodes);
         let mut users: BTreeMap<u32, (u128, [String; 2])> = BTreeMap::new();
         for item in items {
             let uid = item.request.uid;
-            let user = users.entry(uid).or_insert_with(|| (self.average(terms, uid), terms.keys(uid)));
-            if matches!(item.state, State::Running { .. }) {
-                user.0 += dominant(item.request, whole);
+            let user = users.entry(uid).or_insert_with(|| (self.average(config, uid), config.keys(uid)));
+            if matches!(item.state, SchedState::Running { .. }) {
+                user.0 += dominant_share(item.request, total);
             }
         }
-        let mut turns = vec![0; items.len()];
+        let mut ranks = vec![0; items.len()];
         // Sort by user and then by group. The sort is stable, so groups take precedence and the order within
         // each group is preserved.
         for level in [0, 1] {
@@ -115,20 +125,20 @@ impl Usage {
             for &at in &*order {
                 let key = &*users[&items[at].request.uid].1[level];
                 let used = used.entry(key).or_default();
-                turns[at] = (*used << 16) / terms.shares_of(key);
-                *used += dominant(items[at].request, whole);
+                ranks[at] = (*used << 16) / config.shares_of(key);
+                *used += dominant_share(items[at].request, total);
             }
-            order.sort_by_key(|&at| turns[at]);
+            order.sort_by_key(|&at| ranks[at]);
         }
     }
 }
 
-fn whole(nodes: &[NodeView]) -> Amount {
-    nodes.iter().fold(Amount::default(), |sum, node| sum + node.capacity.amount())
+fn total_capacity(nodes: &[NodeView]) -> ResourceVector {
+    nodes.iter().fold(ResourceVector::default(), |sum, node| sum + node.capacity.amount())
 }
 
 /// Returns the task's dominant share: its largest fraction of any of the cluster's resources.
-fn dominant(request: &Request, whole: Amount) -> u128 {
-    let parts: Vec<_> = request.need.amount().parts(whole, WHOLE).into();
+fn dominant_share(request: &SchedRequest, total: ResourceVector) -> u128 {
+    let parts: Vec<_> = request.need.amount().fractions_of(total, FULL_CLUSTER).into();
     parts.into_iter().max().and_then(|part| u128::try_from(part).ok()).unwrap_or(0)
 }

@@ -4,16 +4,16 @@ use alloc::collections::BinaryHeap;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
-use super::resources::Amount;
+use super::resources::ResourceVector;
 
 /// A simulation of the nodes' free resources over time.
 #[derive(Debug, Clone)]
 pub(super) struct Forecast {
     pub(super) now_ms: u64,
     /// The free resources of each node at the simulated time `now_ms`.
-    pub(super) free: Vec<Amount>,
+    pub(super) free: Vec<ResourceVector>,
     /// Expected task completions as `(time, node, resources released)`, earliest first.
-    pub(super) ends: BinaryHeap<Reverse<(u64, usize, Amount)>>,
+    pub(super) ends: BinaryHeap<Reverse<(u64, usize, ResourceVector)>>,
 }
 
 impl Forecast {
@@ -21,11 +21,11 @@ impl Forecast {
     /// task never starts before tasks that were simulated earlier.
     pub(super) fn start(
         &mut self,
-        need: Amount,
+        need: ResourceVector,
         takes_ms: Option<u64>,
-        may: impl Fn(usize) -> bool,
+        is_eligible: impl Fn(usize) -> bool,
     ) -> Option<u64> {
-        let mut found = (0..self.free.len()).find(|&node| need.fits(&self.free[node]) && may(node));
+        let mut found = (0..self.free.len()).find(|&node| need.fits(&self.free[node]) && is_eligible(node));
         let node = loop {
             if let Some(node) = found {
                 break node;
@@ -33,7 +33,7 @@ impl Forecast {
             let Reverse((at_ms, node, amount)) = self.ends.pop()?;
             self.now_ms = self.now_ms.max(at_ms);
             self.free[node] += amount;
-            found = Some(node).filter(|&node| need.fits(&self.free[node]) && may(node));
+            found = Some(node).filter(|&node| need.fits(&self.free[node]) && is_eligible(node));
         };
         self.free[node] -= need;
         if let Some(takes_ms) = takes_ms {

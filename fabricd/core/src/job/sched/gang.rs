@@ -5,29 +5,29 @@ use alloc::vec::Vec;
 
 use kos_types::JobId;
 
-use super::accounts::Accounts;
-use super::policy::{Order, Policy};
-use super::view::{Item, NodeView, Request, State};
+use super::accounts::QuotaAccounts;
+use super::policy::{QueueOrder, SchedulingPolicy};
+use super::view::{NodeView, SchedRequest, SchedState, SchedTask};
 
 /// For each gang: the item indexes of its queued tasks, and whether any of its tasks are already on nodes.
 pub(super) type Gangs = BTreeMap<JobId, (Vec<usize>, bool)>;
 
-pub(super) fn is_gang(policy: &Policy, item: &Item<'_>) -> bool {
-    item.request.gang || policy.order == Order::Gang
+pub(super) fn is_gang(policy: &SchedulingPolicy, item: &SchedTask<'_>) -> bool {
+    item.request.gang || policy.order == QueueOrder::Gang
 }
 
 pub(super) fn gangs(
-    policy: &Policy,
-    items: &[Item<'_>],
+    policy: &SchedulingPolicy,
+    items: &[SchedTask<'_>],
     nodes: &[NodeView],
-    accounts: &Accounts<'_>,
+    accounts: &QuotaAccounts<'_>,
 ) -> Gangs {
     let mut gangs = Gangs::new();
     for (at, item) in (0..).zip(items).filter(|(_, item)| is_gang(policy, item)) {
         let (waiting, begun) = gangs.entry(item.request.job).or_default();
         match item.state {
-            State::Queued => waiting.push(at),
-            State::Running { .. } | State::Frozen { .. } => *begun = true,
+            SchedState::Queued => waiting.push(at),
+            SchedState::Running { .. } | SchedState::Frozen { .. } => *begun = true,
         }
     }
     // A job that is a gang only because of the policy is scheduled task by task if it exceeds the cluster's
@@ -36,7 +36,8 @@ pub(super) fn gangs(
         [] | [_] => true,
         [first, ..] => {
             let request = items[*first].request;
-            request.gang || fits(request, waiting.len(), nodes) && accounts.could_hold(request, waiting.len())
+            request.gang
+                || fits(request, waiting.len(), nodes) && accounts.could_ever_allow(request, waiting.len())
         }
     };
     gangs.retain(|_, (waiting, _)| stays(waiting));
@@ -44,21 +45,21 @@ pub(super) fn gangs(
 }
 
 /// Returns true if `nodes` could run `tasks` tasks at once when idle.
-pub(super) fn fits(request: &Request, tasks: usize, nodes: &[NodeView]) -> bool {
+pub(super) fn fits(request: &SchedRequest, tasks: usize, nodes: &[NodeView]) -> bool {
     let need = request.need.amount();
     nodes.iter().map(|node| need.times_in(&node.capacity.amount())).sum::<usize>() >= tasks
 }
 
 /// Returns the smallest number of nodes across which a job can be split, or `None` if one node is enough or
 /// no split fits. `of(n)` gives the request of each part in an `n`-way split.
-pub fn least_nodes(of: impl Fn(u32) -> Option<Request>, nodes: &[NodeView]) -> Option<u32> {
+pub fn min_node_count(of: impl Fn(u32) -> Option<SchedRequest>, nodes: &[NodeView]) -> Option<u32> {
     (1..)
         .zip(nodes)
         .map(|(count, _)| count)
         .find(|&count| {
             let Some(request) = of(count) else { return false };
             let could = |node: &&NodeView| {
-                let has_labels = request.wishes.labels.iter().all(|label| node.labels.contains(label));
+                let has_labels = request.constraints.labels.iter().all(|label| node.labels.contains(label));
                 !node.draining && has_labels && request.need.amount().fits(&node.capacity.amount())
             };
             nodes.iter().filter(could).count() >= count as usize
@@ -68,7 +69,7 @@ pub fn least_nodes(of: impl Fn(u32) -> Option<Request>, nodes: &[NodeView]) -> O
 
 /// Returns whether a waiting gang may currently reserve nodes, and the time at which that changes. So that it
 /// cannot block the cluster forever, a gang alternates between reserving and yielding, for one timeout each.
-pub(super) fn holds(policy: &Policy, item: &Item<'_>, now_ms: u64) -> (bool, u64) {
+pub(super) fn reservation_phase(policy: &SchedulingPolicy, item: &SchedTask<'_>, now_ms: u64) -> (bool, u64) {
     let timeout_ms = policy.gang_timeout_ms.max(1);
     let turns = now_ms.saturating_sub(item.request.submitted_ms) / timeout_ms;
     (

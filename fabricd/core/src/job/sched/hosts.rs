@@ -12,7 +12,7 @@ const HOST: &str = "host=";
 
 /// Adds the label `node=HOST` to each node, unless several nodes share the host name or a node already has
 /// that label.
-pub fn name_by_host(nodes: &mut [NodeView]) {
+pub fn add_host_aliases(nodes: &mut [NodeView]) {
     let hosts: Vec<Option<String>> = nodes.iter().map(|node| host(node).map(String::from)).collect();
     for (at, host) in hosts.iter().enumerate() {
         let Some(own) = host else { continue };
@@ -30,7 +30,7 @@ fn host(node: &NodeView) -> Option<&str> {
 
 /// Returns the nodes whose host name matches a `node=HOST` label. Used to explain that the label is
 /// ambiguous.
-pub(super) fn meant<'a>(label: &str, nodes: &'a [NodeView]) -> Vec<&'a str> {
-    let Some(said) = label.strip_prefix(NODE) else { return Vec::new() };
-    nodes.iter().filter(|node| host(node) == Some(said)).map(|node| node.name.as_str()).collect()
+pub(super) fn nodes_on_host<'a>(label: &str, nodes: &'a [NodeView]) -> Vec<&'a str> {
+    let Some(name) = label.strip_prefix(NODE) else { return Vec::new() };
+    nodes.iter().filter(|node| host(node) == Some(name)).map(|node| node.name.as_str()).collect()
 }

@@ -7,14 +7,14 @@ use alloc::string::String;
 
 use kos_types::JobId;
 
-use super::fair::Usage;
-use super::mlfq::Seat;
-use super::policy::{Order, Policy};
-use super::view::{Act, Decision, Item, NodeView};
+use super::fair::FairShareUsage;
+use super::mlfq::TaskHistory;
+use super::policy::{QueueOrder, SchedulingPolicy};
+use super::view::{Decision, NodeView, SchedAction, SchedTask};
 
 /// A job's wait for a node that has cached its input, during which it declines other free nodes.
 #[derive(Debug, Clone)]
-pub(super) struct Wait {
+pub(super) struct LocalityWait {
     /// The time at which the first of the job's tasks started waiting.
     pub(super) since_ms: u64,
     pub(super) until_ms: u64,
@@ -29,20 +29,20 @@ const LEARNED_MAX: usize = 4096;
 /// The scheduler's state between rounds: queue levels, fair-share usage, run-time estimates and locality
 /// waits.
 #[derive(Debug, Clone, Default)]
-pub struct Memory {
+pub struct SchedulerMemory {
     /// The time of the last round.
     pub(super) last_ms: u64,
-    pub(super) seats: BTreeMap<(JobId, u32), Seat>,
+    pub(super) task_history: BTreeMap<(JobId, u32), TaskHistory>,
     pub(super) boosted_ms: u64,
-    pub(super) usage: Usage,
+    pub(super) usage: FairShareUsage,
     learned: BTreeMap<String, u64>,
     /// The jobs that are waiting for a node that has cached their input.
-    pub(super) waits: BTreeMap<JobId, Wait>,
+    pub(super) waits: BTreeMap<JobId, LocalityWait>,
     /// The measured transfer rate between nodes, in bytes per millisecond.
-    pub(super) copied: Option<u64>,
+    pub(super) transfer_rate: Option<u64>,
 }
 
-impl Memory {
+impl SchedulerMemory {
     /// Updates a workload's average run time with a task that exited on its own after `ran_ms`.
     pub fn learn(&mut self, workload: &str, ran_ms: u64) {
         if let Some(known) = self.learned.get_mut(workload) {
@@ -67,40 +67,41 @@ impl Memory {
     }
 
     /// Charges the time since the last round to fair-share usage or to time slices, depending on the policy.
-    pub(super) fn account(&mut self, policy: &Policy, now_ms: u64, items: &[Item<'_>]) {
+    pub(super) fn account(&mut self, policy: &SchedulingPolicy, now_ms: u64, items: &[SchedTask<'_>]) {
         match &policy.order {
-            Order::Fair(terms) => self.usage.account(terms, self.last_ms, now_ms),
-            Order::Mlfq(terms) => self.sit(terms, now_ms, items),
-            Order::Fifo | Order::Gang | Order::Priority(_) => {}
+            QueueOrder::Fair(config) => self.usage.account(config, self.last_ms, now_ms),
+            QueueOrder::Mlfq(config) => self.update_levels(config, now_ms, items),
+            QueueOrder::Fifo | QueueOrder::Gang | QueueOrder::Priority(_) => {}
         }
     }
 
     /// Returns how often a task has been preempted and requeued.
-    pub(super) fn requeued(&self, item: &Item<'_>) -> u32 {
-        self.seats.get(&item.id()).map_or(0, |seat| seat.requeued)
+    pub(super) fn requeued(&self, item: &SchedTask<'_>) -> u32 {
+        self.task_history.get(&item.id()).map_or(0, |history| history.requeued)
     }
 
     /// Records the outcome of a round, and forgets tasks that no longer exist. `runs[i]` is true if item `i`
     /// runs after this round.
-    pub(super) fn note(
+    pub(super) fn record_round(
         &mut self,
         now_ms: u64,
-        items: &[Item<'_>],
+        items: &[SchedTask<'_>],
         nodes: &[NodeView],
         decisions: &[Decision],
         runs: &[bool],
     ) {
-        self.usage.note(items.iter().zip(runs).filter(|(_, runs)| **runs).map(|(item, _)| item), nodes);
-        for decision in decisions.iter().filter(|decision| decision.act == Act::Requeue) {
-            self.seats.entry(items[decision.item].id()).or_default().requeued += 1;
+        self.usage
+            .set_running(items.iter().zip(runs).filter(|(_, runs)| **runs).map(|(item, _)| item), nodes);
+        for decision in decisions.iter().filter(|decision| decision.action == SchedAction::Requeue) {
+            self.task_history.entry(items[decision.item].id()).or_default().requeued += 1;
         }
-        if !self.seats.is_empty() {
+        if !self.task_history.is_empty() {
             for item in items {
-                if let Some(seat) = self.seats.get_mut(&item.id()) {
-                    seat.seen_ms = now_ms;
+                if let Some(history) = self.task_history.get_mut(&item.id()) {
+                    history.seen_ms = now_ms;
                 }
             }
-            self.seats.retain(|_, seat| seat.seen_ms == now_ms);
+            self.task_history.retain(|_, history| history.seen_ms == now_ms);
         }
         self.last_ms = now_ms;
     }

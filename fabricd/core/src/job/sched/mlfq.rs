@@ -3,8 +3,8 @@
 //! Higher levels run first. A task that uses up its time slice (quantum) moves to the back of the next lower
 //! level, and a periodic boost returns all tasks to the top. With one level this is round-robin.
 
-use super::memory::Memory;
-use super::view::{Item, State};
+use super::memory::SchedulerMemory;
+use super::view::{SchedState, SchedTask};
 
 /// The settings of the multi-level feedback queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ impl Mlfq {
 
 /// A task's scheduling history: its queue level and how often it was preempted.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Seat {
+pub(super) struct TaskHistory {
     level: u32,
     /// The task's run time at this level, accumulated across preemptions.
     used_ms: u64,
@@ -40,44 +40,44 @@ pub(super) struct Seat {
     pub(super) seen_ms: u64,
 }
 
-impl Memory {
-    pub(super) fn sit(&mut self, terms: &Mlfq, now_ms: u64, items: &[Item<'_>]) {
-        let boosts = terms.boost_ms > 0 && now_ms.saturating_sub(self.boosted_ms) >= terms.boost_ms;
+impl SchedulerMemory {
+    pub(super) fn update_levels(&mut self, config: &Mlfq, now_ms: u64, items: &[SchedTask<'_>]) {
+        let boosts = config.boost_ms > 0 && now_ms.saturating_sub(self.boosted_ms) >= config.boost_ms;
         if boosts {
             self.boosted_ms = now_ms;
         }
         for item in items {
-            let new = Seat { joined_ms: item.request.submitted_ms, ..Seat::default() };
-            let seat = self.seats.entry(item.id()).or_insert(new);
-            seat.used_ms += item.ran_since(self.last_ms, now_ms);
-            seat.spent = seat.used_ms >= terms.quantum_at(seat.level);
-            if seat.spent {
-                seat.level = (seat.level + 1).min(terms.levels - 1);
-                (seat.used_ms, seat.joined_ms) = (0, now_ms);
+            let new = TaskHistory { joined_ms: item.request.submitted_ms, ..TaskHistory::default() };
+            let history = self.task_history.entry(item.id()).or_insert(new);
+            history.used_ms += item.ran_since(self.last_ms, now_ms);
+            history.spent = history.used_ms >= config.quantum_at(history.level);
+            if history.spent {
+                history.level = (history.level + 1).min(config.levels - 1);
+                (history.used_ms, history.joined_ms) = (0, now_ms);
             }
             let may_rise =
-                terms.aging_ms > 0 && seat.level > 0 && !matches!(item.state, State::Running { .. });
-            if may_rise && now_ms.saturating_sub(seat.joined_ms) >= terms.aging_ms {
-                seat.level -= 1;
-                (seat.used_ms, seat.joined_ms) = (0, now_ms);
+                config.aging_ms > 0 && history.level > 0 && !matches!(item.state, SchedState::Running { .. });
+            if may_rise && now_ms.saturating_sub(history.joined_ms) >= config.aging_ms {
+                history.level -= 1;
+                (history.used_ms, history.joined_ms) = (0, now_ms);
             }
             if boosts {
-                (seat.level, seat.used_ms) = (0, 0);
+                (history.level, history.used_ms) = (0, 0);
             }
         }
     }
 
     /// Returns a task's sort key; lower keys run first. Within a level, running tasks with quantum left
     /// precede the queue.
-    pub(super) fn turn(&self, item: &Item<'_>) -> (u64, u64) {
-        let seat = self.seats.get(&item.id()).copied().unwrap_or_default();
-        let runs = matches!(item.state, State::Running { .. }) && !seat.spent;
-        (u64::from(seat.level), if runs { 0 } else { 1 + seat.joined_ms })
+    pub(super) fn mlfq_rank(&self, item: &SchedTask<'_>) -> (u64, u64) {
+        let history = self.task_history.get(&item.id()).copied().unwrap_or_default();
+        let runs = matches!(item.state, SchedState::Running { .. }) && !history.spent;
+        (u64::from(history.level), if runs { 0 } else { 1 + history.joined_ms })
     }
 
     /// Returns the time at which a task's quantum expires if the task runs from `now_ms` on.
-    pub(super) fn quantum_ends(&self, terms: &Mlfq, now_ms: u64, item: &Item<'_>) -> u64 {
-        let seat = self.seats.get(&item.id()).copied().unwrap_or_default();
-        now_ms.saturating_add(terms.quantum_at(seat.level).saturating_sub(seat.used_ms).max(1))
+    pub(super) fn quantum_ends(&self, config: &Mlfq, now_ms: u64, item: &SchedTask<'_>) -> u64 {
+        let history = self.task_history.get(&item.id()).copied().unwrap_or_default();
+        now_ms.saturating_add(config.quantum_at(history.level).saturating_sub(history.used_ms).max(1))
     }
 }

@@ -2,24 +2,26 @@
 //! task is waiting.
 //!
 //! Each *round* computes its decisions from the current tasks and nodes. The scheduler performs no I/O and
-//! reads no clock, and the state that it keeps between rounds (`Memory`) is safe to lose.
+//! reads no clock, and the state that it keeps between rounds (`SchedulerMemory`) is safe to lose.
 //!
-//! `view` defines the input and output. `order` sorts the tasks according to the `policy`, and `walk` then
-//! assigns cores, memory and GPUs in that order. It uses `place` to choose nodes, `accounts` to enforce
-//! quotas, `data` for data locality, and `backfill` to keep large tasks from starving. `sim` runs the
+//! `view` defines the input and output. `order` sorts the tasks according to the `policy`, and `pass` then
+//! assigns cores, memory and GPUs in that order. It uses `placement` to choose nodes, `accounts` to enforce
+//! quotas, `locality` for data locality, and `backfill` to keep large tasks from starving. `sim` runs the
 //! scheduler on a simulated cluster.
 
 mod accounts;
 mod backfill;
-mod data;
+mod explain;
 mod fair;
 mod forecast;
 mod gang;
 mod hosts;
+mod locality;
 mod memory;
 mod mlfq;
 mod order;
-mod place;
+mod pass;
+mod placement;
 mod policy;
 mod priority;
 mod reserve;
@@ -27,61 +29,67 @@ mod resources;
 pub mod sim;
 mod swap;
 mod view;
-mod walk;
-mod why;
 
 use alloc::vec::Vec;
 
-use data::Data;
+use locality::LocalityState;
 
-pub use data::DataOf;
-pub use fair::Fair;
-pub use gang::least_nodes;
-pub use hosts::name_by_host;
-pub use memory::Memory;
+pub use explain::{estimated_remaining_ms, format_estimate, is_unschedulable, reasons, why};
+pub use fair::FairShare;
+pub use gang::min_node_count;
+pub use hosts::add_host_aliases;
+pub use locality::LocalityLookup;
+pub use memory::SchedulerMemory;
 pub use mlfq::Mlfq;
-pub use place::Placement;
-pub use policy::{Order, Policy};
-pub use priority::Priority;
-pub use reserve::Reservation;
+pub use placement::PlacementStrategy;
+pub use policy::{QueueOrder, SchedulingPolicy};
+pub use priority::PriorityConfig;
+pub use reserve::CpuReservation;
 pub(crate) use reserve::{NEEDS_END, NEEDS_RESOURCES};
 pub use resources::Resources;
-pub use view::{Act, Decision, Held, Item, NodeView, Preempt, Request, Round, State, Wishes};
-pub use why::{is_nowhere, left_ms, reasons, span, why};
+pub use view::{
+    CachedInput, Decision, NodeView, PlacementConstraints, Preempt, Round, SchedAction, SchedRequest,
+    SchedState, SchedTask,
+};
 
-pub use crate::site::{Owner, PRESETS, Preset, Quotas, USER, with_numbers};
+pub use crate::quotas::{
+    DEFAULT_JOB_TYPE, DEFAULT_QUOTAS, MemoryPreset, QuotaOwner, Quotas, with_numeric_ids,
+};
 
 /// Runs one scheduling round, ignoring data locality. A round is due when a task is submitted or finishes,
 /// when a node joins or leaves, and at the time that the previous round requested.
 pub fn round(
-    policy: &Policy,
-    memory: &mut Memory,
+    policy: &SchedulingPolicy,
+    memory: &mut SchedulerMemory,
     now_ms: u64,
-    items: &[Item<'_>],
+    items: &[SchedTask<'_>],
     nodes: &[NodeView],
 ) -> Round {
-    round_near(policy, memory, now_ms, items, nodes, &|_| Vec::new())
+    round_with_locality(policy, memory, now_ms, items, nodes, &|_| Vec::new())
 }
 
 /// Like `round`, but prefers the nodes that have cached a job's input, as reported by `data`.
-pub fn round_near(
-    policy: &Policy,
-    memory: &mut Memory,
+pub fn round_with_locality(
+    policy: &SchedulingPolicy,
+    memory: &mut SchedulerMemory,
     now_ms: u64,
-    items: &[Item<'_>],
+    items: &[SchedTask<'_>],
     nodes: &[NodeView],
-    data: &DataOf<'_>,
+    data: &LocalityLookup<'_>,
 ) -> Round {
     memory.account(policy, now_ms, items);
     let order = order::order(policy, memory, now_ms, items, nodes);
-    let (decisions, waits) = walk::walk(policy, now_ms, items, nodes, &order, Data::new(data, memory));
-    let mut runs: Vec<_> = items.iter().map(|item| matches!(item.state, State::Running { .. })).collect();
+    let (decisions, waits) =
+        pass::run_pass(policy, now_ms, items, nodes, &order, LocalityState::new(data, memory));
+    let mut runs: Vec<_> =
+        items.iter().map(|item| matches!(item.state, SchedState::Running { .. })).collect();
     for decision in &decisions {
-        runs[decision.item] = matches!(decision.act, Act::Start { .. } | Act::Thaw);
+        runs[decision.item] = matches!(decision.action, SchedAction::Start { .. } | SchedAction::Thaw);
     }
-    memory.note(now_ms, items, nodes, &decisions, &runs);
+    memory.record_round(now_ms, items, nodes, &decisions, &runs);
     let waits_end_ms = waits.iter().map(|(_, wait)| wait.until_ms).min();
-    memory.note_waits(now_ms, items, waits);
-    let again_ms = order::again(policy, memory, now_ms, items, &runs).into_iter().chain(waits_end_ms).min();
-    Round { decisions, again_ms }
+    memory.record_waits(now_ms, items, waits);
+    let again_ms =
+        order::next_round_ms(policy, memory, now_ms, items, &runs).into_iter().chain(waits_end_ms).min();
+    Round { decisions, next_round_ms: again_ms }
 }

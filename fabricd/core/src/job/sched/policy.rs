@@ -11,52 +11,52 @@ use core::fmt;
 use kos_types::{Result, quoted};
 use toml::de::{DeTable, DeValue};
 
-use super::fair::Fair;
+use super::fair::FairShare;
 use super::mlfq::Mlfq;
-use super::place::Placement;
-use super::priority::Priority;
-use super::reserve::Reservation;
-use crate::site::Quotas;
-use crate::site::value::{Millis, Said, millis, number, refused, string, yes};
+use super::placement::PlacementStrategy;
+use super::priority::PriorityConfig;
+use super::reserve::CpuReservation;
+use crate::quotas::Quotas;
+use crate::quotas::value::{Millis, ParseResult, boolean, error_at, millis, number, string};
 
 /// How tasks are ordered and placed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Policy {
+pub struct SchedulingPolicy {
     /// The algorithm that orders and preempts tasks.
-    pub order: Order,
+    pub order: QueueOrder,
     /// The strategy for choosing a task's node.
-    pub placement: Placement,
+    pub placement: PlacementStrategy,
     /// True if short tasks may overtake the first task that does not fit, provided that they finish before it
     /// could start.
     pub backfill: bool,
     /// How long a waiting gang may reserve nodes before it lets other tasks use them.
     pub gang_timeout_ms: u64,
     /// Cores reserved for particular users.
-    pub reservations: Vec<Reservation>,
+    pub reservations: Vec<CpuReservation>,
     /// Limits on concurrent resource use. They come from a separate file, not from the policy's text.
     pub quotas: Arc<Quotas>,
 }
 
 /// The algorithm that orders and preempts tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Order {
+pub enum QueueOrder {
     /// First come, first served.
     Fifo,
     /// First come, first served, with all tasks of each job starting together.
     Gang,
     /// Tasks with a higher priority run first.
-    Priority(Priority),
+    Priority(PriorityConfig),
     /// Multi-level feedback queues: tasks that have run long go last. With one level this is round-robin.
     Mlfq(Mlfq),
     /// Users with the lowest usage relative to their shares go first.
-    Fair(Fair),
+    Fair(FairShare),
 }
 
-impl Default for Policy {
+impl Default for SchedulingPolicy {
     fn default() -> Self {
         Self {
-            order: Order::Fifo,
-            placement: Placement::Spread,
+            order: QueueOrder::Fifo,
+            placement: PlacementStrategy::Spread,
             backfill: true,
             gang_timeout_ms: 300_000,
             reservations: Vec::new(),
@@ -69,16 +69,16 @@ const ORDERS: &str = "fifo, round-robin, priority, mlfq, fair, gang";
 const KEYS: &str = "policy, placement, backfill, gang_timeout, reservation; for round-robin quantum; for mlfq levels, \
      quantum, boost, aging; for priority preemptive, aging; for fair half_life, shares";
 
-impl Order {
+impl QueueOrder {
     /// Returns the ordering called `name`, with its default settings.
-    fn named(name: &str) -> Said<Self> {
+    fn named(name: &str) -> ParseResult<Self> {
         Ok(match name {
             "fifo" => Self::Fifo,
             "gang" => Self::Gang,
             "round-robin" => Self::Mlfq(Mlfq { levels: 1, quantum_ms: 1000, boost_ms: 0, aging_ms: 0 }),
             "mlfq" => Self::Mlfq(Mlfq { levels: 3, quantum_ms: 1000, boost_ms: 60_000, aging_ms: 0 }),
-            "priority" => Self::Priority(Priority { preemptive: true, aging_ms: 0 }),
-            "fair" => Self::Fair(Fair { half_life_ms: 3_600_000, shares: BTreeMap::new() }),
+            "priority" => Self::Priority(PriorityConfig { preemptive: true, aging_ms: 0 }),
+            "fair" => Self::Fair(FairShare { half_life_ms: 3_600_000, shares: BTreeMap::new() }),
             _ => return Err(format!("unknown policy {name:?}; use one of {ORDERS}")),
         })
     }
@@ -95,19 +95,19 @@ impl Order {
     }
 }
 
-impl Policy {
+impl SchedulingPolicy {
     /// Parses a policy from TOML. Empty text gives the default policy.
     ///
     /// # Errors
     /// `Invalid`, with the line number and the problem.
     pub fn parse(text: &str) -> Result<Self> {
-        let refused = |at: usize, why: &str| refused(text, at, why);
+        let refused = |at: usize, why: &str| error_at(text, at, why);
         let table =
             DeTable::parse(text).map_err(|e| refused(e.span().map_or(0, |span| span.start), e.message()))?;
         let mut policy = Self::default();
         // Parse `policy` first, because it determines which other keys are valid.
         if let Some(value) = table.get_ref().get("policy") {
-            let order = string("policy", value.get_ref()).and_then(Order::named);
+            let order = string("policy", value.get_ref()).and_then(QueueOrder::named);
             policy.order = order.map_err(|why| refused(value.span().start, &why))?;
         }
         for (key, value) in table.get_ref() {
@@ -118,41 +118,43 @@ impl Policy {
     }
 }
 
-fn set(policy: &mut Policy, key: &str, value: &DeValue<'_>) -> Said<()> {
+fn set(policy: &mut SchedulingPolicy, key: &str, value: &DeValue<'_>) -> ParseResult<()> {
     match (key, &mut policy.order) {
         ("policy", _) => {}
         ("placement", _) => {
             policy.placement = match string(key, value)? {
-                "spread" => Placement::Spread,
-                "pack" => Placement::Pack,
-                "best-fit" => Placement::BestFit,
+                "spread" => PlacementStrategy::Spread,
+                "pack" => PlacementStrategy::Pack,
+                "best-fit" => PlacementStrategy::BestFit,
                 other => {
                     return Err(format!("unknown placement {other:?}; use one of spread, pack, best-fit"));
                 }
             }
         }
-        ("backfill", _) => policy.backfill = yes(key, value)?,
+        ("backfill", _) => policy.backfill = boolean(key, value)?,
         ("gang_timeout", _) => policy.gang_timeout_ms = millis(key, value, 1)?,
         ("reservation", _) => {
             let tables =
                 value.as_array().ok_or("reservation: start each reservation with a [[reservation]] line")?;
-            let tables = tables.iter().map(|value| Reservation::read(value.get_ref()));
-            policy.reservations = tables.collect::<Said<_>>()?;
+            let tables = tables.iter().map(|value| CpuReservation::parse(value.get_ref()));
+            policy.reservations = tables.collect::<ParseResult<_>>()?;
         }
         // Require at least 10 ms, because each switch signals all processes of two tasks.
-        ("quantum", Order::Mlfq(terms)) => terms.quantum_ms = millis(key, value, 10)?,
-        ("levels", Order::Mlfq(terms)) if terms.levels > 1 => terms.levels = number(key, value, 2..=16)?,
-        ("boost", Order::Mlfq(terms)) if terms.levels > 1 => terms.boost_ms = millis(key, value, 0)?,
-        ("aging", Order::Mlfq(terms)) if terms.levels > 1 => terms.aging_ms = millis(key, value, 0)?,
-        ("aging", Order::Priority(terms)) => terms.aging_ms = millis(key, value, 0)?,
-        ("preemptive", Order::Priority(terms)) => terms.preemptive = yes(key, value)?,
-        ("half_life", Order::Fair(terms)) => terms.half_life_ms = millis(key, value, 0)?,
-        ("shares", Order::Fair(terms)) => {
+        ("quantum", QueueOrder::Mlfq(config)) => config.quantum_ms = millis(key, value, 10)?,
+        ("levels", QueueOrder::Mlfq(config)) if config.levels > 1 => {
+            config.levels = number(key, value, 2..=16)?
+        }
+        ("boost", QueueOrder::Mlfq(config)) if config.levels > 1 => config.boost_ms = millis(key, value, 0)?,
+        ("aging", QueueOrder::Mlfq(config)) if config.levels > 1 => config.aging_ms = millis(key, value, 0)?,
+        ("aging", QueueOrder::Priority(config)) => config.aging_ms = millis(key, value, 0)?,
+        ("preemptive", QueueOrder::Priority(config)) => config.preemptive = boolean(key, value)?,
+        ("half_life", QueueOrder::Fair(config)) => config.half_life_ms = millis(key, value, 0)?,
+        ("shares", QueueOrder::Fair(config)) => {
             let table =
                 value.as_table().ok_or("shares: expected a table that starts with a [shares] line")?;
             for (key, value) in table {
                 let shares = number(key.get_ref(), value.get_ref(), 1..=1_000_000)?;
-                terms.shares.insert(key.get_ref().to_string(), shares.into());
+                config.shares.insert(key.get_ref().to_string(), shares.into());
             }
         }
         (_, order) => {
@@ -162,32 +164,32 @@ fn set(policy: &mut Policy, key: &str, value: &DeValue<'_>) -> Said<()> {
     Ok(())
 }
 
-impl fmt::Display for Policy {
+impl fmt::Display for SchedulingPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let placement = match self.placement {
-            Placement::Spread => "spread",
-            Placement::Pack => "pack",
-            Placement::BestFit => "best-fit",
+            PlacementStrategy::Spread => "spread",
+            PlacementStrategy::Pack => "pack",
+            PlacementStrategy::BestFit => "best-fit",
         };
         writeln!(f, "policy = \"{}\"", self.order.name())?;
         match &self.order {
-            Order::Fifo | Order::Gang => {}
-            Order::Priority(terms) => {
-                writeln!(f, "preemptive = {}\naging = {}", terms.preemptive, Millis(terms.aging_ms))?;
+            QueueOrder::Fifo | QueueOrder::Gang => {}
+            QueueOrder::Priority(config) => {
+                writeln!(f, "preemptive = {}\naging = {}", config.preemptive, Millis(config.aging_ms))?;
             }
-            Order::Mlfq(terms) => {
-                writeln!(f, "quantum = {}", Millis(terms.quantum_ms))?;
-                if terms.levels > 1 {
-                    let (boost, aging) = (Millis(terms.boost_ms), Millis(terms.aging_ms));
-                    writeln!(f, "levels = {}\nboost = {boost}\naging = {aging}", terms.levels)?;
+            QueueOrder::Mlfq(config) => {
+                writeln!(f, "quantum = {}", Millis(config.quantum_ms))?;
+                if config.levels > 1 {
+                    let (boost, aging) = (Millis(config.boost_ms), Millis(config.aging_ms));
+                    writeln!(f, "levels = {}\nboost = {boost}\naging = {aging}", config.levels)?;
                 }
             }
-            Order::Fair(terms) => writeln!(f, "half_life = {}", Millis(terms.half_life_ms))?,
+            QueueOrder::Fair(config) => writeln!(f, "half_life = {}", Millis(config.half_life_ms))?,
         }
         writeln!(f, "placement = \"{placement}\"\nbackfill = {}", self.backfill)?;
         writeln!(f, "gang_timeout = {}", Millis(self.gang_timeout_ms))?;
         // TOML requires tables to come after all top-level keys.
-        if let Order::Fair(Fair { shares, .. }) = &self.order
+        if let QueueOrder::Fair(FairShare { shares, .. }) = &self.order
             && !shares.is_empty()
         {
             writeln!(f, "\n[shares]")?;

@@ -1,10 +1,10 @@
 //! Priority scheduling: higher priorities run first, and equal priorities run in submission order.
 
-use super::view::Item;
+use super::view::SchedTask;
 
 /// The settings of the priority policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Priority {
+pub struct PriorityConfig {
     /// True if tasks may preempt running tasks of lower priority.
     pub preemptive: bool,
     /// The waiting time that raises a task's priority by one. 0 disables aging, so low priorities can starve.
@@ -12,13 +12,13 @@ pub struct Priority {
 }
 
 /// The highest priority.
-pub(super) const TOP: u64 = 10;
+pub(super) const PRIORITY_MAX: u64 = 10;
 
-impl Priority {
+impl PriorityConfig {
     /// Returns a task's sort key; lower keys run first. A running task keeps the priority that it gained by
     /// waiting, so that two tasks do not keep preempting each other.
-    pub(super) fn turn(&self, now_ms: u64, item: &Item<'_>) -> u64 {
+    pub(super) fn rank(&self, now_ms: u64, item: &SchedTask<'_>) -> u64 {
         let risen = item.waited_ms(now_ms).checked_div(self.aging_ms).unwrap_or(0);
-        TOP.saturating_sub(u64::from(item.request.priority).saturating_add(risen))
+        PRIORITY_MAX.saturating_sub(u64::from(item.request.priority).saturating_add(risen))
     }
 }

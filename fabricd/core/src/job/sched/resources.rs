@@ -14,62 +14,67 @@ pub struct Resources {
 }
 
 impl Resources {
-    pub(super) fn amount(self) -> Amount {
+    pub(super) fn amount(self) -> ResourceVector {
         let mem = i64::try_from(self.mem_bytes).unwrap_or(i64::MAX / 2);
-        Amount([self.cpus.into(), mem, self.gpus.into()])
+        ResourceVector([self.cpus.into(), mem, self.gpus.into()])
     }
 }
 
 /// A signed vector of `[cores, memory bytes, GPUs]`. A node's free amount is negative if its capacity has
 /// shrunk below its usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(super) struct Amount(pub(super) [i64; 3]);
+pub(super) struct ResourceVector(pub(super) [i64; 3]);
 
-impl Amount {
+impl ResourceVector {
     pub(super) fn cpus(self) -> Self {
         Self([self.0[0], 0, 0])
     }
 
     /// Returns true if this amount fits into the available one. Resources that are not needed are ignored,
     /// even if they are overcommitted.
-    pub(super) fn fits(&self, room: &Self) -> bool {
-        self.0.iter().zip(&room.0).all(|(need, room)| *need <= 0 || need <= room)
+    pub(super) fn fits(&self, available: &Self) -> bool {
+        self.0.iter().zip(&available.0).all(|(need, available)| *need <= 0 || need <= available)
     }
 
     /// Returns how many times this amount fits into the available one.
-    pub(super) fn times_in(&self, room: &Self) -> usize {
-        let times = self.0.iter().zip(&room.0).filter(|(need, _)| **need > 0).map(|(need, room)| room / need);
+    pub(super) fn times_in(&self, available: &Self) -> usize {
+        let times = self
+            .0
+            .iter()
+            .zip(&available.0)
+            .filter(|(need, _)| **need > 0)
+            .map(|(need, available)| available / need);
         times.min().and_then(|times| usize::try_from(times).ok()).unwrap_or(0)
     }
 
     /// Returns each resource as a fraction of `whole`, multiplied by `scale`.
-    pub(super) fn parts(self, whole: Self, scale: i64) -> [i128; 3] {
+    pub(super) fn fractions_of(self, whole: Self, scale: i64) -> [i128; 3] {
         let part = |at: usize| i128::from(self.0[at]) * i128::from(scale) / i128::from(whole.0[at].max(1));
         [part(0), part(1), part(2)]
     }
 }
 
-impl Add for Amount {
+impl Add for ResourceVector {
     type Output = Self;
     fn add(self, other: Self) -> Self {
         Self([self.0[0] + other.0[0], self.0[1] + other.0[1], self.0[2] + other.0[2]])
     }
 }
 
-impl Sub for Amount {
+impl Sub for ResourceVector {
     type Output = Self;
     fn sub(self, other: Self) -> Self {
         Self([self.0[0] - other.0[0], self.0[1] - other.0[1], self.0[2] - other.0[2]])
     }
 }
 
-impl AddAssign for Amount {
+impl AddAssign for ResourceVector {
     fn add_assign(&mut self, other: Self) {
         *self = *self + other;
     }
 }
 
-impl SubAssign for Amount {
+impl SubAssign for ResourceVector {
     fn sub_assign(&mut self, other: Self) {
         *self = *self - other;
     }

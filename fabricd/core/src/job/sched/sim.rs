@@ -3,11 +3,11 @@
 
 use alloc::vec::Vec;
 
-use super::memory::Memory;
-use super::policy::Policy;
+use super::memory::SchedulerMemory;
+use super::policy::SchedulingPolicy;
 use super::resources::Resources;
 use super::round;
-use super::view::{Act, Item, NodeView, Request, Round, State};
+use super::view::{NodeView, Round, SchedAction, SchedRequest, SchedState, SchedTask};
 
 /// After this many rounds with no running or future tasks, the simulation concludes that the queued tasks
 /// will never start.
@@ -15,9 +15,9 @@ const IDLE_MAX: u32 = 1000;
 
 /// A job in the simulated workload.
 #[derive(Debug, Clone)]
-pub struct Load {
+pub struct SimJob {
     /// The job's scheduling request.
-    pub request: Request,
+    pub request: SchedRequest,
     /// The number of tasks in the job.
     pub tasks: u32,
     /// The run time of each task.
@@ -26,13 +26,13 @@ pub struct Load {
 
 /// The state of a simulated task.
 #[derive(Debug, Clone)]
-pub struct Task {
+pub struct SimTask {
     /// The index of the task's job in the workload.
     pub load: usize,
     /// The task's index in its job.
     pub index: u32,
     /// Whether the task is queued, running or frozen.
-    pub state: State,
+    pub state: SchedState,
     /// The run time accumulated before the task was last started or thawed.
     pub ran_ms: u64,
     /// The time at which the task first started.
@@ -43,7 +43,7 @@ pub struct Task {
 
 /// An interval during which a task ran without interruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Span {
+pub struct RunInterval {
     /// The task's index in `Sim::tasks`.
     pub task: usize,
     /// The index of the node that ran the task.
@@ -55,21 +55,21 @@ pub struct Span {
 /// A simulated cluster that runs a workload in virtual time.
 #[derive(Debug, Clone)]
 pub struct Sim<'a> {
-    loads: &'a [Load],
+    loads: &'a [SimJob],
     /// The nodes. A failed node stays in the list with zero capacity.
     pub nodes: Vec<NodeView>,
     /// All tasks, in submission order.
-    pub tasks: Vec<Task>,
+    pub tasks: Vec<SimTask>,
     /// The indexes of the tasks that have been submitted and have not finished.
     pub active: Vec<usize>,
     arrived: usize,
     /// The current virtual time.
     pub now_ms: u64,
-    again_ms: Option<u64>,
+    next_round_ms: Option<u64>,
     /// The scheduler's state between rounds.
-    pub memory: Memory,
+    pub memory: SchedulerMemory,
     /// The log of which task ran where and when.
-    pub spans: Vec<Span>,
+    pub spans: Vec<RunInterval>,
     /// The number of preemptions so far.
     pub switches: usize,
 }
@@ -77,11 +77,11 @@ pub struct Sim<'a> {
 impl<'a> Sim<'a> {
     /// Creates a simulation at time 0, before any job is submitted.
     #[must_use]
-    pub fn new(loads: &'a [Load], nodes: Vec<NodeView>) -> Self {
-        let task = |load, index| Task {
+    pub fn new(loads: &'a [SimJob], nodes: Vec<NodeView>) -> Self {
+        let task = |load, index| SimTask {
             load,
             index,
-            state: State::Queued,
+            state: SchedState::Queued,
             ran_ms: 0,
             began_ms: None,
             ended_ms: None,
@@ -98,18 +98,19 @@ impl<'a> Sim<'a> {
             active: Vec::new(),
             arrived: 0,
             now_ms: 0,
-            again_ms: None,
-            memory: Memory::default(),
+            next_round_ms: None,
+            memory: SchedulerMemory::default(),
             spans: Vec::new(),
             switches: 0,
         }
     }
 
     /// Runs the workload to completion. Returns false if some task can never start.
-    pub fn run(&mut self, policy: &Policy) -> bool {
-        let mut decide = |memory: &mut Memory, now_ms, items: &[Item<'_>], nodes: &[NodeView]| {
-            round(policy, memory, now_ms, items, nodes)
-        };
+    pub fn run(&mut self, policy: &SchedulingPolicy) -> bool {
+        let mut decide =
+            |memory: &mut SchedulerMemory, now_ms, items: &[SchedTask<'_>], nodes: &[NodeView]| {
+                round(policy, memory, now_ms, items, nodes)
+            };
         let mut idle = 0;
         while idle < IDLE_MAX && self.step(u64::MAX, &mut decide) {
             let runs = self.active.iter().any(|&task| self.end_ms(task).is_some());
@@ -118,17 +119,17 @@ impl<'a> Sim<'a> {
         self.active.is_empty()
     }
 
-    fn load(&self, task: usize) -> &'a Load {
+    fn load(&self, task: usize) -> &'a SimJob {
         &self.loads[self.tasks[task].load]
     }
 
     /// Returns the time at which a task will finish, or `None` if it is not running.
     fn end_ms(&self, task: usize) -> Option<u64> {
         match self.tasks[task].state {
-            State::Running { since_ms, .. } => {
+            SchedState::Running { since_ms, .. } => {
                 Some(since_ms + self.load(task).run_ms - self.tasks[task].ran_ms)
             }
-            State::Queued | State::Frozen { .. } => None,
+            SchedState::Queued | SchedState::Frozen { .. } => None,
         }
     }
 
@@ -137,20 +138,20 @@ impl<'a> Sim<'a> {
     pub fn step(
         &mut self,
         until_ms: u64,
-        decide: &mut impl FnMut(&mut Memory, u64, &[Item<'_>], &[NodeView]) -> Round,
+        decide: &mut impl FnMut(&mut SchedulerMemory, u64, &[SchedTask<'_>], &[NodeView]) -> Round,
     ) -> bool {
         let arrival = self.tasks.get(self.arrived).map(|task| self.loads[task.load].request.submitted_ms);
         let ends = self.active.iter().filter_map(|&task| self.end_ms(task));
-        let next = ends.chain(arrival).chain(self.again_ms).min().filter(|next| *next <= until_ms);
+        let next = ends.chain(arrival).chain(self.next_round_ms).min().filter(|next| *next <= until_ms);
         let Some(next) = next else { return false };
         self.now_ms = self.now_ms.max(next);
-        let due = |task: &Task| self.loads[task.load].request.submitted_ms <= self.now_ms;
+        let due = |task: &SimTask| self.loads[task.load].request.submitted_ms <= self.now_ms;
         let arrived = self.arrived + self.tasks[self.arrived..].iter().take_while(|task| due(task)).count();
         self.active.extend(self.arrived..arrived);
         self.arrived = arrived;
         for task in self.active.clone() {
             if self.end_ms(task).is_some_and(|end| end <= self.now_ms) {
-                self.stop(task, State::Queued);
+                self.stop(task, SchedState::Queued);
                 self.tasks[task].ended_ms = Some(self.now_ms);
                 let load = self.load(task);
                 self.memory.learn(&load.request.workload, load.run_ms);
@@ -158,73 +159,74 @@ impl<'a> Sim<'a> {
         }
         self.active.retain(|&task| self.tasks[task].ended_ms.is_none());
         let item = |&task: &usize| {
-            let Task { index, state, ran_ms, .. } = self.tasks[task];
-            Item { request: &self.load(task).request, index, state, ran_ms }
+            let SimTask { index, state, ran_ms, .. } = self.tasks[task];
+            SchedTask { request: &self.load(task).request, index, state, ran_ms }
         };
         let items: Vec<_> = self.active.iter().map(item).collect();
         let round = decide(&mut self.memory, self.now_ms, &items, &self.nodes);
-        self.again_ms = round.again_ms;
+        self.next_round_ms = round.next_round_ms;
         for decision in round.decisions {
-            self.act(self.active[decision.item], decision.act);
+            self.act(self.active[decision.item], decision.action);
         }
         true
     }
 
-    fn act(&mut self, task: usize, act: Act) {
+    fn act(&mut self, task: usize, act: SchedAction) {
         let now_ms = self.now_ms;
         match (act, self.tasks[task].state) {
-            (Act::Start { node }, State::Queued) | (Act::Thaw, State::Frozen { node }) => {
-                self.tasks[task].state = State::Running { node, since_ms: now_ms };
+            (SchedAction::Start { node }, SchedState::Queued)
+            | (SchedAction::Thaw, SchedState::Frozen { node }) => {
+                self.tasks[task].state = SchedState::Running { node, since_ms: now_ms };
                 self.tasks[task].began_ms.get_or_insert(now_ms);
             }
-            (Act::Freeze, State::Running { node, .. }) => {
-                self.stop(task, State::Frozen { node });
+            (SchedAction::Freeze, SchedState::Running { node, .. }) => {
+                self.stop(task, SchedState::Frozen { node });
                 self.switches += 1;
             }
-            (Act::Requeue, State::Running { .. } | State::Frozen { .. }) => {
-                self.stop(task, State::Queued);
+            (SchedAction::Requeue, SchedState::Running { .. } | SchedState::Frozen { .. }) => {
+                self.stop(task, SchedState::Queued);
                 self.tasks[task].ran_ms = 0;
                 self.switches += 1;
                 // The exit of a requeued task triggers another round.
-                self.again_ms = Some(now_ms);
+                self.next_round_ms = Some(now_ms);
             }
             (act, state) => unreachable!("{act:?} of a task that is {state:?}"),
         }
     }
 
     /// Moves a task to the non-running `state`, and records the interval for which it ran.
-    fn stop(&mut self, task: usize, state: State) {
-        if let State::Running { node, since_ms } = self.tasks[task].state {
+    fn stop(&mut self, task: usize, state: SchedState) {
+        if let SchedState::Running { node, since_ms } = self.tasks[task].state {
             self.tasks[task].ran_ms += self.now_ms - since_ms;
-            self.spans.push(Span { task, node, from_ms: since_ms, until_ms: self.now_ms });
+            self.spans.push(RunInterval { task, node, from_ms: since_ms, until_ms: self.now_ms });
         }
         self.tasks[task].state = state;
     }
 
     /// Simulates the failure of a node. Its tasks lose their progress and are queued again.
-    pub fn lose(&mut self, node: usize) {
+    pub fn fail_node(&mut self, node: usize) {
         for task in self.active.clone() {
             match self.tasks[task].state {
-                State::Running { node: on, .. } | State::Frozen { node: on } if on == node => {
-                    self.stop(task, State::Queued);
+                SchedState::Running { node: on, .. } | SchedState::Frozen { node: on } if on == node => {
+                    self.stop(task, SchedState::Queued);
                     self.tasks[task].ran_ms = 0;
                 }
                 _ => {}
             }
         }
         self.nodes[node].capacity = Resources::default();
-        self.again_ms = Some(self.now_ms);
+        self.next_round_ms = Some(self.now_ms);
     }
 
     /// Simulates a node joining or returning with `capacity`.
-    pub fn join(&mut self, node: usize, capacity: Resources) {
+    pub fn add_node(&mut self, node: usize, capacity: Resources) {
         self.nodes[node].capacity = capacity;
-        self.again_ms = Some(self.now_ms);
+        self.next_round_ms = Some(self.now_ms);
     }
 
     /// Returns the statistics of the simulation so far.
     #[must_use]
-    pub fn report(&self) -> Report {
+    pub fn report(&self) -> SimReport {
         let done = self.tasks.iter().filter_map(|task| {
             let load = &self.loads[task.load];
             let turnaround = task.ended_ms? - load.request.submitted_ms;
@@ -242,9 +244,10 @@ impl<'a> Sim<'a> {
         let first = self.loads.iter().map(|load| load.request.submitted_ms).min().unwrap_or(0);
         let last = self.tasks.iter().filter_map(|task| task.ended_ms).max().unwrap_or(first);
         let cpus: u64 = self.nodes.iter().map(|node| u64::from(node.capacity.cpus)).sum();
-        let busy =
-            |span: &Span| u64::from(self.load(span.task).request.need.cpus) * (span.until_ms - span.from_ms);
-        Report {
+        let busy = |span: &RunInterval| {
+            u64::from(self.load(span.task).request.need.cpus) * (span.until_ms - span.from_ms)
+        };
+        SimReport {
             ended: done.len(),
             wait_ms: mean(|task| task.0),
             wait_p95_ms: waits.get((count * 95).div_ceil(100) - 1).copied().unwrap_or(0),
@@ -259,7 +262,7 @@ impl<'a> Sim<'a> {
 
 /// The statistics of a simulation. Averages are over the finished tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
+pub struct SimReport {
     /// The number of finished tasks.
     pub ended: usize,
     /// The mean time that a task spent not running, between submission and completion.

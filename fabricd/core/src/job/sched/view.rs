@@ -6,11 +6,11 @@ use alloc::vec::Vec;
 
 use kos_types::JobId;
 
-use super::resources::{Amount, Resources};
+use super::resources::{ResourceVector, Resources};
 
 /// A job's scheduling requirements, which apply to each of its tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
+pub struct SchedRequest {
     pub job: JobId,
     /// The job's name, which other jobs' affinity rules refer to.
     pub name: String,
@@ -21,7 +21,7 @@ pub struct Request {
     /// The submitter's primary group.
     pub gid: u32,
     /// The job's type, which selects a quota.
-    pub of_type: String,
+    pub job_type: String,
     /// The resources that each task needs.
     pub need: Resources,
     /// The priority, from 1 (lowest) to 10 (highest).
@@ -35,7 +35,7 @@ pub struct Request {
     /// How the job's tasks may be preempted.
     pub preempt: Preempt,
     /// The constraints on which nodes run the job.
-    pub wishes: Wishes,
+    pub constraints: PlacementConstraints,
 }
 
 /// How a task is preempted.
@@ -51,7 +51,7 @@ pub enum Preempt {
 
 /// A job's constraints and preferences for choosing nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Wishes {
+pub struct PlacementConstraints {
     /// Labels that a node must have.
     pub labels: Vec<String>,
     /// Labels that a node must not have.
@@ -69,13 +69,13 @@ pub struct Wishes {
 
 /// An unfinished task, as input to a scheduling round.
 #[derive(Debug, Clone, Copy)]
-pub struct Item<'a> {
+pub struct SchedTask<'a> {
     /// The requirements of the task's job.
-    pub request: &'a Request,
+    pub request: &'a SchedRequest,
     /// The task's index in its job.
     pub index: u32,
     /// Whether the task is queued, running or frozen.
-    pub state: State,
+    pub state: SchedState,
     /// How long this attempt ran before it was last started or thawed.
     pub ran_ms: u64,
 }
@@ -83,7 +83,7 @@ pub struct Item<'a> {
 /// A task's scheduling state. Nodes are identified by their index in the round's node list. A task whose node
 /// has failed is queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum SchedState {
     /// The task is waiting for a node.
     Queued,
     /// The task is running on a node.
@@ -108,23 +108,23 @@ pub struct NodeView {
     pub draining: bool,
     /// The resources of paused and terminating tasks. They are excluded from `capacity`, but still count
     /// against their owners' quotas.
-    pub held: Vec<(Arc<Request>, Resources)>,
+    pub held: Vec<(Arc<SchedRequest>, Resources)>,
 }
 
 /// How much of a job's input data one node has cached or could cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct CachedInput {
     /// The bytes that the node has cached or is currently fetching.
-    pub there: u64,
+    pub cached: u64,
     /// The further bytes that would fit in the node's cache once a task reads them there.
-    pub room: u64,
+    pub cacheable: u64,
 }
 
-impl Held {
+impl CachedInput {
     /// Returns the node's locality score. Cached bytes count fully. Cacheable bytes count half, because they
     /// save only later transfers.
-    pub(super) const fn draws(self) -> u64 {
-        self.there.saturating_add(self.room / 2)
+    pub(super) const fn score(self) -> u64 {
+        self.cached.saturating_add(self.cacheable / 2)
     }
 }
 
@@ -133,12 +133,12 @@ impl Held {
 pub struct Decision {
     /// The task's index in the round's input.
     pub item: usize,
-    pub act: Act,
+    pub action: SchedAction,
 }
 
 /// An action that the scheduler can take on a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
+pub enum SchedAction {
     /// Start the task on a node.
     Start {
         /// The node's index in the round's node list.
@@ -159,25 +159,25 @@ pub struct Round {
     /// The decisions, which must be applied in order so that resources are released before they are reused.
     pub decisions: Vec<Decision>,
     /// The time at which to run the next round, unless an event triggers one earlier.
-    pub again_ms: Option<u64>,
+    pub next_round_ms: Option<u64>,
 }
 
-impl Item<'_> {
+impl SchedTask<'_> {
     pub(super) fn id(&self) -> (JobId, u32) {
         (self.request.job, self.index)
     }
 
     /// Returns the resources that the task needs to start or, if it is frozen, to resume.
-    pub(super) fn missing(&self) -> Amount {
+    pub(super) fn missing(&self) -> ResourceVector {
         let need = self.request.need.amount();
-        if matches!(self.state, State::Frozen { .. }) { need.cpus() } else { need }
+        if matches!(self.state, SchedState::Frozen { .. }) { need.cpus() } else { need }
     }
 
     /// Returns how long the task has run since `last_ms`, or 0 if it is not running.
     pub(super) fn ran_since(&self, last_ms: u64, now_ms: u64) -> u64 {
         match self.state {
-            State::Running { since_ms, .. } => now_ms.saturating_sub(since_ms.max(last_ms)),
-            State::Queued | State::Frozen { .. } => 0,
+            SchedState::Running { since_ms, .. } => now_ms.saturating_sub(since_ms.max(last_ms)),
+            SchedState::Queued | SchedState::Frozen { .. } => 0,
         }
     }
 

@@ -44,7 +44,7 @@ pub struct Spec {
     /// The priority, from 1 (lowest) to 10 (highest). It defaults to the priority of the job's type.
     pub priority: Option<u8>,
     /// The job's type, which selects a quota.
-    pub of_type: Option<String>,
+    pub job_type: Option<String>,
     /// The number and numbering of the job's tasks.
     pub array: Array,
     /// Start all tasks together, or none.
@@ -65,7 +65,7 @@ pub struct Spec {
     /// How strongly the job is isolated from the host.
     pub sandbox: Sandbox,
     /// The job's dependencies: the required outcome, and the ID or name of the other job.
-    pub after: Vec<(After, String)>,
+    pub after: Vec<(DependencyKind, String)>,
     /// The maximum number of retries of a failed task.
     pub retries: u32,
     /// The delay before the first retry. It doubles with each further retry.
@@ -107,14 +107,14 @@ impl Spec {
 
     /// Returns true for services and actors, which restart whenever they fail or are lost.
     #[must_use]
-    pub const fn stays(&self) -> bool {
+    pub const fn is_long_running(&self) -> bool {
         self.actor.is_some() || self.service.is_some()
     }
 
     /// Returns the number of extra job IDs that the job needs. Each task of a Slurm array gets its own ID,
     /// because scripts use it in file names.
     #[must_use]
-    pub fn numbers(&self) -> u32 {
+    pub fn task_id_count(&self) -> u32 {
         let is_array = self.array != Array::ONE && self.ranks.is_none();
         if self.slurm.is_some() && is_array { self.array.batches() } else { 0 }
     }
@@ -140,7 +140,7 @@ pub struct Checkpoint {
 
 /// The outcome that a job requires of a job it depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum After {
+pub enum DependencyKind {
     /// The other job has finished, with any outcome.
     End,
     /// The other job has succeeded.

@@ -9,7 +9,7 @@ const PATTERNS: &str = "%j %A %a %x %u %N %n %t %s %J %b, or %% for a percent si
 
 /// The values that are substituted into a task's output file name.
 #[derive(Debug, Clone, Copy)]
-pub struct Printer<'a> {
+pub struct PatternValues<'a> {
     /// The job's ID (`%A`).
     pub job: u64,
     /// The task's own job ID in a Slurm array, and otherwise the job's ID (`%j`).
@@ -29,13 +29,13 @@ pub(super) fn check(file: &str) -> Result<(), String> {
     if file.is_empty() || file.contains('\0') {
         return Err(format!("{file:?}: expected a file name"));
     }
-    let nobody = Printer { job: 0, id: 0, task: None, name: "", user: "", node: "" };
+    let nobody = PatternValues { job: 0, id: 0, task: None, name: "", user: "", node: "" };
     fill(file, &nobody).map(drop).ok_or_else(|| format!("{file}: unknown % pattern; use {PATTERNS}"))
 }
 
 /// Expands the patterns in `file` for one task. Returns `None` if a pattern is unknown.
 #[must_use]
-pub fn fill(file: &str, of: &Printer<'_>) -> Option<String> {
+pub fn fill(file: &str, of: &PatternValues<'_>) -> Option<String> {
     // A backslash anywhere turns patterns off.
     if file.contains('\\') {
         return Some(file.replace('\\', ""));

@@ -7,13 +7,13 @@ use alloc::vec::Vec;
 
 use kos_types::limits;
 
+use super::error::SpecError;
 use super::fields::Spec;
-use super::refused::Refused;
-use super::tree::{Item, Value};
+use super::tree::{SpecItem, SpecValue};
 
 /// The keys that are valid only in kernel jobs.
 pub const KEYS: [&str; 6] = ["kernel", "grid", "threads", "block", "device", "parts"];
-const BLOCK: [u32; 3] = [256, 1, 1];
+const DEFAULT_BLOCK: [u32; 3] = [256, 1, 1];
 /// The maximum number of threads in a block, which matches the limit of GPUs.
 const BLOCK_MAX: u64 = 1024;
 
@@ -45,7 +45,7 @@ impl Kernel {
                 (Some(cpu_ms), Some(gpu_ms)) if cpu_ms < gpu_ms => Device::Cpu,
                 _ => Device::Gpu,
             },
-            said => said,
+            explicit => explicit,
         }
     }
 
@@ -94,38 +94,36 @@ pub fn kernel_argv(program: &str, spec: &Spec) -> Option<Vec<String>> {
 }
 
 /// Parses the kernel keys of a job file. Returns `None` if the file names no kernel.
-pub(super) fn take(table: &[(String, Item)]) -> Result<Option<Kernel>, Refused> {
+pub(super) fn parse(table: &[(String, SpecItem)]) -> Result<Option<Kernel>, SpecError> {
     let find = |key: &str| table.iter().find(|(name, _)| name == key).map(|(_, item)| item);
     let Some(name) = find("kernel") else {
         return match KEYS.iter().find_map(|key| Some((key, find(key)?))) {
             Some((key, item)) => {
-                Err(item.refused(format!("`{key}` applies only to kernel jobs: add kernel = \"NAME\"")))
+                Err(item.error(format!("`{key}` applies only to kernel jobs: add kernel = \"NAME\"")))
             }
             None => Ok(None),
         };
     };
     if let Some(command) = find("command") {
-        return Err(command.refused("a job runs a kernel or a command, not both"));
+        return Err(command.error("a job runs a kernel or a command, not both"));
     }
     if let Some(array) = find("array") {
-        return Err(
-            array.refused("a kernel job cannot have `array`: use parts = COUNT to split it into tasks")
-        );
+        return Err(array.error("a kernel job cannot have `array`: use parts = COUNT to split it into tasks"));
     }
-    let block = find("block").map_or(Ok(BLOCK), |item| {
-        let block = extents(item)?;
+    let block = find("block").map_or(Ok(DEFAULT_BLOCK), |item| {
+        let block = dimensions(item)?;
         let threads: u64 = block.iter().map(|&extent| u64::from(extent)).product();
         if threads > BLOCK_MAX {
-            Err(item.refused("block: a block can have at most 1024 threads"))
+            Err(item.error("block: a block can have at most 1024 threads"))
         } else {
             Ok(block)
         }
     })?;
     let grid = match (find("grid"), find("threads")) {
-        (Some(_), Some(threads)) => return Err(threads.refused("set either `grid` or `threads`, not both")),
-        (Some(grid), None) => Some(extents(grid)?),
+        (Some(_), Some(threads)) => return Err(threads.error("set either `grid` or `threads`, not both")),
+        (Some(grid), None) => Some(dimensions(grid)?),
         (None, Some(threads)) => {
-            let [x, y, z] = extents(threads)?;
+            let [x, y, z] = dimensions(threads)?;
             Some([x.div_ceil(block[0]), y.div_ceil(block[1]), z.div_ceil(block[2])])
         }
         (None, None) => None,
@@ -133,19 +131,19 @@ pub(super) fn take(table: &[(String, Item)]) -> Result<Option<Kernel>, Refused> 
     let device = find("device").map_or(Ok(Device::Auto), |item| {
         let word = item.as_text()?;
         let found = Device::ALL.into_iter().find(|device| device.name() == word);
-        found.ok_or_else(|| item.refused(format!("device={word}: expected auto, cpu or gpu")))
+        found.ok_or_else(|| item.error(format!("device={word}: expected auto, cpu or gpu")))
     })?;
     let parts = find("parts").map_or(Ok(Some(1)), |item| match item.as_text() {
         Ok("auto") => Ok(None),
         _ => item.as_number(1..=limits::JOB_TASKS_MAX).map(Some),
     })?;
-    Ok(Some(Kernel { name: word(name)?, grid, block, device, parts }))
+    Ok(Some(Kernel { name: kernel_name(name)?, grid, block, device, parts }))
 }
 
-fn word(name: &Item) -> Result<String, Refused> {
+fn kernel_name(name: &SpecItem) -> Result<String, SpecError> {
     let word = name.as_text()?;
     if word.is_empty() || word.starts_with('.') || word.contains('/') {
-        return Err(name.refused(format!(
+        return Err(name.error(format!(
             "kernel={word}: expected the name of a kernel in /kos/kernels or of a built-in kernel"
         )));
     }
@@ -153,11 +151,11 @@ fn word(name: &Item) -> Result<String, Refused> {
 }
 
 /// Parses one to three dimensions. Omitted dimensions are 1.
-fn extents(item: &Item) -> Result<[u32; 3], Refused> {
+fn dimensions(item: &SpecItem) -> Result<[u32; 3], SpecError> {
     let one = core::slice::from_ref(item);
-    let list = if matches!(item.value, Value::List(_)) { item.as_list()? } else { one };
+    let list = if matches!(item.value, SpecValue::List(_)) { item.as_list()? } else { one };
     if list.is_empty() || list.len() > 3 {
-        return Err(item.refused("expected one to three numbers, such as [64, 64]"));
+        return Err(item.error("expected one to three numbers, such as [64, 64]"));
     }
     let mut extents = [1; 3];
     for (extent, item) in extents.iter_mut().zip(list) {

@@ -9,13 +9,13 @@ use alloc::vec::Vec;
 use kos_types::{Sandbox, limits};
 
 use super::array::{self, Array};
-use super::fields::{After, Checkpoint, Spec};
+use super::error::{SpecError, spec_error};
+use super::fields::{Checkpoint, DependencyKind, Spec};
 use super::file_pattern;
 use super::kernel::{self, Device};
 use super::ranks::{RANKS_MAX, Ranks};
-use super::refused::{Refused, refused};
 use super::service;
-use super::tree::{Item, Value};
+use super::tree::{SpecItem, SpecValue};
 use crate::job::sched::Preempt;
 use crate::units;
 
@@ -46,7 +46,7 @@ impl Default for Spec {
             mem_bytes: None,
             gpus: 0,
             priority: None,
-            of_type: None,
+            job_type: None,
             array: Array::ONE,
             gang: false,
             ranks: None,
@@ -75,8 +75,8 @@ impl Default for Spec {
     }
 }
 
-pub(super) fn set_all(spec: &mut Spec, table: &[(String, Item)]) -> Result<(), Refused> {
-    spec.kernel = kernel::take(table)?;
+pub(super) fn set_all(spec: &mut Spec, table: &[(String, SpecItem)]) -> Result<(), SpecError> {
+    spec.kernel = kernel::parse(table)?;
     if let Some(kernel) = spec.kernel.as_ref().filter(|kernel| kernel.parts != Some(1)) {
         spec.array = Array { count: kernel.parts.unwrap_or(1), at_once: u32::MAX, ..Array::ONE };
     }
@@ -90,29 +90,32 @@ pub(super) fn set_all(spec: &mut Spec, table: &[(String, Item)]) -> Result<(), R
     let batch = table.iter().find(|(key, _)| key == "batch");
     batch.map_or(Ok(()), |(_, item)| check_batch(spec, item.line))?;
     let serves = table.iter().find(|(key, _)| service::KEYS.contains(&&**key));
-    serves.map_or(Ok(()), |(_, item)| service::settle(spec, item.line))
+    serves.map_or(Ok(()), |(_, item)| service::finalize(spec, item.line))
 }
 
 /// Checks that a job which sets `batch` is an array with a single range. Errors refer to `line`.
-pub(super) fn check_batch(spec: &Spec, line: usize) -> Result<(), Refused> {
+pub(super) fn check_batch(spec: &Spec, line: usize) -> Result<(), SpecError> {
     if spec.array.listed.is_some() {
-        return Err(refused(line, "`batch` needs an array with a single range: use array = \"FIRST-LAST\""));
+        return Err(spec_error(
+            line,
+            "`batch` needs an array with a single range: use array = \"FIRST-LAST\"",
+        ));
     }
     if spec.kernel.is_none() && (Array { batch: 1, ..spec.array.clone() }) != Array::ONE {
         return Ok(());
     }
-    Err(refused(line, "`batch` applies only to array jobs: add array = COUNT"))
+    Err(spec_error(line, "`batch` applies only to array jobs: add array = COUNT"))
 }
 
 /// Applies one key to `spec`. Repeating `args`, `env` or a list key appends to its value.
-pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused> {
-    let said = |why: String| item.refused(format!("{key}={why}"));
+pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), SpecError> {
+    let invalid_value = |why: String| item.error(format!("{key}={why}"));
     match key {
         "name" => spec.name = Some(name(item)?),
         "command" => spec.command = Some(command(item)?),
         "image" => spec.image = Some(path_of(item, item.as_text()?)?),
         "args" | "arg" => match &item.value {
-            Value::Text(_) => spec.args.push(item.as_text()?.to_owned()),
+            SpecValue::Text(_) => spec.args.push(item.as_text()?.to_owned()),
             _ => spec.args.extend(
                 item.as_list()?
                     .iter()
@@ -121,34 +124,34 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
             ),
         },
         "env" => environment(spec, item)?,
-        "time" => spec.time_secs = Some(units::seconds(item.as_word()?).map_err(said)?),
+        "time" => spec.time_secs = Some(units::seconds(item.as_word()?).map_err(invalid_value)?),
         "cpus" => spec.cpus = Some(item.as_number(1..=CPUS_MAX)?),
-        "mem" => spec.mem_bytes = Some(units::bytes(item.as_word()?).map_err(said)?),
+        "mem" => spec.mem_bytes = Some(units::bytes(item.as_word()?).map_err(invalid_value)?),
         "fuel" => {
             let fuel = units::digits(item.as_word()?).filter(|&fuel| fuel > 0);
             spec.fuel =
-                Some(fuel.ok_or_else(|| item.refused("fuel: expected a positive number of instructions"))?);
+                Some(fuel.ok_or_else(|| item.error("fuel: expected a positive number of instructions"))?);
         }
         "gpus" => spec.gpus = item.as_number(0..=CPUS_MAX)?,
         // The cast is safe because the value is at most 10.
         "priority" => spec.priority = Some(item.as_number(1..=10)? as u8),
-        "type" => spec.of_type = Some(name(item)?),
+        "type" => spec.job_type = Some(name(item)?),
         "array" => {
-            let array = array::parse(item.as_word()?).map_err(said)?;
+            let array = array::parse(item.as_word()?).map_err(invalid_value)?;
             spec.array = Array { batch: spec.array.batch, ..array };
         }
         "batch" => spec.array.batch = item.as_number(1..=limits::JOB_TASKS_MAX)?,
         "gang" => spec.gang = item.as_bool()?,
         "ranks" => spec.ranks = Some(Ranks { count: item.as_number(1..=RANKS_MAX)?, ..Ranks::default() }),
-        "after" => follow(spec, After::End, item)?,
-        "afterok" => follow(spec, After::Done, item)?,
-        "afternotok" => follow(spec, After::NotDone, item)?,
+        "after" => add_dependencies(spec, DependencyKind::End, item)?,
+        "afterok" => add_dependencies(spec, DependencyKind::Done, item)?,
+        "afternotok" => add_dependencies(spec, DependencyKind::NotDone, item)?,
         "retries" => spec.retries = item.as_number(0..=limits::JOB_RETRIES_MAX)?,
-        "backoff" => spec.backoff_secs = units::seconds(item.as_word()?).map_err(said)?,
+        "backoff" => spec.backoff_secs = units::seconds(item.as_word()?).map_err(invalid_value)?,
         "restart" => spec.restart = item.as_bool()?,
         "actor" => spec.actor = Some(path_of(item, item.as_text()?)?),
-        "output" => spec.output = Some(printed(item)?),
-        "error" => spec.error = Some(printed(item)?),
+        "output" => spec.output = Some(output_pattern(item)?),
+        "error" => spec.error = Some(output_pattern(item)?),
         "callback" => spec.callback = Some(url(item)?),
         "checkpoint" => spec.checkpoint = Some(checkpoint(item)?),
         "preempt" => {
@@ -157,7 +160,7 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
                 "requeue" => Preempt::Requeue,
                 "never" => Preempt::Never,
                 other => {
-                    return Err(item.refused(format!("preempt={other}: expected freeze, requeue or never")));
+                    return Err(item.error(format!("preempt={other}: expected freeze, requeue or never")));
                 }
             }
         }
@@ -169,7 +172,7 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
             spec.sandbox = match item.as_text()? {
                 "full" => Sandbox::Full,
                 "light" => Sandbox::Light,
-                other => return Err(item.refused(format!("sandbox={other}: expected full or light"))),
+                other => return Err(item.error(format!("sandbox={other}: expected full or light"))),
             }
         }
         "on" => spec.on.extend(item.as_words()?),
@@ -177,125 +180,125 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
         "apart" => spec.apart.extend(item.as_words()?),
         _ if service::KEYS.contains(&key) => service::set(spec, key, item)?,
         _ if kernel::KEYS.contains(&key) => {
-            return Err(item.refused(format!(
+            return Err(item.error(format!(
                 "{key}: this key is not allowed in a script; use a TOML, YAML or JSON job file"
             )));
         }
-        _ => return Err(item.refused(format!("unknown key {key:?}; keys: {KEYS}"))),
+        _ => return Err(item.error(format!("unknown key {key:?}; keys: {KEYS}"))),
     }
     Ok(())
 }
 
 /// Parses `checkpoint`, which is either `SIGNAL:TIME` or a table with `signal` and `every`.
-fn checkpoint(item: &Item) -> Result<Checkpoint, Refused> {
+fn checkpoint(item: &SpecItem) -> Result<Checkpoint, SpecError> {
     let wrong = "checkpoint: expected a signal and an interval, such as USR1:10m or { signal = \"USR1\", \
         every = \"10m\" }";
     let (signal, every) = match &item.value {
-        Value::Table(table) => match &table[..] {
+        SpecValue::Table(table) => match &table[..] {
             [(first, one), (second, other)] if first == "signal" && second == "every" => {
                 (one.as_word()?, other.as_word()?)
             }
             [(first, one), (second, other)] if first == "every" && second == "signal" => {
                 (other.as_word()?, one.as_word()?)
             }
-            _ => return Err(item.refused(wrong)),
+            _ => return Err(item.error(wrong)),
         },
-        _ => item.as_word()?.split_once(':').ok_or_else(|| item.refused(wrong))?,
+        _ => item.as_word()?.split_once(':').ok_or_else(|| item.error(wrong))?,
     };
     let signal = self::signal(item, signal)?;
-    let every_secs = units::seconds(every).map_err(|why| item.refused(format!("checkpoint={why}")))?;
+    let every_secs = units::seconds(every).map_err(|why| item.error(format!("checkpoint={why}")))?;
     Ok(Checkpoint { signal, every_secs, is_once: false })
 }
 
 /// Parses a checkpoint signal, given by name or number.
-pub(super) fn signal(item: &Item, name: &str) -> Result<i32, Refused> {
+pub(super) fn signal(item: &SpecItem, name: &str) -> Result<i32, SpecError> {
     let is_it =
         |&&(own, number): &&(&str, i32)| own == name.trim_start_matches("SIG") || name.parse() == Ok(number);
     let found = SIGNALS.iter().find(is_it);
     let found =
-        found.ok_or_else(|| item.refused(format!("signal {name}: expected HUP, INT, USR1, USR2 or TERM")))?;
+        found.ok_or_else(|| item.error(format!("signal {name}: expected HUP, INT, USR1, USR2 or TERM")))?;
     Ok(found.1)
 }
 
-fn follow(spec: &mut Spec, how: After, item: &Item) -> Result<(), Refused> {
+fn add_dependencies(spec: &mut Spec, how: DependencyKind, item: &SpecItem) -> Result<(), SpecError> {
     spec.after.extend(item.as_words()?.into_iter().map(|job| (how, job)));
     if spec.after.len() > limits::JOB_AFTER_MAX {
-        return Err(item.refused(format!("a job can depend on at most {} jobs", limits::JOB_AFTER_MAX)));
+        return Err(item.error(format!("a job can depend on at most {} jobs", limits::JOB_AFTER_MAX)));
     }
     Ok(())
 }
 
 /// Parses one absolute path or a list of them. A string is not split at commas, because paths may contain
 /// commas.
-fn paths(item: &Item) -> Result<Vec<String>, Refused> {
+fn paths(item: &SpecItem) -> Result<Vec<String>, SpecError> {
     let paths = match &item.value {
-        Value::Text(_) => vec![item.as_text()?.to_owned()],
+        SpecValue::Text(_) => vec![item.as_text()?.to_owned()],
         _ => item.as_texts()?,
     };
     paths.iter().map(|path| path_of(item, path)).collect()
 }
 
-fn path_of(item: &Item, path: &str) -> Result<String, Refused> {
+fn path_of(item: &SpecItem, path: &str) -> Result<String, SpecError> {
     if path.starts_with('/') {
         return Ok(path.to_owned());
     }
-    Err(item.refused(format!("{path:?}: expected an absolute path, such as /kos/mem/data")))
+    Err(item.error(format!("{path:?}: expected an absolute path, such as /kos/mem/data")))
 }
 
 /// Parses the file name pattern of `output` or `error`.
-fn printed(item: &Item) -> Result<String, Refused> {
+fn output_pattern(item: &SpecItem) -> Result<String, SpecError> {
     let file = item.as_text()?;
-    file_pattern::check(file).map_err(|why| item.refused(why))?;
+    file_pattern::check(file).map_err(|why| item.error(why))?;
     Ok(file.to_owned())
 }
 
-fn url(item: &Item) -> Result<String, Refused> {
+fn url(item: &SpecItem) -> Result<String, SpecError> {
     let url = item.as_text()?;
     let is_url = ["http://", "https://"].iter().any(|scheme| url.starts_with(scheme));
     if is_url && url.len() <= URL_BYTES_MAX && !url.contains(|c: char| c.is_control() || c.is_whitespace()) {
         return Ok(url.to_owned());
     }
-    Err(item.refused(format!(
+    Err(item.error(format!(
         "callback={url}: expected an http:// or https:// URL of at most {URL_BYTES_MAX} bytes"
     )))
 }
 
-fn name(item: &Item) -> Result<String, Refused> {
+fn name(item: &SpecItem) -> Result<String, SpecError> {
     let name = item.as_word()?;
     if name.is_empty() || name.len() > limits::NAME_BYTES_MAX || name.contains(char::is_control) {
         let max = limits::NAME_BYTES_MAX;
-        return Err(item.refused(format!("a name must have 1 to {max} bytes and no control characters")));
+        return Err(item.error(format!("a name must have 1 to {max} bytes and no control characters")));
     }
     Ok(name.to_owned())
 }
 
-fn command(item: &Item) -> Result<Vec<String>, Refused> {
+fn command(item: &SpecItem) -> Result<Vec<String>, SpecError> {
     let words = match &item.value {
-        Value::Text(_) => vec!["/bin/sh".to_owned(), "-c".to_owned(), item.as_text()?.to_owned()],
+        SpecValue::Text(_) => vec!["/bin/sh".to_owned(), "-c".to_owned(), item.as_text()?.to_owned()],
         _ => item.as_texts()?,
     };
     match words.first() {
         Some(program) if !program.is_empty() => Ok(words),
-        _ => Err(item.refused("command: the program name is empty")),
+        _ => Err(item.error("command: the program name is empty")),
     }
 }
 
 /// Parses `env`, which is either a table or one `NAME=VALUE` string.
-fn environment(spec: &mut Spec, item: &Item) -> Result<(), Refused> {
-    if let Value::Text(text) = &item.value {
+fn environment(spec: &mut Spec, item: &SpecItem) -> Result<(), SpecError> {
+    if let SpecValue::Text(text) = &item.value {
         let (name, value) =
-            text.split_once('=').ok_or_else(|| item.refused(format!("env={text}: --env=NAME=VALUE")))?;
-        return variable(spec, name, &Item::text(item.line, value));
+            text.split_once('=').ok_or_else(|| item.error(format!("env={text}: --env=NAME=VALUE")))?;
+        return variable(spec, name, &SpecItem::text(item.line, value));
     }
     item.as_table()?.iter().try_for_each(|(name, value)| variable(spec, name, value))
 }
 
-pub(super) fn variable(spec: &mut Spec, name: &str, value: &Item) -> Result<(), Refused> {
+pub(super) fn variable(spec: &mut Spec, name: &str, value: &SpecItem) -> Result<(), SpecError> {
     if name.is_empty() || name.contains(['=', '\0']) {
-        return Err(value.refused(format!("env: {name:?} is not a valid variable name")));
+        return Err(value.error(format!("env: {name:?} is not a valid variable name")));
     }
     if name == "PATH" || name.starts_with("KOS_") {
-        return Err(value.refused(format!("env: {name} is set by kosfs and cannot be overridden")));
+        return Err(value.error(format!("env: {name} is set by kosfs and cannot be overridden")));
     }
     spec.env.push((name.to_owned(), value.as_text()?.to_owned()));
     Ok(())

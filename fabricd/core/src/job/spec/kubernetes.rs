@@ -5,16 +5,16 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 
+use super::error::SpecError;
 use super::fields::Spec;
-use super::refused::Refused;
-use super::tree::{Item, Value};
+use super::tree::{SpecItem, SpecValue};
 use super::{keys, quantity, ranks};
 
 /// The default `backoffLimit` in Kubernetes.
 const BACKOFF_LIMIT: u32 = 6;
 const CPUS_MAX: u64 = 4096;
 /// Pod fields that are accepted but ignored, because they only affect how Kubernetes starts and stops pods.
-const CLUSTERS: [&str; 11] = [
+const IGNORED_POD_FIELDS: [&str; 11] = [
     "dnsPolicy",
     "schedulerName",
     "terminationGracePeriodSeconds",
@@ -42,42 +42,42 @@ pub struct Kubernetes {
     pub image: Option<String>,
 }
 
-type Table = [(String, Item)];
+type Table = [(String, SpecItem)];
 
 /// Calls `set` for each entry of `table`, skipping null and empty values. If `set` returns false, the field
 /// is reported as unsupported.
-fn each(
+fn for_each_field(
     table: &Table,
-    place: &str,
-    mut set: impl FnMut(&str, &Item) -> Result<bool, Refused>,
-) -> Result<(), Refused> {
+    section: &str,
+    mut set: impl FnMut(&str, &SpecItem) -> Result<bool, SpecError>,
+) -> Result<(), SpecError> {
     table.iter().filter(|(_, item)| !is_empty(item)).try_for_each(|(key, item)| match set(key, item)? {
         true => Ok(()),
-        false => Err(item.refused(format!(
-            "{place}{key}: this Kubernetes field is not supported; see docs/guides/containers.md"
+        false => Err(item.error(format!(
+            "{section}{key}: this Kubernetes field is not supported; see docs/guides/containers.md"
         ))),
     })
 }
 
-fn is_empty(item: &Item) -> bool {
+fn is_empty(item: &SpecItem) -> bool {
     match &item.value {
-        Value::Null => true,
-        Value::List(list) => list.is_empty(),
-        Value::Table(table) => table.is_empty(),
-        Value::Text(_) | Value::Number(_) | Value::Bool(_) => false,
+        SpecValue::Null => true,
+        SpecValue::List(list) => list.is_empty(),
+        SpecValue::Table(table) => table.is_empty(),
+        SpecValue::Text(_) | SpecValue::Number(_) | SpecValue::Bool(_) => false,
     }
 }
 
-pub(super) fn set(spec: &mut Spec, job: &Table) -> Result<(), Refused> {
+pub(super) fn set(spec: &mut Spec, job: &Table) -> Result<(), SpecError> {
     spec.retries = BACKOFF_LIMIT;
     spec.kubernetes = Some(Kubernetes::default());
-    each(job, "", |key, item| {
+    for_each_field(job, "", |key, item| {
         match key {
             "apiVersion" if item.as_text()? == "batch/v1" => (),
             "kind" if item.as_text()? == "Job" => (),
             "apiVersion" | "kind" => {
                 return Err(
-                    item.refused("the only supported Kubernetes object is a Job with apiVersion batch/v1")
+                    item.error("the only supported Kubernetes object is a Job with apiVersion batch/v1")
                 );
             }
             // Only the name is used. The other metadata and the status matter only to Kubernetes.
@@ -93,8 +93,8 @@ pub(super) fn set(spec: &mut Spec, job: &Table) -> Result<(), Refused> {
     })
 }
 
-fn job_spec(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
-    each(table, "spec.", |key, item| {
+fn job_spec(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
+    for_each_field(table, "spec.", |key, item| {
         match key {
             // These two fields are handled together, after this loop.
             "completions" | "parallelism" => (),
@@ -104,9 +104,9 @@ fn job_spec(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
                 let secs = item.as_number(1..=u32::MAX)?;
                 spec.kubernetes.get_or_insert_default().deadline_secs = Some(secs.into());
             }
-            "suspend" | "manualSelector" if item.value == Value::Bool(false) => (),
+            "suspend" | "manualSelector" if item.value == SpecValue::Bool(false) => (),
             "selector" | "podReplacementPolicy" | "ttlSecondsAfterFinished" => (),
-            "template" => each(item.as_table()?, "spec.template.", |key, item| {
+            "template" => for_each_field(item.as_table()?, "spec.template.", |key, item| {
                 match key {
                     "metadata" => (),
                     "spec" => pod(spec, item.as_table()?)?,
@@ -132,12 +132,12 @@ fn job_spec(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
     let pod = template.iter().find(|(key, _)| key == "spec").and_then(|(_, item)| item.as_table().ok());
     let subdomain = pod.unwrap_or_default().iter().find(|(key, _)| key == "subdomain").filter(|_| is_indexed);
     subdomain.map_or(Ok(()), |(_, item)| {
-        ranks::of_kubernetes(spec, item.as_text()?).map_err(|why| item.refused(why))
+        ranks::of_kubernetes(spec, item.as_text()?).map_err(|why| item.error(why))
     })
 }
 
-fn pod(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
-    each(table, "spec.template.spec.", |key, item| {
+fn pod(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
+    for_each_field(table, "spec.template.spec.", |key, item| {
         match key {
             // `job_spec` handles this field.
             "subdomain" => (),
@@ -150,9 +150,9 @@ fn pod(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
             }
             "containers" => match item.as_list()? {
                 [one] => container(spec, one.as_table()?)?,
-                _ => return Err(item.refused("a job must have exactly one container")),
+                _ => return Err(item.error("a job must have exactly one container")),
             },
-            _ if CLUSTERS.contains(&key) => (),
+            _ if IGNORED_POD_FIELDS.contains(&key) => (),
             _ => return Ok(false),
         }
         Ok(true)
@@ -160,12 +160,12 @@ fn pod(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
 }
 
 /// Translates a `nodeSelector` entry to a kosfs node label. Returns `None` if every node matches.
-fn node_label(label: &str, value: &Item) -> Result<Option<String>, Refused> {
+fn node_label(label: &str, value: &SpecItem) -> Result<Option<String>, SpecError> {
     let word = value.as_word()?;
     Ok(Some(match label.strip_prefix("beta.").unwrap_or(label) {
         "kubernetes.io/hostname" => format!("host={word}"),
         "kubernetes.io/os" if word == "linux" => return Ok(None),
-        "kubernetes.io/os" => return Err(value.refused(format!("{label}={word}: all nodes run linux"))),
+        "kubernetes.io/os" => return Err(value.error(format!("{label}={word}: all nodes run linux"))),
         "kubernetes.io/arch" => match word {
             "amd64" => "arch=x86_64".to_owned(),
             "arm64" => "arch=aarch64".to_owned(),
@@ -175,8 +175,8 @@ fn node_label(label: &str, value: &Item) -> Result<Option<String>, Refused> {
     }))
 }
 
-fn container(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
-    each(table, "container: ", |key, item| {
+fn container(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
+    for_each_field(table, "container: ", |key, item| {
         match key {
             "image" => spec.kubernetes.get_or_insert_default().image = Some(reference(item)?),
             "name" | "imagePullPolicy" | "terminationMessagePath" | "terminationMessagePolicy" => {}
@@ -195,42 +195,40 @@ fn container(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
 }
 
 /// Validates an image name in the form that `docker pull` accepts.
-fn reference(item: &Item) -> Result<String, Refused> {
+fn reference(item: &SpecItem) -> Result<String, SpecError> {
     let name = item.as_text()?;
     let is_known = |c: char| c.is_ascii_alphanumeric() || "._-/:@".contains(c);
     if name.chars().all(is_known) && name.split('/').all(|part| !["", ".", ".."].contains(&part)) {
         return Ok(name.to_owned());
     }
-    Err(item.refused(format!("image: {name:?} is not a valid image name, such as python:3.12")))
+    Err(item.error(format!("image: {name:?} is not a valid image name, such as python:3.12")))
 }
 
-fn environment(spec: &mut Spec, item: &Item) -> Result<(), Refused> {
-    let empty = Item::text(item.line, "");
+fn environment(spec: &mut Spec, item: &SpecItem) -> Result<(), SpecError> {
+    let empty = SpecItem::text(item.line, "");
     match item.as_table()? {
         [(name, what), (value, is)] | [(value, is), (name, what)] if name == "name" && value == "value" => {
             keys::variable(spec, what.as_text()?, is)
         }
         [(name, what)] if name == "name" => keys::variable(spec, what.as_text()?, &empty),
-        _ => {
-            Err(item.refused("env: each entry needs a name and a literal value; valueFrom is not supported"))
-        }
+        _ => Err(item.error("env: each entry needs a name and a literal value; valueFrom is not supported")),
     }
 }
 
 /// Parses a container's `resources`. Limits are enforced, whereas requests only affect scheduling.
-fn resources(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
-    let mut asked = spec.kubernetes.take().unwrap_or_default();
-    each(table, "resources.", |place, item| {
-        let is_limit = place == "limits";
-        if !is_limit && place != "requests" {
+fn resources(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
+    let mut options = spec.kubernetes.take().unwrap_or_default();
+    for_each_field(table, "resources.", |section, item| {
+        let is_limit = section == "limits";
+        if !is_limit && section != "requests" {
             return Ok(false);
         }
-        each(item.as_table()?, &format!("resources.{place}."), |key, item| {
+        for_each_field(item.as_table()?, &format!("resources.{section}."), |key, item| {
             match key {
-                "cpu" => *(if is_limit { &mut spec.cpus } else { &mut asked.cpus }) = Some(cpus(item)?),
+                "cpu" => *(if is_limit { &mut spec.cpus } else { &mut options.cpus }) = Some(cpus(item)?),
                 "memory" => {
                     let bytes = quantity::thousandths(item)?.div_ceil(1000);
-                    *(if is_limit { &mut spec.mem_bytes } else { &mut asked.mem_bytes }) = Some(bytes);
+                    *(if is_limit { &mut spec.mem_bytes } else { &mut options.mem_bytes }) = Some(bytes);
                 }
                 "nvidia.com/gpu" => keys::set(spec, "gpus", item)?,
                 _ => return Ok(false),
@@ -239,15 +237,15 @@ fn resources(spec: &mut Spec, table: &Table) -> Result<(), Refused> {
         })?;
         Ok(true)
     })?;
-    spec.kubernetes = Some(asked);
+    spec.kubernetes = Some(options);
     Ok(())
 }
 
 /// Parses a CPU quantity, rounding it up to whole cores.
-fn cpus(item: &Item) -> Result<u32, Refused> {
+fn cpus(item: &SpecItem) -> Result<u32, SpecError> {
     let cpus = quantity::thousandths(item)?.div_ceil(1000);
     if cpus > CPUS_MAX {
-        return Err(item.refused(format!("a task can request at most {CPUS_MAX} CPUs")));
+        return Err(item.error(format!("a task can request at most {CPUS_MAX} CPUs")));
     }
     Ok(cpus as u32)
 }
@@ -267,14 +265,14 @@ mod tests {
     }
 
     #[test]
-    fn limits_bind_and_requests_place() {
+    fn limits_and_requests_are_parsed_separately() {
         let with = |limits: &str, requests: &str| {
             let resources = format!(
                 "        resources:\n          limits: {{{limits}}}\n          requests: {{{requests}}}\n"
             );
             let spec = job("", &resources).expect("a job");
-            let asked = spec.kubernetes.expect("of Kubernetes");
-            ((spec.cpus, spec.mem_bytes), (asked.cpus, asked.mem_bytes))
+            let options = spec.kubernetes.expect("of Kubernetes");
+            ((spec.cpus, spec.mem_bytes), (options.cpus, options.mem_bytes))
         };
         assert_eq!(
             with("cpu: 2, memory: 1Gi", "cpu: 500m, memory: 64Mi"),
@@ -289,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_tasks_as_the_api_says() {
+    fn task_count_follows_completions_and_parallelism() {
         let array = |spec: &str| job(spec, "").map(|spec| (spec.array.count, spec.array.at_once));
         assert_eq!(array(""), Ok((1, 1)));
         assert_eq!(array("  parallelism: 3\n"), Ok((3, 3)));
@@ -299,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_know_each_other_begin_together() {
+    fn indexed_job_with_subdomain_becomes_gang() {
         let ranks = |spec: &str| {
             let text =
                 format!("apiVersion: batch/v1\nkind: Job\nspec:\n{spec}{CONTAINER}      subdomain: mesh\n");
@@ -328,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn references_stand_for_values() {
+    fn variable_references_are_expanded() {
         let value = |name: &str| (name == "A").then_some("1");
         for (text, expanded) in [
             ("$(A) $(B) $A", "1 $(B) $A"),

@@ -7,6 +7,7 @@
 //! Parsing depends only on the file's bytes. Errors in syntax or in a single key report their line number.
 
 mod array;
+mod error;
 mod fields;
 pub mod file_pattern;
 mod kernel;
@@ -16,7 +17,6 @@ mod program;
 mod quantity;
 mod ranks;
 mod references;
-mod refused;
 mod script;
 mod service;
 mod slurm;
@@ -30,18 +30,18 @@ use alloc::format;
 use kos_types::{Error, Kind, Result, Sandbox, limits, plain_text};
 
 pub use array::Array;
-pub use fields::{After, Checkpoint, Spec};
+pub use fields::{Checkpoint, DependencyKind, Spec};
 pub use kernel::{Device, KEYS as KERNEL_KEYS, Kernel, kernel_argv};
 pub use keys::KEYS;
 pub use kubernetes::Kubernetes;
-pub use ranks::{RANKS_MAX, Ranks, on_machines};
+pub use ranks::{RANKS_MAX, Ranks, split_across_machines};
 pub use references::expand;
-pub use service::{COPIES_MAX, Service};
-pub use slurm::{Export, Slurm, Warning};
+pub use service::{INSTANCES_MAX, Service};
+pub use slurm::{Export, Slurm, TimeLimitSignal};
 
-use refused::{Refused, refused};
+use error::{SpecError, spec_error};
 
-fn invalid(refused: &Refused) -> Error {
+fn invalid(refused: &SpecError) -> Error {
     Error::new(Kind::Invalid, format!("line {}: {}", refused.line, refused.why))
 }
 
@@ -50,11 +50,11 @@ fn invalid(refused: &Refused) -> Error {
 ///
 /// # Errors
 /// `Invalid`, with the line number and the problem.
-pub fn plain(text: &[u8]) -> Result<Cow<'_, [u8]>> {
+pub fn normalize(text: &[u8]) -> Result<Cow<'_, [u8]>> {
     if program::is_program(text) {
         return Ok(Cow::Borrowed(text));
     }
-    plain_text(text).map_err(|(line, why)| invalid(&refused(line, why)))
+    plain_text(text).map_err(|(line, why)| invalid(&spec_error(line, why)))
 }
 
 /// Detects the format of a job file, and parses and validates it.
@@ -74,7 +74,7 @@ pub fn parse(text: &[u8]) -> Result<Spec> {
     if program::is_program(text) {
         return program::parse(text);
     }
-    let text = &*plain(text)?;
+    let text = &*normalize(text)?;
     let mut spec = Spec::default();
     if text.starts_with(b"#!") { script::parse(&mut spec, text) } else { document(&mut spec, text) }
         .map_err(|refused| invalid(&refused))?;
@@ -91,7 +91,7 @@ pub fn parse(text: &[u8]) -> Result<Spec> {
             actors or WebAssembly";
         return Err(Error::new(Kind::Invalid, why));
     }
-    ranks::settle(&mut spec)?;
+    ranks::finalize(&mut spec)?;
     if spec.gang && spec.array.at_once < spec.array.batches() {
         return Err(Error::new(
             Kind::Invalid,
@@ -115,10 +115,13 @@ pub fn parse(text: &[u8]) -> Result<Spec> {
 }
 
 /// Parses a TOML, YAML or JSON job file, including a Kubernetes Job, into `spec`.
-fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), Refused> {
+fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), SpecError> {
     let text = core::str::from_utf8(text).map_err(|e| {
         let line = 1 + text[..e.valid_up_to()].iter().filter(|&&byte| byte == b'\n').count();
-        refused(line, "the file is neither a script (#! in its first line) nor UTF-8 text: save it as UTF-8")
+        spec_error(
+            line,
+            "the file is neither a script (#! in its first line) nor UTF-8 text: save it as UTF-8",
+        )
     })?;
     let tree = if is_yaml(text) { yaml::parse(text)? } else { toml::parse(text)? };
     let table = tree.as_table()?;
@@ -133,7 +136,7 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), Refused> {
         spec.command.get_or_insert_default();
     }
     match (&spec.command, &spec.kernel) {
-        (None, None) => Err(refused(
+        (None, None) => Err(spec_error(
             1,
             "command is missing: set command = [\"PROGRAM\", \"ARG\", …] or a shell command line, or set \
              `kernel` or `image`",

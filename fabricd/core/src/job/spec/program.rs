@@ -8,15 +8,15 @@ use kos_types::{Error, Kind, Result};
 use super::Spec;
 
 /// The magic number of a WebAssembly module.
-const MODULE: &[u8] = b"\0asm";
+const WASM_MAGIC: &[u8] = b"\0asm";
 /// The first bytes of a 64-bit little-endian ELF file, the only kind of executable that jobs can run.
-const EXECUTABLE: &[u8] = b"\x7fELF\x02\x01";
+const ELF64_MAGIC: &[u8] = b"\x7fELF\x02\x01";
 /// The supported ELF machine types, each with the matching value of the node label `arch`.
-const MACHINES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
+const ARCHITECTURES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
 
 /// Returns true if the file is a WebAssembly or ELF binary, which must not be normalized as text.
 pub(super) fn is_program(file: &[u8]) -> bool {
-    file.starts_with(MODULE) || file.starts_with(&EXECUTABLE[..4])
+    file.starts_with(WASM_MAGIC) || file.starts_with(&ELF64_MAGIC[..4])
 }
 
 /// Returns the specification for running a binary. An executable is restricted to nodes of its architecture.
@@ -24,21 +24,21 @@ pub(super) fn is_program(file: &[u8]) -> bool {
 /// # Errors
 /// `Invalid` for an unsupported architecture, a library or an object file.
 pub(super) fn parse(file: &[u8]) -> Result<Spec> {
-    if file.starts_with(MODULE) {
+    if file.starts_with(WASM_MAGIC) {
         return Ok(Spec { is_wasm: true, ..Spec::default() });
     }
     let refused = |why| Err(Error::new(Kind::Invalid, why));
     let word = |at: usize| file.get(at..at + 2).map(|word| u16::from_le_bytes([word[0], word[1]]));
-    let machine = word(18).filter(|_| file.starts_with(EXECUTABLE));
-    let Some((_, arch)) = MACHINES.into_iter().find(|&(number, _)| Some(number) == machine) else {
+    let machine = word(18).filter(|_| file.starts_with(ELF64_MAGIC));
+    let Some((_, arch)) = ARCHITECTURES.into_iter().find(|&(number, _)| Some(number) == machine) else {
         return refused(
             "the program was built for an unsupported platform: build it for x86_64 or aarch64 Linux",
         );
     };
     // Accept the ELF types `ET_EXEC` (2) and `ET_DYN` (3). Libraries are also `ET_DYN`, but have no entry
     // point.
-    let begins = file.get(24..32).is_some_and(|entry| entry != [0; 8]);
-    if !(matches!(word(16), Some(2 | 3)) && begins) {
+    let has_entry_point = file.get(24..32).is_some_and(|entry| entry != [0; 8]);
+    if !(matches!(word(16), Some(2 | 3)) && has_entry_point) {
         return refused("the file is a library or an object file: submit a linked executable instead");
     }
     Ok(Spec { on: vec![format!("arch={arch}")], ..Spec::default() })

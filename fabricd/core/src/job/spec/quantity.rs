@@ -2,18 +2,18 @@
 
 use alloc::format;
 
-use super::refused::Refused;
-use super::tree::Item;
+use super::error::SpecError;
+use super::tree::SpecItem;
 
 /// The maximum number of decimal places.
 const PLACES_MAX: usize = 9;
 
 /// Parses a positive quantity, and returns it in thousandths of a unit, rounded up.
-pub(super) fn thousandths(item: &Item) -> Result<u64, Refused> {
+pub(super) fn thousandths(item: &SpecItem) -> Result<u64, SpecError> {
     let word = item.as_word()?;
     let found = read(word).and_then(|found| u64::try_from(found).ok()).filter(|&found| found > 0);
     found.ok_or_else(|| {
-        item.refused(format!("{word}: expected a positive quantity, such as 2, 0.5, 500m, 500M or 512Mi"))
+        item.error(format!("{word}: expected a positive quantity, such as 2, 0.5, 500m, 500M or 512Mi"))
     })
 }
 

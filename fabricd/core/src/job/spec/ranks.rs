@@ -27,7 +27,7 @@ pub struct Ranks {
 
 /// Validates a job that has ranks or several Slurm nodes, and turns it into a gang with network access and
 /// one task per rank.
-pub(super) fn settle(spec: &mut Spec) -> Result<()> {
+pub(super) fn finalize(spec: &mut Spec) -> Result<()> {
     let nodes = spec.slurm.as_ref().map_or(1, Slurm::nodes);
     if spec.ranks.is_none() && nodes > 1 {
         spec.ranks = Some(Ranks { count: nodes, has_steps: true, ..Ranks::default() });
@@ -55,10 +55,10 @@ pub(super) fn settle(spec: &mut Spec) -> Result<()> {
 /// Splits a Slurm job that is too large for one machine across `count` machines. Returns `None` if the job
 /// cannot be split that way.
 #[must_use]
-pub fn on_machines(spec: &Spec, count: u32) -> Option<Spec> {
+pub fn split_across_machines(spec: &Spec, count: u32) -> Option<Spec> {
     let slurm = spec.slurm.as_ref().filter(|_| spec.ranks.is_none() && spec.array == Array::ONE)?;
-    let mut spec = slurm.on_machines(spec, count)?;
-    settle(&mut spec).ok().map(|()| spec)
+    let mut spec = slurm.split_across_machines(spec, count)?;
+    finalize(&mut spec).ok().map(|()| spec)
 }
 
 /// Turns the pods of a Kubernetes Job that has a `subdomain` into ranks. `completions` and `parallelism` must

@@ -5,58 +5,61 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use super::error::{self, SpecError, spec_error};
 use super::fields::Spec;
 use super::keys::{self, KEYS};
-use super::refused::{self, Refused, refused};
-use super::tree::Item;
+use super::tree::SpecItem;
 use super::{service, slurm};
 
-pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), Refused> {
+pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), SpecError> {
     let mut lines = (1..).zip(text.split(|&byte| byte == b'\n'));
     if let Some((number, first)) = lines.next() {
         if first.ends_with(b"\r") {
-            return Err(refused(
+            return Err(spec_error(
                 number,
                 "the line ends with a carriage return: convert the file to Unix line endings",
             ));
         }
         if !first[2..].trim_ascii_start().starts_with(b"/") {
-            return Err(refused(number, "#! needs the interpreter's absolute path, such as #!/bin/sh"));
+            return Err(spec_error(number, "#! needs the interpreter's absolute path, such as #!/bin/sh"));
         }
     }
-    let (mut batch, mut serves, mut of_slurm) = (None, None, Vec::new());
+    let (mut batch, mut service_line, mut slurm_errors) = (None, None, Vec::new());
     for (number, line) in lines {
         let line = line.trim_ascii();
         if !line.is_empty() && !line.starts_with(b"#") {
             break;
         }
-        let ours = line.strip_prefix(b"#KOS").map(|options| (options, false));
-        let Some((options, is_slurm)) = ours.or_else(|| Some((line.strip_prefix(b"#SBATCH")?, true))) else {
+        let kos_options = line.strip_prefix(b"#KOS").map(|options| (options, false));
+        let Some((options, is_slurm)) = kos_options.or_else(|| Some((line.strip_prefix(b"#SBATCH")?, true)))
+        else {
             continue;
         };
-        let options = core::str::from_utf8(options).map_err(|_| refused(number, "the line is not UTF-8"))?;
-        let words = words(options, is_slurm).map_err(|why| refused(number, why))?;
+        let options =
+            core::str::from_utf8(options).map_err(|_| spec_error(number, "the line is not UTF-8"))?;
+        let words = words(options, is_slurm).map_err(|why| spec_error(number, why))?;
         if is_slurm {
-            slurm::set(spec, number, &words, &mut of_slurm);
+            slurm::set(spec, number, &words, &mut slurm_errors);
         } else {
-            ours_all(spec, number, &words)?;
+            set_kos_options(spec, number, &words)?;
         }
         // Validate `batch` only at the end, because `array` may be set on a later line.
         batch = words.iter().any(|word| word.starts_with("--batch=")).then_some(number).or(batch);
-        serves = serves.or_else(|| spec.service.as_ref().map(|_| number));
+        service_line = service_line.or_else(|| spec.service.as_ref().map(|_| number));
     }
-    refused::together(of_slurm)?;
-    slurm::warn(spec);
+    error::combine(slurm_errors)?;
+    slurm::schedule_signal(spec);
     batch.map_or(Ok(()), |line| keys::check_batch(spec, line))?;
-    serves.map_or(Ok(()), |line| service::settle(spec, line))
+    service_line.map_or(Ok(()), |line| service::finalize(spec, line))
 }
 
-fn ours_all(spec: &mut Spec, line: usize, words: &[String]) -> Result<(), Refused> {
+fn set_kos_options(spec: &mut Spec, line: usize, words: &[String]) -> Result<(), SpecError> {
     words.iter().try_for_each(|word| {
         let option = word.strip_prefix("--").and_then(|option| option.split_once('='));
-        let (key, value) = option
-            .ok_or_else(|| refused(line, format!("{word:?}: write options as --key=value; keys: {KEYS}")))?;
-        keys::set(spec, key, &Item::text(line, value))
+        let (key, value) = option.ok_or_else(|| {
+            spec_error(line, format!("{word:?}: write options as --key=value; keys: {KEYS}"))
+        })?;
+        keys::set(spec, key, &SpecItem::text(line, value))
     })
 }
 

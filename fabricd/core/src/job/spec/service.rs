@@ -6,15 +6,15 @@ use alloc::string::String;
 use kos_types::Sandbox;
 
 use super::array::Array;
+use super::error::{SpecError, spec_error};
 use super::fields::Spec;
-use super::refused::{Refused, refused};
-use super::tree::Item;
+use super::tree::SpecItem;
 use crate::job::sched::Preempt;
 
 /// The keys that make a job a service.
 pub(super) const KEYS: [&str; 3] = ["port", "health", "copies"];
 /// The maximum number of instances of a service. It is limited because every machine receives the full list.
-pub const COPIES_MAX: u32 = 64;
+pub const INSTANCES_MAX: u32 = 64;
 const PATH_BYTES_MAX: usize = 1024;
 
 /// The options of a service job.
@@ -25,23 +25,23 @@ pub struct Service {
     /// The URL path of the HTTP health check. Without one, an instance is healthy if it accepts connections.
     pub health: Option<String>,
     /// The number of instances to run.
-    pub copies: u32,
+    pub instances: u32,
 }
 
 /// Applies one of [`KEYS`] to `spec`.
-pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused> {
-    let service = spec.service.get_or_insert(Service { port: 0, health: None, copies: 1 });
+pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), SpecError> {
+    let service = spec.service.get_or_insert(Service { port: 0, health: None, instances: 1 });
     match key {
         // The cast is safe because the value is at most `u16::MAX`.
         "port" => service.port = item.as_number(1..=u16::MAX.into())? as u16,
-        "copies" => service.copies = item.as_number(1..=COPIES_MAX)?,
+        "copies" => service.instances = item.as_number(1..=INSTANCES_MAX)?,
         _ => {
             let path = item.as_text()?;
             let is_path = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
             if !is_path || path.len() > PATH_BYTES_MAX {
                 let why =
                     format!("health: expected a URL path of at most {PATH_BYTES_MAX} bytes, such as /ready");
-                return Err(item.refused(why));
+                return Err(item.error(why));
             }
             service.health = Some(path.into());
         }
@@ -51,8 +51,8 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &Item) -> Result<(), Refused
 
 /// Validates a service against the rest of the specification, and gives it one task per instance. Errors
 /// refer to `line`, the line of the first service key.
-pub(super) fn settle(spec: &mut Spec, line: usize) -> Result<(), Refused> {
-    let Some(Service { port, copies, .. }) = spec.service else { return Ok(()) };
+pub(super) fn finalize(spec: &mut Spec, line: usize) -> Result<(), SpecError> {
+    let Some(Service { port, instances, .. }) = spec.service else { return Ok(()) };
     let is_program = spec.kernel.is_none() && !spec.names_wasm() && spec.actor.is_none();
     let why = if port == 0 {
         "`health` and `copies` apply only to services: add the port that the program listens on, such as port = 8000"
@@ -63,12 +63,12 @@ pub(super) fn settle(spec: &mut Spec, line: usize) -> Result<(), Refused> {
     } else if spec.slurm.is_some() {
         "a service cannot use #SBATCH lines: write its options in #KOS lines"
     } else {
-        spec.array = Array { count: copies, at_once: copies, ..Array::ONE };
+        spec.array = Array { count: instances, at_once: instances, ..Array::ONE };
         // Never freeze a service, because a frozen instance cannot respond to its clients.
         if spec.preempt == Preempt::Freeze {
             spec.preempt = Preempt::Never;
         }
         return Ok(());
     };
-    Err(refused(line, why))
+    Err(spec_error(line, why))
 }

@@ -8,20 +8,20 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use super::error::{SpecError, spec_error};
 use super::fields::{Checkpoint, Spec};
 use super::ranks::RANKS_MAX;
-use super::refused::{Refused, refused};
-use super::tree::Item;
+use super::tree::SpecItem;
 use super::{array, keys};
 use crate::units::{self, digits};
 
-/// Ignored options that require a value. The options in `UNUSED_FLAGS` are ignored too, but take a value only
+/// Ignored options that require a value. The options in `IGNORED_FLAGS` are ignored too, but take a value only
 /// after `=`.
-const UNUSED: &str = " partition p account A qos q mail-type mail-user comment wckey reservation clusters M priority tmp hint \
+const IGNORED_OPTIONS: &str = " partition p account A qos q mail-type mail-user comment wckey reservation clusters M priority tmp hint \
      distribution m threads-per-core cores-per-socket sockets-per-node ntasks-per-core ntasks-per-socket mincpus mem-bind \
      cpu-freq acctg-freq profile power switches time-min deadline delay-boot propagate prefer kill-on-invalid-dep \
      wait-all-nodes core-spec S thread-spec ";
-const UNUSED_FLAGS: &str = " exclusive nice oversubscribe s overcommit O contiguous spread-job use-min-nodes get-user-env parsable \
+const IGNORED_FLAGS: &str = " exclusive nice oversubscribe s overcommit O contiguous spread-job use-min-nodes get-user-env parsable \
      verbose v quiet Q ";
 const CPUS_MAX: u32 = 4096;
 
@@ -47,14 +47,14 @@ pub struct Slurm {
     /// The variables that the job inherits from its submitter's environment.
     pub export: Export,
     /// `--signal`: the signal that warns the job before its time limit.
-    pub signal: Option<Warning>,
+    pub signal: Option<TimeLimitSignal>,
     /// The options that were accepted but ignored, so that they can be reported to the user.
-    pub unused: Vec<String>,
+    pub ignored: Vec<String>,
 }
 
 /// A signal that is sent shortly before a job reaches its time limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Warning {
+pub struct TimeLimitSignal {
     /// The signal number.
     pub signal: i32,
     /// How long before the time limit the signal is sent.
@@ -88,14 +88,14 @@ impl Default for Slurm {
             appends: false,
             export: Export::All,
             signal: None,
-            unused: Vec::new(),
+            ignored: Vec::new(),
         }
     }
 }
 
 /// Applies the options of one `#SBATCH` line, written as `--key=value`, `--key value`, `-k value` or
 /// `-kvalue`. Errors are appended to `all`.
-pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<Refused>) {
+pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<SpecError>) {
     let mut slurm = spec.slurm.take().unwrap_or_default();
     let mut words = words.iter().map(String::as_str).peekable();
     while let Some(word) = words.next() {
@@ -105,7 +105,7 @@ pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<
                 Some((key, "")) => (key, None),
                 Some((key, value)) => (key, Some(value)),
                 None => {
-                    all.push(refused(line, format!("{word:?}: an option must start with a dash")));
+                    all.push(spec_error(line, format!("{word:?}: an option must start with a dash")));
                     continue;
                 }
             },
@@ -115,19 +115,19 @@ pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<
             spec.restart = key == "requeue";
             continue;
         }
-        if is_in(UNUSED_FLAGS) {
-            slurm.unused.push(key.to_owned());
+        if is_in(IGNORED_FLAGS) {
+            slurm.ignored.push(key.to_owned());
             continue;
         }
         let Some(value) = value.or_else(|| words.next_if(|next| !next.starts_with("--"))) else {
-            all.push(refused(
+            all.push(spec_error(
                 line,
                 format!("{word} needs a value or is not supported: add a value, or remove the option"),
             ));
             continue;
         };
-        if is_in(UNUSED) {
-            slurm.unused.push(key.to_owned());
+        if is_in(IGNORED_OPTIONS) {
+            slurm.ignored.push(key.to_owned());
         } else if let Err(refused) = slurm.set(spec, line, (key, value)) {
             all.push(refused);
         }
@@ -136,23 +136,23 @@ pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<
 }
 
 impl Slurm {
-    fn set(&mut self, spec: &mut Spec, line: usize, (key, value): (&str, &str)) -> Result<(), Refused> {
-        let item = Item::text(line, value);
-        let no = |why: &str| Err(refused(line, format!("{key}={value}: {why}")));
-        let said = |why: String| refused(line, format!("{key}={why}"));
+    fn set(&mut self, spec: &mut Spec, line: usize, (key, value): (&str, &str)) -> Result<(), SpecError> {
+        let item = SpecItem::text(line, value);
+        let no = |why: &str| Err(spec_error(line, format!("{key}={value}: {why}")));
+        let error = |why: String| spec_error(line, format!("{key}={why}"));
         match key {
             "job-name" | "J" => keys::set(spec, "name", &item)?,
-            "time" | "t" => spec.time_secs = seconds(value).map_err(said)?,
+            "time" | "t" => spec.time_secs = seconds(value).map_err(error)?,
             "mem" if digits(value) == Some(0) => spec.mem_bytes = None,
-            "mem" => spec.mem_bytes = Some(bytes(value).map_err(said)?),
-            "mem-per-cpu" => self.mem_per_cpu = Some(bytes(value).map_err(said)?),
+            "mem" => spec.mem_bytes = Some(bytes(value).map_err(error)?),
+            "mem-per-cpu" => self.mem_per_cpu = Some(bytes(value).map_err(error)?),
             "cpus-per-task" | "c" => self.cpus_per_task = item.as_number(1..=CPUS_MAX)?,
             "ntasks" | "n" => self.ntasks = Some(item.as_number(1..=CPUS_MAX)?),
             "ntasks-per-node" => self.per_node = Some(item.as_number(1..=CPUS_MAX)?),
             // For a range `MIN-MAX`, use the minimum: asking for more nodes would only lengthen the wait.
             "nodes" | "N" => {
                 let least = value.split('-').next().unwrap_or_default();
-                self.nodes = Some(Item::text(line, least).as_number(1..=RANKS_MAX)?);
+                self.nodes = Some(SpecItem::text(line, least).as_number(1..=RANKS_MAX)?);
             }
             "gres" => match value.strip_prefix("gpu") {
                 Some("") => spec.gpus = 1,
@@ -163,7 +163,7 @@ impl Slurm {
             "gpus-per-node" => spec.gpus = self.gpus_of(key, value, line)?,
             "gpus-per-task" => self.gpus_per_task = self.gpus_of(key, value, line)?,
             "array" | "a" => {
-                let array = array::parse_list(value).map_err(said)?;
+                let array = array::parse_list(value).map_err(error)?;
                 spec.array = array::Array { batch: spec.array.batch, ..array };
             }
             "dependency" | "d" => dependency(spec, line, value)?,
@@ -175,7 +175,7 @@ impl Slurm {
             "export" => self.export = export(spec, line, value)?,
             "signal" => self.signal = Some(warning(&item, value)?),
             _ => {
-                return Err(refused(
+                return Err(spec_error(
                     line,
                     format!(
                         "{key}: this option is not supported, and ignoring it could change the result: \
@@ -186,16 +186,16 @@ impl Slurm {
         }
         if matches!(key, "cpus-per-task" | "c" | "ntasks" | "n" | "ntasks-per-node") {
             // Go through the `cpus` key, so that its limit on the cores per machine applies.
-            let cpus = self.on_node().saturating_mul(self.cpus_per_task);
-            keys::set(spec, "cpus", &Item::text(line, &cpus.to_string()))?;
+            let cpus = self.tasks_per_node().saturating_mul(self.cpus_per_task);
+            keys::set(spec, "cpus", &SpecItem::text(line, &cpus.to_string()))?;
         }
-        self.place(spec);
+        self.set_node_resources(spec);
         Ok(())
     }
 
     /// Computes the cores, memory and GPUs needed on each machine, and stores them in `spec`.
-    fn place(&self, spec: &mut Spec) {
-        let cpus = self.on_node().saturating_mul(self.cpus_per_task);
+    fn set_node_resources(&self, spec: &mut Spec) {
+        let cpus = self.tasks_per_node().saturating_mul(self.cpus_per_task);
         // A script that sets no task or core count gets no core limit, so it may use idle cores.
         if self.nodes() > 1 && spec.cpus.is_some() {
             spec.cpus = Some(cpus);
@@ -204,7 +204,7 @@ impl Slurm {
             spec.mem_bytes = Some(bytes.saturating_mul(cpus.into()));
         }
         if self.gpus_per_task > 0 {
-            spec.gpus = self.gpus_per_task.saturating_mul(self.on_node());
+            spec.gpus = self.gpus_per_task.saturating_mul(self.tasks_per_node());
         }
         if let Some(gpus) = self.gpus {
             spec.gpus = gpus.div_ceil(self.nodes());
@@ -213,11 +213,11 @@ impl Slurm {
 
     /// Returns the per-machine specification for running on `count` machines. Returns `None` if the script
     /// fixes the number of machines, or `count` is not between 2 and its number of processes.
-    pub(super) fn on_machines(&self, spec: &Spec, count: u32) -> Option<Spec> {
+    pub(super) fn split_across_machines(&self, spec: &Spec, count: u32) -> Option<Spec> {
         let is_open = self.nodes.is_none() && self.per_node.is_none() && (2..=self.ntasks()).contains(&count);
         let mut spec = is_open.then(|| spec.clone())?;
         let slurm = Self { nodes: Some(count), ..self.clone() };
-        slurm.place(&mut spec);
+        slurm.set_node_resources(&mut spec);
         spec.slurm = Some(slurm);
         Some(spec)
     }
@@ -236,37 +236,37 @@ impl Slurm {
 
     /// Returns the number of processes per machine, rounded up if they do not divide evenly.
     #[must_use]
-    pub fn on_node(&self) -> u32 {
+    pub fn tasks_per_node(&self) -> u32 {
         self.ntasks().div_ceil(self.nodes())
     }
 
     /// Parses a GPU count written as `N` or `TYPE:N`. The GPU type is ignored.
-    fn gpus_of(&mut self, key: &str, value: &str, line: usize) -> Result<u32, Refused> {
+    fn gpus_of(&mut self, key: &str, value: &str, line: usize) -> Result<u32, SpecError> {
         let (of_type, count) = match value.rsplit_once(':') {
             None if digits(value).is_none() => (value, "1"),
             found => found.unwrap_or(("", value)),
         };
         if !of_type.is_empty() {
-            self.unused.push(format!("{key}={of_type}"));
+            self.ignored.push(format!("{key}={of_type}"));
         }
-        Item::text(line, count).as_number(0..=CPUS_MAX)
+        SpecItem::text(line, count).as_number(0..=CPUS_MAX)
     }
 }
 
 /// Parses `--signal=[B:]SIGNAL[@SECONDS]`. `B:` targets the batch script, and the default is 60 seconds
 /// before the time limit.
-fn warning(item: &Item, value: &str) -> Result<Warning, Refused> {
+fn warning(item: &SpecItem, value: &str) -> Result<TimeLimitSignal, SpecError> {
     let (to_script, signal) = value.strip_prefix("B:").map_or((false, value), |signal| (true, signal));
     let (signal, before) = signal.split_once('@').unwrap_or((signal, "60"));
     let before = digits(before).ok_or_else(|| {
-        item.refused(format!("signal={value}: expected a signal and seconds, such as USR2@90 or B:USR2@90"))
+        item.error(format!("signal={value}: expected a signal and seconds, such as USR2@90 or B:USR2@90"))
     })?;
-    Ok(Warning { signal: keys::signal(item, signal)?, before_secs: before, to_script })
+    Ok(TimeLimitSignal { signal: keys::signal(item, signal)?, before_secs: before, to_script })
 }
 
 /// Converts `--signal` into a one-time checkpoint signal before the time limit. Call this after all lines are
 /// parsed.
-pub(super) fn warn(spec: &mut Spec) {
+pub(super) fn schedule_signal(spec: &mut Spec) {
     let Some(warning) = spec.slurm.as_ref().and_then(|slurm| slurm.signal) else { return };
     let after = spec.time_secs.map(|time| time.saturating_sub(warning.before_secs).max(1));
     spec.checkpoint =
@@ -274,11 +274,11 @@ pub(super) fn warn(spec: &mut Spec) {
 }
 
 /// Parses `--export`: `ALL`, `NONE`, or a list of `NAME` and `NAME=VALUE` items.
-fn export(spec: &mut Spec, line: usize, value: &str) -> Result<Export, Refused> {
+fn export(spec: &mut Spec, line: usize, value: &str) -> Result<Export, SpecError> {
     let (mut names, mut is_all) = (Vec::new(), false);
     for one in value.split(',') {
         match one.split_once('=') {
-            Some((name, value)) => keys::variable(spec, name, &Item::text(line, value))?,
+            Some((name, value)) => keys::variable(spec, name, &SpecItem::text(line, value))?,
             None if one.eq_ignore_ascii_case("ALL") => is_all = true,
             None if one.is_empty() || ["NONE", "NIL"].iter().any(|none| one.eq_ignore_ascii_case(none)) => {}
             None => names.push(one.to_owned()),
@@ -291,20 +291,20 @@ fn export(spec: &mut Spec, line: usize, value: &str) -> Result<Export, Refused> 
     })
 }
 
-fn dependency(spec: &mut Spec, line: usize, value: &str) -> Result<(), Refused> {
+fn dependency(spec: &mut Spec, line: usize, value: &str) -> Result<(), SpecError> {
     value.split(',').try_for_each(|one| {
         let mut parts = one.split(':');
         let how = match parts.next() {
             Some("afterany") => "after",
             Some(how @ ("afterok" | "afternotok")) => how,
             _ => {
-                return Err(refused(
+                return Err(spec_error(
                     line,
                     format!("{one}: expected afterany, afterok or afternotok, such as afterok:12"),
                 ));
             }
         };
-        parts.try_for_each(|job| keys::set(spec, how, &Item::text(line, job)))
+        parts.try_for_each(|job| keys::set(spec, how, &SpecItem::text(line, job)))
     })
 }
 
@@ -348,7 +348,7 @@ fn bytes(value: &str) -> Result<u64, String> {
 mod tests {
     use alloc::vec;
 
-    use super::super::file_pattern::{Printer, fill};
+    use super::super::file_pattern::{PatternValues, fill};
     use super::super::parse;
     use super::*;
 
@@ -359,23 +359,23 @@ mod tests {
     }
 
     #[test]
-    fn what_concerns_queues_means_nothing_and_is_told() {
+    fn queue_options_are_ignored_and_listed() {
         let spec =
             good("-p long --account=me   # a comment|--qos high --mail-type=END,FAIL --exclusive -J 'a b'");
         assert_eq!(spec.name.as_deref(), Some("a b"));
         let slurm = Slurm {
-            unused: ["p", "account", "qos", "mail-type", "exclusive"].map(str::to_owned).into(),
+            ignored: ["p", "account", "qos", "mail-type", "exclusive"].map(str::to_owned).into(),
             ..Slurm::default()
         };
         assert_eq!(Spec { name: None, ..spec }, Spec { slurm: Some(slurm), ..Spec::default() });
     }
 
     #[test]
-    fn all_that_would_change_the_result_is_refused_at_once() {
+    fn unsupported_options_are_reported_together() {
         let text = "#!/bin/sh\n#SBATCH --nodelist=a\n#SBATCH --mem=1G\n#SBATCH --begin=now --constraint=x\n";
-        let said = parse(text.as_bytes()).expect_err("refused").to_string();
-        let begins: Vec<_> = said.lines().map(|line| &line[..line.len().min(15)]).collect();
-        assert_eq!(begins, ["line 2: nodelis", "line 4: begin: ", "line 4: constra"], "{said}");
+        let error = parse(text.as_bytes()).expect_err("refused").to_string();
+        let begins: Vec<_> = error.lines().map(|line| &line[..line.len().min(15)]).collect();
+        assert_eq!(begins, ["line 2: nodelis", "line 4: begin: ", "line 4: constra"], "{error}");
     }
 
     #[test]
@@ -402,15 +402,15 @@ mod tests {
 
     #[test]
     fn a_signal_comes_once_before_the_time_is_over() {
-        let told = |options: &str| {
+        let parsed = |options: &str| {
             let spec = good(options);
             let to_script = spec.slurm.and_then(|slurm| slurm.signal).map(|warning| warning.to_script);
-            (to_script, spec.checkpoint.map(|told| (told.signal, told.every_secs, told.is_once)))
+            (to_script, spec.checkpoint.map(|parsed| (parsed.signal, parsed.every_secs, parsed.is_once)))
         };
-        assert_eq!(told("--signal=USR2@90|--time=2"), (Some(false), Some((12, 30, true))));
-        assert_eq!(told("--signal B:SIGUSR1 -t 5"), (Some(true), Some((10, 240, true))));
-        assert_eq!(told("--signal=10@900 -t 5"), (Some(false), Some((10, 1, true))), "as soon as it can");
-        assert_eq!(told("--signal=USR2@90"), (Some(false), None), "its time is never over");
+        assert_eq!(parsed("--signal=USR2@90|--time=2"), (Some(false), Some((12, 30, true))));
+        assert_eq!(parsed("--signal B:SIGUSR1 -t 5"), (Some(true), Some((10, 240, true))));
+        assert_eq!(parsed("--signal=10@900 -t 5"), (Some(false), Some((10, 1, true))), "as soon as it can");
+        assert_eq!(parsed("--signal=USR2@90"), (Some(false), None), "its time is never over");
         for wrong in ["KILL@9", "USR1@x", "R:USR1@9"] {
             let text = alloc::format!("#!/bin/sh\n#SBATCH --signal={wrong}\n");
             assert!(parse(text.as_bytes()).is_err(), "{wrong}");
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn times_and_arrays_are_slurms() {
+    fn times_and_arrays_use_slurm_syntax() {
         for (time, secs) in [
             ("90", 5400),
             ("90:00", 5400),
@@ -453,7 +453,7 @@ mod tests {
             assert_eq!(exported(none), Export::Nothing, "{none}");
         }
         assert_eq!(exported("A,B=1,C"), Export::Named(vec!["A".to_owned(), "C".to_owned()]));
-        let of = Printer { job: 12, id: 20, task: Some(7), name: "sum", user: "me", node: "n1" };
+        let of = PatternValues { job: 12, id: 20, task: Some(7), name: "sum", user: "me", node: "n1" };
         let names =
             [spec.output, spec.error, Some("%u/%N-%5j-%b-100%%.txt".to_owned()), Some("a\\%j".to_owned())];
         let names = names.map(|name| fill(&name.expect("a pattern"), &of).expect("known"));

@@ -27,7 +27,7 @@ fn a_script_with_options() {
 }
 
 #[test]
-fn a_table() {
+fn toml_job_is_parsed() {
     let text = "name = \"wc\"\ncommand = [\"wc\", \"-c\"]\nargs = [\"f\"]\ntime = 60\nmem = \"1M\"\nrestart = false\n[env]\nLANG = \"C\"\n";
     let spec = good(text);
     assert_eq!(spec.command, Some(vec!["wc".into(), "-c".into()]));
@@ -38,7 +38,7 @@ fn a_table() {
 }
 
 #[test]
-fn every_form_says_the_same() {
+fn all_formats_parse_to_the_same_spec() {
     let script = "#!/bin/sh\n#KOS --cpus=2 --mem=64M --gpus=1 --priority=9 --array=1-9:2%5 --afterok=12,fetch --retries=3\n\
                   #KOS --backoff=10s --preempt=requeue --on=big,!old --apart=db --gang=yes\n";
     let toml = "command = []\ncpus = 2\nmem = \"64M\"\ngpus = 1\npriority = 9\narray = \"1-9:2%5\"\n\
@@ -55,7 +55,10 @@ fn every_form_says_the_same() {
     assert_eq!(good(json), script);
     assert_eq!(script.array, Array { first: 1, step: 2, count: 5, at_once: 5, ..Array::ONE });
     assert_eq!(script.array.number(4), 9);
-    assert_eq!(script.after, [(After::Done, "12".to_owned()), (After::Done, "fetch".to_owned())]);
+    assert_eq!(
+        script.after,
+        [(DependencyKind::Done, "12".to_owned()), (DependencyKind::Done, "fetch".to_owned())]
+    );
 }
 
 #[test]
@@ -70,7 +73,7 @@ fn arrays_in_batches() {
 }
 
 #[test]
-fn a_gang_has_room_for_all_its_tasks() {
+fn gang_with_lower_concurrency_limit_is_rejected() {
     assert!(good("#!/bin/sh\n#KOS --array=9%9 --gang=yes\n").gang);
     let refused = parse(b"#!/bin/sh\n#KOS --array=9%8 --gang=yes\n").expect_err("one would wait");
     assert!(refused.to_string().contains("gang start together"), "{refused}");
@@ -94,12 +97,12 @@ fn the_common_options_of_slurm() {
     assert_eq!((spec.mem_bytes, spec.cpus, spec.gpus, spec.restart), (Some(512 << 20), Some(4), 2, false));
     assert_eq!((spec.array.first, spec.array.count), (5, 1));
     let after: Vec<_> = spec.after.iter().map(|(how, job)| (*how, &**job)).collect();
-    assert_eq!(after, [(After::Done, "3"), (After::Done, "4"), (After::End, "5")]);
+    assert_eq!(after, [(DependencyKind::Done, "3"), (DependencyKind::Done, "4"), (DependencyKind::End, "5")]);
     assert_eq!(good("#!/bin/sh\n#SBATCH --time=90\n").time_secs, Some(5400), "minutes");
 }
 
 #[test]
-fn a_job_of_kubernetes() {
+fn kubernetes_job_is_parsed() {
     let spec = good(
         "apiVersion: batch/v1\nkind: Job\nmetadata:\n  name: pi\n  labels: {app: x}\nspec:\n  completions: 8\n  parallelism: 2\n\
          \x20 completionMode: Indexed\n  backoffLimit: 4\n  activeDeadlineSeconds: 60\n  template:\n    spec:\n      restartPolicy: Never\n\
@@ -116,7 +119,7 @@ fn a_job_of_kubernetes() {
 }
 
 #[test]
-fn an_image_has_a_program_of_its_own() {
+fn image_without_command_uses_its_default() {
     let spec = good("image = \"/kos/mem/images/torch\"\nargs = [\"-V\"]\n");
     assert_eq!((spec.image.as_deref(), spec.command), (Some("/kos/mem/images/torch"), Some(Vec::new())));
     let spec = good("#!/bin/sh\n#KOS --image=/kos/mem/torch.tar\n");
@@ -128,7 +131,7 @@ fn an_image_has_a_program_of_its_own() {
 }
 
 #[test]
-fn a_kernel() {
+fn kernel_job_is_parsed() {
     let spec = good(
         "kernel = \"vector_add\"\nthreads = 1000\nargs = [\"/kos/mem/a\", 1000, -1.5]\ndevice = \"cpu\"\ncpus = 2\n",
     );
@@ -161,7 +164,7 @@ fn a_kernel() {
 }
 
 #[test]
-fn programs_print_to_further_files() {
+fn output_and_error_patterns_are_validated() {
     let spec = good("command = [\"x\"]\noutput = \"%a.out\"\nerror = \"e\"\n");
     assert_eq!(
         (spec.output.as_deref(), spec.error.as_deref(), spec.slurm),
@@ -185,7 +188,7 @@ fn programs_in_wasm() {
 }
 
 #[test]
-fn executables_run_where_their_machine_is() {
+fn executable_is_restricted_to_its_architecture() {
     let executable = |kind: u8, machine: u8, entry: u8| {
         let mut file = b"\x7fELF\x02\x01\x01".to_vec();
         file.resize(64, 0);
@@ -196,7 +199,7 @@ fn executables_run_where_their_machine_is() {
         for kind in [2, 3] {
             let file = executable(kind, machine, 64);
             assert_eq!(parse(&file), Ok(Spec { on: vec![arch.to_owned()], ..Spec::default() }));
-            assert_eq!(plain(&file).as_deref(), Ok(&*file));
+            assert_eq!(normalize(&file).as_deref(), Ok(&*file));
         }
     }
     let mut of_32_bits = executable(2, 62, 64);
@@ -213,7 +216,7 @@ fn executables_run_where_their_machine_is() {
 }
 
 #[test]
-fn a_text_means_the_same_however_it_was_saved() {
+fn encodings_and_line_endings_are_normalized() {
     let texts = [
         "#!/bin/sh\n#KOS --name=ü\necho\n",
         "name = \"ü\"\ncommand = [\"x\"]\n",
@@ -226,15 +229,15 @@ fn a_text_means_the_same_however_it_was_saved() {
         let utf16: Vec<u8> = [0xff, 0xfe].into_iter().chain(utf16).collect();
         for bytes in [format!("\u{feff}{saved}").into_bytes(), utf16] {
             assert_eq!(parse(&bytes), parse(text.as_bytes()), "{text}");
-            assert_eq!(plain(&bytes).as_deref(), Ok(text.as_bytes()));
+            assert_eq!(normalize(&bytes).as_deref(), Ok(text.as_bytes()));
         }
         assert_eq!(good(text).name.as_deref(), Some("ü"));
     }
-    assert_eq!(plain(b"\0asm\r\n\r\n").as_deref(), Ok(&b"\0asm\r\n\r\n"[..]));
+    assert_eq!(normalize(b"\0asm\r\n\r\n").as_deref(), Ok(&b"\0asm\r\n\r\n"[..]));
 }
 
 #[test]
-fn json_escapes_characters_in_two_parts() {
+fn json_surrogate_pairs_are_decoded() {
     let spec = good(r#"{"command": ["caf\u00e9 \ud83d\ude80 \\ud83d\\ude80 \\\ud83d\ude80"]}"#);
     assert_eq!(spec.command, Some(vec!["café 🚀 \\ud83d\\ude80 \\🚀".to_owned()]));
     assert!(parse(br#"{"command": ["\ud83d"]}"#).is_err());

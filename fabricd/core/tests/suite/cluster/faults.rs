@@ -1,40 +1,40 @@
 //! Fault injection for the simulated machines, disks and network.
 
-use super::machine::{Machine, Pace, node};
-use super::plants::Plant;
-use super::world::{AWAY, Do, HEAL, MS, SECOND, World};
+use super::injected_bugs::ReplicationBug;
+use super::machine::{DiskCondition, SimMachine, node};
+use super::world::{ClusterSim, HEAL, LONG_OUTAGE, MS, SECOND, SimEvent};
 
-impl World {
+impl ClusterSim {
     pub(super) fn start(&mut self, m: usize) {
-        if self.machines[m].run.is_none() {
-            let Machine { disk, .. } = &self.machines[m];
+        if self.machines[m].process.is_none() {
+            let SimMachine { disk, .. } = &self.machines[m];
             // A machine must never lose its whole replica, because a recovery may need it if all other
             // machines are lost.
-            if disk.had_copy && disk.log.is_empty() {
+            if disk.had_replica && disk.log.is_empty() {
                 self.check(Err(format!("a power failure left no replica on {}", node(m).name())));
             }
-            self.machines[m].start(self.now, self.plant);
-            let life = self.life(m);
-            self.after(0, Do::Tick(m, life));
+            self.machines[m].start(self.now, self.bug);
+            let incarnation = self.incarnation(m);
+            self.after(0, SimEvent::Tick(m, incarnation));
         }
     }
 
     /// Simulates a process crash on machine `m`. Data that the process wrote survives.
     pub(super) fn kill(&mut self, m: usize) {
-        let Machine { disk, run, backlog, .. } = &mut self.machines[m];
-        if disk.is_made_anew && self.plant == Some(Plant::OldGoesFirst) {
+        let SimMachine { disk, process, backlog, .. } = &mut self.machines[m];
+        if disk.is_resyncing && self.bug == Some(ReplicationBug::DeletesBeforeResync) {
             (disk.log, disk.synced) = (Vec::new(), 0);
         }
-        *run = None;
+        *process = None;
         backlog.clear();
         self.resume(m);
     }
 
     /// Simulates a power failure, which keeps the synced changes and a random prefix of the rest.
-    pub(super) fn cut(&mut self, m: usize) {
+    pub(super) fn cut_power(&mut self, m: usize) {
         self.kill(m);
-        self.stats.cuts += 1;
-        let Machine { disk, boot, .. } = &mut self.machines[m];
+        self.stats.power_cuts += 1;
+        let SimMachine { disk, boot, .. } = &mut self.machines[m];
         let len = disk.log.len();
         let left = self.rng.within(disk.synced.min(len) as u64..len as u64 + 1);
         disk.log.truncate(left as usize);
@@ -46,15 +46,15 @@ impl World {
         let machine = &mut self.machines[m];
         machine.is_paused = true;
         if stops_clock {
-            machine.clock.stands.get_or_insert(self.now);
+            machine.clock.paused_since.get_or_insert(self.now);
         }
     }
 
     pub(super) fn resume(&mut self, m: usize) {
         let machine = &mut self.machines[m];
         machine.is_paused = false;
-        if let Some(since) = machine.clock.stands.take() {
-            machine.clock.stood += self.now - since;
+        if let Some(since) = machine.clock.paused_since.take() {
+            machine.clock.paused_total += self.now - since;
         }
         for event in std::mem::take(&mut machine.backlog) {
             self.after(1, event);
@@ -72,70 +72,70 @@ impl World {
         match self.rng.within(0..16) {
             0..3 => {
                 self.kill(m);
-                self.after(soon, Do::Start(m));
+                self.after(soon, SimEvent::Start(m));
             }
             3..5 => {
-                self.cut(m);
-                self.after(soon, Do::Start(m));
+                self.cut_power(m);
+                self.after(soon, SimEvent::Start(m));
             }
             5 => {
                 for m in 0..self.machines.len() {
-                    self.cut(m);
+                    self.cut_power(m);
                     let delay = self.rng.within(10 * MS..4 * SECOND);
-                    self.after(delay, Do::Start(m));
+                    self.after(delay, SimEvent::Start(m));
                 }
             }
             6..9 => {
                 let stops_clock = self.rng.one_in(2);
                 self.pause(m, stops_clock);
-                self.after(soon, Do::Resume(m));
+                self.after(soon, SimEvent::Resume(m));
             }
             9..12 => {
                 for m in 0..self.machines.len() {
-                    self.machines[m].side = self.rng.within(0..2);
+                    self.machines[m].partition = self.rng.within(0..2);
                 }
-                self.after(soon, Do::Join);
+                self.after(soon, SimEvent::HealPartition);
             }
             12 => {
-                self.machines[m].disk.pace = Pace::Slow;
-                self.after(2 * soon, Do::Mend(m));
+                self.machines[m].disk.condition = DiskCondition::Slow;
+                self.after(2 * soon, SimEvent::RepairDisk(m));
             }
             13 => {
-                self.machines[m].disk.pace = Pace::Hangs;
-                self.after(2 * soon, Do::Mend(m));
+                self.machines[m].disk.condition = DiskCondition::Stalled;
+                self.after(2 * soon, SimEvent::RepairDisk(m));
             }
-            14 => self.lost = if self.lost == u64::MAX { 20 } else { u64::MAX },
-            _ => self.leave(m),
+            14 => self.drop_one_in = if self.drop_one_in == u64::MAX { 20 } else { u64::MAX },
+            _ => self.shut_down(m),
         }
-        let next = self.rng.within(50 * MS..self.calm);
-        self.after(next, Do::Fault);
+        let next = self.rng.within(50 * MS..self.fault_interval_max);
+        self.after(next, SimEvent::Fault);
     }
 
     /// Starts a clean shutdown of machine `m`, which restarts soon afterwards.
-    pub(super) fn leave(&mut self, m: usize) {
-        if let Some(run) = &mut self.machines[m].run {
-            run.copy.end();
+    pub(super) fn shut_down(&mut self, m: usize) {
+        if let Some(process) = &mut self.machines[m].process {
+            process.replica.begin_shutdown();
         }
-        let (delay, life) = (self.rng.within(0..2 * SECOND), self.life(m));
-        self.after(delay, Do::End(m, life));
+        let (delay, incarnation) = (self.rng.within(0..2 * SECOND), self.incarnation(m));
+        self.after(delay, SimEvent::Exit(m, incarnation));
     }
 
     /// Ends all faults. Sometimes first cuts the power to all machines, one of which then stays down for a
     /// long time.
     pub(super) fn heal(&mut self) {
-        self.lost = u64::MAX;
-        self.late = 1000;
+        self.drop_one_in = u64::MAX;
+        self.delay_one_in = 1000;
         let count = self.machines.len();
-        let away =
+        let down =
             (self.stats.faults > 0 && self.rng.one_in(3)).then(|| self.rng.within(0..count as u64) as usize);
         for m in 0..count {
-            (self.machines[m].side, self.machines[m].disk.pace) = (0, Pace::Works);
+            (self.machines[m].partition, self.machines[m].disk.condition) = (0, DiskCondition::Healthy);
             self.resume(m);
-            if away.is_some() {
-                self.cut(m);
+            if down.is_some() {
+                self.cut_power(m);
             }
-            if away == Some(m) {
-                self.after(AWAY, Do::Start(m));
+            if down == Some(m) {
+                self.after(LONG_OUTAGE, SimEvent::Start(m));
             } else {
                 self.start(m);
             }
@@ -143,12 +143,12 @@ impl World {
     }
 
     /// Checks a takeover by machine `m` without an up-to-date replica, which may lose only unsynced changes.
-    pub(super) fn lose(&mut self, m: usize) {
+    pub(super) fn check_lossy_takeover(&mut self, m: usize) {
         self.stats.lossy += 1;
-        if self.stats.cuts == 0 {
+        if self.stats.power_cuts == 0 {
             self.check(Err("a takeover is lossy without a power failure".to_owned()));
         }
-        let lost = self.truth.lose(self.now, &self.machines[m].disk.log);
+        let lost = self.oracle.record_loss(self.now, &self.machines[m].disk.log);
         self.check(lost);
     }
 }

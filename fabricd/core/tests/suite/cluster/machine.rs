@@ -2,16 +2,19 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kos_core::cluster::{At, Copy, Has, Leader, Line, Record, Request};
+use kos_core::cluster::{
+    ClusterState, LeaderStateMachine, LogPosition, ReplicaProgress, ReplicaStateMachine, ReplicationChannel,
+    ReplicationRequest,
+};
 use kos_types::NodeId;
 
-use super::plants::Plant;
-use super::world::{Clock, Do};
+use super::injected_bugs::ReplicationBug;
+use super::world::{Clock, SimEvent};
 
 /// A simulated metadata change, which creates one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Change {
-    pub(super) at: At,
+    pub(super) at: LogPosition,
     /// The client that made the change, and its request number.
     pub(super) by: (usize, u64),
     pub(super) inode: u64,
@@ -19,27 +22,27 @@ pub(super) struct Change {
 
 /// The condition of a simulated disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pace {
-    Works,
+pub(super) enum DiskCondition {
+    Healthy,
     Slow,
-    Hangs,
+    Stalled,
 }
 
 #[derive(Debug)]
-pub(super) struct Disk {
+pub(super) struct SimDisk {
     /// All changes that the process has written. The first `synced` of them survive a power failure.
     pub(super) log: Vec<Change>,
     pub(super) synced: usize,
-    pub(super) beside: Option<Vec<Change>>,
-    pub(super) is_made_anew: bool,
-    pub(super) had_copy: bool,
+    pub(super) staged: Option<Vec<Change>>,
+    pub(super) is_resyncing: bool,
+    pub(super) had_replica: bool,
     /// The boot ID under which the replica was last marked up to date.
     pub(super) boot: u64,
     /// The machine's Raft term. Raft's state always survives a power failure.
     pub(super) term: u64,
-    pub(super) record: Record,
+    pub(super) cluster_state: ClusterState,
     pub(super) applied: usize,
-    pub(super) pace: Pace,
+    pub(super) condition: DiskCondition,
 }
 
 /// The kind of a client's request.
@@ -58,62 +61,62 @@ pub(super) struct Call {
     /// The send time on the client's clock.
     pub(super) sent: u64,
     /// The true time of the call's first attempt. `floor` is the number of changes acknowledged by then.
-    pub(super) asked: u64,
+    pub(super) started: u64,
     pub(super) floor: usize,
 }
 
 /// The recipient of a replica's progress once a request completes.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum To {
+pub(super) enum ReplyTo {
     Leader(usize, u64),
-    Own(Line),
+    Own(ReplicationChannel),
     /// The local leader, which fetched the changes from this machine and is given this machine's progress.
-    Source(usize, Has),
+    Source(usize, ReplicaProgress),
     Caller(Call),
 }
 
 /// A request to a replica, with the changes that it carries.
 #[derive(Debug, Clone)]
-pub(super) struct Job {
+pub(super) struct ReplicaJob {
     pub(super) term: u64,
-    pub(super) request: Request,
+    pub(super) request: ReplicationRequest,
     pub(super) changes: Vec<Change>,
-    pub(super) to: To,
+    pub(super) to: ReplyTo,
 }
 
 /// The in-memory state of a machine's daemon process.
 #[derive(Debug)]
-pub(super) struct Run {
-    pub(super) copy: Copy,
-    pub(super) leader: Option<Leader>,
+pub(super) struct SimProcess {
+    pub(super) replica: ReplicaStateMachine,
+    pub(super) leader: Option<LeaderStateMachine>,
     /// The Raft term in which this process was elected leader, if any.
     pub(super) elected: Option<u64>,
     pub(super) leads_since: u64,
     /// The time of the last heartbeat received, or of the process's start.
-    pub(super) heard: u64,
+    pub(super) last_heartbeat: u64,
     /// For each machine, the send time of the newest heartbeat that it has acknowledged.
     pub(super) acked: BTreeMap<NodeId, u64>,
     pub(super) is_busy: bool,
-    pub(super) jobs: VecDeque<Job>,
+    pub(super) jobs: VecDeque<ReplicaJob>,
     pub(super) calls: VecDeque<Call>,
     pub(super) waits: BTreeMap<u64, (Call, usize, Option<Change>)>,
     pub(super) next_wait: u64,
     pub(super) next_inode: u64,
     /// The outstanding requests to other machines, by ID.
-    pub(super) asked: BTreeMap<u64, (NodeId, Line)>,
+    pub(super) outstanding: BTreeMap<u64, (NodeId, ReplicationChannel)>,
 }
 
 #[derive(Debug)]
-pub(super) struct Machine {
+pub(super) struct SimMachine {
     pub(super) clock: Clock,
-    pub(super) disk: Disk,
-    pub(super) run: Option<Run>,
+    pub(super) disk: SimDisk,
+    pub(super) process: Option<SimProcess>,
     /// The number of process starts. Events that an earlier process scheduled are dropped.
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
     pub(super) boot: u64,
     pub(super) is_paused: bool,
-    pub(super) backlog: Vec<Do>,
-    pub(super) side: u64,
+    pub(super) backlog: Vec<SimEvent>,
+    pub(super) partition: u64,
 }
 
 pub(super) const fn node(m: usize) -> NodeId {
@@ -124,38 +127,51 @@ pub(super) const fn machine(node: NodeId) -> usize {
     node.0 as usize - 1
 }
 
-impl Machine {
-    pub(super) fn new(clock: Clock, record: Record) -> Self {
-        let disk = Disk {
+impl SimMachine {
+    pub(super) fn new(clock: Clock, record: ClusterState) -> Self {
+        let disk = SimDisk {
             log: Vec::new(),
             synced: 0,
-            beside: None,
-            is_made_anew: false,
-            had_copy: false,
+            staged: None,
+            is_resyncing: false,
+            had_replica: false,
             boot: 0,
             term: 0,
-            record,
+            cluster_state: record,
             applied: 0,
-            pace: Pace::Works,
+            condition: DiskCondition::Healthy,
         };
-        Self { clock, disk, run: None, life: 0, boot: 0, is_paused: false, backlog: Vec::new(), side: 0 }
+        Self {
+            clock,
+            disk,
+            process: None,
+            incarnation: 0,
+            boot: 0,
+            is_paused: false,
+            backlog: Vec::new(),
+            partition: 0,
+        }
     }
 
     /// Opens the replica from the simulated disk, as a starting process does.
-    fn open(&self, plant: Option<Plant>) -> Copy {
-        let is_sure = self.disk.boot == self.boot || plant == Some(Plant::SureAfterBoot);
-        Copy::new(self.disk.log.iter().map(|change| change.at).collect(), self.disk.term, is_sure)
+    fn open(&self, bug: Option<ReplicationBug>) -> ReplicaStateMachine {
+        let is_up_to_date = self.disk.boot == self.boot || bug == Some(ReplicationBug::UpToDateAfterBoot);
+        ReplicaStateMachine::new(
+            self.disk.log.iter().map(|change| change.at).collect(),
+            self.disk.term,
+            is_up_to_date,
+        )
     }
 
-    pub(super) fn start(&mut self, now: u64, plant: Option<Plant>) {
-        self.life += 1;
-        (self.disk.beside, self.disk.is_made_anew) = (None, false);
-        self.run = Some(Run {
-            copy: self.open(plant),
+    pub(super) fn start(&mut self, now: u64, bug: Option<ReplicationBug>) {
+        self.incarnation += 1;
+        (self.disk.staged, self.disk.is_resyncing) = (None, false);
+        self.process = Some(SimProcess {
+            replica: self.open(bug),
             leader: None,
             elected: None,
             leads_since: 0,
-            heard: self.clock.at(now),
+            last_heartbeat: self.clock.at(now),
             acked: BTreeMap::new(),
             is_busy: false,
             jobs: VecDeque::new(),
@@ -163,7 +179,7 @@ impl Machine {
             waits: BTreeMap::new(),
             next_wait: 0,
             next_inode: 0,
-            asked: BTreeMap::new(),
+            outstanding: BTreeMap::new(),
         });
     }
 }

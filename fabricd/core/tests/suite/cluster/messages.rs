@@ -1,57 +1,57 @@
 //! The messages between simulated machines and clients, and their handlers.
 
-use kos_core::cluster::{At, Event, Has, Replaced, Request};
+use kos_core::cluster::{LeaderEvent, LogPosition, ReplicaProgress, ReplicationRequest, StaleTerm};
 
-use super::machine::{Call, Change, Job, Machine, To, node};
-use super::plants::Plant;
-use super::world::World;
+use super::injected_bugs::ReplicationBug;
+use super::machine::{Call, Change, ReplicaJob, ReplyTo, SimMachine, node};
+use super::world::ClusterSim;
 
 #[derive(Debug, Clone)]
 pub(super) enum Message {
     /// A Raft heartbeat, with its send time on the leader's clock.
-    Beat {
+    Heartbeat {
         term: u64,
         sent: u64,
     },
-    Beaten {
+    HeartbeatAck {
         term: u64,
         sent: u64,
     },
-    Ask {
+    Replicate {
         id: u64,
         term: u64,
-        request: Request,
+        request: ReplicationRequest,
         changes: Vec<Change>,
     },
-    Has {
+    Progress {
         id: u64,
-        has: Result<Has, Replaced>,
+        progress: Result<ReplicaProgress, StaleTerm>,
     },
     Fetch {
         id: u64,
-        after: At,
+        after: LogPosition,
     },
     Fetched {
         id: u64,
-        request: Request,
+        request: ReplicationRequest,
         changes: Vec<Change>,
-        has: Has,
+        progress: ReplicaProgress,
     },
     Call(Call),
-    NotHere {
+    NotLeader {
         number: u64,
     },
-    Answer {
+    Response {
         number: u64,
     },
 }
 
-impl World {
+impl ClusterSim {
     pub(super) fn receive(&mut self, from: usize, to: usize, message: Message) {
         match message {
-            Message::Answer { number } | Message::NotHere { number } => {
-                let is_answer = matches!(message, Message::Answer { .. });
-                self.answered(to - self.machines.len(), number, is_answer);
+            Message::Response { number } | Message::NotLeader { number } => {
+                let is_answer = matches!(message, Message::Response { .. });
+                self.on_response(to - self.machines.len(), number, is_answer);
                 return;
             }
             Message::Call(call) => {
@@ -60,67 +60,79 @@ impl World {
             }
             _ => {}
         }
-        let own = self.own(to);
-        let Machine { disk, run: Some(run), .. } = &mut self.machines[to] else { return };
+        let own = self.local_time(to);
+        let SimMachine { disk, process: Some(process), .. } = &mut self.machines[to] else { return };
         match message {
-            Message::Beat { term, sent } => {
+            Message::Heartbeat { term, sent } => {
                 if term >= disk.term {
                     disk.term = term;
-                    run.heard = own;
+                    process.last_heartbeat = own;
                 }
-                if run.elected.is_some_and(|own| own < term) {
+                if process.elected.is_some_and(|own| own < term) {
                     self.depose(to);
                 }
                 let term = self.machines[to].disk.term;
-                self.send(to, from, Message::Beaten { term, sent });
+                self.send(to, from, Message::HeartbeatAck { term, sent });
             }
-            Message::Beaten { term, sent } => {
-                if run.elected.is_some_and(|own| own < term) {
+            Message::HeartbeatAck { term, sent } => {
+                if process.elected.is_some_and(|own| own < term) {
                     disk.term = disk.term.max(term);
                     self.depose(to);
                 } else {
-                    let acked = run.acked.entry(node(from)).or_default();
+                    let acked = process.acked.entry(node(from)).or_default();
                     *acked = sent.max(*acked);
-                    self.heard(to);
+                    self.report_quorum_ack(to);
                 }
             }
-            Message::Ask { id, term, request, changes } => {
-                self.ask(to, Job { term, request, changes, to: To::Leader(from, id) });
+            Message::Replicate { id, term, request, changes } => {
+                self.submit_to_replica(
+                    to,
+                    ReplicaJob { term, request, changes, to: ReplyTo::Leader(from, id) },
+                );
             }
-            Message::Has { id, has } => {
-                let Some((node, line)) = run.asked.remove(&id) else { return };
-                self.lead(to, has.map_or(Event::Silent(node, line), |has| Event::Has(node, line, has)));
+            Message::Progress { id, progress } => {
+                let Some((node, channel)) = process.outstanding.remove(&id) else { return };
+                self.step_leader(
+                    to,
+                    progress.map_or(LeaderEvent::RequestFailed(node, channel), |progress| {
+                        LeaderEvent::Progress(node, channel, progress)
+                    }),
+                );
             }
             Message::Fetch { id, mut after } => {
-                if self.plant == Some(Plant::NumbersAlone)
+                if self.bug == Some(ReplicationBug::IgnoresTerms)
                     && let Some(same) = disk.log.get((after.number as usize).wrapping_sub(1))
                 {
                     after = same.at;
                 }
-                let (request, has) = (run.copy.next_for(after, u64::MAX), run.copy.has());
+                let (request, progress) =
+                    (process.replica.catch_up_request(after, u64::MAX), process.replica.progress());
                 let changes = match &request {
-                    Request::Add { after, last, .. } => {
+                    ReplicationRequest::Append { after, last, .. } => {
                         disk.log[after.number as usize..last.number as usize].to_vec()
                     }
                     _ => disk.log.clone(),
                 };
-                self.send(to, from, Message::Fetched { id, request, changes, has });
+                self.send(to, from, Message::Fetched { id, request, changes, progress });
             }
-            Message::Fetched { id, request, changes, has } => {
-                let known = run.asked.remove(&id);
-                if let Some(leader) = run.leader.as_ref().filter(|_| known.is_some()) {
+            Message::Fetched { id, request, changes, progress } => {
+                let known = process.outstanding.remove(&id);
+                if let Some(leader) = process.leader.as_ref().filter(|_| known.is_some()) {
                     let term = leader.term();
-                    self.ask(to, Job { term, request, changes, to: To::Source(from, has) });
+                    self.submit_to_replica(
+                        to,
+                        ReplicaJob { term, request, changes, to: ReplyTo::Source(from, progress) },
+                    );
                 }
             }
-            Message::Answer { .. } | Message::NotHere { .. } | Message::Call(_) => {}
+            Message::Response { .. } | Message::NotLeader { .. } | Message::Call(_) => {}
         }
     }
 
-    pub(super) fn give_up(&mut self, m: usize, id: u64) {
-        let asked = self.machines[m].run.as_mut().and_then(|run| run.asked.remove(&id));
-        if let Some((node, line)) = asked {
-            self.lead(m, Event::Silent(node, line));
+    pub(super) fn time_out(&mut self, m: usize, id: u64) {
+        let asked = self.machines[m].process.as_mut().and_then(|process| process.outstanding.remove(&id));
+        if let Some((node, channel)) = asked {
+            self.step_leader(m, LeaderEvent::RequestFailed(node, channel));
         }
     }
 }

@@ -1,24 +1,24 @@
 //! A deterministic simulation of metadata replication and failover.
 //!
 //! `world` runs the production state machines on simulated machines, with `faults` chosen from a seed.
-//! `truth` checks that no acknowledged change is lost. `runs` and `waits` script specific scenarios, and
-//! `plants` injects known bugs to show that the checks detect them.
+//! `oracle` checks that no acknowledged change is lost. `scenarios` and `waits` script specific scenarios, and
+//! `injected_bugs` injects known bugs to show that the checks detect them.
 
-mod copies;
+mod clients;
 mod faults;
+mod injected_bugs;
 mod leaders;
 mod machine;
 mod messages;
-mod plants;
-mod programs;
+mod oracle;
 mod raft;
-mod record;
-mod runs;
-mod truth;
+mod replicas;
+mod scenarios;
+mod state;
 mod waits;
 mod world;
 
-use world::{Stats, World};
+use world::{ClusterSim, Stats};
 
 use crate::rng::sum_of_seeds;
 
@@ -26,19 +26,19 @@ use crate::rng::sum_of_seeds;
 const SEEDS: u64 = 300;
 
 #[test]
-fn no_seed_loses_an_answer_or_hangs() {
-    let sum = sum_of_seeds(SEEDS, |seed| World::run(seed, None), Stats::add);
+fn random_faults_lose_no_acknowledged_change_and_never_hang() {
+    let sum = sum_of_seeds(SEEDS, |seed| ClusterSim::run(seed, None), Stats::add);
     println!("{sum:?}");
     // Check that the seeds exercised enough failovers, power failures and resyncs.
     if std::env::var_os("KOS_SEED").is_none() {
-        assert!(sum.answers > 30_000 && sum.begun > 500 && sum.faults > 2000, "{sum:?}");
-        assert!(sum.cuts > 500 && sum.lossy > 100 && sum.anew > 100, "{sum:?}");
+        assert!(sum.responses > 30_000 && sum.takeovers > 500 && sum.faults > 2000, "{sum:?}");
+        assert!(sum.power_cuts > 500 && sum.lossy > 100 && sum.resyncs > 100, "{sum:?}");
     }
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn simulation_is_deterministic() {
     for seed in 0..10 {
-        assert_eq!(World::run(seed, None), World::run(seed, None), "{seed}");
+        assert_eq!(ClusterSim::run(seed, None), ClusterSim::run(seed, None), "{seed}");
     }
 }

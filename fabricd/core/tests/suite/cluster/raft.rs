@@ -6,19 +6,19 @@
 
 use std::collections::BTreeSet;
 
-use kos_core::cluster::{Entry, Event, HEARTBEAT, SILENCE};
+use kos_core::cluster::{ClusterEntry, ELECTION_HOLDOFF, HEARTBEAT, LeaderEvent};
 use kos_types::NodeId;
 
-use super::machine::{Machine, machine, node};
+use super::injected_bugs::ReplicationBug;
+use super::machine::{SimMachine, machine, node};
 use super::messages::Message;
-use super::plants::Plant;
-use super::world::{Do, MS, World};
+use super::world::{ClusterSim, MS, SimEvent};
 use crate::rng::Rng;
 
 /// A proposal in the modelled Raft log.
 #[derive(Debug, Clone)]
-pub(super) enum Item {
-    Entry(Entry),
+pub(super) enum Proposal {
+    Entry(ClusterEntry),
     /// A change to the set of voters.
     Voters(BTreeSet<NodeId>),
 }
@@ -30,16 +30,16 @@ pub(super) struct Raft {
     pub(super) leader: Option<NodeId>,
     pub(super) voters: BTreeSet<NodeId>,
     /// The committed entries.
-    pub(super) log: Vec<Entry>,
-    pub(super) proposed: Vec<Item>,
+    pub(super) log: Vec<ClusterEntry>,
+    pub(super) proposed: Vec<Proposal>,
     /// The earliest time at which the proposals can commit, which models disk and network latency.
     pub(super) due: u64,
 }
 
 impl Raft {
     /// Returns true if the given machines include a majority of the voters.
-    pub(super) fn is_majority(&self, there: &BTreeSet<NodeId>) -> bool {
-        2 * self.voters.intersection(there).count() > self.voters.len()
+    pub(super) fn is_majority(&self, reachable: &BTreeSet<NodeId>) -> bool {
+        2 * self.voters.intersection(reachable).count() > self.voters.len()
     }
 
     /// Elects `node` and returns the new term. A random prefix of the previous leader's proposals still
@@ -53,19 +53,19 @@ impl Raft {
         self.term
     }
 
-    pub(super) fn propose(&mut self, node: NodeId, term: u64, item: Item) {
+    pub(super) fn propose(&mut self, node: NodeId, term: u64, item: Proposal) {
         if self.leader == Some(node) && self.term == term {
             self.proposed.push(item);
         }
     }
 
     /// Commits the proposals if the machines that the leader reaches, including itself, form a quorum.
-    pub(super) fn reach(&mut self, there: &BTreeSet<NodeId>) {
+    pub(super) fn try_commit(&mut self, reachable: &BTreeSet<NodeId>) {
         let enough = self.proposed.iter().all(|item| match item {
-            Item::Voters(next) => 2 * next.intersection(there).count() > next.len(),
-            Item::Entry(_) => true,
+            Proposal::Voters(next) => 2 * next.intersection(reachable).count() > next.len(),
+            Proposal::Entry(_) => true,
         });
-        if enough && self.is_majority(there) {
+        if enough && self.is_majority(reachable) {
             self.commit();
         }
     }
@@ -73,39 +73,39 @@ impl Raft {
     fn commit(&mut self) {
         for item in self.proposed.drain(..) {
             match item {
-                Item::Entry(entry) => self.log.push(entry),
-                Item::Voters(voters) => self.voters = voters,
+                Proposal::Entry(entry) => self.log.push(entry),
+                Proposal::Voters(voters) => self.voters = voters,
             }
         }
     }
 
     /// Returns true if a change of voters is already pending.
     pub(super) fn changes_voters(&self) -> bool {
-        self.proposed.iter().any(|item| matches!(item, Item::Voters(_)))
+        self.proposed.iter().any(|item| matches!(item, Proposal::Voters(_)))
     }
 }
 
-impl World {
+impl ClusterSim {
     pub(super) fn tick(&mut self, m: usize) {
-        let life = self.life(m);
-        self.after(HEARTBEAT, Do::Tick(m, life));
-        let own = self.own(m);
-        let Some(run) = &self.machines[m].run else { return };
-        if run.elected.is_some() {
-            self.beat(m);
-            self.reach(m);
-            self.lead(m, Event::Tick);
+        let incarnation = self.incarnation(m);
+        self.after(HEARTBEAT, SimEvent::Tick(m, incarnation));
+        let local_now = self.local_time(m);
+        let Some(process) = &self.machines[m].process else { return };
+        if process.elected.is_some() {
+            self.send_heartbeats(m);
+            self.try_commit(m);
+            self.step_leader(m, LeaderEvent::Tick);
             if self.rng.one_in(2) {
-                self.look_after(m);
+                self.update_membership(m);
             }
-        } else if own > run.heard + SILENCE + self.rng.within(0..400 * MS)
+        } else if local_now > process.last_heartbeat + ELECTION_HOLDOFF + self.rng.within(0..400 * MS)
             || self.raft.voters == BTreeSet::from([node(m)])
         {
             self.campaign(m);
         }
         // Apply entries only on some ticks, so that machines learn of commits late.
         if self.rng.one_in(3) {
-            self.learn(m);
+            self.apply_committed(m);
         }
     }
 
@@ -113,9 +113,12 @@ impl World {
         let is_alone = self.raft.voters.len() == 1;
         let agrees = |other: &NodeId| {
             let other = &self.machines[machine(*other)];
-            is_alone || other.run.as_ref().is_some_and(|run| other.clock.at(self.now) >= run.heard + SILENCE)
+            is_alone
+                || other.process.as_ref().is_some_and(|process| {
+                    other.clock.at(self.now) >= process.last_heartbeat + ELECTION_HOLDOFF
+                })
         };
-        let agree: BTreeSet<NodeId> = self.there(m).into_iter().filter(agrees).collect();
+        let agree: BTreeSet<NodeId> = self.reachable_from(m).into_iter().filter(agrees).collect();
         if self.raft.voters.contains(&node(m)) && self.raft.is_majority(&agree) {
             self.elect(m, &agree);
         }
@@ -124,96 +127,106 @@ impl World {
     fn elect(&mut self, m: usize, agree: &BTreeSet<NodeId>) {
         let term = self.raft.elect(node(m), &mut self.rng);
         for &voter in agree {
-            let own = self.own(machine(voter));
-            let Machine { disk, run: Some(run), .. } = &mut self.machines[machine(voter)] else { continue };
-            (disk.term, run.heard) = (term, own);
+            let local_now = self.local_time(machine(voter));
+            let SimMachine { disk, process: Some(process), .. } = &mut self.machines[machine(voter)] else {
+                continue;
+            };
+            (disk.term, process.last_heartbeat) = (term, local_now);
         }
-        let (delay, life) = (self.rng.within(0..50 * MS), self.life(m));
-        self.after(delay, Do::Elected(m, life, term));
+        let (delay, incarnation) = (self.rng.within(0..50 * MS), self.incarnation(m));
+        self.after(delay, SimEvent::Elected(m, incarnation, term));
     }
 
     pub(super) fn elected(&mut self, m: usize, term: u64) {
-        let own = self.own(m);
-        let Machine { disk, run: Some(run), .. } = &mut self.machines[m] else { return };
+        let local_now = self.local_time(m);
+        let SimMachine { disk, process: Some(process), .. } = &mut self.machines[m] else { return };
         if disk.term == term {
-            (run.elected, run.leads_since) = (Some(term), own);
-            run.acked.clear();
-            self.propose(m, Item::Entry(Entry::Leads { term, node: node(m) }));
+            (process.elected, process.leads_since) = (Some(term), local_now);
+            process.acked.clear();
+            self.propose(m, Proposal::Entry(ClusterEntry::Leads { term, node: node(m) }));
         }
     }
 
-    pub(super) fn propose(&mut self, m: usize, item: Item) {
-        if let Some(term) = self.machines[m].run.as_ref().and_then(|run| run.elected) {
+    pub(super) fn propose(&mut self, m: usize, item: Proposal) {
+        if let Some(term) = self.machines[m].process.as_ref().and_then(|process| process.elected) {
             self.raft.propose(node(m), term, item);
-            let delay = self.rng.within(MS..self.slow_record);
+            let delay = self.rng.within(MS..self.commit_delay_max);
             self.raft.due = self.now + delay;
-            self.after(delay, Do::Reach(m));
+            self.after(delay, SimEvent::TryCommit(m));
         }
     }
 
-    pub(super) fn reach(&mut self, m: usize) {
+    pub(super) fn try_commit(&mut self, m: usize) {
         let leads =
             self.raft.leader == Some(node(m)) && self.now >= self.raft.due && !self.machines[m].is_paused;
-        if leads && self.machines[m].run.as_ref().is_some_and(|run| run.elected == Some(self.raft.term)) {
-            let there = self.there(m);
-            self.raft.reach(&there);
-            let (delay, life) = (self.rng.within(0..10 * MS), self.life(m));
-            self.after(delay, Do::Learn(m, life));
+        if leads
+            && self.machines[m]
+                .process
+                .as_ref()
+                .is_some_and(|process| process.elected == Some(self.raft.term))
+        {
+            let reachable = self.reachable_from(m);
+            self.raft.try_commit(&reachable);
+            let (delay, incarnation) = (self.rng.within(0..10 * MS), self.incarnation(m));
+            self.after(delay, SimEvent::ApplyCommitted(m, incarnation));
         }
     }
 
     /// Starts a leadership transfer from machine `m` to machine `to`. The message may be delayed.
-    pub(super) fn hand_over(&mut self, m: usize, to: usize) {
-        if self.raft.leader == Some(node(m)) && self.there(m).contains(&node(to)) {
+    pub(super) fn transfer_leadership(&mut self, m: usize, to: usize) {
+        if self.raft.leader == Some(node(m)) && self.reachable_from(m).contains(&node(to)) {
             if self.raft.voters.len() == 1 {
                 self.raft.voters = BTreeSet::from([node(to)]);
             }
-            let delay = if self.rng.one_in(self.late) { MS..3000 * MS } else { 50..MS };
-            let (delay, life) = (self.rng.within(delay), self.machines[to].life);
-            self.after(delay, Do::Take(to, life, self.raft.term));
+            let delay = if self.rng.one_in(self.delay_one_in) { MS..3000 * MS } else { 50..MS };
+            let (delay, incarnation) = (self.rng.within(delay), self.machines[to].incarnation);
+            self.after(delay, SimEvent::AcceptTransfer(to, incarnation, self.raft.term));
         }
     }
 
     /// Completes a leadership transfer to machine `m`. The voters elect it without waiting for an election
     /// timeout.
-    pub(super) fn take(&mut self, m: usize, term: u64) {
-        let there = self.there(m);
-        if self.raft.term == term && self.raft.voters.contains(&node(m)) && self.raft.is_majority(&there) {
-            self.elect(m, &there);
+    pub(super) fn accept_transfer(&mut self, m: usize, term: u64) {
+        let reachable = self.reachable_from(m);
+        if self.raft.term == term && self.raft.voters.contains(&node(m)) && self.raft.is_majority(&reachable)
+        {
+            self.elect(m, &reachable);
         }
     }
 
-    pub(super) fn beat(&mut self, m: usize) {
-        let sent = self.own(m);
-        let Some(term) = self.machines[m].run.as_ref().and_then(|run| run.elected) else { return };
+    pub(super) fn send_heartbeats(&mut self, m: usize) {
+        let sent = self.local_time(m);
+        let Some(term) = self.machines[m].process.as_ref().and_then(|process| process.elected) else {
+            return;
+        };
         for other in (0..self.machines.len()).filter(|other| *other != m) {
-            self.send(m, other, Message::Beat { term, sent });
+            self.send(m, other, Message::Heartbeat { term, sent });
         }
-        if let Some(run) = &mut self.machines[m].run {
-            run.acked.insert(node(m), sent);
+        if let Some(process) = &mut self.machines[m].process {
+            process.acked.insert(node(m), sent);
         }
-        self.heard(m);
+        self.report_quorum_ack(m);
     }
 
     /// Gives the leader the send time of the newest heartbeat that a quorum has acknowledged.
-    pub(super) fn heard(&mut self, m: usize) {
-        let Some(run) = &self.machines[m].run else { return };
+    pub(super) fn report_quorum_ack(&mut self, m: usize) {
+        let Some(process) = &self.machines[m].process else { return };
         let mut acked: Vec<u64> =
-            self.raft.voters.iter().map(|voter| run.acked.get(voter).copied().unwrap_or(0)).collect();
+            self.raft.voters.iter().map(|voter| process.acked.get(voter).copied().unwrap_or(0)).collect();
         acked.sort_unstable();
         let sent = acked[(acked.len() - 1) / 2];
-        let is_free = self.plant == Some(Plant::NoLease);
+        let is_free = self.bug == Some(ReplicationBug::NoLease);
         if is_free || sent > 0 {
-            self.lead(m, Event::Heard(if is_free { u64::MAX / 2 } else { sent }));
+            self.step_leader(m, LeaderEvent::QuorumAck(if is_free { u64::MAX / 2 } else { sent }));
         }
     }
 
     /// Ends the leadership of machine `m`, and redirects its waiting clients.
     pub(super) fn depose(&mut self, m: usize) {
-        let Some(run) = &mut self.machines[m].run else { return };
-        (run.elected, run.leader) = (None, None);
-        for (call, ..) in std::mem::take(&mut run.waits).into_values() {
-            self.send(m, call.client, Message::NotHere { number: call.number });
+        let Some(process) = &mut self.machines[m].process else { return };
+        (process.elected, process.leader) = (None, None);
+        for (call, ..) in std::mem::take(&mut process.waits).into_values() {
+            self.send(m, call.client, Message::NotLeader { number: call.number });
         }
     }
 }

@@ -1,45 +1,45 @@
 //! Tests of how long clients wait when a machine or a disk fails.
 
-use super::machine::Pace;
-use super::world::{MS, SECOND, World};
+use super::machine::DiskCondition;
+use super::world::{ClusterSim, MS, SECOND};
 
 const SEEDS: u64 = 5;
 
 /// Returns the longest client wait in milliseconds when `fault` hits the leader (if `leads`) or a follower
 /// among `count` machines.
-fn longest(count: usize, leads: bool, fault: impl Fn(&mut World, usize)) -> u64 {
+fn longest_wait_ms(count: usize, leads: bool, fault: impl Fn(&mut ClusterSim, usize)) -> u64 {
     let wait = |seed| {
-        let mut world = World::new(seed, count, None);
-        world.slow_record = 20 * MS;
-        world.late = 10_000;
-        world.until(6 * SECOND).expect("they begin");
+        let mut world = ClusterSim::new(seed, count, None);
+        world.commit_delay_max = 20 * MS;
+        world.delay_one_in = 10_000;
+        world.run_until(6 * SECOND).expect("they begin");
         assert_eq!(world.raft.voters.len(), count);
-        world.work_on(20 * MS);
-        world.until((6000 + 10 * seed) * MS).expect("they work");
+        world.start_clients(20 * MS);
+        world.run_until((6000 + 10 * seed) * MS).expect("they work");
         let leader = world.leader().expect("one leads");
         world.stats.longest = 0;
         fault(&mut world, if leads { leader } else { (leader + 1) % count });
-        world.until(14 * SECOND).expect("nothing is lost");
-        assert!(world.leader().is_some() && world.stats.answers > 300, "{:?}", world.stats);
-        world.longest()
+        world.run_until(14 * SECOND).expect("nothing is lost");
+        assert!(world.leader().is_some() && world.stats.responses > 300, "{:?}", world.stats);
+        world.longest_wait()
     };
     (0..SEEDS).map(wait).max().unwrap_or(0) / MS
 }
 
 #[test]
-fn programs_wait_some_seconds_for_a_machine_that_fails() {
-    type Fault = fn(&mut World, usize);
+fn client_wait_is_bounded_for_each_kind_of_failure() {
+    type Fault = fn(&mut ClusterSim, usize);
     let faults: [(&str, u64, Fault); 6] = [
-        ("ends", 3000, World::kill),
-        ("has a power cut", 3000, World::cut),
+        ("ends", 3000, ClusterSim::kill),
+        ("has a power cut", 3000, ClusterSim::cut_power),
         ("hangs", 5000, |world, m| world.pause(m, false)),
-        ("has a disk that hangs", 5000, |world, m| world.machines[m].disk.pace = Pace::Hangs),
-        ("has a disk that is slow", 5000, |world, m| world.machines[m].disk.pace = Pace::Slow),
-        ("is stopped", 1500, World::leave),
+        ("has a disk that hangs", 5000, |world, m| world.machines[m].disk.condition = DiskCondition::Stalled),
+        ("has a disk that is slow", 5000, |world, m| world.machines[m].disk.condition = DiskCondition::Slow),
+        ("is stopped", 1500, ClusterSim::shut_down),
     ];
     for (what, limit, fault) in faults {
         for count in [3, 5] {
-            let [leader, other] = [true, false].map(|leads| longest(count, leads, fault));
+            let [leader, other] = [true, false].map(|leads| longest_wait_ms(count, leads, fault));
             println!("one of {count} {what}: {leader} ms where it leads, else {other} ms");
             assert!(leader <= limit && other <= limit, "one of {count} {what}: {leader} and {other} ms");
         }

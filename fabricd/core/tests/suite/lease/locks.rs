@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kos_core::lease::{Answer, Lock, LockKind, Locks, Owner, Span, Waiter};
+use kos_core::lease::{Answer, LockHolder, LockKind, LockTable, LockWaiter, RangeLock, Span};
 use kos_types::{Ino, SessionId};
 
 use crate::rng::{Rng, for_seeds};
@@ -10,8 +10,8 @@ use crate::rng::{Rng, for_seeds};
 const BYTES: u64 = 24;
 const FILES: u64 = 2;
 
-fn owner(rng: &mut Rng) -> Owner {
-    Owner { session: SessionId(rng.within(0..2)), owner: rng.within(0..2), flock: rng.one_in(4) }
+fn owner(rng: &mut Rng) -> LockHolder {
+    LockHolder { session: SessionId(rng.within(0..2)), owner: rng.within(0..2), flock: rng.one_in(4) }
 }
 
 fn span(rng: &mut Rng) -> Span {
@@ -21,10 +21,10 @@ fn span(rng: &mut Rng) -> Span {
 
 /// The reference model: the kind of lock that each owner holds on each byte.
 #[derive(Default)]
-struct Model(BTreeMap<(Ino, u64, Owner), LockKind>);
+struct Model(BTreeMap<(Ino, u64, LockHolder), LockKind>);
 
 impl Model {
-    fn is_free(&self, ino: Ino, lock: &Lock) -> bool {
+    fn is_free(&self, ino: Ino, lock: &RangeLock) -> bool {
         !(lock.span.start..lock.span.end).any(|byte| {
             self.0.iter().any(|(&(i, b, o), &kind)| {
                 let other = o != lock.owner && o.flock == lock.owner.flock;
@@ -34,13 +34,13 @@ impl Model {
         })
     }
 
-    fn set(&mut self, ino: Ino, lock: &Lock) {
+    fn set(&mut self, ino: Ino, lock: &RangeLock) {
         for byte in lock.span.start..lock.span.end {
             self.0.insert((ino, byte, lock.owner), lock.kind);
         }
     }
 
-    fn check(&self, locks: &Locks) {
+    fn check(&self, locks: &LockTable) {
         let mut found = BTreeMap::new();
         for ino in (0..FILES).map(Ino) {
             for lock in locks.of(ino) {
@@ -58,12 +58,12 @@ impl Model {
 fn ranges_split_merge_and_wait_as_in_the_model() {
     for_seeds(300, |seed| {
         let mut rng = Rng::new(seed);
-        let (mut locks, mut model) = (Locks::default(), Model::default());
-        let mut waiting: Vec<(Waiter, Ino, Lock)> = Vec::new();
+        let (mut locks, mut model) = (LockTable::default(), Model::default());
+        let mut waiting: Vec<(LockWaiter, Ino, RangeLock)> = Vec::new();
         for request in 0..200 {
             let ino = Ino(rng.within(0..FILES));
             let kind = if rng.one_in(2) { LockKind::Read } else { LockKind::Write };
-            let lock = Lock { owner: owner(&mut rng), kind, span: span(&mut rng), pid: 1 };
+            let lock = RangeLock { owner: owner(&mut rng), kind, span: span(&mut rng), pid: 1 };
             let mut woken = Vec::new();
             match rng.within(0..10) {
                 0..4 => {
@@ -76,7 +76,7 @@ fn ranges_split_merge_and_wait_as_in_the_model() {
                     }
                 }
                 4..6 => {
-                    let waiter = Waiter { session: lock.owner.session, request };
+                    let waiter = LockWaiter { session: lock.owner.session, request };
                     let free = model.is_free(ino, &lock);
                     let (answer, others) = locks.set(ino, lock, Some(waiter));
                     woken = others;
@@ -121,18 +121,18 @@ fn ranges_split_merge_and_wait_as_in_the_model() {
     });
 }
 
-fn write(owner: u64, start: u64, end: u64) -> Lock {
-    let owner = Owner { session: SessionId(owner), owner, flock: false };
-    Lock { owner, kind: LockKind::Write, span: Span { start, end }, pid: 1 }
+fn write(owner: u64, start: u64, end: u64) -> RangeLock {
+    let owner = LockHolder { session: SessionId(owner), owner, flock: false };
+    RangeLock { owner, kind: LockKind::Write, span: Span { start, end }, pid: 1 }
 }
 
-fn waiter(request: u64) -> Option<Waiter> {
-    Some(Waiter { session: SessionId(request), request })
+fn waiter(request: u64) -> Option<LockWaiter> {
+    Some(LockWaiter { session: SessionId(request), request })
 }
 
 #[test]
-fn a_ring_of_owners_is_a_deadlock() {
-    let mut locks = Locks::default();
+fn cycle_of_waiting_owners_is_a_deadlock() {
+    let mut locks = LockTable::default();
     // Each owner locks its own file and waits for the next owner's. The last request would close the cycle.
     for n in 0..5 {
         assert_eq!(locks.set(Ino(n), write(n, 0, 1), None).0, Answer::Granted);
@@ -142,24 +142,24 @@ fn a_ring_of_owners_is_a_deadlock() {
     }
     assert_eq!(locks.set(Ino(0), write(4, 0, 1), waiter(4)).0, Answer::Deadlock);
     // Cancelling one waiter breaks the cycle, so the same request can now wait.
-    assert!(locks.cancel(Waiter { session: SessionId(2), request: 2 }));
+    assert!(locks.cancel(LockWaiter { session: SessionId(2), request: 2 }));
     assert_eq!(locks.set(Ino(0), write(4, 0, 1), waiter(4)).0, Answer::Waiting);
 }
 
 #[test]
 fn a_waiter_gets_its_lock_when_the_holders_session_ends() {
-    let mut locks = Locks::default();
+    let mut locks = LockTable::default();
     assert_eq!(locks.set(Ino(1), write(1, 0, u64::MAX), None).0, Answer::Granted);
     assert_eq!(locks.set(Ino(1), write(2, 5, 6), waiter(2)).0, Answer::Waiting);
     assert_eq!(locks.set(Ino(1), write(3, 5, 6), waiter(3)).0, Answer::Waiting);
     assert_eq!(locks.test(Ino(1), &write(2, 5, 6)).map(|lock| lock.owner.owner), Some(1));
     // The earlier of the two waiters gets the lock.
-    assert_eq!(locks.end_session(SessionId(1)), vec![Waiter { session: SessionId(2), request: 2 }]);
+    assert_eq!(locks.end_session(SessionId(1)), vec![LockWaiter { session: SessionId(2), request: 2 }]);
 }
 
 #[test]
 fn flock_and_fcntl_do_not_see_each_other() {
-    let mut locks = Locks::default();
+    let mut locks = LockTable::default();
     let mut other = write(2, 0, u64::MAX);
     other.owner.flock = true;
     assert_eq!(locks.set(Ino(1), write(1, 0, u64::MAX), None).0, Answer::Granted);
@@ -168,7 +168,7 @@ fn flock_and_fcntl_do_not_see_each_other() {
 
 #[test]
 fn a_session_has_a_bounded_number_of_locks() {
-    let mut locks = Locks::default();
+    let mut locks = LockTable::default();
     let mut last = Answer::Granted;
     for n in 0..70_000 {
         // Use a different file each time, to keep the conflict search fast.

@@ -2,19 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kos_core::lease::{Epoch, Lane, Mode, Want};
+use kos_core::lease::{Epoch, Lane, LeaseSpec, Mode};
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Ino, SessionId};
 
 /// The smallest leased unit in the simulation: a stripe of a file, a file's size, or a directory's entries.
 pub(super) type Cell = (u64, Lane, u64);
 
-pub(super) fn want(cell: Cell, mode: Mode) -> Want {
+pub(super) fn want(cell: Cell, mode: Mode) -> LeaseSpec {
     let stripe = STRIPE_BYTES_MAX as u64;
     match cell {
-        (ino, Lane::Data, number) => Want::data(Ino(ino), number * stripe, stripe, mode),
-        (ino, Lane::Attr, _) => Want::attr(Ino(ino), mode),
-        (ino, Lane::Names, _) => Want::names(Ino(ino), mode),
+        (ino, Lane::Data, number) => LeaseSpec::data(Ino(ino), number * stripe, stripe, mode),
+        (ino, Lane::Attr, _) => LeaseSpec::attr(Ino(ino), mode),
+        (ino, Lane::Names, _) => LeaseSpec::names(Ino(ino), mode),
     }
 }
 
@@ -122,7 +122,7 @@ impl Log {
     }
 
     /// Checks at the end of a run that every write which was not discarded has been committed.
-    pub(super) fn settled(&self) -> Result<(), String> {
+    pub(super) fn check_all_committed(&self) -> Result<(), String> {
         let lost = self.current.iter().find(|(cell, current)| self.committed(**cell) != current.0);
         lost.map_or(Ok(()), |(cell, current)| Err(format!("{cell:?}: version {} was lost", current.0)))
     }

@@ -1,20 +1,20 @@
 //! Tests of the lease protocol.
 //!
 //! `world` is a deterministic simulation with paused mounts, broken connections and failovers, which checks
-//! that no read is stale and no request hangs. `crowd` simulates a thousand mounts. `rules`, `keeps`,
+//! that no read is stale and no request hangs. `many_mounts` simulates a thousand mounts. `rules`, `read_leases`,
 //! `readers` and `locks` test individual rules.
 
-mod crowd;
-mod keeps;
 mod locks;
 mod log;
+mod many_mounts;
 mod mount;
 mod programs;
+mod read_leases;
 mod readers;
 mod rules;
 mod world;
 
-use world::{Bug, Stats, World};
+use world::{Bug, LeaseSim, Stats};
 
 use crate::rng::sum_of_seeds;
 
@@ -23,7 +23,7 @@ const SEEDS: u64 = 2000;
 
 #[test]
 fn no_seed_breaks_coherence_or_hangs() {
-    let sum = sum_of_seeds(SEEDS, |seed| World::run(seed, None), Stats::add);
+    let sum = sum_of_seeds(SEEDS, |seed| LeaseSim::run(seed, None), Stats::add);
     println!("{sum:?}");
     // Check that the seeds exercised enough recalls, fences and other rare paths.
     if std::env::var_os("KOS_SEED").is_none() {
@@ -35,14 +35,14 @@ fn no_seed_breaks_coherence_or_hangs() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn simulation_is_deterministic() {
     for seed in 0..5 {
-        assert_eq!(World::run(seed, None), World::run(seed, None), "{seed}");
+        assert_eq!(LeaseSim::run(seed, None), LeaseSim::run(seed, None), "{seed}");
     }
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_detected() {
     let bugs = [
         Bug::FenceNotLogged,
         Bug::LateCommits,
@@ -58,7 +58,7 @@ fn planted_mistakes_are_found() {
         Bug::NeverYields,
     ];
     for bug in bugs {
-        let found = (0..300).find_map(|seed| World::run(seed, Some(bug)).err().map(|wrong| (seed, wrong)));
+        let found = (0..300).find_map(|seed| LeaseSim::run(seed, Some(bug)).err().map(|wrong| (seed, wrong)));
         assert!(found.is_some(), "{bug:?} was not found");
         println!("{bug:?}: {found:?}");
     }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use kos_core::lease::{Client, Epoch, GrantId, Holds, Lane, Limits, RequestId, Span, TREE, Want};
+use kos_core::lease::{
+    Epoch, GrantId, HeldPages, Lane, LeaseLimits, LeaseSpec, MountLeaseState, RequestId, Span, TREE,
+};
 use kos_types::{Ino, SessionId};
 
 use super::log::{Cell, Commit, want};
@@ -42,16 +44,16 @@ pub(super) enum Kind {
 impl Kind {
     /// Returns the pages that the operation keeps locked. A read of several cells may fail even without a
     /// fault, and is then retried with a single cell.
-    pub(super) fn holds(&self) -> Holds {
+    pub(super) fn holds(&self) -> HeldPages {
         match self {
             Self::Fill(cells) => {
                 let spans = || cells.iter().map(|&cell| want(cell, Mode::Shared).span);
                 let start = spans().map(|span| span.start).min().unwrap_or(0);
                 let end = spans().map(|span| span.end).max().unwrap_or(u64::MAX);
-                let holds = if cells.len() > 1 { Holds::Several } else { Holds::Pages };
+                let holds = if cells.len() > 1 { HeldPages::AcrossLeases } else { HeldPages::Pages };
                 holds(Span { start, end })
             }
-            Self::Read(_) | Self::Write(_) => Holds::Nothing,
+            Self::Read(_) | Self::Write(_) => HeldPages::Nothing,
         }
     }
 }
@@ -72,7 +74,7 @@ pub(super) struct Op {
 
 /// A commit that is waiting for its response.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Flight {
+pub(super) struct PendingCommit {
     pub(super) cell: Cell,
     pub(super) version: u64,
     pub(super) commit: Commit,
@@ -86,7 +88,7 @@ pub(super) struct Connection {
 
 #[derive(Debug)]
 pub(super) struct Mount {
-    pub(super) client: Client,
+    pub(super) client: MountLeaseState,
     pub(super) clock: Clock,
     pub(super) session: SessionId,
     pub(super) epoch: Epoch,
@@ -104,16 +106,16 @@ pub(super) struct Mount {
     pub(super) tick: u64,
     pub(super) cache: BTreeMap<Cell, u64>,
     pub(super) dirty: BTreeMap<Cell, u64>,
-    pub(super) flights: BTreeMap<u64, Flight>,
+    pub(super) pending_commits: BTreeMap<u64, PendingCommit>,
     pub(super) flushing: BTreeMap<GrantId, (Ino, Lane, Span)>,
     pub(super) ops: BTreeMap<RequestId, Op>,
     pub(super) requests: u64,
 }
 
 impl Mount {
-    pub(super) fn new(number: u64, clock: Clock, limits: Limits) -> Self {
+    pub(super) fn new(number: u64, clock: Clock, limits: LeaseLimits) -> Self {
         Self {
-            client: Client::new(limits),
+            client: MountLeaseState::new(limits),
             clock,
             session: SessionId(number),
             epoch: Epoch(0),
@@ -128,7 +130,7 @@ impl Mount {
             tick: 0,
             cache: BTreeMap::new(),
             dirty: BTreeMap::new(),
-            flights: BTreeMap::new(),
+            pending_commits: BTreeMap::new(),
             flushing: BTreeMap::new(),
             ops: BTreeMap::new(),
             requests: 0,
@@ -142,10 +144,10 @@ impl Mount {
 
     /// Returns true if the mount believes that it may use a lease of `mode` on `cell` now.
     pub(super) fn believes(&self, now: u64, cell: Cell, mode: Mode) -> bool {
-        self.client.may(self.clock.at(now), &want(cell, mode))
+        self.client.may_use(self.clock.at(now), &want(cell, mode))
     }
 
-    pub(super) fn wants(kind: &Kind) -> Vec<Want> {
+    pub(super) fn wants(kind: &Kind) -> Vec<LeaseSpec> {
         match kind {
             Kind::Read(cells) | Kind::Fill(cells) => {
                 cells.iter().map(|cell| want(*cell, Mode::Shared)).collect()

@@ -1,17 +1,19 @@
 //! The behaviour of the simulated mounts and their programs, including the check that reads are never stale.
 
-use kos_core::lease::{Epoch, Holds, Input, Lane, Mode, Output, RequestId, TREE, ToClient, ToLeader};
+use kos_core::lease::{
+    Epoch, HeldPages, Lane, LeaseInput, LeaseOutput, Mode, RequestId, TREE, ToClient, ToLeader,
+};
 use kos_types::Ino;
 
 use super::log::{Cell, Commit, want};
-use super::mount::{Flight, Kind, Mount, Op};
-use super::world::{Bug, Event, REST, WAIT_MAX, World};
+use super::mount::{Kind, Mount, Op, PendingCommit};
+use super::world::{Bug, Event, LeaseSim, PROGRAMS_STOP, WAIT_MAX};
 
 const MS: u64 = 1000;
 /// The deadline of each request, far longer than any request should take.
 const DEADLINE: u64 = 4000 * MS;
 /// The interval at which a blocked invalidation or request is retried.
-const STUCK: u64 = MS;
+const RETRY_INTERVAL: u64 = MS;
 
 /// Returns all simulated cells: two files with three stripes and a size each, and two directories.
 pub(super) fn cells() -> impl Iterator<Item = Cell> {
@@ -20,9 +22,9 @@ pub(super) fn cells() -> impl Iterator<Item = Cell> {
     files.chain((20..22).map(|dir| (dir, Lane::Names, 0)))
 }
 
-impl World {
+impl LeaseSim {
     /// Handles an event on a mount that is not paused.
-    pub(super) fn act(&mut self, event: Event) {
+    pub(super) fn handle_mount_event(&mut self, event: Event) {
         match event {
             Event::Down(c, connection, epoch, message) => {
                 if self.mounts[c].connection.is_some_and(|own| own.number == connection) {
@@ -36,30 +38,30 @@ impl World {
                     mount.opening = None;
                     mount.epoch = epoch;
                     let session = mount.session;
-                    self.call(c, Input::Opened { session, epoch, term: own.term, sent });
-                    self.check_beliefs(c);
+                    self.step_mount(c, LeaseInput::Opened { session, epoch, term: own.term, sent });
+                    self.check_no_conflicting_leases(c);
                 }
             }
             Event::Tick(c) => {
                 // Ignore timers that an earlier deadline has superseded.
                 if self.mounts[c].tick <= self.now {
                     self.mounts[c].tick = u64::MAX;
-                    self.call(c, Input::Tick);
+                    self.step_mount(c, LeaseInput::Tick);
                 }
             }
             Event::Committed(c, seq, is_applied) => self.committed(c, seq, is_applied),
-            Event::Again(c, seq) => {
-                if let Some(flight) = self.mounts[c].flights.get(&seq).copied() {
+            Event::RetryCommit(c, seq) => {
+                if let Some(flight) = self.mounts[c].pending_commits.get(&seq).copied() {
                     self.send_commit(c, flight);
                 }
             }
-            Event::OpenAgain(c, sent) => {
+            Event::RetryOpen(c, sent) => {
                 if self.mounts[c].opening == Some(sent) {
                     self.ask_for_session(c);
                 }
             }
-            Event::Work(c, request, fetched) => self.work(c, request, fetched),
-            Event::Think(c, task) => self.think(c, task),
+            Event::Work(c, request, fetched) => self.execute(c, request, fetched),
+            Event::NextOperation(c, task) => self.next_operation(c, task),
             Event::Flush(c) => {
                 for cell in self.mounts[c].dirty.keys().copied().collect::<Vec<_>>() {
                     self.flush(c, cell);
@@ -68,32 +70,33 @@ impl World {
             }
             Event::Invalidated(c, recall, (ino, lane, span)) => {
                 if self.mounts[c].is_stuck(ino, lane, span) {
-                    self.at(self.now + STUCK, Event::Invalidated(c, recall, (ino, lane, span)));
+                    self.at(self.now + RETRY_INTERVAL, Event::Invalidated(c, recall, (ino, lane, span)));
                     let all = if ino == TREE { vec![Ino(10), Ino(11)] } else { vec![ino] };
-                    return all
-                        .into_iter()
-                        .for_each(|ino| self.call(c, Input::Admit { recalls: vec![recall], ino, span }));
+                    return all.into_iter().for_each(|ino| {
+                        self.step_mount(c, LeaseInput::Admit { recalls: vec![recall], ino, span })
+                    });
                 }
                 // A request that ran during the recall may have buffered new writes.
                 let dirty = self.mounts[c].dirty_in(ino, lane, span);
                 if !dirty.is_empty() && self.mounts[c].is_live(self.now) && self.bug != Some(Bug::NotFlushed)
                 {
                     dirty.into_iter().for_each(|cell| self.flush(c, cell));
-                    return self.at(self.now + STUCK, Event::Invalidated(c, recall, (ino, lane, span)));
+                    return self
+                        .at(self.now + RETRY_INTERVAL, Event::Invalidated(c, recall, (ino, lane, span)));
                 }
                 if self.bug != Some(Bug::NotInvalidated) {
                     self.mounts[c].invalidate(ino, lane, span);
                 }
-                self.after(1..2 * MS, Event::Gone(c, recall));
+                self.after(1..2 * MS, Event::InvalidationDone(c, recall));
             }
-            Event::Gone(c, recall) => self.call(c, Input::Invalidated { recall }),
-            Event::Abandoned(c) => self.call(c, Input::Abandoned),
+            Event::InvalidationDone(c, recall) => self.step_mount(c, LeaseInput::Invalidated { recall }),
+            Event::Abandoned(c) => self.step_mount(c, LeaseInput::Abandoned),
             Event::Connect(c) => {
                 if self.mounts[c].connection.is_none() {
                     self.connect(c);
                 }
             }
-            _ => self.wrong = Some("an event went astray".into()),
+            _ => self.violation = Some("an event went astray".into()),
         }
     }
 
@@ -104,13 +107,13 @@ impl World {
             *sent = self.mounts[c].clock.at(self.now);
         }
         let was_frozen = self.mounts[c].client.is_frozen();
-        self.call(c, Input::Message { epoch, message });
+        self.step_mount(c, LeaseInput::Message { epoch, message });
         self.stats.thawed += u64::from(was_frozen && self.mounts[c].is_live(self.now));
-        self.check_beliefs(c);
+        self.check_no_conflicting_leases(c);
     }
 
     /// Passes an input to the lease state machine of mount `c`, and carries out its outputs.
-    pub(super) fn call(&mut self, c: usize, input: Input) {
+    pub(super) fn step_mount(&mut self, c: usize, input: LeaseInput) {
         let mount = &mut self.mounts[c];
         let outputs = mount.client.step(mount.clock.at(self.now), input);
         let next = mount.client.next_deadline().map(|at| mount.clock.until(self.now, at));
@@ -119,13 +122,13 @@ impl World {
             self.at(next, Event::Tick(c));
         }
         for output in outputs {
-            self.obey(c, output);
+            self.handle_output(c, output);
         }
     }
 
-    fn obey(&mut self, c: usize, output: Output) {
+    fn handle_output(&mut self, c: usize, output: LeaseOutput) {
         match output {
-            Output::Send { epoch, message } => {
+            LeaseOutput::Send { epoch, message } => {
                 let Some(own) = self.mounts[c].connection else { return };
                 let lost =
                     self.bug == Some(Bug::NeverAcknowledged) && matches!(message, ToLeader::Ack { .. });
@@ -135,51 +138,54 @@ impl World {
                 let at = self.arrival(|mount| &mut mount.up, c);
                 self.at(at, Event::Up(c, own.number, epoch, message));
             }
-            Output::Ready { request } => self.ready(c, request),
-            Output::Admitted { request, ino } => {
+            LeaseOutput::Ready { request } => self.ready(c, request),
+            LeaseOutput::Admitted { request, ino } => {
                 self.stats.admitted += 1;
                 if let Some(op) = self.mounts[c].ops.get_mut(&request) {
                     op.admitted = Some(ino);
                 }
                 self.ready(c, request);
             }
-            Output::TimedOut { request } if self.mounts[c].client.is_frozen() => {
-                self.wrong = Some(format!("mount {c}: {request:?} fails before it is known whether it must"));
+            LeaseOutput::TimedOut { request } if self.mounts[c].client.is_frozen() => {
+                self.violation =
+                    Some(format!("mount {c}: {request:?} fails before it is known whether it must"));
             }
-            Output::TimedOut { request } | Output::Busy { request } => self.failed(c, request),
-            Output::Lost { request } => {
+            LeaseOutput::TimedOut { request } | LeaseOutput::Busy { request } => self.failed(c, request),
+            LeaseOutput::Lost { request } => {
                 self.stats.lost += 1;
                 self.failed(c, request);
             }
-            Output::Flush { recall, ino, lane, span } => {
+            LeaseOutput::Flush { recall, ino, lane, span } => {
                 self.stats.trees += u64::from(ino == TREE);
                 self.mounts[c].flushing.insert(recall, (ino, lane, span));
                 if self.bug == Some(Bug::NotFlushed) {
                     self.mounts[c].flushing.remove(&recall);
-                    return self.call(c, Input::Flushed { recall });
+                    return self.step_mount(c, LeaseInput::Flushed { recall });
                 }
                 for cell in self.mounts[c].dirty_in(ino, lane, span) {
                     self.flush(c, cell);
                 }
                 self.check_flushed(c);
             }
-            Output::Invalidate { recall, ino, lane, span, .. } => {
+            LeaseOutput::Invalidate { recall, ino, lane, span, .. } => {
                 self.after(1..500, Event::Invalidated(c, recall, (ino, lane, span)));
             }
-            Output::Freeze => {
+            LeaseOutput::Freeze => {
                 self.stats.frozen += 1;
                 self.mounts[c].cache.clear();
             }
-            Output::FlushAll { .. } => self.wrong = Some("no simulated leader asks for a flush".into()),
-            Output::Abandon => self.abandon(c),
-            Output::Open => self.ask_for_session(c),
+            LeaseOutput::FlushAll { .. } => {
+                self.violation = Some("no simulated leader asks for a flush".into())
+            }
+            LeaseOutput::Abandon => self.abandon(c),
+            LeaseOutput::Open => self.ask_for_session(c),
         }
     }
 
     fn abandon(&mut self, c: usize) {
         let mount = &mut self.mounts[c];
         mount.cache.clear();
-        mount.flights.clear();
+        mount.pending_commits.clear();
         mount.flushing.clear();
         let dirty = std::mem::take(&mut mount.dirty);
         for (&cell, &version) in &dirty {
@@ -194,7 +200,7 @@ impl World {
         if self.mounts[c].connection.is_some() {
             self.after(10..MS, Event::Open(c, sent));
         }
-        self.after(50 * MS..100 * MS, Event::OpenAgain(c, sent));
+        self.after(50 * MS..100 * MS, Event::RetryOpen(c, sent));
     }
 
     fn ready(&mut self, c: usize, request: RequestId) {
@@ -206,18 +212,18 @@ impl World {
                 fetch.into_iter().for_each(|fetch| self.after(10..2 * MS, fetch));
             }
             Some(_) => self.after(1..500, Event::Work(c, request, None)),
-            None => self.wrong = Some(format!("mount {c}: {request:?} runs twice")),
+            None => self.violation = Some(format!("mount {c}: {request:?} runs twice")),
         }
     }
 
     /// Executes a request that has its leases, and checks the values that it reads.
-    fn work(&mut self, c: usize, request: RequestId, fetched: Option<(Cell, u64)>) {
+    fn execute(&mut self, c: usize, request: RequestId, fetched: Option<(Cell, u64)>) {
         // Update the mount's timers first, because it may have been paused for a long time.
-        self.call(c, Input::Tick);
+        self.step_mount(c, LeaseInput::Tick);
         let Some(op) = self.mounts[c].ops.get(&request) else { return };
         if self.mounts[c].client.is_frozen() {
             // Retry later: only the leader can confirm that the session is still valid.
-            return self.at(self.now + STUCK, Event::Work(c, request, None));
+            return self.at(self.now + RETRY_INTERVAL, Event::Work(c, request, None));
         }
         let (kind, then) = (op.kind.clone(), op.then.clone());
         let mut versions = Vec::new();
@@ -256,13 +262,14 @@ impl World {
                 let seen = mount.dirty.get(&cell).or_else(|| mount.cache.get(&cell)).copied();
                 let current = self.log.current(cell);
                 if seen != Some(current) {
-                    self.wrong = Some(format!("mount {c} reads {seen:?} of {cell:?}, current is {current}"));
+                    self.violation =
+                        Some(format!("mount {c} reads {seen:?} of {cell:?}, current is {current}"));
                 }
             }
         }
         let holds = then.is_some() && self.bug == Some(Bug::UpgradeHolds);
         if !holds {
-            self.call(c, Input::End { request });
+            self.step_mount(c, LeaseInput::End { request });
         }
         // If the operation is gone, it has already failed because the session was lost.
         if self.mounts[c].ops.contains_key(&request) {
@@ -276,17 +283,17 @@ impl World {
         self.stats.ops += 1;
         self.stats.longest = self.stats.longest.max(waited);
         if waited > WAIT_MAX && !self.faults {
-            self.wrong = Some(format!("mount {c}: {request:?} {:?} took {waited} us", op.kind));
+            self.violation = Some(format!("mount {c}: {request:?} {:?} took {waited} us", op.kind));
         }
         if let Some(held) = op.holds {
-            self.call(c, Input::End { request: held });
+            self.step_mount(c, LeaseInput::End { request: held });
         }
         match op.then {
             Some(kind) => {
                 self.stats.upgrades += 1;
                 self.begin(c, op.task, kind, None, holds.then_some(request));
             }
-            None => self.after(1..20 * MS, Event::Think(c, op.task)),
+            None => self.after(1..20 * MS, Event::NextOperation(c, op.task)),
         }
     }
 
@@ -294,22 +301,22 @@ impl World {
         let Some(op) = self.mounts[c].ops.remove(&request) else { return };
         self.stats.failed += 1;
         if let Kind::Fill(cells) = &op.kind
-            && matches!(op.kind.holds(), Holds::Several(_))
+            && matches!(op.kind.holds(), HeldPages::AcrossLeases(_))
         {
             self.stats.yielded += 1;
             return self.begin(c, op.task, Kind::Fill(vec![cells[0]]), None, None);
         }
         if !self.faults {
-            self.wrong = Some(format!("mount {c}: {request:?} {:?} failed without a fault", op.kind));
+            self.violation = Some(format!("mount {c}: {request:?} {:?} failed without a fault", op.kind));
         }
         if let Some(held) = op.holds {
-            self.call(c, Input::End { request: held });
+            self.step_mount(c, LeaseInput::End { request: held });
         }
-        self.after(1..20 * MS, Event::Think(c, op.task));
+        self.after(1..20 * MS, Event::NextOperation(c, op.task));
     }
 
-    pub(super) fn think(&mut self, c: usize, task: u64) {
-        if self.now >= REST {
+    pub(super) fn next_operation(&mut self, c: usize, task: u64) {
+        if self.now >= PROGRAMS_STOP {
             return;
         }
         let all: Vec<_> = cells().collect();
@@ -341,32 +348,32 @@ impl World {
         let wants = Mount::wants(&kind);
         let deadline = mount.clock.at(self.now) + DEADLINE;
         let holds_pages = match kind.holds() {
-            Holds::Several(span) if self.bug == Some(Bug::NeverYields) => Holds::Pages(span),
+            HeldPages::AcrossLeases(span) if self.bug == Some(Bug::NeverYields) => HeldPages::Pages(span),
             holds => holds,
         };
         mount.ops.insert(request, Op { kind, then, task, began: self.now, holds, admitted: None });
-        self.call(c, Input::Begin { request, wants, deadline, holds: holds_pages });
+        self.step_mount(c, LeaseInput::Begin { request, wants, deadline, holds: holds_pages });
     }
 
     /// Commits a cell's buffered write, unless a commit of that cell is already in flight.
     pub(super) fn flush(&mut self, c: usize, cell: Cell) {
         let mount = &mut self.mounts[c];
         let Some(&version) = mount.dirty.get(&cell) else { return };
-        if mount.flights.values().any(|flight| flight.cell == cell) {
+        if mount.pending_commits.values().any(|flight| flight.cell == cell) {
             return;
         }
         if mount.is_live(self.now) && !mount.client.holds(&want(cell, Mode::Exclusive)) {
-            self.wrong = Some(format!("mount {c}: {cell:?} is dirty without a lease"));
+            self.violation = Some(format!("mount {c}: {cell:?} is dirty without a lease"));
         }
         // Commit even if the session may have expired, because the leader checks the epoch.
         let commit = Commit { session: mount.session, epoch: mount.epoch, seq: mount.next_request().0 };
-        let flight = Flight { cell, version, commit };
-        mount.flights.insert(commit.seq, flight);
+        let flight = PendingCommit { cell, version, commit };
+        mount.pending_commits.insert(commit.seq, flight);
         self.send_commit(c, flight);
     }
 
-    fn send_commit(&mut self, c: usize, flight: Flight) {
-        let Flight { cell, version, commit } = flight;
+    fn send_commit(&mut self, c: usize, flight: PendingCommit) {
+        let PendingCommit { cell, version, commit } = flight;
         if let Some(own) = self.mounts[c].connection {
             for copy in 0..2 {
                 let sent = if copy == 0 {
@@ -381,12 +388,12 @@ impl World {
                 }
             }
         }
-        self.after(30 * MS..60 * MS, Event::Again(c, commit.seq));
+        self.after(30 * MS..60 * MS, Event::RetryCommit(c, commit.seq));
     }
 
     fn committed(&mut self, c: usize, seq: u64, is_applied: bool) {
         let mount = &mut self.mounts[c];
-        let Some(Flight { cell, version, .. }) = mount.flights.remove(&seq) else { return };
+        let Some(PendingCommit { cell, version, .. }) = mount.pending_commits.remove(&seq) else { return };
         if is_applied && mount.dirty.get(&cell) == Some(&version) {
             mount.dirty.remove(&cell);
             mount.cache.insert(cell, version);
@@ -400,7 +407,7 @@ impl World {
     fn check_flushed(&mut self, c: usize) {
         for recall in self.mounts[c].flushed() {
             if self.mounts[c].flushing.remove(&recall).is_some() {
-                self.call(c, Input::Flushed { recall });
+                self.step_mount(c, LeaseInput::Flushed { recall });
             }
         }
     }

@@ -5,7 +5,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use kos_core::lease::{
-    self, Action, Epoch, GrantId, Input, Lane, Limits, Mode, RequestId, Span, Table, ToClient, ToLeader,
+    self, Epoch, GrantId, Lane, LeaseAction, LeaseInput, LeaseLimits, LeaseTable, Mode, RequestId, Span,
+    ToClient, ToLeader,
 };
 use kos_types::{Ino, SessionId};
 
@@ -15,25 +16,25 @@ use crate::rng::Rng;
 
 const MS: u64 = 1000;
 /// Timeouts of about a tenth of the production values, so that each run is short, and small size limits.
-pub(super) const LIMITS: Limits = Limits {
+pub(super) const LIMITS: LeaseLimits = LeaseLimits {
     ttl: 300 * MS,
-    ttl_far: 225 * MS,
+    ttl_remote: 225 * MS,
     margin: 50 * MS,
     renew: 100 * MS,
-    hold: 2 * MS,
+    min_hold: 2 * MS,
     recall: 400 * MS,
-    away: 3000 * MS,
+    leader_outage: 3000 * MS,
     session_leases: 6,
-    leased: 9,
-    inode_pieces: 3,
+    leased_inodes: 9,
+    inode_ranges: 3,
     session_requests: 64,
     request_wants: 4,
-    ..Limits::DEFAULT
+    ..LeaseLimits::DEFAULT
 };
 /// The time at which faults stop, after which every request must complete.
 const HEAL: u64 = 1500 * MS;
 /// The time after which programs start no new operations.
-pub(super) const REST: u64 = 1800 * MS;
+pub(super) const PROGRAMS_STOP: u64 = 1800 * MS;
 const END: u64 = 6000 * MS;
 /// The longest that an operation may take in a run without faults.
 pub(super) const WAIT_MAX: u64 = 700 * MS;
@@ -76,23 +77,23 @@ pub(super) enum Event {
     /// and the epoch.
     Opened(usize, u64, u64, Epoch),
     /// The leader of this term has finished confirming its leadership, so its actions can take effect.
-    Confirmed(u64, Vec<Action>),
+    Confirmed(u64, Vec<LeaseAction>),
     Fence(u64, SessionId, Epoch),
     LeaderTick(u64),
     Tick(usize),
     Commit(usize, u64, Commit, Cell, u64),
     /// The response to a commit: true if it was applied, and false if its session was fenced.
     Committed(usize, u64, bool),
-    Again(usize, u64),
+    RetryCommit(usize, u64),
     Open(usize, u64),
-    OpenAgain(usize, u64),
+    RetryOpen(usize, u64),
     Fetch(usize, RequestId, Cell),
     Work(usize, RequestId, Option<(Cell, u64)>),
-    Think(usize, u64),
+    NextOperation(usize, u64),
     Flush(usize),
     Invalidated(usize, GrantId, (Ino, Lane, Span)),
     /// A recall's invalidation has finished, and the mount reports that to its lease state machine.
-    Gone(usize, GrantId),
+    InvalidationDone(usize, GrantId),
     Abandoned(usize),
     Break(usize),
     /// All messages from a mount are lost from now until it reconnects.
@@ -105,7 +106,7 @@ pub(super) enum Event {
 
 #[derive(Debug)]
 struct Leader {
-    table: Table,
+    table: LeaseTable,
     clock: Clock,
     tick: u64,
     /// The time of the latest leadership confirmation, which keeps the leader's actions in order.
@@ -151,7 +152,7 @@ impl Stats {
 
 type Entry = Reverse<(u64, u64)>;
 
-pub(super) struct World {
+pub(super) struct LeaseSim {
     pub(super) rng: Rng,
     pub(super) now: u64,
     pub(super) bug: Option<Bug>,
@@ -161,19 +162,20 @@ pub(super) struct World {
     pub(super) mounts: Vec<Mount>,
     pub(super) log: Log,
     pub(super) stats: Stats,
-    pub(super) wrong: Option<String>,
+    pub(super) violation: Option<String>,
     leaders: Vec<Leader>,
     order: BinaryHeap<Entry>,
     events: BTreeMap<u64, Event>,
     number: u64,
 }
 
-impl World {
+impl LeaseSim {
     /// Runs the complete simulation for one seed. Returns its counters, or the first violation found.
     pub(super) fn run(seed: u64, bug: Option<Bug>) -> Result<Stats, String> {
         let mut rng = Rng::new(seed);
         let faults = !rng.one_in(4);
-        let limits = if bug == Some(Bug::NoMargin) { Limits { ttl: 500 * MS, ..LIMITS } } else { LIMITS };
+        let limits =
+            if bug == Some(Bug::NoMargin) { LeaseLimits { ttl: 500 * MS, ..LIMITS } } else { LIMITS };
         let slow = if rng.one_in(4) { 8 } else { 50 };
         let count = rng.within(2..5);
         let clock = |rng: &mut Rng| Clock {
@@ -190,7 +192,7 @@ impl World {
             mounts,
             log: Log::default(),
             stats: Stats::default(),
-            wrong: None,
+            violation: None,
             leaders: Vec::new(),
             order: BinaryHeap::new(),
             events: BTreeMap::new(),
@@ -204,11 +206,11 @@ impl World {
             world.at(begin, Event::Connect(c));
             world.at(begin, Event::Flush(c));
             for task in 0..3 {
-                world.at(begin, Event::Think(c, task));
+                world.at(begin, Event::NextOperation(c, task));
             }
         }
         world.plan_faults();
-        world.go()
+        world.run_events()
     }
 
     fn plan_faults(&mut self) {
@@ -240,16 +242,16 @@ impl World {
         }
     }
 
-    fn go(mut self) -> Result<Stats, String> {
+    fn run_events(mut self) -> Result<Stats, String> {
         while let Some(Reverse((at, number))) = self.order.pop() {
             let Some(event) = self.events.remove(&number) else { continue };
             if at > END {
                 break;
             }
             self.now = at;
-            self.take(event);
-            if let Some(wrong) = self.wrong.take() {
-                return Err(format!("at {} us: {wrong}", self.now));
+            self.dispatch(event);
+            if let Some(violation) = self.violation.take() {
+                return Err(format!("at {} us: {violation}", self.now));
             }
         }
         if let Some((c, (id, op))) =
@@ -257,7 +259,7 @@ impl World {
         {
             return Err(format!("mount {c}: {id:?} {op:?} never ended"));
         }
-        self.log.settled()?;
+        self.log.check_all_committed()?;
         Ok(self.stats)
     }
 
@@ -272,23 +274,26 @@ impl World {
         self.at(self.now + delay, event);
     }
 
-    fn take(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         match event {
             Event::Up(c, connection, epoch, message) => {
                 let own = self.mounts[c].connection.filter(|own| own.number == connection);
                 let Some(own) = own else { return };
                 let session = self.mounts[c].session;
                 if c % 2 == 1 && matches!(message, ToLeader::Hello { .. }) {
-                    self.lead(own.term, lease::Event::Connected { session, site: lease::Site::Far });
+                    self.step_leader(
+                        own.term,
+                        lease::LeaseEvent::Connected { session, locality: lease::Locality::Remote },
+                    );
                 }
-                self.lead(own.term, lease::Event::Message { session, epoch, message });
+                self.step_leader(own.term, lease::LeaseEvent::Message { session, epoch, message });
             }
             Event::Confirmed(term, actions) => self.confirmed(term, actions),
             Event::Fence(term, session, epoch) => self.fence(term, session, epoch),
             Event::LeaderTick(term) => {
                 if self.leaders[term as usize - 1].tick <= self.now {
                     self.leaders[term as usize - 1].tick = u64::MAX;
-                    self.lead(term, lease::Event::Tick);
+                    self.step_leader(term, lease::LeaseEvent::Tick);
                 }
             }
             Event::Commit(c, term, commit, cell, version) => self.commit(c, term, &commit, cell, version),
@@ -297,7 +302,7 @@ impl World {
                 let fetched = Some((cell, self.log.committed(cell)));
                 self.after(10..MS, Event::Work(c, request, fetched));
             }
-            Event::Break(c) => self.cut(c),
+            Event::Break(c) => self.disconnect(c),
             Event::Mute(c) => self.mounts[c].mute = true,
             Event::Stop(c) => self.mounts[c].stopped = true,
             Event::Resume(c) => {
@@ -311,19 +316,19 @@ impl World {
             | Event::Opened(c, ..)
             | Event::Tick(c)
             | Event::Committed(c, ..)
-            | Event::Again(c, ..)
-            | Event::OpenAgain(c, ..)
+            | Event::RetryCommit(c, ..)
+            | Event::RetryOpen(c, ..)
             | Event::Work(c, ..)
-            | Event::Think(c, ..)
+            | Event::NextOperation(c, ..)
             | Event::Flush(c)
             | Event::Invalidated(c, ..)
-            | Event::Gone(c, ..)
+            | Event::InvalidationDone(c, ..)
             | Event::Abandoned(c)
             | Event::Connect(c) => {
                 if self.mounts[c].stopped {
                     self.mounts[c].backlog.push(event);
                 } else {
-                    self.act(event);
+                    self.handle_mount_event(event);
                 }
             }
         }
@@ -338,26 +343,26 @@ impl World {
         let clock =
             Clock { offset: self.rng.within(0..1_000_000_000), ppm: self.rng.within(0..2001) as i64 - 1000 };
         let known = if self.bug == Some(Bug::NoGrace) { Vec::new() } else { self.log.sessions() };
-        let table = Table::new(clock.at(self.now), term, LIMITS, known);
+        let table = LeaseTable::new(clock.at(self.now), term, LIMITS, known);
         self.leaders.push(Leader { table, clock, tick: u64::MAX, confirmed: 0 });
-        self.lead(term, lease::Event::Tick);
+        self.step_leader(term, lease::LeaseEvent::Tick);
         for c in (0..self.mounts.len()).filter(|_| term > 1) {
             // Mounts notice the failover after different delays.
             self.after(0..200 * MS, Event::Break(c));
         }
     }
 
-    fn cut(&mut self, c: usize) {
+    fn disconnect(&mut self, c: usize) {
         let mount = &mut self.mounts[c];
         if mount.connection.take().is_some_and(|own| own.term > 0) {
-            self.call(c, Input::Disconnected);
+            self.step_mount(c, LeaseInput::Disconnected);
             let delay = if self.rng.one_in(2) && self.now < HEAL { 1..600 * MS } else { 1..20 * MS };
             self.after(delay, Event::Connect(c));
         }
     }
 
     /// Passes an event to the leader of `term`, which may have been deposed without knowing it.
-    fn lead(&mut self, term: u64, event: lease::Event) {
+    fn step_leader(&mut self, term: u64, event: lease::LeaseEvent) {
         let now = self.now;
         let leader = &mut self.leaders[term as usize - 1];
         let actions = leader.table.step(leader.clock.at(now), event);
@@ -375,20 +380,20 @@ impl World {
         }
     }
 
-    fn confirmed(&mut self, term: u64, actions: Vec<Action>) {
+    fn confirmed(&mut self, term: u64, actions: Vec<LeaseAction>) {
         let deposed = term != self.term();
         if deposed && self.bug != Some(Bug::NoReadIndex) {
             return;
         }
         for action in actions {
             match action {
-                Action::Send { session, epoch, message } => {
+                LeaseAction::Send { session, epoch, message } => {
                     self.stats.recalls += u64::from(matches!(message, ToClient::Recall { .. }));
                     self.down(session, term, epoch, message);
                 }
-                Action::Close { session, epoch } if !deposed => self.log.close(session, epoch),
-                Action::Close { .. } => {}
-                Action::Fence { session, epoch } => {
+                LeaseAction::Close { session, epoch } if !deposed => self.log.close(session, epoch),
+                LeaseAction::Close { .. } => {}
+                LeaseAction::Fence { session, epoch } => {
                     self.after(10..5 * MS, Event::Fence(term, session, epoch))
                 }
             }
@@ -404,10 +409,10 @@ impl World {
 
     /// Returns the arrival time of a message sent now, which is never before that of earlier messages in the
     /// same direction.
-    pub(super) fn arrival(&mut self, way: impl FnOnce(&mut Mount) -> &mut u64, c: usize) -> u64 {
+    pub(super) fn arrival(&mut self, direction: impl FnOnce(&mut Mount) -> &mut u64, c: usize) -> u64 {
         let delay = if self.faults && self.rng.one_in(self.slow) { 1..200 * MS } else { 10..500 };
         let at = self.now + self.rng.within(delay);
-        let last = way(&mut self.mounts[c]);
+        let last = direction(&mut self.mounts[c]);
         *last = at.max(*last);
         *last
     }
@@ -423,14 +428,14 @@ impl World {
         } else if raised == epoch {
             raised = self.log.raise(session);
         }
-        self.lead(term, lease::Event::Fenced { session, epoch: raised });
+        self.step_leader(term, lease::LeaseEvent::Fenced { session, epoch: raised });
     }
 
     fn open(&mut self, c: usize, sent: u64) {
         let session = self.mounts[c].session;
         let epoch = self.log.raise(session);
         let term = self.term();
-        self.lead(term, lease::Event::Opened { session, epoch });
+        self.step_leader(term, lease::LeaseEvent::Opened { session, epoch });
         if let Some(own) = self.mounts[c].connection.filter(|own| own.term == term) {
             let at = self.arrival(|mount| &mut mount.down, c);
             self.at(at, Event::Opened(c, own.number, sent, epoch));
@@ -447,8 +452,8 @@ impl World {
         if lives && !is_repeated {
             let holds = |m: &Mount| m.session != commit.session && m.believes(self.now, cell, Mode::Shared);
             let others = self.mounts.iter().any(holds);
-            if let Err(wrong) = self.log.apply(commit, cell, version, others) {
-                self.wrong = Some(wrong);
+            if let Err(violation) = self.log.apply(commit, cell, version, others) {
+                self.violation = Some(violation);
             }
         }
         self.stats.refused += u64::from(!lives && !is_repeated);
@@ -462,14 +467,14 @@ impl World {
         mount.connections += 1;
         mount.mute = false;
         mount.connection = Some(Connection { number: mount.connections, term });
-        self.call(c, Input::Connected { term });
+        self.step_mount(c, LeaseInput::Connected { term });
         if let Some(sent) = self.mounts[c].opening {
-            self.after(0..MS, Event::OpenAgain(c, sent));
+            self.after(0..MS, Event::RetryOpen(c, sent));
         }
     }
 
     /// Checks that mount `c` and another mount do not both believe that they hold conflicting leases.
-    pub(super) fn check_beliefs(&mut self, c: usize) {
+    pub(super) fn check_no_conflicting_leases(&mut self, c: usize) {
         for cell in super::programs::cells() {
             let shared = self.mounts[c].believes(self.now, cell, Mode::Shared);
             if !shared {
@@ -479,7 +484,7 @@ impl World {
             let others = self.mounts.iter().enumerate().filter(|(other, _)| *other != c);
             let mode = if exclusive { Mode::Shared } else { Mode::Exclusive };
             if let Some((other, _)) = others.into_iter().find(|(_, m)| m.believes(self.now, cell, mode)) {
-                self.wrong = Some(format!("mounts {c} and {other} both believe to hold {cell:?}"));
+                self.violation = Some(format!("mounts {c} and {other} both believe to hold {cell:?}"));
             }
         }
     }

@@ -1,6 +1,9 @@
 //! Tests of selecting nodes by their machines' host names.
 
-use kos_core::job::sched::{Item, Memory, NodeView, Policy, State, is_nowhere, name_by_host, why};
+use kos_core::job::sched::{
+    NodeView, SchedState, SchedTask, SchedulerMemory, SchedulingPolicy, add_host_aliases, is_unschedulable,
+    why,
+};
 
 use super::world::{node, request};
 
@@ -9,9 +12,9 @@ fn on(name: &str, host: &str) -> NodeView {
 }
 
 #[test]
-fn a_machine_with_a_name_of_its_own_is_a_node_by_that_name() {
+fn unique_host_name_becomes_node_alias() {
     let mut nodes = [on("box1", "box1"), on("node-2", "box2"), on("node-3", "twin"), on("node-4", "twin")];
-    name_by_host(&mut nodes);
+    add_host_aliases(&mut nodes);
     let has = |name: &str| {
         let label = format!("node={name}");
         nodes.iter().filter(|node| node.labels.contains(&label)).map(|node| &*node.name).collect::<Vec<_>>()
@@ -20,14 +23,15 @@ fn a_machine_with_a_name_of_its_own_is_a_node_by_that_name() {
     assert_eq!(has("node-2"), ["node-2"]);
 
     let mut wanted = request(1, 1, 0);
-    wanted.wishes.labels = vec!["node=twin".into()];
-    let items = [Item { request: &wanted, index: 0, state: State::Queued, ran_ms: 0 }];
-    let said = why(&Policy::default(), &Memory::default(), 0, &items, &nodes, 0).expect("it waits");
-    assert_eq!(said, "no node is uniquely identified by the name twin: use node-3 or node-4");
-    assert!(is_nowhere(&said));
+    wanted.constraints.labels = vec!["node=twin".into()];
+    let items = [SchedTask { request: &wanted, index: 0, state: SchedState::Queued, ran_ms: 0 }];
+    let explanation = why(&SchedulingPolicy::default(), &SchedulerMemory::default(), 0, &items, &nodes, 0)
+        .expect("it waits");
+    assert_eq!(explanation, "no node is uniquely identified by the name twin: use node-3 or node-4");
+    assert!(is_unschedulable(&explanation));
 
     // A host name that is already another node's name does not become an alias.
     let mut nodes = [on("box1", "box1"), on("node-2", "box1")];
-    name_by_host(&mut nodes);
+    add_host_aliases(&mut nodes);
     assert!(!nodes[1].labels.contains(&"node=box1".to_owned()));
 }

@@ -4,14 +4,14 @@
 //! scheduler's state. It checks that every task finishes and no node or quota is overcommitted. The other
 //! modules test individual rules.
 
-mod copies;
-mod data;
+mod cache_hits;
 mod hosts;
+mod locality;
 mod rules;
 mod scatter;
 mod world;
 
-use world::{Bug, Stats, World};
+use world::{Bug, SchedulerSim, Stats};
 
 pub(crate) use world::request;
 
@@ -26,7 +26,7 @@ fn every_task_ends_once_and_no_node_is_overbooked() {
     let seeds = std::env::var("KOS_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(SEEDS);
     let mut sum = Stats::default();
     for_seeds(seeds, |seed| {
-        let world = World::new(seed, JOBS);
+        let world = SchedulerSim::new(seed, JOBS);
         let (stats, _) = world.run(None).unwrap_or_else(|why| panic!("{:?}\n{why}", world.policy));
         sum.tasks += stats.tasks;
         sum.rounds += stats.rounds;
@@ -43,26 +43,30 @@ fn every_task_ends_once_and_no_node_is_overbooked() {
 }
 
 #[test]
-fn the_same_seed_decides_the_same() {
+fn simulation_is_deterministic() {
     for seed in 0..10 {
-        assert_eq!(World::new(seed, JOBS).run(None), World::new(seed, JOBS).run(None), "{seed}");
+        assert_eq!(
+            SchedulerSim::new(seed, JOBS).run(None),
+            SchedulerSim::new(seed, JOBS).run(None),
+            "{seed}"
+        );
     }
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_detected() {
     let bugs = [
         Bug::Overbooks,
         Bug::HalfGang,
-        Bug::UpsideDown,
+        Bug::InvertsPriorities,
         Bug::StartsOnDraining,
         Bug::ForgetsFrozen,
         Bug::ForgetsAll,
         Bug::ForgetsQuotas,
     ];
     for bug in bugs {
-        let found =
-            (0..100).find_map(|seed| World::new(seed, JOBS).run(Some(bug)).err().map(|why| (seed, why)));
+        let found = (0..100)
+            .find_map(|seed| SchedulerSim::new(seed, JOBS).run(Some(bug)).err().map(|why| (seed, why)));
         assert!(found.is_some(), "{bug:?} was not found");
         println!("{bug:?}: {found:?}");
     }

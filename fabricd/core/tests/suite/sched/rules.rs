@@ -3,36 +3,36 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use kos_core::job::sched::sim::{Load, Sim};
+use kos_core::job::sched::sim::{Sim, SimJob};
 use kos_core::job::sched::{
-    Act, Decision, Item, Memory, Owner, PRESETS, Policy, Preempt, Quotas, Request, State, is_nowhere, round,
-    why, with_numbers,
+    DEFAULT_QUOTAS, Decision, Preempt, QuotaOwner, Quotas, SchedAction, SchedRequest, SchedState, SchedTask,
+    SchedulerMemory, SchedulingPolicy, is_unschedulable, round, why, with_numeric_ids,
 };
 
 use super::world::{node, request};
 use crate::rng::{Rng, for_seeds};
 
-fn policy(text: &str) -> Policy {
-    Policy::parse(text).unwrap_or_else(|why| panic!("{text}: {why}"))
+fn policy(text: &str) -> SchedulingPolicy {
+    SchedulingPolicy::parse(text).unwrap_or_else(|why| panic!("{text}: {why}"))
 }
 
-fn limited(text: &str, quotas: &str) -> Policy {
+fn limited(text: &str, quotas: &str) -> SchedulingPolicy {
     let quotas = Quotas::parse(quotas).unwrap_or_else(|why| panic!("{quotas}: {why}"));
-    Policy { quotas: Arc::new(quotas), ..policy(text) }
+    SchedulingPolicy { quotas: Arc::new(quotas), ..policy(text) }
 }
 
 /// Returns a job with a single task.
-fn load(request: Request, run_ms: u64) -> Load {
-    Load { request, tasks: 1, run_ms }
+fn load(request: SchedRequest, run_ms: u64) -> SimJob {
+    SimJob { request, tasks: 1, run_ms }
 }
 
 /// Simulates the jobs on one node under the policy `text`. Returns each task's start and end time, in job
 /// order.
-fn run(text: &str, cpus: u32, loads: &[Load]) -> Vec<(u64, u64)> {
+fn run(text: &str, cpus: u32, loads: &[SimJob]) -> Vec<(u64, u64)> {
     run_by(&policy(text), cpus, loads)
 }
 
-fn run_by(policy: &Policy, cpus: u32, loads: &[Load]) -> Vec<(u64, u64)> {
+fn run_by(policy: &SchedulingPolicy, cpus: u32, loads: &[SimJob]) -> Vec<(u64, u64)> {
     let mut sim = Sim::new(loads, vec![node("n", cpus)]);
     assert!(sim.run(policy), "{policy}: something waits for ever");
     let mut tasks = sim.tasks;
@@ -41,7 +41,7 @@ fn run_by(policy: &Policy, cpus: u32, loads: &[Load]) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn mlfq_lets_a_long_task_run_beside_endless_short_ones() {
+fn mlfq_does_not_starve_long_task() {
     let mut loads = vec![load(request(1, 1, 0), 2000)];
     loads.extend((2..1002).map(|job| load(request(job, 1, job * 100), 100)));
     let mlfq = |boost| run(&format!("policy = 'mlfq'\nquantum = '100ms'\nboost = '{boost}'"), 1, &loads)[0].1;
@@ -52,7 +52,7 @@ fn mlfq_lets_a_long_task_run_beside_endless_short_ones() {
 }
 
 #[test]
-fn aging_sends_nobody_to_the_end_of_the_top_queue() {
+fn aging_preserves_order_of_top_queue() {
     let loads: Vec<_> = (1..200).map(|job| load(request(job, 1, job), 100)).collect();
     let ends = run("policy = 'mlfq'\naging = '1s'", 1, &loads);
     assert!(ends.is_sorted(), "{ends:?}");
@@ -68,7 +68,7 @@ fn round_robin_gives_equal_turns() {
 #[test]
 fn fair_share_does_not_let_one_user_shut_out_another() {
     let mut loads: Vec<_> = (1..1001).map(|job| load(request(job, 1, 0), 1000)).collect();
-    loads.push(load(Request { uid: 7, ..request(1001, 1, 10_500) }, 1000));
+    loads.push(load(SchedRequest { uid: 7, ..request(1001, 1, 10_500) }, 1000));
     assert!(run("policy = 'fair'", 4, &loads)[1000].0 <= 11_000);
     assert!(run("policy = 'fifo'", 4, &loads)[1000].0 >= 200_000);
 }
@@ -78,7 +78,7 @@ fn fair_share_does_not_let_one_user_shut_out_another() {
 fn shares(terms: &str, uids: &[u32]) -> Vec<usize> {
     let mut loads = Vec::new();
     for &uid in uids {
-        loads.extend((0..100).map(|_| load(Request { uid, ..request(u64::from(uid), 1, 0) }, 1000)));
+        loads.extend((0..100).map(|_| load(SchedRequest { uid, ..request(u64::from(uid), 1, 0) }, 1000)));
     }
     for (job, load) in (1..).zip(&mut loads) {
         load.request.job.0 = job;
@@ -98,8 +98,8 @@ fn shares_are_kept_among_groups_and_within_them() {
 }
 
 #[test]
-fn short_tasks_go_ahead_only_if_they_end_in_time() {
-    let limited = |job, cpus, limit_ms| Request { limit_ms, ..request(job, cpus, job) };
+fn backfill_admits_only_tasks_that_finish_in_time() {
+    let limited = |job, cpus, limit_ms| SchedRequest { limit_ms, ..request(job, cpus, job) };
     let loads = [
         load(limited(1, 3, Some(10_000)), 10_000),
         load(limited(2, 4, None), 1000),
@@ -114,7 +114,7 @@ fn short_tasks_go_ahead_only_if_they_end_in_time() {
 }
 
 #[test]
-fn going_ahead_never_delays_the_first_that_waits() {
+fn backfill_never_delays_head_of_queue() {
     let (with, without) = (policy("policy = 'fifo'"), policy("policy = 'fifo'\nbackfill = false"));
     let mut ahead = 0;
     for_seeds(100, |seed| {
@@ -125,18 +125,18 @@ fn going_ahead_never_delays_the_first_that_waits() {
                 at_ms += rng.within(0..1000);
                 let run_ms = rng.within(100..8000);
                 let request = request(job, rng.within(1..5) as u32, at_ms);
-                load(Request { limit_ms: Some(run_ms), ..request }, run_ms)
+                load(SchedRequest { limit_ms: Some(run_ms), ..request }, run_ms)
             })
             .collect();
         let mut sim = Sim::new(&loads, vec![node("a", 4), node("b", 6)]);
         let mut promised = vec![None; loads.len()];
         let decide = |policy| {
-            move |memory: &mut Memory, now_ms, items: &[Item<'_>], nodes: &[_]| {
+            move |memory: &mut SchedulerMemory, now_ms, items: &[SchedTask<'_>], nodes: &[_]| {
                 round(policy, memory, now_ms, items, nodes)
             }
         };
         while sim.step(u64::MAX, &mut decide(&with)) {
-            let waits = |task: &&usize| sim.tasks[**task].state == State::Queued;
+            let waits = |task: &&usize| sim.tasks[**task].state == SchedState::Queued;
             let Some(&first) = sim.active.iter().find(waits) else { continue };
             ahead += usize::from(
                 sim.active.iter().rev().take_while(|task| **task != first).any(|task| !waits(&task)),
@@ -164,49 +164,49 @@ fn reserved_cores_are_kept_for_their_users() {
     let text = "[[reservation]]\nname = 'course'\ncpus = 4\nfrom = 1970-01-01T00:00:10Z\nuntil = 1970-01-01T00:00:20Z\nuids = [7]";
     let loads = [
         load(request(1, 1, 5000), 1000),
-        load(Request { limit_ms: Some(4000), ..request(2, 1, 5000) }, 1000),
-        load(Request { uid: 7, ..request(3, 4, 12_000) }, 1000),
-        load(Request { limit_ms: Some(4000), ..request(4, 1, 12_000) }, 1000),
+        load(SchedRequest { limit_ms: Some(4000), ..request(2, 1, 5000) }, 1000),
+        load(SchedRequest { uid: 7, ..request(3, 4, 12_000) }, 1000),
+        load(SchedRequest { limit_ms: Some(4000), ..request(4, 1, 12_000) }, 1000),
     ];
     let began: Vec<_> = run(text, 4, &loads).iter().map(|(began, _)| *began).collect();
     assert_eq!(began, [20_000, 5000, 12_000, 20_000]);
 }
 
 #[test]
-fn tasks_that_want_to_be_apart_are() {
+fn anti_affinity_separates_tasks() {
     let mut request = request(1, 1, 0);
-    request.wishes.apart.push("job1".into());
-    let loads = [Load { tasks: 6, ..load(request, 1000) }];
+    request.constraints.apart.push("job1".into());
+    let loads = [SimJob { tasks: 6, ..load(request, 1000) }];
     let mut sim = Sim::new(&loads, vec![node("a", 4), node("b", 4)]);
-    assert!(sim.run(&Policy::default()));
+    assert!(sim.run(&SchedulingPolicy::default()));
     assert_eq!(sim.now_ms, 3000, "two at a time: {:?}", sim.spans);
 }
 
 #[test]
-fn a_gang_holds_room_for_a_while_and_then_lets_others_by() {
-    let gang = Load { tasks: 4, ..load(Request { gang: true, ..request(2, 1, 1000) }, 1000) };
+fn gang_reservation_times_out() {
+    let gang = SimJob { tasks: 4, ..load(SchedRequest { gang: true, ..request(2, 1, 1000) }, 1000) };
     let loads = [load(request(1, 1, 0), 60_000), gang, load(request(3, 1, 2000), 1000)];
     let times = run("gang_timeout = '10s'", 4, &loads);
     assert!(times[1..5].iter().all(|times| *times == (60_000, 61_000)), "{times:?}");
     assert_eq!(times[5].0, 11_000);
     // A gang that is too large for the cluster waits forever, without blocking other jobs.
-    let loads = [Load { tasks: 5, ..loads[1].clone() }, load(request(3, 4, 2000), 1000)];
+    let loads = [SimJob { tasks: 5, ..loads[1].clone() }, load(request(3, 4, 2000), 1000)];
     let mut sim = Sim::new(&loads, vec![node("n", 4)]);
-    assert!(!sim.run(&Policy::default()));
+    assert!(!sim.run(&SchedulingPolicy::default()));
     assert_eq!((sim.active.len(), sim.tasks[5].ended_ms), (5, Some(3000)));
     // The `gang` policy makes every job's tasks start together.
-    let array = Load { tasks: 4, ..load(request(2, 1, 0), 1000) };
+    let array = SimJob { tasks: 4, ..load(request(2, 1, 0), 1000) };
     let times = run("policy = 'gang'", 4, &[load(request(1, 1, 0), 5000), array]);
     assert!(times[1..].iter().all(|(began, _)| *began == 5000), "{times:?}");
-    let large = Load { tasks: 8, ..load(request(1, 1, 0), 1000) };
+    let large = SimJob { tasks: 8, ..load(request(1, 1, 0), 1000) };
     assert_eq!(run("policy = 'gang'", 4, &[large])[7], (1000, 2000), "it goes one by one");
 }
 
 #[test]
-fn who_is_ended_for_others_too_often_keeps_his_place() {
-    let victim = Request { priority: 1, preempt: Preempt::Requeue, ..request(1, 1, 0) };
+fn repeatedly_requeued_task_is_no_longer_preempted() {
+    let victim = SchedRequest { priority: 1, preempt: Preempt::Requeue, ..request(1, 1, 0) };
     let mut loads = vec![load(victim, 10_000)];
-    loads.extend((2..100).map(|job| load(Request { priority: 9, ..request(job, 1, job * 2000) }, 1000)));
+    loads.extend((2..100).map(|job| load(SchedRequest { priority: 9, ..request(job, 1, job * 2000) }, 1000)));
     let times = run("policy = 'priority'", 1, &loads);
     assert!(times[0].1 < 25_000, "{:?}", times[0]);
     assert_eq!(times[1].0, 4000, "the higher priority did not wait");
@@ -215,7 +215,7 @@ fn who_is_ended_for_others_too_often_keeps_his_place() {
 const POLICIES: [&str; 6] = ["fifo", "gang", "round-robin", "mlfq", "priority", "fair"];
 
 #[test]
-fn who_needs_no_core_begins_where_none_is_free() {
+fn task_without_cores_starts_on_full_node() {
     let loads = [load(request(1, 1, 0), 10_000), load(request(2, 0, 500), 100)];
     for name in POLICIES {
         assert_eq!(run(&format!("policy = '{name}'"), 1, &loads)[1].0, 500, "{name}");
@@ -223,24 +223,24 @@ fn who_needs_no_core_begins_where_none_is_free() {
 }
 
 #[test]
-fn only_so_many_stand_still_on_a_node() {
+fn frozen_tasks_per_node_are_limited() {
     let requests: Vec<_> = (0..700).map(|job| request(job, 1, job)).collect();
-    let queued = |request| Item { request, index: 0, state: State::Queued, ran_ms: 0 };
+    let queued = |request| SchedTask { request, index: 0, state: SchedState::Queued, ran_ms: 0 };
     let mut items: Vec<_> = requests.iter().map(queued).collect();
-    let (policy, mut memory) = (policy("policy = 'round-robin'\nquantum = '1s'"), Memory::default());
+    let (policy, mut memory) = (policy("policy = 'round-robin'\nquantum = '1s'"), SchedulerMemory::default());
     let mut most = 0;
     for now_ms in (1..800).map(|round| round * 1000) {
         let round = round(&policy, &mut memory, now_ms, &items, &[node("n", 1)]);
         carry_out(&mut items, &round.decisions, now_ms);
-        most = most.max(items.iter().filter(|item| matches!(item.state, State::Frozen { .. })).count());
+        most = most.max(items.iter().filter(|item| matches!(item.state, SchedState::Frozen { .. })).count());
     }
     assert_eq!(most, 512);
 }
 
 #[test]
-fn who_is_at_his_limit_keeps_nobody_else_waiting() {
+fn user_at_quota_does_not_block_others() {
     let mut loads: Vec<_> = (1..101).map(|job| load(request(job, 1, 0), 1000)).collect();
-    loads.push(load(Request { uid: 7, ..request(101, 2, 500) }, 1000));
+    loads.push(load(SchedRequest { uid: 7, ..request(101, 2, 500) }, 1000));
     for name in POLICIES {
         let policy = limited(&format!("policy = '{name}'"), "[users.1000]\ncpus = 2");
         let times = run_by(&policy, 4, &loads);
@@ -250,7 +250,7 @@ fn who_is_at_his_limit_keeps_nobody_else_waiting() {
 }
 
 #[test]
-fn small_jobs_do_not_pass_a_large_one_of_the_same_owner_for_ever() {
+fn small_jobs_do_not_starve_large_job_under_quota() {
     let quotas = ["[users.1000]\ncpus = 3", "[groups.100]\ncpus = '75%'", "[jobs.USER]\ncpus = '75%'"];
     // A small job is always waiting to take any core that becomes free.
     let mut loads: Vec<_> = (1..201).map(|job| load(request(job, 1, job * 300), 1000)).collect();
@@ -262,7 +262,7 @@ fn small_jobs_do_not_pass_a_large_one_of_the_same_owner_for_ever() {
 }
 
 #[test]
-fn at_a_limit_of_cores_tasks_take_turns_and_none_is_ended() {
+fn tasks_time_share_core_quota() {
     let loads: Vec<_> = (1..5).map(|job| load(request(job, 1, 0), 10_000)).collect();
     let times = run_by(&limited("policy = 'round-robin'", "[users.1000]\ncpus = 1"), 4, &loads);
     assert!(times.iter().all(|(began, ended)| *began <= 3000 && *ended >= 37_000), "{times:?}");
@@ -271,14 +271,14 @@ fn at_a_limit_of_cores_tasks_take_turns_and_none_is_ended() {
 }
 
 #[test]
-fn what_stands_still_by_its_owners_wish_counts_for_him() {
+fn paused_task_counts_against_quota() {
     let held = Arc::new(request(1, 2, 0));
     let mut nodes = [node("n", 4)];
     nodes[0].held.push((Arc::clone(&held), held.need));
     let request = request(2, 1, 0);
-    let items = [Item { request: &request, index: 0, state: State::Queued, ran_ms: 0 }];
+    let items = [SchedTask { request: &request, index: 0, state: SchedState::Queued, ran_ms: 0 }];
     let decisions =
-        |text| round(&limited("", text), &mut Memory::default(), 0, &items, &nodes).decisions.len();
+        |text| round(&limited("", text), &mut SchedulerMemory::default(), 0, &items, &nodes).decisions.len();
     assert_eq!((decisions("[users.1000]\ncpus = 2"), decisions("[users.1000]\ncpus = 3")), (0, 1));
     assert_eq!((decisions("[users.1000]\nrunning = 1"), decisions("[users.1000]\nrunning = 2")), (0, 1));
     // Percentages refer to all six cores: the node's four and the two that the paused task holds.
@@ -288,11 +288,16 @@ fn what_stands_still_by_its_owners_wish_counts_for_him() {
 #[test]
 fn why_names_the_limit() {
     let requests = [request(1, 3, 0), request(2, 2, 1)];
-    let mut items =
-        requests.each_ref().map(|request| Item { request, index: 0, state: State::Queued, ran_ms: 0 });
-    items[0].state = State::Running { node: 0, since_ms: 0 };
+    let mut items = requests.each_ref().map(|request| SchedTask {
+        request,
+        index: 0,
+        state: SchedState::Queued,
+        ran_ms: 0,
+    });
+    items[0].state = SchedState::Running { node: 0, since_ms: 0 };
     let why = |quotas: &str| {
-        why(&limited("", quotas), &Memory::default(), 10, &items, &[node("n1", 8)], 1).expect("it waits")
+        why(&limited("", quotas), &SchedulerMemory::default(), 10, &items, &[node("n1", 8)], 1)
+            .expect("it waits")
     };
     assert_eq!(
         why("[users.1000]\ncpus = 4"),
@@ -305,22 +310,25 @@ fn why_names_the_limit() {
 }
 
 #[test]
-fn the_presets_say_what_types_there_are_and_bound_nobody() {
-    let quotas = Quotas::parse(PRESETS).expect("presets");
+fn default_quotas_define_types_without_limits() {
+    let quotas = Quotas::parse(DEFAULT_QUOTAS).expect("presets");
     let types: Vec<_> = quotas.types().collect();
     let wanted =
         ["AI_INFERENCE", "BLOCKCHAIN_VALIDATOR", "DATA_PROCESSING", "NETWORK_NODE", "SYSTEM", "USER"];
     assert_eq!(types, wanted);
     assert_eq!((quotas.priority("AI_INFERENCE"), quotas.priority("USER")), (Some(7), Some(5)));
-    assert_eq!(quotas.queued(Owner::User(0)), None);
+    assert_eq!(quotas.queued(QuotaOwner::User(0)), None);
     // The commented-out example in the default file must be valid when uncommented.
-    let example: String =
-        PRESETS.lines().skip_while(|line| !line.starts_with("# [users")).collect::<Vec<_>>().join("\n");
-    let example = with_numbers(&example.replace("# ", ""), |part, name| {
+    let example: String = DEFAULT_QUOTAS
+        .lines()
+        .skip_while(|line| !line.starts_with("# [users"))
+        .collect::<Vec<_>>()
+        .join("\n");
+    let example = with_numeric_ids(&example.replace("# ", ""), |part, name| {
         (part == "groups" && name == "lab").then_some(9)
     });
     let quotas = Quotas::parse(&example).unwrap_or_else(|e| panic!("{example}: {e}"));
-    assert_eq!(quotas.queued(Owner::User(0)), Some(1000));
+    assert_eq!(quotas.queued(QuotaOwner::User(0)), Some(1000));
 }
 
 #[test]
@@ -328,14 +336,14 @@ fn names_become_numbers_and_stay_as_comments() {
     let number =
         |part: &str, name: &str| (part == "users" && name.starts_with("ann")).then_some(name.len() as u32);
     let text = "users = { ann = { cpus = 1 }, anna = {} }\n[groups.5] # five\n";
-    let said = with_numbers(text, number);
-    assert_eq!(said, "users = { 3 = { cpus = 1 }, 4 = {} }  # anna  # ann\n[groups.5] # five\n");
+    let rewritten = with_numeric_ids(text, number);
+    assert_eq!(rewritten, "users = { 3 = { cpus = 1 }, 4 = {} }  # anna  # ann\n[groups.5] # five\n");
     assert_eq!(
-        with_numbers("[users.\"ann e\"] # she\ncpus = 1", number),
+        with_numeric_ids("[users.\"ann e\"] # she\ncpus = 1", number),
         "[users.5] # she  # ann e\ncpus = 1"
     );
     for same in ["[users.bob]\ncpus = 1", "[groups.ann]", "[users.'*']", "no table"] {
-        assert_eq!(with_numbers(same, number), same);
+        assert_eq!(with_numeric_ids(same, number), same);
     }
 }
 
@@ -368,17 +376,22 @@ fn refused_quotas_name_line_and_key() {
 }
 
 #[test]
-fn why_names_what_is_missing_and_when_it_comes() {
+fn explanation_names_shortage_and_estimate() {
     let nodes = [node("n1", 4), node("n2", 2)];
     let mut requests =
         [request(1, 3, 0), request(2, 4, 1), request(3, 2, 2), request(4, 9, 3), request(5, 1, 4)];
     requests[4].need.gpus = 1;
-    let mut items =
-        requests.each_ref().map(|request| Item { request, index: 0, state: State::Queued, ran_ms: 0 });
-    items[0].state = State::Running { node: 0, since_ms: 0 };
-    let mut memory = Memory::default();
+    let mut items = requests.each_ref().map(|request| SchedTask {
+        request,
+        index: 0,
+        state: SchedState::Queued,
+        ran_ms: 0,
+    });
+    items[0].state = SchedState::Running { node: 0, since_ms: 0 };
+    let mut memory = SchedulerMemory::default();
     memory.learn("job1", 40_000);
-    let why = |memory: &Memory, at| why(&Policy::default(), memory, 10_000, &items, &nodes, at);
+    let why =
+        |memory: &SchedulerMemory, at| why(&SchedulingPolicy::default(), memory, 10_000, &items, &nodes, at);
     assert_eq!(why(&memory, 0), None);
     let line = why(&memory, 1).expect("it waits");
     assert_eq!(line, "it is next; needs 4 cpus, 1 are free on n1; expected to start in about 30 s");
@@ -392,9 +405,12 @@ fn why_names_what_is_missing_and_when_it_comes() {
     let line = why(&memory, 3).expect("it waits");
     assert_eq!(line, "no node is large enough; needs 9 cpus, 4 are free on n1");
     assert_eq!(why(&memory, 4).expect("it waits"), "it needs a GPU, and no node has one");
-    let stuck = |at| is_nowhere(&why(&memory, at).expect("it waits"));
+    let stuck = |at| is_unschedulable(&why(&memory, at).expect("it waits"));
     assert_eq!([1, 2, 3, 4].map(stuck), [false, false, true, true]);
-    assert!(!why(&Memory::default(), 1).expect("it waits").contains("about"), "nothing is known of job1");
+    assert!(
+        !why(&SchedulerMemory::default(), 1).expect("it waits").contains("about"),
+        "nothing is known of job1"
+    );
 }
 
 #[test]
@@ -432,19 +448,19 @@ fn refused_policies_name_line_and_key() {
         ("[[reservation]]\ncpus = 1\nuntil = 2026-01-01T00:00:00+01:00", 1, "until"),
         ("[[reservation]]\nuntil = 2026-01-01T00:00:00Z", 1, "cpus"),
     ] {
-        let why = Policy::parse(text).expect_err(text).to_string();
+        let why = SchedulingPolicy::parse(text).expect_err(text).to_string();
         assert!(why.starts_with(&format!("line {line}: ")) && why.contains(word), "{text:?}: {why}");
     }
 }
 
-fn carry_out(items: &mut [Item<'_>], decisions: &[Decision], now_ms: u64) {
+fn carry_out(items: &mut [SchedTask<'_>], decisions: &[Decision], now_ms: u64) {
     for decision in decisions {
         let item = &mut items[decision.item];
-        item.state = match (decision.act, item.state) {
-            (Act::Start { node }, _) | (Act::Thaw, State::Frozen { node }) => {
-                State::Running { node, since_ms: now_ms }
+        item.state = match (decision.action, item.state) {
+            (SchedAction::Start { node }, _) | (SchedAction::Thaw, SchedState::Frozen { node }) => {
+                SchedState::Running { node, since_ms: now_ms }
             }
-            (Act::Freeze, State::Running { node, .. }) => State::Frozen { node },
+            (SchedAction::Freeze, SchedState::Running { node, .. }) => SchedState::Frozen { node },
             (_, state) => state,
         };
     }
@@ -462,7 +478,7 @@ fn rounds(cpus: u32, largest: u64) {
     let nodes: Vec<_> = (0..1000).map(|at| node(&format!("n{at}"), cpus)).collect();
     let rng = &mut Rng::new(1);
     let requests: Vec<_> = (0..10_000)
-        .map(|job| Request {
+        .map(|job| SchedRequest {
             uid: rng.within(0..100) as u32,
             priority: rng.within(1..11) as u8,
             limit_ms: rng.one_in(2).then(|| rng.within(1..100) * 1000),
@@ -473,10 +489,10 @@ fn rounds(cpus: u32, largest: u64) {
     let quotas = "[users.'*']\ncpus = '50%'\n[users.7]\ncpus = 10\n[jobs.USER]\nmem = '90%'";
     for (name, quotas) in POLICIES.into_iter().flat_map(|name| [(name, ""), (name, quotas)]) {
         let policy = limited(&format!("policy = '{name}'"), quotas);
-        let mut memory = Memory::default();
+        let mut memory = SchedulerMemory::default();
         let mut items: Vec<_> = requests
             .iter()
-            .map(|request| Item { request, index: 0, state: State::Queued, ran_ms: 0 })
+            .map(|request| SchedTask { request, index: 0, state: SchedState::Queued, ran_ms: 0 })
             .collect();
         let mut took = Vec::new();
         for now_ms in [10_000, 10_500, 12_000] {

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kos_core::job::sched::sim::{Load, Sim, Span};
+use kos_core::job::sched::sim::{RunInterval, Sim, SimJob};
 use kos_core::job::sched::{
-    Act, Decision, Fair, Held, Item, Memory, Mlfq, NodeView, Order, Placement, Policy, Preempt, Priority,
-    Quotas, Request, Resources, Round, State, USER, Wishes, round_near,
+    CachedInput, DEFAULT_JOB_TYPE, Decision, FairShare, Mlfq, NodeView, PlacementConstraints,
+    PlacementStrategy, Preempt, PriorityConfig, QueueOrder, Quotas, Resources, Round, SchedAction,
+    SchedRequest, SchedState, SchedTask, SchedulerMemory, SchedulingPolicy, round_with_locality,
 };
 use kos_types::JobId;
 
@@ -28,7 +29,7 @@ pub(super) enum Bug {
     /// The last task of a gang is not started with the others.
     HalfGang,
     /// Low priorities go first.
-    UpsideDown,
+    InvertsPriorities,
     /// The scheduler is not told which nodes are draining.
     StartsOnDraining,
     /// Frozen tasks are never resumed.
@@ -52,21 +53,21 @@ pub(super) struct Stats {
     ended: BTreeMap<(JobId, u32), u32>,
 }
 
-pub(super) struct World {
-    pub(super) policy: Policy,
-    loads: Vec<Load>,
+pub(super) struct SchedulerSim {
+    pub(super) policy: SchedulingPolicy,
+    loads: Vec<SimJob>,
     nodes: Vec<NodeView>,
     /// For the jobs that have input data, how much each node has cached.
-    data: BTreeMap<JobId, Vec<Held>>,
+    data: BTreeMap<JobId, Vec<CachedInput>>,
     /// The node failures and recoveries, as `(time, node, is up)`.
     faults: Vec<(u64, usize, bool)>,
     /// The scheduler's state is reset once in this many rounds.
-    forgets: u64,
+    reset_interval: u64,
     /// The quotas, in the form that the checks use.
     limits: Vec<Limit>,
 }
 
-type Which = fn(&Request) -> bool;
+type Which = fn(&SchedRequest) -> bool;
 
 /// A limit on the `[cores, GPUs, tasks]` of all requests that match `of`.
 struct Limit {
@@ -80,7 +81,7 @@ fn quotas(rng: &mut Rng) -> (Quotas, Vec<Limit>) {
         ("users.1000", |request| request.uid == 1000),
         ("users.1001", |request| request.uid == 1001),
         ("groups.7", |request| request.gid == 7),
-        ("jobs.AI", |request| request.of_type == "AI"),
+        ("jobs.AI", |request| request.job_type == "AI"),
     ];
     let (mut text, mut limits) = (String::new(), Vec::new());
     for (name, of) in all {
@@ -99,62 +100,68 @@ pub(super) fn node(name: &str, cpus: u32) -> NodeView {
     NodeView { name: name.into(), capacity, labels: Vec::new(), draining: false, held: Vec::new() }
 }
 
-pub(super) fn held(bytes: &[u64]) -> Vec<Held> {
-    bytes.iter().map(|&there| Held { there, room: 0 }).collect()
+pub(super) fn cached_input(bytes: &[u64]) -> Vec<CachedInput> {
+    bytes.iter().map(|&cached| CachedInput { cached, cacheable: 0 }).collect()
 }
 
-pub(crate) fn request(job: u64, cpus: u32, submitted_ms: u64) -> Request {
-    Request {
+pub(crate) fn request(job: u64, cpus: u32, submitted_ms: u64) -> SchedRequest {
+    SchedRequest {
         job: JobId(job),
         name: format!("job{job}"),
         workload: format!("job{job}"),
         uid: 1000,
         gid: 100,
-        of_type: USER.into(),
+        job_type: DEFAULT_JOB_TYPE.into(),
         need: Resources { cpus, mem_bytes: 0, gpus: 0 },
         priority: 5,
         submitted_ms,
         limit_ms: None,
         gang: false,
         preempt: Preempt::Freeze,
-        wishes: Wishes::default(),
+        constraints: PlacementConstraints::default(),
     }
 }
 
-fn policy(rng: &mut Rng) -> Policy {
+fn policy(rng: &mut Rng) -> SchedulingPolicy {
     let aging_ms = if rng.one_in(2) { 20_000 } else { 0 };
     let mlfq = Mlfq { levels: 3, quantum_ms: 500, boost_ms: 10_000, aging_ms };
     let order = match rng.within(0..7) {
-        0 => Order::Fifo,
-        1 => Order::Gang,
-        2 => Order::Priority(Priority { preemptive: false, aging_ms }),
-        3 => Order::Priority(Priority { preemptive: true, aging_ms }),
-        4 => Order::Mlfq(Mlfq { levels: 1, boost_ms: 0, aging_ms: 0, ..mlfq }),
-        5 => Order::Mlfq(mlfq),
-        _ => Order::Fair(Fair { half_life_ms: rng.within(0..2) * 30_000, ..Fair::default() }),
+        0 => QueueOrder::Fifo,
+        1 => QueueOrder::Gang,
+        2 => QueueOrder::Priority(PriorityConfig { preemptive: false, aging_ms }),
+        3 => QueueOrder::Priority(PriorityConfig { preemptive: true, aging_ms }),
+        4 => QueueOrder::Mlfq(Mlfq { levels: 1, boost_ms: 0, aging_ms: 0, ..mlfq }),
+        5 => QueueOrder::Mlfq(mlfq),
+        _ => QueueOrder::Fair(FairShare { half_life_ms: rng.within(0..2) * 30_000, ..FairShare::default() }),
     };
-    let placements = [Placement::Spread, Placement::Pack, Placement::BestFit];
+    let placements = [PlacementStrategy::Spread, PlacementStrategy::Pack, PlacementStrategy::BestFit];
     let placement = *rng.pick(&placements).expect("some");
-    Policy { order, placement, backfill: rng.one_in(2), gang_timeout_ms: 5000, ..Policy::default() }
+    SchedulingPolicy {
+        order,
+        placement,
+        backfill: rng.one_in(2),
+        gang_timeout_ms: 5000,
+        ..SchedulingPolicy::default()
+    }
 }
 
-fn load(rng: &mut Rng, job: u64, submitted_ms: u64) -> Load {
+fn load(rng: &mut Rng, job: u64, submitted_ms: u64) -> SimJob {
     let run_ms = if rng.one_in(8) { rng.within(5000..40_000) } else { rng.within(10..4000) };
     let cpus = if rng.one_in(6) { rng.within(4..9) } else { rng.within(1..4) } as u32;
     let gang = cpus < 3 && rng.one_in(5);
     let tasks = if gang || cpus < 3 && rng.one_in(8) { rng.within(2..5) as u32 } else { 1 };
-    let mut wishes = Wishes::default();
+    let mut constraints = PlacementConstraints::default();
     if rng.one_in(10) {
-        wishes.avoid.push("slow".into());
+        constraints.avoid.push("slow".into());
     }
     if rng.one_in(20) {
-        wishes.apart.push(format!("job{}", job - 1));
+        constraints.apart.push(format!("job{}", job - 1));
     }
     let preempt = [Preempt::Freeze, Preempt::Freeze, Preempt::Requeue, Preempt::Never];
-    let request = Request {
+    let request = SchedRequest {
         uid: 1000 + rng.within(0..5) as u32,
         gid: 7 + (job % 3) as u32,
-        of_type: if job.is_multiple_of(4) { "AI" } else { USER }.into(),
+        job_type: if job.is_multiple_of(4) { "AI" } else { DEFAULT_JOB_TYPE }.into(),
         need: Resources {
             cpus,
             mem_bytes: rng.within(0..4) << 30,
@@ -164,13 +171,13 @@ fn load(rng: &mut Rng, job: u64, submitted_ms: u64) -> Load {
         limit_ms: rng.one_in(2).then(|| run_ms * rng.within(1..4)),
         gang,
         preempt: *rng.pick(&preempt).expect("some"),
-        wishes,
+        constraints,
         ..request(job, cpus, submitted_ms)
     };
-    Load { request, tasks, run_ms }
+    SimJob { request, tasks, run_ms }
 }
 
-impl World {
+impl SchedulerSim {
     pub(super) fn new(seed: u64, jobs: u64) -> Self {
         let rng = &mut Rng::new(seed);
         // Node 0 is large enough for any job, so that every job can eventually run.
@@ -193,7 +200,7 @@ impl World {
         let with_data: Vec<_> = (1..=jobs).filter(|_| rng.one_in(5)).collect();
         let data = with_data.into_iter().map(|job| {
             let bytes = (0..nodes.len()).map(|_| if rng.one_in(3) { rng.within(0..3 << 30) } else { 0 });
-            (JobId(job), held(&bytes.collect::<Vec<_>>()))
+            (JobId(job), cached_input(&bytes.collect::<Vec<_>>()))
         });
         let data = data.collect();
         let mut faults = Vec::new();
@@ -210,28 +217,29 @@ impl World {
         let mut policy = policy(rng);
         let (quotas, limits) = if rng.one_in(2) { quotas(rng) } else { Default::default() };
         policy.quotas = Arc::new(quotas);
-        Self { policy, loads, nodes, data, faults, forgets, limits }
+        Self { policy, loads, nodes, data, faults, reset_interval: forgets, limits }
     }
 
     /// Runs the simulation to completion. An error describes the first violated invariant.
-    pub(super) fn run(&self, bug: Option<Bug>) -> Result<(Stats, Vec<Span>), String> {
+    pub(super) fn run(&self, bug: Option<Bug>) -> Result<(Stats, Vec<RunInterval>), String> {
         let mut sim = Sim::new(&self.loads, self.nodes.clone());
         let mut faults = self.faults.iter().peekable();
         let mut stats = Stats { tasks: sim.tasks.len(), ..Stats::default() };
         let (mut moment, mut rounds) = (0, 0);
         let mut wrong = Ok(());
         loop {
-            let mut decide = |memory: &mut Memory, now_ms: u64, items: &[Item<'_>], nodes: &[NodeView]| {
-                stats.rounds += 1;
-                if stats.rounds.is_multiple_of(self.forgets) {
-                    *memory = Memory::default();
-                }
-                let round = self.decide(bug, memory, now_ms, items, nodes);
-                if wrong.is_ok() {
-                    wrong = self.judge(&mut stats, items, nodes, &round.decisions);
-                }
-                round
-            };
+            let mut decide =
+                |memory: &mut SchedulerMemory, now_ms: u64, items: &[SchedTask<'_>], nodes: &[NodeView]| {
+                    stats.rounds += 1;
+                    if stats.rounds.is_multiple_of(self.reset_interval) {
+                        *memory = SchedulerMemory::default();
+                    }
+                    let round = self.decide(bug, memory, now_ms, items, nodes);
+                    if wrong.is_ok() {
+                        wrong = self.check_decisions(&mut stats, items, nodes, &round.decisions);
+                    }
+                    round
+                };
             let until = faults.peek().map_or(END_MS, |(at, ..)| *at);
             let went = sim.step(until, &mut decide);
             wrong
@@ -249,10 +257,10 @@ impl World {
             let Some(&(at, node, up)) = faults.next() else { break };
             sim.now_ms = sim.now_ms.max(at);
             if up {
-                sim.join(node, self.nodes[node].capacity);
+                sim.add_node(node, self.nodes[node].capacity);
             } else {
                 stats.lost += 1;
-                sim.lose(node);
+                sim.fail_node(node);
             }
         }
         match sim.tasks.iter().find(|task| task.ended_ms.is_none()) {
@@ -264,15 +272,15 @@ impl World {
     fn decide(
         &self,
         bug: Option<Bug>,
-        memory: &mut Memory,
+        memory: &mut SchedulerMemory,
         now_ms: u64,
-        items: &[Item<'_>],
+        items: &[SchedTask<'_>],
         nodes: &[NodeView],
     ) -> Round {
         if bug == Some(Bug::ForgetsAll) {
-            *memory = Memory::default();
+            *memory = SchedulerMemory::default();
         }
-        let (mut told, mut nodes) = (items.to_vec(), nodes.to_vec());
+        let (mut visible, mut nodes) = (items.to_vec(), nodes.to_vec());
         let mut requests: Vec<_> = items.iter().map(|item| item.request.clone()).collect();
         match bug {
             Some(Bug::Overbooks) => {
@@ -282,9 +290,9 @@ impl World {
                     .for_each(|node| node.capacity.cpus += 1);
             }
             Some(Bug::StartsOnDraining) => nodes.iter_mut().for_each(|node| node.draining = false),
-            Some(Bug::UpsideDown) => {
+            Some(Bug::InvertsPriorities) => {
                 requests.iter_mut().for_each(|request| request.priority = 11 - request.priority);
-                told.iter_mut().zip(&requests).for_each(|(item, request)| item.request = request);
+                visible.iter_mut().zip(&requests).for_each(|(item, request)| item.request = request);
             }
             _ => {}
         }
@@ -292,9 +300,9 @@ impl World {
         if bug == Some(Bug::ForgetsQuotas) {
             policy.quotas = Arc::default();
         }
-        let data = |request: &Request| self.data.get(&request.job).cloned().unwrap_or_default();
-        let mut round = round_near(&policy, memory, now_ms, &told, &nodes, &data);
-        let started = |decision: &Decision| matches!(decision.act, Act::Start { .. });
+        let data = |request: &SchedRequest| self.data.get(&request.job).cloned().unwrap_or_default();
+        let mut round = round_with_locality(&policy, memory, now_ms, &visible, &nodes, &data);
+        let started = |decision: &Decision| matches!(decision.action, SchedAction::Start { .. });
         match bug {
             Some(Bug::HalfGang) => {
                 let gang = |decision: &Decision| items[decision.item].request.gang && started(decision);
@@ -302,59 +310,67 @@ impl World {
                     round.decisions.remove(at);
                 }
             }
-            Some(Bug::ForgetsFrozen) => round.decisions.retain(|decision| decision.act != Act::Thaw),
+            Some(Bug::ForgetsFrozen) => {
+                round.decisions.retain(|decision| decision.action != SchedAction::Thaw)
+            }
             _ => {}
         }
         round
     }
 
     /// Checks a round's decisions against draining nodes, the requeue limit and priority order.
-    fn judge(
+    fn check_decisions(
         &self,
         stats: &mut Stats,
-        items: &[Item<'_>],
+        items: &[SchedTask<'_>],
         nodes: &[NodeView],
         decisions: &[Decision],
     ) -> Result<(), String> {
         let mut waits: Vec<_> =
-            items.iter().map(|item| !matches!(item.state, State::Running { .. })).collect();
+            items.iter().map(|item| !matches!(item.state, SchedState::Running { .. })).collect();
         for decision in decisions {
-            waits[decision.item] = matches!(decision.act, Act::Freeze | Act::Requeue);
-            match decision.act {
-                Act::Start { node } if nodes[node].draining => {
+            waits[decision.item] = matches!(decision.action, SchedAction::Freeze | SchedAction::Requeue);
+            match decision.action {
+                SchedAction::Start { node } if nodes[node].draining => {
                     return Err("started on a draining node".into());
                 }
-                Act::Start { .. } | Act::Thaw => stats.gangs += u64::from(items[decision.item].request.gang),
-                Act::Freeze => stats.freezes += 1,
-                Act::Requeue => {
+                SchedAction::Start { .. } | SchedAction::Thaw => {
+                    stats.gangs += u64::from(items[decision.item].request.gang)
+                }
+                SchedAction::Freeze => stats.freezes += 1,
+                SchedAction::Requeue => {
                     stats.requeues += 1;
-                    let Item { request, index, .. } = items[decision.item];
+                    let SchedTask { request, index, .. } = items[decision.item];
                     let ended = stats.ended.entry((request.job, index)).or_default();
                     *ended += 1;
-                    if *ended > 3 && !request.gang && self.forgets == u64::MAX {
+                    if *ended > 3 && !request.gang && self.reset_interval == u64::MAX {
                         return Err(format!("{request:?} is ended for others again and again"));
                     }
                 }
             }
         }
-        let Order::Priority(terms) = &self.policy.order else { return Ok(()) };
-        if terms.aging_ms > 0 {
+        let QueueOrder::Priority(config) = &self.policy.order else { return Ok(()) };
+        if config.aging_ms > 0 {
             return Ok(());
         }
-        let shunned =
-            |request: &Request| items.iter().any(|item| item.request.wishes.apart.contains(&request.name));
-        let limited = |request: &Request| self.limits.iter().any(|limit| (limit.of)(request));
-        let plain = |request: &Request| {
-            let is_free = request.wishes == Wishes::default() && !self.data.contains_key(&request.job);
+        let shunned = |request: &SchedRequest| {
+            items.iter().any(|item| item.request.constraints.apart.contains(&request.name))
+        };
+        let limited = |request: &SchedRequest| self.limits.iter().any(|limit| (limit.of)(request));
+        let plain = |request: &SchedRequest| {
+            let is_free = request.constraints == PlacementConstraints::default()
+                && !self.data.contains_key(&request.job);
             !request.gang && is_free && !shunned(request) && !limited(request)
         };
-        for decision in decisions.iter().filter(|decision| matches!(decision.act, Act::Start { .. })) {
+        for decision in
+            decisions.iter().filter(|decision| matches!(decision.action, SchedAction::Start { .. }))
+        {
             let begun = items[decision.item].request;
             // Look for a waiting task of higher priority that would have fitted instead.
             let passed = (0..).zip(items).find(|(at, item)| {
                 let (request, need) = (item.request, item.request.need);
                 waits[*at]
-                    && item.state == State::Queued
+                    && item.state == SchedState::Queued
                     && request.priority > begun.priority
                     && plain(request)
                     && need.cpus <= begun.need.cpus
@@ -379,9 +395,9 @@ impl World {
             let request = &self.loads[task.load].request;
             let need = request.need;
             let (node, cpus) = match task.state {
-                State::Queued => continue,
-                State::Running { node, .. } => (node, need.cpus),
-                State::Frozen { node } => (node, 0),
+                SchedState::Queued => continue,
+                SchedState::Running { node, .. } => (node, need.cpus),
+                SchedState::Frozen { node } => (node, 0),
             };
             used[node].cpus += cpus;
             used[node].mem_bytes += need.mem_bytes;
@@ -402,7 +418,7 @@ impl World {
         let mut places = vec![(0, 0); self.loads.len()];
         for &task in &sim.active {
             let place = &mut places[sim.tasks[task].load];
-            if sim.tasks[task].state == State::Queued { place.0 += 1 } else { place.1 += 1 }
+            if sim.tasks[task].state == SchedState::Queued { place.0 += 1 } else { place.1 += 1 }
         }
         let gangs = places.iter().zip(&self.loads).filter(|(_, load)| load.request.gang);
         match gangs.map(|(place, _)| place).find(|(queued, placed)| *queued > 0 && *placed > 0) {

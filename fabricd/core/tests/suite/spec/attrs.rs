@@ -2,9 +2,9 @@
 
 use kos_types::{Attr, FileKind, Ino, Kind, SetAttr, TimeChange, XattrMode};
 
-use super::{Result, Spec};
+use super::{ReferenceFs, Result};
 
-impl Spec {
+impl ReferenceFs {
     pub(super) fn set_attr(&mut self, ino: Ino, set: &SetAttr) -> Result<Attr> {
         let now = self.now;
         let node = self.node_mut(ino)?;
@@ -48,7 +48,7 @@ impl Spec {
             }
         }
         attr.ctime = now;
-        self.bury(&[].into());
+        self.free_unreferenced(&[].into());
         self.stat(ino)
     }
 

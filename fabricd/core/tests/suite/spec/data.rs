@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kos_types::{Attr, ExtentPut, FileKind, Ino, Kind, Policy, StripeId, Time};
 
-use super::{Byte, Node, Result, Spec};
+use super::{Byte, ModelInode, ReferenceFs, Result};
 
 /// The holes, extents and inline writes of a commit.
 type Puts<'a> = (&'a [(u64, u64)], &'a [ExtentPut], &'a [(u64, Vec<u8>)]);
@@ -14,7 +14,7 @@ fn end_of(off: u64, len: u64) -> Result<u64> {
     u64::try_from(end).ok().filter(|&end| end <= i64::MAX as u64).ok_or(Kind::TooLarge)
 }
 
-impl Spec {
+impl ReferenceFs {
     pub(super) fn commit(
         &mut self,
         ino: Ino,
@@ -29,7 +29,7 @@ impl Spec {
             if id.batch() + 1 < self.batch || id.batch() > self.batch {
                 return Err(Kind::Stale);
             }
-            if !self.ever.insert(id) {
+            if !self.committed_ids.insert(id) {
                 return Err(Kind::Invalid);
             }
             self.stripes.insert(id, len);
@@ -38,7 +38,7 @@ impl Spec {
         for &(off, len) in holes {
             let end = end_of(off, len)?;
             self.writable(ino)?.data.retain(|byte, _| !(off..end).contains(byte));
-            self.bury(&unnamed);
+            self.free_unreferenced(&unnamed);
         }
         for put in extents {
             let end = end_of(put.off, put.len)?;
@@ -50,7 +50,7 @@ impl Spec {
             let node = self.writable(ino)?;
             node.data.extend((0..put.len).map(|i| (put.off + i, Byte::In(put.stripe, put.at + i))));
             node.attr.size = node.attr.size.max(end);
-            self.bury(&unnamed);
+            self.free_unreferenced(&unnamed);
         }
         if inline.iter().flat_map(|(_, bytes)| bytes).count() > 65535 {
             return Err(Kind::Invalid);
@@ -63,7 +63,7 @@ impl Spec {
             let node = self.writable(ino)?;
             node.data.extend((*off..).zip(bytes.iter().map(|&byte| Byte::Inline(byte))));
             node.attr.size = node.attr.size.max(end);
-            self.bury(&unnamed);
+            self.free_unreferenced(&unnamed);
         }
         if !unnamed.is_empty() {
             return Err(Kind::Invalid);
@@ -114,7 +114,7 @@ impl Spec {
         self.written(to.0)
     }
 
-    pub(super) fn file(&mut self, ino: Ino) -> Result<&mut Node> {
+    pub(super) fn file(&mut self, ino: Ino) -> Result<&mut ModelInode> {
         let node = self.node_mut(ino)?;
         match node.attr.kind {
             FileKind::File => Ok(node),
@@ -124,13 +124,13 @@ impl Spec {
     }
 
     /// Returns a regular file, failing if it is sealed.
-    pub(super) fn writable(&mut self, ino: Ino) -> Result<&mut Node> {
+    pub(super) fn writable(&mut self, ino: Ino) -> Result<&mut ModelInode> {
         let node = self.file(ino)?;
         if node.attr.sealed { Err(Kind::NotPermitted) } else { Ok(node) }
     }
 
     fn written(&mut self, ino: Ino) -> Result<Attr> {
-        self.bury(&BTreeSet::new());
+        self.free_unreferenced(&BTreeSet::new());
         let now = self.now;
         let attr = &mut self.node_mut(ino)?.attr;
         attr.mtime = now;
@@ -140,7 +140,7 @@ impl Spec {
 
     /// Frees the stripes that no file or snapshot references, except the `unnamed` ones that the current
     /// commit has yet to map.
-    pub(super) fn bury(&mut self, unnamed: &BTreeSet<StripeId>) {
+    pub(super) fn free_unreferenced(&mut self, unnamed: &BTreeSet<StripeId>) {
         let past = self.snapshots.values().flat_map(|(_, nodes)| nodes.values());
         let bytes = self.nodes.values().chain(past).flat_map(|node| node.data.values());
         let used: BTreeSet<StripeId> = bytes

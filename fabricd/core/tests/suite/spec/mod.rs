@@ -25,8 +25,8 @@ pub(crate) enum Byte {
 
 /// An inode in the reference model.
 #[derive(Debug, Clone)]
-pub(crate) struct Node {
-    /// The inode's attributes, except `nlink` and `bytes`, which [`Spec::stat`] computes.
+pub(crate) struct ModelInode {
+    /// The inode's attributes, except `nlink` and `bytes`, which [`ReferenceFs::stat`] computes.
     pub(crate) attr: Attr,
     pub(crate) target: Vec<u8>,
     /// A directory's entries, in readdir order.
@@ -38,8 +38,8 @@ pub(crate) struct Node {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Spec {
-    pub(crate) nodes: BTreeMap<Ino, Node>,
+pub(crate) struct ReferenceFs {
+    pub(crate) nodes: BTreeMap<Ino, ModelInode>,
     /// The referenced stripes, with their lengths.
     pub(crate) stripes: BTreeMap<StripeId, u64>,
     /// The unreferenced stripes, each with the Unix time at which it lost its last reference.
@@ -47,20 +47,30 @@ pub(crate) struct Spec {
     /// The stripes that the last command freed.
     pub(crate) freed: BTreeSet<StripeId>,
     /// All stripe IDs that were ever committed.
-    pub(crate) ever: BTreeSet<StripeId>,
+    pub(crate) committed_ids: BTreeSet<StripeId>,
     /// For each snapshot's view ID, its name and a copy of all inodes.
-    pub(crate) snapshots: BTreeMap<u64, (Vec<u8>, BTreeMap<Ino, Node>)>,
+    pub(crate) snapshots: BTreeMap<u64, (Vec<u8>, BTreeMap<Ino, ModelInode>)>,
     views: u64,
     pub(crate) batch: u64,
     now: Time,
 }
 
-impl Spec {
+impl ReferenceFs {
     pub(crate) fn new(root: Attr) -> Self {
         let (stripes, garbage, freed) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-        let nodes = BTreeMap::from([(ROOT, Node::new(root, &[]))]);
+        let nodes = BTreeMap::from([(ROOT, ModelInode::new(root, &[]))]);
         let (ever, snapshots) = (BTreeSet::new(), BTreeMap::new());
-        Self { nodes, stripes, garbage, freed, ever, snapshots, views: 0, batch: 0, now: Time::default() }
+        Self {
+            nodes,
+            stripes,
+            garbage,
+            freed,
+            committed_ids: ever,
+            snapshots,
+            views: 0,
+            batch: 0,
+            now: Time::default(),
+        }
     }
 
     /// Applies a command to the model. `fresh` is the number to use if it creates an inode.
@@ -83,7 +93,7 @@ impl Spec {
                 self.set_xattr(*ino, name, value, *mode).map(|()| Reply::Done)
             }
             Op::RemoveXattr { ino, name } => self.remove_xattr(*ino, name).map(|()| Reply::Done),
-            Op::Commit { ino, stripes, holes, extents, inline, size_min, mtime, promised: _ } => {
+            Op::Commit { ino, stripes, holes, extents, inline, size_min, mtime, may_exceed_quota: _ } => {
                 let before = self.clone();
                 let done = self
                     .commit(*ino, stripes, (holes, extents, inline), (*size_min, *mtime))
@@ -100,7 +110,7 @@ impl Spec {
             Op::Reap { ino } => {
                 if self.nodes.contains_key(ino) && self.nlink(*ino) == 0 {
                     self.nodes.remove(ino);
-                    self.bury(&BTreeSet::new());
+                    self.free_unreferenced(&BTreeSet::new());
                 }
                 Ok(Reply::Done)
             }
@@ -122,7 +132,7 @@ impl Spec {
             }
             // Always prune completely, because the generator issues only unbounded prunes.
             Op::Prune { .. } => {
-                self.bury(&BTreeSet::new());
+                self.free_unreferenced(&BTreeSet::new());
                 Ok(Reply::Pruned(None))
             }
             Op::Compact { .. } | Op::Destage { .. } => panic!("they have tests of their own"),
@@ -150,11 +160,11 @@ impl Spec {
         Self { nodes: self.snapshots[&view].1.clone(), ..self.clone() }
     }
 
-    fn node(&self, ino: Ino) -> Result<&Node> {
+    fn node(&self, ino: Ino) -> Result<&ModelInode> {
         self.nodes.get(&ino).ok_or(Kind::Stale)
     }
 
-    fn node_mut(&mut self, ino: Ino) -> Result<&mut Node> {
+    fn node_mut(&mut self, ino: Ino) -> Result<&mut ModelInode> {
         self.nodes.get_mut(&ino).ok_or(Kind::Stale)
     }
 
@@ -182,7 +192,7 @@ impl Spec {
     }
 }
 
-impl Node {
+impl ModelInode {
     fn new(attr: Attr, target: &[u8]) -> Self {
         let (names, data, xattrs) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
         Self { attr, target: target.to_vec(), names, data, xattrs, is_new: false }

@@ -2,7 +2,7 @@
 
 use kos_types::{Attr, Cred, FileKind, Ino, Kind, Op, RenameMode, Reply};
 
-use super::{Node, Result, Spec};
+use super::{ModelInode, ReferenceFs, Result};
 
 pub(super) fn check_name(name: &[u8]) -> Result<()> {
     match name {
@@ -13,7 +13,7 @@ pub(super) fn check_name(name: &[u8]) -> Result<()> {
     }
 }
 
-impl Spec {
+impl ReferenceFs {
     pub(super) fn create(&mut self, op: &Op, fresh: Ino) -> Result<Attr> {
         let Op::Create { parent, name, kind, mode, umask, cred, rdev, target } = op else {
             panic!("not a create")
@@ -60,7 +60,7 @@ impl Spec {
             btime: now,
             sealed: false,
         };
-        assert!(self.nodes.insert(fresh, Node::new(attr, &[])).is_none(), "{fresh:?} is in use");
+        assert!(self.nodes.insert(fresh, ModelInode::new(attr, &[])).is_none(), "{fresh:?} is in use");
         Ok(())
     }
 
@@ -170,7 +170,7 @@ impl Spec {
         dir.find(name).ok_or(Kind::NotFound)
     }
 
-    fn live_dir(&self, ino: Ino) -> Result<&Node> {
+    fn live_dir(&self, ino: Ino) -> Result<&ModelInode> {
         let dir = self.node(ino)?;
         if dir.attr.kind != FileKind::Dir {
             return Err(Kind::NotDir);
@@ -182,7 +182,7 @@ impl Spec {
     }
 
     /// Returns a directory whose entries are about to change, and updates its timestamps.
-    fn dir_mut(&mut self, ino: Ino) -> &mut Node {
+    fn dir_mut(&mut self, ino: Ino) -> &mut ModelInode {
         let now = self.now;
         let dir = self.nodes.get_mut(&ino).expect("checked before");
         dir.attr.mtime = now;

@@ -16,31 +16,31 @@ use rustix::net::{
 const CONNECTIONS_MAX: usize = 1000;
 const BACKLOG: i32 = 1024;
 /// The delay after a failure to accept a connection.
-const PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A listening port. Dropping it stops accepting, but leaves established connections open.
-pub(super) struct Listener {
+pub(super) struct ServiceListener {
     socket: Arc<TcpListener>,
     port: u16,
 }
 
 /// A guard that counts one connection against `CONNECTIONS_MAX` until it is dropped.
-struct Counted(Arc<AtomicUsize>);
+struct ConnectionPermit(Arc<AtomicUsize>);
 
-impl Counted {
+impl ConnectionPermit {
     fn new(count: &Arc<AtomicUsize>) -> Option<Self> {
         let counted = Self(Arc::clone(count));
         (count.fetch_add(1, Ordering::Relaxed) < CONNECTIONS_MAX).then_some(counted)
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Listener {
+impl ServiceListener {
     pub(super) fn open(
         at: SocketAddr,
         count: &Arc<AtomicUsize>,
@@ -65,11 +65,11 @@ impl Listener {
         let accept = move || {
             loop {
                 let taken = socket.accept().and_then(|(stream, _)| {
-                    let Some(counted) = Counted::new(&count) else { return Ok(()) };
+                    let Some(counted) = ConnectionPermit::new(&count) else { return Ok(()) };
                     let serve = Arc::clone(&serve);
                     thread::Builder::new()
                         .name("service".into())
-                        .spawn(move || one(&stream, counted, &*serve))
+                        .spawn(move || serve_connection(&stream, counted, &*serve))
                         .map(drop)
                 });
                 match taken {
@@ -77,7 +77,7 @@ impl Listener {
                     // The listener was dropped, which shut the socket down.
                     Err(e) if e.kind() == io::ErrorKind::InvalidInput => return,
                     // The process is temporarily out of descriptors or threads.
-                    Err(_) => thread::sleep(PAUSE),
+                    Err(_) => thread::sleep(ACCEPT_RETRY_DELAY),
                 }
             }
         };
@@ -92,14 +92,18 @@ impl Listener {
 
 /// Serves one connection. On failure the connection is reset, so that the peer cannot mistake a truncated
 /// response for a complete one.
-fn one(stream: &TcpStream, _counted: Counted, serve: &impl Fn(&TcpStream) -> io::Result<()>) {
+fn serve_connection(
+    stream: &TcpStream,
+    _counted: ConnectionPermit,
+    serve: &impl Fn(&TcpStream) -> io::Result<()>,
+) {
     if serve(stream).is_err() {
         // An error is ignored, because the connection may already be closed.
         let _ = sockopt::set_socket_linger(stream, Some(Duration::ZERO));
     }
 }
 
-impl Drop for Listener {
+impl Drop for ServiceListener {
     fn drop(&mut self) {
         // Wake the thread that is blocked in `accept`. This cannot fail on a listening socket.
         let _ = shutdown(&*self.socket, Shutdown::Both);

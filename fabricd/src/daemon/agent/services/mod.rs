@@ -4,12 +4,12 @@
 //! instance on any machine. Other agents reach this agent's instances through its *gateway* port, with a
 //! secret token. The routes come from the leader, and the last routes stay in use while there is no leader.
 //!
-//! `table` holds the routes, `health` checks local instances, `lead` sets up connections, and `relay` copies
+//! `table` holds the routes, `health` checks local instances, `proxy` sets up connections, and `relay` copies
 //! their data.
 
 mod health;
-mod lead;
 mod listener;
+mod proxy;
 mod relay;
 mod table;
 
@@ -21,48 +21,54 @@ use std::sync::atomic::AtomicUsize;
 use std::thread;
 
 use fabricd::agent_protocol::{Routes, Serving};
-use kos_kernels::{Attempt, Service};
+use kos_kernels::{Attempt, ServiceEndpoint};
 use kos_types::{Error, Result};
 use rustix::rand::{GetRandomFlags, getrandom};
 
-use listener::Listener;
-use table::Table;
+use listener::ServiceListener;
+use table::RoutingTable;
 
 /// The agent's service proxy: its routing table and its listening ports.
-pub(super) struct Services {
-    table: Arc<Table>,
+pub(super) struct ServiceProxy {
+    table: Arc<RoutingTable>,
     /// The listener on each service's loopback port, or the error from opening it, keyed by port.
-    fronts: BTreeMap<u16, io::Result<Listener>>,
+    frontends: BTreeMap<u16, io::Result<ServiceListener>>,
     /// The gateway listener for other agents, and whether it is bound to loopback only.
-    gate: Option<(Listener, bool)>,
+    gateway: Option<(ServiceListener, bool)>,
     /// The numbers of open connections on all frontends, and on the gateway.
-    at_fronts: Arc<AtomicUsize>,
-    at_gate: Arc<AtomicUsize>,
+    frontend_connections: Arc<AtomicUsize>,
+    gateway_connections: Arc<AtomicUsize>,
 }
 
-/// Generates an unguessable token of [`lead::WORD_BYTES`] hex digits.
-fn word() -> Result<String> {
-    let mut bytes = [0; lead::WORD_BYTES / 2];
+/// Generates an unguessable token of [`proxy::TOKEN_BYTES`] hex digits.
+fn random_token() -> Result<String> {
+    let mut bytes = [0; proxy::TOKEN_BYTES / 2];
     getrandom(&mut bytes, GetRandomFlags::empty())
         .map_err(|e| Error::io("agent: cannot get random bytes", &e.into()))?;
     Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
 }
 
-impl Services {
+impl ServiceProxy {
     /// Creates a proxy without routes. Background threads call `changed` whenever the result of
-    /// [`Self::serving`] may have changed.
+    /// [`Self::report`] may have changed.
     pub(super) fn new(changed: impl Fn() + Send + Sync + 'static) -> Self {
-        let (at_fronts, at_gate) = Default::default();
-        Self { table: Arc::new(Table::new(changed)), fronts: BTreeMap::new(), gate: None, at_fronts, at_gate }
+        let (frontend_connections, gateway_connections) = Default::default();
+        Self {
+            table: Arc::new(RoutingTable::new(changed)),
+            frontends: BTreeMap::new(),
+            gateway: None,
+            frontend_connections,
+            gateway_connections,
+        }
     }
 
     /// Registers a service instance that is about to start locally: assigns the socket name through which its
     /// sandbox is reached, and starts its health checks.
-    pub(super) fn start(&self, attempt: Attempt, service: &mut Service) -> Result<()> {
-        service.door = format!("kosfs-{}", word()?);
-        self.table.add(attempt, service.clone(), word()?);
+    pub(super) fn start(&self, attempt: Attempt, service: &mut ServiceEndpoint) -> Result<()> {
+        service.door = format!("kosfs-{}", random_token()?);
+        self.table.add(attempt, service.clone(), random_token()?);
         let (table, service) = (Arc::clone(&self.table), service.clone());
-        let watch = move || health::watch(&service, |health| table.note(attempt, health));
+        let watch = move || health::watch(&service, |health| table.set_health(attempt, health));
         thread::Builder::new()
             .name("health".into())
             .spawn(watch)
@@ -74,51 +80,57 @@ impl Services {
         self.table.remove(attempt);
     }
 
-    pub(super) fn route(&self, routes: Routes) {
-        self.table.route(routes);
+    pub(super) fn set_routes(&self, routes: Routes) {
+        self.table.set_routes(routes);
     }
 
-    /// Opens and closes listeners to match the current routes and local instances. If `is_alone` returns
+    /// Opens and closes listeners to match the current routes and local instances. If `is_standalone` returns
     /// true, there are no other machines and the gateway binds to loopback only.
-    pub(super) fn listen(&mut self, is_alone: impl FnOnce() -> bool) {
+    pub(super) fn update_listeners(&mut self, is_standalone: impl FnOnce() -> bool) {
         let ports = self.table.ports();
-        self.fronts.retain(|port, front| front.is_ok() && ports.contains(port));
+        self.frontends.retain(|port, frontend| frontend.is_ok() && ports.contains(port));
         for port in ports {
             let table = Arc::clone(&self.table);
-            let serve = move |client: &TcpStream| lead::from_front(&table, port, client);
-            let open = || Listener::open((Ipv4Addr::LOCALHOST, port).into(), &self.at_fronts, serve);
-            self.fronts.entry(port).or_insert_with(open);
+            let serve = move |client: &TcpStream| proxy::serve_client(&table, port, client);
+            let open = || {
+                ServiceListener::open((Ipv4Addr::LOCALHOST, port).into(), &self.frontend_connections, serve)
+            };
+            self.frontends.entry(port).or_insert_with(open);
         }
-        let wanted = self.table.has_own().then(is_alone);
-        if wanted == self.gate.as_ref().map(|(_, is_alone)| *is_alone) {
+        let wanted = self.table.has_local_instances().then(is_standalone);
+        if wanted == self.gateway.as_ref().map(|(_, is_standalone)| *is_standalone) {
             return;
         }
-        self.gate = wanted.and_then(|is_alone| {
-            let gate = if is_alone {
-                self.open_gate(Ipv4Addr::LOCALHOST.into())
+        self.gateway = wanted.and_then(|is_standalone| {
+            let gateway = if is_standalone {
+                self.open_gateway(Ipv4Addr::LOCALHOST.into())
             } else {
                 // Not every machine has IPv6.
-                self.open_gate(Ipv6Addr::UNSPECIFIED.into())
-                    .or_else(|_| self.open_gate(Ipv4Addr::UNSPECIFIED.into()))
+                self.open_gateway(Ipv6Addr::UNSPECIFIED.into())
+                    .or_else(|_| self.open_gateway(Ipv4Addr::UNSPECIFIED.into()))
             };
-            let gate = gate.inspect_err(|e| {
+            let gateway = gateway.inspect_err(|e| {
                 kos_types::log!("fabricd: agent: cannot open a port for services: {e}; retrying")
             });
-            Some((gate.ok()?, is_alone))
+            Some((gateway.ok()?, is_standalone))
         });
     }
 
-    fn open_gate(&self, at: IpAddr) -> io::Result<Listener> {
+    fn open_gateway(&self, at: IpAddr) -> io::Result<ServiceListener> {
         let table = Arc::clone(&self.table);
-        Listener::open(SocketAddr::new(at, 0), &self.at_gate, move |agent| lead::from_gate(&table, agent))
+        ServiceListener::open(SocketAddr::new(at, 0), &self.gateway_connections, move |agent| {
+            proxy::serve_gateway(&table, agent)
+        })
     }
 
     /// Builds the report for the leader: the gateway port, the local instances, and the ports that could not
     /// be opened.
-    pub(super) fn serving(&self) -> Serving {
-        let deaf =
-            self.fronts.iter().filter_map(|(&port, front)| Some((port, front.as_ref().err()?.to_string())));
-        let gate = self.gate.as_ref().map(|(gate, _)| gate.port());
-        Serving { gate, copies: self.table.own(), deaf: deaf.collect() }
+    pub(super) fn report(&self) -> Serving {
+        let failed_ports = self
+            .frontends
+            .iter()
+            .filter_map(|(&port, frontend)| Some((port, frontend.as_ref().err()?.to_string())));
+        let gateway = self.gateway.as_ref().map(|(gateway, _)| gateway.port());
+        Serving { gate: gateway, copies: self.table.local_instances(), deaf: failed_ports.collect() }
     }
 }

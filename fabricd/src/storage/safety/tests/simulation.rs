@@ -7,8 +7,9 @@ use super::*;
 
 const SEEDS: u64 = 300;
 
-type SurplusRule = fn(Geometry, &[Option<ShardLocation>], (u8, ShardLocation), &WorkingPlaces) -> Surplus;
-type RebuildRule = fn(Geometry, &Placement, &[Option<ShardLocation>], &WorkingPlaces) -> bool;
+type SurplusRule =
+    fn(Geometry, &[Option<ShardLocation>], (u8, ShardLocation), &PlacementView) -> SurplusDecision;
+type RebuildRule = fn(Geometry, &Placement, &[Option<ShardLocation>], &PlacementView) -> bool;
 
 /// The decisions under test.
 #[derive(Clone, Copy)]
@@ -40,12 +41,12 @@ struct Simulation {
     placed: [u16; 6],
     /// Every shard on a disk: its node and its index.
     stored: BTreeSet<(u16, u8)>,
-    away: Vec<u16>,
+    down: Vec<u16>,
 }
 
 impl Simulation {
-    fn live(&self) -> WorkingPlaces {
-        cluster(self.members.into(), &self.away)
+    fn live(&self) -> PlacementView {
+        cluster(self.members.into(), &self.down)
     }
 
     /// Whether `kos rescue` could read the stripe without the disks of the `lost` nodes and of any one other node.
@@ -58,7 +59,7 @@ impl Simulation {
 
     /// Whether the placement is readable without the unreachable nodes and those whose bits are set in `failed`.
     fn is_readable(&self, failed: u32) -> bool {
-        let is_left = |node: &&u16| !self.away.contains(node) && failed & (1 << **node) == 0;
+        let is_left = |node: &&u16| !self.down.contains(node) && failed & (1 << **node) == 0;
         self.placed.iter().filter(is_left).count() >= CODE.k()
     }
 
@@ -71,13 +72,14 @@ impl Simulation {
 
     /// Rebuilds one missing shard, or moves one from a crowded node, to the node with the fewest shards.
     fn move_shard(&mut self) {
-        let (live, mut good) = (self.live(), shards(self.placed, &self.away));
-        let missing = (0..).zip(&good).find(|(_, spot)| spot.is_none()).map(|(index, _)| index);
+        let (live, mut good) = (self.live(), shards(self.placed, &self.down));
+        let missing = (0..).zip(&good).find(|(_, location)| location.is_none()).map(|(index, _)| index);
         let Some(index) = missing.or_else(|| excess(CODE, &good, &live)) else { return };
         good[usize::from(index)] = None;
-        let fits =
-            |node: &u16| !self.away.contains(node) && has_room(CODE, &good, &live, on(*node, index).at());
-        let held = |node: &u16| live.held(&good, on(*node, index).at());
+        let fits = |node: &u16| {
+            !self.down.contains(node) && can_place(CODE, &good, &live, on(*node, index).destination())
+        };
+        let held = |node: &u16| live.shards_in_domain(&good, on(*node, index).destination());
         if let Some(node) = (1..=self.members).filter(fits).min_by_key(held) {
             self.stored.insert((node, index));
             self.placed[usize::from(index)] = node;
@@ -89,8 +91,8 @@ impl Simulation {
         if !self.is_readable(0) {
             return Ok(());
         }
-        if !always && self.placed.iter().any(|node| self.away.contains(node)) {
-            let good = shards(self.placed, &self.away);
+        if !always && self.placed.iter().any(|node| self.down.contains(node)) {
+            let good = shards(self.placed, &self.down);
             let is_postponed =
                 (self.rules.is_rebuild_useless)(CODE, &placement(self.placed), &good, &self.live());
             match (is_postponed, self.rebuild_adds_tolerance()) {
@@ -105,10 +107,10 @@ impl Simulation {
     }
 
     /// Decides on each surplus shard of a node.
-    fn compare(&mut self, node: u16) -> Result<(), Violation> {
+    fn reconcile(&mut self, node: u16) -> Result<(), Violation> {
         for index in 0..6 {
             let is_surplus = self.stored.contains(&(node, index)) && self.placed[usize::from(index)] != node;
-            if !is_surplus || self.away.contains(&node) {
+            if !is_surplus || self.down.contains(&node) {
                 continue;
             }
             match (self.rules.surplus)(
@@ -117,17 +119,17 @@ impl Simulation {
                 (index, on(node, index)),
                 &self.live(),
             ) {
-                Surplus::Free => {
+                SurplusDecision::Free => {
                     self.stored.remove(&(node, index));
                     if !self.survives_one_more(&[]) {
                         return Err(Violation::OneFailureLosesStripe);
                     }
-                    if !self.survives_one_more(&self.away) {
+                    if !self.survives_one_more(&self.down) {
                         return Err(Violation::FreedWithoutRedundancy);
                     }
                 }
-                Surplus::Adopt => self.placed[usize::from(index)] = node,
-                Surplus::Keep => {}
+                SurplusDecision::Adopt => self.placed[usize::from(index)] = node,
+                SurplusDecision::Keep => {}
             }
         }
         Ok(())
@@ -143,20 +145,20 @@ fn simulate(seed: u64, rules: Rules) -> Result<(), Violation> {
     let members = 3 + below(5);
     let placed = [0, 1, 2, 3, 4, 5].map(|index| index % members + 1);
     let stored = placed.into_iter().zip(0..).collect();
-    let mut sim = Simulation { rules, members, placed, stored, away: Vec::new() };
+    let mut sim = Simulation { rules, members, placed, stored, down: Vec::new() };
     for _ in 0..200 {
         let node = 1 + below(members);
         match below(8) {
-            0 if sim.away.len() < 2 && !sim.away.contains(&node) => sim.away.push(node),
-            1 => sim.away.retain(|away| *away != node),
+            0 if sim.down.len() < 2 && !sim.down.contains(&node) => sim.down.push(node),
+            1 => sim.down.retain(|down| *down != node),
             2..=4 => sim.repair(below(2) == 0)?,
-            _ => sim.compare(node)?,
+            _ => sim.reconcile(node)?,
         }
     }
-    sim.away.clear();
+    sim.down.clear();
     for _ in 0..12 {
         sim.repair(false)?;
-        (1..=members).try_for_each(|node| sim.compare(node))?;
+        (1..=members).try_for_each(|node| sim.reconcile(node))?;
     }
     if sim.stored.len() == CODE.n() { Ok(()) } else { Err(Violation::SurplusStays) }
 }
@@ -173,10 +175,14 @@ fn simulated_stripe_always_survives_the_loss_of_any_disk() {
 
 #[test]
 fn simulation_finds_planted_faults_in_freeing() {
-    let always_frees: SurplusRule = |_, _, _, _| Surplus::Free;
-    let never_frees: SurplusRule = |_, _, _, _| Surplus::Keep;
+    let always_frees: SurplusRule = |_, _, _, _| SurplusDecision::Free;
+    let never_frees: SurplusRule = |_, _, _, _| SurplusDecision::Keep;
     let ignores_the_spread: SurplusRule = |_, good, _, live| {
-        if good.iter().flatten().any(|spot| live.is_silent(spot)) { Surplus::Keep } else { Surplus::Free }
+        if good.iter().flatten().any(|location| live.is_unreachable(location)) {
+            SurplusDecision::Keep
+        } else {
+            SurplusDecision::Free
+        }
     };
     let ignores_outages: SurplusRule =
         |code, good, surplus, live| decide_surplus(code, good, surplus, &cluster(live.members, &[]));

@@ -1,0 +1,54 @@
+//! Stops the console if its node goes away without `kos down`. The checks use `/proc` and never access the
+//! mount, because that would keep the mount busy.
+
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the mount may be absent before the console exits. An upgrade can unmount it briefly.
+const UNMOUNTED_TIMEOUT: Duration = Duration::from_secs(10);
+/// The names of the executables that serve mounts.
+const SERVERS: [&[u8]; 2] = [b"fabricd", b"mount.kosfs"];
+
+/// Exits the process once the data directory is gone, the filesystem is unmounted, or no process is left that
+/// could serve the mount.
+pub(super) fn exit_with_node(mount: &Path, state: &Path) {
+    let (mut seen, mut server) = (Instant::now(), None);
+    while seen.elapsed() < UNMOUNTED_TIMEOUT && !matches!(state.try_exists(), Ok(false)) {
+        thread::sleep(POLL_INTERVAL);
+        // The mount table alone is not enough: a dead mount stays listed as long as any process remains in
+        // its namespace.
+        server = server.filter(|known: &PathBuf| is_mount_server(known)).or_else(find_server);
+        if server.is_some() && is_mounted(mount) {
+            seen = Instant::now();
+        }
+    }
+    std::process::exit(0);
+}
+
+fn find_server() -> Option<PathBuf> {
+    fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find(|process| is_mount_server(process))
+}
+
+/// Returns whether the process with this `/proc` directory runs one of the `SERVERS` in the console's mount
+/// namespace.
+fn is_mount_server(process: &Path) -> bool {
+    let words = fs::read(process.join("cmdline")).unwrap_or_default();
+    let program = words.split(|&byte| byte == 0).next().unwrap_or_default();
+    SERVERS.iter().any(|server| program.ends_with(server))
+        && fs::read_link(process.join("ns/mnt")).ok() == fs::read_link("/proc/self/ns/mnt").ok()
+}
+
+fn is_mounted(mount: &Path) -> bool {
+    // Escape the path in the same way as `/proc/self/mountinfo`.
+    let escape = |&byte: &u8| match byte {
+        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
+        _ => vec![byte],
+    };
+    let point: Vec<u8> = mount.as_os_str().as_bytes().iter().flat_map(escape).collect();
+    let is_it = |line: &[u8]| line.split(|&byte| byte == b' ').nth(4) == Some(&point);
+    fs::read("/proc/self/mountinfo").map_or(true, |table| table.split(|&byte| byte == b'\n').any(is_it))
+}

@@ -1,0 +1,129 @@
+//! The routes for pages, buttons and static files.
+
+use super::api_routes;
+use super::app::{AppState, HttpCaller};
+use super::guard::{RequestGuard, guard};
+use crate::job_action::JobAction;
+use crate::jobs::JobFilter;
+use crate::pages::{self, PageRequest};
+use crate::request::ConsoleRequest;
+use crate::response::HttpError;
+use axum::Router;
+use axum::extract::{Path, Query};
+use axum::http::Uri;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::middleware::from_fn_with_state;
+use axum::response::Response;
+use axum::routing::{MethodRouter, get, post};
+use serde::Deserialize;
+use std::sync::Arc;
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+const STYLE: &str = "text/css; charset=utf-8";
+const TEXT: &str = "text/plain; charset=utf-8";
+
+/// Expands to the URL path, content type and contents of a file in `static/`.
+macro_rules! embedded {
+    ($name:literal, $kind:expr) => {
+        (concat!("/", $name), $kind, include_str!(concat!("../../static/", $name)))
+    };
+}
+
+const FILES: [(&str, &str, &str); 9] = [
+    embedded!("console.css", STYLE),
+    embedded!("console.js", SCRIPT),
+    embedded!("charts.js", SCRIPT),
+    embedded!("icon.svg", "image/svg+xml"),
+    embedded!("vendor/htmx-2.0.11.min.js", SCRIPT),
+    embedded!("vendor/htmx.LICENSE", TEXT),
+    embedded!("vendor/uplot-1.6.32.min.js", SCRIPT),
+    embedded!("vendor/uplot-1.6.32.min.css", STYLE),
+    embedded!("vendor/uplot.LICENSE", TEXT),
+];
+
+pub(super) fn router(app: AppState, guarded: Arc<RequestGuard>) -> Router {
+    let pages = Router::new()
+        .route("/", page(PageRequest::Overview))
+        .route("/storage", page(PageRequest::Storage))
+        .route("/jobs", get(jobs))
+        .route("/jobs/{id}", get(job))
+        .route("/jobs/{id}/{word}", post(button_action).get(not_found))
+        .route("/nodes", get(nodes))
+        .route("/sched", page(PageRequest::Sched))
+        .route("/login", get(login))
+        .route(
+            "/logout",
+            post(|caller: HttpCaller| async move { caller.handle(ConsoleRequest::Logout).await }),
+        );
+    let with_file = |router: Router<AppState>, (path, kind, text): (&str, &'static str, &'static str)| {
+        // Vendored libraries have their version in the file name, so browsers may cache them indefinitely.
+        let cache_control = if path.contains(".min.") { "max-age=31536000, immutable" } else { "no-cache" };
+        router.route(
+            path,
+            get(move || async move { ([(CONTENT_TYPE, kind), (CACHE_CONTROL, cache_control)], text) }),
+        )
+    };
+    let all = FILES.into_iter().fold(pages, with_file).merge(api_routes::router());
+    all.fallback(not_found).layer(from_fn_with_state(guarded, guard)).with_state(app)
+}
+
+fn page(page: PageRequest) -> MethodRouter<AppState> {
+    get(move |caller: HttpCaller| async move { caller.handle(ConsoleRequest::Page(page)).await })
+}
+
+async fn jobs(caller: HttpCaller, Query(filter): Query<JobFilter>) -> Response {
+    caller.handle(ConsoleRequest::Page(PageRequest::Jobs(filter))).await
+}
+
+async fn job(caller: HttpCaller, Path(id): Path<String>) -> Response {
+    match id.parse() {
+        Ok(id) => caller.handle(ConsoleRequest::Page(PageRequest::Job(id))).await,
+        Err(_) => {
+            caller.respond(pages::error_page(&HttpError::not_found("Invalid job ID. A job ID is a number.")))
+        }
+    }
+}
+
+async fn button_action(caller: HttpCaller, Path((id, verb)): Path<(u64, String)>, uri: Uri) -> Response {
+    match JobAction::from_verb(&verb, id) {
+        Some(change) => caller.handle(ConsoleRequest::ButtonAction(change)).await,
+        None => not_found(caller, uri).await,
+    }
+}
+
+#[derive(Debug, Deserialize)]
+struct NodesParams {
+    #[serde(default)]
+    from: usize,
+}
+
+async fn nodes(caller: HttpCaller, Query(NodesParams { from }): Query<NodesParams>) -> Response {
+    caller.handle(ConsoleRequest::Page(PageRequest::Nodes(from))).await
+}
+
+#[derive(Debug, Deserialize)]
+struct LoginParams {
+    key: Option<String>,
+}
+
+async fn login(caller: HttpCaller, Query(LoginParams { key }): Query<LoginParams>) -> Response {
+    let Some(key) = key else {
+        let more =
+            "The command prints a URL that works once. The browser that opens the URL gets your permissions."
+                .to_owned();
+        let how = HttpError {
+            more,
+            ..HttpError::unauthorized("To log in, run this command on the console's machine.")
+        };
+        return caller.respond(pages::error_page(&how));
+    };
+    caller.with_login(key).handle(ConsoleRequest::Login).await
+}
+
+async fn not_found(caller: HttpCaller, uri: Uri) -> Response {
+    caller.respond(if uri.path().starts_with("/api/") {
+        HttpError::not_found("Unknown API route. /api/openapi.json lists all routes.").json()
+    } else {
+        pages::error_page(&HttpError::not_found("Page not found."))
+    })
+}

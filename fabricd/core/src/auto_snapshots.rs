@@ -1,0 +1,246 @@
+//! Automatic snapshots: when they are due, which are retained, and how much space deleting them would free.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::ops::Range;
+use core::time::Duration;
+
+use kos_types::{Error, Kind, ROOT, Reply, Result, Seq, StripeId, Time, utc};
+
+use crate::record::{ExtentLocation, ExtentRecord, SnapshotRecord, Stripe, birth};
+use crate::txn::Txn;
+use crate::units::digits;
+use crate::{MetadataRead, history, keys, read};
+
+/// The schedule that applies until an administrator sets one.
+const DEFAULT_SCHEDULE: &str = "daily 2\n";
+const DAY: i64 = 86_400;
+const PERIODS: [(&str, i64); 3] = [("hourly", 3600), ("daily", DAY), ("weekly", 7 * DAY)];
+/// The maximum number of snapshots that all rules together may retain. This leaves about half of the snapshot
+/// IDs for manual snapshots.
+const RETAINED_MAX: usize = 500;
+/// Under the default schedule, a filesystem gets its first automatic snapshot at this age.
+const FIRST_SNAPSHOT_AGE_SECS: i64 = 3600;
+/// The number of history records fetched per scan.
+const SCAN_BATCH: usize = 1024;
+/// The maximum number of stripes tracked while measuring the space that snapshots use. Further stripes are
+/// left out of the result.
+pub(crate) const STRIPES_MAX: usize = 1 << 20;
+
+/// A line of the schedule: take one snapshot every `secs` seconds (an hour, day or week), and retain `keep`
+/// of them.
+#[derive(Debug, Clone, Copy)]
+struct RetentionRule {
+    secs: i64,
+    keep: usize,
+}
+
+impl RetentionRule {
+    /// Returns the index of the hour, day or week that contains `at`.
+    const fn period(self, at: Time) -> i64 {
+        // The Unix epoch was a Thursday. Shift by three days so that weeks start on Monday.
+        (at.secs + 3 * DAY).div_euclid(self.secs)
+    }
+}
+
+fn parse(text: &str) -> Result<Vec<RetentionRule>> {
+    let mut rules: Vec<RetentionRule> = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        let refused = |why: &str| Error::new(Kind::Invalid, format!("line {number}: {line:?}: {why}"));
+        let mut words = line.split_ascii_whitespace();
+        let Some(name) = words.next() else { continue };
+        let secs = PERIODS.iter().find(|(known, _)| *known == name).map(|(_, secs)| *secs);
+        let keep = words.next().and_then(digits).and_then(|keep| usize::try_from(keep).ok());
+        let (Some(secs), Some(keep @ 1..), None) = (secs, keep, words.next()) else {
+            return Err(refused(
+                "expected hourly, daily or weekly and the number of snapshots to keep, such as daily 14",
+            ));
+        };
+        if rules.iter().any(|rule| rule.secs == secs) {
+            return Err(refused("this interval is listed twice"));
+        }
+        rules.push(RetentionRule { secs, keep });
+        if rules.iter().fold(0_usize, |sum, rule| sum.saturating_add(rule.keep)) > RETAINED_MAX {
+            return Err(refused(&format!("the rules keep more than {RETAINED_MAX} snapshots in total")));
+        }
+    }
+    Ok(rules)
+}
+
+/// Returns the text of the current snapshot schedule.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn rules<T: MetadataRead>(tables: &T) -> Result<String> {
+    let stored = tables.get(keys::SNAPSHOT_RULES)?;
+    Ok(stored
+        .map_or_else(|| DEFAULT_SCHEDULE.to_string(), |text| String::from_utf8_lossy(&text).into_owned()))
+}
+
+pub(crate) fn check_rules(text: &str) -> Result<()> {
+    parse(text).map(drop)
+}
+
+pub(crate) fn set_rules<T: MetadataRead>(txn: &mut Txn<'_, T>, text: &str) -> Result<()> {
+    parse(text)?;
+    txn.tables.put(keys::SNAPSHOT_RULES.to_vec(), text.as_bytes().to_vec());
+    Ok(())
+}
+
+/// Returns all snapshots as `[automatic, manual]`, each list oldest first.
+pub(crate) fn all<T: MetadataRead>(tables: &T) -> Result<[Vec<SnapshotRecord>; 2]> {
+    let marks = tables.get(keys::AUTO_SNAPSHOTS)?.unwrap_or_default();
+    // Automatic snapshots are marked by sequence number rather than by view ID, because view IDs are reused
+    // and older versions delete snapshots without updating the marks.
+    let marks: BTreeSet<u64> = marks.as_chunks::<8>().0.iter().map(|seq| u64::from_le_bytes(*seq)).collect();
+    let mut found: Vec<_> = history::records(tables)?.into_iter().map(|(_, record)| record).collect();
+    found.sort_unstable_by_key(|record| record.seq);
+    let (automatic, manual) = found.into_iter().partition(|record| marks.contains(&record.seq.0));
+    Ok([automatic, manual])
+}
+
+/// Returns the sequence number of the newest manual snapshot.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn newest_manual<T: MetadataRead>(tables: &T) -> Result<Option<Seq>> {
+    let [_, manual] = all(tables)?;
+    Ok(manual.last().map(|record| record.seq))
+}
+
+/// Returns the names of the automatic snapshots, oldest first.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn names<T: MetadataRead>(tables: &T) -> Result<Vec<Vec<u8>>> {
+    let [automatic, _] = all(tables)?;
+    Ok(automatic.into_iter().map(|record| record.name).collect())
+}
+
+/// Returns true if the current hour, day or week has no automatic snapshot yet.
+///
+/// `since` is the monotonic time since the last snapshot, if known. It must be at least half a period, so
+/// that changes to the wall clock cannot cause a burst of snapshots.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn is_due<T: MetadataRead>(tables: &T, now: Time, since: Option<Duration>) -> Result<bool> {
+    let rules = parse(&rules(tables)?)?;
+    let Some(finest) = rules.iter().min_by_key(|rule| rule.secs) else { return Ok(false) };
+    if since.is_some_and(|since| since.as_secs() < finest.secs.cast_unsigned() / 2) {
+        return Ok(false);
+    }
+    let [automatic, _] = all(tables)?;
+    // Ignore snapshots dated in the future, which were taken while the clock was wrong.
+    match automatic.iter().map(|record| record.taken).filter(|taken| *taken <= now).max() {
+        Some(last) => Ok(finest.period(last) != finest.period(now)),
+        None if tables.get(keys::SNAPSHOT_RULES)?.is_some() => Ok(true),
+        None => {
+            Ok(read::inode(tables, ROOT)?.attr.btime.secs.saturating_add(FIRST_SNAPSHOT_AGE_SECS) <= now.secs)
+        }
+    }
+}
+
+/// Returns the snapshots to retain: for each rule, the newest snapshot in each of the last `keep` periods
+/// that have one. `automatic` must be sorted oldest first.
+fn retained(rules: &[RetentionRule], automatic: &[SnapshotRecord]) -> BTreeSet<Seq> {
+    let mut kept = BTreeSet::new();
+    for rule in rules {
+        let mut newest: Vec<_> = automatic.iter().rev().collect();
+        newest.dedup_by_key(|record| rule.period(record.taken));
+        kept.extend(newest.iter().take(rule.keep).map(|record| record.seq));
+    }
+    kept
+}
+
+/// If an automatic snapshot is due, takes it and deletes the older ones that the schedule no longer retains.
+pub(crate) fn take_due<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<Reply> {
+    if !is_due(&txn.tables, txn.now, None)? {
+        return Ok(Reply::Done);
+    }
+    let rules = parse(&rules(&txn.tables)?)?;
+    let [mut automatic, manual] = all(&txn.tables)?;
+    let minute = utc(txn.now.secs).replace('T', "-").replace(':', "");
+    let base = format!("auto-{}", &minute[..minute.len() - 2]);
+    let is_taken =
+        |name: &String| automatic.iter().chain(&manual).any(|record| record.name == name.as_bytes());
+    let others = (2..).map(|nth: u32| format!("{base}-{nth}"));
+    let name = core::iter::once(base.clone()).chain(others).find(|name| !is_taken(name)).unwrap_or(base);
+    let taken = history::take(txn, name.as_bytes())?;
+    automatic.push(SnapshotRecord { seq: txn.seq(), taken: txn.now, name: taken.name.clone() });
+    let kept = retained(&rules, &automatic);
+    for record in automatic.iter().filter(|record| !kept.contains(&record.seq)) {
+        history::discard(txn, &record.name)?;
+    }
+    txn.tables.put(keys::AUTO_SNAPSHOTS.to_vec(), kept.iter().flat_map(|seq| seq.0.to_le_bytes()).collect());
+    Ok(Reply::Snapshot(taken))
+}
+
+/// The data that only automatic snapshots still reference. Each item starts with the number of snapshots that
+/// must be deleted, oldest first, to free it.
+#[derive(Debug, Default)]
+pub struct ReclaimableSpace {
+    /// The stripes that would be freed.
+    pub stripes: Vec<(usize, StripeId, Stripe)>,
+    /// The amounts of inline data (file contents stored in the metadata) that would be freed, in bytes.
+    pub inline: Vec<(usize, u64)>,
+}
+
+/// Scans the history for data that only automatic snapshots reference.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn reclaimable_space<T: MetadataRead>(tables: &T) -> Result<ReclaimableSpace> {
+    let [automatic, manual] = all(tables)?;
+    let mut found = ReclaimableSpace::default();
+    if automatic.is_empty() {
+        return Ok(found);
+    }
+    let mut inline = BTreeMap::<usize, u64>::new();
+    // For each stripe: its references from history records, and how many snapshots must be deleted to remove
+    // them all.
+    let mut refs = BTreeMap::<StripeId, (u32, usize)>::new();
+    for_each_history_extent(tables, |live_range, location| {
+        let shows = |record: &SnapshotRecord| live_range.contains(&record.seq);
+        if manual.iter().any(shows) {
+            return;
+        }
+        let after = automatic.iter().rposition(shows).map_or(0, |at| at + 1);
+        match location {
+            ExtentLocation::Inline(bytes) => *inline.entry(after).or_default() += bytes.len() as u64,
+            ExtentLocation::Stripe(id, _) if refs.len() < STRIPES_MAX || refs.contains_key(&id) => {
+                let (count, last) = refs.entry(id).or_default();
+                (*count, *last) = (*count + 1, after.max(*last));
+            }
+            ExtentLocation::Stripe(..) => {}
+        }
+    })?;
+    found.inline = inline.into_iter().collect();
+    for (id, (count, after)) in refs {
+        if let Some(stripe) = read::stripe(tables, id)?.filter(|stripe| stripe.refs == count) {
+            found.stripes.push((after, id, stripe));
+        }
+    }
+    Ok(found)
+}
+
+/// Visits each extent in the history table, passing the range of commits during which the extent was live and
+/// the location of its data.
+pub(crate) fn for_each_history_extent<T: MetadataRead>(
+    tables: &T,
+    mut visit: impl FnMut(Range<Seq>, ExtentLocation),
+) -> Result<()> {
+    let (mut from, end) = ([keys::HISTORY, keys::EXTENTS].concat(), keys::prefix_end(keys::EXTENTS));
+    let end = [keys::HISTORY, &end].concat();
+    loop {
+        let page = tables.scan(&from, &end, SCAN_BATCH)?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        from = last.clone();
+        from.push(0);
+        for (key, value) in page {
+            visit(birth(&value)?..keys::death(&key), ExtentRecord::decode(&value)?.location);
+        }
+    }
+}

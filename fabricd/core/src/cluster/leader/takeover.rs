@@ -1,0 +1,119 @@
+//! How a newly elected leader takes over, and how a leader transfers its leadership.
+
+use core::cmp::Reverse;
+
+use kos_types::NodeId;
+
+use super::{LeaderEffect, LeaderStateMachine, ReplicationChannel};
+use crate::cluster::{
+    LEADER_TRANSFER_TIMEOUT, LOSSY_TAKEOVER_WAIT, REPLICA_DELAY_MAX, ReplicaProgress, ReplicaStateMachine,
+    TAKEOVER_WAIT,
+};
+
+impl LeaderStateMachine {
+    /// Returns the in-sync replicas that have responded to this leader, with their progress.
+    fn responding_replicas(&self) -> impl Iterator<Item = (NodeId, ReplicaProgress)> {
+        self.in_sync.iter().filter_map(|node| Some((*node, self.peers.get(node)?.progress?)))
+    }
+
+    /// Fetches missing changes from the most advanced in-sync replica, and then starts serving.
+    ///
+    /// The local replica may have been rolled back, or have lost its last changes in a power failure. Any
+    /// up-to-date replica has all acknowledged changes, so the wait for the others is short once such a
+    /// replica has responded, and long otherwise.
+    pub(super) fn take_over(&mut self, now: u64, local: &ReplicaStateMachine) -> Option<LeaderEffect> {
+        let is_up_to_date = self.responding_replicas().any(|(_, progress)| progress.is_up_to_date);
+        let timeout =
+            if is_up_to_date { self.failure_timeout.scale(TAKEOVER_WAIT) } else { LOSSY_TAKEOVER_WAIT };
+        if self.responding_replicas().count() < self.in_sync.len() && now - self.elected_at < timeout {
+            return None;
+        }
+        let (best, progress) = self.responding_replicas().max_by_key(|(_, progress)| progress.last)?;
+        let after = local.progress().last;
+        if progress.last > after {
+            let peer = self.peers.get_mut(&best)?;
+            if !peer.is_busy(ReplicationChannel::Changes) {
+                peer.on_request(now, ReplicationChannel::Changes);
+                return Some(LeaderEffect::Fetch(best, after));
+            }
+            // If the fetch is slow, transfer the leadership: the local disk may be stalled, or the local
+            // replica far behind.
+            let is_slow = peer.pending_for(now, ReplicationChannel::Changes)
+                > self.failure_timeout.scale(REPLICA_DELAY_MAX);
+            return if is_slow { self.transfer_leadership(now) } else { None };
+        }
+        if self.transfer_started.is_some() {
+            return None;
+        }
+        self.is_serving = true;
+        self.base = after.number;
+        Some(LeaderEffect::StartServing { terms: self.term - after.term, is_lossy: !is_up_to_date })
+    }
+
+    /// Transfers the leadership to an in-sync replica that has responded. The target can be this machine, in
+    /// a new term, if its replica is now the most advanced.
+    pub(super) fn transfer_leadership(&mut self, now: u64) -> Option<LeaderEffect> {
+        if self.transfer_started.is_some_and(|transfer_started| {
+            now < transfer_started + self.failure_timeout.scale(LEADER_TRANSFER_TIMEOUT)
+        }) {
+            return None;
+        }
+        let most = self.responding_replicas().map(|(_, progress)| progress.last).max();
+        let is_eligible = |(node, progress): &(NodeId, ReplicaProgress)| {
+            *node != self.local_node || Some(progress.last) == most
+        };
+        let offered = |node| self.peers.get(&node).map(|peer| peer.transfer_offers);
+        let next = self.responding_replicas().filter(is_eligible);
+        let (to, _) = next.min_by_key(|(node, progress)| {
+            (offered(*node), !progress.is_up_to_date, Reverse(progress.last))
+        })?;
+        self.peers.get_mut(&to)?.transfer_offers += 1;
+        self.transfer_started = Some(now);
+        Some(LeaderEffect::TransferLeadership(to))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec;
+
+    use crate::cluster::{
+        LeaderEffect, LeaderEvent, LeaderStateMachine, LogPosition, PendingResponse, ReplicaStateMachine,
+        ReplicationChannel,
+    };
+    use kos_types::NodeId;
+
+    #[test]
+    fn leader_stops_serving_after_transfer_even_if_back_in_sync() {
+        let (one, two) = (NodeId(1), NodeId(2));
+        let record = |in_sync: &[NodeId]| LeaderEvent::ReplicaSets {
+            replicas: [one, two].into(),
+            in_sync: in_sync.iter().copied().collect(),
+            is_decided: true,
+        };
+        let mut local =
+            ReplicaStateMachine::new([LogPosition { term: 1, number: 5 }].into_iter().collect(), 2, true);
+        let mut leader = LeaderStateMachine::new(one, 2, 0);
+        leader.step(0, &local, record(&[one, two]));
+        let begun =
+            leader.step(1, &local, LeaderEvent::Progress(two, ReplicationChannel::Changes, local.progress()));
+        assert!(begun.contains(&LeaderEffect::StartServing { terms: 1, is_lossy: false }), "{begun:?}");
+        local.begin_shutdown();
+        assert_eq!(leader.step(2, &local, record(&[two])), vec![LeaderEffect::TransferLeadership(two)]);
+
+        let local = ReplicaStateMachine::new(local.history().clone(), 2, true);
+        leader.step(3, &local, record(&[one, two]));
+        leader.step(4, &local, LeaderEvent::QuorumAck(4));
+        let ask = PendingResponse { id: 7, depends_on: 5, on_disk: false, machine: 9, sent: 0 };
+        let answered = leader.step(4, &local, LeaderEvent::AwaitReplication(ask));
+        assert!(
+            !answered.contains(&LeaderEffect::Respond(7)) && leader.begin_append(4, &local, 1).is_none(),
+            "{answered:?}"
+        );
+        let again = leader.step(2_000_000, &local, LeaderEvent::Tick);
+        assert!(
+            again.contains(&LeaderEffect::TransferLeadership(one)),
+            "it must lead in a new term: {again:?}"
+        );
+    }
+}

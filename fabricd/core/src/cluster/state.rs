@@ -1,0 +1,385 @@
+//! The cluster state that Raft replicates. Every machine stores it on disk as TOML, and later versions only
+//! add fields.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::net::SocketAddr;
+
+use kos_types::{Error, Kind, NodeId, Result};
+use serde::{Deserialize, Serialize};
+
+use super::ClusterEntry;
+
+/// The newest cluster version that this binary supports. It also supports the version before.
+pub const VERSION: u32 = 2;
+/// The maximum number of machines in a cluster.
+const MACHINES_MAX: usize = 64;
+const FULL: &str = "the cluster already has the maximum of 64 machines";
+/// The maximum number of stored join tokens. At the limit, the token with the earliest expiry is evicted.
+const TOKENS_MAX: usize = 256;
+/// The number of predecessor cluster IDs to remember, so that returning machines can learn that their cluster
+/// was replaced.
+const PREDECESSORS_MAX: usize = 16;
+/// The cluster version rises automatically this many seconds after all machines support the next one. Until
+/// then, a downgrade is possible.
+const AUTO_RAISE_SECS: u64 = 7 * 24 * 3600;
+
+/// The replicated cluster state: membership, the leader, the replica sets, join tokens and guests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct ClusterState {
+    /// The cluster ID, which every message carries. Recovering from a lost quorum creates a new ID, so the
+    /// excluded machines must join again.
+    pub id: u64,
+    /// The IDs of the clusters that this cluster was recovered from, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub before: Vec<u64>,
+    /// The cluster version: the protocol version that all machines use.
+    pub version: u32,
+    /// The Unix time since which all machines have supported a later cluster version.
+    #[serde(default)]
+    later_since: Option<u64>,
+    /// The number of terms used by predecessor clusters. It is added to Raft's term, which restarts at 1
+    /// after a recovery.
+    terms: u64,
+    /// All machines, including removed ones, so that node IDs are never reused.
+    pub machines: BTreeMap<NodeId, ClusterMachine>,
+    /// The current leader's term and node ID.
+    pub leader: Option<(u64, NodeId)>,
+    /// The machines that should hold metadata replicas.
+    pub copies: BTreeSet<NodeId>,
+    /// The machines whose replicas have every acknowledged change.
+    pub in_sync: BTreeSet<NodeId>,
+    /// The join tokens, keyed by their hashes.
+    pub tokens: BTreeMap<String, JoinTokenRecord>,
+    /// The access rights of each guest machine, keyed by its certificate key.
+    pub guests: BTreeMap<String, GuestGrant>,
+}
+
+/// A machine of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterMachine {
+    /// The key of the machine's TLS certificate.
+    pub key: String,
+    /// The machine's role in the cluster.
+    pub state: MachineRole,
+    /// The details that the machine reported about itself.
+    pub about: MachineDetails,
+}
+
+/// A machine's role in the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MachineRole {
+    /// The machine stores data and runs jobs.
+    Member,
+    /// The machine only mounts the filesystem.
+    Mounts,
+    /// The machine's data is being moved, or has been moved, to other machines.
+    Drained,
+    /// The machine was removed from the cluster.
+    Gone,
+}
+
+/// The details that a machine reports about itself each time it starts.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct MachineDetails {
+    /// The host name, for display.
+    pub host: String,
+    /// The addresses at which other machines can connect to this machine.
+    pub addresses: Vec<SocketAddr>,
+    /// The machine's failure domain. A machine without a rack is assumed to fail independently.
+    #[serde(default)]
+    pub rack: Option<String>,
+    /// The directories in which the machine stores shards.
+    #[serde(default)]
+    pub stores: Vec<String>,
+    /// The newest cluster version that the machine's binary supports. It also supports the version before.
+    pub speaks: u32,
+}
+
+/// A token that allows machines to join the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinTokenRecord {
+    /// The token's expiry time, in Unix seconds.
+    pub ends: u64,
+    /// The number of machines that can still join with this token.
+    pub joins: u32,
+    /// True if machines that join with this token only mount the filesystem.
+    #[serde(default)]
+    pub mounts: bool,
+    /// If set, machines that join with this token become guests with these rights.
+    #[serde(default)]
+    pub guest: Option<GuestGrant>,
+}
+
+/// The access that a guest machine is granted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestGrant {
+    /// The path that the guest's directory had when access was granted. Used only for display.
+    pub path: String,
+    /// The inode number of the directory to which the guest is confined.
+    pub dir: u64,
+    /// True if the guest's root user has root privileges in that directory.
+    pub root: bool,
+}
+
+fn refuse<T>(kind: Kind, why: impl Into<String>) -> Result<T> {
+    Err(Error::new(kind, why))
+}
+
+impl ClusterState {
+    /// Returns the state of a new cluster that consists of one machine.
+    #[must_use]
+    pub fn new(id: u64, local_node: NodeId, key: String, about: MachineDetails) -> Self {
+        let alone = BTreeSet::from([local_node]);
+        Self {
+            id,
+            before: Vec::new(),
+            version: about.speaks,
+            later_since: None,
+            terms: 0,
+            machines: BTreeMap::from([(
+                local_node,
+                ClusterMachine { key, state: MachineRole::Member, about },
+            )]),
+            leader: None,
+            copies: alone.clone(),
+            in_sync: alone,
+            tokens: BTreeMap::new(),
+            guests: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the state of a successor cluster in which only this machine has a replica, for recovery after
+    /// the other voters are lost. If they return, their old cluster ID keeps them from voting or being
+    /// accepted.
+    #[must_use]
+    pub fn successor_cluster(&self, id: u64, local_node: NodeId) -> Self {
+        let alone = BTreeSet::from([local_node]);
+        let terms = self.leader.map_or(self.terms, |(term, _)| term);
+        let before =
+            [self.id].into_iter().chain(self.before.iter().copied()).take(PREDECESSORS_MAX).collect();
+        Self { id, before, terms, leader: None, copies: alone.clone(), in_sync: alone, ..self.clone() }
+    }
+
+    /// Returns this cluster's ID, followed by the IDs of its predecessors.
+    #[must_use]
+    pub fn cluster_ids(&self) -> Vec<u64> {
+        [self.id].into_iter().chain(self.before.iter().copied()).collect()
+    }
+
+    /// Converts a Raft term to the term of metadata changes, which is higher than all terms of predecessor
+    /// clusters.
+    #[must_use]
+    pub const fn term(&self, raft: u64) -> u64 {
+        self.terms + raft
+    }
+
+    /// Encodes the state as TOML, its on-disk format.
+    ///
+    /// # Errors
+    /// `Invalid` if serialization fails, which no known state causes.
+    pub fn to_text(&self) -> Result<String> {
+        toml::to_string(self).or_else(|e| refuse(Kind::Invalid, format!("invalid cluster state: {e}")))
+    }
+
+    /// Decodes the output of [`Self::to_text`].
+    ///
+    /// # Errors
+    /// `Invalid` if the text is corrupted, or `Unsupported` if this binary is too old or too new for the
+    /// cluster version.
+    pub fn from_text(text: &str) -> Result<Self> {
+        let read: Self =
+            toml::from_str(text).or_else(|e| refuse(Kind::Invalid, format!("invalid cluster state: {e}")))?;
+        read.check_version(VERSION).map(|()| read)
+    }
+
+    /// Checks that a binary whose newest supported version is `speaks` can take part in this cluster.
+    fn check_version(&self, speaks: u32) -> Result<()> {
+        match speaks {
+            _ if speaks < self.version => refuse(
+                Kind::Unsupported,
+                "the cluster version is newer than this machine supports; run `kos upgrade` on this machine",
+            ),
+            _ if speaks > self.version + 1 => refuse(
+                Kind::Unsupported,
+                "kosfs on this machine is two versions ahead of the cluster; first run \
+                 `kos upgrade --finish` on another machine",
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns true if the in-sync followers form a quorum, so that a failover is possible.
+    #[must_use]
+    pub fn can_fail_over(&self) -> bool {
+        2 * self.in_sync.len().saturating_sub(1) > self.copies.len().max(2)
+    }
+
+    /// Returns the machines that have not been removed.
+    pub fn current_machines(&self) -> impl Iterator<Item = (NodeId, &ClusterMachine)> {
+        self.machines
+            .iter()
+            .filter(|(_, machine)| machine.state != MachineRole::Gone)
+            .map(|(&node, machine)| (node, machine))
+    }
+
+    fn machine(&mut self, node: NodeId) -> Result<&mut ClusterMachine> {
+        let machine = self.machines.get_mut(&node).filter(|machine| machine.state != MachineRole::Gone);
+        machine.map_or_else(
+            || refuse(Kind::NotFound, format!("{} does not belong to the cluster", node.name())),
+            Ok,
+        )
+    }
+
+    /// Checks that `term` is the current leader's term, and that `nodes` is a non-empty set of this cluster's
+    /// machines.
+    fn check_replica_proposal(&self, term: u64, nodes: &BTreeSet<NodeId>) -> Result<()> {
+        if self.leader.is_none_or(|(leads, _)| leads != term) {
+            return refuse(Kind::Stale, "another machine has become the leader");
+        }
+        let is_member =
+            |node: &NodeId| self.machines.get(node).is_some_and(|machine| machine.state != MachineRole::Gone);
+        if nodes.is_empty() || !nodes.iter().all(is_member) {
+            return refuse(Kind::Invalid, "metadata replicas must be on members of the cluster");
+        }
+        Ok(())
+    }
+
+    /// Applies a committed Raft entry. If the entry is a join by a machine other than a guest, returns the
+    /// machine's node ID.
+    ///
+    /// # Errors
+    /// The reason why the entry was rejected. The state is then unchanged.
+    pub fn apply(&mut self, entry: ClusterEntry) -> Result<Option<NodeId>> {
+        match entry {
+            ClusterEntry::Leads { term, node } => {
+                if self.leader.is_some_and(|(leads, _)| leads >= term) {
+                    return refuse(Kind::Stale, "another machine has become the leader");
+                }
+                self.machine(node)?;
+                self.leader = Some((term, node));
+            }
+            ClusterEntry::InSync { term, nodes } => {
+                self.check_replica_proposal(term, &nodes)?;
+                self.in_sync = nodes;
+            }
+            ClusterEntry::Copies { term, nodes } => {
+                self.check_replica_proposal(term, &nodes)?;
+                self.copies = nodes;
+            }
+            ClusterEntry::Token { hash, token } => {
+                if self.tokens.len() >= TOKENS_MAX && !self.tokens.contains_key(&hash) {
+                    let first =
+                        self.tokens.iter().min_by_key(|(_, token)| token.ends).map(|(hash, _)| hash.clone());
+                    first.map(|first| self.tokens.remove(&first));
+                }
+                self.tokens.insert(hash, token);
+            }
+            ClusterEntry::Join { hash, key, about, now } => return self.join(&hash, key, about, now),
+            ClusterEntry::Machine { node, machine } => {
+                self.check_version(machine.about.speaks)?;
+                if self.current_machines().count() >= MACHINES_MAX && !self.machines.contains_key(&node) {
+                    return refuse(Kind::Busy, FULL);
+                }
+                self.machines.insert(node, machine);
+            }
+            ClusterEntry::Starts { node, about, now } => {
+                self.check_version(about.speaks)?;
+                self.machine(node)?.about = about;
+                self.update_raise_timer(now);
+            }
+            ClusterEntry::State { node, state, now } => {
+                if state == MachineRole::Gone && self.in_sync == BTreeSet::from([node]) {
+                    return refuse(
+                        Kind::InUse,
+                        format!("{} holds the only up-to-date metadata replica", node.name()),
+                    );
+                }
+                self.machine(node)?.state = state;
+                self.update_raise_timer(now);
+            }
+            ClusterEntry::Forget { key } => {
+                self.guests
+                    .remove(&key)
+                    .map_or_else(|| refuse(Kind::NotFound, "there is no such guest"), |_| Ok(()))?;
+            }
+            ClusterEntry::Raise { version } => {
+                let behind = |node: &NodeId| {
+                    self.machines.get(node).is_some_and(|machine| machine.about.speaks < version)
+                };
+                if let Some(node) = self.copies.iter().find(|node| behind(node)) {
+                    return refuse(
+                        Kind::Unsupported,
+                        format!("{} runs an older version of kosfs; run `kos upgrade` there", node.name()),
+                    );
+                }
+                if version != self.version + 1 {
+                    return refuse(
+                        Kind::Invalid,
+                        format!(
+                            "the cluster has version {}, which can rise by only one at a time",
+                            self.version
+                        ),
+                    );
+                }
+                (self.version, self.later_since) = (version, None);
+            }
+        }
+        Ok(None)
+    }
+
+    fn join(&mut self, hash: &str, key: String, about: MachineDetails, now: u64) -> Result<Option<NodeId>> {
+        // The machine has already joined, and is retrying because the response was lost.
+        if let Some((node, _)) = self.current_machines().find(|(_, machine)| machine.key == key) {
+            return Ok(Some(node));
+        }
+        self.check_version(about.speaks)?;
+        let is_full = self.current_machines().count() >= MACHINES_MAX;
+        let last = self.machines.last_key_value().map_or(0, |(node, _)| node.0);
+        let token = self.tokens.get_mut(hash).filter(|token| token.joins > 0 && now < token.ends);
+        let Some(token) = token else {
+            return refuse(
+                Kind::NotPermitted,
+                "the token was already used, has expired or belongs to another cluster; run `kos \
+                 init` on a member of the cluster to create a new one",
+            );
+        };
+        if let Some(rights) = &token.guest {
+            self.guests.insert(key, rights.clone());
+            token.joins -= 1;
+            return Ok(None);
+        }
+        let Some(next) = last.checked_add(1).filter(|_| !is_full) else {
+            return refuse(Kind::Busy, FULL);
+        };
+        token.joins -= 1;
+        let state = if token.mounts { MachineRole::Mounts } else { MachineRole::Member };
+        self.machines.insert(NodeId(next), ClusterMachine { key, state, about });
+        self.update_raise_timer(now);
+        Ok(Some(NodeId(next)))
+    }
+
+    /// Starts the timer for raising the cluster version if all machines support a later version, and clears
+    /// it otherwise.
+    fn update_raise_timer(&mut self, now: u64) {
+        let could = self.current_machines().all(|(_, machine)| machine.about.speaks > self.version);
+        self.later_since = could.then(|| self.later_since.unwrap_or(now));
+    }
+
+    /// Returns the seconds until the version rises by itself, or `None` unless all machines support a later version.
+    #[must_use]
+    pub fn seconds_until_raise(&self, now: u64) -> Option<u64> {
+        self.later_since.map(|since| AUTO_RAISE_SECS.saturating_sub(now.saturating_sub(since)))
+    }
+
+    /// Returns the entry that raises the cluster version, once the automatic raise is due.
+    #[must_use]
+    pub fn due_version_raise(&self, now: u64) -> Option<ClusterEntry> {
+        let is_due = self.seconds_until_raise(now) == Some(0);
+        is_due.then_some(ClusterEntry::Raise { version: self.version + 1 })
+    }
+}

@@ -1,0 +1,118 @@
+//! Job accounting: resource usage summed by month, user and group. The totals remain after jobs are removed.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use kos_types::{Job, JobId, Result, Time, Usage, utc};
+
+use super::read;
+use super::spec::{self, Spec};
+use crate::record::RecordReader;
+use crate::txn::Txn;
+use crate::{MetadataRead, keys};
+
+/// The length of the month prefix of a timestamp, such as `2026-12`.
+const MONTH_LEN: usize = 7;
+
+/// The resource usage of the attempts that ended in one month.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct UsageTotals {
+    /// The number of attempts.
+    pub attempts: u64,
+    /// Core-milliseconds. A task that requests no cores counts as one core.
+    pub core_ms: u64,
+    /// GPU-milliseconds.
+    pub gpu_ms: u64,
+    /// MiB-milliseconds of memory, based on each task's request, or on its peak usage if it made none.
+    pub mib_ms: u64,
+}
+
+/// The month, user and group to which usage is charged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UsageAccount {
+    /// The month in UTC, such as `2026-12`.
+    pub month: String,
+    pub uid: u32,
+    /// The user's primary group.
+    pub gid: u32,
+}
+
+/// Stores the cores, GPUs and memory of each of a job's tasks, so that accounting does not have to parse the
+/// job file after every attempt.
+pub(super) fn store_task_resources<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec) {
+    txn.tables.put(keys::job_need(id), encode(need(spec)));
+}
+
+fn need(spec: &Spec) -> [u64; 3] {
+    [spec.cores().unwrap_or(1).into(), spec.gpus.into(), spec.mem_bytes.unwrap_or(0)]
+}
+
+/// Charges the job's owner for an attempt that ran from `began` until now.
+pub(super) fn charge_attempt<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    job: &Job,
+    began: Time,
+    usage: Usage,
+) -> Result<()> {
+    let [cores, gpus, mem_bytes] = match txn.tables.get(&keys::job_need(job.id))? {
+        Some(record) => decode(&record)?,
+        // An earlier version accepted this job without storing its resources.
+        None => spec::parse(&read::text(&txn.tables, job.id)?).map_or([1, 0, 0], |spec| need(&spec)),
+    };
+    let millis = |time: Time| time.secs.saturating_mul(1000).saturating_add((time.nanos / 1_000_000).into());
+    // If the clock went backwards, count the duration as zero.
+    let ran_ms = u64::try_from(millis(txn.now).saturating_sub(millis(began))).unwrap_or(0);
+    let mib = if mem_bytes > 0 { mem_bytes } else { usage.mem_bytes } >> 20;
+    let key = keys::job_usage(&utc(txn.now.secs)[..MONTH_LEN], job.submitter.uid, job.submitter.gid);
+    let had = txn.tables.get(&key)?.map_or(Ok([0; 4]), |record| decode(&record))?;
+    let more = [1, cores.saturating_mul(ran_ms), gpus.saturating_mul(ran_ms), mib.saturating_mul(ran_ms)];
+    let sums: [u64; 4] = core::array::from_fn(|at| had[at].saturating_add(more[at]));
+    txn.tables.put(key, encode(sums));
+    Ok(())
+}
+
+fn encode<const N: usize>(numbers: [u64; N]) -> Vec<u8> {
+    numbers.iter().flat_map(|number| number.to_le_bytes()).collect()
+}
+
+/// Decodes the first `N` numbers of a record, ignoring any that later versions append.
+fn decode<const N: usize>(record: &[u8]) -> Result<[u64; N]> {
+    let (mut reader, mut numbers) = (RecordReader(record), [0; N]);
+    for number in &mut numbers {
+        *number = reader.u64()?;
+    }
+    Ok(numbers)
+}
+
+/// Returns the usage of up to `max` accounts, newest month first.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn monthly_usage<T: MetadataRead>(tables: &T, max: usize) -> Result<Vec<(UsageAccount, UsageTotals)>> {
+    let (mut found, mut last) = (Vec::new(), keys::prefix_end(keys::JOB_USAGE));
+    while found.len() < max
+        && let Some((key, record)) = tables.last(keys::JOB_USAGE, &last)?
+        && let Some((account, below)) = account(&key)
+    {
+        let [attempts, core_ms, gpu_ms, mib_ms] = decode(&record)?;
+        found.push((account, UsageTotals { attempts, core_ms, gpu_ms, mib_ms }));
+        last = below;
+    }
+    Ok(found)
+}
+
+/// Decodes an accounting key. Also returns the largest possible key before it, for iterating backwards.
+fn account(key: &[u8]) -> Option<(UsageAccount, Vec<u8>)> {
+    let (month, ids) = key.strip_prefix(keys::JOB_USAGE)?.split_at_checked(MONTH_LEN)?;
+    let (uid, gid) = (*ids.first_chunk()?, keys::last_u32(key));
+    let account = UsageAccount {
+        month: String::from_utf8_lossy(month).into_owned(),
+        uid: u32::from_be_bytes(uid),
+        gid,
+    };
+    // All accounting keys have the same length, so subtracting one from the key gives its predecessor.
+    let below = key.iter().rposition(|&byte| byte > 0)?;
+    let below =
+        key[..below].iter().copied().chain([key[below] - 1]).chain(key[below + 1..].iter().map(|_| u8::MAX));
+    Some((account, below.collect()))
+}

@@ -1,0 +1,66 @@
+//! Limits that are checked at submission: the number of queued jobs per user and group, and the allowed job
+//! types. The scheduler enforces the limits on running jobs.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use kos_types::{Error, Job, JobId, JobState, Kind, Result, Submitter};
+
+use super::spec::Spec;
+use crate::quotas::{QuotaOwner, quotas};
+use crate::txn::Txn;
+use crate::{MetadataRead, keys};
+
+const fn is_queued(state: JobState) -> bool {
+    matches!(state, JobState::New | JobState::Ready | JobState::Waiting | JobState::Suspended)
+}
+
+/// Updates the per-user and per-group index of queued jobs after a state change. The new state is `None` for
+/// a removed job.
+pub(super) fn update_queued_index<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    job: &Job,
+    old: Option<JobState>,
+    new: Option<JobState>,
+) {
+    let (old, new) = (old.is_some_and(is_queued), new.is_some_and(is_queued));
+    if old == new {
+        return;
+    }
+    for (is_group, id) in [(false, job.submitter.uid), (true, job.submitter.gid)] {
+        let key = keys::queued(is_group, id, job.id);
+        if new { txn.tables.put(key, Vec::new()) } else { txn.tables.delete(key) }
+    }
+}
+
+/// Rejects a submission if its user or group has reached the limit of queued jobs.
+pub(super) fn admit<T: MetadataRead>(txn: &Txn<'_, T>, submitter: &Submitter) -> Result<()> {
+    let quotas = quotas(&txn.tables)?;
+    let Submitter { uid, gid, .. } = *submitter;
+    for (is_group, id, owner) in [(false, uid, QuotaOwner::User(uid)), (true, gid, QuotaOwner::Group(gid))] {
+        let Some(limit) = quotas.queued(owner) else { continue };
+        let [from, to] = [0, u64::MAX].map(|job| keys::queued(is_group, id, JobId(job)));
+        if txn.tables.scan(&from, &to, limit as usize)?.len() >= limit as usize {
+            let whose = if is_group { "group" } else { "user" };
+            let why = format!(
+                "{whose} {id} has reached the limit of {limit} waiting jobs in sched/quotas; try again \
+                 after some have started"
+            );
+            return Err(Error::new(Kind::QuotaExceeded, why));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn check_type<T: MetadataRead>(txn: &Txn<'_, T>, spec: &Spec) -> Result<()> {
+    let Some(name) = &spec.job_type else { return Ok(()) };
+    let quotas = quotas(&txn.tables)?;
+    if quotas.has_type(name) {
+        return Ok(());
+    }
+    let types: Vec<_> = quotas.types().collect();
+    Err(Error::new(
+        Kind::Invalid,
+        format!("unknown job type {name}; sched/quotas defines {}", types.join(", ")),
+    ))
+}

@@ -1,0 +1,26 @@
+//! Limits that apply to a job as a whole: the deadline of a Kubernetes Job, and the total number of failures
+//! of a Kubernetes Job or a job with ranks.
+
+use kos_types::{Job, Time};
+
+use super::spec::Spec;
+
+/// If the job has exceeded a job-wide limit and must fail, returns the reason.
+#[must_use]
+pub fn exceeded_limit(spec: &Spec, job: &Job, now: Time) -> Option<&'static str> {
+    let deadline_secs = spec.kubernetes.as_ref().and_then(|asked| asked.deadline_secs);
+    // The cast is safe because the parser limits the deadline to `u32::MAX`.
+    let until = deadline_secs.zip(job.started).map(|(secs, at)| Time { secs: at.secs + secs as i64, ..at });
+    if until.is_some_and(|until| until <= now) {
+        return Some("its time was over");
+    }
+    // A job with a single task fails through that task's own retry limit.
+    if job.tasks.total == 1 || job.failures <= spec.retries {
+        return None;
+    }
+    match (&spec.ranks, &spec.kubernetes) {
+        (Some(_), _) => Some("one of its ranks failed, so all ranks were stopped"),
+        (None, Some(_)) => Some("more of its tasks failed than its backoffLimit allows"),
+        (None, None) => None,
+    }
+}

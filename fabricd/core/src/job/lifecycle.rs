@@ -1,0 +1,393 @@
+//! The lifecycle of a job, from the last close of its job file until it finishes.
+//!
+//! Tasks start in index order. A task has a record only while it runs or waits for a retry, and after it has
+//! failed or been cancelled.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+
+use kos_types::{EndCause, Error, JOBS, Job, JobId, JobState, JobTask, Kind, Result, Time, Usage, limits};
+
+use super::state::{EXIT_CANCELLED, finish_if_complete, mark_ended, recompute_state};
+use super::submit::put;
+use super::{accounting, address, dependencies, job_limits, read, record, spec};
+use crate::txn::Txn;
+use crate::{MetadataRead, keys};
+
+/// The exit status of a job whose file was never closed. It is the status that SIGKILL produces.
+const EXIT_LOST: i32 = 128 + 9;
+
+/// A service or actor that ran for longer than this before it failed has its restart backoff reset.
+const BACKOFF_RESET_SECS: i64 = 600;
+/// The maximum restart backoff of a service instance. It is short because clients are waiting for the
+/// service.
+const SERVICE_BACKOFF_SECS_MAX: u64 = 60;
+
+/// The outcome of an attempt, as reported by its worker.
+pub(super) struct AttemptEnd<'a> {
+    pub(super) exit: i32,
+    pub(super) reason: &'a str,
+    pub(super) cause: EndCause,
+    pub(super) usage: Usage,
+}
+
+/// Stores a job and, if it has finished, updates the jobs that depend on it.
+fn store_and_propagate<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job) -> Result<Job> {
+    let (id, state) = (job.id, job.state);
+    if state.is_ended() {
+        // A finished job no longer waits for its own dependencies.
+        dependencies::unregister(txn, &mut job);
+    }
+    let job = put(txn, job)?;
+    if state.is_ended() {
+        dependencies::resolve_dependents(txn, id, state)?;
+    }
+    Ok(job)
+}
+
+/// Queues a job after the last writer has closed its job file.
+pub(super) fn ready<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
+    let mut job = read::job(&txn.tables, id)?;
+    // The job may have been cancelled while its file was open.
+    if job.state == JobState::New {
+        job.state = JobState::Ready;
+        recompute_state(&mut job);
+    }
+    put(txn, job)
+}
+
+/// Sets the number of tasks of a job whose size is decided only when it is about to start. Has no effect once
+/// a task has started.
+pub(super) fn set_task_count<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, tasks: u32) -> Result<Job> {
+    let mut job = read::job(&txn.tables, id)?;
+    if job.tasks.started == 0 && !job.state.is_ended() {
+        job.tasks.total = tasks.clamp(1, limits::JOB_TASKS_MAX);
+        // The resources per task depend on the number of tasks, so record them again.
+        if let Ok(spec) = read::spec(&txn.tables, &job) {
+            accounting::store_task_resources(txn, id, &spec);
+        }
+    }
+    put(txn, job)
+}
+
+/// Advances the index of the next task to start past tasks that were cancelled before they started.
+fn skip_cancelled<T: MetadataRead>(txn: &Txn<'_, T>, job: &mut Job) -> Result<()> {
+    while job.tasks.started < job.tasks.total && read::task(&txn.tables, job.id, job.tasks.started)?.is_some()
+    {
+        job.tasks.started += 1;
+    }
+    Ok(())
+}
+
+fn put_task<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, task: &JobTask) {
+    txn.tables.put(keys::job_task(id, task.index), record::encode_task(task));
+}
+
+/// Returns the record of a task that has not been attempted yet.
+const fn new_task(index: u32, now: Time) -> JobTask {
+    JobTask {
+        index,
+        state: JobState::Ready,
+        attempt: 0,
+        failures: 0,
+        losses: 0,
+        exit: None,
+        reason: String::new(),
+        node: String::new(),
+        started: now,
+        not_before: now,
+        cancel: false,
+    }
+}
+
+pub(super) fn start<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    id: JobId,
+    index: u32,
+    (node, data): (&str, &str),
+) -> Result<Job> {
+    let mut job = read::job(&txn.tables, id)?;
+    let refused = |why: String| Err(Error::new(Kind::Busy, format!("start: {why}")));
+    if !matches!(job.state, JobState::Ready | JobState::Running) || job.cancel {
+        return refused(format!("the job is {}", job.state));
+    }
+    let task = match read::task(&txn.tables, id, index)? {
+        Some(task) if task.state == JobState::Ready => {
+            job.tasks.requeued -= 1;
+            JobTask { attempt: task.attempt + 1, ..task }
+        }
+        None if index == job.tasks.started && index < job.tasks.total => {
+            job.tasks.started += 1;
+            skip_cancelled(txn, &mut job)?;
+            JobTask { attempt: 1, ..new_task(index, txn.now) }
+        }
+        Some(task) => return refused(format!("task {index} is {}", task.state)),
+        None => return refused(format!("task {index} is not the next one")),
+    };
+    let task = JobTask { state: JobState::Running, node: node.to_owned(), started: txn.now, ..task };
+    put_task(txn, id, &task);
+    job.tasks.running += 1;
+    job.attempt = task.attempt;
+    (job.node, job.data) = (task.node, data.to_owned());
+    job.started.get_or_insert(txn.now);
+    recompute_state(&mut job);
+    put(txn, job)
+}
+
+pub(super) fn end<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    id: JobId,
+    (index, attempt): (u32, u32),
+    end: &AttemptEnd<'_>,
+) -> Result<Job> {
+    let mut job = read::job(&txn.tables, id)?;
+    let running = read::task(&txn.tables, id, index)?.filter(|task| task.state == JobState::Running);
+    let Some(mut task) = running.filter(|task| task.attempt == attempt) else {
+        let why = format!("end: attempt {attempt} of task {index} is not under way in a {} job", job.state);
+        return Err(Error::new(Kind::Busy, why));
+    };
+    job.tasks.running -= 1;
+    job.usage = job.usage.combine(end.usage);
+    // Do not charge for a lost attempt: its end time is unknown, and its owner got no result.
+    if end.cause != EndCause::Lost {
+        accounting::charge_attempt(txn, &job, task.started, end.usage)?;
+    }
+    let begins_again = is_requeued(&task) && !job.cancel;
+    let cause = if begins_again { EndCause::Preempted } else { end.cause };
+    task.cancel &= !begins_again;
+    end.reason.clone_into(&mut task.reason);
+    task.exit = Some(end.exit);
+    let (mut exit, mut reason) = (end.exit, end.reason);
+    let is_done = end.exit == 0 && end.reason.is_empty() && cause == EndCause::Exited;
+    let is_cancelled = job.cancel || task.cancel;
+    let may_be_rank = (2..=spec::RANKS_MAX).contains(&job.tasks.total);
+    // If this version cannot parse a specification that another version accepted, the task is not retried.
+    let needs_spec = !is_done || job.cancel || may_be_rank;
+    let spec = if needs_spec { read::spec(&txn.tables, &job).ok() } else { None };
+    let is_rank = may_be_rank && spec.as_ref().is_some_and(|spec| spec.ranks.is_some());
+    let has_steps = spec.as_ref().and_then(|spec| spec.ranks.as_ref()).is_some_and(|ranks| ranks.has_steps);
+    let (is_done, cause) = if is_rank && has_steps && index > 0 && read::task(&txn.tables, id, 0)?.is_none() {
+        // Rank 0 has finished the Slurm script, so the ranks that only run its steps count as successful.
+        (exit, reason) = (0, "");
+        (true, EndCause::Exited)
+    } else if is_rank && job.tasks.requeued > 0 && !is_cancelled {
+        // Other ranks are already waiting to restart, so this rank restarts with them.
+        (false, EndCause::Preempted)
+    } else {
+        (is_done, cause)
+    };
+    job.failures += u32::from(!is_done && cause == EndCause::Exited && !is_cancelled);
+    let mut exceeded = spec.as_ref().and_then(|spec| job_limits::exceeded_limit(spec, &job, txn.now));
+    let may_retry = !is_done && !is_cancelled && exceeded.is_none();
+    let retry_at =
+        spec.as_ref().filter(|_| may_retry).and_then(|spec| schedule_retry(spec, &mut task, cause, txn.now));
+    if let Some(spec) = spec.filter(|_| is_rank && may_retry && retry_at.is_none()) {
+        // This rank will not be retried, and the other ranks are useless without it, so fail the whole job.
+        job.failures = spec.retries + 1;
+        exceeded = job_limits::exceeded_limit(&spec, &job, txn.now);
+    }
+    if let Some(at) = retry_at {
+        (task.state, task.not_before) = (JobState::Ready, at);
+        job.tasks.requeued += 1;
+        put_task(txn, id, &task);
+        if is_rank {
+            restart_finished_ranks(txn, &mut job, task.attempt)?;
+        }
+    } else {
+        // The job keeps the exit status of the rank that failed first, not of the ranks that were stopped as
+        // a result.
+        let is_ended_by_others = is_rank && job.cancel;
+        job.exit = job.exit.max(Some(exit).filter(|_| job.exit.is_none() || !is_ended_by_others));
+        if job.reason.is_empty() {
+            reason.clone_into(&mut job.reason);
+        }
+        if is_done {
+            job.tasks.done += 1;
+            txn.tables.delete(keys::job_task(id, index));
+        } else {
+            task.state = match cause {
+                _ if is_cancelled && exceeded.is_none() => JobState::Cancelled,
+                EndCause::Lost => JobState::Lost,
+                EndCause::Exited | EndCause::TimeLimit | EndCause::Preempted => JobState::Failed,
+            };
+            put_task(txn, id, &task);
+        }
+    }
+    job.cancel |= exceeded.is_some();
+    finish_if_complete(&mut job, task.state, txn.now);
+    if let Some(why) = exceeded {
+        fail(&mut job, why);
+    }
+    store_and_propagate(txn, job)
+}
+
+/// Requeues the ranks that had already succeeded, because all ranks of a job restart together.
+fn restart_finished_ranks<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job, attempt: u32) -> Result<()> {
+    for index in 0..job.tasks.started {
+        if read::task(&txn.tables, job.id, index)?.is_none() {
+            put_task(txn, job.id, &JobTask { attempt, ..new_task(index, txn.now) });
+            (job.tasks.done, job.tasks.requeued) = (job.tasks.done - 1, job.tasks.requeued + 1);
+        }
+    }
+    Ok(())
+}
+
+/// Records that the job exceeded a job-wide limit. Once its last task has stopped, the job ends as failed
+/// rather than cancelled.
+fn fail(job: &mut Job, why: &str) {
+    why.clone_into(&mut job.reason);
+    if job.state == JobState::Cancelled {
+        job.state = JobState::Failed;
+        job.exit = job.exit.filter(|&exit| exit != 0).or(Some(EXIT_CANCELLED));
+    }
+}
+
+/// Counts a failed attempt, and returns the earliest time for the retry, or `None` if the task is not
+/// retried.
+fn schedule_retry(spec: &spec::Spec, task: &mut JobTask, cause: EndCause, now: Time) -> Option<Time> {
+    let is_long_running = spec.is_long_running();
+    match cause {
+        EndCause::Exited => {
+            if is_long_running && now.secs - task.started.secs > BACKOFF_RESET_SECS {
+                task.failures = 0;
+            }
+            let max =
+                if spec.service.is_some() { SERVICE_BACKOFF_SECS_MAX } else { limits::JOB_BACKOFF_SECS_MAX };
+            let wait = spec.backoff_secs.saturating_mul(1 << task.failures.min(32)).min(max);
+            task.failures += 1;
+            // The cast is safe because `wait` is at most an hour.
+            (is_long_running || task.failures <= spec.retries)
+                .then(|| Time { secs: now.secs + wait as i64, ..now })
+        }
+        EndCause::Lost => {
+            task.losses += 1;
+            (is_long_running || spec.restart && task.losses < limits::JOB_ATTEMPTS_MAX).then_some(now)
+        }
+        EndCause::Preempted => Some(now),
+        EndCause::TimeLimit => None,
+    }
+}
+
+pub(super) fn pause<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, pause: bool) -> Result<Job> {
+    let mut job = read::job(&txn.tables, id)?;
+    if !job.state.is_ended() {
+        job.pause = pause;
+        recompute_state(&mut job);
+    }
+    put(txn, job)
+}
+
+pub(super) fn cancel<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
+    let mut job = read::job(&txn.tables, id)?;
+    if job.state.is_ended() {
+        return Ok(job);
+    }
+    job.cancel = true;
+    if job.tasks.running == 0 {
+        let why = if job.started.is_none() { "cancelled before it started" } else { "cancelled" };
+        let successor =
+            address::successor(&txn.tables, id)?.map(|successor| format!("replaced by job {}", successor.0));
+        let why = successor.as_deref().unwrap_or(why);
+        let spec = spec::parse(&read::text(&txn.tables, id)?).ok();
+        let exceeded = spec.and_then(|spec| job_limits::exceeded_limit(&spec, &job, txn.now));
+        mark_ended(&mut job, JobState::Cancelled, EXIT_CANCELLED, why, txn.now);
+        if let Some(why) = exceeded {
+            fail(&mut job, why);
+        }
+    }
+    store_and_propagate(txn, job)
+}
+
+/// Cancels one task, so that it is neither started nor retried. If the job has a single task or uses ranks,
+/// cancels the whole job.
+pub(super) fn cancel_task<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, index: u32) -> Result<Job> {
+    let mut job = read::job(&txn.tables, id)?;
+    if index >= job.tasks.total {
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("there is no task {index}: the job's task count is {}", job.tasks.total),
+        ));
+    }
+    if job.tasks.total == 1 {
+        return cancel(txn, id);
+    }
+    if job.state == JobState::New {
+        return Err(Error::new(
+            Kind::Busy,
+            "the job file is still open, so its tasks are not known yet; try again after it is closed",
+        ));
+    }
+    if read::spec(&txn.tables, &job).is_ok_and(|spec| spec.ranks.is_some()) {
+        return cancel(txn, id);
+    }
+    let task = match read::task(&txn.tables, id, index)? {
+        _ if job.state.is_ended() => return Ok(job),
+        None if index < job.tasks.started => return Ok(job),
+        None => new_task(index, txn.now),
+        Some(task) if task.state == JobState::Running => {
+            put_task(txn, id, &JobTask { cancel: true, reason: String::new(), ..task });
+            return Ok(job);
+        }
+        Some(task) if task.state == JobState::Ready => {
+            job.tasks.requeued -= 1;
+            task
+        }
+        Some(_) => return Ok(job),
+    };
+    let why = "cancelled before it started";
+    let (exit, reason) = (Some(EXIT_CANCELLED), why.to_owned());
+    put_task(txn, id, &JobTask { state: JobState::Cancelled, cancel: true, exit, reason, ..task });
+    skip_cancelled(txn, &mut job)?;
+    job.exit = job.exit.max(exit);
+    if job.reason.is_empty() {
+        job.reason = format!("task {index} was {why}");
+    }
+    finish_if_complete(&mut job, JobState::Cancelled, txn.now);
+    store_and_propagate(txn, job)
+}
+
+/// The stored `reason` that marks a task as requeued. Its attempt is stopped like that of a cancelled task,
+/// but the task then runs again.
+const REQUEUED: &str = "it is to begin again";
+
+fn is_requeued(task: &JobTask) -> bool {
+    task.cancel && task.reason == REQUEUED
+}
+
+/// Restarts the running task `index`, or all running tasks if `index` is `None`.
+pub(super) fn requeue<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, index: Option<u32>) -> Result<Job> {
+    let job = read::job(&txn.tables, id)?;
+    if job.tasks.running == 0 {
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("cannot requeue the job: no task is running, and the job is {}", job.state),
+        ));
+    }
+    let tasks = match index {
+        Some(index) => read::task(&txn.tables, id, index)?.into_iter().collect(),
+        None => read::tasks(&txn.tables, id, 0, limits::JOB_TASKS_MAX as usize)?,
+    };
+    for task in tasks.into_iter().filter(|task| task.state == JobState::Running && !task.cancel) {
+        put_task(txn, id, &JobTask { cancel: true, reason: REQUEUED.to_owned(), ..task });
+    }
+    Ok(job)
+}
+
+/// Recovers a job after the node has restarted. If the mount survived (`resumes`), the job file may still be
+/// open. Running attempts are left alone, because their workers report them to the new process.
+pub(super) fn recover<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job, resumes: bool) -> Result<()> {
+    if job.state != JobState::New {
+        return Ok(());
+    }
+    if !resumes {
+        let why = "the node stopped before the job file was closed; submit the file again";
+        mark_ended(&mut job, JobState::Lost, EXIT_LOST, why, txn.now);
+        return store_and_propagate(txn, job).map(drop);
+    }
+    // A job file is removed after its last close, so a missing file means that the job is ready.
+    match crate::read::dentry(&txn.tables, JOBS, &job.file_name)? {
+        Some(_) => Ok(()),
+        None => ready(txn, job.id).map(drop),
+    }
+}

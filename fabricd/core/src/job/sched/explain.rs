@@ -1,0 +1,212 @@
+//! Produces a one-line explanation of why each waiting task is not running.
+
+use alloc::collections::{BTreeMap, BinaryHeap};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use kos_types::utc;
+
+use super::accounts::QuotaAccounts;
+use super::forecast::Forecast;
+use super::hosts::nodes_on_host;
+use super::memory::SchedulerMemory;
+use super::placement::NodeAllocator;
+use super::policy::SchedulingPolicy;
+use super::resources::ResourceVector;
+use super::view::{NodeView, SchedState, SchedTask};
+use super::{gang, order};
+
+/// The prefixes of the explanations which mean that no current node can run the task.
+const UNSCHEDULABLE_PREFIXES: [&str; 3] = ["there is no node", "it needs a GPU, and no node", "no node "];
+/// The suffix of the explanation for a gang that is too large for the cluster.
+const TOO_SMALL: &str = ", and the nodes are too small for that";
+
+/// Returns true if an explanation from [`why`] means that no current node can run the task.
+#[must_use]
+pub fn is_unschedulable(line: &str) -> bool {
+    UNSCHEDULABLE_PREFIXES.iter().any(|begins| line.starts_with(begins)) || line.ends_with(TOO_SMALL)
+}
+
+/// Returns the explanation that `reasons` gives for item `at`.
+#[must_use]
+pub fn why(
+    policy: &SchedulingPolicy,
+    memory: &SchedulerMemory,
+    now_ms: u64,
+    items: &[SchedTask<'_>],
+    nodes: &[NodeView],
+    at: usize,
+) -> Option<String> {
+    reasons(policy, memory, now_ms, items, nodes).swap_remove(at)
+}
+
+/// Returns an explanation for each item, or `None` for running tasks. An example is `queued with 3 ahead of
+/// it; needs 4 cpus, 2 are free on n1; expected to start in about 40 s`. Estimates appear only if the
+/// relevant run times are known.
+#[must_use]
+pub fn reasons(
+    policy: &SchedulingPolicy,
+    memory: &SchedulerMemory,
+    now_ms: u64,
+    items: &[SchedTask<'_>],
+    nodes: &[NodeView],
+) -> Vec<Option<String>> {
+    let accounts = QuotaAccounts::new(&policy.quotas, items, nodes);
+    let allocator = NodeAllocator::new(policy, now_ms, items, nodes);
+    let mut forecast =
+        Forecast { now_ms, free: allocator.free.clone(), ends: expected_completions(memory, now_ms, items) };
+    let mut tasks = BTreeMap::new();
+    items.iter().for_each(|item| *tasks.entry(item.request.job).or_default() += 1);
+    let mut reasons = vec![None; items.len()];
+    let order = order::order(policy, memory, now_ms, items, nodes);
+    let waiting = order.into_iter().filter(|&at| !matches!(items[at].state, SchedState::Running { .. }));
+    for (ahead, at) in waiting.enumerate() {
+        let item = &items[at];
+        let is_eligible = |node: usize| match item.state {
+            SchedState::Frozen { node: own } => own == node,
+            _ => !nodes[node].draining && allocator.admits(item.request, node, nodes[node].capacity.amount()),
+        };
+        let best = (0..nodes.len())
+            .filter(|&node| is_eligible(node))
+            .max_by_key(|&node| (allocator.free[node], Reverse(node)));
+        // Add the task to the forecast so that it delays later tasks, unless no node can run it.
+        let starts_ms = best.and_then(|_| {
+            forecast.start(item.missing(), estimated_remaining_ms(memory, now_ms, item), is_eligible)
+        });
+        let together = if item.request.gang { tasks[&item.request.job] } else { 1 };
+        reasons[at] = Some(if item.request.gang && !gang::fits(item.request, together, nodes) {
+            format!("its {together} tasks start together{TOO_SMALL}")
+        } else if let Some(limit) = accounts.explain(item, together) {
+            limit
+        } else if let Some((node, until_ms)) = memory.waits_for(item.request.job, now_ms) {
+            let until = utc(i64::try_from(until_ms.div_ceil(1000)).unwrap_or(i64::MAX));
+            format!("it waits for {node}, which has cached its input data, until {until}Z at the latest")
+        } else if let Some(best) = best {
+            let shortage = describe_shortage(item.missing(), allocator.free[best]);
+            let starts_ms = starts_ms.filter(|starts| *starts > now_ms);
+            let runs_ms = memory.learned_ms(&item.request.workload);
+            explain_queued(
+                ahead,
+                item,
+                &nodes[best].name,
+                shortage,
+                starts_ms.map(|starts| starts - now_ms),
+                runs_ms,
+            )
+        } else {
+            explain_unschedulable(item, nodes)
+        });
+    }
+    reasons
+}
+
+/// Formats the explanation for a task that some node could run: its queue position, missing resources and
+/// time estimates.
+fn explain_queued(
+    ahead: usize,
+    item: &SchedTask<'_>,
+    node: &str,
+    shortage: Option<String>,
+    starts_ms: Option<u64>,
+    runs_ms: Option<u64>,
+) -> String {
+    let mut line = match (ahead, item.state) {
+        (0, SchedState::Frozen { .. }) => format!("frozen on {node}, it is next"),
+        (0, _) => "it is next".into(),
+        (count, SchedState::Frozen { .. }) => format!("frozen on {node}, with {count} ahead of it"),
+        (count, _) => format!("queued with {count} ahead of it"),
+    };
+    if let Some(shortage) = shortage {
+        line += &format!("; {shortage} on {node}");
+    }
+    if let Some(starts_ms) = starts_ms {
+        line += &format!("; expected to start in about {}", format_estimate(starts_ms));
+    }
+    if let Some(runs_ms) = runs_ms {
+        line += &format!("; expected to run for {}", format_estimate(runs_ms));
+    }
+    line
+}
+
+/// Explains why none of the current nodes could run the task, even when idle.
+fn explain_unschedulable(item: &SchedTask<'_>, nodes: &[NodeView]) -> String {
+    let need = item.request.need.amount();
+    let Some(largest) = nodes.iter().max_by_key(|node| node.capacity) else {
+        return "there is no node".into();
+    };
+    if item.request.need.gpus > 0 && nodes.iter().all(|node| node.capacity.gpus == 0) {
+        return "it needs a GPU, and no node has one".into();
+    }
+    let is_nowhere = |label: &&String| !nodes.iter().any(|node| node.labels.contains(label));
+    if let Some(label) = item.request.constraints.labels.iter().find(is_nowhere) {
+        let candidates = nodes_on_host(label, nodes);
+        if candidates.len() > 1 {
+            let host = label.split_once('=').map_or("", |(_, host)| host);
+            return format!(
+                "no node is uniquely identified by the name {host}: use {}",
+                candidates.join(" or ")
+            );
+        }
+        let ask = if label.starts_with("node=") {
+            "; if that node should be available, run `kos status` on its machine"
+        } else {
+            ""
+        };
+        return format!("no node has the label {label}{ask}");
+    }
+    match describe_shortage(need, largest.capacity.amount()) {
+        Some(shortage) if !nodes.iter().any(|node| need.fits(&node.capacity.amount())) => {
+            format!("no node is large enough; {shortage} on {}", largest.name)
+        }
+        _ => "no node that is large enough can accept it: each is draining, or is excluded by labels, \
+            reservations or `apart`"
+            .into(),
+    }
+}
+
+/// Describes the first resource for which `need` exceeds `free`.
+fn describe_shortage(need: ResourceVector, free: ResourceVector) -> Option<String> {
+    let at = (0..3).find(|&at| need.0[at] > free.0[at].max(0))?;
+    let (need, free) = (need.0[at], free.0[at].max(0));
+    Some(match at {
+        1 => format!("needs {} MiB, {} are free", (need + (1 << 20) - 1) >> 20, free >> 20),
+        _ => format!("needs {need} {}, {free} are free", ["cpus", "", "gpus"][at]),
+    })
+}
+
+/// Returns the expected completion time, node and resources of each running task that has an estimate.
+fn expected_completions(
+    memory: &SchedulerMemory,
+    now_ms: u64,
+    items: &[SchedTask<'_>],
+) -> BinaryHeap<Reverse<(u64, usize, ResourceVector)>> {
+    let end = |item: &SchedTask<'_>| match item.state {
+        SchedState::Running { node, .. } => Some(Reverse((
+            now_ms + estimated_remaining_ms(memory, now_ms, item)?,
+            node,
+            item.request.need.amount(),
+        ))),
+        SchedState::Queued | SchedState::Frozen { .. } => None,
+    };
+    items.iter().filter_map(end).collect()
+}
+
+/// Estimates a task's remaining run time from its workload's average, or else from its time limit.
+#[must_use]
+pub fn estimated_remaining_ms(memory: &SchedulerMemory, now_ms: u64, item: &SchedTask<'_>) -> Option<u64> {
+    let total = memory.learned_ms(&item.request.workload).or(item.request.limit_ms)?;
+    Some(total.saturating_sub(item.ran_ms + item.ran_since(0, now_ms)))
+}
+
+/// Formats a duration for users, rounded up to seconds, minutes or hours.
+#[must_use]
+pub fn format_estimate(ms: u64) -> String {
+    match ms.div_ceil(1000) {
+        secs @ 0..100 => format!("{secs} s"),
+        secs @ 100..6000 => format!("{} min", secs.div_ceil(60)),
+        secs => format!("{} h", secs.div_ceil(3600)),
+    }
+}

@@ -1,0 +1,323 @@
+//! The main pass of a scheduling round, which visits the tasks in scheduling order.
+//!
+//! Each task takes free resources, or preempts tasks that are later in the order. If neither is enough, it
+//! reserves nodes, which later tasks may use only for backfill.
+
+use alloc::collections::{BTreeSet, VecDeque};
+use alloc::vec;
+use alloc::vec::Vec;
+
+use kos_types::JobId;
+
+use super::accounts::QuotaAccounts;
+use super::gang::{self, Gangs};
+use super::locality::LocalityState;
+use super::memory::LocalityWait;
+use super::placement::NodeAllocator;
+use super::policy::SchedulingPolicy;
+use super::resources::ResourceVector;
+use super::view::{
+    Decision, NodeView, PlacementConstraints, Preempt, SchedAction, SchedRequest, SchedState, SchedTask,
+};
+
+/// The properties that determine whether a task fits: its resources, its time limit, its user (if
+/// reservations exist) and its job (if it has constraints or is a gang). Data locality is irrelevant. Even a
+/// long queue has few distinct shapes, so failures are cached by shape.
+type Shape = (ResourceVector, Option<u64>, Option<u32>, Option<JobId>);
+
+/// Once a node has this many frozen tasks, no more are frozen there to start new tasks, because each frozen
+/// task keeps its processes and memory.
+const FROZEN_MAX: usize = 512;
+
+pub(super) struct SchedulingPass<'a> {
+    pub(super) policy: &'a SchedulingPolicy,
+    pub(super) now_ms: u64,
+    pub(super) items: &'a [SchedTask<'a>],
+    pub(super) nodes: &'a [NodeView],
+    pub(super) allocator: NodeAllocator<'a>,
+    pub(super) accounts: QuotaAccounts<'a>,
+    pub(super) locality: LocalityState<'a>,
+    pub(super) gangs: Gangs,
+    /// Each running task's position in the scheduling order, indexed by item.
+    positions: Vec<usize>,
+    /// For each node, the running tasks that are later in the order than the current task. They can be
+    /// preempted, last first.
+    preemptible: Vec<VecDeque<usize>>,
+    /// For each node, the resources that preempting all tasks in `behind` would release.
+    reclaimable: Vec<ResourceVector>,
+    /// The number of frozen tasks on each node.
+    frozen: Vec<usize>,
+    /// For each node that is reserved for a waiting task, the time by which a backfilled task must finish.
+    pub(super) reserved_until: Vec<Option<u64>>,
+    /// The task shapes that are known not to fit on any node.
+    unfit_shapes: BTreeSet<Shape>,
+    /// The tasks that this pass has not visited yet.
+    pub(super) later: &'a [usize],
+    pub(super) started_early: BTreeSet<usize>,
+    pub(super) decisions: Vec<Decision>,
+}
+
+pub(super) fn run_pass<'a>(
+    policy: &'a SchedulingPolicy,
+    now_ms: u64,
+    items: &'a [SchedTask<'a>],
+    nodes: &'a [NodeView],
+    order: &'a [usize],
+    data: LocalityState<'a>,
+) -> (Vec<Decision>, Vec<(JobId, LocalityWait)>) {
+    let accounts = QuotaAccounts::new(&policy.quotas, items, nodes);
+    let mut pass = SchedulingPass {
+        policy,
+        now_ms,
+        items,
+        nodes,
+        allocator: NodeAllocator::new(policy, now_ms, items, nodes),
+        gangs: gang::gangs(policy, items, nodes, &accounts),
+        accounts,
+        locality: data,
+        positions: vec![0; items.len()],
+        preemptible: vec![VecDeque::new(); nodes.len()],
+        reclaimable: vec![ResourceVector::default(); nodes.len()],
+        frozen: vec![0; nodes.len()],
+        reserved_until: nodes.iter().map(|node| node.draining.then_some(0)).collect(),
+        unfit_shapes: BTreeSet::new(),
+        later: order,
+        started_early: BTreeSet::new(),
+        decisions: Vec::new(),
+    };
+    for (position, &at) in order.iter().enumerate() {
+        if let SchedState::Frozen { node } = items[at].state {
+            pass.frozen[node] += 1;
+        }
+        if let SchedState::Running { node, .. } = items[at].state {
+            pass.positions[at] = position;
+            pass.preemptible[node].push_back(at);
+            pass.reclaimable[node] += freed(items[at].request);
+            if items[at].request.preempt == Preempt::Freeze {
+                pass.accounts.charge_cpus(items[at].request, -1);
+            }
+        }
+    }
+    pass.requeue_broken_gangs();
+    for &at in order {
+        pass.later = &pass.later[1..];
+        match items[at].state {
+            SchedState::Running { node, .. } => pass.visit_running(at, node),
+            SchedState::Frozen { node } => pass.thaw(at, node),
+            SchedState::Queued => pass.visit_queued(at),
+        }
+    }
+    // Put freezes first, so that cores are released before they are reused.
+    pass.decisions.sort_by_key(|decision| decision.action != SchedAction::Freeze);
+    (pass.decisions, pass.locality.waits)
+}
+
+/// Returns the resources that preempting a task releases. A frozen task releases only its cores.
+fn freed(request: &SchedRequest) -> ResourceVector {
+    match request.preempt {
+        Preempt::Freeze => request.need.amount().cpus(),
+        Preempt::Requeue | Preempt::Never => request.need.amount(),
+    }
+}
+
+impl SchedulingPass<'_> {
+    fn decide(&mut self, item: usize, act: SchedAction) {
+        match (act, self.items[item].state) {
+            (SchedAction::Freeze, SchedState::Running { node, .. }) => self.frozen[node] += 1,
+            (SchedAction::Thaw, SchedState::Frozen { node }) => self.frozen[node] -= 1,
+            _ => {}
+        }
+        self.decisions.push(Decision { item, action: act });
+    }
+
+    /// Returns true if a running gang has lost a task. The whole gang must then be requeued and restart
+    /// together.
+    fn is_broken(&self, request: &SchedRequest) -> bool {
+        let gang = self.gangs.get(&request.job).filter(|_| request.gang);
+        gang.is_some_and(|(waiting, begun)| *begun && !waiting.is_empty())
+    }
+
+    fn requeue_broken_gangs(&mut self) {
+        let rest = (0..self.items.len()).filter(|&at| {
+            self.items[at].state != SchedState::Queued && self.is_broken(self.items[at].request)
+        });
+        self.decisions = rest.map(|item| Decision { item, action: SchedAction::Requeue }).collect();
+    }
+
+    /// Visits a running task. Unless an earlier task has preempted it, it keeps running, or is frozen if its
+    /// owner's core quota is used up.
+    fn visit_running(&mut self, at: usize, node: usize) {
+        if self.preemptible[node].front() != Some(&at) {
+            return;
+        }
+        let request = self.items[at].request;
+        self.preemptible[node].pop_front();
+        self.reclaimable[node] -= freed(request);
+        if request.preempt != Preempt::Freeze {
+            return;
+        }
+        if self.accounts.allows_resume(request) {
+            self.accounts.charge_cpus(request, 1);
+        } else {
+            self.allocator.allocate(request, node, ResourceVector::default() - freed(request));
+            self.decide(at, SchedAction::Freeze);
+            self.unfit_shapes.clear();
+        }
+    }
+
+    fn thaw(&mut self, at: usize, node: usize) {
+        let request = self.items[at].request;
+        if self.is_broken(request) {
+            return;
+        }
+        let is_within_quota = self.accounts.allows_resume(request);
+        let cpus = request.need.amount().cpus();
+        if is_within_quota && cpus.fits(&(self.allocator.free[node] + self.reclaimable[node])) {
+            self.preempt(node, cpus);
+            self.allocator.allocate(request, node, cpus);
+            self.accounts.charge_cpus(request, 1);
+            self.decide(at, SchedAction::Thaw);
+            return;
+        }
+        // The reservation blocks only new tasks. Other frozen tasks may still resume, because a waiting task
+        // may need them to finish and free their memory.
+        self.accounts.reserve_cpus(request);
+        if is_within_quota {
+            self.reserved_until[node].get_or_insert(0);
+        }
+    }
+
+    fn visit_queued(&mut self, at: usize) {
+        let request = self.items[at].request;
+        if self.is_broken(request) {
+            return;
+        }
+        // Schedule all of a gang's tasks when the pass reaches its first task.
+        let tasks =
+            self.gangs.get_mut(&request.job).map_or_else(|| vec![at], |gang| core::mem::take(&mut gang.0));
+        let alone = tasks.len() == 1 && request.constraints == PlacementConstraints::default();
+        let uid = (!self.policy.reservations.is_empty()).then_some(request.uid);
+        let shape = (request.need.amount(), request.limit_ms, uid, (!alone).then_some(request.job));
+        if tasks.is_empty()
+            || self.started_early.contains(&at)
+            || self.unfit_shapes.contains(&shape)
+            || !self.accounts.admit_or_reserve(request, tasks.len())
+        {
+            return;
+        }
+        let before = self.decisions.len();
+        if !tasks.iter().all(|&at| self.start(at, tasks.len() == 1)) {
+            self.undo(before);
+            self.unfit_shapes.insert(shape);
+            self.reserve_nodes(at, tasks.len());
+        }
+    }
+
+    /// Starts a task. A task outside a gang may instead be left waiting for data locality. Returns false only
+    /// if the task fits nowhere.
+    fn start(&mut self, at: usize, is_alone: bool) -> bool {
+        let request = self.items[at].request;
+        let mut free = self.free_node(request);
+        while is_alone && free.is_some_and(|free| self.swap_for_locality(at, free)) {
+            free = self.free_node(request).filter(|_| self.accounts.admit_or_reserve(request, 1));
+            if free.is_none() {
+                return true;
+            }
+        }
+        if is_alone && free.is_some_and(|free| self.waits_for_data(at, free)) {
+            return true;
+        }
+        let Some(node) = free.or_else(|| self.preemption_node(request)) else { return false };
+        self.preempt(node, self.allocator.needs(request, node));
+        self.start_on(at, node);
+        true
+    }
+
+    /// Allocates resources for item `at` on `node`, where it must fit, and records the decision to start it.
+    pub(super) fn start_on(&mut self, at: usize, node: usize) {
+        let request = self.items[at].request;
+        self.allocator.allocate(request, node, request.need.amount());
+        self.allocator.count_tasks(request, node, 1);
+        self.accounts.start(request, 1);
+        self.decide(at, SchedAction::Start { node });
+    }
+
+    /// Returns true if `node` is not reserved, or the task would finish before the reservation is needed.
+    pub(super) fn reservation_allows(&self, request: &SchedRequest, node: usize) -> bool {
+        let ends_ms = request.limit_ms.map(|limit| self.now_ms.saturating_add(limit));
+        self.reserved_until[node].is_none_or(|until| ends_ms.is_some_and(|ends| ends <= until))
+    }
+
+    /// Returns the best node on which the task fits without preemption. Data locality is looked up only if
+    /// such a node exists.
+    pub(super) fn free_node(&mut self, request: &SchedRequest) -> Option<usize> {
+        let any = self.allocator.best_node(request, &[], |node| self.reservation_allows(request, node))?;
+        let cached = self.locality.locations(request).cached;
+        if cached.is_empty() {
+            return Some(any);
+        }
+        self.allocator.best_node(request, &cached, |node| self.reservation_allows(request, node))
+    }
+
+    /// Among the nodes on which preemption would make the task fit, returns the node whose first victim is
+    /// latest in the order.
+    fn preemption_node(&self, request: &SchedRequest) -> Option<usize> {
+        let would_fit = |&node: &usize| {
+            let free = self.allocator.free[node] + self.reclaimable[node];
+            !self.preemptible[node].is_empty()
+                && (self.frozen[node] < FROZEN_MAX || !self.freezes(node))
+                && self.reservation_allows(request, node)
+                && self.allocator.admits(request, node, free)
+        };
+        (0..self.preemptible.len())
+            .filter(would_fit)
+            .max_by_key(|&node| self.preemptible[node].back().map(|&at| self.positions[at]))
+    }
+
+    /// Returns true if the first task to be preempted on `node` would be frozen rather than requeued.
+    fn freezes(&self, node: usize) -> bool {
+        self.preemptible[node].back().is_some_and(|&at| self.items[at].request.preempt == Preempt::Freeze)
+    }
+
+    /// Preempts tasks on `node` until `need` fits. The caller has checked that enough can be released.
+    fn preempt(&mut self, node: usize, need: ResourceVector) {
+        while !need.fits(&self.allocator.free[node]) {
+            let Some(at) = self.preemptible[node].pop_back() else { return };
+            let request = self.items[at].request;
+            self.reclaimable[node] -= freed(request);
+            self.allocator.allocate(request, node, ResourceVector::default() - freed(request));
+            if request.preempt == Preempt::Freeze {
+                self.decide(at, SchedAction::Freeze);
+            } else {
+                self.allocator.count_tasks(request, node, -1);
+                self.decide(at, SchedAction::Requeue);
+            }
+            // The preemption may have released more than was needed, so shapes that did not fit may fit now.
+            self.unfit_shapes.clear();
+        }
+    }
+
+    /// Rolls back the decisions from index `before` on, for a gang that fits only partly.
+    fn undo(&mut self, before: usize) {
+        for Decision { item: at, action: act } in self.decisions.split_off(before).into_iter().rev() {
+            let request = self.items[at].request;
+            let victim_node = match (act, self.items[at].state) {
+                (SchedAction::Start { node }, _) => {
+                    self.allocator.allocate(request, node, ResourceVector::default() - request.need.amount());
+                    self.allocator.count_tasks(request, node, -1);
+                    self.accounts.start(request, -1);
+                    continue;
+                }
+                (SchedAction::Freeze | SchedAction::Requeue, SchedState::Running { node, .. }) => node,
+                (SchedAction::Freeze | SchedAction::Requeue | SchedAction::Thaw, _) => continue,
+            };
+            self.frozen[victim_node] -= usize::from(act == SchedAction::Freeze);
+            self.allocator.allocate(request, victim_node, freed(request));
+            self.reclaimable[victim_node] += freed(request);
+            self.preemptible[victim_node].push_back(at);
+            if act == SchedAction::Requeue {
+                self.allocator.count_tasks(request, victim_node, 1);
+            }
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Tracks the free resources of each node during a round, and chooses the best node for a task.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use kos_types::JobId;
+
+use super::policy::SchedulingPolicy;
+use super::reserve::PlacedReservation;
+use super::resources::ResourceVector;
+use super::view::{CachedInput, NodeView, SchedRequest, SchedState, SchedTask};
+
+/// The strategy for choosing among the nodes on which a task fits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlacementStrategy {
+    /// Choose the least utilized node, to minimize interference between tasks.
+    Spread,
+    /// Choose the most utilized node, to keep whole nodes free for large tasks.
+    Pack,
+    /// Choose the node with the fewest free resources in absolute terms. This differs from `Pack` only if
+    /// nodes differ in size.
+    BestFit,
+}
+
+/// The fixed-point scale of the resource fractions that are summed into a node's score.
+const SCALE: i64 = 1 << 20;
+
+/// The free resources and affinity counts of all nodes, updated as a round places tasks.
+#[derive(Debug)]
+pub(super) struct NodeAllocator<'a> {
+    placement: PlacementStrategy,
+    now_ms: u64,
+    nodes: &'a [NodeView],
+    pub(super) free: Vec<ResourceVector>,
+    /// The nodes that have free cores, as `(score, node)` with the best first.
+    ranked: BTreeSet<(i128, usize)>,
+    largest: ResourceVector,
+    reservations: Vec<PlacedReservation<'a>>,
+    /// The number of tasks for each job name and node. Maintained only if some job has affinity or
+    /// anti-affinity rules.
+    tasks_by_name: BTreeMap<(&'a str, usize), i32>,
+    /// For each job name and node, the number of tasks on the node that refuse to share it with that job.
+    anti_affinity: BTreeMap<(&'a str, usize), i32>,
+    has_affinity_rules: bool,
+    /// The number of tasks for each job and node, for jobs that set `spread` or `scatter`.
+    spread: BTreeMap<(JobId, usize), i32>,
+}
+
+impl<'a> NodeAllocator<'a> {
+    pub(super) fn new(
+        policy: &'a SchedulingPolicy,
+        now_ms: u64,
+        items: &[SchedTask<'a>],
+        nodes: &'a [NodeView],
+    ) -> Self {
+        let capacity = || nodes.iter().map(|node| node.capacity.amount());
+        let largest = |at: usize| capacity().map(|amount| amount.0[at]).max().unwrap_or(0);
+        let constraints = |item: &SchedTask<'_>| {
+            !item.request.constraints.together.is_empty() || !item.request.constraints.apart.is_empty()
+        };
+        let mut allocator = Self {
+            placement: policy.placement,
+            now_ms,
+            nodes,
+            free: capacity().collect(),
+            ranked: BTreeSet::new(),
+            largest: ResourceVector([largest(0), largest(1), largest(2)]),
+            reservations: policy.reservations.iter().map(|of| PlacedReservation::new(of, nodes)).collect(),
+            tasks_by_name: BTreeMap::new(),
+            anti_affinity: BTreeMap::new(),
+            has_affinity_rules: items.iter().any(constraints),
+            spread: BTreeMap::new(),
+        };
+        allocator.ranked = (0..nodes.len()).map(|node| (allocator.score(node), node)).collect();
+        for item in items {
+            let need = item.request.need.amount();
+            match item.state {
+                SchedState::Queued => {}
+                SchedState::Running { node, .. } => {
+                    allocator.allocate(item.request, node, need);
+                    allocator.count_tasks(item.request, node, 1);
+                }
+                SchedState::Frozen { node } => {
+                    allocator.allocate(item.request, node, need - need.cpus());
+                    allocator.count_tasks(item.request, node, 1);
+                }
+            }
+        }
+        allocator
+    }
+
+    fn score(&self, node: usize) -> i128 {
+        let total = match self.placement {
+            PlacementStrategy::BestFit => self.largest,
+            PlacementStrategy::Spread | PlacementStrategy::Pack => self.nodes[node].capacity.amount(),
+        };
+        let free = self.free[node].fractions_of(total, SCALE).iter().sum::<i128>();
+        if self.placement == PlacementStrategy::Spread { -free } else { free }
+    }
+
+    /// Allocates `amount` on `node`. A negative amount releases resources.
+    pub(super) fn allocate(&mut self, request: &SchedRequest, node: usize, amount: ResourceVector) {
+        self.ranked.remove(&(self.score(node), node));
+        self.free[node] -= amount;
+        if self.free[node].0[0] > 0 {
+            self.ranked.insert((self.score(node), node));
+        }
+        for reservation in &mut self.reservations {
+            reservation.charge(request, node, amount.0[0]);
+        }
+    }
+
+    /// Updates the affinity counts when `tasks` tasks arrive on `node`, or leave it if negative.
+    pub(super) fn count_tasks(&mut self, request: &'a SchedRequest, node: usize, tasks: i32) {
+        if request.constraints.spread || request.constraints.scatter {
+            *self.spread.entry((request.job, node)).or_default() += tasks;
+        }
+        if self.has_affinity_rules {
+            *self.tasks_by_name.entry((&request.name, node)).or_default() += tasks;
+            for name in &request.constraints.apart {
+                *self.anti_affinity.entry((name, node)).or_default() += tasks;
+            }
+        }
+    }
+
+    /// Returns the best eligible node on which the task fits. `data` gives the task's cached input on each
+    /// node.
+    pub(super) fn best_node(
+        &self,
+        request: &SchedRequest,
+        data: &[CachedInput],
+        is_eligible: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
+        let need = request.need.amount();
+        let suits = |node: &usize| {
+            let free = self.free[*node];
+            need.fits(&free) && is_eligible(*node) && self.admits(request, *node, free)
+        };
+        if request.constraints.scatter {
+            let own = |node| self.spread.get(&(request.job, node)).copied().unwrap_or(0);
+            return (0..self.nodes.len()).filter(suits).min_by_key(|&node| {
+                (own(node), Reverse(self.affinity(request, data, node)), self.score(node))
+            });
+        }
+        if need.0[0] == 0 {
+            // A task that needs no cores can also use the nodes that `ranked` omits for having none free.
+            return (0..self.nodes.len())
+                .filter(suits)
+                .min_by_key(|&node| (Reverse(self.affinity(request, data, node)), self.score(node)));
+        }
+        let mut nodes = self.ranked.iter().map(|(_, node)| *node).filter(suits);
+        if data.is_empty() && request.constraints.together.is_empty() {
+            return nodes.next();
+        }
+        nodes.min_by_key(|&node| Reverse(self.affinity(request, data, node)))
+    }
+
+    /// Returns how strongly a task prefers `node`: first by cached input, then by the number of tasks that it
+    /// wants to run with.
+    fn affinity(&self, request: &SchedRequest, data: &[CachedInput], node: usize) -> (u64, i32) {
+        let colocated =
+            request.constraints.together.iter().filter_map(|name| self.tasks_by_name.get(&(name, node)));
+        (data.get(node).map_or(0, |cached| cached.score()), colocated.sum())
+    }
+
+    /// Returns the resources that must be free on `node` for the task to start: its own, plus the cores
+    /// reserved for other users.
+    pub(super) fn needs(&self, request: &SchedRequest, node: usize) -> ResourceVector {
+        let reserved = self
+            .reservations
+            .iter()
+            .map(|reservation| reservation.withheld_from(request, node, self.now_ms))
+            .sum();
+        request.need.amount() + ResourceVector([reserved, 0, 0])
+    }
+
+    /// Returns true if the task fits into `free`, and `node` satisfies its placement constraints.
+    pub(super) fn admits(&self, request: &SchedRequest, node: usize, free: ResourceVector) -> bool {
+        let (constraints, labels) = (&request.constraints, &self.nodes[node].labels);
+        let none =
+            |counts: &BTreeMap<_, i32>, name| counts.get(&(name, node)).is_none_or(|count| *count == 0);
+        self.needs(request, node).fits(&free)
+            && constraints.labels.iter().all(|label| labels.contains(label))
+            && !constraints.avoid.iter().any(|label| labels.contains(label))
+            && constraints.apart.iter().all(|name| none(&self.tasks_by_name, name))
+            && none(&self.anti_affinity, &request.name)
+            && !(constraints.spread && self.spread.get(&(request.job, node)).is_some_and(|&count| count > 0))
+    }
+}

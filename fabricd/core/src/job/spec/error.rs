@@ -1,0 +1,25 @@
+//! The error type of the job file parsers.
+
+use alloc::format;
+use alloc::string::String;
+
+/// An error in a job file, with its line number.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SpecError {
+    pub(super) line: usize,
+    pub(super) why: String,
+}
+
+pub(super) fn spec_error(line: usize, why: impl core::fmt::Display) -> SpecError {
+    SpecError { line, why: format!("{why}") }
+}
+
+/// Combines errors into one, with a line of text for each. Returns `Ok` if there are none.
+pub(super) fn combine(all: impl IntoIterator<Item = SpecError>) -> Result<(), SpecError> {
+    let mut all = all.into_iter();
+    let Some(first) = all.next() else { return Ok(()) };
+    Err(all.fold(first, |first, SpecError { line, why }| SpecError {
+        why: format!("{}\nline {line}: {why}", first.why),
+        ..first
+    }))
+}

@@ -1,0 +1,73 @@
+//! Bounds the leader's memory by recalling leases when one session, or all sessions together, hold too many.
+
+use alloc::vec::Vec;
+use core::ops::Bound::{Excluded, Unbounded};
+
+use kos_types::SessionId;
+
+use super::table::LeaseTable;
+
+/// The maximum number of leases evicted in one step. It is far below the capacity of a session's send queue.
+const EVICTION_BATCH_MAX: usize = 1024;
+
+impl LeaseTable {
+    /// Returns true if the session may take `more` additional leases. Otherwise starts recalling some of its
+    /// leases.
+    pub(super) fn ensure_capacity(&mut self, now: u64, session: SessionId, more: usize) -> bool {
+        let bound = self.limits.session_leases;
+        let held = self.sessions.get(&session).map_or(0, |state| state.leases);
+        if held + more <= bound {
+            return true;
+        }
+        let leaving = self.recalls.values().filter(|recall| recall.session == session).count();
+        if held + more > bound + leaving {
+            self.recall_some(now, session, more);
+        }
+        false
+    }
+
+    /// If too many inodes are leased, recalls some leases from the session that holds the most. No request
+    /// waits for these recalls.
+    pub(super) fn evict_if_over_limit(&mut self, now: u64) {
+        if self.leased() <= self.limits.leased_inodes + self.recalls.len() {
+            return;
+        }
+        let live = self.sessions.iter().filter(|&(&session, _)| self.is_live(session));
+        if let Some((&most, _)) = live.max_by_key(|(_, state)| state.leases) {
+            self.recall_some(now, most, 1);
+        }
+    }
+
+    /// Returns the number of leased inodes. An inode with several kinds of lease is counted once per kind.
+    #[must_use]
+    pub fn leased(&self) -> usize {
+        self.readers.len() + self.inodes.len()
+    }
+
+    /// Recalls an eighth of a session's leases, but at least `least`, so that the cost of the search is
+    /// spread over many grants. Shared leases that are stored as bits go first, in round-robin order, and
+    /// then the oldest ranges.
+    fn recall_some(&mut self, now: u64, session: SessionId, least: usize) {
+        let Some(state) = self.sessions.get_mut(&session) else { return };
+        let (bit, count) = (state.bit, least.max((state.leases / 8).min(EVICTION_BATCH_MAX)));
+        let behind = self.readers.held_by(bit, (Excluded(state.eviction_cursor), Unbounded));
+        let reads: Vec<_> =
+            behind.chain(self.readers.held_by(bit, ..=state.eviction_cursor)).take(count).collect();
+        state.eviction_cursor = reads.last().copied().unwrap_or(state.eviction_cursor);
+        let mut due = Vec::new();
+        if reads.len() < count {
+            for (&ino, inode) in &self.inodes {
+                let own = inode.ranges.iter().filter(|p| p.owner == session && p.recall.is_none());
+                due.extend(own.map(|p| (ino, *p)));
+            }
+            due.sort_by_key(|(_, p)| (p.mode, p.since));
+            due.truncate(count - reads.len());
+        }
+        for read in reads {
+            due.extend(self.expand(read, &[bit]).into_iter().map(|range| (read.0, range)));
+        }
+        for (ino, range) in due {
+            self.recall(now, ino, &range, range.span);
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Read leases, which let a mount cache the leader's responses about an inode.
+//!
+//! A request for a read lease is granted or refused immediately. The leader recalls an inode's read leases
+//! itself before it changes the inode, whichever mount asked for the change. Read leases end with their
+//! connection, so a new leader has none to recover.
+
+use alloc::collections::btree_map::Entry;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+
+use kos_types::{Ino, SessionId};
+
+use super::holders::HolderBitmaps;
+use super::table::{LeaseTable, OutstandingRecall};
+use super::{Lane, LeaseSpec, Mode, RequestId, Span, TREE, ToClient};
+
+#[derive(Debug, Default)]
+pub(super) struct ReadLeaseTable {
+    held: HolderBitmaps<Ino>,
+    /// The read leases for which a recall is outstanding.
+    recalled: BTreeSet<(SessionId, Ino)>,
+    /// The number of changes in progress for each inode.
+    changing: BTreeMap<Ino, usize>,
+    /// True once the leader accepts connections, so that the previous leader's sessions can reconnect.
+    pub(super) is_listening: bool,
+}
+
+impl LeaseTable {
+    /// Returns true if a change announced with [`LeaseEvent::BeginChange`](super::LeaseEvent::BeginChange) may be applied,
+    /// because no mount can still be caching these inodes. Changes during the leader's startup do not wait
+    /// for earlier sessions, which cannot reconnect until the startup is complete.
+    #[must_use]
+    pub fn may_change(&self, inodes: &[Ino]) -> bool {
+        let is_leased = |&ino: &Ino| self.read_leases.held.is_held(ino);
+        !(self.read_leases.is_listening && self.has_unreported_leases() || inodes.iter().any(is_leased))
+    }
+
+    /// Grants or refuses a read lease immediately.
+    pub(super) fn grant_read_lease(&mut self, session: SessionId, request: RequestId, ino: Ino) {
+        let is_free = !self.retired && ino != TREE && !self.read_leases.changing.contains_key(&ino);
+        let has_capacity = self.read_leases.held.is_held(ino)
+            || self.read_leases.held.len() < self.limits.read_leased_inodes;
+        let Some(state) = self.sessions.get_mut(&session) else { return };
+        if !is_free || !has_capacity || state.read_leases >= self.limits.session_read_leases {
+            return self.send(session, ToClient::Refused { request });
+        }
+        state.read_leases += usize::from(self.read_leases.held.insert(ino, state.bit));
+        self.read_leases.recalled.remove(&(session, ino));
+        let (id, grants) = (self.next_id(), Vec::from([LeaseSpec::attr(ino, Mode::Shared)]));
+        self.send(session, ToClient::Granted { request, id, grants });
+    }
+
+    /// Releases a session's read lease on `ino`, or all of its read leases if `ino` is [`TREE`].
+    pub(super) fn release_read_lease(&mut self, session: SessionId, ino: Ino) {
+        let Some(state) = self.sessions.get_mut(&session).filter(|state| state.read_leases > 0) else {
+            return;
+        };
+        if ino == TREE {
+            self.read_leases.held.remove_all(state.bit);
+            self.read_leases.recalled.retain(|&(holder, _)| holder != session);
+            state.read_leases = 0;
+        } else if self.read_leases.held.remove(ino, state.bit) {
+            self.read_leases.recalled.remove(&(session, ino));
+            state.read_leases -= 1;
+        }
+    }
+
+    pub(super) fn begin_change(&mut self, now: u64, inodes: &[Ino]) {
+        for &ino in inodes {
+            *self.read_leases.changing.entry(ino).or_default() += 1;
+            for bit in self.read_leases.held.of(ino) {
+                if let Some(session) = self.session_bits.session_of(bit)
+                    && self.read_leases.recalled.insert((session, ino))
+                {
+                    self.recall_read_lease(now, session, ino);
+                }
+            }
+        }
+    }
+
+    pub(super) fn end_change(&mut self, inodes: &[Ino]) {
+        for &ino in inodes {
+            if let Entry::Occupied(mut changes) = self.read_leases.changing.entry(ino) {
+                *changes.get_mut() -= 1;
+                if *changes.get() == 0 {
+                    changes.remove();
+                }
+            }
+        }
+    }
+
+    /// Recalls all read leases before the leader shuts down, because it makes its final changes after it has
+    /// stopped receiving messages.
+    pub(super) fn recall_read_leases(&mut self, now: u64) {
+        let holders = self.sessions.iter().filter(|(_, state)| state.read_leases > 0);
+        for session in holders.map(|(&session, _)| session).collect::<Vec<_>>() {
+            self.recall_read_lease(now, session, TREE);
+        }
+    }
+
+    /// Asks a session to release a read lease and acknowledge the recall. A fenced session is not asked; its
+    /// lease lasts until the session expires.
+    fn recall_read_lease(&mut self, now: u64, session: SessionId, ino: Ino) {
+        if !self.is_live(session) {
+            return;
+        }
+        let id = self.next_id();
+        let message = ToClient::Recall { id, ino, lane: Lane::Attr, span: Span::ALL };
+        let deadline = self.recall_deadline(now, session);
+        self.recalls.insert(id, OutstandingRecall { session, deadline, message: message.clone(), ino });
+        self.send(session, message);
+    }
+}

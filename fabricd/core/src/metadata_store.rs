@@ -1,0 +1,191 @@
+//! The interface to the ordered key-value store that holds the metadata, and the overlay that collects a
+//! command's changes.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::cell::RefCell;
+use core::ops::Bound;
+
+use kos_types::Result;
+
+/// A key and its value.
+pub type Pair = (Vec<u8>, Vec<u8>);
+
+/// A set of metadata changes: each key's new value, or `None` to delete it.
+pub type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+
+/// Read access to the ordered key-value store that holds the metadata.
+pub trait MetadataRead {
+    /// Returns the value of `key`, if it exists.
+    ///
+    /// # Errors
+    /// `Io` if the metadata cannot be read.
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
+
+    /// Returns up to `max` pairs with `from <= key < to`, in key order.
+    ///
+    /// # Errors
+    /// `Io` if the metadata cannot be read.
+    fn scan(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<Pair>>;
+
+    /// Returns the pair with the highest key in `from..=last`.
+    ///
+    /// # Errors
+    /// `Io` if the metadata cannot be read.
+    fn last(&self, from: &[u8], last: &[u8]) -> Result<Option<Pair>>;
+}
+
+/// An in-memory metadata store, for tests and simulations.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct InMemoryMetadata(BTreeMap<Vec<u8>, Vec<u8>>);
+
+impl InMemoryMetadata {
+    /// Applies a set of changes to the store.
+    pub fn write(&mut self, changes: Changes) {
+        for (key, value) in changes {
+            match value {
+                Some(value) => self.0.insert(key, value),
+                None => self.0.remove(&key),
+            };
+        }
+    }
+
+    /// Iterates over all pairs in key order.
+    pub fn iter(&self) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
+        self.0.iter()
+    }
+}
+
+impl MetadataRead for InMemoryMetadata {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        Ok(self.0.get(key).cloned())
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<Pair>> {
+        let range = (Bound::Included(from), Bound::Excluded(to));
+        Ok(self.0.range::<[u8], _>(range).take(max).map(|(k, v)| (k.clone(), v.clone())).collect())
+    }
+
+    fn last(&self, from: &[u8], last: &[u8]) -> Result<Option<Pair>> {
+        let range = (Bound::Included(from), Bound::Included(last));
+        Ok(self.0.range::<[u8], _>(range).next_back().map(|(k, v)| (k.clone(), v.clone())))
+    }
+}
+
+/// A metadata store with unwritten changes layered on top. It holds the changes of one command, which are
+/// dropped if the command fails, or of a group of commands that are written together.
+#[derive(Debug)]
+pub struct Overlay<'a, T> {
+    base: &'a T,
+    changes: Changes,
+    /// A cache of reads from `base`, because a command reads some keys several times.
+    read_cache: RefCell<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
+}
+
+impl<'a, T: MetadataRead> Overlay<'a, T> {
+    /// Creates an overlay with no changes on top of `base`.
+    pub fn new(base: &'a T) -> Self {
+        Self { base, changes: Changes::new(), read_cache: RefCell::default() }
+    }
+
+    /// Returns the underlying store, without the overlay's changes.
+    pub const fn base(&self) -> &T {
+        self.base
+    }
+
+    /// Returns the value of `key` in the underlying store, ignoring the overlay's changes.
+    ///
+    /// # Errors
+    /// `Io` if the metadata cannot be read.
+    pub fn before(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        if let Some(value) = self.read_cache.borrow().get(key) {
+            return Ok(value.clone());
+        }
+        let value = self.base.get(key)?;
+        self.read_cache.borrow_mut().insert(key.to_vec(), value.clone());
+        Ok(value)
+    }
+
+    /// Iterates over the changes collected so far.
+    pub fn changed(&self) -> impl Iterator<Item = (&Vec<u8>, &Option<Vec<u8>>)> {
+        self.changes.iter()
+    }
+
+    /// Merges in the changes of a command that ran on top of this overlay.
+    pub fn merge(&mut self, changes: Changes) {
+        self.changes.extend(changes);
+    }
+
+    /// Consumes the overlay and returns its changes.
+    pub fn into_changes(self) -> Changes {
+        self.changes
+    }
+
+    /// Sets the value of `key`.
+    pub fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        self.changes.insert(key, Some(value));
+    }
+
+    /// Deletes `key`, which need not exist.
+    pub fn delete(&mut self, key: Vec<u8>) {
+        self.changes.insert(key, None);
+    }
+}
+
+impl<T: MetadataRead> MetadataRead for Overlay<'_, T> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        match self.changes.get(key) {
+            Some(changed) => Ok(changed.clone()),
+            None => self.before(key),
+        }
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<Pair>> {
+        let range = (Bound::Included(from), Bound::Excluded(to));
+        let changed: Vec<_> = self.changes.range::<[u8], _>(range).collect();
+        // Each deletion can hide one base pair, so ask for that many more.
+        let base = self.base.scan(from, to, max.saturating_add(changed.len()))?;
+        let mut merged: BTreeMap<Vec<u8>, Vec<u8>> = base.into_iter().collect();
+        for (key, value) in changed {
+            match value {
+                Some(value) => merged.insert(key.clone(), value.clone()),
+                None => merged.remove(key),
+            };
+        }
+        Ok(merged.into_iter().take(max).collect())
+    }
+
+    fn last(&self, from: &[u8], last: &[u8]) -> Result<Option<Pair>> {
+        let range = (Bound::Included(from), Bound::Included(last));
+        let added = self
+            .changes
+            .range::<[u8], _>(range)
+            .rev()
+            .find_map(|(k, v)| v.as_ref().map(|v| (k.clone(), v.clone())));
+        let mut upto = last.to_vec();
+        let below = loop {
+            match self.base.last(from, &upto)? {
+                // The overlay deletes or overwrites this key, so continue with the next lower one.
+                Some((key, _)) if self.changes.contains_key(&key) => match predecessor(&key) {
+                    Some(next) if next.as_slice() >= from => upto = next,
+                    _ => break None,
+                },
+                found => break found,
+            }
+        };
+        Ok(added.max(below))
+    }
+}
+
+/// Returns the largest key of the same length that sorts before `key`, or `None` if `key` is all zeros.
+pub(crate) fn predecessor(key: &[u8]) -> Option<Vec<u8>> {
+    let mut out = key.to_vec();
+    for byte in out.iter_mut().rev() {
+        if *byte > 0 {
+            *byte -= 1;
+            return Some(out);
+        }
+        *byte = 0xff;
+    }
+    None
+}

@@ -1,0 +1,55 @@
+//! Assigns numbers to the shares of the memory tier. Stripes store these numbers, so a number is never
+//! reassigned, even if its share is removed from `sched/quotas`.
+
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use kos_types::{Error, Kind, Result, Share};
+
+use super::config::{Quotas, quotas};
+use crate::{MetadataRead, Overlay, keys};
+
+/// The shares in the default `sched/quotas`, numbered from 1. New names may only be appended.
+const DEFAULT_SHARES: &str = "system ai blockchain network cache";
+
+fn names<T: MetadataRead>(tables: &T) -> Result<String> {
+    let names = tables.get(keys::SHARES)?;
+    Ok(names.map_or_else(|| DEFAULT_SHARES.into(), |names| String::from_utf8_lossy(&names).into_owned()))
+}
+
+fn position(names: &str, name: &str) -> Option<Share> {
+    let at = names.split(' ').position(|known| known == name)?;
+    u8::try_from(at + 1).ok().map(Share)
+}
+
+/// Returns the number of the share called `name`, or the default (no share) if the name is unknown.
+pub(crate) fn share_number<T: MetadataRead>(tables: &T, name: &str) -> Result<Share> {
+    Ok(position(&names(tables)?, name).unwrap_or_default())
+}
+
+/// Assigns a number to each share in `quotas` that does not have one yet.
+pub(crate) fn assign_numbers<T: MetadataRead>(tables: &mut Overlay<'_, T>, quotas: &Quotas) -> Result<()> {
+    let mut names = names(tables)?;
+    for (name, _) in quotas.shares(0) {
+        if position(&names, name).is_none() {
+            names.push(' ');
+            names.push_str(name);
+        }
+        if position(&names, name).is_none() {
+            let what = "shares: the limit of 255 names is reached; reuse an earlier name";
+            return Err(Error::new(Kind::Invalid, what));
+        }
+    }
+    tables.put(keys::SHARES.to_vec(), names.into_bytes());
+    Ok(())
+}
+
+/// Returns the number, name and size in bytes of each current share, for a memory tier of `tier_bytes`.
+///
+/// # Errors
+/// `Io`, or `Invalid` if only another kosfs version can parse `sched/quotas`.
+pub fn shares<T: MetadataRead>(tables: &T, tier_bytes: u64) -> Result<Vec<(Share, String, u64)>> {
+    let quotas = quotas(tables)?;
+    let numbered = |(name, bytes): (&str, u64)| Ok((share_number(tables, name)?, name.to_string(), bytes));
+    quotas.shares(tier_bytes).map(numbered).collect()
+}

@@ -1,0 +1,92 @@
+//! Parses and formats the TOML values of the scheduler's configuration files: numbers, durations and
+//! timestamps.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use core::fmt::{self, Display};
+use core::ops::RangeInclusive;
+
+use kos_types::{Error, Kind, utc, utc_secs};
+use toml::de::DeValue;
+
+/// A parsed value, or an error message to which the caller adds the line number.
+pub(crate) type ParseResult<T> = Result<T, String>;
+
+/// Builds an error that names the line containing byte offset `at` of `text`.
+pub(crate) fn error_at(text: &str, at: usize, why: &str) -> Error {
+    let line = 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count();
+    Error::new(Kind::Invalid, format!("line {line}: {why}"))
+}
+
+const DAY_MS: u64 = 86_400_000;
+const UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", DAY_MS)];
+
+pub(crate) fn string<'v>(key: &str, value: &'v DeValue<'_>) -> ParseResult<&'v str> {
+    value.as_str().ok_or_else(|| format!("{key}: expected a string, not {}", value.type_str()))
+}
+
+pub(crate) fn boolean(key: &str, value: &DeValue<'_>) -> ParseResult<bool> {
+    value.as_bool().ok_or_else(|| format!("{key}: expected true or false"))
+}
+
+pub(crate) fn number(key: &str, value: &DeValue<'_>, range: RangeInclusive<u32>) -> ParseResult<u32> {
+    let number =
+        value.as_integer().and_then(|number| u32::from_str_radix(number.as_str(), number.radix()).ok());
+    let within = number.filter(|number| range.contains(number));
+    within.ok_or_else(|| format!("{key}: expected a number from {} to {}", range.start(), range.end()))
+}
+
+/// Parses a duration of at least `least` milliseconds: `"100ms"`, `"5s"`, `"10m"`, `"2h"`, `"1d"`, or a
+/// number of seconds.
+pub(crate) fn millis(key: &str, value: &DeValue<'_>, least: u64) -> ParseResult<u64> {
+    let wrong = || {
+        format!(
+            "{key}: expected a duration such as \"100ms\", \"5s\", \"10m\", \
+             \"2h\" or \"1d\", at least {least} ms"
+        )
+    };
+    let (digits, factor) = match value {
+        DeValue::Integer(number) if number.radix() == 10 => (number.as_str(), 1000),
+        _ => {
+            let text = value.as_str().ok_or_else(wrong)?;
+            let unit = UNITS.iter().find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, *factor)));
+            unit.ok_or_else(wrong)?
+        }
+    };
+    let digits = Some(digits).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
+    let time = digits.and_then(|digits| digits.parse::<u32>().ok()).map(|count| u64::from(count) * factor);
+    time.filter(|time| *time >= least).ok_or_else(wrong)
+}
+
+/// Displays a duration in the format that [`millis`] parses.
+pub(crate) struct Millis(pub(crate) u64);
+
+impl Display for Millis {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let unit = UNITS.iter().rev().find(|(_, factor)| self.0 > 0 && self.0.is_multiple_of(*factor));
+        let (unit, factor) = unit.unwrap_or(&UNITS[1]);
+        write!(f, "\"{}{unit}\"", self.0 / factor)
+    }
+}
+
+/// Parses a UTC timestamp such as `2026-12-24T08:00:00Z` into Unix milliseconds.
+pub(crate) fn timestamp(key: &str, value: &DeValue<'_>) -> ParseResult<u64> {
+    let utc = value.as_datetime().filter(|moment| moment.to_string().ends_with('Z'));
+    let moment = utc.and_then(|moment| {
+        let (date, time) = (moment.date?, moment.time?);
+        let (year, month, day) = (date.year.into(), date.month.into(), date.day.into());
+        let second = time.second.unwrap_or(0).into();
+        let secs = utc_secs([year, month, day, time.hour.into(), time.minute.into(), second]);
+        u64::try_from(secs * 1000).ok()
+    });
+    moment.ok_or_else(|| format!("{key}: expected a time in UTC, such as 2026-12-24T08:00:00Z"))
+}
+
+/// Displays Unix milliseconds in the format that [`timestamp`] parses.
+pub(crate) struct UtcTimestamp(pub(crate) u64);
+
+impl Display for UtcTimestamp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}Z", utc((self.0 / 1000) as i64))
+    }
+}

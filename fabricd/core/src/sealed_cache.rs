@@ -1,0 +1,348 @@
+//! The leader's plan for the sealed cache: which nodes hold a complete copy of each sealed file in RAM, and
+//! where each fetches it from.
+//!
+//! A node gets a cache entry if the file is opened repeatedly on its machine, or if caching is requested
+//! explicitly. A full node evicts its least valuable entries. Nodes that fetch the same file at the same time
+//! form a `chain` in which each feeds the next, so the file's shards are read only once.
+
+mod chain;
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use kos_types::{Ino, NodeId, Seal};
+
+/// The maximum number of tracked files. At the limit, the least opened file is forgotten.
+pub const FILES_MAX: usize = 8192;
+/// The maximum number of cache entries on one node.
+pub const ENTRIES_MAX: usize = 1024;
+/// The number of opens, across all machines, from which a file is cached. A file that is read once may never
+/// be read again.
+const OPENS_MIN: u32 = 2;
+
+/// A sealed file that can be cached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CacheableFile {
+    /// Identifies the file and the seal under which its contents are immutable.
+    pub seal: Seal,
+    /// The file's length in bytes.
+    pub size: u64,
+    /// The memory that one cached copy occupies.
+    pub bytes: u64,
+}
+
+/// An instruction for a node to cache a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CacheAssignment {
+    pub file: CacheableFile,
+    /// The node whose cache to fetch from, or `None` to read the file's shards.
+    pub from: Option<NodeId>,
+}
+
+/// The reason why a node caches a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CacheReason {
+    /// The file was opened repeatedly.
+    Opened,
+    /// Caching was requested explicitly. Files that were merely opened never evict such an entry.
+    Requested,
+}
+
+/// The eviction priority of a cache entry: its reason, and then the file's opens per cached copy, in
+/// thousandths.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CachePriority(CacheReason, u64);
+
+impl CachePriority {
+    /// Returns true if an entry with this priority should be evicted for `new`. The required margin prevents
+    /// thrashing when files are read in a cycle and so have nearly equal open counts.
+    const fn yields_to(self, new: Self) -> bool {
+        match (self.0, new.0) {
+            (CacheReason::Opened, CacheReason::Requested) => true,
+            (CacheReason::Requested, CacheReason::Opened) => false,
+            _ => new.1 > self.1 + self.1 / 8 + 1000,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct TrackedFile {
+    file: CacheableFile,
+    /// The number of times the file was opened, halved every hour.
+    opens: u32,
+    entries: BTreeMap<NodeId, PlannedEntry>,
+    /// True if the leader, which manages its own cache separately, also has a copy.
+    is_on_leader: bool,
+}
+
+#[derive(Debug)]
+struct PlannedEntry {
+    reason: CacheReason,
+    from: Option<NodeId>,
+    /// The bytes fetched at the time of the last [`CacheCoordinator::demote_slow_nodes`]. `gained` is the increase since the call
+    /// before.
+    fetched: u64,
+    gained: u64,
+    slow_checks: u8,
+}
+
+impl PlannedEntry {
+    const fn new(reason: CacheReason) -> Self {
+        Self { reason, from: None, fetched: 0, gained: 0, slow_checks: 0 }
+    }
+}
+
+/// A node's cache, as of its last report.
+#[derive(Debug, Default)]
+struct NodeCache {
+    capacity: u64,
+    cached: BTreeMap<Seal, u64>,
+    /// The number of entries assigned to the node. `bytes` is their total size.
+    entries: usize,
+    bytes: u64,
+}
+
+/// The leader's view of all nodes' sealed caches. It exists only in memory; after a failover, the nodes
+/// report their entries to the new leader.
+#[derive(Debug, Default)]
+pub struct SealedCachePlanner {
+    files: BTreeMap<Ino, TrackedFile>,
+    nodes: BTreeMap<NodeId, NodeCache>,
+}
+
+impl NodeCache {
+    /// Accounts for the removal of an entry of size `bytes`.
+    const fn remove_entry(&mut self, bytes: u64) {
+        (self.entries, self.bytes) = (self.entries - 1, self.bytes - bytes);
+    }
+}
+
+impl TrackedFile {
+    /// Returns the priority of an entry if `others` other nodes also cache the file. Duplicates count for
+    /// less, so that the nodes together cache more distinct files.
+    fn priority(&self, reason: CacheReason, others: usize) -> CachePriority {
+        CachePriority(
+            reason,
+            u64::from(self.opens) * 1000 / (1 + others + usize::from(self.is_on_leader)) as u64,
+        )
+    }
+
+    /// Returns the priority of the entry assigned to `node`, if there is one.
+    fn priority_at(&self, node: NodeId) -> Option<CachePriority> {
+        self.entries.get(&node).map(|entry| self.priority(entry.reason, self.entries.len() - 1))
+    }
+}
+
+impl SealedCachePlanner {
+    /// Returns the length of the file's prefix that `node` has cached.
+    fn cached_bytes(&self, node: NodeId, seal: Seal) -> u64 {
+        self.nodes.get(&node).and_then(|node| node.cached.get(&seal)).copied().unwrap_or(0)
+    }
+
+    /// Returns the state of `file`, creating it if the file is new or was sealed again.
+    fn track(&mut self, file: CacheableFile) -> &mut TrackedFile {
+        if self.files.len() >= FILES_MAX && !self.files.contains_key(&file.seal.ino) {
+            let least =
+                self.files.iter().min_by_key(|(_, tracked)| (!tracked.entries.is_empty(), tracked.opens));
+            if let Some(ino) = least.map(|(&ino, _)| ino) {
+                self.drop_file(ino);
+            }
+        }
+        if self.files.get(&file.seal.ino).is_some_and(|tracked| tracked.file != file) {
+            self.drop_file(file.seal.ino);
+        }
+        let new = || TrackedFile { file, opens: 0, entries: BTreeMap::new(), is_on_leader: false };
+        self.files.entry(file.seal.ino).or_insert_with(new)
+    }
+
+    /// Counts an open of `file`, which is now open on the machines of the nodes `at`. Returns true if this
+    /// assigned new cache entries.
+    pub fn opened(&mut self, file: CacheableFile, at: &[NodeId]) -> bool {
+        let tracked = self.track(file);
+        tracked.opens = tracked.opens.saturating_add(1);
+        tracked.opens >= OPENS_MIN
+            && at.iter().filter(|&&node| self.assign(file, node, CacheReason::Opened)).count() > 0
+    }
+
+    /// Assigns `file` to the cache of `node` if it fits, evicting less valuable entries if necessary. Returns
+    /// true if the assignment is new.
+    pub fn assign(&mut self, file: CacheableFile, node: NodeId, reason: CacheReason) -> bool {
+        self.assign_all(&[file], node, reason)
+    }
+
+    /// Like `assign`, for several files. Returns true if any assignment is new.
+    pub fn assign_all(&mut self, files: &[CacheableFile], node: NodeId, reason: CacheReason) -> bool {
+        // The list of eviction candidates is built only if a file does not fit.
+        let mut others = None;
+        files.iter().filter(|file| self.assign_evicting(&mut others, **file, node, reason)).count() > 0
+    }
+
+    fn assign_evicting(
+        &mut self,
+        others: &mut Option<Vec<(CachePriority, CacheableFile)>>,
+        file: CacheableFile,
+        node: NodeId,
+        reason: CacheReason,
+    ) -> bool {
+        if !self.nodes.contains_key(&node) {
+            return false;
+        }
+        let tracked = self.track(file);
+        if let Some(entry) = tracked.entries.get_mut(&node) {
+            entry.reason = entry.reason.max(reason);
+            return false;
+        }
+        let own = tracked.priority(reason, tracked.entries.len());
+        let Some(NodeCache { capacity, entries, bytes, .. }) = self.nodes.get(&node) else { return false };
+        let (mut short, is_full) = ((bytes + file.bytes).saturating_sub(*capacity), *entries >= ENTRIES_MAX);
+        if short > 0 || is_full {
+            let others = others.get_or_insert_with(|| self.entries_by_priority(node));
+            let mut left = others.len();
+            while short > 0 || (is_full && left == others.len()) {
+                // The candidates are sorted with the least valuable last.
+                let least = left.checked_sub(1).map(|last| others[last]);
+                let Some((_, least)) = least.filter(|(priority, _)| priority.yields_to(own)) else {
+                    return false;
+                };
+                short = short.saturating_sub(least.bytes);
+                left -= 1;
+            }
+            others.split_off(left).into_iter().for_each(|(_, file)| self.drop_entry(file.seal.ino, node));
+        }
+        self.add_entry(file, node, reason);
+        true
+    }
+
+    /// Records a new cache entry for `node`, and chooses its source.
+    fn add_entry(&mut self, file: CacheableFile, node: NodeId, reason: CacheReason) {
+        let Some(taker) = self.nodes.get_mut(&node) else { return };
+        (taker.entries, taker.bytes) = (taker.entries + 1, taker.bytes + file.bytes);
+        self.track(file).entries.insert(node, PlannedEntry::new(reason));
+        self.choose_source(file.seal.ino, node);
+    }
+
+    fn drop_entry(&mut self, ino: Ino, node: NodeId) {
+        let tracked = self.files.get(&ino).filter(|tracked| tracked.entries.contains_key(&node));
+        let Some(bytes) = tracked.map(|tracked| tracked.file.bytes) else { return };
+        self.unlink(ino, node);
+        self.nodes.get_mut(&node).into_iter().for_each(|node| node.remove_entry(bytes));
+    }
+
+    /// Forgets a file and removes its cache entries from all nodes.
+    fn drop_file(&mut self, ino: Ino) -> Option<TrackedFile> {
+        let removed = self.files.remove(&ino)?;
+        for node in removed.entries.keys() {
+            self.nodes.get_mut(node).into_iter().for_each(|node| node.remove_entry(removed.file.bytes));
+        }
+        Some(removed)
+    }
+
+    /// Returns the files assigned to `node`, most valuable first.
+    fn entries_by_priority(&self, node: NodeId) -> Vec<(CachePriority, CacheableFile)> {
+        let own = self.files.values().filter_map(|tracked| Some((tracked.priority_at(node)?, tracked.file)));
+        let mut own: Vec<_> = own.collect();
+        own.sort_unstable_by_key(|(priority, file)| (core::cmp::Reverse(*priority), file.seal));
+        own
+    }
+
+    /// Records a node's report of its cache capacity and contents, and evicts entries that no longer fit.
+    /// Returns the reported seals that the leader does not know, for example after a failover.
+    pub fn on_report(&mut self, node: NodeId, capacity: u64, cached: &[(Seal, u64)]) -> Vec<Seal> {
+        let cached: BTreeMap<Seal, u64> = cached.iter().copied().collect();
+        // A returning node still has its old entries, so treat them all as unknown and let the caller adopt
+        // them.
+        let is_back = !self.nodes.contains_key(&node);
+        let is_known = |seal: &&Seal| !is_back && self.files.contains_key(&seal.ino);
+        let unknown = cached.keys().filter(|seal| !is_known(seal)).copied().collect();
+        let tracked = self.nodes.entry(node).or_default();
+        (tracked.capacity, tracked.cached) = (capacity, cached);
+        let mut over = tracked.bytes.saturating_sub(capacity);
+        let mut own = if over > 0 { self.entries_by_priority(node) } else { Vec::new() };
+        while over > 0
+            && let Some((_, least)) = own.pop()
+        {
+            over = over.saturating_sub(least.bytes);
+            self.drop_entry(least.seal.ino, node);
+        }
+        unknown
+    }
+
+    /// Registers a cache entry that `node` already has. The caller has checked that the seal is still
+    /// current.
+    pub fn adopt(&mut self, file: CacheableFile, node: NodeId) {
+        let tracked = self.track(file);
+        tracked.opens = tracked.opens.max(1);
+        if !tracked.entries.contains_key(&node) {
+            self.add_entry(file, node, CacheReason::Opened);
+        }
+    }
+
+    /// Forgets an unreachable node and its cache entries.
+    pub fn remove_node(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+        let files: Vec<Ino> = self.files.keys().copied().collect();
+        files.into_iter().for_each(|ino| self.drop_entry(ino, node));
+    }
+
+    /// Removes all cache entries of a file that was unsealed or deleted. Returns true if there were any.
+    pub fn forget(&mut self, ino: Ino) -> bool {
+        self.drop_file(ino).is_some_and(|tracked| !tracked.entries.is_empty())
+    }
+
+    /// Records which files are in the leader's own cache.
+    pub fn set_leader_entries(&mut self, cached: impl Fn(Ino) -> bool) {
+        self.files.iter_mut().for_each(|(&ino, tracked)| tracked.is_on_leader = cached(ino));
+    }
+
+    /// Halves all open counts, and forgets files that are neither used nor cached. Call this once an hour.
+    pub fn decay_opens(&mut self) {
+        self.files.values_mut().for_each(|tracked| tracked.opens /= 2);
+        self.files.retain(|_, tracked| tracked.opens > 0 || !tracked.entries.is_empty());
+    }
+
+    /// Returns the files that are assigned to at least one node.
+    #[must_use]
+    pub fn files(&self) -> Vec<Ino> {
+        let copied = self.files.iter().filter(|(_, tracked)| !tracked.entries.is_empty());
+        copied.map(|(&ino, _)| ino).collect()
+    }
+
+    /// Returns the files that `node` should cache, in the order in which to fetch them.
+    #[must_use]
+    pub fn assignments(&self, node: NodeId) -> Vec<CacheAssignment> {
+        let is_complete = |file: &CacheableFile| self.cached_bytes(node, file.seal) >= file.size;
+        let from = |file: &CacheableFile| {
+            self.files.get(&file.seal.ino)?.entries.get(&node)?.from.filter(|_| !is_complete(file))
+        };
+        self.entries_by_priority(node)
+            .into_iter()
+            .map(|(_, file)| CacheAssignment { file, from: from(&file) })
+            .collect()
+    }
+
+    /// Returns the bytes of the node's cache capacity that are not assigned yet.
+    #[must_use]
+    pub fn free_bytes(&self, node: NodeId) -> u64 {
+        self.nodes.get(&node).map_or(0, |node| node.capacity.saturating_sub(node.bytes))
+    }
+
+    /// Returns the nodes to which a file is assigned, each with the bytes that it has fetched so far.
+    pub fn entries(&self, ino: Ino) -> impl Iterator<Item = (NodeId, u64)> {
+        let tracked = self.files.get(&ino).into_iter();
+        tracked.flat_map(|tracked| {
+            tracked.entries.keys().map(|&node| (node, self.cached_bytes(node, tracked.file.seal)))
+        })
+    }
+
+    /// Returns the nodes that report data of a file, each with its cached bytes, whether or not the file is
+    /// still assigned to them.
+    #[must_use]
+    pub fn holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
+        let of = |node: &NodeCache| {
+            let range =
+                Seal { ino, since: kos_types::Seq(0) }..=Seal { ino, since: kos_types::Seq(u64::MAX) };
+            node.cached.range(range).next_back().map(|(_, &done)| done)
+        };
+        self.nodes.iter().filter_map(|(&id, node)| Some((id, of(node)?))).collect()
+    }
+}

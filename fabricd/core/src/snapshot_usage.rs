@@ -1,0 +1,82 @@
+//! Measures the space used by data that exists only in snapshots, and no longer in live files.
+
+use alloc::collections::BTreeMap;
+use alloc::vec;
+use alloc::vec::Vec;
+
+use kos_types::{Result, StripeId, Time};
+
+use crate::auto_snapshots::{self, STRIPES_MAX};
+use crate::record::ExtentLocation;
+use crate::{MetadataRead, read};
+
+/// The space that one snapshot uses, in bytes of file data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotUsage {
+    /// The snapshot's name.
+    pub name: Vec<u8>,
+    /// The time at which the snapshot was taken.
+    pub taken: Time,
+    /// True if the snapshot was taken by the schedule rather than by a user.
+    pub is_automatic: bool,
+    /// The bytes that this snapshot references and no live file does.
+    pub bytes: u64,
+    /// The part of `bytes` that no other snapshot references.
+    pub exclusive_bytes: u64,
+}
+
+/// Returns the usage of each snapshot, oldest first, and the total for all snapshots. A stripe counts only if
+/// no live file references any part of it.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn usage_by_snapshot<T: MetadataRead>(tables: &T) -> Result<(Vec<SnapshotUsage>, u64)> {
+    let [automatic, manual] = auto_snapshots::all(tables)?;
+    let marked = |records: Vec<_>, is_automatic| records.into_iter().map(move |one| (one, is_automatic));
+    let mut all: Vec<_> = marked(automatic, true).chain(marked(manual, false)).collect();
+    if all.is_empty() {
+        return Ok((Vec::new(), 0));
+    }
+    all.sort_unstable_by_key(|(record, _)| record.seq);
+    // Bytes of data, keyed by the half-open range of snapshot indexes that reference the data.
+    let mut spans = BTreeMap::<(usize, usize), u64>::new();
+    let mut stripes = BTreeMap::<StripeId, (u32, Option<(usize, usize)>)>::new();
+    auto_snapshots::for_each_history_extent(tables, |live_range, location| {
+        let [first, end] =
+            [live_range.start, live_range.end].map(|seq| all.partition_point(|(one, _)| one.seq < seq));
+        // An extent that no snapshot sees is about to be pruned, so it has no span.
+        let span = (first < end).then_some((first, end));
+        match location {
+            ExtentLocation::Inline(bytes) => {
+                span.into_iter().for_each(|span| *spans.entry(span).or_default() += bytes.len() as u64)
+            }
+            ExtentLocation::Stripe(id, _) if stripes.len() < STRIPES_MAX || stripes.contains_key(&id) => {
+                let (refs, known) = stripes.entry(id).or_default();
+                *refs += 1;
+                *known = known.iter().copied().chain(span).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+            }
+            ExtentLocation::Stripe(..) => {}
+        }
+    })?;
+    for (id, (refs, span)) in stripes {
+        if let (Some(span), Some(stripe)) = (span, read::stripe(tables, id)?.filter(|one| one.refs == refs)) {
+            *spans.entry(span).or_default() += stripe.len;
+        }
+    }
+    let mut shown = vec![0; all.len()];
+    for (&(first, end), bytes) in &spans {
+        shown[first..end].iter_mut().for_each(|sum| *sum += bytes);
+    }
+    let mut usages = Vec::new();
+    for (at, ((record, is_automatic), bytes)) in all.into_iter().zip(shown).enumerate() {
+        let bytes_alone = spans.get(&(at, at + 1)).copied().unwrap_or(0);
+        usages.push(SnapshotUsage {
+            name: record.name,
+            taken: record.taken,
+            is_automatic,
+            bytes,
+            exclusive_bytes: bytes_alone,
+        });
+    }
+    Ok((usages, spans.values().sum()))
+}

@@ -1,0 +1,52 @@
+//! Bugs injected into the simulated machines, to verify that the simulation detects each of them.
+
+use super::world::ClusterSim;
+
+/// A deliberate protocol bug that the simulation must detect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplicationBug {
+    /// The Raft leader serves even if its replica is not in sync.
+    OutOfSyncLeader,
+    /// Reads return without waiting for the changes they reflect to be replicated.
+    ReadsDoNotWait,
+    /// A proposed in-sync set is used before Raft has committed it.
+    UncommittedInSyncSet,
+    /// A replica joins the in-sync set before its changes are on disk.
+    JoinsUnsynced,
+    /// Changes are identified by number only, without their term.
+    IgnoresTerms,
+    /// A new leader assumes that the other replicas end at the same change as its own.
+    SkipsCatchUp,
+    /// A resync deletes the old replica before the new one is on disk.
+    DeletesBeforeResync,
+    /// A replica counts as up to date after a power failure.
+    UpToDateAfterBoot,
+    /// The leader serves without a valid lease.
+    NoLease,
+    /// The leader does not detect that its clock was paused.
+    ClocksAreTrusted,
+    /// A new leader reuses inode numbers from lost changes.
+    ReusesIds,
+}
+
+#[test]
+fn injected_bugs_are_detected() {
+    // The scripted scenarios in `runs` cover the remaining bugs.
+    let bugs = [
+        ReplicationBug::OutOfSyncLeader,
+        ReplicationBug::ReadsDoNotWait,
+        ReplicationBug::IgnoresTerms,
+        ReplicationBug::SkipsCatchUp,
+        ReplicationBug::DeletesBeforeResync,
+        ReplicationBug::UpToDateAfterBoot,
+        ReplicationBug::ReusesIds,
+    ];
+    for bug in bugs {
+        // Ignore runs in which a replica merely stays out of sync, because no client is harmed yet.
+        let wrong =
+            |seed| ClusterSim::run(seed, Some(bug)).err().filter(|wrong| !wrong.contains("in sync on"));
+        let found = (0..3000).find_map(|seed| Some((seed, wrong(seed)?)));
+        println!("{bug:?}: {found:?}");
+        assert!(found.is_some(), "{bug:?} was not found");
+    }
+}

@@ -1,0 +1,238 @@
+//! Tests of the cluster state: which entries it accepts, replica placement, and the stability of its
+//! encoding.
+
+use std::collections::BTreeSet;
+
+use kos_core::cluster::{
+    ClusterEntry, ClusterState, GuestGrant, JoinTokenRecord, MachineDetails, MachineRole, placement,
+};
+use kos_types::{Kind, NodeId};
+
+const DAY: u64 = 24 * 3600;
+
+fn nodes(nodes: &[u16]) -> BTreeSet<NodeId> {
+    nodes.iter().map(|node| NodeId(*node)).collect()
+}
+
+fn about(rack: Option<&str>, speaks: u32) -> MachineDetails {
+    MachineDetails { rack: rack.map(str::to_owned), speaks, ..MachineDetails::default() }
+}
+
+fn token(joins: u32) -> JoinTokenRecord {
+    JoinTokenRecord { ends: DAY, joins, mounts: false, guest: None }
+}
+
+fn join(key: &str, about: MachineDetails) -> ClusterEntry {
+    ClusterEntry::Join { hash: "t".to_owned(), key: key.to_owned(), about, now: 5 }
+}
+
+/// Returns a cluster with one machine for each item of `racks`, in which node 1 is the leader.
+fn cluster(racks: &[Option<&str>]) -> ClusterState {
+    let mut state = ClusterState::new(1, NodeId::FIRST, "key 1".to_owned(), about(racks[0], 1));
+    state.apply(ClusterEntry::Token { hash: "t".to_owned(), token: token(9) }).expect("a token");
+    for (nth, rack) in racks.iter().enumerate().skip(1) {
+        let joined = state.apply(join(&format!("key {}", nth + 1), about(*rack, 1)));
+        assert_eq!(joined, Ok(Some(NodeId(nth as u16 + 1))));
+    }
+    state.apply(ClusterEntry::Leads { term: 3, node: NodeId(1) }).expect("it leads");
+    state
+}
+
+/// Asserts that `entry` is rejected without changing the state, and returns the error kind.
+fn refused(state: &ClusterState, entry: ClusterEntry) -> Kind {
+    let mut next = state.clone();
+    let kind = next.apply(entry).expect_err("it does not fit").kind();
+    assert_eq!(next, *state);
+    kind
+}
+
+#[test]
+fn token_admits_only_its_number_of_machines() {
+    let mut state = ClusterState::new(1, NodeId::FIRST, "key 1".to_owned(), about(None, 1));
+    state.apply(ClusterEntry::Token { hash: "t".to_owned(), token: token(2) }).expect("a token");
+    assert_eq!(state.apply(join("key 2", about(None, 1))), Ok(Some(NodeId(2))));
+    assert_eq!(state.apply(join("key 2", about(None, 1))), Ok(Some(NodeId(2))), "its answer was lost");
+    assert_eq!(state.apply(join("key 3", about(None, 1))), Ok(Some(NodeId(3))));
+    assert_eq!(refused(&state, join("key 4", about(None, 1))), Kind::NotPermitted);
+    state.apply(ClusterEntry::State { node: NodeId(3), state: MachineRole::Gone, now: 6 }).expect("it goes");
+    state.apply(ClusterEntry::Token { hash: "t".to_owned(), token: token(1) }).expect("a token");
+    let late =
+        ClusterEntry::Join { hash: "t".to_owned(), key: "key 4".to_owned(), about: about(None, 1), now: DAY };
+    assert_eq!(refused(&state, late), Kind::NotPermitted);
+    assert_eq!(state.apply(join("key 3", about(None, 1))), Ok(Some(NodeId(4))), "no number comes twice");
+
+    let rights = GuestGrant { path: "/mem/a".to_owned(), dir: 7, root: false };
+    let guest = JoinTokenRecord { guest: Some(rights.clone()), ..token(1) };
+    state.apply(ClusterEntry::Token { hash: "t".to_owned(), token: guest }).expect("a token");
+    assert_eq!(state.apply(join("guest", about(None, 1))), Ok(None));
+    assert_eq!(state.guests.get("guest"), Some(&rights));
+    state.apply(ClusterEntry::Forget { key: "guest".to_owned() }).expect("it is known");
+    assert_eq!(refused(&state, ClusterEntry::Forget { key: "guest".to_owned() }), Kind::NotFound);
+}
+
+#[test]
+fn deposed_leaders_entries_are_rejected() {
+    let mut state = cluster(&[None; 3]);
+    state.apply(ClusterEntry::InSync { term: 3, nodes: nodes(&[1, 2]) }).expect("it leads");
+    state.apply(ClusterEntry::Leads { term: 5, node: NodeId(2) }).expect("a later term");
+    assert_eq!(refused(&state, ClusterEntry::Leads { term: 4, node: NodeId(3) }), Kind::Stale);
+    assert_eq!(refused(&state, ClusterEntry::InSync { term: 3, nodes: nodes(&[1]) }), Kind::Stale);
+    assert_eq!(refused(&state, ClusterEntry::Copies { term: 3, nodes: nodes(&[1]) }), Kind::Stale);
+    for bad in [nodes(&[]), nodes(&[2, 9])] {
+        assert_eq!(refused(&state, ClusterEntry::InSync { term: 5, nodes: bad }), Kind::Invalid);
+    }
+    assert_eq!(refused(&state, ClusterEntry::Leads { term: 6, node: NodeId(9) }), Kind::NotFound);
+}
+
+#[test]
+fn recovered_cluster_has_higher_terms() {
+    let state = cluster(&[None; 3]);
+    let alone = state.successor_cluster(2, NodeId(3));
+    assert_eq!(
+        (alone.id, alone.in_sync.clone(), placement::voters(&alone, &nodes(&[3]), &nodes(&[3]))),
+        (2, nodes(&[3]), nodes(&[3]))
+    );
+    assert!(alone.term(1) > state.term(3));
+    assert_eq!(alone.machines, state.machines);
+}
+
+#[test]
+fn version_rises_a_week_after_all_support_it() {
+    let mut state = cluster(&[None; 3]);
+    let starts =
+        |node, speaks, now| ClusterEntry::Starts { node: NodeId(node), about: about(None, speaks), now };
+    state.apply(ClusterEntry::Copies { term: 3, nodes: nodes(&[1, 2]) }).expect("it leads");
+    state.apply(starts(1, 2, 0)).expect("both versions work");
+    assert_eq!(
+        refused(&state, ClusterEntry::Raise { version: 2 }),
+        Kind::Unsupported,
+        "a replica is too old"
+    );
+    assert_eq!(refused(&state, starts(3, 3, 0)), Kind::Unsupported, "two versions ahead");
+    state.apply(starts(2, 2, DAY)).expect("both versions work");
+    assert_eq!(state.due_version_raise(90 * DAY), None, "one machine is not upgraded");
+    state.apply(starts(3, 2, 2 * DAY)).expect("both versions work");
+    state.apply(starts(3, 2, 3 * DAY)).expect("it starts again");
+    assert_eq!(state.due_version_raise(9 * DAY - 1), None);
+    let raise = state.due_version_raise(9 * DAY).expect("a week has passed");
+    state.apply(raise).expect("all speak it");
+    assert_eq!((state.version, state.due_version_raise(90 * DAY)), (2, None));
+    assert_eq!(refused(&state, starts(3, 1, 90 * DAY)), Kind::Unsupported, "there is no way back");
+}
+
+/// Runs replica placement until it converges, assuming that every reachable replica gets in sync.
+fn converge_placement(state: &mut ClusterState, unreachable: &[u16]) -> BTreeSet<NodeId> {
+    for _ in 0..3 {
+        state.copies = placement::replicas(state, &nodes(unreachable));
+        state.in_sync = state.copies.iter().filter(|node| !unreachable.contains(&node.0)).copied().collect();
+    }
+    state.copies.clone()
+}
+
+#[test]
+fn replicas_are_placed_to_survive_the_next_failure() {
+    let replicas =
+        |count: usize, unreachable: &[u16]| converge_placement(&mut cluster(&vec![None; count]), unreachable);
+    assert_eq!(replicas(1, &[]), nodes(&[1]));
+    assert_eq!(replicas(2, &[]), nodes(&[1, 2]));
+    assert_eq!([replicas(3, &[]), replicas(4, &[])], [nodes(&[1, 2, 3]), nodes(&[1, 2, 3])]);
+    assert_eq!([replicas(5, &[]), replicas(9, &[])], [nodes(&[1, 2, 3, 4, 5]), nodes(&[1, 2, 3, 4, 5])]);
+    assert_eq!(replicas(4, &[2]), nodes(&[1, 3, 4]), "another one takes its place");
+    assert_eq!(replicas(5, &[2]), nodes(&[1, 3, 4]), "five become three");
+    assert_eq!(replicas(3, &[2]), nodes(&[1, 2, 3]), "three replicas never shrink to two");
+    assert_eq!(replicas(2, &[2]), nodes(&[1, 2]));
+
+    let mut four = cluster(&[None; 4]);
+    converge_placement(&mut four, &[]);
+    assert_eq!(placement::replicas(&four, &nodes(&[2])), nodes(&[1, 3, 4]));
+    four.apply(ClusterEntry::State { node: NodeId(3), state: MachineRole::Drained, now: 5 })
+        .expect("it is drained");
+    assert_eq!(
+        placement::replicas(&four, &nodes(&[])),
+        nodes(&[1, 2, 3, 4]),
+        "it stays until the new one is in sync"
+    );
+    assert_eq!(converge_placement(&mut four, &[]), nodes(&[1, 2, 4]));
+}
+
+#[test]
+fn replicas_are_spread_across_racks() {
+    let (a, b, c) = (Some("a"), Some("b"), Some("c"));
+    assert_eq!(converge_placement(&mut cluster(&[a, a, a, b]), &[]), nodes(&[1, 2, 4]));
+    let mut state = cluster(&[a, a, b, b]);
+    assert_eq!(converge_placement(&mut state, &[]), nodes(&[1, 2, 3]));
+    state.apply(ClusterEntry::Starts { node: NodeId(4), about: about(c, 1), now: 5 }).expect("it has moved");
+    assert_eq!(converge_placement(&mut state, &[]), nodes(&[1, 3, 4]));
+}
+
+#[test]
+fn one_of_two_machines_votes_and_three_of_three() {
+    let mut state = cluster(&[None; 2]);
+    converge_placement(&mut state, &[]);
+    assert_eq!(placement::voters(&state, &nodes(&[1]), &state.copies), nodes(&[1]));
+    let mut state = cluster(&[None; 3]);
+    converge_placement(&mut state, &[]);
+    assert_eq!(placement::voters(&state, &nodes(&[1]), &state.copies), nodes(&[1, 2, 3]));
+}
+
+/// The encodings of cluster version 1. Later binaries must read them, and write them identically while the
+/// cluster has that version.
+const ENTRIES: &str = include_str!("entries-1.txt");
+const RECORD: &str = include_str!("record-1.toml");
+
+#[test]
+fn texts_of_version_1_are_read_and_written() {
+    for text in ENTRIES.split("---\n") {
+        let entry = ClusterEntry::from_text(text).expect(text);
+        assert_eq!(entry.to_text().as_deref(), Ok(text));
+    }
+    let state = ClusterState::from_text(RECORD).expect("a record");
+    assert_eq!(state.to_text().as_deref(), Ok(RECORD));
+    assert_eq!(state.machines.len(), 2);
+}
+
+#[test]
+fn newer_encoding_is_rejected_with_upgrade_hint() {
+    for later in ["[leads]\nterm = 3\nnode = 1\nsince = 5\n", "[sings]\nnode = 1\n"] {
+        let refused = ClusterEntry::from_text(later).expect_err("unknown entries must be rejected");
+        assert!(refused.kind() == Kind::Unsupported && refused.step().contains("kos upgrade"), "{refused}");
+    }
+    let later = ClusterState::from_text(&RECORD.replace("version = 1", "version = 3")).expect_err("too new");
+    assert!(later.kind() == Kind::Unsupported && later.step().contains("kos upgrade"), "{later}");
+    assert_eq!(ClusterState::from_text("id = ").map_err(|e| e.kind()), Err(Kind::Invalid));
+}
+
+#[test]
+fn only_answering_machines_become_voters() {
+    let mut state = cluster(&[None; 5]);
+    (state.copies, state.in_sync) = (nodes(&[1, 2, 3, 4, 5]), nodes(&[1, 2]));
+    let voters = |state: &ClusterState, current, answering| {
+        placement::voters(state, &nodes(current), &nodes(answering))
+    };
+    assert_eq!(voters(&state, &[1], &[1, 2]), nodes(&[1]));
+    assert_eq!(voters(&state, &[1], &[1, 2, 4]), nodes(&[1, 2, 4]));
+    assert_eq!(voters(&state, &[1, 2, 4], &[1, 2]), nodes(&[1, 2, 4]), "an unreachable voter keeps its vote");
+    state.copies = nodes(&[1, 4, 5]);
+    assert_eq!(
+        voters(&state, &[1, 2, 3, 4, 5], &[1, 2, 3]),
+        nodes(&[1, 2, 3, 4, 5]),
+        "1, 4, 5 lack a quorum"
+    );
+}
+
+#[test]
+fn drained_leader_keeps_its_replica_until_it_has_a_successor() {
+    let mut state = cluster(&[None; 4]);
+    converge_placement(&mut state, &[]);
+    assert_eq!(placement::successor(&state, &state.copies), None);
+    for node in [1, 2] {
+        state
+            .apply(ClusterEntry::State { node: NodeId(node), state: MachineRole::Drained, now: 5 })
+            .expect("drains");
+    }
+    assert_eq!(placement::successor(&state, &state.copies), Some(NodeId(3)));
+    assert_eq!(placement::successor(&state, &nodes(&[1, 2])), None);
+    assert_eq!(converge_placement(&mut state, &[]), nodes(&[1, 3, 4]));
+    state.apply(ClusterEntry::Leads { term: 4, node: NodeId(3) }).expect("a later term");
+    assert_eq!(converge_placement(&mut state, &[]), nodes(&[3, 4]));
+}

@@ -1,0 +1,88 @@
+//! Tests that no ID is reused after a power failure has lost metadata changes.
+
+use kos_core::id_counters::{MetadataLoss, on_clean_shutdown, on_startup};
+use kos_core::{MetadataRead, keys, read};
+use kos_types::{FileKind, JobOp, Op, ROOT, Reply, Submitter};
+
+use crate::fs::Fs;
+use crate::invariants;
+
+/// Creates an inode, a session, a snapshot and a job, and returns their IDs.
+fn allocate_ids(fs: &mut Fs) -> [u64; 4] {
+    fs.clock += 1;
+    let name = fs.clock.to_string();
+    let ino = fs.create(ROOT, &name, FileKind::File).0;
+    let Ok(Reply::Session(session, _)) = fs.run(Op::OpenSession) else { panic!("a session") };
+    let Ok(Reply::Snapshot(snapshot)) = fs.run(Op::TakeSnapshot { name: name.clone().into() }) else {
+        panic!("a snapshot")
+    };
+    let submitter = Submitter { uid: 7, gid: 8, groups: Vec::new(), cwd: Vec::new(), env: Vec::new() };
+    let submit = JobOp::Submit {
+        file_name: name.into(),
+        submitter,
+        mode: 0o644,
+        text: b"#!/bin/sh\n".into(),
+        again: None,
+    };
+    let Ok(Reply::Job(job)) = fs.run(Op::Job(submit)) else { panic!("a job") };
+    [ino, session.0, snapshot.view, job.id.0]
+}
+
+fn start(fs: &mut Fs, lost: MetadataLoss) {
+    fs.tables.write(on_startup(&fs.tables, lost, 1).expect("begins"));
+    assert_eq!(fs.run(Op::Job(JobOp::Open { resumes: false })), Ok(Reply::Done));
+}
+
+#[test]
+fn ids_lost_in_power_failure_are_not_reused() {
+    let mut fs = Fs::new();
+    start(&mut fs, MetadataLoss::Tail);
+    let first = allocate_ids(&mut fs);
+    assert!(first.iter().all(|number| *number < 100), "a new one has small numbers: {first:?}");
+    let mut last = first;
+    for lost in [MetadataLoss::Tail, MetadataLoss::Tail, MetadataLoss::Any] {
+        // Only the current state is synced. The allocations that follow are lost.
+        let synced = fs.tables.clone();
+        let taken = [(); 5].map(|()| allocate_ids(&mut fs))[4];
+        fs.tables = synced;
+        start(&mut fs, lost);
+        last = allocate_ids(&mut fs);
+        assert!(last.iter().zip(taken).all(|(next, taken)| *next > taken), "{last:?} after {taken:?}");
+    }
+    invariants::check(&fs.tables);
+    // After a mere process crash no job was lost, so job IDs continue without a gap.
+    start(&mut fs, MetadataLoss::Nothing);
+    let next = allocate_ids(&mut fs);
+    assert!(next[0] > last[0] + 1000 && next[3] == last[3] + 1, "{next:?} after {last:?}");
+}
+
+#[test]
+fn ids_continue_after_clean_shutdown() {
+    let mut fs = Fs::new();
+    start(&mut fs, MetadataLoss::Tail);
+    let before = allocate_ids(&mut fs);
+    fs.tables.write(on_clean_shutdown(&fs.tables).expect("ends"));
+    start(&mut fs, MetadataLoss::Tail);
+    let after = allocate_ids(&mut fs);
+    assert!(after[0] < before[0] + 50 && after[1..] == [2, 2, 2], "{after:?} after {before:?}");
+    // Damaged metadata may be outdated even if it records a clean shutdown.
+    fs.tables.write(on_clean_shutdown(&fs.tables).expect("ends"));
+    start(&mut fs, MetadataLoss::Any);
+    assert!(allocate_ids(&mut fs)[3] > 1000);
+}
+
+#[test]
+fn older_state_record_skips_no_job_ids() {
+    let mut fs = Fs::new();
+    start(&mut fs, MetadataLoss::Tail);
+    let before = allocate_ids(&mut fs);
+    // Older versions wrote the state record without the clean-shutdown byte.
+    let mut record = fs.tables.get(keys::STATE).expect("reads").expect("a record");
+    assert_eq!(record.len(), 57);
+    record.truncate(56);
+    fs.tables.write([(keys::STATE.to_vec(), Some(record))].into());
+    assert_eq!(read::state(&fs.tables).expect("a state").is_clean, None);
+    start(&mut fs, MetadataLoss::Tail);
+    let after = allocate_ids(&mut fs);
+    assert!(after[0] > before[0] + 1000 && after[3] == before[3] + 1, "{after:?} after {before:?}");
+}

@@ -1,0 +1,104 @@
+//! Leases for the mount that runs inside the leader's process.
+//!
+//! Messages pass through an in-memory queue. The session is valid only while no other machine can become the
+//! leader, because the mount's caches could be stale after that.
+
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_core::lease::{LeaseLimits, Locality, MountLeaseState};
+use kos_types::lease::{Epoch, LeasedCache, ToClient, ToLeader};
+use kos_types::{Error, Result, SessionId, lock};
+
+use crate::{LeaseClient, LeaseClientTransport, LeaseServer, OpenedSession, now};
+
+/// The session of the in-process mount, which is not recorded in the metadata.
+const IN_PROCESS_SESSION: SessionId = SessionId(0);
+const EPOCH: Epoch = Epoch(1);
+/// Disables the client's own renewals, because `deliver` renews the session.
+const LIMITS: LeaseLimits = LeaseLimits { renew: u64::MAX / 2, ..LeaseLimits::DEFAULT };
+/// The interval between session renewals.
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The transport to a lease server in the same process.
+struct InProcessTransport {
+    server: Arc<LeaseServer>,
+    term: u64,
+    /// Messages from the server. They are queued because the server sends them while it holds its mutex.
+    inbox: Mutex<Sender<(Epoch, ToClient)>>,
+}
+
+impl LeaseClientTransport for InProcessTransport {
+    fn send(&self, epoch: Epoch, message: ToLeader) {
+        self.server.receive(IN_PROCESS_SESSION, epoch, message);
+    }
+
+    fn open(&self) -> Result<OpenedSession> {
+        let inbox = lock(&self.inbox).clone();
+        self.server.register_in_process(IN_PROCESS_SESSION, EPOCH);
+        // The number of requested and held leases bounds the queue's length. A send fails only after the
+        // client has stopped.
+        self.server.connected(
+            IN_PROCESS_SESSION,
+            Box::new(move |epoch, message| drop(inbox.send((epoch, message)))),
+            Locality::Standalone,
+        );
+        Ok(OpenedSession { session: IN_PROCESS_SESSION, epoch: EPOCH, term: self.term })
+    }
+}
+
+/// Starts a lease client for a mount in the same process as `server`.
+///
+/// # Errors
+/// `Io` if a thread cannot be started.
+pub fn start_in_process_client(
+    server: &Arc<LeaseServer>,
+    term: u64,
+    cache: Arc<dyn LeasedCache>,
+) -> Result<Arc<LeaseClient>> {
+    let (inbox, messages) = mpsc::channel();
+    let queue = InProcessTransport { server: Arc::clone(server), term, inbox: Mutex::new(inbox) };
+    let client = Arc::new(LeaseClient::start(MountLeaseState::in_process(LIMITS), cache, Arc::new(queue))?);
+    let (own, server) = (Arc::downgrade(&client), Arc::clone(server));
+    thread::Builder::new()
+        .name("lease-queue".into())
+        .spawn(move || deliver(&own, &server, term, &messages))
+        .map_err(|e| Error::io("leases: thread", &e))?;
+    Ok(client)
+}
+
+/// Forwards the server's messages to the client, and renews the session while no other machine can become the
+/// leader. Once leadership is uncertain, the client behaves as if disconnected.
+fn deliver(
+    client: &Weak<LeaseClient>,
+    server: &LeaseServer,
+    term: u64,
+    messages: &Receiver<(Epoch, ToClient)>,
+) {
+    let (mut was_leader, mut due) = (true, Instant::now());
+    loop {
+        let message = messages.recv_timeout(due.saturating_duration_since(Instant::now()));
+        let Some(client) = client.upgrade() else { return };
+        match message {
+            Ok((epoch, message)) => client.receive(epoch, message),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+        if Instant::now() < due {
+            continue;
+        }
+        due = Instant::now() + RENEW_INTERVAL;
+        let until = server.leads_until();
+        let is_leader = until > now();
+        match (was_leader, is_leader) {
+            (true, false) => client.disconnected(),
+            (false, true) => client.connected(term),
+            _ => {}
+        }
+        was_leader = is_leader;
+        // Simulate a renewal whose send time makes the session expire together with the leader's lease.
+        client.receive(EPOCH, ToClient::Renewed { sent: until.saturating_sub(LIMITS.ttl), alone: false });
+    }
+}

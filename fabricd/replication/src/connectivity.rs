@@ -1,0 +1,113 @@
+//! Handles partial network partitions: if the leader cannot reach a machine, it transfers the leadership to a
+//! replica that can, provided that the replica also reaches all machines that the leader does.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::Duration;
+
+use kos_core::cluster::LeaderEvent;
+use kos_types::{Error, NodeId, Result};
+
+use crate::messages::{ReplicationMessage, ReplicationResponse};
+use crate::replica::{ReplicaInner, unexpected};
+
+/// The timeout for probing whether one machine is reachable.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout for asking a peer to probe all machines.
+const PROBE_ALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The minimum time between two searches for a better-connected leader.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+
+impl ReplicaInner {
+    /// Probes `nodes` in parallel, and returns the reachable ones.
+    pub(crate) fn probe_peers(&self, nodes: &[NodeId]) -> Vec<NodeId> {
+        let answers = |node: NodeId| {
+            node == self.node_id
+                || self.call(node, ReplicationMessage::ProbePeers(Vec::new()), &[], PROBE_TIMEOUT).is_ok()
+        };
+        thread::scope(|scope| {
+            let probes: Vec<_> =
+                nodes.iter().map(|&node| (node, scope.spawn(move || answers(node)))).collect();
+            probes
+                .into_iter()
+                .filter_map(|(node, probes)| probes.join().is_ok_and(|answers| answers).then_some(node))
+                .collect()
+        })
+    }
+
+    /// Starts a background search for an in-sync replica that reaches more machines than this leader, and
+    /// transfers the leadership to it. `unreachable` lists the machines that the leader cannot reach.
+    pub(crate) fn search_better_leader(
+        &self,
+        all: &BTreeSet<NodeId>,
+        unreachable: &BTreeSet<NodeId>,
+    ) -> Result<()> {
+        let in_sync = self.cluster_state().map(|record| record.in_sync.clone()).unwrap_or_default();
+        let others: Vec<_> =
+            in_sync.into_iter().filter(|node| *node != self.node_id && !unreachable.contains(node)).collect();
+        if unreachable.is_empty() {
+            self.found_no_better.store(false, Ordering::SeqCst);
+        }
+        if unreachable.is_empty() || others.is_empty() || self.is_searching.swap(true, Ordering::SeqCst) {
+            return Ok(());
+        }
+        let (all, unreachable) =
+            (all.iter().copied().collect::<Vec<_>>(), unreachable.iter().copied().collect::<Vec<_>>());
+        let inner = self.queues.inner();
+        let search = move || {
+            if let Some(better) = inner
+                .upgrade()
+                .and_then(|inner| inner.confirmed(inner.find_better_leader(&others, &all, &unreachable)))
+            {
+                kos_types::log!(
+                    "kos-replication: transferring the leadership to {}, which reaches more machines",
+                    better.name()
+                );
+                inner.upgrade().inspect(|inner| inner.step_leader(LeaderEvent::BetterConnected(better)));
+            }
+            thread::sleep(SEARCH_INTERVAL);
+            inner.upgrade().inspect(|inner| inner.is_searching.store(false, Ordering::SeqCst));
+        };
+        let spawned = thread::Builder::new().name("reach".into()).spawn(search);
+        spawned.map(drop).map_err(|e| Error::io("metadata: thread", &e))
+    }
+
+    /// A machine that returns from an outage becomes reachable for its peers at slightly different times. If the previous search
+    /// found no better leader, the next search must therefore confirm this result.
+    fn confirmed(&self, better: Option<NodeId>) -> Option<NodeId> {
+        let may_be_returning = self.found_no_better.swap(better.is_none(), Ordering::SeqCst);
+        better.filter(|_| !may_be_returning)
+    }
+
+    /// Returns a machine of `others` that reaches every machine that this leader reaches, and at least one
+    /// that the leader does not.
+    fn find_better_leader(
+        &self,
+        others: &[NodeId],
+        all: &[NodeId],
+        unreachable: &[NodeId],
+    ) -> Option<NodeId> {
+        let reaches = |node: NodeId| match self.call(
+            node,
+            ReplicationMessage::ProbePeers(all.to_vec()),
+            &[],
+            PROBE_ALL_TIMEOUT,
+        ) {
+            Ok((ReplicationResponse::Reached(reachable), _)) => Ok(reachable),
+            Ok((other, _)) => Err(unexpected(&other)),
+            Err(e) => Err(e),
+        };
+        let is_better = |node: &NodeId| {
+            let Ok(reachable) = reaches(*node) else { return false };
+            let (found, missed): (Vec<_>, Vec<_>) =
+                all.iter().copied().partition(|node| reachable.contains(node));
+            let is_found: Vec<_> = found.into_iter().filter(|node| unreachable.contains(node)).collect();
+            // Probe the unreachable machines again from here, because they may just have come back.
+            !is_found.is_empty()
+                && missed.iter().all(|node| unreachable.contains(node))
+                && self.probe_peers(&is_found).is_empty()
+        };
+        others.iter().copied().find(is_better)
+    }
+}

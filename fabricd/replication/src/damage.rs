@@ -1,0 +1,76 @@
+//! Detection of damaged blocks in a replica. A follower never reads its replica, so a background scrub does.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use kos_core::cluster::{CONNECTIVITY_CHECK_AFTER, ClusterState};
+use kos_raft::now;
+use kos_types::NodeId;
+
+use crate::replica::{Replica, ReplicaInner};
+
+/// A file in the directory of a damaged replica. It makes the next start replace the replica.
+pub(crate) const DAMAGE_MARKER: &str = "KOSFS-RESYNC";
+/// The time between two scrubs.
+const SCRUB_INTERVAL: Duration = Duration::from_hours(6);
+/// The number of records that a scrub reads between two pauses.
+const RECORDS: usize = 4096;
+const PAUSE: Duration = Duration::from_millis(50);
+/// How long a leader with a damaged replica waits for another replica to catch up. The wait is bounded
+/// because a replica that needs a full resync cannot get it from a damaged source.
+const CATCH_UP: Duration = Duration::from_secs(60);
+const IDLE: Duration = Duration::from_secs(1);
+
+/// Marks the replica in `dir` as damaged.
+pub(crate) fn mark(dir: &Path, why: &str) {
+    kos_types::log!("kos-replication: the metadata replica in {} is damaged: {why}", dir.display());
+    if let Err(e) = fs::write(dir.join(DAMAGE_MARKER), why) {
+        kos_types::log!("kos-replication: cannot mark {} as damaged: {e}", dir.display());
+    }
+}
+
+impl ReplicaInner {
+    pub(crate) fn needs_resync(&self) -> bool {
+        let has_source = || {
+            self.cluster_state().is_some_and(|record| record.in_sync.iter().any(|node| *node != self.node_id))
+        };
+        self.replica_db().is_ok_and(|tables| tables.is_damaged()) && has_source()
+    }
+
+    /// Whether this replica is damaged and an intact one is about to take over. That includes a replica that is still catching up,
+    /// as after a restart of the whole cluster.
+    pub(crate) fn awaits_intact_replica(&self) -> bool {
+        let Some(found) = self.replica_db().ok().and_then(|tables| tables.damaged_since()) else {
+            return false;
+        };
+        let is_catching_up = |record: Arc<ClusterState>| {
+            let answers = |(node, at): (NodeId, u64)| {
+                now() <= at + CONNECTIVITY_CHECK_AFTER
+                    && node != self.node_id
+                    && record.copies.contains(&node)
+            };
+            self.raft().last_heartbeats().into_iter().any(answers)
+        };
+        self.needs_resync() || found.elapsed() < CATCH_UP && self.cluster_state().is_some_and(is_catching_up)
+    }
+}
+
+/// Reads the whole replica at the start, every six hours, and after a failed compaction, until `stop` is disconnected.
+pub fn scrub(replica: &Replica, stop: &Receiver<()>) {
+    let (mut next, mut began, mut errors) = (Some(Vec::new()), Instant::now(), 0);
+    while stop.recv_timeout(if next.is_some() { PAUSE } else { IDLE }) == Err(RecvTimeoutError::Timeout) {
+        // The replica is unavailable during a resync.
+        let Ok(tables) = replica.replica_db() else { continue };
+        if let Some(from) = &next {
+            next = tables.verify(from, RECORDS).unwrap_or_else(|e| {
+                kos_types::log!("kos-replication: {e}");
+                None
+            });
+        } else if began.elapsed() > SCRUB_INTERVAL || tables.background_errors() != errors {
+            (next, began, errors) = (Some(Vec::new()), Instant::now(), tables.background_errors());
+        }
+    }
+}

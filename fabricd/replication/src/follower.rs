@@ -1,0 +1,286 @@
+//! The follower side of replication: opens the local replica, and handles requests from the leader and other
+//! peers.
+
+use std::fs;
+use std::path::Path;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Instant;
+
+use kos_core::cluster::{
+    ReplicaProgress, ReplicaStateMachine, ReplicaTask, ReplicationRequest, StaleTerm, TermHistory,
+};
+use kos_raft::{Raft, RaftPosition};
+use kos_types::state_files::CLUSTER_FILES;
+use kos_types::{Error, Kind, NodeId, Result, atomic_file, lock};
+
+use crate::lineage::{ABANDONED, was_abandoned};
+use crate::messages::{Envelope, ReplicationMessage, ReplicationResponse, unpack};
+use crate::replica::{POLL_INTERVAL, RELEASE_TIMEOUT, ReplicaInner};
+use crate::summary::WireSummary;
+use crate::{Lineage, ReplicaDb, SyncMarker, offline, resync, set_aside};
+
+/// The file that holds the ID of the boot in which the replica was last known to be up to date. If the boot
+/// ID has changed, a power cut may have lost changes that were only in memory.
+const BOOT_ID_FILE: &str = "sure-since";
+/// Written instead of the boot ID at a clean shutdown. All changes are then on disk, so a reboot loses
+/// nothing.
+const CLEAN_SHUTDOWN: &[u8] = b"ended\n";
+
+fn boot_id() -> Result<Vec<u8>> {
+    fs::read("/proc/sys/kernel/random/boot_id").map_err(|e| Error::io("metadata: read the boot ID", &e))
+}
+
+fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    atomic_file::write(dir, name, bytes).map_err(|e| Error::io(name, &e))
+}
+
+impl ReplicaInner {
+    /// Loads the replica's history at startup, and determines whether the replica is up to date. A database
+    /// without a history is adopted if `bootstraps` is set, and is otherwise replaced by an empty replica.
+    pub(crate) fn load_replica(&self, raft: &Raft, bootstraps: bool) -> Result<()> {
+        let tables = self.replica_db()?;
+        let since = fs::read(self.dir.join(BOOT_ID_FILE)).unwrap_or_default();
+        let boot = boot_id()?;
+        let (is_known, history) = match tables.history()? {
+            Some(history) => (true, history),
+            None if bootstraps => (true, tables.begin_history()?),
+            None => (false, TermHistory::default()),
+        };
+        if !is_known {
+            drop(tables);
+            *self.replica_db.write().unwrap_or_else(PoisonError::into_inner) = None;
+            resync::retire_db(&self.dir)?;
+            let next = ReplicaDb::open(&resync::recover_db_dir(&self.dir)?, &self.options)?;
+            *self.replica_db.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(next));
+        } else if history.last().number > 0 {
+            resync::remove_old(&self.dir)?;
+        }
+        // An empty replica has lost nothing, unless the cluster state lists it as in sync, in which case its
+        // data has disappeared.
+        let was_in_sync =
+            raft.cluster_state().is_some_and(|cluster_state| cluster_state.in_sync.contains(&self.node_id));
+        let is_up_to_date =
+            if history.last().number == 0 { !was_in_sync } else { since == boot || since == CLEAN_SHUTDOWN };
+        if !is_up_to_date {
+            kos_types::ignore_not_found(fs::remove_file(self.dir.join(BOOT_ID_FILE)))
+                .map_err(|e| Error::io(BOOT_ID_FILE, &e))?;
+        }
+        if is_up_to_date && since != boot {
+            write(&self.dir, BOOT_ID_FILE, &boot)?;
+        }
+        let term = raft.cluster_state().map_or(0, |cluster_state| cluster_state.term(raft.term()));
+        let mut state = lock(&self.state);
+        state.replica = ReplicaStateMachine::new(history, term, is_up_to_date);
+        state.rebooted.extend((!is_up_to_date).then_some(self.node_id));
+        Ok(())
+    }
+
+    /// Flushes the database so that the next start has no log to replay. If the replica is up to date, also
+    /// records the clean shutdown.
+    pub(crate) fn close(&self) -> Result<()> {
+        let _write_guard = lock(&self.write_lock);
+        self.replica_db()?.flush()?;
+        let is_up_to_date = lock(&self.state).replica.progress().is_up_to_date;
+        if is_up_to_date { write(&self.dir, BOOT_ID_FILE, CLEAN_SHUTDOWN) } else { Ok(()) }
+    }
+
+    pub(crate) fn handle_message(
+        &self,
+        envelope: Envelope,
+        data: &[u8],
+    ) -> Result<(ReplicationResponse, Vec<u8>)> {
+        let Envelope { cluster, from, message } = envelope;
+        if self.cluster_state().is_some_and(|cluster_state| cluster != 0 && cluster_state.id != cluster) {
+            return Err(Error::new(
+                Kind::NotPermitted,
+                "the sender belongs to a cluster that a recovery has replaced",
+            ));
+        }
+        let response = match message {
+            ReplicationMessage::Raft(message) => {
+                ReplicationResponse::Raft(self.raft().handle_message(&message)?)
+            }
+            ReplicationMessage::Replicate { term, request } => {
+                // `settled` is the last change that the leader may have acknowledged. A leader that is not
+                // serving yet sends `u64::MAX`, so its requests never update `followed_at`.
+                let settled = if let ReplicationRequest::Append { acknowledged: settled, .. } = request {
+                    settled
+                } else {
+                    u64::MAX
+                };
+                let outcome = self.execute_request(term, request, data, from)?;
+                if outcome.is_ok_and(|progress| progress.last.number >= settled && progress.last.term == term)
+                {
+                    lock(&self.state).followed_at = Some(kos_raft::now());
+                }
+                outcome.map_or_else(
+                    |replaced| ReplicationResponse::Replaced(replaced.0),
+                    ReplicationResponse::Has,
+                )
+            }
+            ReplicationMessage::Fetch(after) => {
+                let (next, progress) = {
+                    let state = lock(&self.state);
+                    (state.replica.catch_up_request(after, u64::MAX), state.replica.progress())
+                };
+                let ReplicationRequest::Append { after, mut last, acknowledged: settled } = next else {
+                    return Ok((ReplicationResponse::Next(next, progress), Vec::new()));
+                };
+                let (data, upto) = self.replica_db()?.changes_after(after.number, last.number)?;
+                if upto == after.number && last != after {
+                    self.mark_log_truncated(after.number);
+                    let whole = ReplicationRequest::Resync(lock(&self.state).replica.history().clone());
+                    return Ok((ReplicationResponse::Next(whole, progress), Vec::new()));
+                }
+                last.number = upto;
+                return Ok((
+                    ReplicationResponse::Next(
+                        ReplicationRequest::Append { after, last, acknowledged: settled },
+                        progress,
+                    ),
+                    data,
+                ));
+            }
+            ReplicationMessage::Summary => return self.summary(),
+            ReplicationMessage::CreateCheckpoint if self.replica_db()?.is_damaged() => {
+                return Err(Error::new(Kind::Io, "cannot resync from a damaged metadata replica"));
+            }
+            ReplicationMessage::CreateCheckpoint => {
+                self.replica_db()?.create_checkpoint(&resync::prepare_checkpoint_dir(&self.dir, from)?)?;
+                ReplicationResponse::Files(resync::checkpoint_files(&self.dir, from)?)
+            }
+            ReplicationMessage::ReadChunk { name, at } => {
+                return Ok((ReplicationResponse::Done, resync::read_chunk(&self.dir, from, &name, at)?));
+            }
+            ReplicationMessage::StoreClusterFiles => {
+                write(&self.dir, CLUSTER_FILES, data)?;
+                ReplicationResponse::Done
+            }
+            ReplicationMessage::Version => ReplicationResponse::Version(kos_core::cluster::VERSION),
+            ReplicationMessage::ProbePeers(nodes) => ReplicationResponse::Reached(self.probe_peers(&nodes)),
+        };
+        Ok((response, Vec::new()))
+    }
+
+    /// Builds a summary of this replica for a peer that is starting or running `kos recover`.
+    pub(crate) fn summary(&self) -> Result<(ReplicationResponse, Vec<u8>)> {
+        let cluster_state = self.cluster_state().ok_or_else(|| {
+            Error::new(Kind::NotFound, "this machine has not received the cluster state yet")
+        })?;
+        let (tables, last) = (self.replica_db()?, lock(&self.state).replica.progress().last);
+        // A damaged replica must still produce a summary, even if its lineage is unreadable.
+        let lineage = tables
+            .lineage()
+            .or_else(|e| if tables.is_damaged() { Ok(Lineage::default()) } else { Err(e) })?;
+        // List the set-aside replicas last. A resync sets the old replica aside before it publishes the new
+        // one, so this order cannot miss both.
+        let items = set_aside::list(&self.dir).map_err(|e| Error::io("list set-aside data", &e))?;
+        let report = WireSummary {
+            lineage,
+            has_abandoned: items.iter().any(|item| item.reason == ABANDONED),
+            cluster_state: cluster_state.to_text()?,
+            position: RaftPosition::read(&self.dir)?,
+            last,
+            changed: SyncMarker::last_sync_time(tables.dir()),
+            is_damaged: tables.is_damaged(),
+        };
+        let cluster_files = match fs::read(self.dir.join(CLUSTER_FILES)) {
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(|e| Error::io(CLUSTER_FILES, &e))?,
+        };
+        Ok((ReplicationResponse::Summary(report), cluster_files))
+    }
+
+    /// Records that the write-ahead log no longer contains the change that follows `after`. A replica that
+    /// ends at `after` therefore needs a resync.
+    pub(crate) fn mark_log_truncated(&self, after: u64) {
+        lock(&self.state).replica.set_log_start(after + 2);
+    }
+
+    /// Executes a request from the leader of `term` on the local replica. A resync downloads from `source`.
+    /// Returns the replica's new status, or `Replaced` if a later term has started.
+    pub(crate) fn execute_request(
+        &self,
+        term: u64,
+        mut request: ReplicationRequest,
+        data: &[u8],
+        source: NodeId,
+    ) -> Result<std::result::Result<ReplicaProgress, StaleTerm>> {
+        let _write_guard: Option<MutexGuard<'_, ()>> =
+            (request != ReplicationRequest::Sync).then(|| lock(&self.write_lock));
+        let mut done = None;
+        loop {
+            let next = {
+                let mut state = lock(&self.state);
+                match state.replica.next_task(term, &request, done) {
+                    Err(replaced) => return Ok(Err(replaced)),
+                    Ok(None) => return Ok(Ok(state.replica.progress())),
+                    Ok(Some(task)) => task,
+                }
+            };
+            match (next, &request) {
+                (ReplicaTask::Write, ReplicationRequest::Append { last, .. }) => {
+                    self.replica_db()?.append(&unpack(data)?, last.number)?
+                }
+                (ReplicaTask::StageResync, _) => {
+                    request = ReplicationRequest::Resync(self.download_from(source)?)
+                }
+                (ReplicaTask::InstallResync, ReplicationRequest::Resync(new)) => {
+                    self.swap_in_download(new)?
+                }
+                (ReplicaTask::Sync(upto), _) => self.replica_db()?.sync(upto.number)?,
+                (ReplicaTask::RecordBootId, _) => write(&self.dir, BOOT_ID_FILE, &boot_id()?)?,
+                (ReplicaTask::Write | ReplicaTask::InstallResync, _) => {
+                    return Err(Error::new(
+                        Kind::Invalid,
+                        "replication: received changes that do not match the request",
+                    ));
+                }
+            }
+            done = Some(next);
+        }
+    }
+
+    /// Downloads the replica of `source` next to the local replica, and returns the download's history.
+    fn download_from(&self, source: NodeId) -> Result<TermHistory> {
+        offline::download(&self.dir, &self.options, |message| {
+            self.call(source, message, &[], RELEASE_TIMEOUT)
+        })
+    }
+
+    /// Closes the local replica and replaces it with the downloaded replica, whose history is `new`.
+    fn swap_in_download(&self, new: &TermHistory) -> Result<()> {
+        let last = lock(&self.state).replica.progress().last;
+        let (_, lineage) = ReplicaDb::last_change_in(&resync::download_dir(&self.dir), &self.options)?;
+        let own = self.replica_db()?.lineage();
+        let reason = own.map_or(true, |own| was_abandoned((last, own), (new, lineage))).then_some(ABANDONED);
+        let old = self.replica_db.write().unwrap_or_else(PoisonError::into_inner).take();
+        let until = Instant::now() + RELEASE_TIMEOUT;
+        let mut old = old.ok_or_else(|| Error::new(Kind::Busy, "metadata: the replica is being resynced"))?;
+        // If this machine was the leader, its metadata server may still hold the database. Wait for it to
+        // drop its references.
+        loop {
+            match Arc::try_unwrap(old) {
+                Ok(tables) => {
+                    drop(tables);
+                    break;
+                }
+                Err(shared) if Instant::now() < until => old = shared,
+                Err(shared) => {
+                    *self.replica_db.write().unwrap_or_else(PoisonError::into_inner) = Some(shared);
+                    return Err(Error::new(
+                        Kind::Busy,
+                        "metadata: cannot replace the replica, because it is still in use",
+                    ));
+                }
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        let exchanged = resync::swap_in_download(&self.dir, reason);
+        // Reopen even if the swap failed, because either the old or the new database is then still complete.
+        let tables = ReplicaDb::open(&resync::recover_db_dir(&self.dir)?, &self.options)?;
+        *self.replica_db.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(tables));
+        exchanged
+    }
+}

@@ -1,0 +1,478 @@
+//! The leader side of replication: writes changes to the local replica, feeds events to the `LeaderStateMachine` state
+//! machine of `kos_core`, and carries out the resulting effects.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::{Arc, MutexGuard};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_core::cluster::{
+    CONNECTIVITY_CHECK_AFTER, ClusterEntry, ClusterState, LeaderEffect, LeaderEvent, LeaderStateMachine,
+    PendingResponse, REPLACE_REPLICA_AFTER, ReplicaProgress, ReplicaTask, ReplicationChannel,
+    ReplicationRequest, placement,
+};
+use kos_raft::{RaftEvent, now};
+use kos_types::lease::ClientClock;
+use kos_types::{Error, FailureTimeout, Kind, NodeId, Result, lock};
+use rocksdb::WriteBatch;
+
+use crate::ReplicaDb;
+use crate::peer_queues::ReplicationJob;
+use crate::replica::{POLL_INTERVAL, RELEASE_TIMEOUT, ReplicaInner, ReplicaRole, ReplicationState};
+
+/// How long a new leader serves before it considers a transfer of its leadership, in microseconds.
+const MIN_TENURE: u64 = 5_000_000;
+
+/// A handle for writing and replicating metadata as the leader of one term. Writes and waits fail once that
+/// term has ended, even if this machine is elected again later.
+pub struct LeaderHandle(pub(crate) Arc<ReplicaInner>, pub(crate) u64);
+
+impl fmt::Debug for LeaderHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lead").field("own", &self.0.node_id).field("term", &self.1).finish()
+    }
+}
+
+impl LeaderHandle {
+    /// Returns the local replica's database.
+    ///
+    /// # Errors
+    /// `Busy` while a resync replaces the database.
+    pub fn replica_db(&self) -> Result<Arc<ReplicaDb>> {
+        self.0.replica_db()
+    }
+
+    /// Returns the cluster state, or `None` if this machine has not received it yet.
+    #[must_use]
+    pub fn cluster_state(&self) -> Option<Arc<ClusterState>> {
+        self.0.cluster_state()
+    }
+
+    /// Whether the other machines could elect a new leader if this machine failed now.
+    #[must_use]
+    pub fn can_fail_over(&self) -> bool {
+        self.cluster_state().is_some_and(|cluster_state| {
+            cluster_state.can_fail_over() && cluster_state.copies == self.0.raft().voters()
+        })
+    }
+
+    /// Proposes to mark `node` as drained, which takes away its replica and its vote, or as a regular member
+    /// again. Does not wait for the commit, so the caller must repeat the call. Does nothing if the cluster
+    /// state already agrees.
+    pub fn set_drained(&self, node: NodeId, is_drained: bool) {
+        use kos_core::cluster::MachineRole::{Drained, Member};
+        let (from, state) = if is_drained { (Member, Drained) } else { (Drained, Member) };
+        let differs = |cluster_state: Arc<ClusterState>| {
+            cluster_state.machines.get(&node).is_some_and(|known| known.state == from)
+        };
+        if self.cluster_state().is_some_and(differs) {
+            self.0.propose(&ClusterEntry::State { node, state, now: crate::upgrade::unix_seconds() });
+        }
+    }
+
+    /// Transfers the leadership to another machine whose replica is in sync. Does nothing if there is none.
+    pub fn resign(&self) {
+        let in_sync =
+            self.cluster_state().map(|cluster_state| cluster_state.in_sync.clone()).unwrap_or_default();
+        // Choose the next node ID in cyclic order, so that repeated resignations try every machine.
+        let mut others =
+            in_sync.range(self.0.node_id..).chain(&in_sync).filter(|node| **node != self.0.node_id);
+        let mut state = lock(&self.0.state);
+        if let Some(&next) = others.next().filter(|_| state.leader_of(self.1).is_some()) {
+            self.0.step_leader_locked(&mut state, LeaderEvent::BetterConnected(next));
+        }
+    }
+
+    /// Returns true while the machine has a replica or a vote.
+    #[must_use]
+    pub fn depends_on(&self, node: NodeId) -> bool {
+        let has_replica = |cluster_state: Arc<ClusterState>| {
+            cluster_state.copies.contains(&node) || cluster_state.in_sync.contains(&node)
+        };
+        self.cluster_state().is_none_or(has_replica) || self.0.raft().is_voter(node)
+    }
+
+    /// Writes `batch` to the local replica and starts replicating it. `write` performs the local write, and
+    /// must write exactly the batch that it is given.
+    ///
+    /// # Errors
+    /// `Io` if this machine is no longer the leader, or the error of `write`.
+    pub fn write(&self, batch: WriteBatch, write: impl FnOnce(WriteBatch) -> Result<()>) -> Result<()> {
+        self.0.write(self.1, batch, write)
+    }
+
+    /// Waits until all in-sync replicas have every change written so far, so that results shown to a client
+    /// survive a failover. With `on_disk`, waits until the replicas have synced the changes, which then also
+    /// survive a power cut on all machines.
+    ///
+    /// # Errors
+    /// `Io` if this machine may no longer be the leader, or `TimedOut`. The caller must then not show its
+    /// results to the client.
+    pub fn await_replication(&self, on_disk: bool, limit: Duration) -> Result<()> {
+        self.0.await_replication(
+            self.1,
+            if on_disk { ReplyCondition::Synced } else { ReplyCondition::Replicated },
+            None,
+            limit,
+        )
+    }
+
+    /// Like [`Self::await_replication`] without `on_disk`, before replying to a client. The client's `clock` reveals
+    /// whether the leader's own clock was paused.
+    ///
+    /// # Errors
+    /// As [`Self::await_replication`].
+    pub fn await_replication_for(&self, clock: Option<ClientClock>, limit: Duration) -> Result<()> {
+        self.0.await_replication(self.1, ReplyCondition::Replicated, clock, limit)
+    }
+
+    /// Waits for proof that this machine was still the leader when a client sent the message stamped with
+    /// `clock`. Does not wait for replication.
+    ///
+    /// # Errors
+    /// As [`Self::await_replication`].
+    pub fn confirm_leadership(&self, clock: ClientClock, limit: Duration) -> Result<()> {
+        self.0.await_replication(self.1, ReplyCondition::Leadership, Some(clock), limit)
+    }
+
+    /// Returns the time left on the leader's lease, during which already replicated data can be served
+    /// without contacting other machines.
+    ///
+    /// Returns zero if the local replica is damaged and another replica can take over. Clients then retry
+    /// with the next leader, and never see the read error.
+    #[must_use]
+    pub fn lease_remaining(&self) -> Duration {
+        if self.0.awaits_intact_replica() {
+            return Duration::ZERO;
+        }
+        let left = lock(&self.0.state).leader_of(self.1).map_or(0, |leader| leader.lease_remaining(now()));
+        Duration::from_micros(left)
+    }
+}
+
+/// The condition that must hold, in addition to a valid leader lease, before a reply is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReplyCondition {
+    Leadership,
+    /// All in-sync replicas have received the changes written so far.
+    Replicated,
+    /// All in-sync replicas have synced the changes written so far to disk.
+    Synced,
+}
+
+impl ReplicationState {
+    /// Returns the leader state machine if this machine is still the leader of `term`.
+    fn leader_of(&mut self, term: u64) -> Option<&mut LeaderStateMachine> {
+        self.leader.as_mut().filter(|leader| leader.term() == term)
+    }
+}
+
+fn not_leader_error() -> Error {
+    Error::new(Kind::Io, "metadata: another machine leads")
+}
+
+impl ReplicaInner {
+    /// Feeds `event` to the leader state machine and carries out its effects. Does nothing on a follower.
+    pub(crate) fn step_leader(&self, event: LeaderEvent) {
+        self.step_leader_locked(&mut lock(&self.state), event);
+    }
+
+    fn step_leader_locked(&self, state: &mut ReplicationState, event: LeaderEvent) {
+        let Some(leader) = &mut state.leader else { return };
+        if let LeaderEvent::Progress(node, _, ReplicaProgress { is_up_to_date: false, .. }) = event {
+            state.rebooted.insert(node);
+        }
+        let effects = leader.step(now(), &state.replica, event);
+        let term = leader.term();
+        for effect in effects {
+            match effect {
+                LeaderEffect::Send(node, request) => {
+                    self.queues.send(node, ReplicationJob::Replicate { term, request })
+                }
+                LeaderEffect::Fetch(node, after) => {
+                    self.queues.send(node, ReplicationJob::Fetch { term, after })
+                }
+                LeaderEffect::Respond(id) => {
+                    if let Some(wait) = state.waiters.remove(&id) {
+                        // The send fails harmlessly if the waiting thread has timed out.
+                        _ = wait.send(());
+                    }
+                }
+                LeaderEffect::Propose(entry) => self.propose(&entry),
+                LeaderEffect::StartServing { terms, is_lossy } => {
+                    self.queues.send(self.node_id, ReplicationJob::StartTerm { term, terms, is_lossy });
+                }
+                LeaderEffect::ConfirmLeadership => self.raft().send_heartbeat(),
+                LeaderEffect::TransferLeadership(node) => self.raft().transfer_leadership(node),
+            }
+        }
+    }
+
+    fn propose(&self, entry: &ClusterEntry) {
+        if let Err(e) = self.raft().propose_in_background(entry) {
+            kos_types::log!("kos-replication: {e}");
+        }
+    }
+
+    /// Starts serving as the leader: writes the term's first change, which stores the history of earlier
+    /// terms, and announces the new role.
+    pub(crate) fn start_term(&self, term: u64, terms: u64, is_lossy: bool) {
+        let history = lock(&self.state).replica.history().clone();
+        // Refuse to lead with a replica that has lost its data. The new term would make the empty replica
+        // look newest, and it would overwrite the intact replicas.
+        if history.last().number == 0 && !lock(&self.state).replica.progress().is_up_to_date {
+            let why = "this machine's replica is empty, and no machine with a replica answers; start those machines, or run `kos recover`";
+            return self.announce_role(ReplicaRole::Failed(why.to_owned()));
+        }
+        let lineage = crate::Lineage::for_leader(term, lock(&self.state).followed_at, now());
+        let begun = ReplicaDb::term_start_batch(&history, term, lineage).and_then(|batch| {
+            let tables = self.replica_db()?;
+            self.write(term, batch, |batch| {
+                tables.db().write(batch).map_err(|e| Error::new(Kind::Io, format!("metadata: write: {e}")))
+            })
+        });
+        match begun {
+            Ok(()) => self.announce_role(ReplicaRole::Leader { term, terms_elapsed: terms, is_lossy }),
+            Err(e) => {
+                kos_types::log!("kos-replication: cannot start a term as the leader: {e}");
+                // If this machine is still the leader, it steps down so that another can take over. If the
+                // write failed only because it was deposed, it stays an in-sync follower.
+                let mut state = lock(&self.state);
+                if state.leader_of(term).is_some() {
+                    state.replica.begin_shutdown();
+                }
+            }
+        }
+    }
+
+    /// Takes the write lock and reserves `count` sequence numbers. Waits while the leader accepts no changes,
+    /// as during a leadership transfer, and fails if the term ends. Returns the lock, the replication request
+    /// and the previous sequence number.
+    fn begin_change(&self, term: u64, count: u64) -> Result<(MutexGuard<'_, ()>, ReplicationRequest, u64)> {
+        let until = Instant::now() + RELEASE_TIMEOUT;
+        loop {
+            // Check the term before taking `changing`. A resync for the next leader holds that lock while it
+            // waits for users of the old database, such as this thread.
+            lock(&self.state).leader_of(term).ok_or_else(not_leader_error)?;
+            let write_guard = lock(&self.write_lock);
+            {
+                let ReplicationState { leader, replica, .. } = &mut *lock(&self.state);
+                let leader =
+                    leader.as_mut().filter(|leader| leader.term() == term).ok_or_else(not_leader_error)?;
+                if let Some(request) = leader.begin_append(now(), replica, count) {
+                    return Ok((write_guard, request, replica.progress().last.number));
+                }
+            }
+            drop(write_guard);
+            if Instant::now() > until {
+                return Err(Error::new(
+                    Kind::TimedOut,
+                    "metadata: timed out waiting for a leader that accepts changes",
+                ));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn write(
+        &self,
+        term: u64,
+        batch: WriteBatch,
+        write: impl FnOnce(WriteBatch) -> Result<()>,
+    ) -> Result<()> {
+        let count = batch.len() as u64;
+        if count == 0 {
+            return write(batch);
+        }
+        let (tables, bytes) = (self.replica_db()?, batch.data().to_vec());
+        let (_write_guard, request, after) = self.begin_change(term, count)?;
+        let written = write(batch);
+        let last = tables.last_sequence();
+        let mut state = lock(&self.state);
+        if written.is_ok() && last == after + count {
+            tables.cache_batch(after, bytes);
+            // The change is recorded even if a later term has started meanwhile, so that the new leader
+            // learns that this replica has it.
+            _ = state.replica.next_task(term, &request, Some(ReplicaTask::Write));
+            let progress = state.replica.progress();
+            self.step_leader_locked(
+                &mut state,
+                LeaderEvent::Progress(self.node_id, ReplicationChannel::Changes, progress),
+            );
+            return Ok(());
+        }
+        if last == after {
+            self.step_leader_locked(
+                &mut state,
+                LeaderEvent::RequestFailed(self.node_id, ReplicationChannel::Changes),
+            );
+            return written;
+        }
+        // The sequence number is unexpected, so the replica's contents are unknown. Withdraw from
+        // replication.
+        state.replica.begin_shutdown();
+        self.step_leader_locked(&mut state, LeaderEvent::Tick);
+        drop(state);
+        self.announce_role(ReplicaRole::Failed("a change was only partly written".to_owned()));
+        written
+            .and_then(|()| Err(Error::new(Kind::Io, "metadata: a change has an unexpected sequence number")))
+    }
+
+    fn await_replication(
+        &self,
+        term: u64,
+        awaited: ReplyCondition,
+        clock: Option<ClientClock>,
+        limit: Duration,
+    ) -> Result<()> {
+        let (sender, receiver) = sync_channel(1);
+        let id = {
+            let mut state = lock(&self.state);
+            if !state.leader_of(term).is_some_and(|leader| leader.is_serving()) {
+                return Err(not_leader_error());
+            }
+            state.last_wait_id += 1;
+            let (id, on_disk) = (state.last_wait_id, awaited == ReplyCondition::Synced);
+            let shows =
+                if awaited == ReplyCondition::Leadership { 0 } else { state.replica.progress().last.number };
+            // Internal callers and clients of release 0.1.0 supply no client clock, so the leader uses its
+            // own.
+            let (machine, sent) = clock.map_or_else(|| (0, now()), |clock| (clock.client, clock.sent));
+            state.waiters.insert(id, sender);
+            self.step_leader_locked(
+                &mut state,
+                LeaderEvent::AwaitReplication(PendingResponse {
+                    id,
+                    depends_on: shows,
+                    on_disk,
+                    machine,
+                    sent,
+                }),
+            );
+            id
+        };
+        match receiver.recv_timeout(limit) {
+            Ok(()) => Ok(()),
+            Err(RecvTimeoutError::Disconnected) => Err(not_leader_error()),
+            Err(RecvTimeoutError::Timeout) => {
+                let mut state = lock(&self.state);
+                state.waiters.remove(&id);
+                self.step_leader_locked(&mut state, LeaderEvent::Cancel(id));
+                Err(Error::new(Kind::TimedOut, "metadata: too few of the machines with a replica answer"))
+            }
+        }
+    }
+
+    pub(crate) fn handle_raft_event(&self, event: RaftEvent) {
+        match event {
+            RaftEvent::Elected(raft) => {
+                let Some(cluster_state) = self.cluster_state() else { return };
+                self.on_elected(cluster_state.term(raft));
+            }
+            RaftEvent::Deposed => self.depose(&mut lock(&self.state)),
+            RaftEvent::QuorumAck(sent) => self.step_leader(LeaderEvent::QuorumAck(sent)),
+            RaftEvent::Applied(entry, cluster_state) => self.on_cluster_state(entry, &cluster_state),
+            RaftEvent::Failed(why) => self.announce_role(ReplicaRole::Failed(why)),
+        }
+    }
+
+    fn on_elected(&self, term: u64) {
+        {
+            let mut state = lock(&self.state);
+            (state.elected, state.leader_since) = (Some(term), now());
+        }
+        self.propose(&ClusterEntry::Leads { term, node: self.node_id });
+    }
+
+    fn depose(&self, state: &mut ReplicationState) {
+        state.elected = None;
+        // Dropping the senders wakes the waiting threads with an error.
+        state.waiters.clear();
+        if state.leader.take().is_some() {
+            state.rebooted.clear();
+            self.announce_role(ReplicaRole::Follower);
+        }
+    }
+
+    /// Handles a new cluster state: starts or ends this machine's leadership if the committed `entry` names a
+    /// leader, and passes the replica sets to the leader state machine.
+    fn on_cluster_state(&self, entry: Option<ClusterEntry>, cluster_state: &ClusterState) {
+        let mut state = lock(&self.state);
+        let is_own = |state: &ReplicationState, term: u64| {
+            state.leader.as_ref().is_some_and(|leader| leader.term() == term)
+        };
+        let is_decided = matches!(entry, Some(ClusterEntry::InSync { term, .. }) if is_own(&state, term));
+        if let Some(ClusterEntry::Leads { term, node }) = entry {
+            let elected = state.elected;
+            if elected.is_none_or(|own| own <= term) {
+                self.depose(&mut state);
+            }
+            if node == self.node_id && elected == Some(term) {
+                let leader = LeaderStateMachine::new(node, term, now())
+                    .with_failure_timeout(FailureTimeout::current());
+                (state.elected, state.leader) = (elected, Some(leader));
+            }
+        }
+        let (replicas, in_sync) = (cluster_state.copies.clone(), cluster_state.in_sync.clone());
+        self.step_leader_locked(&mut state, LeaderEvent::ReplicaSets { replicas, in_sync, is_decided });
+        drop(state);
+        // In a newly bootstrapped cluster, the election can come before the first cluster state, which is
+        // needed to compute the term. Handle that election now.
+        if entry.is_none()
+            && let Some(raft) = self.raft().leader_term()
+        {
+            self.on_elected(cluster_state.term(raft));
+        }
+    }
+
+    /// The leader's periodic membership check: updates the sets of replicas and voters, considers a
+    /// leadership transfer, and polls the machines' versions.
+    pub(crate) fn maintain_membership(&self) {
+        let Some(cluster_state) = self.cluster_state() else { return };
+        let (term, since) = {
+            let state = lock(&self.state);
+            let Some(leader) = state.leader.as_ref().filter(|leader| leader.is_serving()) else { return };
+            (leader.term(), state.leader_since)
+        };
+        let (raft, now) = (self.raft(), now());
+        let (last_contact, missed) =
+            (raft.last_heartbeats(), FailureTimeout::current().scale(CONNECTIVITY_CHECK_AFTER));
+        let all: BTreeSet<NodeId> = cluster_state.current_machines().map(|(node, _)| node).collect();
+        let unreachable_for = |time: u64| {
+            let last = |node: &NodeId| last_contact.get(node).copied().unwrap_or(0).max(since);
+            let unreachable = all.iter().filter(|node| **node != self.node_id && now > last(node) + time);
+            unreachable.copied().collect::<BTreeSet<_>>()
+        };
+        let answers = |node: &NodeId| {
+            *node == self.node_id || last_contact.get(node).is_some_and(|at| now <= at + missed)
+        };
+        let answering: BTreeSet<NodeId> = all.iter().copied().filter(answers).collect();
+        let current = raft.voters();
+        let (replicas, voters) = (
+            placement::replicas(&cluster_state, &unreachable_for(REPLACE_REPLICA_AFTER)),
+            placement::voters(&cluster_state, &current, &answering),
+        );
+        if now >= since + MIN_TENURE {
+            if let Err(e) = self.search_better_leader(&all, &unreachable_for(missed)) {
+                kos_types::log!("kos-replication: {e}");
+            }
+            // How leadership is transferred depends on the set of voters, so transfer only if no membership
+            // change is pending.
+            let is_settled = replicas == cluster_state.copies && voters == current;
+            let can_lead = |node: &NodeId| {
+                self.queues.has_cluster_files(*node) && (current.len() == 1 || current.contains(node))
+            };
+            let ready = answering.iter().copied().filter(can_lead).collect();
+            if let Some(successor) = placement::successor(&cluster_state, &ready).filter(|_| is_settled) {
+                self.step_leader(LeaderEvent::BetterConnected(successor));
+            }
+        }
+        if replicas != cluster_state.copies {
+            self.propose(&ClusterEntry::Copies { term, nodes: replicas });
+        }
+        raft.reconcile_membership(&voters, &all);
+        self.poll_versions(&cluster_state);
+    }
+}

@@ -1,0 +1,152 @@
+//! Distinguishes changes that were never acknowledged, which can be dropped, from acknowledged changes that a
+//! rolled-back leader lacks.
+//!
+//! A leader that was following its predecessor moments ago has every acknowledged change. Any other leader
+//! may have been restored from a disk image, so it starts a new *lineage* with the first change of its term.
+//! If a replica has changes that the cluster lacks, the changes are certain to be unacknowledged only if the
+//! replica and the cluster have the same lineage.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use kos_core::cluster::{LogPosition, MachineRole, TermHistory};
+use kos_types::{Kind, NodeId, Result, lock};
+use serde::{Deserialize, Serialize};
+
+use crate::LeaderHandle;
+use crate::messages::{ReplicationMessage, ReplicationResponse};
+
+/// The database key under which the lineage is stored. Release 0.1.0 replicates this key but does not read
+/// it.
+pub(crate) const KEY: &[u8] = b"u";
+/// The reason for which a replica of another lineage is set aside.
+pub(crate) const ABANDONED: &str = "a metadata replica with changes that the cluster does not have";
+/// A new leader continues the lineage if it was a follower at most this many microseconds ago. The period is
+/// longer than a failover, but too short for the other machines to have continued, stopped and been restored
+/// from disk images.
+const FOLLOWED_WITHIN: u64 = 30_000_000;
+/// The timeout for requesting a peer's replica summary.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Identifies the latest term whose leader could not prove that it had every acknowledged change. The default
+/// value means that there has been no such term.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Lineage {
+    /// The term that started the lineage.
+    pub term: u64,
+    /// The start time in nanoseconds since 1970. It distinguishes lineages when a rolled-back cluster uses
+    /// the same term twice.
+    pub id: u64,
+}
+
+impl Lineage {
+    /// The lineage that a leader of `term` starts, or `None` if it continues the current one. Times are in microseconds.
+    pub(crate) fn for_leader(term: u64, followed_at: Option<u64>, now: u64) -> Option<Self> {
+        let is_verified = followed_at.is_some_and(|at| now <= at + FOLLOWED_WITHIN);
+        let id = UNIX_EPOCH.elapsed().map_or(1, |since| since.as_nanos() as u64);
+        (!is_verified).then_some(Self { term, id })
+    }
+
+    pub(crate) fn encode(self) -> Vec<u8> {
+        [self.term, self.id].map(u64::to_be_bytes).concat()
+    }
+
+    pub(crate) fn decode(bytes: Option<&[u8]>) -> Self {
+        let field = |at| bytes.map_or(0, |bytes| kos_core::keys::field(bytes, at));
+        Self { term: field(0), id: field(8) }
+    }
+
+    /// Detects a term number that was used twice: true if a replica of a different lineage (`other`) has its
+    /// `last` change in the term that started this lineage.
+    #[must_use]
+    pub fn reuses_term_of(self, last: LogPosition, other: Self) -> bool {
+        self != Self::default() && self != other && self.term == last.term
+    }
+}
+
+/// Whether the replica that ends at `old` may hold acknowledged changes that the history `new` lacks.
+pub(crate) fn was_abandoned(
+    (old, old_lineage): (LogPosition, Lineage),
+    (new, lineage): (&TermHistory, Lineage),
+) -> bool {
+    // Leaders of release 0.1.0 do not record lineages. If such a leader has lost its replica, the only sign
+    // is a much shorter history.
+    let is_unproven = old_lineage != lineage || new.last().number < old.number / 2;
+    old.number > 0 && (!new.contains(old) && is_unproven || lineage.reuses_term_of(old, old_lineage))
+}
+
+/// Whether any machine holds acknowledged changes that the leader lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Divergence {
+    /// Every member has responded, and none holds acknowledged changes that the leader lacks.
+    None,
+    /// A machine has not answered.
+    Unknown,
+    /// A machine may hold acknowledged changes that the leader lacks, in its current replica or in a
+    /// set-aside replica.
+    Found,
+}
+
+impl LeaderHandle {
+    /// Asks every member about its replica, except for those that are known to be unreachable.
+    ///
+    /// # Errors
+    /// `Busy` or `Io` if the leader's own replica cannot be read.
+    pub fn divergence(&self, is_unreachable: impl Fn(NodeId) -> bool) -> Result<Divergence> {
+        let Some(record) = self.cluster_state() else { return Ok(Divergence::Unknown) };
+        let (inner, lineage) = (&self.0, self.replica_db()?.lineage()?);
+        let judge = |node: NodeId| {
+            let answer = match node {
+                _ if node == inner.node_id => inner.summary(),
+                _ if is_unreachable(node) => return Divergence::Unknown,
+                _ => inner.call(node, ReplicationMessage::Summary, &[], SUMMARY_TIMEOUT),
+            };
+            match answer {
+                Ok((ReplicationResponse::Summary(report), _)) => {
+                    // Read the leader's history after the response, so that it includes every change that the
+                    // peer has received from this leader.
+                    let history = lock(&inner.state).replica.history().clone();
+                    let is_abandoned = was_abandoned((report.last, report.lineage), (&history, lineage));
+                    if is_abandoned || report.has_abandoned { Divergence::Found } else { Divergence::None }
+                }
+                // The machine runs release 0.1.0, which keeps no abandoned replica, or it has never had a replica.
+                Err(e) if matches!(e.kind(), Kind::Invalid | Kind::NotFound) => Divergence::None,
+                _ => Divergence::Unknown,
+            }
+        };
+        // Only full members are asked. Other machines have no replica, and may be permanently switched off.
+        let members = record.current_machines().filter(|(_, machine)| machine.state == MachineRole::Member);
+        Ok(members.map(|(node, _)| judge(node)).max().unwrap_or(Divergence::None))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn at(term: u64, number: u64) -> LogPosition {
+        LogPosition { term, number }
+    }
+
+    #[test]
+    fn only_a_leader_that_just_followed_continues_the_lineage() {
+        assert_eq!(Lineage::for_leader(4, Some(7), 7 + FOLLOWED_WITHIN), None);
+        for followed_at in [None, Some(6)] {
+            let lineage = Lineage::for_leader(4, followed_at, 7 + FOLLOWED_WITHIN).expect("a new lineage");
+            assert_eq!((lineage.term, Lineage::decode(Some(&lineage.encode()))), (4, lineage));
+        }
+    }
+
+    #[test]
+    fn extra_changes_are_abandoned_only_across_lineages() {
+        let (first, second) = (Lineage { term: 1, id: 1 }, Lineage { term: 4, id: 2 });
+        let history: TermHistory = [at(3, 10), at(4, 20)].into_iter().collect();
+        assert!(!was_abandoned((at(3, 11), first), (&history, first)), "an ordinary failover");
+        assert!(was_abandoned((at(3, 11), first), (&history, second)));
+        assert!(was_abandoned((at(9, 15), first), (&history, second)));
+        assert!(was_abandoned((at(4, 15), first), (&history, second)), "two leaders had term 4");
+        assert!(was_abandoned((at(3, 50), first), (&history, first)), "the leader lost its replica");
+        for contained in [(at(3, 9), first), (at(4, 15), second), (at(0, 0), Lineage::default())] {
+            assert!(!was_abandoned(contained, (&history, second)), "{contained:?}");
+        }
+    }
+}

@@ -1,0 +1,383 @@
+//! The running replica of one machine: its database, its Raft node, and the thread that handles Raft events
+//! and timers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_core::cluster::{
+    ClusterEntry, ClusterState, HEARTBEAT, LeaderEvent, LeaderStateMachine, ReplicaStateMachine, TermHistory,
+};
+use kos_raft::{Raft, RaftEvent, now};
+use kos_types::state_files::CLUSTER_FILES;
+use kos_types::{Error, Kind, NodeId, Result, lock};
+use rocksdb::Options;
+
+use crate::leader::LeaderHandle;
+use crate::messages::{Envelope, ReplicationMessage, ReplicationResponse, decode, encode};
+use crate::peer_queues::PeerQueues;
+use crate::{ReplicaDb, ReplicationTransport, resync};
+
+/// The interval between timer ticks of the replication thread.
+const TICK: Duration = Duration::from_micros(HEARTBEAT);
+/// The timeout for waits around a change of leader or a resync, such as for other threads to release the
+/// database.
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The settings with which a replica starts.
+pub struct ReplicaConfig {
+    /// This machine's node ID.
+    pub node_id: NodeId,
+    /// The directory that holds the replica's database, the Raft state and related files.
+    pub dir: PathBuf,
+    /// The RocksDB options. They must retain the write-ahead log for a while, because lagging replicas catch
+    /// up from it.
+    pub options: Options,
+    /// The transport to the other machines.
+    pub network: Arc<dyn ReplicationTransport>,
+    /// True if this machine bootstraps the cluster. Its existing database then becomes the first replica,
+    /// even if it has no replication history.
+    pub bootstraps: bool,
+}
+
+impl fmt::Debug for ReplicaConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Config").field("own", &self.node_id).field("dir", &self.dir).finish_non_exhaustive()
+    }
+}
+
+/// This machine's role in replication. Each change is sent on the channel that `Replica::start` returns.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReplicaRole {
+    /// This machine is the leader and its replica has caught up, so it can serve clients.
+    Leader {
+        /// The term to pass to [`Replica::leader_handle`].
+        term: u64,
+        /// The number of terms that have passed since the term of the replica's last change.
+        terms_elapsed: u64,
+        /// True if acknowledged changes that were not synced to disk may have been lost.
+        is_lossy: bool,
+    },
+    /// Another machine is the leader, or is about to be elected.
+    Follower,
+    /// Replication has failed for the given reason, and cannot continue until the process restarts.
+    Failed(String),
+}
+
+pub(crate) struct ReplicationState {
+    pub(crate) replica: ReplicaStateMachine,
+    pub(crate) leader: Option<LeaderStateMachine>,
+    /// The term in which Raft elected this machine.
+    pub(crate) elected: Option<u64>,
+    pub(crate) leader_since: u64,
+    /// When this replica last had everything that another leader had acknowledged.
+    pub(crate) followed_at: Option<u64>,
+    /// Channels that wake the threads waiting for replication, keyed by wait ID.
+    pub(crate) waiters: BTreeMap<u64, SyncSender<()>>,
+    pub(crate) last_wait_id: u64,
+    /// Machines whose replicas may have lost unsynced changes in a reboot. Cleared when this machine's
+    /// leadership ends.
+    pub(crate) rebooted: BTreeSet<NodeId>,
+}
+
+pub(crate) struct ReplicaInner {
+    pub(crate) node_id: NodeId,
+    pub(crate) dir: PathBuf,
+    pub(crate) options: Options,
+    pub(crate) network: Arc<dyn ReplicationTransport>,
+    raft: OnceLock<Raft>,
+    pub(crate) replica_db: RwLock<Option<Arc<ReplicaDb>>>,
+    /// Serializes writes to the database. Must be locked before `state`.
+    pub(crate) write_lock: Mutex<()>,
+    pub(crate) state: Mutex<ReplicationState>,
+    pub(crate) queues: PeerQueues,
+    /// True while a thread searches for a better-connected machine to take over the leadership.
+    pub(crate) is_searching: AtomicBool,
+    /// True if a machine was unreachable, but the previous search found no better-connected leader.
+    pub(crate) found_no_better: AtomicBool,
+    pub(crate) versions: Mutex<crate::upgrade::PeerVersions>,
+    roles: Mutex<Sender<ReplicaRole>>,
+}
+
+/// This machine's metadata replica. It takes part in replication and elections until it is dropped.
+pub struct Replica(Arc<ReplicaInner>);
+
+impl fmt::Debug for Replica {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Member").field("own", &self.0.node_id).finish_non_exhaustive()
+    }
+}
+
+struct RaftTransportAdapter(Weak<ReplicaInner>);
+
+impl kos_raft::RaftTransport for RaftTransportAdapter {
+    fn call(&self, node: NodeId, message: Vec<u8>, limit: Duration) -> Result<Vec<u8>> {
+        let inner = self.0.upgrade().ok_or_else(|| Error::new(Kind::TimedOut, "this node is stopping"))?;
+        match inner.call(node, ReplicationMessage::Raft(message), &[], limit)?.0 {
+            ReplicationResponse::Raft(response) => Ok(response),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+pub(crate) fn unexpected(response: &ReplicationResponse) -> Error {
+    Error::new(Kind::Io, format!("replication: unexpected response: {response:?}"))
+}
+
+impl Replica {
+    /// Opens the replica and its Raft state, and starts replication. Also returns a channel of role changes.
+    /// A database without a replication history is used only if `ReplicaConfig::bootstraps` is set.
+    ///
+    /// # Errors
+    /// `Io`, or `Unsupported` if the cluster state was written by a later version.
+    pub fn start(config: ReplicaConfig) -> Result<(Self, Receiver<ReplicaRole>)> {
+        let ReplicaConfig { node_id: own, dir, options, network, bootstraps } = config;
+        let tables = ReplicaDb::open(&resync::recover_db_dir(&dir)?, &options)?;
+        let (roles, role_changes) = channel();
+        let inner = Arc::new_cyclic(|inner: &Weak<ReplicaInner>| ReplicaInner {
+            node_id: own,
+            options,
+            network,
+            raft: OnceLock::new(),
+            replica_db: RwLock::new(Some(Arc::new(tables))),
+            write_lock: Mutex::default(),
+            state: Mutex::new(ReplicationState {
+                replica: ReplicaStateMachine::new(TermHistory::default(), 0, true),
+                leader: None,
+                elected: None,
+                leader_since: 0,
+                followed_at: None,
+                waiters: BTreeMap::new(),
+                last_wait_id: 0,
+                rebooted: BTreeSet::new(),
+            }),
+            queues: PeerQueues::new(inner.clone()),
+            is_searching: AtomicBool::new(false),
+            found_no_better: AtomicBool::new(false),
+            versions: Mutex::default(),
+            roles: Mutex::new(roles),
+            dir,
+        });
+        let (event_sender, events) = channel();
+        let links = Arc::new(RaftTransportAdapter(Arc::downgrade(&inner)));
+        let raft = Raft::start(&inner.dir, own, links, event_sender)?;
+        inner.load_replica(&raft, bootstraps)?;
+        _ = inner.raft.set(raft);
+        let own = Arc::downgrade(&inner);
+        let run = move || run(&own, &events);
+        thread::Builder::new()
+            .name("copies".into())
+            .spawn(run)
+            .map_err(|e| Error::io("metadata: thread", &e))?;
+        Ok((Self(inner), role_changes))
+    }
+
+    /// Bootstraps a new cluster with the given initial state and this machine's database.
+    ///
+    /// # Errors
+    /// `Exists` if this machine already belongs to a cluster, or `Io`.
+    pub fn bootstrap(&self, cluster_state: &ClusterState) -> Result<()> {
+        self.0.raft().bootstrap(cluster_state)
+    }
+
+    /// Returns the latest cluster state that this machine has applied, if any.
+    #[must_use]
+    pub fn cluster_state(&self) -> Option<Arc<ClusterState>> {
+        self.0.raft().cluster_state()
+    }
+
+    /// Returns the current Raft voters. Electing a leader requires a majority of them.
+    #[must_use]
+    pub fn voters(&self) -> BTreeSet<NodeId> {
+        self.0.raft().voters()
+    }
+
+    /// Proposes a change to the cluster state and waits for the commit. If the entry admits a machine,
+    /// returns that machine's node ID.
+    ///
+    /// # Errors
+    /// The reason why the entry was rejected, or `TimedOut`, in which case the entry may still be committed.
+    pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<Option<NodeId>> {
+        self.0.raft().propose(entry, limit)
+    }
+
+    /// Handles a message that a peer sent through its [`ReplicationTransport`]. Returns the encoded response and its
+    /// payload.
+    ///
+    /// # Errors
+    /// `NotPermitted` if the sender belongs to another cluster, or `Io`. The caller returns the error to the
+    /// sender.
+    pub fn handle_message(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)> {
+        let (response, data) = self.0.handle_message(decode(message)?, data)?;
+        Ok((encode(&response)?, data))
+    }
+
+    /// Returns the local replica's database.
+    ///
+    /// # Errors
+    /// `Busy` while a resync replaces the database.
+    pub fn replica_db(&self) -> Result<Arc<ReplicaDb>> {
+        self.0.replica_db()
+    }
+
+    /// Whether this machine's replica is damaged and another machine has one in sync.
+    #[must_use]
+    pub fn needs_resync(&self) -> bool {
+        self.0.needs_resync()
+    }
+
+    /// Returns the handle for writing metadata in `term`, which [`ReplicaRole::Leader`] has announced.
+    #[must_use]
+    pub fn leader_handle(&self, term: u64) -> LeaderHandle {
+        LeaderHandle(Arc::clone(&self.0), term)
+    }
+
+    /// Whether `node` is known to have rebooted or lost power since this machine's previous leadership ended.
+    #[must_use]
+    pub fn has_rebooted(&self, node: NodeId) -> bool {
+        lock(&self.0.state).rebooted.contains(&node)
+    }
+
+    /// Sends the cluster files (keys and member list), which any future leader needs, to the replicas that
+    /// lack this version. Does not wait.
+    pub fn send_cluster_files(&self, bytes: &[u8]) {
+        self.0.queues.send_cluster_files(
+            bytes,
+            &self.cluster_state().map(|cluster_state| cluster_state.copies.clone()).unwrap_or_default(),
+        );
+    }
+
+    /// Sends the cluster files to the replicas, and waits up to `limit` until all in-sync replicas have them.
+    pub fn send_cluster_files_and_wait(&self, bytes: &[u8], limit: Duration) {
+        let until = Instant::now() + limit;
+        let mut others =
+            self.cluster_state().map(|cluster_state| cluster_state.in_sync.clone()).unwrap_or_default();
+        others.remove(&self.0.node_id);
+        while !self.0.queues.all_have_cluster_files(bytes, &others) && Instant::now() < until {
+            self.send_cluster_files(bytes);
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Whether this machine has delivered the cluster files to `node`. A machine cannot lead without them.
+    #[must_use]
+    pub fn has_cluster_files(&self, node: NodeId) -> bool {
+        self.0.queues.has_cluster_files(node)
+    }
+
+    /// Reads the cluster files (keys and member list) that a leader last sent to this machine.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn read_cluster_files(&self) -> Result<Vec<u8>> {
+        fs::read(self.0.dir.join(CLUSTER_FILES))
+            .map_err(|e| Error::io("read the cluster's keys and member list", &e))
+    }
+
+    /// Prepares for shutdown: leaves the in-sync set and, on the leader, transfers the leadership. Waits up
+    /// to `limit` until the cluster no longer depends on this machine.
+    pub fn step_down(&self, limit: Duration) {
+        let until = Instant::now() + limit;
+        lock(&self.0.state).replica.begin_shutdown();
+        let is_awaited = || {
+            let leads = lock(&self.0.state).leader.is_some();
+            let waits = |cluster_state: Arc<ClusterState>| {
+                let is_last = cluster_state.in_sync.len() < 2;
+                // If only one other replica remains, wait until this machine has lost its vote, so that the
+                // other has a quorum alone.
+                let votes = || {
+                    !cluster_state.in_sync.contains(&self.0.node_id)
+                        && self.voters().contains(&self.0.node_id)
+                };
+                is_last && votes() || !is_last && (leads || cluster_state.in_sync.contains(&self.0.node_id))
+            };
+            self.cluster_state().is_some_and(waits)
+        };
+        while is_awaited() && Instant::now() < until {
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Flushes and closes the replica, so that the next start has no log to replay.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn close(self) -> Result<()> {
+        self.0.close()
+    }
+}
+
+impl Drop for Replica {
+    fn drop(&mut self) {
+        // Close the request queues, so that their threads exit and stop reporting to the leader.
+        self.0.queues.close();
+    }
+}
+
+/// The replication thread: handles Raft events and timer ticks until the replica is dropped.
+fn run(inner: &Weak<ReplicaInner>, events: &Receiver<RaftEvent>) {
+    // This thread renews the leader's lease, so it must not be starved on a busy machine.
+    kos_types::raise_thread_priority();
+    let (mut ticked, mut is_odd) = (Instant::now(), false);
+    loop {
+        let received = events.recv_timeout(TICK.saturating_sub(ticked.elapsed()));
+        let Some(inner) = inner.upgrade() else { return };
+        match received {
+            Ok(events) => inner.handle_raft_event(events),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+        if ticked.elapsed() >= TICK {
+            ticked = Instant::now();
+            is_odd = !is_odd;
+            if inner.raft().is_sole_voter() {
+                inner.step_leader(LeaderEvent::QuorumAck(now()));
+            }
+            inner.step_leader(LeaderEvent::Tick);
+            if is_odd {
+                inner.maintain_membership();
+            }
+        }
+    }
+}
+
+impl ReplicaInner {
+    pub(crate) fn raft(&self) -> &Raft {
+        self.raft.get().expect("Raft is set at startup")
+    }
+
+    pub(crate) fn replica_db(&self) -> Result<Arc<ReplicaDb>> {
+        let tables = self.replica_db.read().unwrap_or_else(PoisonError::into_inner);
+        tables.clone().ok_or_else(|| Error::new(Kind::Busy, "metadata: the replica is being resynced"))
+    }
+
+    pub(crate) fn cluster_state(&self) -> Option<Arc<ClusterState>> {
+        self.raft.get()?.cluster_state()
+    }
+
+    pub(crate) fn announce_role(&self, role: ReplicaRole) {
+        // The receiver may already be gone during shutdown.
+        _ = lock(&self.roles).send(role);
+    }
+
+    /// Sends a message and its payload to `node`, and waits up to `limit` for the response.
+    pub(crate) fn call(
+        &self,
+        node: NodeId,
+        message: ReplicationMessage,
+        data: &[u8],
+        limit: Duration,
+    ) -> Result<(ReplicationResponse, Vec<u8>)> {
+        let cluster = self.cluster_state().map_or(0, |cluster_state| cluster_state.id);
+        let envelope = encode(&Envelope { cluster, from: self.node_id, message })?;
+        let (response, data) = self.network.call(node, &envelope, data, limit)?;
+        Ok((decode(&response)?, data))
+    }
+}

@@ -1,0 +1,182 @@
+//! The file operations of a resync, which replaces a replica with a RocksDB checkpoint of another replica.
+//!
+//! The checkpoint is downloaded next to the existing replica, and is renamed into place only when it is
+//! complete.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use kos_types::state_files::METADATA_DIR;
+use kos_types::{Error, NodeId, Result, ignore_not_found};
+
+use crate::messages::PAYLOAD_BYTES_MAX;
+
+/// Directory names for the replica that is being downloaded (`NEW`) and the replica that it replaces (`OLD`).
+const NEW: &str = "meta.new";
+const OLD: &str = "meta.old";
+/// Checkpoints that other machines download, one subdirectory for each machine: several may resync at once.
+const CHECKPOINTS: &str = "meta.given";
+
+fn resync_error(e: &io::Error) -> Error {
+    Error::io("metadata: resync the replica", e)
+}
+
+fn clear(dir: &Path) -> io::Result<()> {
+    ignore_not_found(fs::remove_dir_all(dir))
+}
+
+fn sync(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+/// Returns the path of the replica's database in `dir`, after completing or discarding a resync that a crash
+/// interrupted.
+pub(crate) fn recover_db_dir(dir: &Path) -> Result<PathBuf> {
+    let tables = dir.join(METADATA_DIR);
+    let recover = || {
+        fs::create_dir_all(dir)?;
+        // The crash came between the two renames of the swap. The swap starts only after the download is
+        // complete, so finishing it is safe.
+        if !tables.exists() && dir.join(OLD).exists() && dir.join(NEW).exists() {
+            fs::rename(dir.join(NEW), &tables)?;
+            sync(dir)?;
+        }
+        [NEW, CHECKPOINTS].into_iter().try_for_each(|name| clear(&dir.join(name)))
+    };
+    recover().map_err(|e| resync_error(&e))?;
+    Ok(tables)
+}
+
+/// The directory of a replica that was downloaded and is not in use yet.
+pub(crate) fn download_dir(dir: &Path) -> PathBuf {
+    dir.join(NEW)
+}
+
+/// Renames a database that has no replication history to `OLD`, so that an empty replica can take its place.
+/// The old database is retained until the new replica has data.
+pub(crate) fn retire_db(dir: &Path) -> Result<()> {
+    let set_aside = || {
+        clear(&dir.join(OLD))?;
+        fs::rename(dir.join(METADATA_DIR), dir.join(OLD))?;
+        sync(dir)
+    };
+    set_aside().map_err(|e| resync_error(&e))
+}
+
+/// Deletes the previous database (`OLD`), which a newer replica has replaced.
+pub(crate) fn remove_old(dir: &Path) -> Result<()> {
+    clear(&dir.join(OLD)).map_err(|e| resync_error(&e))
+}
+
+fn checkpoint_dir(dir: &Path, receiver: NodeId) -> PathBuf {
+    dir.join(CHECKPOINTS).join(receiver.name())
+}
+
+/// Deletes any earlier checkpoint made for `receiver`, and returns the path at which to create a new
+/// checkpoint.
+pub(crate) fn prepare_checkpoint_dir(dir: &Path, receiver: NodeId) -> Result<PathBuf> {
+    let path = checkpoint_dir(dir, receiver);
+    clear(&path).and_then(|()| fs::create_dir_all(dir.join(CHECKPOINTS))).map_err(|e| resync_error(&e))?;
+    Ok(path)
+}
+
+/// Lists the names and sizes of the files in the checkpoint made for `receiver`.
+pub(crate) fn checkpoint_files(dir: &Path, receiver: NodeId) -> Result<Vec<(String, u64)>> {
+    let list = || {
+        let files = fs::read_dir(checkpoint_dir(dir, receiver))?.map(|entry| {
+            let entry = entry?;
+            Ok((entry.file_name().to_string_lossy().into_owned(), entry.metadata()?.len()))
+        });
+        files.collect::<io::Result<Vec<_>>>()
+    };
+    list().map_err(|e| resync_error(&e))
+}
+
+/// Rejects a file name that could lead out of its directory. The names come from other machines.
+fn validate_name(name: &str) -> io::Result<&str> {
+    if name.contains('/') || name.starts_with('.') {
+        return Err(io::Error::new(ErrorKind::InvalidInput, "invalid name of a metadata file"));
+    }
+    Ok(name)
+}
+
+/// Reads up to `PAYLOAD_BYTES_MAX` at offset `at` from a file of the checkpoint made for `receiver`.
+pub(crate) fn read_chunk(dir: &Path, receiver: NodeId, name: &str, at: u64) -> Result<Vec<u8>> {
+    let read = || {
+        let file = File::open(checkpoint_dir(dir, receiver).join(validate_name(name)?))?;
+        let mut chunk =
+            vec![0; (file.metadata()?.len().saturating_sub(at)).min(PAYLOAD_BYTES_MAX as u64) as usize];
+        file.read_exact_at(&mut chunk, at)?;
+        Ok(chunk)
+    };
+    read().map_err(|e: io::Error| resync_error(&e))
+}
+
+/// Downloads `files` into the directory `NEW`, syncs them, and returns that directory. `fetch` returns the
+/// chunk of a file that starts at the given offset.
+pub(crate) fn download_files(
+    dir: &Path,
+    files: &[(String, u64)],
+    fetch: impl Fn(&str, u64) -> Result<Vec<u8>>,
+) -> Result<PathBuf> {
+    let new = dir.join(NEW);
+    clear(&new).and_then(|()| fs::create_dir(&new)).map_err(|e| resync_error(&e))?;
+    for (name, len) in files {
+        let mut file = validate_name(name)
+            .and_then(|name| File::create(new.join(name)))
+            .map_err(|e| resync_error(&e))?;
+        let mut at = 0;
+        while at < *len {
+            let chunk = fetch(name, at)?;
+            if chunk.is_empty() {
+                return Err(resync_error(&ErrorKind::UnexpectedEof.into()));
+            }
+            file.write_all(&chunk).map_err(|e| resync_error(&e))?;
+            at += chunk.len() as u64;
+        }
+        file.sync_all().map_err(|e| resync_error(&e))?;
+    }
+    sync(&new).and_then(|()| sync(dir)).map_err(|e| resync_error(&e))?;
+    Ok(new)
+}
+
+/// Replaces the current database, which must be closed, with the downloaded replica. If a `reason` is given,
+/// the old database is set aside for rescue; otherwise it is deleted.
+pub(crate) fn swap_in_download(dir: &Path, reason: Option<&str>) -> Result<()> {
+    let exchange = || {
+        if dir.join(METADATA_DIR).exists() {
+            clear(&dir.join(OLD))?;
+            if let Some(reason) = reason {
+                // After a crash, this directory tells `tables` that the new replica is complete.
+                fs::create_dir(dir.join(OLD))?;
+                crate::set_aside::replica(dir, &dir.join(METADATA_DIR), reason)?;
+            } else {
+                fs::rename(dir.join(METADATA_DIR), dir.join(OLD))?;
+            }
+        }
+        fs::rename(dir.join(NEW), dir.join(METADATA_DIR))?;
+        sync(dir)?;
+        clear(&dir.join(OLD))
+    };
+    exchange().map_err(|e: io::Error| resync_error(&e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_resync_leaves_the_first_ones_checkpoint_in_place() {
+        let dir = tempfile::tempdir().expect("a directory");
+        for receiver in [NodeId(2), NodeId(3)] {
+            let checkpoint = prepare_checkpoint_dir(dir.path(), receiver).expect("makes room");
+            fs::create_dir(&checkpoint)
+                .and_then(|()| fs::write(checkpoint.join("1.sst"), receiver.name()))
+                .expect("writes");
+        }
+        assert_eq!(checkpoint_files(dir.path(), NodeId(2)), Ok(vec![("1.sst".to_owned(), 6)]));
+        assert_eq!(read_chunk(dir.path(), NodeId(2), "1.sst", 0), Ok(b"node-2".to_vec()));
+    }
+}

@@ -1,0 +1,237 @@
+//! Replicas and shards that the cluster no longer uses, but that may hold the only copy of some files.
+//!
+//! Each item is a directory named `KIND.before-SECONDS`, next to the metadata replica. An item expires after a week, or earlier
+//! if the disk is full. Expiry always follows a warning.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use kos_types::atomic_file;
+use kos_types::state_files::METADATA_DIR;
+
+/// The `KEY_ALGORITHM` in the name of a directory of set-aside shards. Set-aside replicas use [`METADATA_DIR`].
+pub const SHARDS: &str = "shards";
+const INFIX: &str = ".before-";
+/// The file that says why a directory was set aside. A directory without this file is never deleted, because
+/// earlier releases retained such directories permanently.
+const REASON: &str = "KOSFS-SET-ASIDE";
+/// The file that holds the time at which the expiry warning was given.
+const WARNED: &str = "KOSFS-WARNED";
+const DAY: u64 = 24 * 3600;
+const RETENTION: u64 = 7 * DAY;
+/// The minimum number of seconds between the expiry warning and a deletion caused by a full disk.
+const NOTICE_WHEN_FULL: u64 = 60;
+const LOW_BYTES: u64 = 10 << 30;
+/// A disk with less free space than this counts as full. The margin is above the 64 MiB at which a node
+/// refuses new shards.
+const FULL_BYTES: u64 = 256 << 20;
+
+/// One set-aside directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SetAsideItem {
+    /// The path of the set-aside directory.
+    pub path: PathBuf,
+    /// Why the data was set aside.
+    pub reason: String,
+    /// When the data was set aside, in seconds since 1970.
+    pub since: u64,
+    warned: Option<u64>,
+}
+
+/// How much space is left on the disk that holds the items.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpaceLevel {
+    /// At least 5% or at least 10 GiB are free.
+    Enough,
+    /// Less than 5% and less than 10 GiB are free. Writes still succeed, so this only causes the warning.
+    Low,
+    /// Space is low, and writes fail or are about to.
+    Full,
+}
+
+impl SpaceLevel {
+    /// Classifies a disk by its free and total bytes.
+    #[must_use]
+    pub const fn of(free: u64, total: u64) -> Self {
+        if free >= total / 20 || free >= LOW_BYTES {
+            Self::Enough
+        } else if free >= FULL_BYTES {
+            Self::Low
+        } else {
+            Self::Full
+        }
+    }
+}
+
+/// The next step in the expiry of an item.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expiry {
+    /// Leave the item as it is for now.
+    Keep,
+    /// Warn that the item will be deleted.
+    Warn,
+    /// Delete the item.
+    Delete,
+}
+
+/// The current time in seconds since 1970.
+#[must_use]
+pub fn now() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
+}
+
+/// Whether `path` is named like a set-aside replica.
+#[must_use]
+pub fn is_replica(path: &Path) -> bool {
+    let name = path.file_name().and_then(|name| name.to_str());
+    name.and_then(|name| name.split_once(INFIX)).is_some_and(|(kind, _)| kind == METADATA_DIR)
+}
+
+/// Lists the items in `dir`, oldest first.
+///
+/// # Errors
+/// If `dir` cannot be read.
+pub fn list(dir: &Path) -> io::Result<Vec<SetAsideItem>> {
+    let item = |path: PathBuf| {
+        let since = path.file_name()?.to_str()?.split_once(INFIX)?.1.parse().ok()?;
+        let reason = fs::read_to_string(path.join(REASON)).ok()?;
+        let warned = fs::read_to_string(path.join(WARNED)).ok().and_then(|text| text.parse().ok());
+        Some(SetAsideItem { path, reason, since, warned })
+    };
+    let mut items = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        items.extend(item(entry?.path()));
+    }
+    items.sort_by_key(|item| item.since);
+    Ok(items)
+}
+
+/// Describes the items of the node whose first state directory is `state` and whose replica is in `replica_dir`. Items in `state`
+/// are from the time when the node was standalone.
+#[must_use]
+pub fn describe_all(state: &Path, replica_dir: &str) -> Vec<String> {
+    [describe(state), describe(&state.join(replica_dir))].concat()
+}
+
+/// Describes the items in `dir` for the user, one line each.
+#[must_use]
+pub fn describe(dir: &Path) -> Vec<String> {
+    let line = |item: &SetAsideItem| {
+        let until = kos_types::utc(item.expires().cast_signed());
+        let state = if item.warned.is_some() {
+            format!("about to be deleted, by {until}Z or as soon as the disk is full")
+        } else {
+            format!("set aside until {until}Z")
+        };
+        format!("{} ({}) is {state}; kos rescue reads it", item.path.display(), item.reason)
+    };
+    match list(dir) {
+        Ok(items) => items.iter().map(line).collect(),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
+        Err(e) => vec![format!("cannot list set-aside data in {}: {e}", dir.display())],
+    }
+}
+
+fn unused_path(dir: &Path, kind: &str) -> PathBuf {
+    let mut secs = now();
+    loop {
+        let path = dir.join(format!("{kind}{INFIX}{secs}"));
+        if !path.exists() {
+            return path;
+        }
+        secs += 1;
+    }
+}
+
+/// Moves the closed replica at `from` to a new item in `dir`, and returns the item's path.
+///
+/// # Errors
+/// If the replica cannot be moved.
+pub fn replica(dir: &Path, from: &Path, reason: &str) -> io::Result<PathBuf> {
+    let path = unused_path(dir, METADATA_DIR);
+    fs::rename(from, &path)?;
+    File::open(dir)?.sync_all()?;
+    atomic_file::write(&path, REASON, reason)?;
+    kos_types::log!("kos-replication: set aside {}: {reason}", path.display());
+    Ok(path)
+}
+
+/// Returns a directory for set-aside shards: the newest one if it is less than a day old and not about to expire, or a new one.
+///
+/// # Errors
+/// If the directory cannot be created.
+pub fn shard_dir(dir: &Path) -> io::Result<PathBuf> {
+    fs::create_dir_all(dir)?;
+    let is_open =
+        |item: &SetAsideItem| !is_replica(&item.path) && item.warned.is_none() && now() < item.since + DAY;
+    if let Some(item) = list(dir)?.into_iter().rfind(is_open) {
+        return Ok(item.path);
+    }
+    let path = unused_path(dir, SHARDS);
+    atomic_file::write(&path, REASON, "shards that the metadata does not reference since a recovery")?;
+    Ok(path)
+}
+
+impl SetAsideItem {
+    /// The time at which the item expires if the disk has space.
+    #[must_use]
+    pub fn expires(&self) -> u64 {
+        (self.since + RETENTION).max(self.warned.map_or(0, |warned| warned + DAY))
+    }
+
+    /// Decides whether to keep the item, warn about its expiry or delete it at time `now`.
+    #[must_use]
+    pub fn expiry(&self, now: u64, space: SpaceLevel) -> Expiry {
+        let is_disk_full = space == SpaceLevel::Full;
+        match self.warned {
+            None if space != SpaceLevel::Enough || now + DAY >= self.expires() => Expiry::Warn,
+            Some(warned) if now >= self.expires() || is_disk_full && now >= warned + NOTICE_WHEN_FULL => {
+                Expiry::Delete
+            }
+            _ => Expiry::Keep,
+        }
+    }
+
+    /// Records that the warning was given at time `now`.
+    ///
+    /// # Errors
+    /// If the record cannot be written.
+    pub fn mark_warned(&self, now: u64) -> io::Result<()> {
+        atomic_file::write(&self.path, WARNED, now.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn item_expires_only_after_a_warning() {
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::create_dir(dir.path().join("meta.before-5")).expect("a directory of an earlier release");
+        let path = shard_dir(dir.path()).expect("creates");
+        let only = || match &list(dir.path()).expect("lists")[..] {
+            [item] => item.clone(),
+            other => panic!("{other:?}"),
+        };
+        let (item, since) = (only(), only().since);
+        assert_eq!(shard_dir(dir.path()).expect("reuses"), path);
+        assert_eq!(item.expiry(since + 5 * DAY, SpaceLevel::Enough), Expiry::Keep);
+        assert_eq!(item.expiry(since + 6 * DAY, SpaceLevel::Enough), Expiry::Warn);
+        assert_eq!(item.expiry(since, SpaceLevel::Full), Expiry::Warn);
+        // Simulate a machine that was off for a month, or whose clock jumped.
+        let late = since + 30 * DAY;
+        assert_eq!(item.expiry(late, SpaceLevel::Enough), Expiry::Warn);
+        item.mark_warned(late).expect("writes");
+        assert_eq!(only().expiry(late + DAY - 1, SpaceLevel::Enough), Expiry::Keep);
+        assert_eq!(only().expiry(late + DAY, SpaceLevel::Enough), Expiry::Delete);
+        let [enough, low, full] = [6 << 30, 4 << 30, 100 << 20].map(|free| SpaceLevel::of(free, 100 << 30));
+        assert_eq!([enough, low, full], [SpaceLevel::Enough, SpaceLevel::Low, SpaceLevel::Full]);
+        assert_eq!(item.expiry(since, low), Expiry::Warn);
+        assert_eq!(only().expiry(late + DAY - 1, low), Expiry::Keep, "nothing needs the space yet");
+        assert_eq!(only().expiry(late + 1, SpaceLevel::Full), Expiry::Keep);
+        assert_eq!(only().expiry(late + NOTICE_WHEN_FULL, SpaceLevel::Full), Expiry::Delete);
+    }
+}

@@ -1,0 +1,393 @@
+//! Tests replication with several replicas in one process, using real databases and a simulated network that
+//! can be partitioned.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Mutex, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_core::cluster::{ClusterEntry, ClusterMachine, ClusterState, MachineDetails, MachineRole};
+use kos_replication::{LeaderHandle, Replica, ReplicaConfig, ReplicaRole, ReplicationTransport};
+use kos_types::lease::ClientClock;
+use kos_types::{Error, Kind, NodeId, Result, lock};
+use rocksdb::{IteratorMode, Options, WriteBatch};
+use tempfile::TempDir;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+struct Switch {
+    machines: Mutex<BTreeMap<NodeId, Weak<Replica>>>,
+    cut_off: Mutex<BTreeSet<NodeId>>,
+}
+
+struct TestTransport {
+    own: NodeId,
+    switch: Arc<Switch>,
+}
+
+impl ReplicationTransport for TestTransport {
+    fn call(
+        &self,
+        node: NodeId,
+        message: &[u8],
+        data: &[u8],
+        _limit: Duration,
+    ) -> Result<(Vec<u8>, Vec<u8>)> {
+        let is_cut = |node: &NodeId| lock(&self.switch.cut_off).contains(node);
+        let peer = lock(&self.switch.machines).get(&node).and_then(Weak::upgrade);
+        let peer = peer.filter(|_| !is_cut(&self.own) && !is_cut(&node));
+        let answer = peer
+            .ok_or_else(|| Error::new(Kind::TimedOut, "it does not answer"))?
+            .handle_message(message, data)?;
+        if is_cut(&self.own) || is_cut(&node) {
+            return Err(Error::new(Kind::TimedOut, "its answer is lost"));
+        }
+        Ok(answer)
+    }
+}
+
+struct TestMachine {
+    node: NodeId,
+    dir: TempDir,
+    replica: Option<Arc<Replica>>,
+    roles: Option<Receiver<ReplicaRole>>,
+    leader_term: Option<u64>,
+}
+
+fn options() -> Options {
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    options.set_wal_ttl_seconds(600);
+    options
+}
+
+impl TestMachine {
+    fn new(number: u16, switch: &Arc<Switch>) -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut machine = Self { node: NodeId(number), dir, replica: None, roles: None, leader_term: None };
+        machine.start(switch);
+        machine
+    }
+
+    fn start(&mut self, switch: &Arc<Switch>) {
+        let mut started = None;
+        // A request to the previous instance may still be running and holding the database open.
+        wait("the database to be closed", || {
+            let config = ReplicaConfig {
+                node_id: self.node,
+                dir: self.dir.path().into(),
+                options: options(),
+                network: Arc::new(TestTransport { own: self.node, switch: Arc::clone(switch) }),
+                bootstraps: false,
+            };
+            started = Some(Replica::start(config));
+            !matches!(&started, Some(Err(e)) if e.to_string().contains("lock hold by current process"))
+        });
+        let (replica, roles) = started.expect("tried").expect("starts");
+        let replica = Arc::new(replica);
+        lock(&switch.machines).insert(self.node, Arc::downgrade(&replica));
+        (self.replica, self.roles, self.leader_term) = (Some(replica), Some(roles), None);
+    }
+
+    fn stop(&mut self) {
+        self.replica = None;
+    }
+
+    fn replica(&self) -> &Replica {
+        self.replica.as_ref().expect("it runs")
+    }
+
+    fn poll_roles(&mut self) {
+        for role in self.roles.iter().flat_map(Receiver::try_iter) {
+            match role {
+                ReplicaRole::Leader { term, .. } => self.leader_term = Some(term),
+                ReplicaRole::Follower => self.leader_term = None,
+                ReplicaRole::Failed(why) => panic!("{why}"),
+            }
+        }
+    }
+
+    fn leader_handle(&self) -> LeaderHandle {
+        self.replica().leader_handle(self.leader_term.unwrap_or_default())
+    }
+
+    /// Writes `key` on this machine and waits for replication, as a client's request would.
+    fn write_key(&self, key: u64) -> Result<()> {
+        let mut batch = WriteBatch::default();
+        batch.put(key.to_be_bytes(), b"value");
+        let lead = self.leader_handle();
+        let tables = lead.replica_db()?;
+        let write = |batch| tables.db().write(batch).map_err(|e| Error::new(Kind::Io, e.to_string()));
+        lead.write(batch, write)?;
+        lead.await_replication(false, Duration::from_secs(5))
+    }
+
+    fn keys(&self) -> Option<Vec<u64>> {
+        let tables = self.replica().replica_db().ok()?;
+        let pairs = tables.db().iterator(IteratorMode::Start).map(|pair| pair.expect("reads").0);
+        Some(pairs.filter_map(|key| Some(u64::from_be_bytes((*key).try_into().ok()?))).collect())
+    }
+}
+
+fn wait(what: &str, mut condition: impl FnMut() -> bool) -> Duration {
+    let began = Instant::now();
+    while !condition() {
+        assert!(began.elapsed() < LIMIT, "waited for {what}");
+        thread::sleep(Duration::from_millis(10));
+    }
+    began.elapsed()
+}
+
+fn leader(machines: &mut [TestMachine], not: Option<usize>) -> usize {
+    let mut found = None;
+    wait("a leader", || {
+        let runs = |machine: &TestMachine| machine.replica.is_some();
+        machines.iter_mut().filter(|machine| runs(machine)).for_each(TestMachine::poll_roles);
+        found = (0..machines.len())
+            .filter(|nth| Some(*nth) != not && runs(&machines[*nth]) && machines[*nth].leader_term.is_some())
+            // A partitioned leader may not know that it was replaced, so choose the highest term.
+            .max_by_key(|nth| machines[*nth].leader_term);
+        found.is_some()
+    });
+    found.expect("a leader")
+}
+
+/// Writes `key`, retrying with the current leader until it succeeds. Returns the index of that leader.
+fn write_key(machines: &mut [TestMachine], not: Option<usize>, key: u64) -> usize {
+    let mut asked = 0;
+    wait("a change", || {
+        asked = leader(machines, not);
+        machines[asked].write_key(key).is_ok()
+    });
+    asked
+}
+
+fn cluster(count: u16, switch: &Arc<Switch>) -> Vec<TestMachine> {
+    let about = MachineDetails { speaks: 1, ..MachineDetails::default() };
+    let mut record = ClusterState::new(7, NodeId::FIRST, "1".to_owned(), about.clone());
+    for number in 2..=count {
+        let known =
+            ClusterMachine { key: number.to_string(), state: MachineRole::Member, about: about.clone() };
+        record.machines.insert(NodeId(number), known);
+    }
+    let mut machines = vec![TestMachine::new(1, switch)];
+    machines[0].replica().bootstrap(&record).expect("begins");
+    leader(&mut machines, None);
+    (0..500).for_each(|key| machines[0].write_key(key).expect("alone"));
+    machines.extend((2..=count).map(|number| TestMachine::new(number, switch)));
+    await_in_sync(&mut machines, count.into());
+    machines
+}
+
+/// Waits until `count` replicas are in sync and all machines have the same keys.
+fn await_in_sync(machines: &mut [TestMachine], count: usize) {
+    let leader = leader(machines, None);
+    let took = wait("replicas in sync", || {
+        machines.iter_mut().for_each(TestMachine::poll_roles);
+        let record = machines[leader].replica().cluster_state().expect("a record");
+        let votes = |machine: &TestMachine| count < 3 || machine.replica().voters() == record.copies;
+        record.in_sync.len() == count && record.in_sync == record.copies && machines.iter().all(votes)
+    });
+    eprintln!("{count} replicas were in sync after {took:?}");
+    wait("equal replicas", || {
+        let first = machines[0].keys();
+        first.is_some() && machines.iter().all(|machine| machine.keys() == first)
+    });
+}
+
+#[test]
+fn acknowledged_writes_survive_any_leader_failure() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let mut acknowledged: BTreeSet<u64> = (0..500).collect();
+    let mut key = 1000;
+    for round in 0..6 {
+        let (mut first, began) = (0, Instant::now());
+        for _ in 0..1000 {
+            first = write_key(&mut machines, None, key);
+            acknowledged.insert(key);
+            key += 1;
+        }
+        eprintln!("1000 changes one after the other took {:?}", began.elapsed());
+        let began = Instant::now();
+        match round % 3 {
+            0 => {
+                lock(&switch.cut_off).insert(machines[first].node);
+            }
+            1 => machines[first].stop(),
+            _ => {
+                let stopping = machines[first].replica.clone().expect("it runs");
+                stopping.step_down(Duration::from_secs(5));
+            }
+        }
+        let next = write_key(&mut machines, Some(first), key);
+        acknowledged.insert(key);
+        key += 1;
+        eprintln!("round {round}: a new leader answered after {:?}", began.elapsed());
+        if round % 3 == 0 {
+            // The partitioned machine still believes that it is the leader.
+            assert!(machines[first].write_key(key).is_err(), "no follower has the change");
+            key += 1;
+        }
+        lock(&switch.cut_off).clear();
+        if round % 3 > 0 {
+            machines[first].stop();
+            machines[first].start(&switch);
+        }
+        await_in_sync(&mut machines, 3);
+        let keys: BTreeSet<u64> = machines[next].keys().expect("tables").into_iter().collect();
+        assert!(
+            acknowledged.is_subset(&keys),
+            "{:?} are lost",
+            acknowledged.difference(&keys).collect::<Vec<_>>()
+        );
+    }
+}
+
+#[test]
+fn ordinary_failover_sets_no_replica_aside() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let old = write_key(&mut machines, None, 1000);
+    lock(&switch.cut_off).insert(machines[old].node);
+    assert!(machines[old].write_key(1001).is_err(), "no other machine has the change");
+    write_key(&mut machines, Some(old), 1002);
+    lock(&switch.cut_off).clear();
+    await_in_sync(&mut machines, 3);
+    assert_eq!(kos_replication::set_aside::list(machines[old].dir.path()).expect("lists"), []);
+}
+
+#[test]
+fn two_machines_transfer_leadership_and_keep_synced_writes_across_restart() {
+    let switch = Arc::default();
+    let mut machines = cluster(2, &switch);
+    machines[0].write_key(7777).expect("both are there");
+    machines[0].leader_handle().await_replication(true, LIMIT).expect("both disks work");
+    let replica = machines[0].replica.take().expect("it runs");
+    replica.step_down(Duration::from_secs(5));
+    leader(&mut machines, Some(0));
+    machines[1].write_key(8888).expect("the new leader works alone");
+    drop(replica);
+    machines[1].stop();
+    for machine in &mut machines {
+        machine.start(&switch);
+    }
+    await_in_sync(&mut machines, 2);
+    let keys = machines[0].keys().expect("tables");
+    assert!(keys.contains(&7777) && keys.contains(&8888));
+    let gone = ClusterEntry::State { node: machines[0].node, state: MachineRole::Drained, now: 1 };
+    assert_eq!(machines[0].replica().propose(&gone, LIMIT), Ok(None), "any machine may propose");
+}
+
+#[test]
+fn late_joiner_gets_replica_and_vote() {
+    let switch = Arc::default();
+    let mut machines = cluster(2, &switch);
+    machines.push(TestMachine::new(3, &switch));
+    let machine = ClusterMachine {
+        key: String::new(),
+        state: MachineRole::Member,
+        about: MachineDetails { speaks: 1, ..MachineDetails::default() },
+    };
+    let joins = ClusterEntry::Machine { node: NodeId(3), machine };
+    assert_eq!(machines[0].replica().propose(&joins, LIMIT), Ok(None));
+    await_in_sync(&mut machines, 3);
+}
+
+#[test]
+fn leader_distinguishes_reboot_from_restart() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    await_in_sync(&mut machines, 3);
+    let first = write_key(&mut machines, None, 1);
+    let [rebooted, restarted] = [(first + 1) % 3, (first + 2) % 3];
+    for nth in [restarted, rebooted] {
+        machines[nth].stop();
+        if nth == rebooted {
+            std::fs::write(machines[nth].dir.path().join("sure-since"), "an earlier boot").expect("writes");
+        }
+        machines[nth].start(&switch);
+        write_key(&mut machines, None, 2 + nth as u64);
+        await_in_sync(&mut machines, 3);
+    }
+    let [rebooted, restarted] = [rebooted, restarted].map(|nth| machines[nth].node);
+    wait("reboot detection", || machines.iter().any(|machine| machine.replica().has_rebooted(rebooted)));
+    assert!(machines.iter().all(|machine| !machine.replica().has_rebooted(restarted)));
+}
+
+#[test]
+fn version_rises_only_when_all_machines_and_mounts_support_it() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = leader(&mut machines, None);
+    let (lead, absent) = (machines[first].leader_handle(), machines[(first + 1) % 3].node);
+    let version = || lead.cluster_state().expect("a record").version;
+    wait("the week to start", || lead.pending_upgrade().expect("version 1").seconds_left.is_some());
+    lead.set_oldest_mount(1);
+    assert_eq!(lead.finalize_upgrade().map_err(|e| e.kind()), Err(Kind::Busy));
+    lead.set_oldest_mount(2);
+    lock(&switch.cut_off).insert(absent);
+    let refused = lead.finalize_upgrade().expect_err("a machine does not answer");
+    assert!(refused.step().contains(&absent.name()), "{refused}");
+    assert_eq!(version(), 1);
+    lock(&switch.cut_off).clear();
+    wait("the upgrade to finish", || lead.finalize_upgrade().is_ok());
+    wait("version 2", || version() == 2);
+    assert_eq!(lead.pending_upgrade(), None);
+}
+
+#[test]
+fn drained_leader_gives_up_its_replica_and_its_vote() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = leader(&mut machines, None);
+    let node = machines[first].node;
+    let drains = ClusterEntry::State { node, state: MachineRole::Drained, now: 1 };
+    assert_eq!(machines[first].replica().propose(&drains, LIMIT), Ok(None));
+    wait("a successor", || {
+        machines[first].replica().send_cluster_files(b"cluster files");
+        leader(&mut machines, None) != first
+    });
+    let next = leader(&mut machines, Some(first));
+    wait("the replica and the vote to go", || !machines[next].leader_handle().depends_on(node));
+    machines[first].stop();
+    write_key(&mut machines, Some(first), 9000);
+}
+
+#[test]
+fn leader_with_paused_clock_distrusts_its_lease() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = write_key(&mut machines, None, 1000);
+    let lead = machines[first].leader_handle();
+    let clock = |sent| ClientClock { client: 7, sent };
+    lead.confirm_leadership(clock(0), LIMIT).expect("it leads");
+    lock(&switch.cut_off).insert(machines[first].node);
+    // An hour has passed on the client's clock but almost no time on the leader's, so the leader's lease
+    // still appears valid to the leader.
+    let (later, limit) = (clock(3_600_000_000), Duration::from_millis(500));
+    assert!(lead.await_replication_for(Some(later), limit).is_err(), "it answers a read");
+    assert!(lead.confirm_leadership(later, limit).is_err(), "it renews a session");
+}
+
+#[test]
+fn first_replica_survives_a_restart_before_its_first_term() {
+    let (switch, dir) = (Arc::<Switch>::default(), tempfile::tempdir().expect("a directory"));
+    let standalone = rocksdb::DB::open(&options(), dir.path().join("meta")).expect("opens");
+    standalone.put(5_u64.to_be_bytes(), b"value").expect("writes");
+    drop(standalone);
+    let network = Arc::new(TestTransport { own: NodeId::FIRST, switch: Arc::clone(&switch) });
+    let config = ReplicaConfig {
+        node_id: NodeId::FIRST,
+        dir: dir.path().into(),
+        options: options(),
+        network,
+        bootstraps: true,
+    };
+    drop(Replica::start(config).expect("starts"));
+    let mut machine = TestMachine { node: NodeId::FIRST, dir, replica: None, roles: None, leader_term: None };
+    machine.start(&switch);
+    assert_eq!(machine.keys(), Some(vec![5]));
+}

@@ -1,0 +1,149 @@
+//! A machine's directory, and the faults that change it while no process runs.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use kos_replication::{SyncMarker, set_aside};
+use kos_types::state_files::METADATA_DIR;
+use rocksdb::{DB, Options};
+use tempfile::TempDir;
+
+use crate::client::keys;
+
+/// The file in which a replica stores the boot ID under which it is up to date.
+const BOOT_ID_FILE: &str = "sure-since";
+/// RocksDB writes its log in blocks. Each fragment has a header: a checksum, a length and a type.
+const BLOCK_BYTES: usize = 32 << 10;
+const HEADER_BYTES: usize = 7;
+/// The types of the fragments that start a write batch.
+const FULL: u8 = 1;
+const FIRST: u8 = 2;
+
+/// RocksDB options with small buffers, so that even a short run flushes and compacts.
+pub(crate) fn options() -> Options {
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    options.set_wal_ttl_seconds(600);
+    options.set_write_buffer_size(128 << 10);
+    options.set_manifest_preallocation_size(4 << 10);
+    options.set_max_file_opening_threads(1);
+    options.set_keep_log_file_num(1);
+    options
+}
+
+pub(crate) struct Disk(TempDir);
+
+impl Disk {
+    /// Prefers a tmpfs: the simulation decides what survives a power cut, so a real `fsync` would only cost time.
+    pub(crate) fn new() -> Self {
+        Self(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a directory"))
+    }
+
+    pub(crate) fn path(&self) -> PathBuf {
+        self.0.path().join("replica")
+    }
+
+    fn tables(&self) -> PathBuf {
+        self.path().join(METADATA_DIR)
+    }
+
+    /// Returns a copy of the disk.
+    pub(crate) fn image(&self) -> Self {
+        let image = Self::new();
+        copy(&self.path(), &image.path()).expect("copies the directory");
+        image
+    }
+
+    /// Makes the next process see that the machine has rebooted.
+    pub(crate) fn reboot(&self) {
+        let note = self.path().join(BOOT_ID_FILE);
+        if fs::read("/proc/sys/kernel/random/boot_id").ok() == fs::read(&note).ok() {
+            fs::write(note, "an earlier boot").expect("writes the note");
+        }
+    }
+
+    /// Simulates a power cut: drops the unsynced changes, except for the first `spared`.
+    pub(crate) fn cut_power(&self, spared: u64) {
+        let synced = SyncMarker::read(&self.tables()).expect("reads the note").expect("the note is intact");
+        self.truncate_logs(synced + spared);
+        self.reboot();
+    }
+
+    /// Drops the whole write-ahead log and the sync marker, like a disk that ignores `fsync`.
+    pub(crate) fn forget_synced(&self) {
+        self.truncate_logs(0);
+        fs::remove_file(self.tables().join("KOSFS-SYNCED")).expect("removes the note");
+    }
+
+    /// Drops the changes after `last` from the write-ahead logs, and leaves a torn record in their place.
+    fn truncate_logs(&self, last: u64) {
+        for log in self.files("log") {
+            if let Some(offset) = first_batch_after(&fs::read(&log).expect("reads the log"), last) {
+                let file = File::options().write(true).open(log).expect("opens the log");
+                file.set_len((offset + HEADER_BYTES + 1) as u64).expect("truncates the log");
+            }
+        }
+    }
+
+    /// Flips a bit in the first data block of the largest table file.
+    pub(crate) fn flip_bit(&self, bit: u64) {
+        let size = |file: &PathBuf| fs::metadata(file).expect("the file exists").len();
+        let table =
+            self.files("sst").into_iter().max_by_key(size).expect("a closed replica has a table file");
+        let mut bytes = fs::read(&table).expect("reads the table");
+        bytes[bit as usize / 8] ^= 1 << (bit % 8);
+        fs::write(table, bytes).expect("writes the table");
+    }
+
+    fn files(&self, extension: &str) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.tables()).expect("lists the replica");
+        let paths = entries.map(|entry| entry.expect("lists the replica").path());
+        paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
+    }
+
+    pub(crate) fn set_aside_replicas(&self) -> Vec<set_aside::SetAsideItem> {
+        set_aside::list(&self.path()).expect("lists the directory")
+    }
+
+    /// The keys in the set-aside replicas that are not damaged.
+    pub(crate) fn set_aside_keys(&self) -> BTreeSet<u64> {
+        let read =
+            |item: set_aside::SetAsideItem| keys(&DB::open_for_read_only(&options(), item.path, false)?);
+        self.set_aside_replicas().into_iter().flat_map(read).flatten().map(|(key, _)| key).collect()
+    }
+}
+
+/// Returns the offset of the first write batch whose sequence number is above `last`.
+fn first_batch_after(log: &[u8], last: u64) -> Option<usize> {
+    let mut offset = 0;
+    loop {
+        if BLOCK_BYTES - offset % BLOCK_BYTES < HEADER_BYTES {
+            offset = offset.next_multiple_of(BLOCK_BYTES);
+        }
+        let (&[.., low, high, kind], rest) = log.get(offset..)?.split_first_chunk::<HEADER_BYTES>()?;
+        let length = usize::from(u16::from_le_bytes([low, high]));
+        // A batch whose sequence number is split across two blocks is not parsed, so the log is never
+        // truncated there.
+        if matches!(kind, FULL | FIRST) && length >= 8 && u64::from_le_bytes(*rest.first_chunk()?) > last {
+            return Some(offset);
+        }
+        offset += HEADER_BYTES + length;
+    }
+}
+
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        match if from.is_dir() { copy(&from, &to) } else { fs::copy(from, to).map(drop) } {
+            // A file can vanish during the copy, because Raft's last write may rename its temporary file
+            // after the replica has stopped.
+            Err(e) if e.kind() == ErrorKind::NotFound => {}
+            copied => copied?,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,52 @@
+//! A fault simulation of the production replication code: real replicas, Raft and RocksDB, on a simulated
+//! network and with emulated crashes.
+//!
+//! `schedule` derives the faults from a seed, `faults` injects them, `client` runs the workload, and `oracle`
+//! checks the invariants. The clock and the threads are real, so a seed does not reproduce the timing, and
+//! every check must hold under any scheduling.
+
+mod client;
+mod cluster;
+mod disk;
+mod faults;
+mod network;
+mod oracle;
+mod planted_faults;
+mod process;
+#[path = "../../../core/tests/suite/rng.rs"]
+mod rng;
+mod schedule;
+
+use cluster::Cluster;
+use oracle::{Outcome, Stats};
+use schedule::{Round, Schedule};
+
+/// The number of seeds that run by default, in parallel. Set `KOS_SEEDS` to run more.
+const SEEDS: u64 = 4;
+
+fn simulate(seed: u64) -> Outcome<Stats> {
+    let schedule = Schedule::new(seed);
+    let mut cluster = Cluster::start(&format!("seed {seed}"), schedule.machines)?;
+    for round in &schedule.rounds {
+        cluster.run(round)?;
+    }
+    cluster.finish()
+}
+
+#[test]
+fn seeded_faults_violate_no_invariant() {
+    println!("{:?}", rng::sum_of_seeds(SEEDS, simulate, Stats::add));
+}
+
+/// A restored founder clears its Raft log and receives it again in batches. The first batch names the founder
+/// as the only voter, which must not make it elect itself.
+#[test]
+fn restored_founder_does_not_lead_while_it_replays_the_raft_log() {
+    let run = || {
+        let mut cluster = Cluster::start("restored founder", 3)?;
+        cluster.network().delay_ms_max = 60;
+        cluster.run(&Round::RestoreFounder)?;
+        cluster.finish()
+    };
+    run().unwrap_or_else(|violation| panic!("{violation}"));
+}

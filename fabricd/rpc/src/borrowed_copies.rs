@@ -1,0 +1,130 @@
+//! Tracks the cached copies of sealed files that a client has borrowed for direct reads.
+//!
+//! A borrowed copy can outlive the server that lent it, so the next server must be told not to unseal the
+//! file. Copies from the local node's cache are not reported, because that node can see that they are in use.
+
+use std::collections::HashMap;
+
+use kos_types::{Ino, Seal};
+
+use crate::limits::LENT_FILES_MAX;
+
+#[derive(Debug)]
+struct BorrowedCopy {
+    count: u32,
+    /// The term of the server that lent the copy.
+    term: u64,
+    /// True if the file may have been unsealed and modified since the copy was borrowed.
+    stale: bool,
+    /// The file's seal if the copy comes from the local node's cache, or `None` if the server lent it.
+    local_seal: Option<Seal>,
+}
+
+/// The cached copies that a client has borrowed, keyed by inode.
+#[derive(Debug, Default)]
+pub(crate) struct BorrowedCopies(HashMap<Ino, BorrowedCopy>);
+
+impl BorrowedCopies {
+    /// Records that a cached copy is being borrowed from the server of `term`. Returns false if too many
+    /// files are already borrowed.
+    pub(crate) fn begin(&mut self, ino: Ino, term: u64) -> bool {
+        if self.0.len() >= LENT_FILES_MAX && !self.0.contains_key(&ino) {
+            return false;
+        }
+        self.0.entry(ino).or_insert(BorrowedCopy { count: 0, term, stale: false, local_seal: None }).count +=
+            1;
+        true
+    }
+
+    /// Records that the borrowed copy comes from the local node's cache.
+    pub(crate) fn mark_local(&mut self, seal: Seal) {
+        if let Some(loan) = self.0.get_mut(&seal.ino) {
+            loan.local_seal = Some(seal);
+        }
+    }
+
+    /// Undoes one `begin`, after the copy was closed or turned out to be unavailable. Returns true if the
+    /// server must be told about a returned copy.
+    pub(crate) fn end(&mut self, ino: Ino) -> bool {
+        let Some(loan) = self.0.get_mut(&ino) else { return true };
+        let from_server = loan.local_seal.is_none();
+        loan.count -= 1;
+        if loan.count == 0 {
+            self.0.remove(&ino);
+        }
+        from_server
+    }
+
+    /// Returns the files whose copies were borrowed from a server, and must be reported to a new server.
+    pub(crate) fn all(&self) -> Vec<Ino> {
+        self.0.iter().filter(|(_, loan)| loan.local_seal.is_none()).map(|(&ino, _)| ino).collect()
+    }
+
+    /// Marks the copies borrowed in other terms as stale, because the server of `term` did not know of them
+    /// for a while and may have unsealed their files. That server tracks the copies that it lent itself.
+    pub(crate) fn invalidate_other_terms(&mut self, term: u64) {
+        let from_server = self.0.values_mut().filter(|loan| loan.local_seal.is_none());
+        from_server.filter(|loan| loan.term != term).for_each(|loan| loan.stale = true);
+    }
+
+    /// Checks a file that was reopened in a new session. A copy from the local cache becomes stale if the
+    /// seal has changed. The seal cannot change again while the file is open.
+    pub(crate) fn reopened(&mut self, ino: Ino, seal: Option<Seal>) {
+        if let Some(loan) = self.0.get_mut(&ino) {
+            loan.stale |= loan.local_seal.is_some() && loan.local_seal != seal;
+        }
+    }
+
+    /// Whether the borrowed copy of a file may contain outdated data.
+    pub(crate) fn is_stale(&self, ino: Ino) -> bool {
+        self.0.get(&ino).is_some_and(|loan| loan.stale)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kos_types::Seq;
+
+    use super::*;
+
+    #[test]
+    fn copy_from_other_term_becomes_stale() {
+        let mut loans = BorrowedCopies::default();
+        assert!(loans.begin(Ino(2), 1) && loans.begin(Ino(2), 1) && loans.begin(Ino(3), 2));
+        loans.invalidate_other_terms(1);
+        assert!(!loans.is_stale(Ino(2)) && loans.is_stale(Ino(3)));
+        loans.invalidate_other_terms(2);
+        assert!(loans.is_stale(Ino(2)));
+        loans.end(Ino(2));
+        assert!(loans.is_stale(Ino(2)), "one borrow remains");
+        loans.end(Ino(2));
+        assert!(!loans.is_stale(Ino(2)));
+        assert_eq!(loans.all(), [Ino(3)]);
+        loans.end(Ino(2));
+    }
+
+    #[test]
+    fn local_copy_is_stale_after_seal_change() {
+        let mut loans = BorrowedCopies::default();
+        let [first, second] = [5, 6].map(|since| Some(Seal { ino: Ino(2), since: Seq(since) }));
+        assert!(loans.begin(Ino(2), 1) && loans.begin(Ino(3), 1));
+        first.into_iter().for_each(|seal| loans.mark_local(seal));
+        loans.invalidate_other_terms(2);
+        loans.reopened(Ino(2), first);
+        assert!(!loans.is_stale(Ino(2)), "a local copy survives a failover");
+        assert_eq!(loans.all(), [Ino(3)]);
+        loans.reopened(Ino(2), second);
+        loans.reopened(Ino(2), first);
+        assert!(loans.is_stale(Ino(2)), "until it is closed");
+        assert!(!loans.end(Ino(2)) && loans.end(Ino(3)));
+    }
+
+    #[test]
+    fn borrowed_files_are_bounded() {
+        let mut loans = BorrowedCopies::default();
+        for ino in 0..LENT_FILES_MAX as u64 {
+            assert!(loans.begin(Ino(ino), 1));
+        }
+        assert!(loans.begin(Ino(0), 1) && !loans.begin(Ino(u64::MAX), 1));
+    }
+}

@@ -1,0 +1,349 @@
+//! Direct shard I/O between a mount and the storage nodes.
+//!
+//! The mount erasure-codes its own writes, and reads shards from the nodes that store them. After any failure
+//! it falls back to I/O through the leader, which can avoid unreachable nodes and reconstruct missing shards.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use kos_code::compress::Layout;
+use kos_code::shard::{self, HEADER_BYTES};
+use kos_code::stripe::{self, ShardRange};
+use kos_types::fabric::Stripes as _;
+use kos_types::limits::BLOCK_BYTES;
+use kos_types::{Cache, Error, Geometry, Kind, NodeId, Policy, Result, StripeId, lock};
+
+use super::{Client, answer, unexpected};
+use crate::address::is_host_local;
+use crate::buffers::PayloadBufferPool;
+use crate::leader_locator::LeaderLocator;
+use crate::limits::FRAME_DEADLINE;
+use crate::message::{MountRequest, MountResponse, StripeLocations};
+use crate::shards::client::ShardClient;
+use crate::shards::server::CHECKSUMS_BYTES;
+
+/// Stripes smaller than this are written through the leader, because requesting a placement would take longer
+/// than sending the data.
+const WRITE_MIN: usize = 256 << 10;
+/// The first read of a stripe goes through the leader if it is smaller than this, because locating the shards
+/// would take longer than the read.
+const READ_MIN: usize = 64 << 10;
+/// The timeout for writing a shard to a node. It matches the timeout that the leader uses.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for reading from a shard, after which the read goes through the leader.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// The initial backoff after a failure of direct I/O. It doubles with each further failure.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_DOUBLINGS_MAX: u32 = 8;
+/// The generation size of the cache of shard locations and checksums. The cache holds up to twice this many
+/// stripes, at up to 8 KiB each.
+const STRIPE_CACHE_GENERATION: usize = 2048;
+
+/// Exponential backoff: the earliest time for the next attempt, and how often the delay has doubled.
+#[derive(Default)]
+struct Backoff(Mutex<(Option<Instant>, u32)>);
+
+impl Backoff {
+    fn has_elapsed(&self) -> bool {
+        lock(&self.0).0.is_none_or(|until| Instant::now() >= until)
+    }
+
+    fn record_failure(&self) {
+        let (until, doubled) = &mut *lock(&self.0);
+        *until = Some(Instant::now() + BACKOFF_MIN * 2_u32.pow(*doubled));
+        *doubled = (*doubled + 1).min(BACKOFF_DOUBLINGS_MAX);
+    }
+
+    fn reset(&self) {
+        *lock(&self.0) = (None, 0);
+    }
+}
+
+/// The client for one storage node, with its backoff state.
+struct DirectIoNode {
+    client: ShardClient,
+    backoff: Backoff,
+}
+
+/// A mount's state for direct shard I/O: node connections, cached shard locations and backoffs.
+pub(super) struct DirectIo {
+    clients: Mutex<HashMap<NodeId, Arc<DirectIoNode>>>,
+    stripes: Cache<StripeId, Arc<LocatedStripe>>,
+    /// Stripes already read once through the leader. The next read locates their shards.
+    read_once: Cache<StripeId, ()>,
+    /// Buffers for computing parity shards.
+    buffers: PayloadBufferPool,
+    write_backoff: Backoff,
+    read_backoff: Backoff,
+}
+
+impl DirectIo {
+    pub(super) fn new() -> Self {
+        Self {
+            clients: Mutex::default(),
+            stripes: Cache::new(STRIPE_CACHE_GENERATION),
+            read_once: Cache::new(STRIPE_CACHE_GENERATION),
+            buffers: PayloadBufferPool::default(),
+            write_backoff: Backoff::default(),
+            read_backoff: Backoff::default(),
+        }
+    }
+
+    /// Closes the node connections that have been idle for a while.
+    pub(super) fn close_idle(&self) {
+        lock(&self.clients).values().for_each(|node| node.client.close_idle(FRAME_DEADLINE));
+    }
+
+    fn find(
+        &self,
+        locator: &LeaderLocator,
+        (id, addr): (NodeId, Option<SocketAddr>),
+    ) -> Result<Arc<DirectIoNode>> {
+        let unreachable = |what: &str| Error::new(Kind::TimedOut, format!("node {}: {what}", id.0));
+        let first = locator.last_leader_addr().ok_or_else(|| unreachable("no address"))?;
+        let addr = addr.unwrap_or(first);
+        // The address is local to the leader's machine, so from this machine it would not reach the node.
+        if is_host_local(addr.ip()) && !is_host_local(first.ip()) {
+            return Err(unreachable("its address is reachable only from its own machine"));
+        }
+        let mut known = lock(&self.clients);
+        if let Some(node) = known.get(&id).filter(|node| node.client.addr() == addr) {
+            return if node.backoff.has_elapsed() {
+                Ok(Arc::clone(node))
+            } else {
+                Err(unreachable("a recent request to it failed"))
+            };
+        }
+        let client = ShardClient::for_mount(id, addr, locator.identity())?;
+        let node = Arc::new(DirectIoNode { client, backoff: Backoff::default() });
+        known.insert(id, Arc::clone(&node));
+        Ok(node)
+    }
+}
+
+impl DirectIoNode {
+    /// Updates the node's backoff from a request's outcome. Only an unreachable node causes a backoff; an
+    /// error response does not.
+    fn record_outcome<T>(&self, outcome: Result<T>) -> Result<T> {
+        match &outcome {
+            Ok(_) => self.backoff.reset(),
+            Err(e) if e.kind() == Kind::TimedOut => self.backoff.record_failure(),
+            Err(_) => {}
+        }
+        outcome
+    }
+}
+
+impl Client {
+    fn locator(&self) -> Result<&LeaderLocator> {
+        let local = || Error::new(Kind::Unsupported, "the server is on this machine");
+        self.options.server.locator().ok_or_else(local)
+    }
+
+    fn request_locations(&self, request: &MountRequest) -> Result<StripeLocations> {
+        answer!(StripeLocations, self.call_once(request))
+    }
+
+    /// Erasure-codes a stripe and sends each shard directly to its node. After an error, the caller should
+    /// write through the leader.
+    pub(super) fn write_direct(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
+        let locator = self.locator()?;
+        if data.len() < WRITE_MIN || !self.nodes.write_backoff.has_elapsed() {
+            return Err(Error::new(Kind::Unsupported, "this request must go through the leader"));
+        }
+        let assigned = self.request_locations(&MountRequest::AssignStripe(policy));
+        let assigned = assigned.inspect_err(|_| self.nodes.write_backoff.record_failure())?;
+        let (stripe, len) = (assigned.stripe, data.len() as u64);
+        let sent = self.nodes.send(locator, &assigned, policy, data);
+        match sent.and_then(|()| self.call_once(&MountRequest::ConfirmStripe { stripe, len })) {
+            Ok(_) => {
+                self.nodes.write_backoff.reset();
+                Ok(stripe)
+            }
+            Err(e) => {
+                self.nodes.write_backoff.record_failure();
+                self.drop_stripe(stripe);
+                Err(e)
+            }
+        }
+    }
+
+    /// Fills `out` from offset `at` of a stripe by reading directly from the storage nodes. After an error,
+    /// the caller should read through the leader.
+    pub(super) fn read_direct(&self, id: StripeId, at: usize, out: &mut [u8]) -> Result<()> {
+        let locator = self.locator()?;
+        let nodes = &self.nodes;
+        let known = match nodes.stripes.get(id) {
+            Some(known) => known,
+            None if !nodes.read_backoff.has_elapsed()
+                || (out.len() < READ_MIN && nodes.read_once.get(id).is_none()) =>
+            {
+                nodes.read_once.insert(id, ());
+                return Err(Error::new(Kind::Unsupported, "this request must go through the leader"));
+            }
+            None => {
+                let found = self.request_locations(&MountRequest::FindStripe(id));
+                let found = found.inspect_err(|e| {
+                    if e.kind() != Kind::NotFound {
+                        nodes.read_backoff.record_failure();
+                    }
+                })?;
+                nodes.read_backoff.reset();
+                let known = Arc::new(LocatedStripe::new(nodes, locator, &found));
+                nodes.stripes.insert(id, Arc::clone(&known));
+                known
+            }
+        };
+        // After a failure, drop the cached locations, because the shards may have moved.
+        known.read(at, out).inspect_err(|_| nodes.stripes.remove(id))
+    }
+}
+
+impl DirectIo {
+    /// Erasure-codes a stripe, sends the shards to their nodes, and waits for all acknowledgements.
+    fn send(&self, locator: &LeaderLocator, to: &StripeLocations, policy: Policy, data: &[u8]) -> Result<()> {
+        let nodes = to.nodes.iter().map(|&at| self.find(locator, at)).collect::<Result<Vec<_>>>()?;
+        let (coded, layout) = stripe::pack(policy, data);
+        let mut buffer = self.buffers.acquire()?;
+        let sealed = stripe::encode_framed(to.stripe, policy.geometry, &layout, &coded, &mut buffer)?;
+        if sealed.len() != nodes.len() {
+            return Err(Error::new(Kind::Invalid, "write: some shards have no node assigned"));
+        }
+        let storage = (policy.class, policy.pin);
+        let (mut in_flight, mut failed) = (Vec::with_capacity(nodes.len()), Ok(()));
+        for (index, (node, shard)) in (0..).zip(nodes.iter().zip(&sealed)) {
+            let parts: [&[u8]; 3] = [&shard.header, shard.payload, &shard.table];
+            match node.record_outcome(node.client.put((to.stripe, index), storage, &parts, WRITE_TIMEOUT)) {
+                Ok(put) => in_flight.push((node, put)),
+                Err(e) => {
+                    failed = Err(e);
+                    break;
+                }
+            }
+        }
+        // Wait for every response even after a failure, so that no shard arrives after the stripe has been
+        // discarded.
+        let done: Vec<_> = in_flight.into_iter().map(|(node, put)| node.record_outcome(put.done())).collect();
+        done.into_iter().chain([failed]).collect()
+    }
+}
+
+/// The cached shard locations and checksums of one stripe.
+struct LocatedStripe {
+    id: StripeId,
+    geometry: Geometry,
+    len: usize,
+    /// The node of each shard, or `None` if that node is unreachable.
+    nodes: Vec<Option<Arc<DirectIoNode>>>,
+    checksums: Vec<OnceLock<ShardChecksums>>,
+}
+
+/// The compression layout from a shard's header, and the checksums of the shard's blocks.
+struct ShardChecksums {
+    layout: Layout,
+    table: Vec<u32>,
+}
+
+impl LocatedStripe {
+    fn new(nodes: &DirectIo, locator: &LeaderLocator, found: &StripeLocations) -> Self {
+        Self {
+            id: found.stripe,
+            geometry: found.geometry,
+            len: found.len as usize,
+            nodes: found.nodes.iter().map(|&at| nodes.find(locator, at).ok()).collect(),
+            checksums: found.nodes.iter().map(|_| OnceLock::new()).collect(),
+        }
+    }
+
+    fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
+        // The compression layout is in the shard headers. First fetch the headers that an uncompressed stripe
+        // would need, which then suffice in that case.
+        let pieces: Vec<ShardRange> = stripe::locate(self.geometry, self.len, at, out.len()).collect();
+        self.fetch_checksums(&pieces)?;
+        let first = pieces.first().ok_or_else(|| Error::new(Kind::Invalid, "read: outside the stripe"))?;
+        let layout = &self.checksums_of(first.shard)?.layout;
+        layout.read(at, out, |from, part| {
+            let pieces: Vec<ShardRange> =
+                stripe::locate(self.geometry, layout.coded_len(), from, part.len()).collect();
+            self.fetch_checksums(&pieces)?;
+            self.fetch(&pieces, part)
+        })
+    }
+
+    fn node(&self, shard: usize) -> Result<&DirectIoNode> {
+        let node = self.nodes.get(shard).and_then(Option::as_deref).filter(|node| node.backoff.has_elapsed());
+        node.ok_or_else(|| Error::new(Kind::TimedOut, "read: a node is unreachable"))
+    }
+
+    fn checksums_of(&self, shard: usize) -> Result<&ShardChecksums> {
+        let sums = self.checksums.get(shard).and_then(OnceLock::get);
+        sums.ok_or_else(|| Error::new(Kind::Invalid, "read: no such shard"))
+    }
+
+    /// Fetches, in parallel, the headers and checksums that `pieces` need and that are not cached yet.
+    fn fetch_checksums(&self, pieces: &[ShardRange]) -> Result<()> {
+        let lacking =
+            pieces.iter().map(|piece| piece.shard).filter(|&shard| self.checksums_of(shard).is_err());
+        let ask = |shard: usize| {
+            let node = self.node(shard)?;
+            // The cast is safe, because a stripe has at most 20 shards.
+            Ok((
+                shard,
+                node,
+                node.record_outcome(node.client.checksums((self.id, shard as u8), READ_TIMEOUT))?,
+            ))
+        };
+        for (shard, node, pending) in lacking.map(ask).collect::<Result<Vec<_>>>()? {
+            let mut blocks = [0; CHECKSUMS_BYTES];
+            node.record_outcome(pending.bytes(&mut blocks))?;
+            let header = shard::decode_header(&blocks)?;
+            if (header.stripe, usize::from(header.index), header.geometry) != (self.id, shard, self.geometry)
+            {
+                return Err(Error::new(Kind::Io, "read: the header belongs to another shard"));
+            }
+            let table = shard::decode_table(&header, &blocks[HEADER_BYTES..])?;
+            if let Some(known) = self.checksums.get(shard) {
+                // Another thread may already have stored the same checksums.
+                drop(known.set(ShardChecksums { layout: header.layout, table }));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the shard ranges `pieces` into `out` in parallel, and verifies the checksum of every block.
+    fn fetch(&self, pieces: &[ShardRange], mut out: &mut [u8]) -> Result<()> {
+        let blocks = |piece: &ShardRange| {
+            let start = piece.at / BLOCK_BYTES * BLOCK_BYTES;
+            (start, (piece.at + piece.len).next_multiple_of(BLOCK_BYTES) - start)
+        };
+        let ask = |piece: &ShardRange| {
+            let (node, (start, len)) = (self.node(piece.shard)?, blocks(piece));
+            let (name, at) = ((self.id, piece.shard as u8), (HEADER_BYTES + start) as u64);
+            Ok((node, node.record_outcome(node.client.read(name, at, len, READ_TIMEOUT))?))
+        };
+        let pending = pieces.iter().map(ask).collect::<Result<Vec<_>>>()?;
+        for (piece, (node, pending)) in pieces.iter().zip(pending) {
+            let ((start, len), table) = (blocks(piece), &self.checksums_of(piece.shard)?.table);
+            let (own, rest) = out.split_at_mut(piece.len);
+            let mut whole = Vec::new();
+            let bytes = if len == own.len() {
+                &mut *own
+            } else {
+                whole.resize(len, 0);
+                &mut whole[..]
+            };
+            node.record_outcome(pending.bytes(bytes))?;
+            if !shard::verify_blocks(bytes, start / BLOCK_BYTES, table) {
+                return Err(Error::new(Kind::Io, "read: checksum mismatch"));
+            }
+            if !whole.is_empty() {
+                let from = piece.at - start;
+                own.copy_from_slice(&whole[from..from + piece.len]);
+            }
+            out = rest;
+        }
+        Ok(())
+    }
+}

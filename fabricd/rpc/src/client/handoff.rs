@@ -1,0 +1,93 @@
+//! Hands a client's session over to the mount's next process. A remote server sees only the same client
+//! reconnecting, so the session, open files and locks are preserved.
+
+use kos_types::{Access, FileLock, Ino, Time, lock};
+use serde::{Deserialize, Serialize};
+
+use super::session::GrantedSession;
+use super::{Client, ClientOptions};
+use crate::message::ClientId;
+
+/// The client state that a mount process passes to its successor, so that the successor can resume the
+/// session.
+///
+/// It is passed as JSON across upgrades, so the field names must not change.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SessionHandoff {
+    number: ClientId,
+    born: Time,
+    had: GrantedSession,
+    /// The last connection ID that was used.
+    connection: u64,
+    proposal: u64,
+    /// The old process's connections, whose delayed requests the server must ignore.
+    lost: Vec<u64>,
+    /// The open count that the server has registered for each file and access mode.
+    opens: Vec<(Ino, Access, u32)>,
+    locks: Vec<(Ino, FileLock)>,
+}
+
+impl Client {
+    /// Whether the server is reached over the network, in which case the session survives the loss of all
+    /// connections.
+    #[must_use]
+    pub fn is_remote(&self) -> bool {
+        self.options.server.locator().is_some()
+    }
+
+    /// Calls `act` with the state to hand over, and blocks new requests until it returns. Returns `None` if
+    /// the client's opens, locks and leases are not yet established with the current server.
+    pub fn with_handoff<R>(&self, act: impl FnOnce(SessionHandoff) -> R) -> Option<R> {
+        let number = lock(&self.id);
+        let had = (*lock(&self.session))?;
+        let is_known = lock(&self.registration).server == Some((*number, had.term));
+        if !is_known || *lock(&self.leased_session) != Some(had.claim.session) {
+            return None;
+        }
+        let (held, proposals, pool) = (lock(&self.open_files), lock(&self.proposals), lock(&self.pool));
+        let opens = held
+            .iter()
+            .map(|(&(ino, access), open)| (ino, access, open.count + u32::from(open.has_deferred_close)));
+        let locks = lock(&self.locks).all();
+        Some(act(SessionHandoff {
+            number: *number,
+            born: *self.root_btime.get()?,
+            had,
+            connection: pool.last_id,
+            proposal: proposals.last,
+            lost: pool.all(),
+            opens: opens.collect(),
+            locks,
+        }))
+    }
+
+    /// Creates a client that resumes the session of the mount's previous process. The client connects at its
+    /// first request.
+    #[must_use]
+    pub fn from_handoff(options: ClientOptions, handoff: SessionHandoff) -> Self {
+        let SessionHandoff { number, born, had, connection, proposal, lost, opens, locks } = handoff;
+        let client = Self::new(options, number);
+        client.root_btime.get_or_init(|| born);
+        *lock(&client.session) = Some(had);
+        *lock(&client.leased_session) = Some(had.claim.session);
+        lock(&client.registration).server = Some((number, had.term));
+        lock(&client.proposals).last = proposal;
+        lock(&client.pool).last_id = connection;
+        lock(&client.pool).broken = lost;
+        for &(ino, access, times) in &opens {
+            lock(&client.open_files).entry((ino, access)).or_default().count = times;
+        }
+        *lock(&client.inherited_opens) = opens;
+        locks.into_iter().for_each(|(ino, held)| lock(&client.locks).record(ino, held));
+        client
+    }
+
+    /// Closes the opens inherited from the previous process. Called after this process has reopened the files
+    /// that are still in use.
+    pub(super) fn close_inherited(&self) {
+        let inherited = std::mem::take(&mut *lock(&self.inherited_opens));
+        for (ino, access, times) in inherited {
+            (0..times).for_each(|_| self.close_file(ino, access));
+        }
+    }
+}

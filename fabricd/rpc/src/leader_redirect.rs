@@ -1,0 +1,42 @@
+//! Redirects a joining machine to the leader.
+//!
+//! A joining machine has no certificate yet, so any node tells it the leader's address in plaintext. The
+//! reply need not be trusted, because the join token authenticates the leader.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+
+use crate::limits::FRAME_DEADLINE;
+
+/// The byte that requests the leader's address. No TLS record starts with it, so both protocols can share a
+/// port.
+const QUERY: [u8; 1] = *b"?";
+/// The maximum length of the reply, which exceeds that of any socket address.
+const REPLY_BYTES_MAX: u64 = 64;
+
+/// Asks the connected node for the leader's address.
+pub(crate) fn query_leader(mut node: TcpStream) -> io::Result<SocketAddr> {
+    let mut answer = String::new();
+    node.set_read_timeout(Some(FRAME_DEADLINE))?;
+    node.write_all(&QUERY)?;
+    node.take(REPLY_BYTES_MAX).read_to_string(&mut answer)?;
+    answer.parse().map_err(|_| io::Error::new(io::ErrorKind::NotConnected, "that machine knows of no leader"))
+}
+
+/// Replies with the leader's address if a new connection asks for it. Otherwise returns false without
+/// consuming any input.
+pub(crate) fn serve_if_requested(
+    mut stream: &TcpStream,
+    leader: impl FnOnce() -> Option<SocketAddr>,
+) -> io::Result<bool> {
+    let mut first = [0];
+    stream.set_read_timeout(Some(FRAME_DEADLINE))?;
+    stream.peek(&mut first)?;
+    if first != QUERY {
+        return Ok(false);
+    }
+    // Consume the peeked byte, because closing a socket with unread data resets the connection.
+    stream.read_exact(&mut first)?;
+    stream.write_all(leader().map(|addr| addr.to_string()).unwrap_or_default().as_bytes())?;
+    Ok(true)
+}

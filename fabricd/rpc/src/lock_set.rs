@@ -1,0 +1,238 @@
+//! Tracks the file locks that a client holds, so that it can restore them after a failover or reclaim them
+//! after a fence.
+
+use std::collections::BTreeMap;
+
+use kos_types::{FileLock, Ino, SessionId};
+
+use crate::limits::LOCKS_PER_MESSAGE_MAX;
+
+/// The maximum number of tracked ranges per owner and file. Beyond it, the oldest ranges are not restored
+/// after a server restart.
+const RANGES_MAX: usize = 1024;
+
+/// The client's locked ranges for each file and owner, oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct LockSet {
+    held: BTreeMap<Owner, Vec<FileLock>>,
+    /// For each owner with releases that the leader has not confirmed: its locks before them, and the released ranges. The
+    /// session may have been fenced while the owner still relied on those locks, so a reclaim must check them too.
+    unconfirmed: BTreeMap<Owner, (Vec<FileLock>, Vec<FileLock>)>,
+    suspension: Option<Suspension>,
+}
+
+/// A file, an owner of locks on it, and whether those are locks of flock(2).
+type Owner = (Ino, u64, bool);
+
+/// Locks, each with its file.
+type Locks = Vec<(Ino, FileLock)>;
+
+/// The state of the locks between the loss of a session and the end of the attempt to reclaim them.
+#[derive(Debug, Default)]
+struct Suspension {
+    /// The lost session, or `None` until the mount has learned of the loss.
+    fenced: Option<SessionId>,
+    /// The locks that were held when the session was lost.
+    locks: Locks,
+    /// Ranges that programs unlocked during the suspension. The unlocks are replayed after the reclaim.
+    released: Locks,
+    /// True once the leader has accepted or refused the reclaim, so that only the unlocks remain to be
+    /// replayed.
+    is_decided: bool,
+    /// True if any lock was suspended. Stays set after the leader's decision has emptied `locks`.
+    has_locks: bool,
+}
+
+impl LockSet {
+    /// Records a granted lock or an unlock, replacing the owner's existing locks in the range.
+    pub(crate) fn record(&mut self, ino: Ino, lock: FileLock) {
+        let own = self.held.entry((ino, lock.owner, lock.flock)).or_default();
+        let left = |old: FileLock| {
+            [
+                FileLock { end: old.end.min(lock.start), ..old },
+                FileLock { start: old.start.max(lock.end), ..old },
+            ]
+        };
+        *own = own.drain(..).flat_map(left).filter(|part| part.start < part.end).collect();
+        // Merge adjacent ranges of the same type, so that locking consecutive records uses one entry.
+        let mut new = lock;
+        let touches =
+            |old: &mut FileLock| old.kind == lock.kind && (old.end == lock.start || old.start == lock.end);
+        for old in own.extract_if(.., touches) {
+            (new.start, new.end) = (new.start.min(old.start), new.end.max(old.end));
+        }
+        own.extend(lock.kind.map(|_| new));
+        if own.len() > RANGES_MAX {
+            own.remove(0);
+        }
+        if own.is_empty() {
+            self.held.remove(&(ino, lock.owner, lock.flock));
+        }
+    }
+
+    /// Returns the locks that one owner holds on a file.
+    pub(crate) fn of_owner(&self, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
+        self.held.get(&(ino, owner, flock)).cloned().unwrap_or_default()
+    }
+
+    /// Returns all held locks, for restoring them on a new server.
+    pub(crate) fn all(&self) -> Vec<(Ino, FileLock)> {
+        self.held.iter().flat_map(|((ino, ..), locks)| locks.iter().map(|lock| (*ino, *lock))).collect()
+    }
+
+    /// Suspends all locks because the session was lost, so other clients may acquire them. Across repeated
+    /// calls, the first `fenced` session is remembered as their holder.
+    pub(crate) fn suspend(&mut self, fenced: Option<SessionId>) {
+        let mut released = Vec::new();
+        for (owner, (before, ranges)) in std::mem::take(&mut self.unconfirmed) {
+            self.held.insert(owner, before);
+            released.extend(ranges.into_iter().map(|range| (owner.0, range)));
+        }
+        let locks = self.all();
+        self.held.clear();
+        let suspension = self.suspension.take().filter(|earlier| !earlier.is_decided);
+        let suspension = self.suspension.insert(suspension.unwrap_or_default());
+        suspension.locks.extend(locks);
+        suspension.released.extend(released);
+        suspension.has_locks = !suspension.locks.is_empty();
+        suspension.fenced = suspension.fenced.or(fenced);
+    }
+
+    /// Whether a reclaim is pending, during which new lock requests must wait.
+    pub(crate) const fn is_suspended(&self) -> bool {
+        self.suspension.is_some()
+    }
+
+    /// Whether changes must wait, because a lock that protects them may be lost.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.suspension.as_ref().is_some_and(|suspension| suspension.has_locks)
+    }
+
+    /// Marks an owner's earlier unlocks as confirmed. Called when the leader grants a request of that owner,
+    /// which proves that the session outlived those unlocks.
+    pub(crate) fn confirm(&mut self, ino: Ino, lock: &FileLock) {
+        self.unconfirmed.remove(&(ino, lock.owner, lock.flock));
+    }
+
+    pub(crate) fn fenced(&self) -> Option<SessionId> {
+        self.suspension.as_ref()?.fenced
+    }
+
+    pub(crate) fn suspended(&self) -> &[(Ino, FileLock)] {
+        self.suspension.as_ref().map_or(&[], |suspension| &suspension.locks)
+    }
+
+    /// Notes that a program released a range. Returns whether the leader is to be told now rather than after the reclaim.
+    pub(crate) fn release(&mut self, ino: Ino, range: FileLock) -> bool {
+        let Some(suspension) = self.suspension.as_mut().filter(|suspension| !suspension.is_decided) else {
+            let before = self.of_owner(ino, range.owner, range.flock);
+            if !before.is_empty() && self.unconfirmed.len() < LOCKS_PER_MESSAGE_MAX {
+                let unconfirmed = self.unconfirmed.entry((ino, range.owner, range.flock));
+                let (_, ranges) = unconfirmed.or_insert_with(|| (before, Vec::new()));
+                if !ranges.contains(&range) {
+                    ranges.push(range);
+                }
+            }
+            self.record(ino, range);
+            return true;
+        };
+        let is_own =
+            |(of, lock): &(Ino, FileLock)| (*of, lock.owner, lock.flock) == (ino, range.owner, range.flock);
+        if suspension.locks.iter().any(is_own) && !suspension.released.contains(&(ino, range)) {
+            suspension.released.push((ino, range));
+        }
+        if suspension.released.len() > LOCKS_PER_MESSAGE_MAX {
+            // There are too many unlocks to replay. Use a session ID that no leader knows, so that the
+            // reclaim fails and all locks are lost.
+            (suspension.fenced, suspension.released) = (Some(SessionId(u64::MAX)), Vec::new());
+        }
+        false
+    }
+
+    /// Applies the leader's decision on the reclaim. Returns the lost locks, and the unlocks that must be
+    /// replayed on the leader.
+    pub(crate) fn resume(&mut self, is_reclaimed: bool) -> (Locks, Locks) {
+        let Some(Suspension { locks, released, .. }) = self.suspension.take() else {
+            return Default::default();
+        };
+        self.suspension =
+            Some(Suspension { is_decided: true, has_locks: !locks.is_empty(), ..Suspension::default() });
+        if !is_reclaimed {
+            return (locks, Vec::new());
+        }
+        locks.iter().chain(&released).for_each(|&(ino, lock)| self.record(ino, lock));
+        (Vec::new(), released)
+    }
+
+    /// Ends the suspension, after the unlocks returned by [`Self::resume`] have been replayed.
+    pub(crate) fn end_suspension(&mut self) {
+        self.suspension.take_if(|suspension| suspension.is_decided);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kos_types::LockKind;
+
+    use super::*;
+
+    fn lock(owner: u64, kind: Option<LockKind>, start: u64, end: u64) -> FileLock {
+        FileLock { owner, kind, start, end, pid: 1, flock: false }
+    }
+
+    #[test]
+    fn replaced_and_unlocked_ranges_are_dropped() {
+        let (ino, write, read) = (Ino(2), Some(LockKind::Write), Some(LockKind::Read));
+        let mut held = LockSet::default();
+        for nth in 0..10_000 {
+            held.record(ino, lock(1, write, 10, 20));
+            held.record(ino, lock(1, read, 0, 15));
+            held.record(ino, lock(1, None, 10 + nth % 3, 12));
+            held.record(ino, lock(2, read, 5, 6));
+        }
+        assert_eq!(
+            held.of_owner(ino, 1, false),
+            [lock(1, write, 15, 20), lock(1, read, 0, 10), lock(1, read, 12, 15)]
+        );
+        (20..5000).for_each(|at| held.record(ino, lock(1, write, at, at + 1)));
+        assert_eq!(held.of_owner(ino, 1, false)[2..], [lock(1, write, 15, 5000)]);
+        held.record(ino, lock(1, None, 0, u64::MAX));
+        assert_eq!(held.all(), [(ino, lock(2, read, 5, 6))]);
+        held.suspend(None);
+        assert_eq!((held.all(), held.resume(false).0), (Vec::new(), vec![(ino, lock(2, read, 5, 6))]));
+        assert_eq!(held.resume(false).0, []);
+    }
+
+    #[test]
+    fn a_lock_whose_release_was_not_confirmed_is_still_checked() {
+        let (ino, write) = (Ino(2), Some(LockKind::Write));
+        let mut held = LockSet::default();
+        for owner in [1, 2] {
+            held.record(ino, lock(owner, write, owner, owner + 1));
+            assert!(held.release(ino, lock(owner, None, 0, 9)));
+        }
+        held.confirm(ino, &lock(1, None, 0, 9));
+        held.suspend(None);
+        assert!(held.is_in_doubt() && held.suspended() == [(ino, lock(2, write, 2, 3))]);
+        assert_eq!((held.resume(true).1, held.all()), (vec![(ino, lock(2, None, 0, 9))], Vec::new()));
+    }
+
+    #[test]
+    fn a_release_during_a_suspension_is_replayed_after_the_reclaim() {
+        let (ino, write) = (Ino(2), Some(LockKind::Write));
+        let mut held = LockSet::default();
+        held.record(ino, lock(1, write, 0, 10));
+        held.suspend(None);
+        held.suspend(Some(SessionId(7)));
+        held.suspend(Some(SessionId(8)));
+        assert!(!held.release(ino, lock(1, None, 0, 5)));
+        assert_eq!(
+            (held.fenced(), held.suspended()),
+            (Some(SessionId(7)), &[(ino, lock(1, write, 0, 10))][..])
+        );
+        assert_eq!(held.resume(true), (Vec::new(), vec![(ino, lock(1, None, 0, 5))]));
+        assert!(held.is_suspended() && held.all() == [(ino, lock(1, write, 5, 10))]);
+        held.end_suspension();
+        assert!(!held.is_suspended() && held.release(ino, lock(1, None, 5, 10)));
+    }
+}

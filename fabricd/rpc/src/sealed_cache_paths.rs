@@ -1,0 +1,67 @@
+//! The file layout of a node's sealed cache, which mounts on the same machine read directly.
+//!
+//! Each cache entry is a file in the memory tier. An entry that is still loading also has a progress file,
+//! whose length is the number of bytes loaded.
+
+use std::path::{Path, PathBuf};
+
+use kos_types::{Ino, Seal, Seq};
+
+/// The cache directory, relative to the data directory.
+const DIR: &str = "ram/near";
+/// The file extension of a cache entry that is still loading.
+const LOADING: &str = "new";
+const PROGRESS: &str = "at";
+
+/// Returns the sealed cache directory within the data directory `state`.
+#[must_use]
+pub fn dir(state: &Path) -> PathBuf {
+    state.join(DIR)
+}
+
+fn name(seal: Seal) -> String {
+    format!("{}-{}", seal.ino.0, seal.since.0)
+}
+
+/// Returns the path of a fully loaded cache entry.
+#[must_use]
+pub fn complete_path(dir: &Path, seal: Seal) -> PathBuf {
+    dir.join(name(seal))
+}
+
+/// Returns the path of a cache entry that is still loading. The file has its final length from the start.
+#[must_use]
+pub fn loading_path(dir: &Path, seal: Seal) -> PathBuf {
+    dir.join(name(seal)).with_extension(LOADING)
+}
+
+/// Returns the path of a loading entry's progress file, whose length is the number of bytes loaded so far.
+#[must_use]
+pub fn progress_path(dir: &Path, seal: Seal) -> PathBuf {
+    dir.join(name(seal)).with_extension(PROGRESS)
+}
+
+/// Parses the file name of a fully loaded cache entry. Returns `None` for any other file.
+#[must_use]
+pub fn seal_of(name: &str) -> Option<Seal> {
+    let (ino, since) = name.split_once('-')?;
+    Some(Seal { ino: Ino(ino.parse().ok()?), since: Seq(since.parse().ok()?) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_paths_derive_from_seal() {
+        let (dir, seal) = (dir(Path::new("/state")), Seal { ino: Ino(7), since: Seq(99) });
+        let names = [complete_path(&dir, seal), loading_path(&dir, seal), progress_path(&dir, seal)];
+        assert_eq!(
+            names.each_ref().map(|name| name.to_str()),
+            [Some("/state/ram/near/7-99"), Some("/state/ram/near/7-99.new"), Some("/state/ram/near/7-99.at")]
+        );
+        let seals =
+            names.map(|name| seal_of(name.file_name().and_then(|name| name.to_str()).expect("a name")));
+        assert_eq!(seals, [Some(seal), None, None]);
+    }
+}

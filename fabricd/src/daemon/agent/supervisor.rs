@@ -1,0 +1,97 @@
+//! Supervises the daemon's local agents: keeps one agent of each name running, including agents started by an
+//! earlier daemon.
+
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use fabricd::agent_lock;
+use kos_rpc::cluster_files;
+use kos_types::{Error, Result};
+
+/// If an agent exits within this time twice in a row, its next restart is delayed by the same time.
+const QUICK_EXIT: Duration = Duration::from_secs(1);
+
+/// A guard for agent supervision. Agents that exit are restarted until it is dropped.
+#[derive(Debug)]
+pub(crate) struct AgentSupervisor(Arc<AtomicBool>);
+
+impl Drop for AgentSupervisor {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
+/// Starts a supervising thread for each agent in `names`. With `is_shared`, the agents divide the machine
+/// into equal slices. Jobs cannot see the directories in `hidden`.
+///
+/// # Errors
+/// `Io` if a thread cannot be started.
+pub(crate) fn supervise(
+    names: &[String],
+    is_shared: bool,
+    (state, hidden, mount): (&Path, &[PathBuf], &Path),
+) -> Result<AgentSupervisor> {
+    let is_stopped = Arc::new(AtomicBool::new(false));
+    for (number, name) in (1..).zip(names) {
+        let mut args: Vec<OsString> = vec![
+            "--agent".into(),
+            name.into(),
+            "--socket".into(),
+            state.join("kos.sock").into_os_string(),
+            "--mount".into(),
+            mount.as_os_str().to_owned(),
+            "--next".into(),
+            state.join(cluster_files::next_agent_file(number)).into_os_string(),
+        ];
+        args.extend(if is_shared {
+            ["--part".into(), format!("{number}/{}", names.len()).into()]
+        } else {
+            // An agent that has the whole machine gets the node's name as a label.
+            ["--label".into(), format!("node={name}").into()]
+        });
+        for dir in hidden {
+            args.extend(["--hidden".into(), dir.as_os_str().to_owned()]);
+        }
+        let (name, state, is_stopped) = (name.clone(), state.to_owned(), Arc::clone(&is_stopped));
+        let restart_loop = move || {
+            let mut pause = Duration::ZERO;
+            loop {
+                // An agent that an earlier daemon started may still be running. Wait until it exits.
+                if let Err(e) = agent_lock::await_release(&state, &name) {
+                    return kos_types::log!("fabricd: agent {name}: {e}; this agent will not be restarted");
+                }
+                if is_stopped.load(Ordering::SeqCst) {
+                    return;
+                }
+                let began = Instant::now();
+                match agent_command(&args).status() {
+                    Ok(status) if status.success() || is_stopped.load(Ordering::SeqCst) => {}
+                    Ok(status) => {
+                        kos_types::log!("fabricd: agent {name} ended, {status}; starting a new agent")
+                    }
+                    Err(e) => kos_types::log!("fabricd: agent {name} cannot be started: {e}; retrying"),
+                }
+                let was_short = began.elapsed() < QUICK_EXIT;
+                thread::sleep(if was_short { pause } else { Duration::ZERO });
+                pause = if was_short { QUICK_EXIT } else { Duration::ZERO };
+            }
+        };
+        let thread = thread::Builder::new().name("agent".into()).spawn(restart_loop);
+        thread.map_err(|e| Error::io("cannot start the thread that supervises an agent", &e))?;
+    }
+    Ok(AgentSupervisor(is_stopped))
+}
+
+/// Builds the command that runs this executable as an agent, in its own process group so that it outlives the
+/// daemon.
+fn agent_command(args: &[OsString]) -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("fabricd").args(args).stdin(Stdio::null()).process_group(0);
+    command
+}

@@ -1,0 +1,390 @@
+//! Starts and stops what a machine runs while it is the cluster's leader: the metadata server, the listener
+//! for mounts, and the job runner. This is the daemon's part of a failover.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use fabricd::{
+    MetadataServer, NodeOptions, Runner, RunnerOptions, Sessions, ShardNode, TermStart, sync_membership,
+};
+use kos_replication::Replica;
+use kos_rpc::{
+    CertificateAuthority, MemberEntry, MemberList, NetworkListener, Server, ShardIo, cluster_files,
+};
+use kos_types::state_files::LEADER_MARKER;
+use kos_types::{Error, Kind, NodeId, Result, SessionId, atomic_file, ignore_not_found};
+
+use super::await_sole_owner;
+use super::control_files::DaemonView;
+use super::predecessor::{self, Predecessor};
+use super::process::raise_open_file_limit;
+use super::published::{RUN, RunFile, publish};
+use super::socket::SocketHost;
+
+/// The files that hold a node's own TLS certificate and key.
+const IDENTITY_FILES: [&str; 2] = ["cert.pem", "key.pem"];
+const CERTIFICATES: &str = "tls";
+/// With at least this many replicas, every replica is a voter.
+const ALL_VOTE_REPLICAS_MIN: usize = 3;
+/// The timeout for each step that the leader performs before it steps down.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the leader waits for the local mount process to take over the mount of the former standalone
+/// daemon.
+const MOUNT_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The interval at which the leader expires sessions, and publishes its status and the cluster files.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The services that this machine runs as the leader, from its election until it steps down.
+pub(super) struct Leadership {
+    pub(super) term: u64,
+    dir: PathBuf,
+    view: Arc<DaemonView>,
+    server: Option<Server>,
+    runner: Option<Runner>,
+    /// Set when the member list changes. The metadata server must then restart to use the new set of nodes.
+    needs_restart: Arc<AtomicBool>,
+    began: Instant,
+    last_published: Instant,
+    /// The modification times of the cluster files when they were last published.
+    cluster_file_mtimes: Vec<Option<SystemTime>>,
+    /// The machines that were assigned a replica when the cluster files were last published.
+    replicas: BTreeSet<NodeId>,
+    /// The member list with which the metadata server was started.
+    cluster: MemberList,
+    /// The previous leader, and the sessions of its local mounts, which may still reconnect.
+    previous_leader: Option<(NodeId, Vec<SessionId>)>,
+}
+
+fn failed(e: &io::Error) -> Error {
+    Error::io("cannot load the cluster's files to become the leader", e)
+}
+
+/// The local resources that a machine needs in order to act as the leader.
+#[derive(Clone, Copy)]
+pub(super) struct LocalNode<'a> {
+    pub(super) state: &'a Path,
+    pub(super) mount: &'a Path,
+    pub(super) member: &'a MemberEntry,
+    pub(super) replica: &'a Arc<Replica>,
+    /// This machine's shard store.
+    pub(super) store: &'a ShardNode,
+}
+
+/// Installs the cluster files (keys and member list) from the previous leader into `dir`, with this machine's
+/// own TLS identity. Returns the updated member list.
+fn install_cluster_files(local: LocalNode<'_>, dir: &Path) -> io::Result<MemberList> {
+    let LocalNode { state, member: own, replica, store, .. } = local;
+    if let Ok(bundle) = replica.read_cluster_files() {
+        match fs::remove_dir_all(dir.join(CERTIFICATES)) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            _ => cluster_files::unpack(&bundle, dir)?,
+        }
+    }
+    // Fail if the certificate authority is missing. Opening it would create a new authority, which no other
+    // machine trusts.
+    if !CertificateAuthority::exists_in(dir) {
+        return Err(io::Error::other("this machine has not yet received the cluster's keys from a leader"));
+    }
+    CertificateAuthority::open_or_create(dir)?.reissue_certificate(NodeId(own.id), state)?;
+    for name in IDENTITY_FILES {
+        fs::copy(state.join(CERTIFICATES).join(name), dir.join(CERTIFICATES).join(name))?;
+    }
+    let mut cluster = MemberList::load(dir).map_err(io::Error::other)?;
+    cluster.members.retain(|member| member.id != own.id);
+    for member in &mut cluster.members {
+        member.state = None;
+        // The member's address may have changed since the previous leader recorded it.
+        member.addr = store.address(NodeId(member.id)).unwrap_or(member.addr);
+    }
+    cluster.members.push(own.clone());
+    cluster.members.sort_by_key(|member| member.id);
+    cluster.listen = Some(own.addr);
+    cluster.has_all = true;
+    cluster.write(dir)?;
+    // Delete the received bundle. The unpacked files are now authoritative, until a later leader sends a new
+    // bundle.
+    ignore_not_found(fs::remove_file(dir.join(cluster_files::CLUSTER_FILES)))?;
+    Ok(cluster)
+}
+
+impl Leadership {
+    /// Takes over as the leader: opens the metadata server on the local replica, starts accepting mounts, and
+    /// starts the job runner.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub(super) fn take_over(
+        local: LocalNode<'_>,
+        term_start: TermStart,
+        predecessor: &mut Predecessor,
+    ) -> Result<Self> {
+        let LocalNode { state, mount, member: own, replica, store } = local;
+        let (began, dir) = (Instant::now(), state.join(cluster_files::REPLICA_DIR));
+        // Inherit the previous leader's event log. If this machine was that leader, it has no bundle of
+        // cluster files and already has all events.
+        let events = replica
+            .read_cluster_files()
+            .map_or_else(|_| Ok(String::new()), |bundle| cluster_files::events(&bundle))?;
+        let cluster = install_cluster_files(local, &dir).map_err(|e| failed(&e))?;
+        let options = NodeOptions {
+            data_dirs: vec![dir.clone()],
+            ram_bytes: 0,
+            resumes: false,
+            accepts_loss: false,
+            cluster: cluster.clone(),
+        };
+        let previous_leader = predecessor::colocated_sessions(&dir, term_start);
+        let unreachable = match previous_leader {
+            Some((node, _)) => {
+                predecessor.is_unreachable(store, node).map_err(|e| failed(&e))?.then_some(node)
+            }
+            None => None,
+        };
+        let node = Arc::new(MetadataServer::open_as_leader(
+            &options,
+            replica,
+            TermStart { unreachable, ..term_start },
+        )?);
+        node.events().inherit(&events);
+        node.events().add("lead", &format!("{} is now the leader", NodeId(own.id).name()));
+        let workers = Arc::new(node.workers(&dir, Vec::new(), false)?);
+        for id in
+            node.storage_nodes().into_iter().map(|other| other.id).filter(|id| workers.is_drained(&id.name()))
+        {
+            node.drain(id, true)?;
+        }
+        let socket = dir.join("kos.sock");
+        let view = Arc::new(DaemonView {
+            sessions: Sessions::new(Arc::clone(&node))?,
+            node: Arc::clone(&node),
+            workers: Arc::clone(&workers),
+            state: dir.clone(),
+            mount: mount.to_string_lossy().into_owned(),
+            source: socket.to_string_lossy().into_owned(),
+            leader_id: Some(NodeId(own.id)),
+            leader_handle: Some(replica.leader_handle(term_start.term)),
+        });
+        let host = SocketHost {
+            sessions: Arc::clone(&view.sessions),
+            node: Arc::clone(&node),
+            workers: Arc::clone(&workers),
+            control: view.control_files(),
+        };
+        let needs_restart = Arc::<AtomicBool>::default();
+        let (joined, events) = (Arc::clone(&needs_restart), Arc::clone(node.events()));
+        let has_new_node = Box::new(move || {
+            events.add("joined", "a new node joined and receives shards from now on");
+            joined.store(true, Ordering::SeqCst);
+        });
+        let shard_io = Arc::clone(&node) as Arc<dyn ShardIo>;
+        let remote = kos_rpc::Remote { state: dir.clone(), shard_io, on_new_node: has_new_node };
+        let remote = Some((NetworkListener::SharedPort(store.listener_dispatch()), remote));
+        view.sessions.resumes(dir.join(cluster_files::MOUNT_HANDOFF_PENDING).exists());
+        let server = super::listen(&socket, remote, raise_open_file_limit()?, host);
+        view.sessions.listening();
+        let previous_leader = fence_previous_mounts(previous_leader, &view.sessions, |node| {
+            unreachable.is_some() || replica.has_rebooted(node)
+        });
+        let sessions = Arc::clone(&view.sessions);
+        // Every job writes through a separate mount process, even on this machine, so flush all mounts.
+        let flush = Box::new(move |_, _| sessions.flush_all());
+        let sessions = Arc::clone(&view.sessions);
+        let has_lost = Box::new(move |node, time| sessions.was_fenced_within(node, time));
+        let runner = node.run_jobs(RunnerOptions {
+            began,
+            workers,
+            mount: mount.to_owned(),
+            flush,
+            was_fenced: has_lost,
+        })?;
+        node.metadata_health().serving();
+        let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let pid = std::process::id();
+        publish(&dir.join(RUN), &RunFile { pid, supervisor: None, outlives: false, mount, started })?;
+        let leadership = Self {
+            term: term_start.term,
+            dir,
+            view,
+            server,
+            runner: Some(runner),
+            needs_restart,
+            began,
+            last_published: Instant::now(),
+            cluster_file_mtimes: Vec::new(),
+            replicas: BTreeSet::new(),
+            cluster,
+            previous_leader,
+        };
+        leadership.publish_state(replica)?;
+        fs::write(leadership.dir.join(LEADER_MARKER), b"").map_err(|e| failed(&e))?;
+        Ok(leadership)
+    }
+
+    /// Logs an event for each replica that has become ready to take over: it is in sync, has the cluster
+    /// files, and is a voter if the cluster is large enough. `known` holds the replicas already announced.
+    pub(super) fn announce_ready_replicas(&self, replica: &Replica, known: &mut BTreeSet<NodeId>) {
+        let (Some(cluster_state), voters) = (replica.cluster_state(), replica.voters()) else { return };
+        let is_ready = |node: &NodeId| {
+            replica.has_cluster_files(*node)
+                && (cluster_state.copies.len() < ALL_VOTE_REPLICAS_MIN || voters.contains(node))
+        };
+        let now: BTreeSet<NodeId> = cluster_state.in_sync.iter().copied().filter(is_ready).collect();
+        for node in now.difference(known).filter(|node| self.view.leader_id != Some(**node)) {
+            self.view
+                .node
+                .events()
+                .add("metadata", &format!("node {} now has an up-to-date metadata replica", node.0));
+        }
+        known.retain(|node| cluster_state.in_sync.contains(node));
+        known.extend(now);
+    }
+
+    /// Performs the leader's periodic work on sessions, status and cluster files. Returns true if the
+    /// metadata server must restart because the member list has changed.
+    pub(super) fn poll(&mut self, replica: &Replica) -> bool {
+        self.await_mount();
+        self.previous_leader =
+            fence_previous_mounts(self.previous_leader.take(), &self.view.sessions, |node| {
+                replica.has_rebooted(node)
+            });
+        let now = cluster_file_mtimes(&self.dir);
+        let cluster_state = replica.cluster_state();
+        let none = BTreeSet::new();
+        let replicas = cluster_state.as_ref().map_or(&none, |cluster_state| &cluster_state.copies);
+        self.view.node.note_lagging_replicas();
+        if self.last_published.elapsed() >= PERIOD
+            || now != self.cluster_file_mtimes
+            || *replicas != self.replicas
+        {
+            (self.last_published, self.cluster_file_mtimes, self.replicas) =
+                (Instant::now(), now, replicas.clone());
+            // Detect a member that was removed or has announced a new address.
+            let is_other = |now: MemberList| now.members != self.cluster.members;
+            if MemberList::load(&self.dir).is_ok_and(is_other) {
+                self.needs_restart.store(true, Ordering::SeqCst);
+            }
+            if let Err(e) =
+                self.view.sessions.expire(Instant::now()).and_then(|()| self.publish_state(replica))
+            {
+                kos_types::log!("fabricd: a periodic task of the leader failed: {e}; retrying");
+            }
+        }
+        self.needs_restart.load(Ordering::SeqCst)
+    }
+
+    /// Resumes granting leases and locks once the local mount has reclaimed those of the former standalone
+    /// daemon, or after `MOUNT_TAKEOVER_TIMEOUT`.
+    fn await_mount(&self) {
+        if !self.view.sessions.is_resuming() {
+            return;
+        }
+        let awaited = self.dir.join(cluster_files::MOUNT_HANDOFF_PENDING);
+        if self.began.elapsed() > MOUNT_TAKEOVER_TIMEOUT
+            && let Err(e) = ignore_not_found(fs::remove_file(&awaited))
+        {
+            kos_types::log!("fabricd: cannot remove {}: {e}; retrying", awaited.display());
+        }
+        if !awaited.exists() {
+            self.view.sessions.resumes(false);
+        }
+    }
+
+    /// Writes the status file for `kos`, sends the cluster files to the replicas, and updates the members in
+    /// the cluster state.
+    fn publish_state(&self, replica: &Replica) -> Result<()> {
+        let colocated = self.view.sessions.colocated().into_iter().map(|session| format!(" {}", session.0));
+        let own = self.view.leader_id.map_or(0, |own| own.0);
+        let colocated = format!("{} {own}{}\n", self.term, colocated.collect::<String>());
+        if !fs::read_to_string(self.dir.join(cluster_files::COLOCATED_SESSIONS))
+            .is_ok_and(|known| known == colocated)
+        {
+            atomic_file::write(&self.dir, cluster_files::COLOCATED_SESSIONS, colocated)
+                .map_err(|e| failed(&e))?;
+        }
+        publish(&self.dir.join("status.json"), &self.view.status())?;
+        replica.send_cluster_files(&self.pack_cluster_files().map_err(|e| failed(&e))?);
+        let reported =
+            self.view.node.storage_nodes().into_iter().map(|other| (other.id, (other.host, other.rack)));
+        sync_membership(replica, &self.dir, &reported.collect())
+    }
+
+    /// Bundles the cluster files and recent events, which the next leader needs in addition to the metadata.
+    fn pack_cluster_files(&self) -> io::Result<Vec<u8>> {
+        cluster_files::pack_with_events(&self.dir, self.view.node.events().for_replicas())
+    }
+
+    /// Prepares for shutdown. Lets departing mounts close their sessions, so that the next leader does not
+    /// wait for them, and sends the latest cluster files to the replicas.
+    pub(super) fn prepare_step_down(&self, replica: &Replica) {
+        self.view.sessions.await_leaving(STEP_DOWN_TIMEOUT);
+        match self.pack_cluster_files() {
+            Ok(bytes) => replica.send_cluster_files_and_wait(&bytes, STEP_DOWN_TIMEOUT),
+            Err(e) => kos_types::log!("fabricd: {}", failed(&e)),
+        }
+    }
+
+    /// Stops waiting for responses from mounts, which no longer answer this machine because its term has
+    /// ended.
+    pub(super) fn abandon_sessions(&self) {
+        self.view.sessions.abandon_recalls();
+    }
+
+    /// Stops the leader's services. Clients retry their pending requests with the next leader.
+    ///
+    /// # Errors
+    /// `Busy` if a thread does not release the metadata server in time.
+    pub(super) fn stop(mut self) -> Result<()> {
+        // Remove the marker files first, so that clients searching for the leader are no longer directed
+        // here.
+        let left = [LEADER_MARKER, RUN]
+            .into_iter()
+            .try_for_each(|name| ignore_not_found(fs::remove_file(self.dir.join(name))));
+        drop(self.runner.take());
+        let stopped = self.server.take().map_or(Ok(()), Server::stop);
+        self.view.sessions.detach_remote();
+        let node = Arc::clone(&self.view.node);
+        drop(self);
+        drop(await_sole_owner(node)?);
+        left.map_err(|e| failed(&e)).and(stopped)
+    }
+}
+
+/// Stops waiting for the previous leader's local mounts if its machine is down or has rebooted. Returns the
+/// mounts that are still awaited.
+fn fence_previous_mounts(
+    previous_leader: Option<(NodeId, Vec<SessionId>)>,
+    sessions: &Sessions,
+    is_gone: impl Fn(NodeId) -> bool,
+) -> Option<(NodeId, Vec<SessionId>)> {
+    let (node, mounts) = previous_leader?;
+    if !is_gone(node) {
+        return Some((node, mounts));
+    }
+    sessions.mark_unreachable(mounts);
+    None
+}
+
+/// Returns the modification times of the cluster files in `dir`, for detecting changes.
+fn cluster_file_mtimes(dir: &Path) -> Vec<Option<SystemTime>> {
+    let changed = |name: &&str| fs::metadata(dir.join(name)).and_then(|about| about.modified()).ok();
+    cluster_files::WATCHED_PATHS.iter().map(changed).collect()
+}
+
+/// Removes the leader marker file that a process leaves behind if it dies while it is the leader.
+pub(super) fn remove_leader_marker(state: &Path) -> Result<()> {
+    ignore_not_found(fs::remove_file(state.join(cluster_files::REPLICA_DIR).join(LEADER_MARKER)))
+        .map_err(|e| failed(&e))
+}
+
+/// Builds this machine's entry for the member list. Fails if its certificate has no node ID.
+pub(super) fn local_member(identity: Option<NodeId>, addr: SocketAddr, state: &Path) -> Result<MemberEntry> {
+    let node = identity
+        .ok_or_else(|| Error::new(Kind::Invalid, "this machine's certificate is not a node certificate"))?;
+    Ok(MemberEntry { id: node.0, addr, state: Some(state.to_owned()) })
+}

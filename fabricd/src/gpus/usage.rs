@@ -1,0 +1,172 @@
+//! Reports the current usage of this machine's GPUs, from NVML and from the GPU memory process. No handle
+//! stays open between queries, because that would prevent a GPU reset.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::Mutex;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use kos_kernels::gpu_memory::{self, socket};
+use kos_types::{Error, Kind, Result, lock};
+use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError, TemperatureSensor};
+use nvml_wrapper::enums::device::UsedGpuMemory;
+use nvml_wrapper::error::NvmlError;
+use nvml_wrapper::{Device, Nvml};
+
+/// The current usage of one GPU. Values that are unavailable are omitted.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct GpuUsageReport {
+    numbers: Vec<(&'static str, u64)>,
+    /// Status lines about the processes that use the GPU, and the users who have files in its memory.
+    lines: Vec<String>,
+}
+
+/// The usage of each GPU, keyed by the N in `/dev/nvidia<N>`.
+type UsageByGpu = BTreeMap<u32, GpuUsageReport>;
+
+/// The timeout for queries to NVML and to the GPU memory process. While an NVML query hangs, no second query
+/// is started.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+static PENDING_QUERY: Mutex<Option<Receiver<UsageByGpu>>> = Mutex::new(None);
+
+/// Queries NVML with a timeout, because the calling thread also serves other requests. Returns an empty map
+/// on failure.
+fn query_nvml_with_timeout() -> UsageByGpu {
+    let mut pending = lock(&PENDING_QUERY);
+    let receiver = pending.take().unwrap_or_else(|| {
+        let (sender, receiver) = mpsc::channel();
+        // If the thread cannot start, the channel closes and the result is empty. The thread is detached,
+        // because a late result needs no handling.
+        drop(
+            thread::Builder::new()
+                .name("nvml".into())
+                .spawn(move || sender.send(query_nvml().unwrap_or_default())),
+        );
+        receiver
+    });
+    let received = receiver.recv_timeout(QUERY_TIMEOUT);
+    if received == Err(RecvTimeoutError::Timeout) {
+        *pending = Some(receiver);
+    }
+    received.unwrap_or_default()
+}
+
+/// Collects GPU usage from NVML and from the GPU memory process of the data directory `state`.
+fn collect_usage(state: &Path) -> UsageByGpu {
+    let mut all = query_nvml_with_timeout();
+    let tier = socket(state).ok().filter(|socket| socket.exists());
+    match tier.map_or_else(|| Ok(Vec::new()), |socket| gpu_memory::status(&socket, QUERY_TIMEOUT)) {
+        Ok(tier) => tier.into_iter().for_each(|gpu| add(&mut all, gpu)),
+        Err(e) => kos_types::log!("fabricd: GPU memory: {e}"),
+    }
+    all
+}
+
+fn add(all: &mut UsageByGpu, gpu: gpu_memory::GpuMemoryStatus) {
+    let usage = all.entry(gpu.minor).or_default();
+    usage.numbers.extend([("tier_bytes_total", gpu.bytes_total), ("tier_bytes_used", gpu.bytes_used)]);
+    usage.lines.extend(gpu.is_drained.then(|| "tier drained".to_owned()));
+    // Report only totals per user, because the reader may not be permitted to see the file names.
+    let mut users: BTreeMap<u32, (u64, usize)> = BTreeMap::new();
+    for file in gpu.files {
+        let (bytes, files) = users.entry(file.owner).or_default();
+        (*bytes, *files) = (*bytes + file.bytes, *files + 1);
+    }
+    let line = |(user, (bytes, files))| format!("tier_user {user} bytes {bytes} files {files}");
+    usage.lines.extend(users.into_iter().map(line));
+}
+
+fn query_nvml() -> std::result::Result<UsageByGpu, NvmlError> {
+    let library = Nvml::init()?;
+    let mut all = UsageByGpu::new();
+    for index in 0..library.device_count()? {
+        let device = library.device_by_index(index)?;
+        all.insert(device.minor_number()?, device_usage(&device));
+    }
+    Ok(all)
+}
+
+fn device_usage(device: &Device<'_>) -> GpuUsageReport {
+    let errors = |kind| device.total_ecc_errors(kind, EccCounter::Volatile).ok();
+    let numbers = [
+        ("bytes_used", device.memory_info().ok().map(|memory| memory.used)),
+        ("busy_percent", device.utilization_rates().ok().map(|rates| rates.gpu.into())),
+        ("temperature_celsius", device.temperature(TemperatureSensor::Gpu).ok().map(u64::from)),
+        ("errors_corrected", errors(MemoryError::Corrected)),
+        ("errors_uncorrected", errors(MemoryError::Uncorrected)),
+    ];
+    let numbers = numbers.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+    let is_mig = device.mig_mode().is_ok_and(|mode| mode.current != 0);
+    let divided = is_mig.then(|| "left_out it is in MIG mode; to use it, run nvidia-smi -mig 0".to_owned());
+    let programs = device.running_compute_processes().unwrap_or_default().into_iter().map(|program| {
+        let user = fs::metadata(format!("/proc/{}", program.pid)).map_or(0, |process| process.uid());
+        let bytes = match program.used_gpu_memory {
+            UsedGpuMemory::Used(bytes) => bytes,
+            UsedGpuMemory::Unavailable => 0,
+        };
+        format!("program {} user {user} bytes {bytes}", program.pid)
+    });
+    GpuUsageReport { numbers, lines: divided.into_iter().chain(programs).collect() }
+}
+
+/// Evicts all files from GPU `minor` and stops loading new ones or, if `drains` is false, allows loading
+/// again.
+///
+/// # Errors
+/// `NotFound` if this machine has no GPU memory process, or the error that the process returns.
+pub fn drain(state: &Path, minor: u32, drains: bool) -> Result<()> {
+    let failed = |e: io::Error| Error::io("GPU memory", &e);
+    let socket = socket(state).map_err(failed)?;
+    if !socket.exists() {
+        return Err(Error::new(
+            Kind::NotFound,
+            "this machine has no GPU memory tier; enable it with `kos up --tier-gpu`",
+        ));
+    }
+    let order = if drains { "drain" } else { "undrain" };
+    gpu_memory::send_command(&socket, &format!("{order} {minor}")).map_err(failed)
+}
+
+/// Renders the current usage as one paragraph per GPU, each starting with `gpu N`.
+#[must_use]
+pub fn usage_text(state: &Path) -> String {
+    let mut text = String::new();
+    for (minor, usage) in collect_usage(state) {
+        // Writing to a string does not fail.
+        let _ = writeln!(text, "gpu {minor}");
+        for (name, value) in usage.numbers {
+            let _ = writeln!(text, "{name} {value}");
+        }
+        for line in usage.lines {
+            let _ = writeln!(text, "{line}");
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Renders the GPU metrics in the Prometheus text format.
+#[must_use]
+pub fn metrics(state: &Path) -> String {
+    let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (minor, usage) in collect_usage(state) {
+        usage
+            .numbers
+            .into_iter()
+            .for_each(|(name, value)| by_name.entry(name).or_default().push((minor, value)));
+    }
+    let mut text = String::new();
+    for (name, values) in by_name {
+        text += &crate::metric_header(&format!("kos_gpu_{name}"), "gauge");
+        for (minor, value) in values {
+            let _ = writeln!(text, "kos_gpu_{name}{{gpu=\"{minor}\"}} {value}");
+        }
+    }
+    text
+}

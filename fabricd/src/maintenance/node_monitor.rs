@@ -1,0 +1,239 @@
+//! The leader's health monitoring of the nodes that store shards. When a node returns, its shards are
+//! reconciled with the metadata. When a node stays unreachable, its shards are queued for rebuilding on other
+//! nodes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kos_core::record;
+use kos_rpc::ShardName;
+use kos_types::Result;
+
+use crate::committer::NodeState;
+use crate::storage::nodes::{NodeHealthEvent, RemoteNode};
+use crate::storage::shards;
+use crate::sync::thread::{Stop, Worker};
+
+/// Interval between status requests to a node.
+const PERIOD: Duration = Duration::from_millis(500);
+/// How long a new leader may take to load the list of drained nodes. Until then every node looks undrained.
+const DRAIN_LIST_LOAD_TIME: Duration = Duration::from_secs(3);
+
+/// Interval between routine reconciliations of a node's shards. They free orphans, such as a shard that a
+/// mount delivered after the leader had abandoned the write.
+const RECONCILE_INTERVAL: Duration = Duration::from_hours(24);
+
+/// Limits the cost of scanning for stripes that reference a draining node: the pause after a scan is this
+/// many times the scan's duration.
+const SEARCH_PAUSE_TIMES: u32 = 10;
+
+/// Starts one monitor per remote node. `port` is where the leader accepts connections from other machines.
+pub(crate) fn start(node: &Arc<NodeState>, port: Option<u16>) -> Result<Vec<Worker>> {
+    let watch = |nth: usize| {
+        let node = Arc::clone(node);
+        Worker::start("node-watch", move |stop| {
+            let mut watch = NodeMonitor::new(&node, nth);
+            // Run the first round without a delay, so that the node learns about the new leader immediately.
+            let mut pause = Duration::ZERO;
+            while stop.sleep(std::mem::replace(&mut pause, PERIOD)) {
+                watch.poll();
+                if let Some(port) = port {
+                    watch.announce_leader(port);
+                }
+                watch.reconcile(stop);
+                watch.reassess(stop);
+                watch.track_drain();
+            }
+        })
+    };
+    (0..node.stripes.tiers().nodes.all().len()).map(watch).collect()
+}
+
+/// The leader's monitor of one remote node, with the work that is pending for that node.
+struct NodeMonitor<'a> {
+    state: &'a NodeState,
+    node: &'a RemoteNode,
+    name: String,
+    /// Whether the node was drained at the previous poll.
+    was_drained: bool,
+    /// An event has already reported that the node's disk is stalled.
+    stall_reported: bool,
+    /// The node has received the leader's address.
+    knows_leader: bool,
+    /// The node's list of shards must be reconciled with the metadata.
+    must_reconcile: bool,
+    reconciled_at: Instant,
+    started: Instant,
+    /// Shards on the node that the metadata does not reference but may still need. They are checked again in
+    /// each round.
+    undecided: Vec<ShardName>,
+    /// The set of usable nodes has changed, so the redundancy of all stripes must be reassessed.
+    must_reassess: bool,
+    /// The node has become unreachable, and its stripes are not yet counted as under-replicated.
+    became_unreachable: bool,
+    /// The earliest time of the next scan for stripes that reference the draining node.
+    search_at: Instant,
+}
+
+impl<'a> NodeMonitor<'a> {
+    fn new(state: &'a NodeState, nth: usize) -> Self {
+        let node = &state.stripes.tiers().nodes.all()[nth];
+        Self {
+            state,
+            node,
+            name: format!("node {} at {}", node.client.node().0, node.client.addr()),
+            was_drained: false,
+            stall_reported: false,
+            knows_leader: false,
+            // The node may have freed or lost shards before this leader started.
+            must_reconcile: true,
+            reconciled_at: Instant::now(),
+            started: Instant::now(),
+            undecided: Vec::new(),
+            must_reassess: false,
+            became_unreachable: false,
+            search_at: Instant::now(),
+        }
+    }
+
+    fn log_event(&self, what: &str) {
+        self.state.events.add("node", &format!("{} {what}", self.name));
+    }
+
+    /// Polls the node's health, logs any change, and schedules the work that the change requires.
+    fn poll(&mut self) {
+        self.must_reconcile |=
+            self.node.take_reconcile_request() || self.reconciled_at.elapsed() > RECONCILE_INTERVAL;
+        let is_drained = self.node.is_drained();
+        self.must_reassess |= std::mem::replace(&mut self.was_drained, is_drained) != is_drained;
+        let was_reachable = self.node.is_reachable();
+        match self.node.poll() {
+            NodeHealthEvent::None => {}
+            // A fully drained node is expected to disappear.
+            NodeHealthEvent::Unreachable | NodeHealthEvent::Out if self.node.is_removable() => {}
+            NodeHealthEvent::Returned => {
+                self.log_event("is reachable");
+                (self.must_reconcile, self.must_reassess, self.knows_leader) = (true, true, false);
+            }
+            NodeHealthEvent::Unreachable => self.log_event("does not answer"),
+            NodeHealthEvent::Out => {
+                self.log_event("is still unreachable: rebuilding its shards on other nodes where possible");
+                self.must_reassess = true;
+            }
+        }
+        self.became_unreachable |= was_reachable && !self.node.is_reachable();
+        // The default erasure code depends on the number of nodes that take shards.
+        self.state.policies.set_default_geometry(self.state.stripes.tiers().geometry_now());
+        let is_stalled = self.node.is_disk_stalled();
+        if !std::mem::replace(&mut self.stall_reported, is_stalled) && is_stalled {
+            self.log_event("receives no new shards: its disk does not answer");
+        }
+    }
+
+    /// Whether the node is reachable and this machine is certainly still the leader. A deposed leader must
+    /// send no commands, because its successor's metadata may reference shards that it does not know.
+    fn may_command(&self) -> bool {
+        self.node.is_reachable() && self.state.db.has_lease()
+    }
+
+    /// Notifies the node that this machine is the leader and listens on `port`, unless the node already
+    /// knows.
+    fn announce_leader(&mut self, port: u16) {
+        if !self.knows_leader && self.may_command() {
+            self.knows_leader = self.node.client.announce_leader(port, PERIOD * 4).is_ok();
+        }
+    }
+
+    /// Reconciles the node's shards with the metadata if necessary: frees unreferenced shards and records
+    /// missing ones.
+    fn reconcile(&mut self, stop: &Stop) {
+        if !self.must_reconcile && self.undecided.is_empty() || !self.may_command() {
+            return;
+        }
+        let (state, node) = (self.state, self.node);
+        let should_continue = || !stop.is_set() && node.is_reachable();
+        let outcome = if self.must_reconcile {
+            state.stripes.reconcile(node, state.ids.newest(), state, should_continue)
+        } else {
+            state.stripes.reconcile_undecided(node, &self.undecided, state)
+        };
+        match outcome {
+            Ok(outcome) => {
+                if self.must_reconcile {
+                    (self.must_reconcile, self.reconciled_at) = (!should_continue(), Instant::now());
+                }
+                if outcome.freed + outcome.missing > 0 {
+                    self.log_event(&format!("freed {} shards and lacks {}", outcome.freed, outcome.missing));
+                }
+                self.undecided = outcome.undecided;
+            }
+            Err(e) => kos_types::log!("fabricd: {}: cannot check its shards: {e}; retrying", self.name),
+        }
+    }
+
+    /// Reassesses stripes after the node's state has changed, which queues missing shards for rebuilding and
+    /// badly placed shards for moving.
+    fn reassess(&mut self, stop: &Stop) {
+        if self.must_reassess || self.became_unreachable {
+            let (all, node) = (self.must_reassess, self.node.client.node());
+            let is_affected = |stripe: &record::Stripe| {
+                all || (0..)
+                    .take(stripe.policy.geometry.n())
+                    .any(|index| stripe.placement.node(index) == node)
+            };
+            match self.state.stripes.reassess_where(is_affected, || !stop.is_set()) {
+                Ok(()) => {
+                    (self.must_reassess, self.became_unreachable) = (false, false);
+                    self.node.mark_reassessed();
+                }
+                Err(e) => kos_types::log!("fabricd: cannot check the redundancy of stripes: {e}; retrying"),
+            }
+        }
+        if !self.must_reconcile && !self.must_reassess {
+            self.node.mark_reconciled();
+        }
+    }
+
+    /// Tracks the node's drain, and logs an event when it completes.
+    fn track_drain(&mut self) {
+        // A drained machine keeps its replica and its vote until its shards have moved.
+        if let Some(lead) = self.state.db.leadership()
+            && (self.node.is_removable()
+                || !self.node.is_drained() && self.started.elapsed() > DRAIN_LIST_LOAD_TIME)
+        {
+            lead.set_drained(self.node.client.node(), self.node.is_removable());
+        }
+        if self.was_drained && !self.must_reassess {
+            match self.check_drain() {
+                Ok(true) if self.state.db.is_elected() => {
+                    self.log_event("is empty; `kos status` shows when it can be removed")
+                }
+                Ok(true) => self.log_event("is drained and can be removed"),
+                Ok(false) => {}
+                Err(e) => kos_types::log!(
+                    "fabricd: {}: cannot check whether it is drained: {e}; retrying",
+                    self.name
+                ),
+            }
+        }
+    }
+
+    /// Checks the progress of the node's drain. Returns true if the drain has just completed.
+    fn check_drain(&mut self) -> Result<bool> {
+        let was_complete = self.node.is_removable();
+        if self.node.is_reachable() {
+            self.node.check_empty()?;
+        }
+        let began = Instant::now();
+        if self.node.seems_empty() && !self.node.is_removable() && began >= self.search_at {
+            let unreferenced =
+                shards::unreferenced_nodes(&self.state.db, BTreeSet::from([self.node.client.node()]))?;
+            self.search_at = Instant::now() + began.elapsed() * SEARCH_PAUSE_TIMES;
+            if !unreferenced.is_empty() {
+                self.node.set_unreferenced();
+            }
+        }
+        Ok(!was_complete && self.node.is_removable())
+    }
+}

@@ -1,0 +1,82 @@
+//! Drives the sealed-file caches of the other nodes. One thread per node sends the list of files to cache and
+//! receives the node's progress.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kos_types::Result;
+
+use crate::committer::NodeState;
+use crate::storage::cache_coordinator::SentAssignments;
+use crate::sync::thread::Worker;
+
+/// Interval between checks for changes to the cache assignments.
+const PERIOD: Duration = Duration::from_millis(20);
+/// Interval between status requests to a node whose assignments have not changed.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks for a slow node in a chain of nodes that fetch a file from each other. It is long
+/// because a single lost packet can cost a second, and moving a node in the chain restarts its transfer.
+const SLOW_NODE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+const HOUR: Duration = Duration::from_hours(1);
+
+/// Starts one worker per remote node. Starts none if the cluster cannot have other machines.
+pub(crate) fn start(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
+    if !state.remote_sealed_caches.is_enabled {
+        return Ok(Vec::new());
+    }
+    let start_worker = |nth: usize| {
+        let state = Arc::clone(state);
+        Worker::start("near", move |stop| {
+            let nodes = &state.stripes.tiers().nodes;
+            let node = &nodes.all()[nth];
+            let (mut sent, mut polled_at) = (SentAssignments::default(), None::<Instant>);
+            let (mut checked_at, mut halved) = (Instant::now(), Instant::now());
+            let mut failed = false;
+            while stop.sleep(PERIOD) {
+                let is_due = polled_at.is_none_or(|polled_at| polled_at.elapsed() >= STATUS_INTERVAL);
+                if !is_due && !state.remote_sealed_caches.needs_poll(&sent) {
+                    continue;
+                }
+                if nth == 0 && is_due {
+                    state.remote_sealed_caches.record_leader_entries(|ino| state.sealed_cache.contains(ino));
+                }
+                if nth == 0 && checked_at.elapsed() >= SLOW_NODE_CHECK_INTERVAL {
+                    state.remote_sealed_caches.check_slow_nodes();
+                    checked_at = Instant::now();
+                }
+                while nth == 0
+                    && let Some(ino) = state.remote_sealed_caches.next_prefetch()
+                {
+                    if let Err(e) =
+                        state.remote_sealed_caches.prefetch_tree(&*state.db, nodes, ino, || !stop.is_set())
+                    {
+                        kos_types::log!("fabricd: cannot cache the files under inode {}: {e}", ino.0);
+                    }
+                }
+                if nth == 0 && halved.elapsed() >= HOUR {
+                    state.remote_sealed_caches.decay_usage();
+                    halved = Instant::now();
+                }
+                polled_at = Some(Instant::now());
+                // Send no assignments if the node is unreachable, or if another machine may have become the
+                // leader.
+                if !node.is_reachable() || !state.db.has_lease() {
+                    sent = SentAssignments::default();
+                    state.remote_sealed_caches.remove_node(node.client.node());
+                    continue;
+                }
+                let exchanged = state.remote_sealed_caches.poll_node(&*state.db, (nodes, node), &mut sent);
+                if let Err(e) = &exchanged
+                    && !failed
+                {
+                    kos_types::log!(
+                        "fabricd: cannot update the cached copies on node {}: {e}; retrying",
+                        node.client.node().0
+                    );
+                }
+                failed = exchanged.is_err();
+            }
+        })
+    };
+    (0..state.stripes.tiers().nodes.all().len()).map(start_worker).collect()
+}

@@ -1,0 +1,356 @@
+//! Connects a machine's metadata replica to its cluster: starts replication, discovers the peers' addresses,
+//! bootstraps a new cluster, and keeps the members in the cluster state up to date.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use kos_core::cluster::{ClusterEntry, ClusterMachine, ClusterState, MachineDetails, MachineRole, VERSION};
+use kos_replication::{
+    Replica, ReplicaConfig, ReplicaRole, ReplicationTransport, has_raft_state, read_cluster_state,
+    reset_raft_state,
+};
+use kos_rpc::cluster_files::BOOTSTRAP;
+use kos_rpc::{
+    Identity, MemberEntry, MemberList, PeerAnnouncement, ShardClient, cluster_files, local_hostname,
+    saved_leader_addr,
+};
+use kos_types::state_files::NEW_CLUSTER;
+use kos_types::{Error, Kind, NodeId, Result, lock};
+use rustix::rand::{GetRandomFlags, getrandom};
+
+use super::addresses::PeerAddresses;
+use super::options::replica_options;
+use super::recovery;
+
+/// The timeout for committing a change to the cluster state.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The timeout for exchanging addresses with one peer.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval between attempts to contact peers that have not responded yet. It is short during the first
+/// `STARTUP_PERIOD`, because a cluster that restarts as a whole waits for this discovery.
+const DISCOVERY_INTERVAL_FAST: Duration = Duration::from_millis(300);
+const DISCOVERY_INTERVAL_SLOW: Duration = Duration::from_secs(5);
+const STARTUP_PERIOD: Duration = Duration::from_secs(60);
+
+/// The connections and known addresses of the other machines, which serve as the transport for replication.
+pub(crate) struct PeerConnections {
+    identity: Identity,
+    /// This machine's node ID and its advertised address.
+    own: (NodeId, SocketAddr),
+    state: PathBuf,
+    replica: OnceLock<Weak<Replica>>,
+    clients: Mutex<BTreeMap<NodeId, Arc<ShardClient>>>,
+    addresses: Mutex<PeerAddresses>,
+    /// The IDs of this cluster and its predecessors, from the cluster state that was on disk at startup.
+    clusters: Mutex<Vec<u64>>,
+    /// Set when a peer reports that a recovery has replaced this machine's cluster with a successor.
+    is_excluded: AtomicBool,
+}
+
+impl PeerConnections {
+    fn cluster_state(&self) -> Option<Arc<ClusterState>> {
+        self.replica.get().and_then(Weak::upgrade)?.cluster_state()
+    }
+
+    /// Returns the best known address of `node`.
+    pub(crate) fn address(&self, node: NodeId) -> Option<SocketAddr> {
+        if node == self.own.0 {
+            return Some(self.own.1);
+        }
+        let cluster_state = self.cluster_state();
+        let known = cluster_state.iter().filter_map(|cluster_state| cluster_state.machines.get(&node));
+        let mut candidates = lock(&self.addresses);
+        known.flat_map(|known| &known.about.addresses).for_each(|&addr| candidates.add_candidate(node, addr));
+        candidates.preferred(node)
+    }
+
+    /// Returns the address of the current leader, if it is known.
+    pub(crate) fn leader(&self) -> Option<SocketAddr> {
+        self.address(self.cluster_state()?.leader?.1)
+    }
+
+    fn client(&self, node: NodeId) -> Result<Arc<ShardClient>> {
+        let unknown = || Error::new(Kind::TimedOut, format!("the address of {} is unknown", node.name()));
+        let addr = self.address(node).ok_or_else(unknown)?;
+        let mut clients = lock(&self.clients);
+        if let Some(client) = clients.get(&node).filter(|client| client.addr() == addr) {
+            return Ok(Arc::clone(client));
+        }
+        let client = Arc::new(ShardClient::new(node, addr, &self.identity)?);
+        clients.insert(node, Arc::clone(&client));
+        Ok(client)
+    }
+
+    /// Merges a peer's announcement of cluster IDs and addresses, and returns this machine's announcement.
+    pub(crate) fn exchange_announcement(&self, peer: &PeerAnnouncement) -> PeerAnnouncement {
+        let clusters = self
+            .cluster_state()
+            .map_or_else(|| lock(&self.clusters).clone(), |cluster_state| cluster_state.cluster_ids());
+        if clusters.first().is_some_and(|own| peer.clusters.iter().skip(1).any(|before| before == own)) {
+            self.is_excluded.store(true, Ordering::SeqCst);
+        }
+        let mut candidates = lock(&self.addresses);
+        for (nth, &(node, addr)) in
+            peer.machines.iter().enumerate().filter(|(_, (node, _))| *node != self.own.0)
+        {
+            if nth == 0 { candidates.confirm(node, addr) } else { candidates.add_candidate(node, addr) }
+        }
+        PeerAnnouncement { clusters, machines: [self.own].into_iter().chain(candidates.all()).collect() }
+    }
+
+    /// Whether a peer has reported that the cluster was recovered without this machine, which must then join
+    /// the successor cluster.
+    pub(crate) fn is_excluded(&self) -> bool {
+        self.is_excluded.load(Ordering::SeqCst)
+    }
+
+    /// Exchanges announcements with the machines at `addresses` in parallel. Returns the addresses that
+    /// responded.
+    fn announce_to(&self, addresses: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
+        let visit = |addr: SocketAddr| {
+            let peer = ShardClient::any_node(addr, &self.identity).ok()?;
+            let peer = peer
+                .exchange_peers(self.exchange_announcement(&PeerAnnouncement::default()), DISCOVERY_TIMEOUT)
+                .ok()?;
+            self.exchange_announcement(&peer);
+            // Prefer the address that has just worked, because the peer's advertised address may not be
+            // reachable from here.
+            if let Some(&(node, _)) = peer.machines.first().filter(|(node, _)| *node != self.own.0) {
+                lock(&self.addresses).confirm(node, addr);
+            }
+            Some(addr)
+        };
+        thread::scope(|scope| {
+            let visits: Vec<_> = addresses.iter().map(|&addr| scope.spawn(move || visit(addr))).collect();
+            visits.into_iter().filter_map(|visit| visit.join().ok().flatten()).collect()
+        })
+    }
+}
+
+impl PeerConnections {
+    /// Asks the peers whether the cluster was recovered while this machine was off, and if so resets its Raft
+    /// state. A former sole voter would otherwise elect itself again.
+    fn check_for_successor(&self, dir: &Path) -> Result<()> {
+        let Some(cluster_state) = read_cluster_state(dir)? else { return Ok(()) };
+        *lock(&self.clusters) = cluster_state.cluster_ids();
+        let others = cluster_state.current_machines().filter(|(node, _)| *node != self.own.0);
+        let others: BTreeSet<_> = others.flat_map(|(_, machine)| machine.about.addresses.clone()).collect();
+        self.announce_to(&others.into_iter().chain(saved_leader_addr(&self.state)).collect());
+        if self.is_excluded.swap(false, Ordering::SeqCst) {
+            kos_types::log!("fabricd: the cluster continued without this machine; rejoining it");
+            reset_raft_state(dir).map_err(|e| Error::io("cannot reset the saved cluster state", &e))?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether the data directory `state` belongs to a Raft cluster, or is about to bootstrap one.
+#[must_use]
+pub fn uses_raft(state: &Path) -> bool {
+    let dir = state.join(cluster_files::REPLICA_DIR);
+    has_raft_state(&dir) || dir.join(BOOTSTRAP).exists()
+}
+
+/// Creates an empty Raft state, so that this machine joins a cluster that another machine has bootstrapped.
+///
+/// # Errors
+/// `Io`.
+pub fn prepare_to_join(state: &Path) -> Result<()> {
+    reset_raft_state(&state.join(cluster_files::REPLICA_DIR))
+        .map_err(|e| Error::io("cannot reset the saved cluster state", &e))
+}
+
+/// Resets the Raft state if a recovery has prepared a successor cluster.
+fn reset_replaced_state(dir: &Path) -> Result<()> {
+    let failed = |e: io::Error| Error::io("recover", &e);
+    let begins = dir.join(BOOTSTRAP);
+    // The old Raft state is discarded only once the successor's initial state is on disk.
+    let next = fs::read_to_string(&begins).unwrap_or_default();
+    if !next.is_empty()
+        && read_cluster_state(dir)?
+            .is_some_and(|stored| ClusterState::from_text(&next).is_ok_and(|next| next.id != stored.id))
+    {
+        reset_raft_state(dir).map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Generates a random cluster ID. It has 63 bits because TOML integers are signed, and is never 0, which
+/// means "no cluster".
+pub(super) fn new_cluster_id() -> Result<u64> {
+    let mut id = [0; 8];
+    getrandom(&mut id, GetRandomFlags::empty()).map_err(|e| Error::io("cluster", &e.into()))?;
+    Ok((u64::from_le_bytes(id) >> 1).max(1))
+}
+
+/// The discovery thread: exchanges addresses with every peer, because all machines may have received new
+/// addresses while they were off.
+fn discover_peers(peers: &Weak<PeerConnections>) {
+    let (began, mut contacted) =
+        (Instant::now(), BTreeSet::from_iter(peers.upgrade().map(|peers| peers.own.1)));
+    while let Some(peers) = peers.upgrade() {
+        let cluster_state = peers.cluster_state();
+        for (node, _) in cluster_state.iter().flat_map(|cluster_state| cluster_state.current_machines()) {
+            // Called for its side effect, which adds the addresses from the cluster state to the candidates.
+            _ = peers.address(node);
+        }
+        let candidates = lock(&peers.addresses).all().map(|(_, addr)| addr).collect::<BTreeSet<_>>();
+        // Also try the leader's address that is saved in the data directory.
+        let all: BTreeSet<_> = candidates.into_iter().chain(saved_leader_addr(&peers.state)).collect();
+        contacted.extend(peers.announce_to(&all.difference(&contacted).copied().collect()));
+        drop(peers);
+        thread::sleep(if began.elapsed() < STARTUP_PERIOD {
+            DISCOVERY_INTERVAL_FAST
+        } else {
+            DISCOVERY_INTERVAL_SLOW
+        });
+    }
+}
+
+impl ReplicationTransport for PeerConnections {
+    fn call(&self, node: NodeId, message: &[u8], data: &[u8], limit: Duration) -> Result<(Vec<u8>, Vec<u8>)> {
+        let client = self.client(node)?;
+        client.call_replica(message, data, limit).inspect_err(|e| {
+            if e.kind() == Kind::TimedOut {
+                lock(&self.addresses).mark_unreachable(node, client.addr());
+            }
+        })
+    }
+}
+
+/// Starts the metadata replica in the data directory `state`, after the recovery checks, and starts peer
+/// discovery. `addr` is this machine's advertised address.
+pub(crate) fn start(
+    state: &Path,
+    identity: Identity,
+    addr: SocketAddr,
+) -> Result<(Arc<Replica>, Arc<PeerConnections>, Receiver<ReplicaRole>)> {
+    let own = identity
+        .node()
+        .ok_or_else(|| Error::new(Kind::Invalid, "this machine's certificate is not a node certificate"))?;
+    let dir = state.join(cluster_files::REPLICA_DIR);
+    let peers = Arc::new(PeerConnections {
+        identity,
+        own: (own, addr),
+        state: state.to_owned(),
+        replica: OnceLock::new(),
+        clients: Mutex::default(),
+        addresses: Mutex::default(),
+        clusters: Mutex::default(),
+        is_excluded: AtomicBool::new(false),
+    });
+    recovery::prepare(state, &peers.identity, addr)?;
+    reset_replaced_state(&dir)?;
+    peers.check_for_successor(&dir)?;
+    let open = || {
+        let (network, begins) =
+            (Arc::clone(&peers) as Arc<dyn ReplicationTransport>, dir.join(BOOTSTRAP).exists());
+        Replica::start(ReplicaConfig {
+            node_id: own,
+            dir: dir.clone(),
+            options: replica_options(),
+            network,
+            bootstraps: begins,
+        })
+    };
+    let (member, roles) = match open() {
+        Err(_) if recovery::is_damaged(state, &peers.identity)? => {
+            recovery::prepare(state, &peers.identity, addr)?;
+            open()?
+        }
+        opened => opened?,
+    };
+    let member = Arc::new(member);
+    // This is the only call of `set`, so it cannot fail.
+    _ = peers.replica.set(Arc::downgrade(&member));
+    let meets = Arc::downgrade(&peers);
+    let meeting = thread::Builder::new().name("meet".into()).spawn(move || discover_peers(&meets));
+    meeting.map_err(|e| Error::io("cannot start a metadata thread", &e))?;
+    Ok((member, peers, roles))
+}
+
+/// Describes this machine for the cluster state. `max_version` is the newest cluster version that it supports.
+fn machine_details(addr: SocketAddr, max_version: u32) -> MachineDetails {
+    MachineDetails {
+        host: local_hostname(),
+        addresses: vec![addr],
+        speaks: max_version,
+        ..MachineDetails::default()
+    }
+}
+
+/// Bootstraps the Raft cluster if the data directory has the marker for that. `own` describes this machine.
+///
+/// # Errors
+/// `Io`.
+pub fn bootstrap(state: &Path, member: &Replica, own: &MemberEntry) -> Result<()> {
+    let begins = state.join(cluster_files::REPLICA_DIR).join(BOOTSTRAP);
+    if !begins.exists() {
+        return Ok(());
+    }
+    if member.cluster_state().is_none() {
+        let next = fs::read_to_string(&begins).map_err(|e| Error::io(BOOTSTRAP, &e))?;
+        member.bootstrap(&if next.is_empty() {
+            let version = if state.join(NEW_CLUSTER).exists() { VERSION } else { 1 };
+            ClusterState::new(
+                new_cluster_id()?,
+                NodeId(own.id),
+                String::new(),
+                machine_details(own.addr, version),
+            )
+        } else {
+            ClusterState::from_text(&next)?
+        })?;
+    }
+    kos_types::ignore_not_found(fs::remove_file(state.join(NEW_CLUSTER)))
+        .map_err(|e| Error::io(NEW_CLUSTER, &e))?;
+    fs::remove_file(&begins).map_err(|e| Error::io(BOOTSTRAP, &e))
+}
+
+/// Updates the machines in the cluster state to match the leader's member list in `dir`. `reported` holds the
+/// host name and the rack that each node has reported.
+///
+/// # Errors
+/// `TimedOut` without a quorum, or `Io`.
+pub fn sync_membership(
+    member: &Replica,
+    dir: &Path,
+    reported: &BTreeMap<NodeId, (String, Option<String>)>,
+) -> Result<()> {
+    let (cluster, Some(cluster_state)) = (MemberList::load(dir)?, member.cluster_state()) else {
+        return Ok(());
+    };
+    for one in &cluster.members {
+        let node = NodeId(one.id);
+        let known = cluster_state.machines.get(&node).filter(|known| known.state != MachineRole::Gone);
+        let before = known.map_or_else(
+            || MachineDetails { speaks: cluster_state.version, ..MachineDetails::default() },
+            |known| known.about.clone(),
+        );
+        let mut about = MachineDetails { addresses: vec![one.addr], ..before };
+        if let Some((host, rack)) = reported.get(&node).filter(|(host, _)| !host.is_empty()) {
+            (about.host, about.rack) = (host.clone(), rack.clone());
+        }
+        if known.is_none_or(|known| known.about != about) {
+            let state = known.map_or(MachineRole::Member, |known| known.state);
+            let machine = ClusterMachine { key: String::new(), state, about };
+            member.propose(&ClusterEntry::Machine { node, machine }, COMMIT_TIMEOUT)?;
+        }
+    }
+    let gone = |node: &NodeId| cluster.members.iter().all(|one| one.id != node.0);
+    let gone: Vec<_> = cluster_state.current_machines().map(|(node, _)| node).filter(gone).collect();
+    for node in gone {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        member.propose(&ClusterEntry::State { node, state: MachineRole::Gone, now }, COMMIT_TIMEOUT)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,71 @@
+//! Inspects a metadata directory at startup without modifying it.
+
+use std::path::{Path, PathBuf};
+
+use kos_types::{Error, Kind, Result, ignore_not_found};
+use rocksdb::DB;
+
+use super::choose::MirrorCandidate;
+use super::epochs::Epochs;
+use super::options::options;
+use kos_replication::SyncMarker;
+
+/// The marker file of a database that is partly unreadable. It is written only if another mirror can be used
+/// instead.
+const DAMAGED: &str = "KOSFS-DAMAGED";
+
+/// An inspected mirror: its state, and a read-only handle if its database could be opened.
+pub(crate) struct InspectedMirror {
+    pub(crate) candidate: MirrorCandidate,
+    pub(crate) db: Option<DB>,
+}
+
+/// Inspects the database in `dir`. Returns `None` if there is no database.
+pub(crate) fn inspect(dir: PathBuf) -> Option<InspectedMirror> {
+    if !dir.join("CURRENT").exists() && !dir.join("IDENTITY").exists() {
+        return None;
+    }
+    // If the epoch file is unreadable, the mirror's age is unknown, so it counts as older than any other.
+    let epochs = Epochs::read(&dir).map(Option::unwrap_or_default);
+    let opened = epochs.as_ref().map_err(Clone::clone).and_then(|_| open(&dir));
+    let epochs = epochs.unwrap_or_default();
+    let (db, position) = match opened {
+        Ok(db) => {
+            let position = epochs.position(db.latest_sequence_number());
+            (Some(db), Ok(position))
+        }
+        Err(e) => (None, Err(e)),
+    };
+    Some(InspectedMirror { candidate: MirrorCandidate { dir, epochs, position }, db })
+}
+
+/// Opens the database read-only, and verifies that it contains all synced changes.
+fn open(dir: &Path) -> Result<DB> {
+    let at = dir.display();
+    if dir.join(DAMAGED).exists() {
+        return Err(Error::new(Kind::Io, format!("metadata: part of {at} could not be read")));
+    }
+    let db = DB::open_for_read_only(&options(), dir, false)
+        .map_err(|e| Error::new(Kind::Io, format!("metadata: {at} is damaged: {e}")))?;
+    // RocksDB silently stops at the first damaged log record, because a power cut also leaves such a record.
+    // Only the sync marker reveals real damage.
+    let (last, synced) = (db.latest_sequence_number(), SyncMarker::read(dir)?.unwrap_or(0));
+    if last < synced {
+        let missing = synced - last;
+        let what =
+            format!("metadata: the log in {at} is damaged: {missing} changes that were synced are missing");
+        return Err(Error::new(Kind::Io, what));
+    }
+    Ok(db)
+}
+
+/// Marks the database in `dir` as damaged, so that the next start uses another mirror.
+pub(crate) fn mark_damaged(dir: &Path) -> Result<()> {
+    std::fs::write(dir.join(DAMAGED), []).map_err(|e| Error::io("metadata: mark as damaged", &e))
+}
+
+/// Removes the damage marker, before a salvage that reads the database itself.
+pub(super) fn unmark(dir: &Path) -> Result<()> {
+    ignore_not_found(std::fs::remove_file(dir.join(DAMAGED)))
+        .map_err(|e| Error::io("metadata: mark as damaged", &e))
+}

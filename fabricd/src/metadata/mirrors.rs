@@ -1,0 +1,228 @@
+//! The set of metadata mirrors of one node. Every change is forwarded to them, and a sync waits for them. A
+//! mirror that fails is dropped by starting a new epoch without it.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
+
+use kos_store::disk_queue::DISK_SYNC_TIMEOUT;
+use kos_types::{Error, Kind, Result, lock, make_dir};
+
+use super::epochs::Epochs;
+use super::mirror::Mirror;
+
+/// The mirrors of the primary metadata database. Only the primary serves reads.
+#[derive(Debug)]
+pub(crate) struct MirrorSet {
+    /// The directory of the primary database.
+    primary_dir: PathBuf,
+    epochs: Mutex<Epochs>,
+    mirrors: RwLock<Vec<(Arc<Mirror>, i64)>>,
+    /// Serializes the removal of failed mirrors.
+    removal_lock: Mutex<()>,
+}
+
+/// Empties `dir` for a new mirror, provided that any mirror in it is an ancestor of `epochs`.
+///
+/// # Errors
+/// `Io`, also if the existing mirror has diverged, which can happen if its disk has only just reappeared.
+pub(crate) fn prepare_mirror_dir(dir: &Path, epochs: &Epochs) -> Result<()> {
+    if Epochs::read(dir).is_ok_and(|there| there.is_some_and(|there| !epochs.covers(&there))) {
+        let what = format!(
+            "metadata: the mirror in {} holds changes that the active \
+             metadata lacks, so it was not overwritten",
+            dir.display()
+        );
+        return Err(Error::new(Kind::Io, what));
+    }
+    clear(dir, &Epochs::default())
+}
+
+/// Empties `dir` unconditionally, and marks it as an unfinished mirror with the given `epochs`.
+pub(crate) fn clear(dir: &Path, epochs: &Epochs) -> Result<()> {
+    let io = |e| Error::io("metadata: cannot create a mirror", &e);
+    match std::fs::remove_dir_all(dir) {
+        Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(io(e)),
+        // `create_dir` fails if the parent is missing, which indicates an unmounted disk. `make_dir` then
+        // makes the new directory durable.
+        _ => std::fs::create_dir(dir).and_then(|()| make_dir(dir)).map_err(io)?,
+    }
+    Epochs { unfinished: true, ..epochs.clone() }.write(dir)
+}
+
+/// The mirror syncs that are in progress, each with the position to wait for.
+pub(crate) type PendingSyncs = Vec<(Arc<Mirror>, u64)>;
+
+fn epoch() -> Result<u64> {
+    let mut bytes = [0; 8];
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
+        .map_err(|e| Error::io("metadata: epoch", &e.into()))?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
+impl MirrorSet {
+    /// `mirrors` are the mirrors that are up to date with the database in `own`, each with its sequence offset.
+    pub(crate) fn new(own: PathBuf, epochs: Epochs, mirrors: Vec<(Arc<Mirror>, i64)>) -> Self {
+        Self {
+            primary_dir: own,
+            epochs: Mutex::new(epochs),
+            mirrors: RwLock::new(mirrors),
+            removal_lock: Mutex::default(),
+        }
+    }
+
+    fn all(&self) -> RwLockReadGuard<'_, Vec<(Arc<Mirror>, i64)>> {
+        self.mirrors.read().expect("nothing panics under this lock")
+    }
+
+    fn set(&self, change: impl FnOnce(&mut Vec<(Arc<Mirror>, i64)>)) {
+        change(&mut self.mirrors.write().expect("nothing panics under this lock"));
+    }
+
+    /// Returns the epochs of the primary database.
+    pub(crate) fn epochs(&self) -> Epochs {
+        lock(&self.epochs).clone()
+    }
+
+    /// Whether there is any mirror to forward changes to.
+    pub(crate) fn any(&self) -> bool {
+        !self.all().is_empty()
+    }
+
+    /// Returns the directories of the mirrors that are in sync.
+    pub(crate) fn dirs(&self) -> Vec<PathBuf> {
+        self.all().iter().filter(|(mirror, _)| mirror.is_in_sync()).map(|(one, _)| one.dir.clone()).collect()
+    }
+
+    /// Forwards a batch that was written to the primary to all mirrors.
+    pub(crate) fn forward(&self, batch: &[u8]) {
+        self.all().iter().for_each(|(mirror, _)| mirror.enqueue(batch.to_vec()));
+    }
+
+    /// Marks all mirrors as failed. Called after a failed write, which may be in the primary's log although
+    /// no mirror has it.
+    pub(crate) fn fail_all(&self, why: &Error) {
+        self.all().iter().for_each(|(mirror, _)| mirror.fail(why.clone()));
+    }
+
+    pub(crate) fn begin_sync(&self) -> PendingSyncs {
+        let in_sync = self.all();
+        let in_sync = in_sync.iter().filter(|(mirror, _)| mirror.is_in_sync());
+        in_sync.map(|(mirror, _)| (Arc::clone(mirror), mirror.begin_sync())).collect()
+    }
+
+    /// Waits for the mirrors' syncs. A mirror that fails is dropped, and its removal is durable before this
+    /// returns. Returns the dropped mirrors with their errors.
+    ///
+    /// # Errors
+    /// `Io` if the removal cannot be recorded, so that a stale mirror could later be mistaken for an
+    /// up-to-date one.
+    pub(crate) fn end_sync(&self, syncing: PendingSyncs) -> Result<Vec<(PathBuf, Error)>> {
+        let wait = |(mirror, upto): (Arc<Mirror>, u64)| {
+            let failed = mirror.await_sync(upto, DISK_SYNC_TIMEOUT).err()?;
+            Some((mirror, failed))
+        };
+        self.remove(syncing.into_iter().filter_map(wait).collect())
+    }
+
+    /// Drops the local mirror in `dir`, and waits until its files are closed.
+    pub(crate) fn remove_dir(&self, dir: &Path) -> Result<()> {
+        let all: Vec<_> = self.all().iter().map(|(mirror, _)| Arc::clone(mirror)).collect();
+        for mirror in all.into_iter().filter(|mirror| mirror.dir == dir) {
+            self.remove(vec![(Arc::clone(&mirror), Error::new(Kind::Io, "its data directory is draining"))])?;
+            mirror.await_closed(DISK_SYNC_TIMEOUT)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the `lost` mirrors by starting a new epoch without them.
+    fn remove(&self, lost: Vec<(Arc<Mirror>, Error)>) -> Result<Vec<(PathBuf, Error)>> {
+        if !lost.is_empty() {
+            let _one_at_a_time = lock(&self.removal_lock);
+            let is_lost = |one: &Arc<Mirror>| lost.iter().any(|(mirror, _)| Arc::ptr_eq(mirror, one));
+            if self.all().iter().any(|(mirror, _)| is_lost(mirror)) {
+                // Record the epoch before removing the mirrors. Until the others have it, no write may be
+                // acknowledged without them.
+                let begun = self.begin_epoch_without(&is_lost);
+                self.set(|all| all.retain(|(mirror, _)| !is_lost(mirror)));
+                // Wake any other threads that are waiting for these mirrors to sync.
+                lost.iter().for_each(|(mirror, e)| mirror.fail(e.clone()));
+                begun?;
+            }
+        }
+        Ok(lost.into_iter().map(|(mirror, e)| (mirror.dir.clone(), e)).collect())
+    }
+
+    /// Starts a new epoch that includes the primary and all mirrors that are in sync.
+    pub(crate) fn begin_epoch(&self) -> Result<()> {
+        self.begin_epoch_without(&|_| false)
+    }
+
+    fn begin_epoch_without(&self, is_lost: &dyn Fn(&Arc<Mirror>) -> bool) -> Result<()> {
+        let mut epochs = lock(&self.epochs);
+        let all = self.all();
+        let current: Vec<_> =
+            all.iter().filter(|(mirror, _)| mirror.is_in_sync() && !is_lost(mirror)).collect();
+        *epochs = Epochs { copies: 1 + current.len() as u32, ..epochs.next(epoch()?) };
+        // The mirrors come first. After a crash in between, any mirror with the new epoch is a valid choice.
+        for (mirror, offset) in current {
+            if let Err(e) = (Epochs { offset: *offset, ..epochs.clone() }).write(&mirror.dir) {
+                mirror.fail(e);
+            }
+        }
+        epochs.write(&self.primary_dir)
+    }
+
+    /// Adds a mirror that is being created. It receives all new changes while the existing data is copied.
+    pub(crate) fn add(&self, mirror: &Arc<Mirror>) {
+        self.set(|all| {
+            all.retain(|(one, _)| one.dir != mirror.dir);
+            all.push((Arc::clone(mirror), 0));
+        });
+    }
+
+    /// Marks a new mirror as in sync. `changes` and `last` are the sequence numbers of the same state in the
+    /// primary and in the mirror.
+    pub(crate) fn complete(&self, mirror: &Arc<Mirror>, changes: u64, last: u64) -> Result<()> {
+        let offset = lock(&self.epochs).position(changes).wrapping_sub(last).cast_signed();
+        mirror.mark_in_sync();
+        self.set(|all| {
+            all.iter_mut().filter(|(one, _)| Arc::ptr_eq(one, mirror)).for_each(|(_, own)| *own = offset);
+        });
+        // Earlier syncs did not wait for this mirror, so sync it now to cover everything that they
+        // acknowledged.
+        mirror.await_sync(mirror.begin_sync(), DISK_SYNC_TIMEOUT)?;
+        self.begin_epoch()
+    }
+
+    /// Removes a mirror whose creation has failed.
+    pub(crate) fn abort_creation(&self, mirror: &Arc<Mirror>) {
+        self.set(|all| all.retain(|(one, _)| !Arc::ptr_eq(one, mirror)));
+    }
+
+    /// Flushes and closes all mirrors, so that the next start has no log to replay.
+    pub(crate) fn close(&self) {
+        for (mirror, _) in self.all().iter() {
+            if let Err(e) = mirror.close(DISK_SYNC_TIMEOUT) {
+                kos_types::log!("fabricd: cannot close the metadata mirror in {}: {e}", mirror.dir.display());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn diverged_mirror_is_not_overwritten() {
+        let dir = tempfile::tempdir().expect("directory");
+        let epochs = |all: &[u64]| Epochs { all: all.to_vec(), ..Epochs::default() };
+        epochs(&[1, 3]).write(dir.path()).expect("write");
+        let refused =
+            prepare_mirror_dir(dir.path(), &epochs(&[1, 2])).expect_err("it has changes of its own");
+        assert!(refused.step().contains("was not overwritten"), "{refused}");
+        assert_eq!(Epochs::read(dir.path()), Ok(Some(epochs(&[1, 3]))));
+        prepare_mirror_dir(dir.path(), &epochs(&[1, 3, 4])).expect("a stale mirror");
+        assert!(Epochs::read(dir.path()).is_ok_and(|made| made.is_some_and(|made| made.unfinished)));
+    }
+}

@@ -1,0 +1,160 @@
+//! The thread that monitors the metadata store: it creates missing mirrors, reports problems, and requests a
+//! daemon restart if that would fix them.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use kos_types::{Error, Result, lock, scaled_timeout};
+
+use super::db::{DISK_FULL, MetadataStore};
+use super::{choose, inspect, open};
+use crate::events::EventLog;
+use crate::sync::thread::{Stop, Worker};
+
+/// The interval between health checks of the metadata store.
+const PERIOD: Duration = Duration::from_secs(1);
+/// The delay before retrying after a mirror could not be created.
+const RETRY: Duration = Duration::from_secs(10);
+/// How long a problem must persist before a restart is requested. Transient errors clear sooner.
+const RESTART_AFTER: Duration = Duration::from_secs(10);
+/// The minimum uptime before a restart is requested, so that a problem which restarts do not fix causes only
+/// one per minute.
+const AGE_MIN: Duration = Duration::from_mins(1);
+
+/// The health of a node's metadata store, shared between the monitor thread and the daemon.
+#[derive(Debug, Default)]
+pub struct MetadataHealth {
+    /// Set once the node serves clients. Mirrors are created only then, because a failed start may still fall
+    /// back to an older version.
+    serving: AtomicBool,
+    restart: AtomicBool,
+    problem: Mutex<Option<String>>,
+}
+
+impl MetadataHealth {
+    /// Records that the node has started serving clients.
+    pub fn serving(&self) {
+        self.serving.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the node has started serving clients.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.serving.load(Ordering::Relaxed)
+    }
+
+    /// Returns a description of the current problem with the metadata, if any.
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        lock(&self.problem).clone()
+    }
+
+    /// Whether the daemon should restart to recover the metadata store.
+    #[must_use]
+    pub fn wants_restart(&self) -> bool {
+        self.restart.load(Ordering::Relaxed)
+    }
+}
+
+/// The monitor of one metadata store.
+pub(crate) struct MetadataMonitor {
+    pub(crate) db: Arc<MetadataStore>,
+    pub(crate) events: Arc<EventLog>,
+    /// The data directories that should have a mirror. Locked while mirrors are created, so that a directory
+    /// cannot be removed meanwhile.
+    pub(crate) data_dirs: Arc<Mutex<Vec<PathBuf>>>,
+    pub(crate) health: Arc<MetadataHealth>,
+}
+
+impl MetadataMonitor {
+    pub(crate) fn start(self) -> Result<Worker> {
+        Worker::start("metadata", move |stop| self.run(stop))
+    }
+
+    fn run(&self, stop: &Stop) {
+        let began = Instant::now();
+        let (mut since, mut tried) = (None, None::<Instant>);
+        while stop.sleep(PERIOD) {
+            for (dir, why) in self.db.take_dropped_mirrors() {
+                let text =
+                    format!("the metadata mirror in {} is no longer updated: {}", dir.display(), why.step());
+                self.events.add("metadata", &text);
+            }
+            if let Err(e) = self.db.limit_unsynced() {
+                kos_types::log!("fabricd: cannot sync the metadata: {e}");
+            }
+            let problem = self.current_problem();
+            // A restart can help only if the disk itself still accepts writes.
+            let is_process_fault = (problem.is_some() || self.db.has_failed_sync()) && self.db.disk_works();
+            since = is_process_fault.then(|| since.unwrap_or_else(Instant::now));
+            let lasts = since.is_some_and(|since: Instant| since.elapsed() >= scaled_timeout(RESTART_AFTER));
+            if lasts && began.elapsed() >= scaled_timeout(AGE_MIN) && self.restart_would_help() {
+                self.health.restart.store(true, Ordering::Relaxed);
+            }
+            if let Some(problem) = problem {
+                // A full disk is reported separately and RocksDB recovers from it, so report this error only
+                // if it persists with a working disk.
+                *lock(&self.health.problem) = Some(problem).filter(|text| lasts || !text.contains(DISK_FULL));
+            } else if tried.is_none_or(|tried| tried.elapsed() >= scaled_timeout(RETRY)) {
+                let serves = self.health.is_serving();
+                let made = if serves { self.create_mirrors(|| stop.sleep(Duration::ZERO)) } else { Ok(()) };
+                tried = made.is_err().then(Instant::now);
+                *lock(&self.health.problem) =
+                    made.err().map(|e| format!("a metadata mirror is missing: {}", e.step()));
+            }
+        }
+    }
+
+    fn current_problem(&self) -> Option<String> {
+        if let Some(e) = self.db.write_error() {
+            return Some(format!("the metadata accepts no changes: {}", e.step()));
+        }
+        self.db.is_damaged().then(|| {
+            let next = if self.db.in_sync_copies().is_empty() {
+                "to continue without that part, run `kos down`, then `kos up --accept-loss`"
+            } else {
+                "the daemon uses another mirror after a restart"
+            };
+            let dir = self.db.dir().display();
+            format!("part of the metadata in {dir} cannot be read, so the affected files return EIO; {next}")
+        })
+    }
+
+    /// Whether a restarted daemon would find usable metadata. Marks a damaged primary, so that the restart
+    /// chooses a mirror.
+    fn restart_would_help(&self) -> bool {
+        if self.db.is_damaged() {
+            return abandon_damaged_primary(&self.db);
+        }
+        inspect::inspect(self.db.dir().to_owned()).is_some_and(|found| found.candidate.position.is_ok())
+    }
+
+    /// Creates a mirror in each data directory that has neither the primary nor an in-sync mirror.
+    pub(crate) fn create_mirrors(&self, should_continue: impl Fn() -> bool) -> Result<()> {
+        let (primary, in_sync) = (self.db.dir(), self.db.in_sync_copies());
+        let mut made = Ok(());
+        let state = lock(&self.data_dirs);
+        for dir in open::dirs(&state).into_iter().filter(|dir| dir != primary && !in_sync.contains(dir)) {
+            match self.db.create_mirror(&dir, &should_continue) {
+                Ok(true) => self
+                    .events
+                    .add("metadata", &format!("{} now has an up-to-date metadata mirror", dir.display())),
+                Ok(false) => {}
+                Err(e) => made = Err(e),
+            }
+        }
+        made
+    }
+}
+
+/// If the primary database is damaged and has a mirror, marks it so that the next start uses the mirror.
+/// Returns whether it was marked.
+pub(crate) fn abandon_damaged_primary(db: &MetadataStore) -> bool {
+    db.is_damaged() && !db.in_sync_copies().is_empty() && inspect::mark_damaged(db.dir()).is_ok()
+}
+
+/// Adds recovery advice to a startup error if the database is damaged.
+pub(crate) fn explain(db: &MetadataStore, e: Error) -> Error {
+    if db.is_damaged() { choose::damaged(&format!("{}: {}", db.dir().display(), e.step())) } else { e }
+}

@@ -1,0 +1,98 @@
+//! Computes `sys/memory`: the memory tier's usage for each share, split into used, pinned, dirty, cached and
+//! spilled bytes.
+
+use std::collections::BTreeMap;
+
+use kos_core::keys;
+use kos_core::record::Stripe;
+use kos_types::{Class, Kind, Pin, Result, Share, StripeId};
+
+use super::sealed_cache;
+use super::table::{OptionalCell, TextCell, TsvTable};
+use crate::committer::NodeState;
+use crate::storage::location::TierId;
+use crate::storage::reservations::coded;
+use crate::storage::shards;
+
+/// Byte counts for one share of the memory tier: its shards, and its cached sealed files (`shared`).
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ShareBytes {
+    stored: u64,
+    pinned: u64,
+    /// The bytes of shards that are in memory (`used`) and on disk (`spilled`). Known only on a standalone
+    /// node.
+    used: u64,
+    spilled: u64,
+    shared: u64,
+}
+
+pub(super) type BytesByShare = BTreeMap<Share, ShareBytes>;
+
+/// Sums the bytes of each share by scanning all stripes and all cached sealed files.
+pub(super) fn stored(node: &NodeState) -> Result<BytesByShare> {
+    let (mut all, is_standalone) = (BytesByShare::new(), node.stripes.tiers().nodes.is_standalone());
+    node.db.each(keys::STRIPES, |key, value| {
+        let Stripe { policy, len, .. } = Stripe::decode(value)?;
+        if policy.class == Class::Disk {
+            return Ok(());
+        }
+        let (sums, mut bytes) = (all.entry(policy.share).or_default(), 0);
+        if is_standalone {
+            for (.., shard) in shards::of_stripe(&node.db, StripeId(keys::field(key, 1)))? {
+                *(if shard.tier == TierId::Memory { &mut sums.used } else { &mut sums.spilled }) +=
+                    shard.location.len;
+                bytes += shard.location.len;
+            }
+        } else {
+            bytes = coded(policy, len);
+        }
+        sums.stored += bytes;
+        sums.pinned += if policy.pin == Pin::Ram { bytes } else { 0 };
+        Ok(())
+    })?;
+    for (attr, _, bytes) in sealed_cache::cache_entries(node)? {
+        match node.policies.of(&*node.db, attr.ino) {
+            Err(e) if e.kind() == Kind::Stale => {}
+            policy => all.entry(policy?.share).or_default().shared += bytes,
+        }
+    }
+    Ok(all)
+}
+
+/// Renders one row for each share, a row `other` for data outside the shares, and a row `all` with the
+/// totals.
+pub(super) fn table(node: &NodeState, stored: &BytesByShare) -> Result<String> {
+    let tiers = node.stripes.tiers();
+    let (shares, dirty, is_standalone) =
+        (tiers.shares.all(), node.reservations.for_memory(), tiers.nodes.is_standalone());
+    let mut table =
+        TsvTable::new(["type", "total", "free", "used", "pinned", "dirty", "shared", "spilled", "stored"]);
+    // These values are unknown in a cluster: only a shard's node knows whether the shard is in memory, and
+    // that node does not know its share.
+    let if_standalone = |bytes| Some(bytes).filter(|_| is_standalone);
+    let mut row = |name: &str, total: Option<u64>, used: Option<u64>, includes: &dyn Fn(Share) -> bool| {
+        let sum = |of: fn(&ShareBytes) -> u64| -> u64 {
+            stored.iter().filter(|(share, _)| includes(**share)).map(|(_, bytes)| of(bytes)).sum()
+        };
+        let used = used.or_else(|| if_standalone(sum(|bytes| bytes.used)));
+        let dirty: u64 = dirty.iter().filter(|(share, _)| includes(**share)).map(|(_, bytes)| bytes).sum();
+        table.row([
+            &TextCell(name),
+            &OptionalCell(total),
+            &OptionalCell(total.zip(used).map(|(total, used)| total.saturating_sub(used))),
+            &OptionalCell(used),
+            &sum(|bytes| bytes.pinned),
+            &dirty,
+            &sum(|bytes| bytes.shared),
+            &OptionalCell(if_standalone(sum(|bytes| bytes.spilled))),
+            &sum(|bytes| bytes.stored),
+        ]);
+    };
+    for (share, usage) in &shares {
+        row(&usage.name, if_standalone(usage.bytes_max), None, &|other| other == *share);
+    }
+    row("other", None, None, &|other| shares.iter().all(|(share, _)| *share != other));
+    let (used, total) = tiers.pool_ram_usage()?;
+    row("all", Some(total), Some(used), &|_| true);
+    Ok(table.text())
+}

@@ -1,0 +1,189 @@
+//! Metrics and listings for monitoring. They are only displayed, and never affect the behaviour of storage or
+//! scheduling.
+//!
+//! `ServerMetrics` holds the data in memory and renders the control files. A background thread samples the call
+//! history (`call_history`), updates the job index (`jobs`), and refreshes statistics that are too slow to compute on
+//! each read (`cached`). `table` defines the output format.
+
+mod cached;
+mod call_history;
+mod help;
+mod jobs;
+mod memory;
+mod running;
+mod sealed_cache;
+mod table;
+
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use kos_core::SnapshotUsage;
+use kos_core::job::JobListFilter;
+use kos_types::calls::CallMetrics;
+use kos_types::{Job, Result, lock};
+
+use self::cached::CachedStatistic;
+use self::call_history::CallHistory;
+use self::jobs::{JobIndex, WaitReasons};
+use self::table::{TextCell, TsvTable};
+use crate::committer::{NodeState, now};
+use crate::jobs::schedule::RunningTasks;
+use crate::jobs::workers::Workers;
+use crate::sync::thread::{Stop, Worker};
+
+pub use self::help::metric_header;
+pub(crate) use self::sealed_cache::sealed_cache_table;
+
+/// The interval at which the metrics thread checks for values that need a refresh.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The metrics that a metadata server has collected since it started.
+pub(crate) struct ServerMetrics {
+    call_history: Mutex<CallHistory>,
+    /// A function that returns and resets the call statistics of the embedded mount.
+    pub(crate) embedded_calls: OnceLock<fn() -> CallMetrics>,
+    index: Mutex<JobIndex>,
+    reasons: CachedStatistic<NodeState, WaitReasons>,
+    running: CachedStatistic<NodeState, Vec<RunningTasks>>,
+    stored: CachedStatistic<NodeState, memory::BytesByShare>,
+    snapshot_usage: CachedStatistic<NodeState, (Vec<SnapshotUsage>, u64)>,
+}
+
+impl ServerMetrics {
+    pub(crate) fn start(node: Arc<NodeState>) -> Result<(Arc<Self>, Worker)> {
+        let metrics = Arc::new(Self {
+            call_history: Mutex::default(),
+            embedded_calls: OnceLock::new(),
+            index: Mutex::default(),
+            reasons: CachedStatistic::new(|node| Ok(node.schedule().reasons_of_jobs())),
+            running: CachedStatistic::new(|node| Ok(node.schedule().running())),
+            stored: CachedStatistic::new(memory::stored),
+            snapshot_usage: CachedStatistic::new(|node| kos_core::usage_by_snapshot(&*node.db)),
+        });
+        let shared = Arc::clone(&metrics);
+        Ok((metrics, Worker::start("figures", move |stop| shared.run(&node, stop))?))
+    }
+
+    fn run(&self, node: &NodeState, stop: &Stop) {
+        let (began, mut sampled) = (Instant::now(), Instant::now());
+        while stop.sleep(PERIOD) {
+            if sampled.elapsed() >= call_history::STEP {
+                let cores = node.schedule().cores();
+                let span = std::mem::replace(&mut sampled, Instant::now()).elapsed();
+                self.call_history().end_interval(now().secs, span, cores);
+            }
+            self.reasons.refresh(node);
+            self.running.refresh(node);
+            self.stored.refresh(node);
+            self.snapshot_usage.refresh(node);
+            // Delay loading the job index, because a starting node has more urgent work. An error is ignored
+            // here, because the next reader retries and reports it.
+            if began.elapsed() >= call_history::STEP {
+                drop(lock(&self.index).catch_up(&*node.db, &node.changed_jobs_for_index, || !stop.is_set()));
+            }
+        }
+    }
+
+    /// Locks the call history, after adding the embedded mount's latest calls.
+    fn call_history(&self) -> std::sync::MutexGuard<'_, CallHistory> {
+        let mut history = lock(&self.call_history);
+        if let Some(take) = self.embedded_calls.get() {
+            history.add(now().secs, &CallMetrics { host: kos_rpc::local_hostname(), ..take() });
+        }
+        history
+    }
+
+    /// Adds the call statistics that a mount has reported.
+    pub(crate) fn add(&self, calls: &CallMetrics) {
+        lock(&self.call_history).add(now().secs, calls);
+    }
+
+    pub(crate) fn history(&self) -> String {
+        lock(&self.call_history).history()
+    }
+
+    pub(crate) fn restore_history(&self, table: &str) -> Result<()> {
+        lock(&self.call_history).restore(now().secs, table)
+    }
+
+    pub(crate) fn slow(&self) -> String {
+        self.call_history().slow()
+    }
+
+    /// Renders the call, redundancy and rebuild metrics in the Prometheus text format.
+    pub(crate) fn metrics(&self, node: &NodeState) -> String {
+        let mut text = self.call_history().metrics() + &metric_header("kos_stripes_by_spare", "gauge");
+        let (by_spare, left) = node.stripes.defects.backlog();
+        for (spare, count) in by_spare.iter().enumerate().filter(|&(spare, &count)| spare < 2 || count > 0) {
+            let _ = writeln!(text, "kos_stripes_by_spare{{shards=\"{spare}\"}} {count}");
+        }
+        let rebuilding = *lock(&node.rebuilding);
+        for (name, value) in [
+            ("kos_rebuild_stripes_left", Some(left)),
+            ("kos_rebuild_stripes_done", rebuilding.map(|(_, done)| done)),
+            (
+                "kos_rebuild_seconds_left",
+                rebuilding.and_then(|(began, done)| seconds_left(began.elapsed(), done, left)),
+            ),
+        ] {
+            text.extend(value.map(|value| format!("{}{name} {value}\n", metric_header(name, "gauge"))));
+        }
+        text
+    }
+
+    pub(crate) fn memory(&self, node: &NodeState) -> Result<String> {
+        memory::table(node, &*self.stored.get(node)?)
+    }
+
+    pub(crate) fn snapshot_usage(&self, node: &NodeState) -> Result<String> {
+        let usage = self.snapshot_usage.get(node)?;
+        let mut table = TsvTable::new(["name", "taken", "automatic", "bytes", "bytes_alone"]);
+        for SnapshotUsage { name, taken, is_automatic, bytes, exclusive_bytes: bytes_alone } in &usage.0 {
+            table.row([
+                &TextCell(&String::from_utf8_lossy(name)),
+                &taken.secs,
+                is_automatic,
+                bytes,
+                bytes_alone,
+            ]);
+        }
+        table.row([&TextCell(""), &TextCell(""), &TextCell(""), &usage.1, &usage.1]);
+        Ok(table.text())
+    }
+
+    pub(crate) fn running(&self, node: &NodeState, workers: &Workers) -> Result<String> {
+        running::table(&*node.db, &self.running.get(node)?, &workers.in_use())
+    }
+
+    pub(crate) fn counts(&self, node: &NodeState) -> Result<String> {
+        let reasons = self.reasons.get(node)?;
+        let mut index = lock(&self.index);
+        index.catch_up(&*node.db, &node.changed_jobs_for_index, || true)?;
+        Ok(index.counts(&reasons, now().secs))
+    }
+
+    pub(crate) fn find(&self, node: &NodeState, filter: &JobListFilter) -> Result<Vec<(Job, String)>> {
+        let reasons = self.reasons.get(node)?;
+        let mut index = lock(&self.index);
+        index.catch_up(&*node.db, &node.changed_jobs_for_index, || true)?;
+        index.find(&*node.db, filter, &reasons)
+    }
+}
+
+/// Estimates the remaining time of a rebuild from its rate so far. Returns `None` until some work is done.
+fn seconds_left(took: Duration, done: u64, left: u64) -> Option<u64> {
+    (took.as_millis() as u64).saturating_mul(left).checked_div(done).map(|ms| ms.div_ceil(1000))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rebuild_estimate_extrapolates_current_rate() {
+        let left = [(0, 900), (300, 900), (1000, 1), (300, 0)];
+        let left = left.map(|(done, left)| seconds_left(Duration::from_secs(20), done, left));
+        assert_eq!(left, [None, Some(60), Some(1), Some(0)]);
+    }
+}

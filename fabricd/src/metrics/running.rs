@@ -1,0 +1,48 @@
+//! Renders `sched/running`, which compares the resources that running jobs requested with their actual usage.
+
+use std::collections::BTreeMap;
+
+use kos_core::{MetadataRead, job};
+use kos_kernels::LiveUsage;
+use kos_types::{JobId, Result};
+
+use super::jobs::find;
+use super::table::{OptionalCell, TextCell, TsvTable, thousandths};
+use crate::jobs::schedule::RunningTasks;
+
+/// Renders one row for each pair of job and worker. Jobs that are not visible to all users are omitted.
+pub(super) fn table<T: MetadataRead>(
+    tables: &T,
+    running: &[RunningTasks],
+    in_use: &BTreeMap<(JobId, String), LiveUsage>,
+) -> Result<String> {
+    let mut table = TsvTable::new([
+        "id",
+        "node",
+        "tasks",
+        "cores_asked",
+        "cores_used",
+        "memory_bytes_asked",
+        "memory_bytes",
+        "cpu_seconds",
+        "seconds_left",
+    ]);
+    for RunningTasks { id, node, tasks, need, left_ms } in running {
+        if !find(tables, *id)?.is_some_and(|job| job::is_public(tables, job.dir)) {
+            continue;
+        }
+        let used = in_use.get(&(*id, node.clone()));
+        table.row([
+            &id.0,
+            &TextCell(node),
+            tasks,
+            &(tasks * u64::from(need.cpus)),
+            &OptionalCell(used.map(|used| thousandths(used.cpu_milli))),
+            &OptionalCell((need.mem_bytes > 0).then(|| tasks.saturating_mul(need.mem_bytes))),
+            &OptionalCell(used.map(|used| used.mem_bytes)),
+            &OptionalCell(used.map(|used| thousandths(used.cpu_ms))),
+            &OptionalCell(left_ms.map(|ms| ms.div_ceil(1000))),
+        ]);
+    }
+    Ok(table.text())
+}

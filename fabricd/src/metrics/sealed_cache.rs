@@ -1,0 +1,35 @@
+//! Reports which nodes cache which sealed files in memory.
+
+use std::collections::BTreeSet;
+
+use kos_core::read;
+use kos_types::{Attr, Kind, NodeId, Result};
+
+use super::table::{TextCell, TsvTable};
+use crate::committer::NodeState;
+
+/// Lists every entry of the sealed caches: the file's attributes, the node, and the number of cached bytes.
+pub(super) fn cache_entries(node: &NodeState) -> Result<Vec<(Attr, NodeId, u64)>> {
+    let files: BTreeSet<_> =
+        node.sealed_cache.files().into_iter().chain(node.remote_sealed_caches.files()).collect();
+    let mut all = Vec::new();
+    for ino in files {
+        let attr = match read::inode(&*node.db, ino) {
+            // The file was deleted in the meantime.
+            Err(e) if e.kind() == Kind::Stale => continue,
+            inode => inode?.attr,
+        };
+        all.extend(node.cache_holders(ino).into_iter().map(|(holder, bytes)| (attr.clone(), holder, bytes)));
+    }
+    Ok(all)
+}
+
+/// Renders `sys/copies`, with one row per cache entry. File names are omitted, because the reader may not be
+/// permitted to see them.
+pub(crate) fn sealed_cache_table(node: &NodeState) -> Result<String> {
+    let mut table = TsvTable::new(["inode", "uid", "size", "node", "bytes"]);
+    for (attr, holder, bytes) in cache_entries(node)? {
+        table.row([&attr.ino.0, &attr.uid, &attr.size, &TextCell(&holder.name()), &bytes]);
+    }
+    Ok(table.text())
+}

@@ -1,0 +1,39 @@
+//! Draining nodes so that they can be removed. If the leader's own machine is drained, another machine must
+//! take over.
+
+use kos_types::{NodeId, Result};
+
+use super::MetadataServer;
+use crate::storage::nodes::RemoteNodes;
+
+impl MetadataServer {
+    pub(super) fn nodes(&self) -> &RemoteNodes {
+        &self.state.stripes.tiers().nodes
+    }
+
+    /// Starts moving the data off `node` and places no new data there or, if `drains` is false, ends the
+    /// drain.
+    ///
+    /// # Errors
+    /// `TimedOut` if `node` is not a member.
+    pub fn drain(&self, node: NodeId, drains: bool) -> Result<()> {
+        self.nodes().find(node)?.drain(drains);
+        Ok(())
+    }
+
+    /// Notes which nodes' metadata replicas are not in sync. Their disks may hang, so a write does not wait long for them.
+    pub fn note_lagging_replicas(&self) {
+        let Some(cluster_state) = self.state.db.cluster_state() else { return };
+        for node in self.nodes().all() {
+            let id = node.client.node();
+            node.set_lagging(cluster_state.copies.contains(&id) && !cluster_state.in_sync.contains(&id));
+        }
+    }
+
+    /// Returns the draining nodes, each with whether it can be removed yet.
+    #[must_use]
+    pub fn drained(&self) -> Vec<(NodeId, bool)> {
+        let others = self.nodes().all().iter().filter(|node| node.is_drained());
+        others.map(|node| (node.client.node(), self.is_removable(node))).collect()
+    }
+}

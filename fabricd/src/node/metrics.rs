@@ -1,0 +1,91 @@
+//! The metadata server's metrics and monitoring files. If a file cannot be generated, it contains a `#`
+//! comment with the error.
+
+use kos_core::job::JobListFilter;
+use kos_types::calls::CallMetrics;
+use kos_types::{Job, Result};
+
+use super::MetadataServer;
+use crate::jobs::workers::Workers;
+use crate::metrics;
+
+fn or_error_comment(text: Result<String>) -> String {
+    text.unwrap_or_else(|e| format!("# {e}\n"))
+}
+
+impl MetadataServer {
+    /// Adds a mount's call statistics to the metrics.
+    pub fn count_calls(&self, calls: &CallMetrics) {
+        self.metrics.add(calls);
+    }
+
+    /// Registers the function that collects the embedded mount's call statistics on demand.
+    pub fn set_embedded_call_source(&self, take: fn() -> CallMetrics) {
+        self.metrics.embedded_calls.get_or_init(|| take);
+    }
+
+    /// Renders call latency, stripe redundancy and rebuild progress in the Prometheus text format.
+    #[must_use]
+    pub fn prometheus_metrics(&self) -> String {
+        self.metrics.metrics(&self.state)
+    }
+
+    /// Renders the throughput, p99 latency and busy cores of the last hour.
+    #[must_use]
+    pub fn history(&self) -> String {
+        self.metrics.history()
+    }
+
+    /// Adds the rows of an earlier leader's history that this node lacks.
+    ///
+    /// # Errors
+    /// `Invalid` if the table is malformed. The history is then unchanged.
+    pub fn restore_history(&self, table: &str) -> Result<()> {
+        self.metrics.restore_history(table)
+    }
+
+    /// The slowest calls of the last hour.
+    #[must_use]
+    pub fn slow_calls(&self) -> String {
+        self.metrics.slow()
+    }
+
+    /// Renders the memory tier's usage for each share.
+    #[must_use]
+    pub fn memory_by_type(&self) -> String {
+        or_error_comment(self.metrics.memory(&self.state))
+    }
+
+    /// Renders how many bytes each snapshot retains.
+    #[must_use]
+    pub fn snapshot_usage(&self) -> String {
+        or_error_comment(self.metrics.snapshot_usage(&self.state))
+    }
+
+    /// Renders which nodes cache which sealed files in memory.
+    #[must_use]
+    pub fn sealed_cache_table(&self) -> String {
+        or_error_comment(metrics::sealed_cache_table(&self.state))
+    }
+
+    /// Renders the requested and the actually used resources of running jobs.
+    #[must_use]
+    pub fn running_jobs(&self, workers: &Workers) -> String {
+        or_error_comment(self.metrics.running(&self.state, workers))
+    }
+
+    /// Renders the number of jobs in each state, and for each reason for waiting.
+    #[must_use]
+    pub fn job_counts(&self) -> String {
+        or_error_comment(self.metrics.counts(&self.state))
+    }
+
+    /// Returns the jobs that match the [`JobListFilter`] text and are visible to all users, each with its reason for
+    /// waiting, if any.
+    ///
+    /// # Errors
+    /// `Invalid` if the filter cannot be parsed, or `Io`.
+    pub fn find_jobs(&self, filter: &str) -> Result<Vec<(Job, String)>> {
+        self.metrics.find(&self.state, &JobListFilter::parse(filter)?)
+    }
+}

@@ -1,0 +1,73 @@
+//! The metadata server's control of the sealed caches, which keep sealed files in the memory of the machines
+//! that read them.
+
+use kos_core::read;
+use kos_types::{Error, Ino, Kind, NodeId, Result};
+
+use super::MetadataServer;
+use crate::storage::cache_coordinator::UnsealGuard;
+
+impl MetadataServer {
+    /// Whether other nodes can cache sealed files.
+    pub(crate) fn has_remote_caches(&self) -> bool {
+        self.state.remote_sealed_caches.is_enabled && !self.nodes().is_standalone()
+    }
+
+    /// Records that a program has opened the sealed file `ino`, which is now open on the machines of the
+    /// nodes `at`.
+    pub(crate) fn opened_sealed(&self, ino: Ino, at: &[NodeId]) {
+        log_cache_error(self.state.remote_sealed_caches.opened(&*self.state.db, ino, at));
+    }
+
+    /// Whether caching of `ino` is blocked because the file is being unsealed.
+    pub(crate) fn is_caching_blocked(&self, ino: Ino) -> bool {
+        self.state.remote_sealed_caches.is_unsealing(ino)
+    }
+
+    /// Makes all other nodes drop their cached copies of `ino`, and blocks caching until the returned guard
+    /// is dropped.
+    pub(crate) fn block_caching(&self, ino: Ino) -> Result<UnsealGuard<'_>> {
+        self.state.remote_sealed_caches.begin_unseal(ino, self.nodes())
+    }
+
+    /// Handles a newly sealed file: the nodes that its caching attribute names prefetch it.
+    pub(crate) fn on_sealed(&self, ino: Ino) {
+        if self.has_remote_caches() {
+            log_cache_error(self.state.remote_sealed_caches.prefetch_file(
+                &*self.state.db,
+                self.nodes(),
+                ino,
+            ));
+        }
+    }
+
+    /// Schedules an update of the caches after a change to the attribute that says which nodes cache this
+    /// file or directory.
+    pub(crate) fn on_cache_attr_changed(&self, ino: Ino) {
+        if self.has_remote_caches() {
+            self.state.remote_sealed_caches.queue_prefetch(ino);
+        }
+    }
+
+    /// Returns the value of `user.kos.copies`: the nodes that cache a sealed file, each with its cached
+    /// bytes.
+    pub(super) fn cache_xattr(&self, ino: Ino) -> Result<Vec<u8>> {
+        let attr = read::inode(&*self.state.db, ino)?.attr;
+        if !attr.sealed {
+            return Err(Error::new(Kind::NoAttr, "xattr: the file is not sealed"));
+        }
+        let all = self.state.cache_holders(ino).into_iter();
+        let all = all.map(|(node, bytes)| format!("{}={bytes}/{}", node.name(), attr.size));
+        Ok(all.collect::<Vec<_>>().join(" ").into_bytes())
+    }
+}
+
+/// Logs a caching error instead of returning it, because an uncached file can still be read normally.
+fn log_cache_error(done: Result<()>) {
+    match done {
+        Err(e) if !matches!(e.kind(), Kind::Stale) => {
+            kos_types::log!("fabricd: cached copies of sealed files: {e}")
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,60 @@
+//! The metadata server's support for remote mounts, which encode stripes themselves and exchange the shards
+//! directly with the nodes.
+
+use std::net::SocketAddr;
+
+use kos_rpc::{ShardIo, ShardName, StripeLocations};
+use kos_types::{Class, NodeId, Pin, Policy, Result, StripeId};
+
+use super::MetadataServer;
+
+impl MetadataServer {
+    /// Pairs `node` with its address. The address is `None` for the server's own node.
+    fn with_address(&self, node: NodeId) -> (NodeId, Option<SocketAddr>) {
+        let other = self.state.stripes.tiers().nodes.find(node);
+        (node, other.ok().map(|other| other.client.addr()))
+    }
+
+    /// Allocates a stripe ID, and chooses the node for each shard.
+    ///
+    /// # Errors
+    /// `Unsupported` if no other node stores shards, `Busy` or `Io`.
+    pub fn assign_stripe(&self, policy: Policy) -> Result<StripeLocations> {
+        // Refresh the lagging nodes first. The writer may just have waited for a slow replica, and must not
+        // wait for that node again with its shards.
+        self.note_lagging_replicas();
+        let (stripe, nodes) = self.state.assign_stripe(policy)?;
+        let nodes = nodes.into_iter().map(|node| self.with_address(node)).collect();
+        Ok(StripeLocations { stripe, geometry: policy.geometry, len: 0, nodes })
+    }
+
+    /// Confirms that a mount has stored all shards of an assigned stripe, which holds `len` bytes of file
+    /// data.
+    ///
+    /// # Errors
+    /// `Stale` if the stripe was dropped, or `Invalid` if a shard is missing.
+    pub fn confirm_stripe(&self, stripe: StripeId, len: u64) -> Result<()> {
+        self.state.stripes.complete_assigned(stripe, len)
+    }
+
+    /// Returns the node and the address of each shard of `stripe`.
+    ///
+    /// # Errors
+    /// `NotFound` if the stripe was freed, or `Unsupported` if no other node stores shards.
+    pub fn find_stripe(&self, stripe: StripeId) -> Result<StripeLocations> {
+        let record = self.state.stripes.find(stripe)?;
+        let geometry = record.policy.geometry;
+        let nodes = (0..).take(geometry.n()).map(|index| self.with_address(record.placement.node(index)));
+        Ok(StripeLocations { stripe, geometry, len: record.len, nodes: nodes.collect() })
+    }
+}
+
+impl ShardIo for MetadataServer {
+    fn put(&self, shard: ShardName, _: (Class, Pin), bytes: &[u8]) -> Result<()> {
+        self.state.stripes.receive_shard(shard, bytes)
+    }
+
+    fn read(&self, shard: ShardName, at: u64, out: &mut [u8]) -> Result<()> {
+        self.state.stripes.shards.read_stored(shard, at, out, |_| ())
+    }
+}

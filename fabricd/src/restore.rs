@@ -1,0 +1,242 @@
+//! Restores the metadata from a backup, offline, when no newer intact metadata exists.
+//!
+//! `RestoreTarget::inspect` checks that a restore is needed. `RestoreTarget::restore` unpacks the backup, skips the IDs that may
+//! have been issued since, rebuilds the shard index from the disks, and renames the result into place. No
+//! data is deleted: the old metadata is moved aside, and `newer_shards` sets aside the shards that the backup
+//! does not reference.
+
+mod newer_shards;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use kos_core::id_counters::{self, MetadataLoss};
+use kos_core::{Changes, MetadataRead as _, Pair, read};
+use kos_rpc::backups::{self, Backup};
+use kos_rpc::{Disks, MemberList, cluster_files};
+use kos_store::Location;
+use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER, METADATA_DIR, RAFT_STATE_FILE};
+use kos_types::{Error, Kind, NodeId, Result, StripeId, atomic_file, ignore_not_found};
+
+use crate::committer::now;
+use crate::metadata::backup;
+use crate::rescue::offline_metadata::OfflineMetadata;
+use crate::rescue::shards::{ScannedShards, segment_number};
+use crate::storage::abandoned;
+use crate::storage::location::{ShardLocation, TierId};
+use crate::storage::shards;
+
+/// The directory in which the restored metadata is built before it is renamed into place.
+const DRAFT: &str = "meta.of-backup";
+/// Keys that a restore deletes because they apply only to the original database: its replication history, and
+/// the record of whose shards it indexes.
+const REPLICA_LOCAL_KEYS: [&[u8]; 2] = [b"h", b"l"];
+/// IDs issued after the backup may still be in use by shards and programs, so a restore skips as many as
+/// could have been issued. It assumes the backup's age plus `SECS_MIN`, capped at `SECS_MAX` (twelve days).
+/// Each second accounts for at most one batch of stripe IDs and 131,072 commits.
+const SECS_MIN: u64 = 1024;
+const SECS_MAX: u64 = 1 << 20;
+const SECS_PER_START: u64 = 8;
+/// The number of shard index records processed per batch.
+const INDEX_BATCH: usize = 8192;
+
+/// A machine that has lost its metadata, and the backups from which it can be restored.
+#[derive(Debug)]
+pub struct RestoreTarget {
+    /// The machine's disks. `None` on a cluster member, whose shard index is separate from the metadata.
+    disks: Option<Disks>,
+    /// The directories that may contain metadata. The backup is restored into the first.
+    dirs: Vec<PathBuf>,
+    /// The available backups, newest first. Never empty.
+    backups: Vec<(Backup, PathBuf)>,
+}
+
+fn io_error_at(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |e| Error::io(&path.display().to_string(), &e)
+}
+
+impl RestoreTarget {
+    /// Inspects the machine whose primary data directory is `state`, without changing anything.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no backup, `Exists` if newer intact metadata or a replica exists, or `Io`.
+    pub fn inspect(state: &Path) -> Result<Self> {
+        let mut data_dirs = vec![state.to_owned()];
+        let (disks, dirs, members) = if state.join(cluster_files::JOINED).exists() {
+            (None, vec![state.join(cluster_files::REPLICA_DIR)], Vec::new())
+        } else {
+            let listed = Disks::read(state).map_err(io_error_at(state))?;
+            let disks = listed.map_or_else(|| Disks::initial(&data_dirs), |list| list.with_primary(state));
+            let dirs = disks.dirs();
+            (Some(disks), dirs, MemberList::load(state)?.members)
+        };
+        data_dirs.extend(members.iter().filter_map(|member| member.state.clone()));
+        let mut all = Vec::new();
+        for home in data_dirs {
+            let found = backups::list(&home).map_err(io_error_at(&home))?;
+            all.extend(found.into_iter().map(|backup| (backup, backup.path(&home))));
+        }
+        all.sort_by_key(|(backup, _)| std::cmp::Reverse(*backup));
+        let Some((newest, _)) = all.first() else {
+            let what = "has no metadata backup; copy one into its backups/ directory from another machine";
+            return Err(Error::new(Kind::NotFound, format!("{} {what}", state.display())));
+        };
+        for tables in dirs.iter().map(|dir| dir.join(METADATA_DIR)) {
+            if backup::last_commit_if_intact(&tables)?.is_some_and(|seq| seq.0 >= newest.seq) {
+                let what = "is intact and newer than the backups; run the command without --from-backup";
+                return Err(Error::new(Kind::Exists, format!("the metadata in {} {what}", tables.display())));
+            }
+        }
+        if let Some(node) = crate::migrate::node_with_replica(state, &members)? {
+            let what = format!("node {} has a metadata replica; run `kos recover` on that machine", node.0);
+            return Err(Error::new(Kind::Exists, what));
+        }
+        Ok(Self { disks, dirs, backups: all })
+    }
+
+    /// Returns the newest backup and its path.
+    #[must_use]
+    pub fn newest(&self) -> &(Backup, PathBuf) {
+        &self.backups[0]
+    }
+
+    /// Restores the newest intact backup, which the node uses at its next start. The node must not be
+    /// running.
+    ///
+    /// # Errors
+    /// `Io`. The restore can then be run again from the start.
+    pub fn restore(&self, report: &dyn Fn(&str)) -> Result<()> {
+        let (dir, draft) = (&self.dirs[0], self.dirs[0].join(DRAFT));
+        kos_types::make_dir(dir).map_err(io_error_at(dir))?;
+        for (backup, path) in &self.backups {
+            let (tables, files) = match backup::unpack(path, &draft) {
+                Ok((tables, files)) => (OfflineMetadata::from_db(tables), files),
+                Err(e) => {
+                    report(&format!("{e}; skipping it"));
+                    continue;
+                }
+            };
+            let age = u64::try_from(now().secs.saturating_sub(backup.taken)).unwrap_or(SECS_MAX);
+            tables.write(skip_numbers(&tables, age)?)?;
+            tables.write(REPLICA_LOCAL_KEYS.map(|key| (key.to_vec(), None)))?;
+            rebuild_shard_index(&tables, self.disks.as_ref(), dir, report)?;
+            tables.close()?;
+            match self.disks {
+                Some(_) => backup::assign_new_epoch(&draft)?,
+                None => restore_cluster_files(dir, &files, *backup).map_err(io_error_at(dir))?,
+            }
+            self.install(&draft, report).map_err(io_error_at(dir))?;
+            report(&format!("restored the metadata as of {} from {}", backup.time(), path.display()));
+            return Ok(());
+        }
+        ignore_not_found(fs::remove_dir_all(&draft)).map_err(io_error_at(&draft))?;
+        Err(Error::new(
+            Kind::Io,
+            "no usable backup was found; copy one from the backups/ directory of another machine",
+        ))
+    }
+
+    /// Moves any existing metadata directories aside, and renames `draft` into place.
+    fn install(&self, draft: &Path, report: &dyn Fn(&str)) -> io::Result<()> {
+        for dir in self.dirs.iter().filter(|dir| dir.join(METADATA_DIR).exists()) {
+            let aside = dir.join(format!("{METADATA_DIR}.before-{}", now().secs));
+            fs::rename(dir.join(METADATA_DIR), &aside)?;
+            File::open(dir)?.sync_all()?;
+            report(&format!("moved the remains of the old metadata to {}", aside.display()));
+        }
+        let dir = &self.dirs[0];
+        if self.disks.is_none() {
+            ignore_not_found(fs::remove_file(dir.join(LEADER_MARKER)))?;
+        }
+        fs::rename(draft, dir.join(METADATA_DIR))?;
+        File::open(dir)?.sync_all()?;
+        if self.disks.is_none() { atomic_file::write(dir, FORCE_TAKEOVER_MARKER, b"") } else { Ok(()) }
+    }
+}
+
+/// Returns the changes that skip all IDs which may have been issued in the `age` seconds since the backup.
+fn skip_numbers(tables: &OfflineMetadata, age: u64) -> Result<Changes> {
+    let secs = age.saturating_add(SECS_MIN).min(SECS_MAX);
+    let state = read::state(tables)?;
+    tables.write(abandoned::recovery(state, secs, 0))?;
+    id_counters::on_startup(tables, MetadataLoss::Any, secs / SECS_PER_START)
+}
+
+/// Rebuilds the shard index from the segments on `disks`. Shards may have moved since the backup, and startup
+/// deletes whatever the index does not list. Shards that remain unreferenced are set aside in `state`.
+fn rebuild_shard_index(
+    tables: &OfflineMetadata,
+    disks: Option<&Disks>,
+    state: &Path,
+    report: &dyn Fn(&str),
+) -> Result<()> {
+    let (mut segments, mut unread) = (BTreeMap::new(), Vec::new());
+    for (shard_dir, dir) in
+        disks.iter().flat_map(|disks| disks.all()).flat_map(kos_rpc::disks::Disk::shard_dirs)
+    {
+        let Ok(entries) = fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) else {
+            report(&format!("{} cannot be read; assuming that its shards have not moved", dir.display()));
+            unread.push(shard_dir);
+            continue;
+        };
+        let numbered =
+            |entry: &fs::DirEntry| Some((entry.path(), (shard_dir, segment_number(&entry.file_name())?)));
+        segments.extend(entries.iter().filter_map(numbered));
+    }
+    let (mut from, end) = (shards::key(StripeId(0), 0), shards::key(StripeId(u64::MAX), u8::MAX));
+    loop {
+        let page = tables.scan(&from, &end, INDEX_BATCH)?;
+        let Some((last, _)) = page.last() else { break };
+        from = [last.as_slice(), &[0]].concat();
+        let may_be_there = |shard: ShardLocation| match shard.tier {
+            TierId::Disk => unread.contains(&shard.shard_dir),
+            TierId::Memory | TierId::Nodes => disks.is_some(),
+        };
+        let old = page.into_iter().filter(|(_, value)| !ShardLocation::decode(value).is_ok_and(may_be_there));
+        tables.write(old.map(|(key, _)| (key, None)))?;
+    }
+    if segments.is_empty() {
+        return Ok(());
+    }
+    let found = ScannedShards::scan(segments.keys().cloned().collect(), report);
+    for id in found.stripes() {
+        let Some(stripe) = read::stripe(tables, id)? else { continue };
+        let own = (0..).take(stripe.policy.geometry.n());
+        let record = |index| {
+            let (path, offset, len) = found.locate(id, index, &stripe)?;
+            let &(shard_dir, segment) = segments.get(path)?;
+            let shard =
+                ShardLocation { tier: TierId::Disk, shard_dir, location: Location { segment, offset, len } };
+            Some((shards::key(id, index), shard.encode()))
+        };
+        tables
+            .write(own.filter(|&index| stripe.placement.node(index) == NodeId::FIRST).filter_map(record))?;
+    }
+    newer_shards::set_aside(tables, &found, state, report)
+}
+
+/// Restores the cluster files and the Raft state into the replica directory `dir`, unless it has newer ones.
+/// Older files could readmit a machine that was removed after the backup.
+fn restore_cluster_files(dir: &Path, files: &[Pair], backup: Backup) -> io::Result<()> {
+    let is_newer = |name: &&str| {
+        let changed = fs::metadata(dir.join(name)).and_then(|about| about.modified()).ok();
+        let secs = changed.and_then(|changed| changed.duration_since(UNIX_EPOCH).ok());
+        secs.is_some_and(|secs| secs.as_secs().cast_signed() > backup.taken)
+    };
+    // A former leader stores the cluster files individually instead of as one bundle.
+    let has_led = dir.join(RAFT_STATE_FILE).exists() && !dir.join(cluster_files::CLUSTER_FILES).exists();
+    let has_cluster_files = is_newer(&cluster_files::CLUSTER_FILES)
+        || has_led && cluster_files::WATCHED_PATHS.iter().any(is_newer);
+    let has_raft_state = kos_replication::read_cluster_state(dir).is_ok_and(|stored| stored.is_some());
+    for (name, is_there) in
+        [(cluster_files::CLUSTER_FILES, has_cluster_files), (RAFT_STATE_FILE, has_raft_state)]
+    {
+        if let Some((_, bytes)) = files.iter().find(|(known, _)| known == name.as_bytes() && !is_there) {
+            atomic_file::write(dir, name, bytes)?;
+        }
+    }
+    Ok(())
+}

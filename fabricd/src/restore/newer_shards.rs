@@ -1,0 +1,73 @@
+//! Sets aside the shards that a restored backup does not reference, because the next start deletes them from their segments.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+
+use kos_core::MetadataRead as _;
+use kos_types::{Error, Result};
+
+use crate::rescue::offline_metadata::OfflineMetadata;
+use crate::rescue::shards::ScannedShards;
+use crate::storage::shards;
+
+/// Preserves every shard of `found` that the restored index does not list, by linking or copying it into a
+/// set-aside directory under `state`.
+pub(super) fn set_aside(
+    tables: &OfflineMetadata,
+    found: &ScannedShards,
+    state: &Path,
+    report: &dyn Fn(&str),
+) -> Result<()> {
+    let (mut unreferenced, mut in_use) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+    for ((id, index), (segment, offset, len)) in found.locations() {
+        if tables.get(&shards::key(id, index))?.is_some() {
+            in_use.insert(segment);
+        } else {
+            unreferenced.entry(segment).or_default().push((offset, len));
+        }
+    }
+    if unreferenced.is_empty() {
+        return Ok(());
+    }
+    let preserve = || {
+        let dir = kos_replication::set_aside::shard_dir(state)?;
+        let mut names =
+            (0_u64..).map(|number| dir.join(format!("seg-{number:016x}.kos"))).filter(|to| !to.exists());
+        for ((segment, ranges), to) in unreferenced.iter().zip(&mut names) {
+            // For a segment without referenced shards, a hard link suffices and needs no space, because the
+            // store will only unlink that segment, not modify it.
+            if in_use.contains(segment) || fs::hard_link(segment, &to).is_err() {
+                copy(segment, ranges, &to)
+                    .or_else(|e| kos_types::ignore_not_found(fs::remove_file(&to)).and(Err(e)))?;
+            }
+        }
+        File::open(&dir)?.sync_all().map(|()| dir)
+    };
+    let dir = preserve().map_err(|e: io::Error| {
+        let (state, bytes) =
+            (state.display(), unreferenced.values().flatten().map(|(_, len)| len).sum::<u64>());
+        let step =
+            format!("cannot set aside {bytes} bytes of shards that are newer than the backup in {state}");
+        Error::io(&step, &e)
+    })?;
+    report(&format!(
+        "shards that the backup does not reference are set aside for a week in {}",
+        dir.display()
+    ));
+    Ok(())
+}
+
+fn copy(segment: &Path, ranges: &[(u64, u64)], to: &Path) -> io::Result<()> {
+    let (mut from, mut to) = (File::open(segment)?, File::create_new(to)?);
+    let mut end = 0;
+    for &(offset, len) in ranges {
+        from.seek(SeekFrom::Start(offset))?;
+        // A torn shard is shorter than its header says, and must not shift the next one.
+        to.seek(SeekFrom::Start(end))?;
+        io::copy(&mut (&from).take(len), &mut to)?;
+        end += len;
+    }
+    to.sync_all()
+}

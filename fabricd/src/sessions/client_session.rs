@@ -1,0 +1,156 @@
+//! The interface through which the RPC server calls a mount's session: sequenced changes, lease messages and
+//! direct stripe access.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use kos_core::lease::Locality;
+use kos_lease::ChangeGuard;
+use kos_rpc::{ClientSession, LeaseOutbox, SessionClaim, StripeLocations};
+use kos_types::fabric::SealedCacheAccess as _;
+use kos_types::lease::{Epoch, LeaseSpec, ToLeader};
+use kos_types::{
+    Error, FileLock, Ino, Kind, Op, Origin, Policy, Reply, Result, Seal, SessionId, StripeId, lock, xattr,
+};
+
+use super::Session;
+
+impl ClientSession for Session {
+    type Prepared = Vec<ChangeGuard>;
+
+    fn claim(&self) -> SessionClaim {
+        SessionClaim { session: self.origin.session, epoch: self.origin.epoch }
+    }
+
+    fn leave(&self) {
+        if !self.leaving.swap(true, Ordering::Relaxed) {
+            self.sessions.leaving.fetch_add(1, Ordering::SeqCst);
+        }
+        // Without this reference, a remote session ends when its last connection closes, as a local session
+        // does.
+        let own = lock(&self.sessions.remote).remove(&self.origin.session);
+        drop(own);
+    }
+
+    fn term(&self) -> u64 {
+        self.sessions.node.term()
+    }
+
+    fn was_resumed(&self) -> bool {
+        self.was_resumed
+    }
+
+    fn lease_connected(&self, outbox: LeaseOutbox) {
+        let is_colocated = self.sessions.node.node_id().is_some_and(|own| self.node() == Some(own));
+        let locality = match (is_colocated, self.is_remote_mount) {
+            (true, _) => Locality::Colocated,
+            (false, true) => Locality::Remote,
+            (false, false) => Locality::Standalone,
+        };
+        self.sessions.leases.connected(self.origin.session, outbox, locality);
+    }
+
+    fn set_client_version(&self, version: u32) {
+        let mut table = lock(&self.sessions.table);
+        if !table.external_mounts.contains_key(&self.number) {
+            return;
+        }
+        table.versions.insert(self.number, version);
+        drop(table);
+        if version >= 2 {
+            self.sessions.leases.enable_flush(self.origin.session);
+        }
+    }
+
+    fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool> {
+        self.take_locks_of(fenced, locks)
+    }
+
+    fn outcome_of_fenced(&self, fenced: SessionClaim, seq: u64) -> Result<Option<Reply>> {
+        self.refuse_guest()?;
+        self.sessions.node.outcome_of_fenced((fenced.session, fenced.epoch), seq)
+    }
+
+    fn is_guest(&self) -> bool {
+        self.guest_scope.is_some()
+    }
+
+    fn lease_message(&self, epoch: Epoch, message: ToLeader) {
+        if let ToLeader::Acquire { request, wants } = &message
+            && LeaseSpec::read_lease_inode(wants).is_some()
+            && !self.may_get_read_leases()
+        {
+            return self.sessions.leases.refuse(self.origin.session, epoch, *request);
+        }
+        if !self.is_lease_message_allowed(&message) {
+            return kos_types::log!("fabricd: a guest requested leases outside its directory: {message:?}");
+        }
+        self.sessions.leases.receive(self.origin.session, epoch, message);
+    }
+
+    fn assign_stripe(&self, policy: Policy) -> Result<StripeLocations> {
+        self.refuse_guest()?;
+        self.sessions.node.assign_stripe(policy)
+    }
+
+    fn confirm_stripe(&self, stripe: StripeId, len: u64) -> Result<()> {
+        self.refuse_guest()?;
+        self.sessions.node.confirm_stripe(stripe, len)
+    }
+
+    fn find_stripe(&self, stripe: StripeId) -> Result<StripeLocations> {
+        self.refuse_guest()?;
+        self.sessions.node.find_stripe(stripe)
+    }
+
+    fn local_cache_seal(&self, ino: Ino) -> Option<Seal> {
+        if !self.is_remote_mount || self.is_guest() || !self.has_open(ino) {
+            return None;
+        }
+        self.sessions.opened_sealed(ino);
+        self.sessions.node.seal(ino)
+    }
+
+    fn prepare(&self, op: &Op, keep_waiting: &dyn Fn() -> bool) -> Result<Vec<ChangeGuard>> {
+        if self.is_guest() {
+            // Authorize first, so that a guest cannot trigger lease recalls with a forbidden operation.
+            self.authorize(op.clone())?;
+        }
+        self.recall_read_leases(std::slice::from_ref(op), keep_waiting)
+    }
+
+    fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply> {
+        self.propose_as(Origin { seq, answered, ..self.origin }, self.authorize(op)?)
+    }
+}
+
+impl Session {
+    pub(super) fn propose_as(&self, origin: Origin, op: Op) -> Result<Reply> {
+        if let Op::Reap { ino } = op {
+            self.untrack_tmpfile(ino);
+            return self.sessions.reap(ino, Instant::now());
+        }
+        let touches = op.effects();
+        if self.is_external() && touches.is_internal {
+            return Err(Error::new(Kind::NotPermitted, "only the node itself may make this change"));
+        }
+        if matches!(op, Op::TakeSnapshot { .. }) {
+            // A snapshot must include the writes that mounts have only buffered so far.
+            self.sessions.flush_all()?;
+            self.sessions.node.destage();
+        }
+        let creates_unnamed = matches!(op, Op::CreateUnnamed { .. });
+        let cache_policy_changed = match &op {
+            Op::SetXattr { ino, name, .. } if name == xattr::NEAR => Some(*ino),
+            _ => None,
+        };
+        let propose = || self.sessions.node.propose_as(origin, op);
+        let reply = match touches.seal {
+            Some((ino, seals)) => self.sessions.seal(ino, seals, propose),
+            None if creates_unnamed => self.track_tmpfile(propose()),
+            None => propose(),
+        }?;
+        cache_policy_changed.into_iter().for_each(|ino| self.sessions.node.on_cache_attr_changed(ino));
+        Ok(reply)
+    }
+}

@@ -1,0 +1,79 @@
+//! Records when remote mounts were fenced and may have lost their buffered writes. A job that was running on
+//! such a machine may have incomplete output.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use kos_types::{NodeId, SessionId};
+
+use super::RETAINED_SESSIONS_MAX;
+
+#[derive(Default)]
+pub(super) struct FenceHistory {
+    /// When a mount on each node was last fenced.
+    by_node: BTreeMap<NodeId, Instant>,
+    /// When a mount was last fenced whose node is unknown, because it never connected to this leader.
+    last_unknown: Option<Instant>,
+    /// The fenced sessions whose node is unknown. The node becomes known if the mount returns.
+    unknown: BTreeSet<SessionId>,
+}
+
+impl FenceHistory {
+    /// Records that a mount on `node` was fenced.
+    pub(super) fn add(&mut self, node: Option<NodeId>, now: Instant) {
+        self.by_node.extend(node.map(|node| (node, now)));
+    }
+
+    /// Records the fencing of a session whose mount never connected to this leader.
+    pub(super) fn add_unknown(&mut self, session: SessionId, now: Instant) {
+        self.last_unknown = Some(now);
+        self.unknown.insert(session);
+        if self.unknown.len() > RETAINED_SESSIONS_MAX {
+            self.unknown.pop_first();
+        }
+    }
+
+    /// Handles the return of the mount that had `session`. If it was fenced while its node was unknown,
+    /// attributes that fence to `node`.
+    pub(super) fn returned(&mut self, session: SessionId, node: Option<NodeId>, now: Instant) {
+        if self.unknown.remove(&session) {
+            self.add(node, now);
+        }
+    }
+
+    /// Whether a mount on `node` was fenced within the last `time`. If the node has no mount now, the fencing
+    /// of an unknown mount counts too.
+    pub(super) fn was_fenced_within(
+        &self,
+        node: NodeId,
+        is_mounted: bool,
+        (time, now): (Duration, Instant),
+    ) -> bool {
+        let last = self.by_node.get(&node).copied().max(self.last_unknown.filter(|_| !is_mounted));
+        last.is_some_and(|last| now.saturating_duration_since(last) < time)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_fence_counts_for_unmounted_nodes_and_its_returning_owner() {
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let lately = (5 * second, start + second);
+        let mut losses = FenceHistory::default();
+        losses.add_unknown(SessionId(7), start);
+        losses.returned(SessionId(8), Some(NodeId(2)), start);
+        assert!(
+            !losses.was_fenced_within(NodeId(2), true, lately)
+                && losses.was_fenced_within(NodeId(3), false, lately)
+        );
+        losses.returned(SessionId(7), Some(NodeId(3)), start);
+        assert!(losses.was_fenced_within(NodeId(3), true, lately));
+        assert!(
+            !losses.was_fenced_within(NodeId(3), true, (second / 2, start + second)),
+            "before the job began"
+        );
+    }
+}

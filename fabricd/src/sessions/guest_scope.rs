@@ -1,0 +1,288 @@
+//! Access control for guests: mounts that are restricted to one directory, or whose machine's root user is
+//! not trusted.
+//!
+//! The leader checks every request of a guest's session here, and does not rely on checks by the guest's
+//! machine. In the ancestors of its directory, a guest sees only the entries that lead to that directory.
+
+use kos_core::rights::{RequiredAccess, non_root_may, non_root_may_remove};
+use kos_rpc::GuestRights;
+use kos_types::fabric::Files as _;
+use kos_types::lease::{TREE, ToLeader};
+use kos_types::{Attr, Cache, Cred, Error, ExtentMap, FileKind, Ino, Kind, Op, Pin, Policy, ROOT, Result};
+use kos_types::{SetAttr, Source, StripeId, xattr};
+
+use super::Session;
+use crate::node::MetadataServer;
+
+/// Number of stripe ids that are remembered per guest. If a readable stripe is evicted, the guest has to
+/// fetch the file's extents again.
+const STRIPES_MAX: usize = 32 << 10;
+/// The uid and gid that replace 0 when an untrusted root creates a file (root squash).
+const NOBODY: u32 = 65534;
+/// Prefix of the extended attributes, such as quotas, that no guest may change.
+const RESERVED_XATTR_PREFIX: &[u8] = b"trusted.kos.";
+
+/// The part of the filesystem that a guest may access.
+pub(super) struct GuestScope {
+    dir: Ino,
+    trusts_root: bool,
+    /// Stripes of files that the guest may read.
+    readable: Cache<StripeId, ()>,
+    /// Stripes that the guest has written. It may commit only these into files.
+    written: Cache<StripeId, ()>,
+}
+
+fn refused() -> Error {
+    Error::new(Kind::NotPermitted, "the path is outside the directory that this guest may access")
+}
+
+impl GuestScope {
+    pub(super) fn new(rights: &GuestRights) -> Self {
+        let (readable, written) = (Cache::new(STRIPES_MAX), Cache::new(STRIPES_MAX));
+        Self { dir: Ino(rights.dir), trusts_root: rights.root, readable, written }
+    }
+
+    fn contains(&self, node: &MetadataServer, ino: Ino) -> Result<bool> {
+        Ok(self.dir == ROOT || ino.view() == 0 && node.is_below(ino, self.dir)?)
+    }
+
+    fn is_ancestor(&self, node: &MetadataServer, ino: Ino) -> Result<bool> {
+        Ok(ino.view() == 0 && node.is_below(self.dir, ino)?)
+    }
+
+    /// Fails unless `ino` is within the guest's scope and the guest has the access `need`.
+    fn check(&self, session: &Session, ino: Ino, need: RequiredAccess) -> Result<()> {
+        let node = &session.sessions.node;
+        // An unlinked file is below no directory, so files that the guest has open are exempt from the path
+        // check.
+        let is_open = session.has_open(ino);
+        if !is_open && !self.contains(node, ino)? {
+            return Err(refused());
+        }
+        let may = self.trusts_root
+            || non_root_may(&node.attr(ino)?, need) && (is_open || self.is_traversable(node, ino)?);
+        if may { Ok(()) } else { Err(refused()) }
+    }
+
+    /// Whether non-root users can traverse the directories from the guest's directory down to `ino`.
+    fn is_traversable(&self, node: &MetadataServer, ino: Ino) -> Result<bool> {
+        let mut at = ino;
+        while at != self.dir {
+            let dir = node.parent(at)?;
+            if dir == at {
+                break;
+            }
+            if !non_root_may(&node.attr(dir)?, RequiredAccess::Search) {
+                return Ok(false);
+            }
+            at = dir;
+        }
+        Ok(true)
+    }
+
+    fn check_removal(&self, session: &Session, dir: Ino, name: &[u8]) -> Result<()> {
+        if self.trusts_root {
+            return Ok(());
+        }
+        let node = &session.sessions.node;
+        match node.lookup(dir, name) {
+            Ok(named) if !non_root_may_remove(&node.attr(dir)?, &named) => Err(refused()),
+            // If the lookup failed, the operation itself returns the appropriate error.
+            _ => Ok(()),
+        }
+    }
+
+    fn check_attributes(&self, set: &SetAttr) -> Result<RequiredAccess> {
+        if !self.trusts_root && (set.uid.is_some() || set.gid == Some(0)) {
+            return Err(refused());
+        }
+        let SetAttr { mode, gid, atime, mtime, .. } = set;
+        let is_owners =
+            mode.is_some() || gid.is_some() || (set.size.is_none() && (atime.or(*mtime)).is_some());
+        Ok(if is_owners { RequiredAccess::Own } else { RequiredAccess::Write })
+    }
+
+    fn check_xattr(&self, name: &[u8], sets: bool) -> Result<RequiredAccess> {
+        let privileged = name.starts_with(b"trusted.") || sets && name.starts_with(b"security.");
+        if name.starts_with(RESERVED_XATTR_PREFIX) || !self.trusts_root && (privileged || name == xattr::PIN)
+        {
+            return Err(refused());
+        }
+        // Write access is enough to remove `security.*`, because every write clears a file's capabilities.
+        let is_any = name.starts_with(b"user.") || name.starts_with(b"security.");
+        Ok(if is_any { RequiredAccess::Write } else { RequiredAccess::Own })
+    }
+
+    fn check_create(&self, kind: FileKind, cred: &mut Cred) -> Result<()> {
+        if self.trusts_root {
+            return Ok(());
+        }
+        if matches!(kind, FileKind::CharDev | FileKind::BlockDev) {
+            return Err(refused());
+        }
+        for id in [&mut cred.uid, &mut cred.gid].into_iter().filter(|id| **id == 0) {
+            *id = NOBODY;
+        }
+        Ok(())
+    }
+
+    /// Checks that the guest may perform `op`, and returns it with root squash applied. The match is
+    /// exhaustive so that every new operation needs a decision here.
+    fn authorize(&self, session: &Session, mut op: Op) -> Result<Op> {
+        let mut need = RequiredAccess::Write;
+        match &mut op {
+            // Jobs and snapshots reach beyond the guest's directory.
+            Op::Job(_) | Op::TakeSnapshot { .. } | Op::DropSnapshot { .. } => return Err(refused()),
+            // These operations are internal to the node.
+            Op::OpenSession
+            | Op::EndSession { .. }
+            | Op::ForgetSession { .. }
+            | Op::FenceSession { .. }
+            | Op::Fence { .. }
+            | Op::OpenBatch
+            | Op::Collected { .. }
+            | Op::Move { .. }
+            | Op::Compact { .. }
+            | Op::Destage { .. }
+            | Op::Prune { .. }
+            | Op::TakeDueSnapshot
+            | Op::ScheduleSnapshots { .. } => return Err(refused()),
+            Op::Create { kind, cred, .. } => self.check_create(*kind, cred)?,
+            Op::CreateUnnamed { cred, .. } => self.check_create(FileKind::File, cred)?,
+            Op::Unlink { parent, name } | Op::Rmdir { parent, name } => {
+                self.check_removal(session, *parent, name)?
+            }
+            Op::Rename { parent, name, new_parent, new_name, .. } => {
+                self.check_removal(session, *parent, name)?;
+                self.check_removal(session, *new_parent, new_name)?;
+            }
+            Op::SetAttr { set, .. } => need = self.check_attributes(set)?,
+            Op::SetXattr { name, .. } => need = self.check_xattr(name, true)?,
+            Op::RemoveXattr { name, .. } => need = self.check_xattr(name, false)?,
+            Op::Clone { from, .. } => self.check(session, *from, RequiredAccess::Read)?,
+            Op::Commit { extents, .. }
+                if extents.iter().any(|extent| self.written.get(extent.stripe).is_none()) =>
+            {
+                return Err(Error::new(Kind::Stale, "commit: the stripe was not written by this guest"));
+            }
+            // Freeing an unlinked inode needs no check, because the unlink was already authorized.
+            Op::Reap { .. } => return Ok(op),
+            Op::Link { .. } | Op::Commit { .. } | Op::Punch { .. } => {}
+        }
+        op.effects().inodes.into_iter().flatten().try_for_each(|ino| self.check(session, ino, need))?;
+        Ok(op)
+    }
+}
+
+/// Access checks for guests. For any other session they succeed immediately.
+impl Session {
+    /// Fails if the session is a guest that lacks the access `need` to `ino`.
+    pub(super) fn check_access(&self, ino: Ino, need: RequiredAccess) -> Result<()> {
+        self.guest_scope.as_ref().map_or(Ok(()), |scope| scope.check(self, ino, need))
+    }
+
+    /// Fails if `ino` is hidden from the session. A guest sees its own subtree, the ancestors of that
+    /// subtree, and its open files.
+    pub(super) fn check_visible(&self, ino: Ino) -> Result<()> {
+        let Some(scope) = &self.guest_scope else { return Ok(()) };
+        let node = &self.sessions.node;
+        let sees = self.has_open(ino) || scope.contains(node, ino)? || scope.is_ancestor(node, ino)?;
+        if sees { Ok(()) } else { Err(refused()) }
+    }
+
+    /// Fails if the session may not read the extended attribute `name` of `ino`.
+    pub(super) fn check_xattr_read(&self, ino: Ino, name: &[u8]) -> Result<()> {
+        match &self.guest_scope {
+            Some(scope) if name.starts_with(b"trusted.") && !scope.trusts_root => Err(refused()),
+            Some(scope) if name.starts_with(b"user.") => scope.check(self, ino, RequiredAccess::Read),
+            _ => self.check_visible(ino),
+        }
+    }
+
+    /// Filters the result of a lookup in `dir`. A guest gets `NotFound` for entries outside its scope.
+    pub(super) fn filter_lookup(&self, dir: Ino, attr: Attr) -> Result<Attr> {
+        let Some(scope) = &self.guest_scope else { return Ok(attr) };
+        if scope.contains(&self.sessions.node, dir)? {
+            scope.check(self, dir, RequiredAccess::Search)?;
+        } else if self.check_visible(attr.ino).is_err() {
+            return Err(Error::new(Kind::NotFound, "lookup"));
+        }
+        Ok(attr)
+    }
+
+    /// Returns true if the session may list all of `dir`. Returns false for an ancestor of a guest's
+    /// directory, whose entries must be filtered.
+    pub(super) fn may_list(&self, dir: Ino) -> Result<bool> {
+        let Some(scope) = &self.guest_scope else { return Ok(true) };
+        if scope.contains(&self.sessions.node, dir)? {
+            return scope.check(self, dir, RequiredAccess::Read).map(|()| true);
+        }
+        self.check_visible(dir).map(|()| false)
+    }
+
+    /// Allows a guest to read the stripes in `map`, which is being returned to it.
+    pub(super) fn allow_stripe_reads(&self, map: &ExtentMap) {
+        let Some(scope) = &self.guest_scope else { return };
+        for extent in &map.extents {
+            if let Source::Stripe(stripe, _) = extent.source {
+                scope.readable.insert(stripe, ());
+            }
+        }
+    }
+
+    /// A guest may read only stripes that it wrote or received in an extent map. Other stripes fail with
+    /// `NotFound`, which makes the mount fetch the extents again.
+    pub(super) fn check_stripe_read(&self, stripe: StripeId) -> Result<()> {
+        let is_known =
+            |scope: &GuestScope| scope.readable.get(stripe).is_some() || scope.written.get(stripe).is_some();
+        if self.guest_scope.as_ref().is_none_or(is_known) {
+            return Ok(());
+        }
+        Err(Error::new(Kind::NotFound, "read: the stripe belongs to no file that this guest is known to use"))
+    }
+
+    /// Whether the session may discard an uncommitted stripe. A guest may discard only stripes that it wrote.
+    pub(super) fn may_discard_stripe(&self, stripe: StripeId) -> bool {
+        self.guest_scope.as_ref().is_none_or(|scope| scope.written.get(stripe).is_some())
+    }
+
+    /// Writes a stripe by calling `write`. For a guest, checks that it may use `policy`, and records that it
+    /// owns the stripe.
+    pub(super) fn write_stripe_checked(
+        &self,
+        policy: Policy,
+        write: impl FnOnce() -> Result<StripeId>,
+    ) -> Result<StripeId> {
+        let Some(scope) = &self.guest_scope else { return write() };
+        if policy.pin == Pin::Ram && !scope.trusts_root {
+            return Err(refused());
+        }
+        write().inspect(|&stripe| scope.written.insert(stripe, ()))
+    }
+
+    /// Checks that the session may perform `op`, and returns it with root squash applied if necessary.
+    pub(super) fn authorize(&self, op: Op) -> Result<Op> {
+        match &self.guest_scope {
+            Some(scope) => scope.authorize(self, op),
+            None => Ok(op),
+        }
+    }
+
+    /// Whether a lease message requests or claims leases only on inodes that the session may see.
+    pub(super) fn is_lease_message_allowed(&self, message: &ToLeader) -> bool {
+        match message {
+            ToLeader::Hello { held: wants, .. } | ToLeader::Acquire { wants, .. }
+                if self.guest_scope.is_some() =>
+            {
+                wants.iter().all(|want| want.ino == TREE || self.check_visible(want.ino).is_ok())
+            }
+            _ => true,
+        }
+    }
+
+    /// Fails if the session is a guest. Guests may not use jobs or access the shards on other nodes directly.
+    pub(super) fn refuse_guest(&self) -> Result<()> {
+        let guest = || Error::new(Kind::Unsupported, "guests cannot make this request");
+        if self.guest_scope.is_some() { Err(guest()) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,117 @@
+//! Works out which cached metadata an operation invalidates, and recalls the mounts' read leases on it before
+//! the operation is applied. Because the leader does this, coherence does not depend on the version or the
+//! leases of the mount that makes the change.
+
+use kos_lease::ChangeGuard;
+use kos_rpc::ClientSession as _;
+use kos_types::fabric::{Files as _, Jobs as _};
+use kos_types::lease::POLICIES;
+use kos_types::limits::LIST_ENTRIES_MAX;
+use kos_types::{Attr, Error, Fabric as _, FileKind, Ino, JobId, JobOp, Kind, Op, Result, xattr};
+
+use super::{RECALL_TIMEOUT, Session, Sessions};
+
+/// Maximum number of recall rounds for an operation whose directory entries keep changing.
+const TRIES: usize = 4;
+
+/// Turns a failed lookup into `None` if the operation itself will report the same error.
+fn found<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotDir | Kind::NameTooLong) => {
+            Ok(None)
+        }
+        other => other.map(Some),
+    }
+}
+
+impl Sessions {
+    /// Returns the inodes whose cached metadata `ops` invalidate.
+    fn invalidated_by(&self, ops: &[Op]) -> Result<Vec<Ino>> {
+        let mut inodes = Vec::new();
+        for op in ops {
+            // These two operations affect only inodes that have no directory entry.
+            if !matches!(op, Op::CreateUnnamed { .. } | Op::Reap { .. }) {
+                inodes.extend(op.effects().inodes.into_iter().flatten());
+                inodes.extend(self.implicitly_invalidated_by(op)?);
+            }
+        }
+        Ok(inodes)
+    }
+
+    /// Returns the inodes that `op` invalidates without listing their numbers, such as the target of an
+    /// unlink.
+    fn implicitly_invalidated_by(&self, op: &Op) -> Result<Vec<Ino>> {
+        let named = |dir: &Ino, name: &[u8]| found(self.node.lookup(*dir, name));
+        let is_dir = |attr: &Attr| attr.kind == FileKind::Dir;
+        Ok(match op {
+            Op::Unlink { parent, name } | Op::Rmdir { parent, name } => {
+                named(parent, name)?.iter().map(|attr| attr.ino).collect()
+            }
+            Op::Rename { parent, name, new_parent, new_name, .. } => {
+                let both = [named(parent, name)?, named(new_parent, new_name)?];
+                let changes_inheritance = parent != new_parent && both.iter().flatten().any(is_dir);
+                both.iter()
+                    .flatten()
+                    .map(|attr| attr.ino)
+                    .chain(changes_inheritance.then_some(POLICIES))
+                    .collect()
+            }
+            Op::SetXattr { ino, name, .. } | Op::RemoveXattr { ino, name }
+                if xattr::is_policy(name) || xattr::is_quota(name) =>
+            {
+                found(self.node.attr(*ino))?.filter(is_dir).map(|_| POLICIES).into_iter().collect()
+            }
+            Op::Job(JobOp::Submit { again: Some(id), .. } | JobOp::Withdraw(id)) => self.job_inodes(*id)?,
+            _ => Vec::new(),
+        })
+    }
+
+    /// Returns a job's directory and the inodes on the first page of its listing.
+    fn job_inodes(&self, id: JobId) -> Result<Vec<Ino>> {
+        let Some(job) = found(self.node.job(id))? else { return Ok(Vec::new()) };
+        let entries = found(self.node.list(job.dir, 0, LIST_ENTRIES_MAX))?.unwrap_or_default();
+        Ok(entries.iter().map(|entry| entry.attr.ino).chain([job.dir]).collect())
+    }
+}
+
+impl Session {
+    /// Recalls all read leases on the metadata that `ops` change, and waits for them for as long as the
+    /// callback returns true. No such lease is granted again until the returned guards are dropped.
+    pub(super) fn recall_read_leases(
+        &self,
+        ops: &[Op],
+        keep_waiting: &dyn Fn() -> bool,
+    ) -> Result<Vec<ChangeGuard>> {
+        let mut changes = Vec::new();
+        if !self.shared() {
+            return Ok(changes);
+        }
+        let mut inodes = self.sessions.invalidated_by(ops)?;
+        while !inodes.is_empty() {
+            let change = self.sessions.leases.begin_change(inodes.clone(), RECALL_TIMEOUT, keep_waiting)?;
+            let has_waited = change.has_waited();
+            changes.push(change);
+            // During the wait, the client may have timed out and released its lease on the directory entries.
+            // Resolve the names again, because they may refer to other inodes now.
+            let now = if has_waited { self.sessions.invalidated_by(ops)? } else { break };
+            if now == inodes {
+                break;
+            }
+            if changes.len() == TRIES {
+                return Err(Error::new(
+                    Kind::Busy,
+                    "the directory entries keep changing during this operation",
+                ));
+            }
+            inodes = now;
+        }
+        Ok(changes)
+    }
+
+    /// Whether the session may get read leases now. A guest may not, because its access is checked on every
+    /// request. No session may while the metadata disk is stalled, because a change that timed out can still
+    /// take effect.
+    pub(super) fn may_get_read_leases(&self) -> bool {
+        !self.is_guest() && !self.sessions.node.is_metadata_disk_stalled()
+    }
+}

@@ -1,0 +1,109 @@
+//! Fills a cache entry from another node's cache. That node may still be fetching the file itself, so nodes
+//! form a pipelined chain. Blocks that are in this node's own shards are read locally.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use kos_rpc::ShardClient;
+use kos_types::{Error, Kind, Result};
+use memmap2::MmapMut;
+
+use super::NodeSealedCache;
+use super::local_shards::LocalShardReader;
+use super::partial_entry::PartialCacheEntry;
+use super::table::TRANSFER_BLOCK_BYTES;
+use crate::sync::thread::Stop;
+
+/// Maximum number of block requests in flight. Blocks arrive in order, so each node of a chain is only one or
+/// two blocks behind its source.
+const IN_FLIGHT_MAX: usize = 8;
+/// Timeout for any response from the source node.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to keep retrying while the source node responds but does not have the next block. It may be at
+/// the end of a long chain that has just started.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay before requesting a block again that the source node did not have yet.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Size of the part of a cache entry that is mapped at once, a multiple of the huge page size. It is limited
+/// because mapped pages count towards the process's memory.
+const WINDOW: u64 = 32 << 20;
+
+/// The part of a cache entry that is currently mapped for writing.
+struct MappedWindow<'a> {
+    partial: &'a PartialCacheEntry,
+    start: u64,
+    map: Option<MmapMut>,
+}
+
+impl MappedWindow<'_> {
+    /// Returns the buffer for the block at offset `at`, and moves the window if necessary. That is rare,
+    /// because blocks arrive almost in order.
+    fn block(&mut self, at: u64, len: usize) -> Result<&mut [u8]> {
+        let start = at / WINDOW * WINDOW;
+        if self.map.is_none() || self.start != start {
+            self.map = None;
+            self.start = start;
+        }
+        let map = match self.map.take() {
+            Some(map) => map,
+            None => self.partial.map(start..self.partial.file.size.min(start + WINDOW))?,
+        };
+        let from = (at - start) as usize;
+        Ok(&mut self.map.insert(map)[from..from + len])
+    }
+}
+
+/// Fetches the rest of a cache entry from the node `from`.
+///
+/// # Errors
+/// `Interrupted` if the fetch was cancelled; `NoSpace` if memory is full. Any other error is attributed to
+/// the source node.
+pub(super) fn fetch(
+    cache: &NodeSealedCache,
+    partial: &PartialCacheEntry,
+    (local, from): (&LocalShardReader<'_>, &ShardClient),
+    stop: &Stop,
+) -> Result<()> {
+    let (size, mut next) = (partial.file.size, cache.filled_len(partial)?);
+    let pieces = from.cache_chunks(RESPONSE_TIMEOUT)?;
+    let request = |at, len| pieces.send_request(partial.file.seal, at, len).map(|()| (at, len));
+    let check_stop = || {
+        let ends = || Error::new(Kind::Interrupted, "cache: the node is stopping");
+        if stop.is_set() { Err(ends()) } else { Ok(()) }
+    };
+    let mut window = MappedWindow { partial, start: 0, map: None };
+    // Request one block at a time until the source delivers one, so that retries do not reorder the blocks.
+    let mut max = 1;
+    let (mut in_flight, mut last_progress) = (VecDeque::<(u64, usize)>::new(), Instant::now());
+    loop {
+        while in_flight.len() < max && next < size {
+            check_stop()?;
+            let len = (size - next).min(TRANSFER_BLOCK_BYTES as u64) as usize;
+            let bytes = window.block(next, len)?;
+            if local.read(next, bytes) {
+                cache.record_fetched(partial, next..next + len as u64, &[kos_code::checksum(bytes)])?;
+            } else {
+                in_flight.push_back(request(next, len)?);
+            }
+            next += len as u64;
+        }
+        let Some((at, len)) = in_flight.pop_front() else { return Ok(()) };
+        check_stop()?;
+        let bytes = window.block(at, len)?;
+        match pieces.receive(bytes) {
+            Ok(sum) if sum == kos_code::checksum(bytes) => {
+                cache.record_fetched(partial, at..at + len as u64, &[sum])?;
+                (last_progress, max) = (Instant::now(), IN_FLIGHT_MAX);
+            }
+            Ok(_) => return Err(Error::new(Kind::Io, "received a damaged block")),
+            Err(e) if e.kind() == Kind::NotFound && last_progress.elapsed() < PROGRESS_TIMEOUT => {
+                cache.filled_len(partial)?;
+                max = 1;
+                stop.sleep(RETRY_DELAY);
+                // The repeated request queues behind the requests that are already in flight.
+                in_flight.push_back(request(at, len)?);
+            }
+            Err(e) => return Err(e),
+        }
+    }
+}

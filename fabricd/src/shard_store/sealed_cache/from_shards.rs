@@ -1,0 +1,159 @@
+//! Fills a cache entry by reading the file's stripes from the nodes that store their shards, several stripes
+//! in parallel.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Mutex;
+use std::thread;
+use std::time::Duration;
+
+use kos_rpc::{Address, Client, ClientOptions, Identity, saved_leader_addr};
+use kos_types::fabric::{Files as _, Stripes as _};
+use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
+use kos_types::{Error, Extent, Kind, Result, Source, lock};
+use memmap2::MmapMut;
+
+use super::NodeSealedCache;
+use super::partial_entry::{PartialCacheEntry, populate};
+use super::table::TRANSFER_BLOCK_BYTES;
+use crate::sync::thread::Stop;
+
+/// Size of the range that a thread fetches at a time. For a sequentially written file, this is one stripe.
+const PART: u64 = STRIPE_BYTES_MAX as u64;
+/// Number of fetch threads. More threads would saturate a slow link and starve the traffic of other nodes.
+const THREADS: usize = 2;
+/// Maximum number of retries for a range whose extents compaction moves during the fetch.
+const TRIES_MAX: u32 = 16;
+/// How long to wait for an unreachable leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Connects to the leader as a read-only client without a mount, in order to look up extents.
+pub(super) fn connect(state: &Path) -> Result<Client> {
+    let first = saved_leader_addr(state)
+        .ok_or_else(|| Error::new(Kind::NotFound, "the address of the leader is unknown"))?;
+    let server = Address::cluster(&first.to_string(), Identity::load(state)?)?;
+    let options =
+        ClientOptions { server, dir: String::new(), source: String::new(), timeout: LEADER_TIMEOUT };
+    Client::connect(options, LEADER_TIMEOUT)
+}
+
+struct ShardFetch<'a> {
+    cache: &'a NodeSealedCache,
+    partial: &'a PartialCacheEntry,
+    client: &'a Client,
+    /// The offset of the next range that no thread has claimed yet.
+    next: Mutex<u64>,
+}
+
+/// Fetches the rest of a cache entry from the file's shards.
+///
+/// # Errors
+/// `Interrupted` if the fetch was cancelled; `Stale` if the file has changed; `NoSpace`; `Io`.
+pub(super) fn fetch(
+    cache: &NodeSealedCache,
+    partial: &PartialCacheEntry,
+    client: &Client,
+    stop: &Stop,
+) -> Result<()> {
+    let next = cache.filled_len(partial)?;
+    let parts = (partial.file.size - next).div_ceil(PART);
+    let transfer = ShardFetch { cache, partial, client, next: Mutex::new(next) };
+    thread::scope(|scope| {
+        let others = (1..THREADS as u64).take_while(|&thread| thread < parts);
+        let others: Vec<_> = others.map(|_| scope.spawn(|| transfer.run(|| false))).collect();
+        let own = transfer.run(|| stop.is_set());
+        let panicked = |_| Err(Error::new(Kind::Io, "cache: a thread panicked"));
+        others.into_iter().map(|thread| thread.join().unwrap_or_else(panicked)).fold(own, Result::and)
+    })
+}
+
+impl ShardFetch<'_> {
+    /// Fetches ranges until the file is complete. After an error, no thread starts another range.
+    fn run(&self, stops: impl Fn() -> bool) -> Result<()> {
+        let run = || {
+            while let Some(part) = self.claim_range()? {
+                if stops() {
+                    return Err(Error::new(Kind::Interrupted, "cache: the node is stopping"));
+                }
+                self.fill(part)?;
+            }
+            Ok(())
+        };
+        run().inspect_err(|_| *lock(&self.next) = self.partial.file.size)
+    }
+
+    /// Claims the next range to fetch. A range longer than `PART` is a hole, for which nothing needs to be
+    /// written.
+    fn claim_range(&self) -> Result<Option<Range<u64>>> {
+        let size = self.partial.file.size;
+        let mut next = lock(&self.next);
+        let start = *next;
+        if start >= size {
+            return Ok(None);
+        }
+        let mut end = (start / PART + 1) * PART;
+        if !self.partial.is_dense {
+            // Skip a hole in one step, because it can span exbibytes.
+            let first = self
+                .client
+                .extents(self.partial.file.seal.ino, start, size - start)?
+                .extents
+                .into_iter()
+                .next();
+            let hole =
+                first.filter(|first| first.source == Source::Hole).map_or(0, |hole| hole.off + hole.len);
+            end = end.max(if hole == size { size } else { hole / PART * PART });
+        }
+        *next = end.min(size);
+        Ok(Some(start..*next))
+    }
+
+    fn fill(&self, part: Range<u64>) -> Result<()> {
+        if part.end - part.start > PART {
+            return self.cache.record_fetched(self.partial, part, &[]);
+        }
+        let mut map = self.partial.map(part.clone())?;
+        let (mut at, mut tries) = (part.start, 0);
+        while at < part.end {
+            let extents = self.client.extents(self.partial.file.seal.ino, at, part.end - at)?.extents;
+            if extents.is_empty() {
+                return Err(Error::new(Kind::Stale, "cache: the file was truncated"));
+            }
+            for extent in &extents {
+                match self.fill_extent(extent, &mut map, (extent.off - part.start) as usize) {
+                    // Compaction has moved the data, so fetch the extents again.
+                    Err(e) if e.kind() == Kind::NotFound && tries < TRIES_MAX => {
+                        tries += 1;
+                        break;
+                    }
+                    other => other?,
+                }
+                at = extent.off + extent.len;
+            }
+        }
+        let sums: Vec<u32> = if self.partial.is_dense {
+            map.chunks(TRANSFER_BLOCK_BYTES).map(kos_code::checksum).collect()
+        } else {
+            Vec::new()
+        };
+        self.cache.record_fetched(self.partial, part, &sums)
+    }
+
+    fn fill_extent(&self, extent: &Extent, to: &mut MmapMut, off: usize) -> Result<()> {
+        let range = off..off + extent.len as usize;
+        if !self.partial.is_dense {
+            if extent.source == Source::Hole {
+                return Ok(());
+            }
+            populate(to, off / BLOCK_BYTES * BLOCK_BYTES..range.end)?;
+        }
+        match &extent.source {
+            // Zero the range explicitly: an earlier attempt may have left a corrupted block from another node
+            // here.
+            Source::Hole => to[range].fill(0),
+            Source::Inline(bytes) => to[range].copy_from_slice(bytes),
+            &Source::Stripe(id, from) => self.client.read_stripe(id, from, &mut to[range])?,
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,292 @@
+//! A shard node's cache of sealed files: complete copies in the memory tier, which local applications read
+//! directly.
+//!
+//! The leader sends a prioritized list of files to cache, and `table` decides what to fetch and evict.
+//! `copier` fetches each file either from another node's cache (`chain`) or from its shards (`from_shards`).
+//! The node serves cached blocks to other nodes, even from an incomplete entry. [`kos_rpc::sealed_cache_paths`] defines the
+//! file names.
+//!
+//! The cache uses at most half of the memory tier, and shrinks when shards need the memory. A complete entry
+//! that an application has open is not evicted.
+
+mod chain;
+mod copier;
+mod from_shards;
+mod local_shards;
+mod partial_entry;
+mod table;
+
+use std::fs::{self, File};
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use kos_rpc::{SealedCacheAssignment, SealedCacheStatus, sealed_cache_paths};
+use kos_types::{Error, Kind, Result, Seal, ignore_not_found, lock};
+
+pub(super) use self::copier::start;
+use self::partial_entry::{PartialCacheEntry, failed};
+use self::table::{NodeCacheTable, TRANSFER_BLOCK_BYTES};
+use crate::events::EventLog;
+use crate::storage::eviction::{HIGH_WATERMARK, LOW_WATERMARK};
+use crate::storage::mapped_file;
+
+/// Maximum number of files that the leader may assign to the cache.
+const LIST_MAX: usize = 4096;
+/// How long a request waits for a block that is still being fetched, which saves a retry. This is half of the
+/// requester's timeout.
+const BLOCK_WAIT: Duration = Duration::from_secs(1);
+/// Delay before a failed fetch is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// A shard node's cache of sealed files.
+pub(super) struct NodeSealedCache {
+    dir: PathBuf,
+    table: Mutex<NodeCacheTable>,
+    /// Notified when the leader sends a new list of files, and when blocks arrive.
+    changed: Condvar,
+    events: Arc<EventLog>,
+}
+
+impl NodeSealedCache {
+    /// Opens the cache in `dir`, keeping the complete entries that an earlier process left there.
+    pub(super) fn open(dir: PathBuf, events: Arc<EventLog>) -> Result<Self> {
+        let mut table = NodeCacheTable::default();
+        fs::create_dir_all(&dir).map_err(|e| failed(&e))?;
+        let entries = fs::read_dir(&dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
+        for entry in entries.map_err(|e| failed(&e))? {
+            let metadata = entry.metadata().map_err(|e| failed(&e))?;
+            match entry.file_name().to_str().and_then(sealed_cache_paths::seal_of) {
+                Some(seal) => table.insert_complete(seal, metadata.len(), metadata.blocks() * 512),
+                // The file belongs to an incomplete entry.
+                None => fs::remove_file(entry.path()).map_err(|e| failed(&e))?,
+            }
+        }
+        Ok(Self { dir, table: Mutex::new(table), changed: Condvar::new(), events })
+    }
+
+    fn wait<'a>(
+        &self,
+        table: MutexGuard<'a, NodeCacheTable>,
+        time: Duration,
+    ) -> MutexGuard<'a, NodeCacheTable> {
+        self.changed.wait_timeout(table, time).unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    /// Handles a poll by the leader and returns the cache's status. `files` is the new list of files to
+    /// cache, or `None` if it is unchanged. `usage` is the used and total bytes of the memory tier.
+    pub(super) fn update(
+        &self,
+        files: Option<Vec<SealedCacheAssignment>>,
+        usage: (u64, u64),
+    ) -> Result<SealedCacheStatus> {
+        let mut table = lock(&self.table);
+        match &files {
+            Some(files) if files.len() > LIST_MAX => {
+                return Err(Error::new(
+                    Kind::TooLarge,
+                    "cache: the list has more files than a node can cache",
+                ));
+            }
+            Some(_) => self.changed.notify_all(),
+            None if table.has_list() => {}
+            None => {
+                return Err(Error::new(
+                    Kind::Stale,
+                    "cache: this node has restarted and has no list of files to cache",
+                ));
+            }
+        }
+        table.on_poll(files, usage);
+        self.evict_surplus(&mut table);
+        Ok(SealedCacheStatus { files: table.progress(), capacity: table.capacity(usage) })
+    }
+
+    /// Evicts the entries that the leader no longer lists and that no application has open.
+    fn evict_surplus(&self, table: &mut NodeCacheTable) {
+        for seal in table.surplus() {
+            self.evict_if_idle(table, seal);
+        }
+    }
+
+    /// Evicts an entry unless an application has it open. Returns the bytes freed.
+    fn evict_if_idle(&self, table: &mut NodeCacheTable, seal: Seal) -> u64 {
+        let Some(copy) = table.entries.get(&seal) else { return 0 };
+        if copy.is_complete
+            && mapped_file::is_open_elsewhere(&sealed_cache_paths::complete_path(&self.dir, seal))
+        {
+            return 0;
+        }
+        self.remove(table, seal)
+    }
+
+    /// Deletes an entry even if it is in use. Returns the bytes of memory that it occupied.
+    fn remove(&self, table: &mut NodeCacheTable, seal: Seal) -> u64 {
+        let Some(copy) = table.remove(seal) else { return 0 };
+        let partial = [
+            sealed_cache_paths::progress_path(&self.dir, seal),
+            sealed_cache_paths::loading_path(&self.dir, seal),
+        ];
+        let files = if copy.is_complete {
+            vec![sealed_cache_paths::complete_path(&self.dir, seal)]
+        } else {
+            partial.to_vec()
+        };
+        for file in files {
+            if let Err(e) = ignore_not_found(fs::remove_file(file)) {
+                kos_types::log!(
+                    "fabricd: cannot delete the cached copy of inode {}: {e}; the next start deletes it",
+                    seal.ino.0
+                );
+            }
+        }
+        copy.memory_bytes
+    }
+
+    /// Evicts entries that no application has open, lowest priority first, until `bytes` have been freed.
+    pub(super) fn shrink(&self, bytes: u64) {
+        let mut table = lock(&self.table);
+        let mut freed = 0;
+        for seal in table.eviction_order() {
+            if freed >= bytes {
+                break;
+            }
+            freed += self.evict_if_idle(&mut table, seal);
+        }
+    }
+
+    /// Evicts entries if storing a shard of `bytes` would take the memory tier above its high watermark.
+    pub(super) fn make_space_for_shard(&self, (used, total): (u64, u64), bytes: u64) {
+        if used + bytes > total / 100 * HIGH_WATERMARK {
+            self.shrink(used + bytes - total / 100 * LOW_WATERMARK);
+        }
+    }
+
+    /// Reads the block at offset `at` of a cache entry into `out`, for another node. Returns the block's
+    /// checksum.
+    pub(super) fn read_block(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
+        let not_cached = || Error::new(Kind::NotFound, "cache: the block is not cached on this node");
+        if !at.is_multiple_of(TRANSFER_BLOCK_BYTES as u64)
+            || out.is_empty()
+            || out.len() > TRANSFER_BLOCK_BYTES
+        {
+            return Err(Error::new(Kind::Invalid, "cache: a request must cover exactly one block"));
+        }
+        let until = Instant::now() + BLOCK_WAIT;
+        let mut table = lock(&self.table);
+        let (file, known) = loop {
+            if let Some((sum, whole)) = table.block(seal, at, out.len())? {
+                let path = if whole {
+                    sealed_cache_paths::complete_path(&self.dir, seal)
+                } else {
+                    sealed_cache_paths::loading_path(&self.dir, seal)
+                };
+                break (File::open(path).map_err(|e| failed(&e))?, sum);
+            }
+            let left = until.saturating_duration_since(Instant::now());
+            if left.is_zero() || !table.is_wanted(seal) {
+                return Err(not_cached());
+            }
+            table = self.wait(table, left);
+        };
+        drop(table);
+        file.read_exact_at(out, at).map_err(|e| failed(&e))?;
+        let sum = kos_code::checksum(out);
+        if known == 0 {
+            lock(&self.table).set_checksum(seal, at, sum);
+        } else if known != sum {
+            let ino = seal.ino.0;
+            self.events.add(
+                "damaged",
+                &format!("the cached copy of inode {ino} is damaged at byte {at} and will be fetched again"),
+            );
+            self.remove(&mut lock(&self.table), seal);
+            return Err(Error::new(Kind::Io, "cache: the cached copy is damaged"));
+        }
+        Ok(sum)
+    }
+
+    /// Chooses the next file to fetch, makes space for it and opens its entry. Returns `None` if nothing can
+    /// be fetched now.
+    fn begin_fetch(&self, usage: (u64, u64)) -> Result<Option<PartialCacheEntry>> {
+        let mut table = lock(&self.table);
+        table.list_changed = false;
+        self.evict_surplus(&mut table);
+        let Some(file) = table.next(usage, Instant::now()) else { return Ok(None) };
+        let mut short = table.shortfall(&file, usage);
+        for seal in table.less_important(file.seal) {
+            if short > 0 {
+                short = short.saturating_sub(self.evict_if_idle(&mut table, seal));
+            }
+        }
+        if short > 0 {
+            table.back_off(file.seal, Instant::now() + RETRY_DELAY);
+            return Ok(None);
+        }
+        let filled = table.begin(file);
+        let partial = PartialCacheEntry::open(&self.dir, file, filled).inspect_err(|_| {
+            self.remove(&mut table, file.seal);
+            table.back_off(file.seal, Instant::now() + RETRY_DELAY);
+        });
+        partial.map(Some)
+    }
+
+    /// Waits up to `time` for the leader to send a new list of files.
+    fn wait_for_work(&self, time: Duration) {
+        let table = lock(&self.table);
+        if !table.list_changed {
+            drop(self.wait(table, time));
+        }
+    }
+
+    /// Records that the range `bytes` has been fetched, with the checksums of its blocks, and publishes the
+    /// progress to readers.
+    fn record_fetched(&self, partial: &PartialCacheEntry, bytes: Range<u64>, sums: &[u32]) -> Result<()> {
+        let mut table = lock(&self.table);
+        let copy = table.fetching_entry(partial.file.seal)?;
+        copy.record_fetched(bytes, sums);
+        copy.memory_bytes = partial.publish_progress(copy.filled)?;
+        drop(table);
+        self.changed.notify_all();
+        Ok(())
+    }
+
+    /// Returns the length of the entry's fetched prefix. Fails with `Interrupted` if the fetch was cancelled.
+    fn filled_len(&self, partial: &PartialCacheEntry) -> Result<u64> {
+        lock(&self.table).fetching_entry(partial.file.seal).map(|copy| copy.filled)
+    }
+
+    /// Marks a fully fetched entry as complete, so that applications can read it directly.
+    fn finish(&self, partial: &PartialCacheEntry) -> Result<()> {
+        let (mut table, seal) = (lock(&self.table), partial.file.seal);
+        let copy = table.fetching_entry(seal)?;
+        if copy.filled < copy.size {
+            return Err(Error::new(Kind::Io, "cache: the cached copy is incomplete"));
+        }
+        fs::rename(
+            sealed_cache_paths::loading_path(&self.dir, seal),
+            sealed_cache_paths::complete_path(&self.dir, seal),
+        )
+        .map_err(|e| failed(&e))?;
+        copy.is_complete = true;
+        table.fetching = None;
+        fs::remove_file(sealed_cache_paths::progress_path(&self.dir, seal)).map_err(|e| failed(&e))
+    }
+
+    /// Abandons the current fetch, and optionally delays the next attempt for this file.
+    fn abandon_fetch(&self, seal: Seal, back_off: bool) {
+        let mut table = lock(&self.table);
+        table.fetching = None;
+        if back_off {
+            table.back_off(seal, Instant::now() + RETRY_DELAY);
+        }
+    }
+
+    /// Deletes all entries at shutdown, including those that are in use.
+    pub(super) fn clear(&self) -> Result<()> {
+        *lock(&self.table) = NodeCacheTable::default();
+        fs::remove_dir_all(&self.dir).map_err(|e| failed(&e))
+    }
+}

@@ -1,0 +1,73 @@
+//! The two files of a cache entry that is being fetched: the data file, which is filled in place, and a
+//! progress file whose length tells readers how many bytes are valid.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use kos_rpc::{SealedCacheAssignment, sealed_cache_paths};
+use kos_types::{Error, Kind, Result};
+use memmap2::{Advice, MmapMut};
+
+use super::table::is_dense;
+use crate::storage::mapped_file;
+
+pub(super) fn failed(e: &io::Error) -> Error {
+    Error::io("copy", e)
+}
+
+/// A cache entry that is still being fetched.
+pub(super) struct PartialCacheEntry {
+    pub(super) file: SealedCacheAssignment,
+    /// Whether the file consists mostly of data rather than holes.
+    pub(super) is_dense: bool,
+    bytes: File,
+    progress: File,
+}
+
+impl PartialCacheEntry {
+    /// Creates the entry's data and progress files, or reopens them to resume the fetch if some bytes are
+    /// already filled.
+    pub(super) fn open(dir: &Path, file: SealedCacheAssignment, filled: u64) -> Result<Self> {
+        let open = |path: &Path, len: u64| {
+            let mut options = File::options();
+            let file = options.read(true).write(true).create(true).truncate(filled == 0).open(path)?;
+            file.set_len(len).map(|()| file)
+        };
+        let bytes =
+            open(&sealed_cache_paths::loading_path(dir, file.seal), file.size).map_err(|e| failed(&e))?;
+        let progress =
+            open(&sealed_cache_paths::progress_path(dir, file.seal), filled).map_err(|e| failed(&e))?;
+        Ok(Self { file, is_dense: is_dense(file.size, file.bytes), bytes, progress })
+    }
+
+    /// Maps a range for writing. For a dense file this also allocates the memory; for a sparse file, the
+    /// caller must call [`populate`].
+    pub(super) fn map(&self, range: Range<u64>) -> Result<MmapMut> {
+        let len = (range.end - range.start) as usize;
+        let map = mapped_file::map(&self.bytes, range.start, len).map_err(|e| failed(&e))?;
+        let pages = if self.is_dense { Advice::HugePage } else { Advice::NoHugePage };
+        // Ignore a failure: without huge pages, reads are only slower.
+        drop(map.advise(pages));
+        if self.is_dense {
+            populate(&map, 0..len)?;
+        }
+        Ok(map)
+    }
+
+    /// Publishes the length of the valid prefix to concurrent readers. Returns the bytes of memory that the
+    /// entry uses.
+    pub(super) fn publish_progress(&self, filled: u64) -> Result<u64> {
+        self.progress.set_len(filled).map_err(|e| failed(&e))?;
+        self.bytes.metadata().map(|metadata| metadata.blocks() * 512).map_err(|e| failed(&e))
+    }
+}
+
+/// Allocates the memory for a range that starts at a page boundary. If memory is exhausted, this returns an
+/// error, whereas writing to the mapping would raise SIGBUS.
+pub(super) fn populate(map: &MmapMut, range: Range<usize>) -> Result<()> {
+    let taken = map.advise_range(Advice::PopulateWrite, range.start, range.end - range.start);
+    taken.map_err(|e| Error::new(Kind::NoSpace, format!("cache: cannot allocate memory: {e}")))
+}

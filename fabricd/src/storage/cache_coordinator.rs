@@ -1,0 +1,357 @@
+//! The leader's coordination of the sealed-file caches on other nodes: which files each node should cache,
+//! how much it has fetched, and which files are being unsealed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_core::sealed_cache::{self, CacheAssignment, CacheReason, CacheableFile};
+use kos_core::{MetadataRead, policy, read};
+use kos_rpc::{SealedCacheAssignment, SealedCacheStatus};
+use kos_types::{Dirent, Error, FileKind, Ino, Kind, NodeId, Result, Seal, lock};
+
+use super::local_cache::{BYTES_MIN, cache_footprint};
+use super::nodes::{RemoteNode, RemoteNodes};
+
+/// Timeout for a node to report the status of its cache.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an unseal waits for all nodes to evict their copies of the file.
+const EVICT_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL: Duration = Duration::from_millis(5);
+/// Limits for applying a changed `user.kos.near` attribute: the number of queued inodes, the entries scanned
+/// below one directory, and the page size of that scan.
+const PREFETCH_QUEUE_MAX: usize = 1024;
+const PREFETCH_SCAN_MAX: usize = 1 << 20;
+const LIST_PAGE: usize = 256;
+
+#[derive(Default)]
+struct CacheCoordinatorState {
+    table: sealed_cache::SealedCachePlanner,
+    /// Incremented whenever the cache assignments in `table` change.
+    version: u64,
+    /// The latest version of the assignments that each node has acknowledged.
+    acknowledged: BTreeMap<NodeId, u64>,
+    /// Files that are being unsealed, and must not be cached.
+    unsealing: BTreeSet<Ino>,
+    /// Files and directories whose sealed files have yet to be assigned according to their `user.kos.near`
+    /// attribute.
+    prefetch_queue: BTreeSet<Ino>,
+}
+
+/// Decides which nodes cache which sealed files, and tracks their progress.
+pub(crate) struct CacheCoordinator {
+    /// Whether the cluster can include other machines. If not, no mount would read the caches of other nodes.
+    pub(crate) is_enabled: bool,
+    state: Mutex<CacheCoordinatorState>,
+}
+
+/// The cache assignments that were last sent to one node.
+#[derive(Default)]
+pub(crate) struct SentAssignments {
+    files: Option<Vec<SealedCacheAssignment>>,
+    version: Option<u64>,
+}
+
+/// Marks a file as being unsealed. Until this guard is dropped, the file is not cached and new opens treat it
+/// as not sealed.
+pub(crate) struct UnsealGuard<'a>(&'a CacheCoordinator, Ino);
+
+impl Drop for UnsealGuard<'_> {
+    fn drop(&mut self) {
+        self.0.state().unsealing.remove(&self.1);
+    }
+}
+
+impl CacheCoordinator {
+    pub(crate) fn new(is_used: bool) -> Self {
+        Self { is_enabled: is_used, state: Mutex::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, CacheCoordinatorState> {
+        lock(&self.state)
+    }
+
+    /// Returns the file's current seal and size, or `None` if it is not sealed or is too small to cache.
+    fn cacheable_file<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<CacheableFile>> {
+        let attr = read::inode(tables, ino)?.attr;
+        if attr.size < BYTES_MIN {
+            return Ok(None);
+        }
+        Ok(read::seal(tables, &attr)?.map(|seal| CacheableFile {
+            seal,
+            size: attr.size,
+            bytes: cache_footprint(&attr).0,
+        }))
+    }
+
+    /// Records an open of a sealed file. `at` lists the nodes on whose machines the file is now open.
+    pub(crate) fn opened<T: MetadataRead>(&self, tables: &T, ino: Ino, at: &[NodeId]) -> Result<()> {
+        let Some(file) = Self::cacheable_file(tables, ino)? else { return Ok(()) };
+        let mut state = self.state();
+        if !state.unsealing.contains(&ino) && state.table.opened(file, at) {
+            state.version += 1;
+        }
+        Ok(())
+    }
+
+    /// Assigns the sealed files among `files` to the cache of `node`, as far as they fit.
+    pub(crate) fn assign<T: MetadataRead>(
+        &self,
+        tables: &T,
+        files: impl Iterator<Item = Ino>,
+        node: NodeId,
+        why: CacheReason,
+    ) -> Result<()> {
+        let found = files.filter_map(|ino| match Self::cacheable_file(tables, ino) {
+            // The file was deleted.
+            Err(e) if e.kind() == Kind::Stale => None,
+            found => found.transpose(),
+        });
+        let mut found = found.collect::<Result<Vec<CacheableFile>>>()?;
+        let mut state = self.state();
+        found.retain(|file| !state.unsealing.contains(&file.seal.ino));
+        if state.table.assign_all(&found, node, why) {
+            state.version += 1;
+        }
+        Ok(())
+    }
+
+    /// Queues a file or directory whose `user.kos.near` attribute has changed. If the queue is full, its
+    /// files are cached only when they are read.
+    pub(crate) fn queue_prefetch(&self, ino: Ino) {
+        let mut state = self.state();
+        if state.prefetch_queue.len() < PREFETCH_QUEUE_MAX {
+            state.prefetch_queue.insert(ino);
+        }
+    }
+
+    /// Dequeues the next inode whose `user.kos.near` attribute must be applied.
+    pub(crate) fn next_prefetch(&self) -> Option<Ino> {
+        self.state().prefetch_queue.pop_first()
+    }
+
+    /// Assigns each sealed file at or below `top` to the nodes that its `user.kos.near` attribute selects.
+    pub(crate) fn prefetch_tree<T: MetadataRead>(
+        &self,
+        tables: &T,
+        nodes: &RemoteNodes,
+        top: Ino,
+        should_continue: impl Fn() -> bool,
+    ) -> Result<()> {
+        let (mut stack, mut seen) = (vec![(top, 0)], 0);
+        while let Some((ino, after)) = stack.pop().filter(|_| should_continue() && seen < PREFETCH_SCAN_MAX) {
+            if read::inode(tables, ino)?.attr.kind != FileKind::Dir {
+                self.prefetch_file(tables, nodes, ino)?;
+                continue;
+            }
+            let entries = read::list(tables, ino, after, LIST_PAGE)?;
+            stack.extend(entries.last().map(|last| (ino, last.cookie)));
+            seen += entries.len();
+            for Dirent { attr, .. } in entries {
+                match attr.kind {
+                    FileKind::Dir => stack.push((attr.ino, 0)),
+                    _ if attr.sealed => self.prefetch_file(tables, nodes, attr.ino)?,
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Assigns one file to the nodes that its own or its inherited `user.kos.near` attribute selects.
+    pub(crate) fn prefetch_file<T: MetadataRead>(
+        &self,
+        tables: &T,
+        nodes: &RemoteNodes,
+        ino: Ino,
+    ) -> Result<()> {
+        if Self::cacheable_file(tables, ino)?.is_none() {
+            return Ok(());
+        }
+        let at = policy::cache_placement_of(tables, ino)?;
+        let others = nodes.all().iter().map(|node| node.client.node());
+        others
+            .filter(|&node| at.includes(node))
+            .try_for_each(|node| self.assign(tables, std::iter::once(ino), node, CacheReason::Requested))
+    }
+
+    /// Returns the nodes that have a cache entry for the file, each with the bytes fetched so far.
+    pub(crate) fn holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
+        self.state().table.holders(ino)
+    }
+
+    /// Returns the files that are assigned to the cache of any node.
+    pub(crate) fn files(&self) -> Vec<Ino> {
+        self.state().table.files()
+    }
+
+    /// Returns the nodes that are assigned to cache the file, each with the bytes fetched so far.
+    pub(crate) fn assigned_nodes(&self, ino: Ino) -> Vec<(NodeId, u64)> {
+        self.state().table.entries(ino).collect()
+    }
+
+    /// Returns the bytes of a node's cache capacity that are not assigned to any file.
+    pub(crate) fn free_capacity(&self, node: NodeId) -> u64 {
+        self.state().table.free_bytes(node)
+    }
+
+    /// Whether the node should be polled now, because the assignments have changed since they were sent or an
+    /// unseal is in progress.
+    pub(crate) fn needs_poll(&self, sent: &SentAssignments) -> bool {
+        let state = self.state();
+        // An unseal waits for the nodes' reports, so poll without delay while one is in progress.
+        sent.version != Some(state.version) || !state.unsealing.is_empty()
+    }
+
+    /// Polls a node: sends its list of files to cache if that has changed, and records the status that it
+    /// returns.
+    pub(crate) fn poll_node<T: MetadataRead>(
+        &self,
+        tables: &T,
+        (nodes, node): (&RemoteNodes, &RemoteNode),
+        sent: &mut SentAssignments,
+    ) -> Result<()> {
+        let id = node.client.node();
+        let (version, wanted) = {
+            let state = self.state();
+            (state.version, state.table.assignments(id))
+        };
+        let at = |from| {
+            nodes.find(from).ok().filter(|node| node.is_reachable()).map(|node| (from, node.client.addr()))
+        };
+        let with_address = |CacheAssignment { file: CacheableFile { seal, size, bytes }, from }| {
+            SealedCacheAssignment { seal, size, bytes, from: from.and_then(at) }
+        };
+        let files: Vec<_> = wanted.into_iter().map(with_address).collect();
+        let is_new = sent.files.as_ref() != Some(&files);
+        let response = node
+            .client
+            .update_sealed_cache(is_new.then(|| files.clone()), STATUS_TIMEOUT)
+            .and_then(|response| response.sealed_cache_status());
+        let status = match response {
+            // The node has no memory tier, or its version does not support the cache.
+            Err(e) if matches!(e.kind(), Kind::Unsupported | Kind::Invalid) => SealedCacheStatus::default(),
+            other => other.inspect_err(|_| *sent = SentAssignments::default())?,
+        };
+        *sent = SentAssignments { files: Some(files), version: Some(version) };
+        let unknown = {
+            let mut state = self.state();
+            if state.acknowledged.insert(id, version).is_none() {
+                // The node may be new, so check whether the attributes of known files select it.
+                let known = state.table.files();
+                state.prefetch_queue.extend(known);
+            }
+            state.table.on_report(id, status.capacity, &status.files)
+        };
+        for seal in unknown {
+            self.adopt(tables, seal, id)?;
+        }
+        Ok(())
+    }
+
+    /// Takes over a cache entry that `node` reports but this leader does not know, because an earlier leader
+    /// assigned it.
+    fn adopt<T: MetadataRead>(&self, tables: &T, seal: Seal, node: NodeId) -> Result<()> {
+        // Ignore the cache entry of a deleted file.
+        let found = match Self::cacheable_file(tables, seal.ino) {
+            Err(e) if e.kind() == Kind::Stale => None,
+            other => other?,
+        };
+        if let Some(file) = found.filter(|file| file.seal == seal) {
+            let mut state = self.state();
+            if !state.unsealing.contains(&seal.ino) {
+                state.table.adopt(file, node);
+                state.prefetch_queue.insert(seal.ino);
+                state.version += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes an unreachable node from the cache plan.
+    pub(crate) fn remove_node(&self, node: NodeId) {
+        let mut state = self.state();
+        if state.acknowledged.remove(&node).is_some() {
+            state.table.remove_node(node);
+            state.version += 1;
+        }
+    }
+
+    /// Records which files are in the leader's own cache, as reported by `has`.
+    pub(crate) fn record_leader_entries(&self, has: impl Fn(Ino) -> bool) {
+        self.state().table.set_leader_entries(has);
+    }
+
+    /// Checks for slow nodes that delay the nodes fetching from them, and reorders those chains. Called every
+    /// few seconds.
+    pub(crate) fn check_slow_nodes(&self) {
+        let mut state = self.state();
+        if state.table.demote_slow_nodes() {
+            state.version += 1;
+        }
+    }
+
+    /// Halves the usage counts of the cached files, so that old opens lose weight. Called once an hour.
+    pub(crate) fn decay_usage(&self) {
+        self.state().table.decay_opens();
+    }
+
+    /// Removes a deleted file from all cache assignments.
+    pub(crate) fn forget(&self, ino: Ino) {
+        let mut state = self.state();
+        if state.table.forget(ino) {
+            state.version += 1;
+        }
+    }
+
+    /// Whether the file is being unsealed. New opens must then treat it as not sealed.
+    pub(crate) fn is_unsealing(&self, ino: Ino) -> bool {
+        self.state().unsealing.contains(&ino)
+    }
+
+    /// Makes all nodes evict their copies of a file, and prevents new copies until the returned guard is
+    /// dropped.
+    ///
+    /// # Errors
+    /// `InUse` if an application is still reading a copy, a node does not confirm the eviction, or the file
+    /// is already being unsealed.
+    pub(crate) fn begin_unseal(&self, ino: Ino, nodes: &RemoteNodes) -> Result<UnsealGuard<'_>> {
+        let version = {
+            let mut state = self.state();
+            if !state.unsealing.insert(ino) {
+                return Err(Error::new(Kind::InUse, "unseal: the file is already being unsealed"));
+            }
+            if state.table.forget(ino) {
+                state.version += 1;
+            }
+            state.version
+        };
+        let guard = UnsealGuard(self, ino);
+        let until = Instant::now() + EVICT_TIMEOUT;
+        loop {
+            let state = self.state();
+            // Do not wait for an unreachable node. Its copy belongs to the old seal, so no mount will open it
+            // again.
+            let has_acknowledged = |node: &RemoteNode| {
+                !node.is_reachable()
+                    || state.acknowledged.get(&node.client.node()).is_some_and(|sent| *sent >= version)
+            };
+            let all_acknowledged = !self.is_enabled || nodes.all().iter().all(has_acknowledged);
+            if all_acknowledged && state.table.holders(ino).is_empty() {
+                drop(state);
+                return Ok(guard);
+            }
+            drop(state);
+            if Instant::now() >= until {
+                let what = if all_acknowledged {
+                    "unseal: a program on another machine is reading the cached copy"
+                } else {
+                    "unseal: a node has not confirmed that it deleted its cached copy"
+                };
+                return Err(Error::new(Kind::InUse, what));
+            }
+            thread::sleep(POLL);
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! The cache of sealed files in the metadata server's own memory tier. Applications read the cached copies
+//! directly. A background worker fills the cache, and entries that are not open are evicted when memory is
+//! needed.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard};
+
+pub(crate) use kos_types::limits::SEALED_CACHE_FILE_BYTES_MIN as BYTES_MIN;
+use kos_types::{Attr, Error, Ino, Kind, Reply, Result, lock};
+
+use super::mapped_file;
+
+/// Maximum number of cache entries. Each entry in use holds an open file in the kernel.
+const ENTRIES_MAX: usize = 4096;
+/// Limits on the queue of files to cache, and on the list of files that have been opened once.
+const QUEUE_MAX: usize = 4096;
+const SEEN_MAX: usize = 4096;
+
+/// Returns the memory that a cached copy of the file needs, and whether the file is dense (at least 7/8
+/// data). A dense file uses huge pages, which are read twice as fast but allocate its holes too.
+pub(crate) const fn cache_footprint(attr: &Attr) -> (u64, bool) {
+    let dense = attr.bytes >= attr.size / 8 * 7;
+    (if dense { attr.size } else { attr.bytes }, dense)
+}
+
+/// A complete cached copy of a sealed file.
+struct LocalCacheEntry {
+    bytes: u64,
+    /// The logical time of the entry's last use, for LRU eviction.
+    used: u64,
+}
+
+#[derive(Default)]
+struct LocalCacheState {
+    entries: HashMap<Ino, LocalCacheEntry>,
+    tick: u64,
+    /// The queue of files to cache, each with whether other entries may be evicted for it.
+    queue: VecDeque<(Ino, bool)>,
+    /// Uncached files that have been opened once, oldest first. A second open queues them for caching.
+    seen: VecDeque<Ino>,
+    /// The file that is being copied into the cache. Clearing this field cancels the copy.
+    filling: Option<Ino>,
+    /// Deleted files whose entries could not be evicted yet, because the kernel still had them open.
+    deleted: BTreeSet<Ino>,
+    /// Files that are being unsealed, and must not be cached or lent.
+    unsealing: BTreeSet<Ino>,
+}
+
+/// The cache of sealed files in the metadata server's own memory tier.
+pub(crate) struct LocalSealedCache {
+    /// The cache directory, or `None` if the node has no memory tier.
+    dir: Option<PathBuf>,
+    state: Mutex<LocalCacheState>,
+}
+
+impl LocalSealedCache {
+    /// Opens the cache, and deletes the entries of an earlier process; existing readers of those are
+    /// unaffected.
+    ///
+    /// `keeps` is called with each entry's inode and size, and retains the entry by returning its memory
+    /// usage. That is needed for entries that the kernel still reads for a mount which survived the restart.
+    pub(crate) fn open(dir: Option<PathBuf>, keeps: impl Fn(Ino, u64) -> Option<u64>) -> Result<Self> {
+        let mut state = LocalCacheState::default();
+        if let Some(dir) = &dir {
+            let step = |e| Error::io("cached copies of sealed files", &e);
+            fs::create_dir_all(dir).map_err(step)?;
+            for entry in fs::read_dir(dir).map_err(step)? {
+                let entry = entry.map_err(step)?;
+                let ino = entry.file_name().to_str().and_then(|name| name.parse().ok()).map(Ino);
+                let size = entry.metadata().map_err(step)?.len();
+                match ino.and_then(|ino| Some((ino, keeps(ino, size)?))) {
+                    Some((ino, bytes)) => drop(state.entries.insert(ino, LocalCacheEntry { bytes, used: 0 })),
+                    None => fs::remove_file(entry.path()).map_err(step)?,
+                }
+            }
+        }
+        Ok(Self { dir, state: Mutex::new(state) })
+    }
+
+    fn state(&self) -> MutexGuard<'_, LocalCacheState> {
+        lock(&self.state)
+    }
+
+    fn path(&self, ino: Ino) -> Option<PathBuf> {
+        self.dir.as_ref().map(|dir| dir.join(ino.0.to_string()))
+    }
+
+    /// Returns the temporary path at which the next entry is filled.
+    pub(crate) fn temp_path(&self) -> Option<PathBuf> {
+        self.dir.as_ref().map(|dir| dir.join("new"))
+    }
+
+    /// Opens a file's cached copy for direct reading. On a miss, records the open so that the file may be
+    /// cached later. The kernel tracks how long the returned file stays in use.
+    pub(crate) fn lend(&self, ino: Ino) -> Option<File> {
+        let path = self.path(ino)?;
+        let mut state = self.state();
+        state.tick += 1;
+        let tick = state.tick;
+        if state.unsealing.contains(&ino) {
+            return None;
+        }
+        let Some(copy) = state.entries.get_mut(&ino) else {
+            state.record_miss(ino);
+            return None;
+        };
+        let file =
+            File::open(path).inspect_err(|e| kos_types::log!("fabricd: cached copy of inode {}: {e}", ino.0));
+        copy.used = tick;
+        file.ok()
+    }
+
+    /// Queues a file to be cached if it fits without evicting other entries.
+    pub(crate) fn enqueue(&self, ino: Ino) {
+        if self.dir.is_some() {
+            self.state().enqueue(ino, false);
+        }
+    }
+
+    /// Evicts a file's cached copy, then calls `change` to unseal the file. No new copy is made or lent in
+    /// the meantime.
+    ///
+    /// # Errors
+    /// `InUse` if the cached copy is open; any error of `change`.
+    pub(crate) fn unseal(&self, ino: Ino, change: impl FnOnce() -> Result<Reply>) -> Result<Reply> {
+        {
+            let mut state = self.state();
+            if !self.evict_if_idle(&mut state, ino) {
+                return Err(Error::new(Kind::InUse, "unseal: a program is reading the cached copy"));
+            }
+            state.unsealing.insert(ino);
+        }
+        let reply = change();
+        self.state().unsealing.remove(&ino);
+        reply
+    }
+
+    /// Evicts the entry of a deleted file. If the kernel has not closed it yet, the eviction is retried
+    /// later.
+    pub(crate) fn forget(&self, ino: Ino) {
+        let mut state = self.state();
+        if !self.evict_if_idle(&mut state, ino) {
+            state.deleted.insert(ino);
+        }
+    }
+
+    /// Retries evicting the entries of deleted files.
+    pub(crate) fn evict_deleted(&self) {
+        let mut state = self.state();
+        let gone = std::mem::take(&mut state.deleted);
+        let still_open = gone.into_iter().filter(|&ino| !self.evict_if_idle(&mut state, ino)).collect();
+        state.deleted = still_open;
+    }
+
+    /// Evicts a file's entry and cancels any pending copy. Returns false, and does nothing, if the entry is
+    /// open.
+    fn evict_if_idle(&self, state: &mut LocalCacheState, ino: Ino) -> bool {
+        let Some(path) = self.path(ino) else { return true };
+        if state.entries.contains_key(&ino) {
+            // Ask the kernel instead of the mounts: a mapping can outlive its descriptor, and both can
+            // outlive the mount.
+            if mapped_file::is_open_elsewhere(&path) {
+                return false;
+            }
+            if let Err(e) = fs::remove_file(&path) {
+                kos_types::log!(
+                    "fabricd: cannot delete the cached copy of inode {}: {e}; the next start deletes it",
+                    ino.0
+                );
+            }
+            state.entries.remove(&ino);
+        }
+        state.queue.retain(|(wanted, _)| *wanted != ino);
+        state.filling = state.filling.filter(|&making| making != ino);
+        true
+    }
+
+    /// Evicts entries that are not open, least recently used first, until `bytes` have been freed. Returns
+    /// the bytes freed.
+    pub(crate) fn shrink(&self, bytes: u64) -> u64 {
+        let mut state = self.state();
+        let mut all: Vec<_> = state.entries.iter().map(|(&ino, copy)| (copy.used, ino)).collect();
+        all.sort_unstable();
+        let mut freed = 0;
+        for (_, ino) in all {
+            if freed >= bytes {
+                break;
+            }
+            let own = state.entries.get(&ino).map_or(0, |copy| copy.bytes);
+            if self.evict_if_idle(&mut state, ino) {
+                freed += own;
+            }
+        }
+        freed
+    }
+
+    /// Whether the cache has a complete copy of the file.
+    pub(crate) fn contains(&self, ino: Ino) -> bool {
+        self.state().entries.contains_key(&ino)
+    }
+
+    /// The total memory used by complete entries, in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.state().entries.values().map(|copy| copy.bytes).sum()
+    }
+
+    /// Returns the files that are completely cached.
+    pub(crate) fn files(&self) -> Vec<Ino> {
+        self.state().entries.keys().copied().collect()
+    }
+
+    /// Dequeues the next file to cache. Also returns whether other entries may be evicted for it.
+    pub(crate) fn begin(&self) -> Option<(Ino, bool)> {
+        let mut state = self.state();
+        if state.entries.len() >= ENTRIES_MAX {
+            return None;
+        }
+        let (ino, may_evict) = state.queue.pop_front()?;
+        if state.unsealing.contains(&ino) || state.entries.contains_key(&ino) {
+            return None;
+        }
+        state.filling = Some(ino);
+        Some((ino, may_evict))
+    }
+
+    /// Whether `ino` is being copied into the cache and the copy has not been cancelled.
+    pub(crate) fn is_filling(&self, ino: Ino) -> bool {
+        self.state().filling == Some(ino)
+    }
+
+    /// Publishes the completed file at [`Self::temp_path`] as the cache entry for `ino`.
+    ///
+    /// # Errors
+    /// `Stale` if the copy was cancelled; `Io`.
+    pub(crate) fn finish(&self, ino: Ino, bytes: u64) -> Result<()> {
+        let mut state = self.state();
+        let (Some(from), Some(to)) = (self.temp_path(), self.path(ino)) else { return Ok(()) };
+        if state.filling.take() != Some(ino) {
+            return Err(Error::new(Kind::Stale, "cache: the file is no longer sealed"));
+        }
+        fs::rename(from, to).map_err(|e| Error::io("copy", &e))?;
+        state.tick += 1;
+        let used = state.tick;
+        state.entries.insert(ino, LocalCacheEntry { bytes, used });
+        Ok(())
+    }
+
+    /// Abandons the copy that is in progress.
+    pub(crate) fn abandon_fill(&self) {
+        self.state().filling = None;
+    }
+
+    /// Deletes all entries at shutdown, including those that are in use.
+    pub(crate) fn clear(&self) -> Result<()> {
+        let mut state = self.state();
+        state.entries.clear();
+        match &self.dir {
+            Some(dir) => fs::remove_dir_all(dir).map_err(|e| Error::io("cached copies of sealed files", &e)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl LocalCacheState {
+    fn enqueue(&mut self, ino: Ino, may_evict: bool) {
+        let known = self.queue.iter().any(|(wanted, _)| *wanted == ino) || self.filling == Some(ino);
+        if !known && self.queue.len() < QUEUE_MAX {
+            self.queue.push_back((ino, may_evict));
+        }
+    }
+
+    /// Records a cache miss. A file that is opened once may never be read again, so only the second open
+    /// queues it and allows evictions for it.
+    fn record_miss(&mut self, ino: Ino) {
+        if let Some(at) = self.seen.iter().position(|seen| *seen == ino) {
+            self.seen.remove(at);
+            self.enqueue(ino, true);
+            return;
+        }
+        if self.seen.len() >= SEEN_MAX {
+            self.seen.pop_front();
+        }
+        self.seen.push_back(ino);
+    }
+}

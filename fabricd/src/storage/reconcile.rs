@@ -1,0 +1,216 @@
+//! Reconciles the shards that a node stores with the metadata, for example after the node was down. Unneeded
+//! shards are freed, and missing shards are queued for rebuilding.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use kos_core::{MetadataRead, keys, record};
+use kos_rpc::ShardName;
+use kos_types::{Kind, Result, StripeId};
+
+use super::StorageLog;
+use super::nodes::RemoteNode;
+use super::repair::ShardMove;
+use super::safety::SurplusDecision;
+use super::stripes::Stripes;
+
+/// Page size for listing a node's shards and for scanning stripe records.
+const SHARDS_MAX: usize = 8192;
+/// Timeout for a request that lists or frees shards on a node.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+/// One batch verifies surplus shards for this long; the rest wait for the next batch.
+const VERIFY_LIMIT: Duration = Duration::from_secs(1);
+
+/// The outcome of reconciling a node's shards with the metadata.
+#[derive(Debug, Default)]
+pub(crate) struct ReconcileOutcome {
+    /// The number of unreferenced shards that were freed or set aside.
+    pub(crate) freed: u64,
+    /// Unreferenced shards that cannot be freed yet: a commit or repair in progress may reference them, or
+    /// their stripe may need them for redundancy.
+    pub(crate) undecided: Vec<ShardName>,
+    /// The number of shards that the node should store but does not.
+    pub(crate) missing: u64,
+}
+
+impl Stripes {
+    /// Reconciles all shards of a node with the metadata. `newest` is the most recently allocated stripe id.
+    /// Stops early if the callback returns false.
+    pub(crate) fn reconcile(
+        &self,
+        node: &RemoteNode,
+        newest: StripeId,
+        log: &dyn StorageLog,
+        should_continue: impl Fn() -> bool,
+    ) -> Result<ReconcileOutcome> {
+        let mut outcome = ReconcileOutcome::default();
+        // Shards of stripes that are still being written do not count as missing. Their commit checks that
+        // they arrived.
+        let in_flight = self.uncommitted.in_flight();
+        let mut after: Option<ShardName> = None;
+        while should_continue() {
+            let page = node.client.list(after, SHARDS_MAX, LIST_TIMEOUT)?;
+            let from = after.map_or(StripeId(0), |(id, _)| id);
+            let last = page.last().filter(|_| page.len() == SHARDS_MAX).copied();
+            let stored: BTreeSet<ShardName> = page.into_iter().collect();
+            let expected = self.expected_shards(node, from, last.map_or(newest, |(id, _)| id))?;
+            let in_page = |name: &&ShardName| after < Some(**name) && last.is_none_or(|last| **name <= last);
+            let extra: Vec<ShardName> = stored.difference(&expected).copied().collect();
+            self.free_extra(node, &extra, log, &mut outcome)?;
+            for &(id, index) in expected.difference(&stored).filter(in_page) {
+                if id <= newest && !in_flight.contains(&id) {
+                    self.reassess(id, |damaged| damaged | 1 << index)?;
+                    outcome.missing += 1;
+                }
+            }
+            after = last;
+            if after.is_none() {
+                break;
+            }
+        }
+        if should_continue() {
+            match node.client.list_unreadable(LIST_TIMEOUT) {
+                // Release 0.1.0 does not track unreadable shards, and rejects the request.
+                Err(e) if e.kind() == Kind::Invalid => {}
+                unreadable => self.free_extra(node, &unreadable?, log, &mut outcome)?,
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Reconsiders the shards that an earlier reconciliation left undecided.
+    pub(crate) fn reconcile_undecided(
+        &self,
+        node: &RemoteNode,
+        undecided: &[ShardName],
+        log: &dyn StorageLog,
+    ) -> Result<ReconcileOutcome> {
+        let mut outcome = ReconcileOutcome::default();
+        self.free_extra(node, undecided, log, &mut outcome)?;
+        Ok(outcome)
+    }
+
+    /// Returns the shards that the metadata places on `node`, for the stripe ids `from..=last`.
+    fn expected_shards(
+        &self,
+        node: &RemoteNode,
+        from: StripeId,
+        last: StripeId,
+    ) -> Result<BTreeSet<ShardName>> {
+        let mut expected = BTreeSet::new();
+        let mut next = keys::stripe(from);
+        let end = keys::stripe(StripeId(last.0.saturating_add(1)));
+        loop {
+            let stripes = self.db.scan(&next, &end, SHARDS_MAX)?;
+            for (key, value) in &stripes {
+                let (id, stripe) = (StripeId(keys::field(key, 1)), record::Stripe::decode(value)?);
+                let own = (0..).take(stripe.policy.geometry.n());
+                let own = own.filter(|&index| stripe.placement.node(index) == node.client.node());
+                expected.extend(own.map(|index| (id, index)));
+            }
+            match stripes.last() {
+                Some((key, _)) if stripes.len() == SHARDS_MAX => next = [key.as_slice(), &[0]].concat(),
+                _ => return Ok(expected),
+            }
+        }
+    }
+
+    /// Frees a node's shards of dead stripes, and its surplus shards that live stripes do not need.
+    fn free_extra(
+        &self,
+        node: &RemoteNode,
+        extra: &[ShardName],
+        log: &dyn StorageLog,
+        outcome: &mut ReconcileOutcome,
+    ) -> Result<()> {
+        if extra.is_empty() {
+            return Ok(());
+        }
+        let mut locked = BTreeSet::new();
+        let settled = self.resolve_extra(node, extra, log, (&mut locked, outcome));
+        self.repairing().retain(|id| !locked.contains(id));
+        settled
+    }
+
+    /// Handles each unreferenced shard in `extra`: frees it, adopts it into its stripe's placement, or leaves
+    /// it undecided. The caller must unlock the stripes that this function locks against repairs and adds to
+    /// the set.
+    fn resolve_extra(
+        &self,
+        node: &RemoteNode,
+        extra: &[ShardName],
+        log: &dyn StorageLog,
+        (locked, outcome): (&mut BTreeSet<StripeId>, &mut ReconcileOutcome),
+    ) -> Result<()> {
+        // Read the in-flight set before the stripe records. A commit writes the record before it removes the
+        // stripe from that set, so the stripe is seen in at least one of them.
+        let in_flight = self.uncommitted.in_flight();
+        let (began, holder) = (Instant::now(), node.client.node());
+        let (mut free, mut adopted) = (Vec::new(), Vec::<ShardMove>::new());
+        for &(id, index) in extra {
+            let name = (id, index);
+            // A repair or a commit in progress may be about to reference this shard.
+            if in_flight.contains(&id) || !locked.contains(&id) && !self.repairing().insert(id) {
+                outcome.undecided.push(name);
+                continue;
+            }
+            let was_unlocked = locked.insert(id);
+            let changes = free.len() + adopted.len();
+            match kos_core::read::stripe(&*self.db, id)? {
+                None => free.push(name),
+                Some(stripe) if stripe.placement.node(index) == holder => {}
+                // Defer the shard if time has run out, or if a pending adoption will change the placement on
+                // which this decision depends.
+                Some(_)
+                    if began.elapsed() > VERIFY_LIMIT || adopted.last().is_some_and(|last| last.id == id) =>
+                {
+                    outcome.undecided.push(name);
+                }
+                Some(stripe) => match self.decide_surplus(holder, name, &stripe)? {
+                    SurplusDecision::Free => free.push(name),
+                    SurplusDecision::Adopt => match self.adoption(holder, name, &stripe)? {
+                        Some(adoption) => adopted.push(adoption),
+                        None => outcome.undecided.push(name),
+                    },
+                    SurplusDecision::Keep => outcome.undecided.push(name),
+                },
+            }
+            // If nothing changes for this shard, unlock its stripe now so that a rebuild is not delayed.
+            if was_unlocked && free.len() + adopted.len() == changes {
+                locked.remove(&id);
+                self.repairing().remove(&id);
+            }
+        }
+        self.adopt(adopted, log)?;
+        if !free.is_empty() {
+            // Sync, so that a power failure cannot restore references to these shards. Then confirm
+            // leadership: the shards were listed before this check, so they cannot belong to a newer leader.
+            log.sync().and_then(|()| log.confirm_leadership())?;
+            self.release(node, &free, LIST_TIMEOUT, outcome)?;
+        }
+        Ok(())
+    }
+
+    /// Reassesses the redundancy of the stripes that `is_affected` selects, after a node or disk has changed
+    /// state. Stops early if the second callback returns false.
+    pub(crate) fn reassess_where(
+        &self,
+        is_affected: impl Fn(&record::Stripe) -> bool,
+        should_continue: impl Fn() -> bool,
+    ) -> Result<()> {
+        let (mut next, end) = (keys::STRIPES.to_vec(), keys::prefix_end(keys::STRIPES));
+        while should_continue() {
+            let stripes = self.db.scan(&next, &end, SHARDS_MAX)?;
+            for (key, value) in &stripes {
+                if is_affected(&record::Stripe::decode(value)?) {
+                    self.reassess(StripeId(keys::field(key, 1)), |damaged| damaged)?;
+                }
+            }
+            match stripes.last() {
+                Some((key, _)) if stripes.len() == SHARDS_MAX => next = [key.as_slice(), &[0]].concat(),
+                _ => break,
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,35 @@
+//! The part of `Fabric` that gives access to cached copies of sealed files.
+
+use std::fs::File;
+
+use crate::{Ino, Seal};
+
+/// Access to the sealed cache, which holds complete copies of sealed (immutable) files that a mount can read
+/// directly. The default methods implement a backend without a cache.
+pub trait SealedCacheAccess: Send + Sync {
+    /// Returns the seal of a file that this mount has open for reading. The seal cannot change until the file
+    /// is closed. Returns `None` if the file is not sealed or its seal is unknown.
+    fn seal(&self, _ino: Ino) -> Option<Seal> {
+        None
+    }
+
+    /// Hints that a sealed file should be prefetched into the cache, if there is space.
+    fn prefetch_sealed(&self, _ino: Ino) {}
+
+    /// Opens the cached copy of a sealed file for direct reads. The mount must have the inode open, and must
+    /// match each successful call with [`Self::return_cached`]. Returns `None` if this machine has no complete
+    /// copy, or if too many copies are in use.
+    fn borrow_cached(&self, _ino: Ino) -> Option<File> {
+        None
+    }
+
+    /// Fills `out` from offset `off` of an open sealed file, using a cached copy that may still be loading.
+    /// The range must be within the file. Returns false if the range is not cached and will not be soon; the
+    /// caller then reads the stripes.
+    fn read_cached(&self, _ino: Ino, _off: u64, _out: &mut [u8]) -> bool {
+        false
+    }
+
+    /// Releases a cached copy obtained from [`Self::borrow_cached`].
+    fn return_cached(&self, _ino: Ino) {}
+}

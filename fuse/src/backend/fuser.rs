@@ -1,0 +1,442 @@
+//! The fallback FUSE backend, built on the `fuser` crate.
+//!
+//! It forwards fuser's callbacks to `RequestHandler` and contains no filesystem logic. `convert` translates types
+//! and replies, `caches` sends invalidations, and `timeout` times out hung requests. This backend sees neither
+//! interrupts nor flock(2) locks, and its connection cannot be taken over by another process.
+
+mod caches;
+mod convert;
+mod timeout;
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::SystemTime;
+
+use fuser::{
+    Config, CopyFileRangeFlags, FileHandle, Filesystem, INodeNo, InitFlags, KernelConfig, LockOwner,
+    OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
+    SessionACL, TimeOrNow, WriteFlags,
+};
+use kos_types::{Fabric, FileKind, SetAttr, SetSize, caller};
+
+use self::convert::{
+    attributes, conflicting_lock, created, data, empty, entry, ino, lock, position, space, time_change,
+    value, written,
+};
+use super::requests::{RequestContext, RequestHandler, WriteArgs, kind_of_mode};
+use super::{BACKGROUND_MAX, FuseBackend, WRITE_BYTES_MAX};
+use crate::fs::{Fs, is_privileged};
+use crate::kernel_cache::KernelCache;
+
+/// The FUSE features to request. The mount works without those that the kernel lacks.
+const WANTED: [InitFlags; 11] = [
+    InitFlags::FUSE_EXPORT_SUPPORT,
+    InitFlags::FUSE_PARALLEL_DIROPS,
+    InitFlags::FUSE_DO_READDIRPLUS,
+    InitFlags::FUSE_READDIRPLUS_AUTO,
+    InitFlags::FUSE_ASYNC_DIO,
+    InitFlags::FUSE_HANDLE_KILLPRIV_V2,
+    InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
+    InitFlags::FUSE_CACHE_SYMLINKS,
+    InitFlags::FUSE_MAX_PAGES,
+    InitFlags::FUSE_POSIX_ACL,
+    InitFlags::FUSE_DONT_MASK,
+];
+
+/// A FUSE connection served by the `fuser` crate.
+pub(crate) struct FuserBackend<F: Fabric + 'static> {
+    session: fuser::Session<FuserHandler<F>>,
+    /// A duplicate of the FUSE descriptor, for notifications that fuser does not support.
+    device: Arc<OwnedFd>,
+}
+
+impl<F: Fabric> FuseBackend<F> for FuserBackend<F> {
+    fn init(fs: Arc<Fs<F>>, device: OwnedFd, threads: usize) -> io::Result<Self> {
+        let mut config = Config::default();
+        config.n_threads = Some(threads);
+        config.clone_fd = true;
+        let kernel = FuserHandler(RequestHandler::new(fs, timeout::reply_timed_out, || ()));
+        let own = Arc::new(device.try_clone()?);
+        let session = fuser::Session::from_fd(kernel, device, SessionACL::All, config)?;
+        Ok(Self { session, device: own })
+    }
+
+    fn caches(&self) -> Box<dyn KernelCache> {
+        Box::new(caches::FuserNotifier::new(self.session.notifier(), Arc::downgrade(&self.device)))
+    }
+
+    fn serve(self) -> io::Result<()> {
+        self.session.run()
+    }
+}
+
+/// Implements fuser's request callbacks.
+struct FuserHandler<F>(RequestHandler<F>);
+
+/// The flags that enable READDIRPLUS.
+const READDIRPLUS_FLAGS: InitFlags = InitFlags::FUSE_DO_READDIRPLUS.union(InitFlags::FUSE_READDIRPLUS_AUTO);
+
+fn context(request: &Request) -> RequestContext {
+    RequestContext::begin(request.unique().0, (request.uid(), request.gid(), request.pid()))
+}
+
+impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
+    fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // Request only POSIX locks. fuser cannot distinguish flock(2) locks, so the kernel handles those
+        // locally.
+        let locks = self.0.fs.share_locks.then_some(InitFlags::FUSE_POSIX_LOCKS);
+        let is_wanted = |flag: &InitFlags| self.0.fs.uses_readdirplus() || !READDIRPLUS_FLAGS.contains(*flag);
+        for flag in WANTED.into_iter().filter(is_wanted).chain(locks) {
+            let refused = config.add_capabilities(flag).is_err();
+            if refused {
+                kos_types::log!("kos-fuse: this kernel has no {flag:?}; continuing without it");
+            }
+            if flag == InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP {
+                self.0
+                    .fs
+                    .direct_writes
+                    .store(!refused && super::max_pages_allows(WRITE_BYTES_MAX), Ordering::Relaxed);
+            }
+        }
+        let expires = config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
+        self.0.fs.expires_names.store(expires, Ordering::Relaxed);
+        // Backing files are on a filesystem that is not stacked, so a depth of 1 suffices.
+        let passthrough = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
+            && config.set_max_stack_depth(1).is_ok();
+        if !passthrough {
+            kos_types::log!(
+                "kos-fuse: this kernel has no FUSE passthrough; sealed files are read like other files"
+            );
+        }
+        self.0.fs.passthrough.store(passthrough, Ordering::Relaxed);
+        // If the limits are rejected, the kernel's defaults apply, which only costs speed.
+        if config.set_max_write(WRITE_BYTES_MAX).is_err()
+            || config.set_max_background(BACKGROUND_MAX).is_err()
+        {
+            kos_types::log!("kos-fuse: the kernel rejected the request size limits; using its defaults");
+        }
+        Ok(())
+    }
+
+    fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        self.0.lookup((ino(parent), name.as_bytes()), context(req), entry(reply));
+    }
+
+    fn forget(&self, _req: &Request, node: INodeNo, nlookup: u64) {
+        self.0.fs.forget(ino(node), nlookup);
+    }
+
+    fn getattr(&self, req: &Request, node: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        self.0.getattr(ino(node), context(req), attributes(reply));
+    }
+
+    fn setattr(
+        &self,
+        req: &Request,
+        node: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        handle: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<fuser::BsdFileFlags>,
+        reply: ReplyAttr,
+    ) {
+        let set = SetAttr {
+            mode,
+            uid,
+            gid,
+            size: size.map(|size| SetSize { size }),
+            atime: atime.map(time_change),
+            mtime: mtime.map(time_change),
+            kill_suidgid: size.is_some() && !is_privileged(req.uid()),
+        };
+        self.0.setattr(ino(node), (set, handle.is_some()), context(req), attributes(reply));
+    }
+
+    fn readlink(&self, req: &Request, node: INodeNo, reply: ReplyData) {
+        caller::set(req.pid());
+        data(reply, self.0.readlink(ino(node)));
+    }
+
+    fn mknod(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        reply: ReplyEntry,
+    ) {
+        let bits = (mode & 0o7777, umask, rdev);
+        self.0.create_node(
+            (ino(parent), name.as_bytes()),
+            kind_of_mode(mode),
+            bits,
+            context(req),
+            b"",
+            entry(reply),
+        );
+    }
+
+    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+        let bits = (mode & 0o7777, umask, 0);
+        self.0.create_node(
+            (ino(parent), name.as_bytes()),
+            Some(FileKind::Dir),
+            bits,
+            context(req),
+            b"",
+            entry(reply),
+        );
+    }
+
+    fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.0.unlink((ino(parent), name.as_bytes()), context(req), empty(reply));
+    }
+
+    fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.0.rmdir((ino(parent), name.as_bytes()), context(req), empty(reply));
+    }
+
+    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+        let (name, target) = ((ino(parent), name.as_bytes()), target.as_os_str().as_bytes());
+        let bits = (0o777, 0, 0);
+        self.0.create_node(name, Some(FileKind::Symlink), bits, context(req), target, entry(reply));
+    }
+
+    fn rename(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        newparent: INodeNo,
+        newname: &OsStr,
+        flags: RenameFlags,
+        reply: ReplyEmpty,
+    ) {
+        let (old, new) = ((ino(parent), name.as_bytes()), (ino(newparent), newname.as_bytes()));
+        self.0.rename(old, new, flags.bits(), context(req), empty(reply));
+    }
+
+    fn link(&self, req: &Request, node: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        self.0.link(ino(node), (ino(newparent), newname.as_bytes()), context(req), entry(reply));
+    }
+
+    fn open(&self, req: &Request, node: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        self.0.open(ino(node), flags.0, context(req), reply);
+    }
+
+    fn create(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        reply: ReplyCreate,
+    ) {
+        let name = (ino(parent), name.as_bytes());
+        self.0.create(name, (mode, umask), flags, context(req), created(reply));
+    }
+
+    fn read(
+        &self,
+        req: &Request,
+        node: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        size: u32,
+        _flags: OpenFlags,
+        lock_owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        // The kernel sends a lock owner for direct reads, but not for reads that fill the page cache.
+        self.0.read((ino(node), fh.0), (offset, size), lock_owner.is_none(), context(req), reply);
+    }
+
+    fn write(
+        &self,
+        req: &Request,
+        node: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        data: &[u8],
+        write_flags: WriteFlags,
+        flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let mapped = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        let write = WriteArgs { handle: fh.0, off: offset, data, flags: flags.0, mapped, kill_suidgid: kill };
+        self.0.write(ino(node), write, context(req), written(reply));
+    }
+
+    fn flush(&self, req: &Request, node: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
+        empty(reply)(self.0.flush(ino(node), fh.0, lock_owner.0, context(req)));
+    }
+
+    fn getlk(
+        &self,
+        req: &Request,
+        node: INodeNo,
+        _fh: FileHandle,
+        lock_owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        reply: ReplyLock,
+    ) {
+        caller::set(req.pid());
+        conflicting_lock(reply, self.0.getlk(ino(node), lock(lock_owner, (start, end), typ, pid)));
+    }
+
+    fn setlk(
+        &self,
+        req: &Request,
+        node: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let wanted = lock(lock_owner, (start, end), typ, pid);
+        self.0.setlk((ino(node), fh.0), wanted, sleep, context(req), empty(reply));
+    }
+
+    fn release(
+        &self,
+        req: &Request,
+        _node: INodeNo,
+        fh: FileHandle,
+        _flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
+    ) {
+        caller::set(req.pid());
+        empty(reply)(self.0.release(fh.0));
+    }
+
+    fn fsync(&self, req: &Request, node: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        self.0.fsync(ino(node), fh.0, context(req), empty(reply));
+    }
+
+    fn fsyncdir(&self, req: &Request, node: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        self.0.fsyncdir(ino(node), context(req), empty(reply));
+    }
+
+    fn readdir(&self, req: &Request, node: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+        caller::set(req.pid());
+        self.0.readdir(ino(node), offset, reply);
+    }
+
+    fn readdirplus(
+        &self,
+        req: &Request,
+        node: INodeNo,
+        _fh: FileHandle,
+        offset: u64,
+        reply: ReplyDirectoryPlus,
+    ) {
+        caller::set(req.pid());
+        self.0.readdir(ino(node), offset, reply);
+    }
+
+    fn statfs(&self, req: &Request, node: INodeNo, reply: ReplyStatfs) {
+        caller::set(req.pid());
+        space(reply, self.0.statfs(ino(node)));
+    }
+
+    fn setxattr(
+        &self,
+        req: &Request,
+        node: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _position: u32,
+        reply: ReplyEmpty,
+    ) {
+        self.0.setxattr(ino(node), (name.as_bytes(), value), flags, context(req), empty(reply));
+    }
+
+    fn getxattr(&self, req: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        caller::set(req.pid());
+        value(reply, self.0.getxattr(ino(node), name.as_bytes(), size));
+    }
+
+    fn listxattr(&self, req: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
+        caller::set(req.pid());
+        value(reply, self.0.listxattr(ino(node), size));
+    }
+
+    fn removexattr(&self, req: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.0.removexattr(ino(node), name.as_bytes(), context(req), empty(reply));
+    }
+
+    fn fallocate(
+        &self,
+        req: &Request,
+        node: INodeNo,
+        _fh: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        self.0.fallocate(ino(node), (offset, length), mode, context(req), empty(reply));
+    }
+
+    fn lseek(
+        &self,
+        req: &Request,
+        node: INodeNo,
+        _fh: FileHandle,
+        offset: i64,
+        whence: i32,
+        reply: ReplyLseek,
+    ) {
+        caller::set(req.pid());
+        self.0.lseek(ino(node), offset, whence, position(reply));
+    }
+
+    fn copy_file_range(
+        &self,
+        req: &Request,
+        ino_in: INodeNo,
+        _fh_in: FileHandle,
+        offset_in: u64,
+        ino_out: INodeNo,
+        _fh_out: FileHandle,
+        offset_out: u64,
+        len: u64,
+        _flags: CopyFileRangeFlags,
+        reply: ReplyWrite,
+    ) {
+        // The reply's byte count has 32 bits. A multiple of the block size keeps the next call aligned.
+        let len = len.min(1 << 30);
+        let (source, target) = ((ino(ino_in), offset_in), (ino(ino_out), offset_out));
+        self.0.copy(source, target, len, context(req), written(reply));
+    }
+}

@@ -1,0 +1,110 @@
+//! The FUSE backends, which exchange requests and replies with the kernel.
+//!
+//! Each backend implements `FuseBackend`. `native` is kosfs's implementation over /dev/fuse or io_uring, using the
+//! codec in `protocol`, and `fuser` is a fallback. Both pass decoded requests to `requests`, which acquires
+//! leases and calls [`Fs`]. Only this module knows the wire protocol, and the backends contain no filesystem
+//! logic.
+
+mod extend_size;
+mod fuser;
+mod native;
+mod protocol;
+mod read_buffer;
+mod requests;
+
+use std::collections::HashMap;
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use kos_types::Fabric;
+
+use crate::fs::Fs;
+use crate::kernel_cache::{Backing, KernelCache};
+
+pub(crate) use self::fuser::FuserBackend;
+pub(crate) use self::native::NativeBackend;
+pub(crate) use self::protocol::notify::inval_inode;
+
+/// The kernel's limit of pages in a request, for all mounts of the machine.
+const PAGES_LIMIT: &str = "/proc/sys/fs/fuse/max_pages_limit";
+const PAGE_BYTES: u32 = 4096;
+/// The maximum write size: 1 MiB plus the extra page that an unaligned buffer spans. Without that page, the
+/// kernel would split a 1 MiB write from such a buffer in the middle of a block.
+pub(crate) const WRITE_BYTES_MAX: u32 = (1 << 20) + PAGE_BYTES;
+/// The maximum read size. It divides the stripe size, so that readahead requests line up with stripes.
+pub(crate) const READ_BYTES_MAX: u32 = 1 << 20;
+/// Requests the kernel may have in flight in the background.
+const BACKGROUND_MAX: u16 = 64;
+
+/// Raise the kernel's limit for requests to `bytes`. It applies to mounts made from then on; where it is refused,
+/// requests stay smaller.
+pub(crate) fn raise_max_pages(bytes: u32) -> io::Result<()> {
+    if max_pages_allows(bytes) {
+        return Ok(());
+    }
+    fs::write(PAGES_LIMIT, bytes.div_ceil(PAGE_BYTES).to_string()).map_err(|e| match e.kind() {
+        io::ErrorKind::NotFound => {
+            io::Error::new(io::ErrorKind::Unsupported, "this kernel lacks requests of more than 1 MiB")
+        }
+        _ => e,
+    })
+}
+
+/// Whether the kernel's page limit allows requests of `bytes`.
+fn max_pages_allows(bytes: u32) -> bool {
+    let limit = fs::read_to_string(PAGES_LIMIT).ok().and_then(|limit| limit.trim().parse::<u32>().ok());
+    limit.is_some_and(|limit| limit >= bytes.div_ceil(PAGE_BYTES))
+}
+
+/// A FUSE backend, which serves one mount's connection to the kernel.
+pub(crate) trait FuseBackend<F: Fabric>: Sized + Send + 'static {
+    /// Applies system settings that the kernel reads at mount time.
+    fn before_mount() {}
+
+    /// Performs the INIT handshake on `device`, which must already be mounted. `threads` is the number of
+    /// serving threads.
+    ///
+    /// # Errors
+    /// Fails if the kernel's protocol version is unsupported or the connection has ended.
+    fn init(fs: Arc<Fs<F>>, device: OwnedFd, threads: usize) -> io::Result<Self>;
+
+    /// Takes over a previous process's connection with the parameters that it negotiated. No request is
+    /// served yet.
+    ///
+    /// # Errors
+    /// Fails if this backend does not support a takeover, or the inherited state is incompatible.
+    fn resume(_fs: Arc<Fs<F>>, _devices: Vec<OwnedFd>, _threads: usize) -> io::Result<Self> {
+        let what = "this FUSE backend cannot take over a running mount; stop the other process first";
+        Err(io::Error::new(io::ErrorKind::Unsupported, what))
+    }
+
+    /// Queues the requests that the previous process left unanswered, to be replayed before new ones.
+    fn replay_unanswered(&self) {}
+
+    /// Returns the descriptors that another process needs to take over the connection. Empty if a takeover is
+    /// not supported.
+    fn devices(&self) -> Vec<Arc<OwnedFd>> {
+        Vec::new()
+    }
+
+    /// A descriptor for invalidations of the kernel's caches.
+    fn notifier(&self) -> Option<Arc<OwnedFd>> {
+        None
+    }
+
+    /// Returns the passthrough backing files that the previous process registered, by backing ID.
+    fn inherited_backings(&self) -> HashMap<u32, Backing> {
+        HashMap::new()
+    }
+
+    /// Returns the interface for invalidating the kernel's caches of this mount.
+    fn caches(&self) -> Box<dyn KernelCache>;
+
+    /// Answer requests until the mount is gone.
+    ///
+    /// # Errors
+    /// When the connection breaks.
+    fn serve(self) -> io::Result<()>;
+}

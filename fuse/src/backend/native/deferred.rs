@@ -1,0 +1,125 @@
+//! The queue of io_uring requests that may block. A ring's thread passes them to a thread pool, so that it
+//! can keep serving. The number of ring entries bounds the queue.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Condvar, Mutex, PoisonError};
+
+use kos_types::caller::is_killed;
+use kos_types::lock;
+
+use super::reply::{NativeReply, SharedReply};
+use super::ring::RingReply;
+use super::slow::SlowRequests;
+use crate::backend::protocol::InHeader;
+
+/// A deferred request without an answer.
+#[derive(Debug, Clone)]
+struct PendingReply {
+    reply: SharedReply,
+    unique: u64,
+    thread: u32,
+    /// Whether the request is read-only, so that it can be cancelled while it is still running.
+    cancellable: bool,
+}
+
+/// A request that is queued for the thread pool.
+pub(super) struct DeferredRequest {
+    pub(super) header: InHeader,
+    pub(super) args: Vec<u8>,
+    pub(super) payload: Vec<u8>,
+    pub(super) reply: NativeReply,
+}
+
+#[derive(Default)]
+struct DeferredState {
+    queue: VecDeque<DeferredRequest>,
+    /// All unanswered requests, so that they can be interrupted or timed out.
+    pending: Vec<PendingReply>,
+    /// Requests whose caller received a non-fatal signal, and may still be killed by a later one.
+    signalled: Vec<PendingReply>,
+    ended: bool,
+}
+
+/// The deferred requests of a connection.
+#[derive(Default)]
+pub(super) struct DeferredQueue {
+    state: Mutex<DeferredState>,
+    available: Condvar,
+    /// Kinds of requests that were slow in a ring's thread.
+    pub(super) slow: SlowRequests,
+}
+
+impl DeferredQueue {
+    pub(super) fn push(
+        &self,
+        header: &InHeader,
+        (args, payload): (&[u8], &[u8]),
+        cancellable: bool,
+        reply: RingReply,
+    ) {
+        let shared = SharedReply::new(reply);
+        let reply = NativeReply::to_shared(header.unique, shared.clone());
+        let request =
+            DeferredRequest { header: *header, args: args.to_vec(), payload: payload.to_vec(), reply };
+        let mut state = lock(&self.state);
+        state.pending.retain(|pending| !pending.reply.is_taken());
+        state.pending.push(PendingReply {
+            reply: shared,
+            unique: header.unique,
+            thread: header.pid,
+            cancellable,
+        });
+        state.queue.push_back(request);
+        drop(state);
+        self.available.notify_one();
+    }
+
+    /// Fails a request with `errno` on behalf of the thread that serves it. Returns `NotFound` if the request
+    /// is not pending here.
+    pub(super) fn fail_request(&self, unique: u64, errno: i32) -> io::Result<()> {
+        let found = lock(&self.state).pending.iter().find(|pending| pending.unique == unique).cloned();
+        let reply = found.and_then(|pending| pending.reply.take()).ok_or(io::ErrorKind::NotFound)?;
+        reply.error(errno);
+        Ok(())
+    }
+
+    /// Handles an INTERRUPT of a deferred request. A read-only request is cancelled if its caller is being
+    /// killed.
+    pub(super) fn interrupt(&self, unique: u64) {
+        let mut state = lock(&self.state);
+        let found =
+            state.pending.iter().find(|pending| pending.unique == unique && pending.cancellable).cloned();
+        state.signalled.extend(found);
+        drop(state);
+        self.cancel_killed();
+    }
+
+    /// Replies EINTR to the interrupted requests whose caller is now being killed.
+    pub(super) fn cancel_killed(&self) {
+        lock(&self.state).signalled.retain(|pending| {
+            if !is_killed(pending.thread) {
+                return !pending.reply.is_taken();
+            }
+            if let Some(reply) = pending.reply.take() {
+                reply.error(libc::EINTR);
+            }
+            false
+        });
+    }
+
+    pub(super) fn shut_down(&self) {
+        let mut state = lock(&self.state);
+        state.ended = true;
+        state.queue.clear();
+        drop(state);
+        self.available.notify_all();
+    }
+
+    /// Waits for the next request. Returns `None` after shutdown.
+    pub(super) fn next(&self) -> Option<DeferredRequest> {
+        let waiting = |state: &mut DeferredState| state.queue.is_empty() && !state.ended;
+        let state = self.available.wait_while(lock(&self.state), waiting);
+        state.unwrap_or_else(PoisonError::into_inner).queue.pop_front()
+    }
+}

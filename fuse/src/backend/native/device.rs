@@ -1,0 +1,195 @@
+//! The /dev/fuse descriptors of a connection, and the requests pending on each. A reply must be written to
+//! the descriptor that delivered the request.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex};
+
+use kos_types::caller::is_killed;
+use kos_types::lock;
+use rustix::io::Errno;
+
+use super::ioctl;
+use super::unanswered::InheritedRequest;
+use crate::arena::InheritedBuffer;
+use crate::backend::protocol::{OutHeader, opcode};
+
+/// The bit in a reply's request ID that marks it as a reply to an INTERRUPT.
+const INTERRUPT_BIT: u64 = 1;
+
+/// One /dev/fuse descriptor and its pending requests.
+#[derive(Debug)]
+pub(super) struct Channel {
+    device: Arc<OwnedFd>,
+    /// The request ID and calling thread of each unanswered request that can be cancelled.
+    pending: Mutex<Vec<(u64, u32)>>,
+}
+
+/// All /dev/fuse descriptors of a connection.
+#[derive(Debug)]
+pub(super) struct Channels {
+    primary: Arc<Channel>,
+    others: Mutex<Vec<Arc<Channel>>>,
+    /// Cancellable requests whose caller received a non-fatal signal. They are polled, because the kernel
+    /// reports only the first signal and a fatal one may follow.
+    signalled: Mutex<Vec<(u64, u32)>>,
+    /// Requests that the previous process left unanswered, each with the channel that delivered it.
+    inherited: Mutex<Vec<(Arc<Channel>, InheritedRequest)>>,
+}
+
+impl Channels {
+    pub(super) fn new(device: Arc<OwnedFd>) -> Self {
+        Self {
+            primary: Arc::new(Channel::new(device)),
+            others: Mutex::default(),
+            signalled: Mutex::default(),
+            inherited: Mutex::default(),
+        }
+    }
+
+    /// Adds an existing descriptor of the connection.
+    pub(super) fn add(&self, device: OwnedFd) {
+        lock(&self.others).push(Arc::new(Channel::new(Arc::new(device))));
+    }
+
+    pub(super) fn primary(&self) -> &Arc<Channel> {
+        &self.primary
+    }
+
+    /// Adds a channel by cloning the first descriptor.
+    pub(super) fn add_clone(&self) -> io::Result<()> {
+        self.add(ioctl::clone(&self.primary.device)?);
+        Ok(())
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<Channel>> {
+        let others = lock(&self.others);
+        [Arc::clone(&self.primary)].into_iter().chain(others.iter().cloned()).collect()
+    }
+
+    /// Queues the previous process's requests for replay if the kernel is still waiting for them. Returns the
+    /// unprocessed FORGET requests, which need no reply.
+    pub(super) fn inherit(&self, buffers: Vec<InheritedBuffer>) -> Vec<InheritedRequest> {
+        let all = self.all();
+        // Deduplicate by ID, because a request can be both in a thread's read buffer and in a saved copy.
+        let found: BTreeMap<u64, InheritedRequest> = buffers
+            .into_iter()
+            .filter_map(InheritedRequest::new)
+            .map(|request| (request.header.unique, request))
+            .collect();
+        let (result, found): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            found.into_iter().partition(|(_, request)| request.is_forget());
+        let awaited = found.into_iter().filter_map(|(unique, request)| {
+            let channel = all.iter().find(|channel| channel.is_pending_in_kernel(unique))?;
+            Some((Arc::clone(channel), request))
+        });
+        lock(&self.inherited).extend(awaited);
+        result.into_values().collect()
+    }
+
+    /// Takes the next request to replay.
+    pub(super) fn next_inherited(&self) -> Option<(Arc<Channel>, InheritedRequest)> {
+        lock(&self.inherited).pop()
+    }
+
+    /// Fails a request with `errno` on behalf of the thread that serves it, trying every descriptor. Returns
+    /// `NotFound` if the request was already answered.
+    pub(super) fn fail_request(&self, unique: u64, errno: i32) -> io::Result<()> {
+        let text = OutHeader::error(unique, errno).encode();
+        let mut result = Err(io::ErrorKind::NotFound.into());
+        for channel in self.all() {
+            match rustix::io::write(&channel.device, &text) {
+                Ok(_) => return Ok(()),
+                // The request is not pending on this descriptor.
+                Err(Errno::NOENT) => {}
+                Err(e) => result = Err(e.into()),
+            }
+        }
+        result
+    }
+
+    /// Handles an INTERRUPT. The request is failed with EINTR if it is cancellable and its caller is being
+    /// killed.
+    pub(super) fn interrupt(&self, unique: u64) {
+        let thread = self.all().iter().find_map(|channel| channel.thread_of(unique));
+        if let Some(thread) = thread {
+            lock(&self.signalled).push((unique, thread));
+            self.cancel_killed();
+        }
+    }
+
+    /// Replies EINTR to the interrupted requests whose caller is now being killed.
+    pub(super) fn cancel_killed(&self) {
+        let all = self.all();
+        lock(&self.signalled).retain(|&(unique, thread)| {
+            let Some(channel) = all.iter().find(|channel| channel.thread_of(unique).is_some()) else {
+                return false;
+            };
+            let ends = is_killed(thread);
+            if ends && channel.remove_pending(unique) {
+                channel.cancel(unique);
+            }
+            !ends
+        });
+    }
+}
+
+/// Whether an opcode has no side effects, so that its request can be cancelled while it is still running.
+pub(super) const fn is_cancellable(op: u32) -> bool {
+    matches!(
+        op,
+        opcode::READ
+            | opcode::GETATTR
+            | opcode::GETXATTR
+            | opcode::LISTXATTR
+            | opcode::READLINK
+            | opcode::READDIR
+            | opcode::LSEEK
+            | opcode::STATFS
+            | opcode::STATX
+    )
+}
+
+impl Channel {
+    fn new(device: Arc<OwnedFd>) -> Self {
+        Self { device, pending: Mutex::default() }
+    }
+
+    fn thread_of(&self, unique: u64) -> Option<u32> {
+        lock(&self.pending).iter().find(|pending| pending.0 == unique).map(|pending| pending.1)
+    }
+
+    /// Registers a cancellable request from `thread`.
+    pub(super) fn add_pending(&self, unique: u64, thread: u32) {
+        lock(&self.pending).push((unique, thread));
+    }
+
+    /// Removes a pending request before replying. Returns false if another thread has already replied.
+    pub(super) fn remove_pending(&self, unique: u64) -> bool {
+        let mut pending = lock(&self.pending);
+        // The list is short, and the request is usually the newest.
+        let at = pending.iter().rposition(|other| other.0 == unique);
+        at.map(|at| pending.swap_remove(at)).is_some()
+    }
+
+    fn cancel(&self, unique: u64) {
+        match rustix::io::write(&self.device, &OutHeader::error(unique, libc::EINTR).encode()) {
+            Ok(_) | Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED | Errno::NOTCONN) => {}
+            Err(e) => kos_types::log!("kos-fuse: cannot cancel request {unique}: {e}"),
+        }
+    }
+
+    pub(super) fn device(&self) -> &Arc<OwnedFd> {
+        &self.device
+    }
+
+    /// Whether the kernel is still waiting for a reply to `unique` on this channel. If the request was
+    /// interrupted, the kernel resends the INTERRUPT.
+    fn is_pending_in_kernel(&self, unique: u64) -> bool {
+        // Probe with an EAGAIN reply to an INTERRUPT, which makes the kernel look the request up without
+        // completing it. EINVAL means that it is pending and was not interrupted.
+        let probe = OutHeader::error(unique | INTERRUPT_BIT, libc::EAGAIN).encode();
+        matches!(rustix::io::write(&self.device, &probe), Ok(_) | Err(Errno::INVAL))
+    }
+}

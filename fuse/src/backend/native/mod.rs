@@ -1,0 +1,310 @@
+//! kosfs's native FUSE backends: `dev`, which reads /dev/fuse, and `uring`, which uses io_uring.
+//!
+//! With `dev`, a thread pool (`threads`, `serve`) reads requests directly into the arena, so that the next
+//! process can replay them after a crash (`unanswered`). With `uring`, one thread per CPU (`ring`) serves
+//! short requests and passes the others to a pool (`deferred`). If io_uring is unavailable, `uring` falls
+//! back to `dev`.
+//!
+//! Both decode requests in `dispatch`. Each request gets at most one reply, and a reply that is dropped
+//! unsent becomes EIO (`reply`).
+
+mod busy_poll;
+mod caches;
+mod convert;
+mod deferred;
+mod device;
+mod dispatch;
+mod ioctl;
+mod latency;
+mod passthrough;
+mod reply;
+mod ring;
+mod ring_router;
+mod serve;
+mod slow;
+mod threads;
+mod unanswered;
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::thread;
+
+use kos_types::Fabric;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use self::deferred::DeferredQueue;
+use self::device::Channels;
+use self::dispatch::FuseDispatcher;
+use self::passthrough::BackingFiles;
+use self::ring::{PreparedRing, Ring, RingConfig, RingStartError, enable_uring};
+use self::ring_router::RingRouter;
+use self::serve::{serve_deferred, serve_device};
+use super::protocol::{
+    HEADER_BYTES, InHeader, InitConfig, InitIn, InitVersionError, Negotiated, OutHeader, flag, negotiate,
+    opcode,
+};
+use super::requests::RequestHandler;
+use super::{BACKGROUND_MAX, FuseBackend, PAGE_BYTES, WRITE_BYTES_MAX};
+use crate::fs::Fs;
+use crate::kernel_cache::{Backing, KernelCache};
+
+/// A readahead limit above anything that the kernel offers. The actual readahead is set through sysfs after
+/// mounting.
+const MAX_READAHEAD: u32 = 1 << 30;
+/// How long to wait for INIT, which the kernel sends immediately at mount time.
+const HANDSHAKE_SECONDS: i64 = 10;
+/// The size of the buffer for reading INIT.
+const HANDSHAKE_BYTES: usize = 8192;
+/// The FUSE features to request, each with the description that is logged if the kernel lacks it.
+const WANTED: [(u64, &str); 16] = [
+    (flag::ASYNC_READ, "asynchronous readahead"),
+    (flag::EXPORT_SUPPORT, "file handles for NFS export"),
+    (flag::BIG_WRITES, "writes of more than a page"),
+    (flag::PARALLEL_DIROPS, "parallel lookups in one directory"),
+    (flag::DO_READDIRPLUS, "readdirplus"),
+    (flag::READDIRPLUS_AUTO, "adaptive readdirplus"),
+    (flag::ASYNC_DIO, "asynchronous O_DIRECT"),
+    (flag::HANDLE_KILLPRIV_V2, "writes without a capability lookup"),
+    (flag::DIRECT_IO_ALLOW_MMAP, "mmap of direct I/O files"),
+    (flag::CACHE_SYMLINKS, "caching of symbolic links"),
+    (flag::MAX_PAGES, "requests of more than 128 KiB"),
+    (flag::POSIX_ACL, "POSIX ACLs"),
+    (flag::DONT_MASK, "default POSIX ACLs"),
+    (flag::PASSTHROUGH, "passthrough reads of cached copies"),
+    (flag::HAS_EXPIRE_ONLY, "caching of directory entries while other mounts exist"),
+    (flag::INIT_EXT, "extended INIT flags"),
+];
+
+/// The initial number of entries per ring. A ring can grow to `ENTRIES_MAX`.
+const DEPTH: usize = 4;
+const ENTRIES_MAX: usize = 512;
+/// Minimum number of pool threads for io_uring requests that may block.
+const WORKERS: usize = 8;
+
+/// A FUSE connection served by kosfs's own backend. `RING` says whether to try io_uring.
+pub(crate) struct NativeBackend<F, const RING: bool> {
+    dispatch: Arc<FuseDispatcher<F>>,
+    channels: Arc<Channels>,
+    deferred: Arc<DeferredQueue>,
+    ring: Option<Ring>,
+    threads: usize,
+}
+
+/// Applies the negotiated features to `fs`, and creates the connection's request dispatcher.
+fn dispatch<F: Fabric + 'static>(
+    fs: Arc<Fs<F>>,
+    negotiated: Negotiated,
+    channels: &Arc<Channels>,
+    deferred: &Arc<DeferredQueue>,
+) -> Arc<FuseDispatcher<F>> {
+    let maps = negotiated.has(flag::DIRECT_IO_ALLOW_MMAP);
+    fs.direct_writes.store(maps && super::max_pages_allows(WRITE_BYTES_MAX), Ordering::Relaxed);
+    fs.passthrough.store(negotiated.has(flag::PASSTHROUGH), Ordering::Relaxed);
+    fs.expires_names.store(negotiated.has(flag::HAS_EXPIRE_ONLY), Ordering::Relaxed);
+    fs.interrupts.use_backend_interrupts();
+    let (late, late_deferred) = (Arc::downgrade(channels), Arc::clone(deferred));
+    let time_out = move |unique| match late_deferred.fail_request(unique, libc::ETIMEDOUT) {
+        Ok(()) => Ok(()),
+        Err(_) => late.upgrade().map_or(Ok(()), |all| all.fail_request(unique, libc::ETIMEDOUT)),
+    };
+    let (signalled, signalled_deferred) = (Arc::downgrade(channels), Arc::clone(deferred));
+    let cancel_killed = move || {
+        signalled_deferred.cancel_killed();
+        _ = signalled.upgrade().map(|all| all.cancel_killed());
+    };
+    let backings = BackingFiles::new(&fs.arena, channels);
+    let requests = RequestHandler::new(fs, time_out, cancel_killed);
+    Arc::new(FuseDispatcher {
+        requests,
+        negotiated,
+        channels: Arc::downgrade(channels),
+        backings,
+        deferred: Arc::clone(deferred),
+    })
+}
+
+/// Sets up the io_uring queues, or logs the reason and returns `None` if io_uring is unavailable.
+fn prepare<F: Fabric + 'static>(wanted: &InitConfig, router: &Arc<RingRouter<F>>) -> Option<PreparedRing> {
+    let payload_bytes = (u32::from(wanted.max_pages) * PAGE_BYTES) as usize;
+    let config = RingConfig { payload_bytes, depth: DEPTH, entries_max: ENTRIES_MAX };
+    let prepared = enable_uring().and_then(|_| Ring::prepare(config, router));
+    prepared.inspect_err(|e| kos_types::log!("kos-fuse: no io_uring: {e}; using /dev/fuse instead")).ok()
+}
+
+/// Reads the kernel's INIT request, replies, and returns the negotiated parameters.
+fn handshake(device: &OwnedFd, wanted: &InitConfig) -> io::Result<Negotiated> {
+    let mut buffer = vec![0; HANDSHAKE_BYTES];
+    // A kernel with a newer major version sends INIT a second time after it has learned the supported
+    // version.
+    for _ in 0..2 {
+        let mut polled = [PollFd::new(device, PollFlags::IN)];
+        let limit = Timespec { tv_sec: HANDSHAKE_SECONDS, tv_nsec: 0 };
+        if poll(&mut polled, Some(&limit))? == 0 {
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the kernel did not send the FUSE INIT request in time",
+            ));
+        }
+        let len = rustix::io::read(device, &mut buffer)?;
+        let header = InHeader::decode(&buffer[..len]).map_err(io::Error::other)?;
+        if header.opcode != opcode::INIT {
+            return Err(io::Error::other("the kernel's first request is not INIT"));
+        }
+        let init = InitIn::decode(&buffer[HEADER_BYTES..len]).map_err(io::Error::other)?;
+        let (negotiated, body) = match negotiate(&init, wanted) {
+            Ok((negotiated, body)) => (Some(negotiated), body),
+            Err(InitVersionError::Newer(body)) => (None, body),
+            Err(refused) => {
+                let error = OutHeader::error(header.unique, libc::EPROTO).encode();
+                rustix::io::write(device, &error)?;
+                return Err(io::Error::other(refused));
+            }
+        };
+        let mut answer = OutHeader::success(header.unique, body.len()).encode().to_vec();
+        answer.extend(body);
+        rustix::io::write(device, &answer)?;
+        if let Some(negotiated) = negotiated {
+            return Ok(negotiated);
+        }
+    }
+    Err(io::Error::other("the kernel does not support version 7 of the FUSE protocol"))
+}
+
+impl<F: Fabric + 'static, const RING: bool> FuseBackend<F> for NativeBackend<F, RING> {
+    fn before_mount() {
+        // An error is ignored here, because it is logged when the rings are created.
+        if RING && enable_uring().unwrap_or(false) {
+            kos_types::log!(
+                "kos-fuse: enabled io_uring for FUSE; this applies to all new FUSE mounts on this machine"
+            );
+        }
+    }
+
+    fn init(fs: Arc<Fs<F>>, device: OwnedFd, threads: usize) -> io::Result<Self> {
+        let locks = if fs.share_locks { flag::POSIX_LOCKS | flag::FLOCK_LOCKS } else { 0 };
+        let idmap = if fs.idmapped { flag::ALLOW_IDMAP } else { 0 };
+        let unwanted = if fs.uses_readdirplus() { 0 } else { flag::DO_READDIRPLUS | flag::READDIRPLUS_AUTO };
+        let mut wanted = InitConfig {
+            flags: WANTED.iter().fold(locks | idmap, |all, (flag, _)| all | flag) & !unwanted,
+            max_write: WRITE_BYTES_MAX,
+            max_readahead: MAX_READAHEAD,
+            max_pages: WRITE_BYTES_MAX.div_ceil(PAGE_BYTES) as u16,
+            max_background: BACKGROUND_MAX,
+            // Backing files are on a filesystem that is not stacked, so a depth of 1 suffices.
+            max_stack_depth: 1,
+            ..InitConfig::default()
+        };
+        let deferred = Arc::<DeferredQueue>::default();
+        let router = Arc::new(RingRouter { dispatch: OnceLock::new(), deferred: Arc::clone(&deferred) });
+        // Create the rings before the handshake, because a failure after agreeing to io_uring could hang the
+        // mount.
+        let prepared = if RING { prepare(&wanted, &router) } else { None };
+        if prepared.is_some() {
+            wanted.flags |= flag::OVER_IO_URING;
+        }
+        let negotiated = handshake(&device, &wanted)?;
+        if prepared.is_some() && !negotiated.has(flag::OVER_IO_URING) {
+            kos_types::log!("kos-fuse: no io_uring: this kernel does not offer it; using /dev/fuse instead");
+        }
+        if idmap != 0 && !negotiated.has(idmap) {
+            return Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "idmap: id-mapped mounts need Linux 6.12 or later",
+            ));
+        }
+        let lacks = WANTED.iter().filter(|(flag, _)| negotiated.missing_flags(&wanted) & flag != 0);
+        let lacks: Vec<_> = lacks.map(|&(_, what)| what).collect();
+        if !lacks.is_empty() {
+            kos_types::log!(
+                "kos-fuse: continuing without features that this kernel lacks: {}",
+                lacks.join("; ")
+            );
+        }
+        fs.arena.set_init_params(negotiated.to_words());
+        let device = Arc::new(device);
+        let channels = Arc::new(Channels::new(Arc::clone(&device)));
+        let dispatch = dispatch(fs, negotiated, &channels, &deferred);
+        let mut ring = None;
+        if let Some(prepared) = prepared.filter(|_| negotiated.has(flag::OVER_IO_URING)) {
+            serve_deferred(&deferred, WORKERS.max(threads), &dispatch)?;
+            // This cannot fail, because the cell is set only here.
+            drop(router.dispatch.set(Arc::clone(&dispatch)));
+            match prepared.start(&device) {
+                Ok(rings) => ring = Some(rings),
+                Err(RingStartError { error, usable: true }) => {
+                    kos_types::log!("kos-fuse: no io_uring: {error}; using /dev/fuse instead");
+                }
+                Err(RingStartError { error, .. }) => return Err(error),
+            }
+        }
+        if ring.is_none() {
+            (1..threads).try_for_each(|_| channels.add_clone())?;
+        }
+        Ok(Self { dispatch, channels, deferred, ring, threads })
+    }
+
+    fn resume(fs: Arc<Fs<F>>, devices: Vec<OwnedFd>, threads: usize) -> io::Result<Self> {
+        let other = || {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the previous process ran an incompatible version of kosfs",
+            )
+        };
+        let negotiated = fs.arena.init_params().and_then(Negotiated::from_words).ok_or_else(other)?;
+        let mut devices = devices.into_iter();
+        let first = devices.next().ok_or(io::ErrorKind::NotConnected)?;
+        let channels = Arc::new(Channels::new(Arc::new(first)));
+        devices.for_each(|device| channels.add(device));
+        let deferred = Arc::<DeferredQueue>::default();
+        let dispatch = dispatch(fs, negotiated, &channels, &deferred);
+        Ok(Self { dispatch, channels, deferred, ring: None, threads })
+    }
+
+    fn replay_unanswered(&self) {
+        let forgets = self.channels.inherit(self.dispatch.requests.fs.files.buffers.inherited_requests());
+        forgets.iter().for_each(|forget| self.dispatch.replay_forget(forget));
+    }
+
+    /// Returns no descriptors with io_uring. A takeover is unsafe there, because a request that arrives while
+    /// a ring's thread is being killed can be lost.
+    fn devices(&self) -> Vec<Arc<OwnedFd>> {
+        if self.ring.is_some() {
+            return Vec::new();
+        }
+        self.channels.all().iter().map(|channel| Arc::clone(channel.device())).collect()
+    }
+
+    fn notifier(&self) -> Option<Arc<OwnedFd>> {
+        Some(Arc::clone(self.channels.primary().device()))
+    }
+
+    fn inherited_backings(&self) -> HashMap<u32, Backing> {
+        self.dispatch.backings.inherited(self.dispatch.requests.fs.arena.memory())
+    }
+
+    fn caches(&self) -> Box<dyn KernelCache> {
+        Box::new(caches::DeviceNotifier(Arc::downgrade(&self.channels)))
+    }
+
+    fn serve(self) -> io::Result<()> {
+        let Self { dispatch, channels, deferred, ring, threads } = self;
+        let Some(ring) = ring else { return serve_device(&dispatch, &channels, threads) };
+        // With io_uring, /dev/fuse delivers only FORGET and INTERRUPT, so one thread is enough.
+        let end = ring.stopper();
+        let serve = move || {
+            let ended = serve_device(&dispatch, &channels, 1);
+            end();
+            ended
+        };
+        let device = thread::Builder::new().name("fuse".into()).spawn(serve)?;
+        let ended = ring.join();
+        deferred.shut_down();
+        // If one queue failed, return without waiting. The other queues keep serving until the caller ends
+        // the connection.
+        ended?;
+        device.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")))
+    }
+}

@@ -1,0 +1,309 @@
+//! The io_uring transport for FUSE, which carries requests and replies without interpreting them.
+//!
+//! The kernel requires one queue for every possible CPU. Each queue (`queue`) has a pinned thread, an
+//! io_uring (`submission`) and *entries*, which are buffers that hold one request and then its reply
+//! (`memory`). Any thread may produce a reply (`reply`), but only the queue's thread *commits* it to the
+//! kernel.
+//!
+//! The kernel (fs/fuse/dev_uring.c, since Linux 6.14) imposes these constraints:
+//!
+//! - FORGET, INTERRUPT, INIT and notifications still use /dev/fuse, so the caller must keep reading it.
+//! - After an INIT reply with `FUSE_OVER_IO_URING`, no request arrives until every queue has an entry or a
+//!   registration fails. [`Ring::prepare`] therefore does everything that needs no connection before that
+//!   reply. If [`PreparedRing::start`] fails, it provokes a failed registration, so that the kernel falls back to
+//!   /dev/fuse. Entries that were already registered stay unused. If even that attempt does not reach the
+//!   kernel, [`RingStartError`] has `usable` set to false.
+//! - A queue counts as ready once it has an entry, even if its thread has exited. If a running queue fails,
+//!   requests from its CPU hang, and the caller must end the connection.
+//! - A request occupies its entry until the reply. Without a free entry, requests queue in the kernel, even
+//!   those that parked requests depend on. Entries are therefore added while requests are parked
+//!   ([`RingReply::may_park`]).
+//! - A new entry does not fetch an already queued request. Only a commit does. If all received requests are
+//!   parked, the queue therefore triggers a dummy request (a zero-length RETRIEVE) and commits that. This
+//!   needs a regular file from an earlier request, and a thread that runs on the queue's CPU. Otherwise
+//!   queued requests wait for the queue's next request or reply.
+//! - An entry can be withdrawn only by closing the ring or the connection.
+//! - If registering an additional entry fails, the kernel clears the connection's io_uring flag. The queues
+//!   keep working, unless the module parameter `enable_uring` is also set to N, in which case the kernel
+//!   rejects all replies.
+
+mod memory;
+mod queue;
+mod reply;
+mod submission;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::thread::{self, JoinHandle};
+
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use self::queue::RingQueue;
+use self::reply::Mailbox;
+pub(super) use self::reply::RingReply;
+use crate::backend::protocol::HEADER_BYTES;
+
+/// The module parameter that enables io_uring for FUSE mounts created afterwards.
+const PARAMETER: &str = "/sys/module/fuse/parameters/enable_uring";
+/// Lists all CPUs that the machine can have. The kernel requires a queue for each.
+const POSSIBLE: &str = "/sys/devices/system/cpu/possible";
+
+/// Enables io_uring for future FUSE mounts. Returns true if it was disabled before.
+///
+/// # Errors
+/// `NotFound` if the kernel lacks the feature. Changing the setting also fails without root.
+pub(super) fn enable_uring() -> io::Result<bool> {
+    let on = |e: io::Error| io::Error::new(e.kind(), format!("{PARAMETER}: {e}"));
+    if fs::read_to_string(PARAMETER).map_err(on)?.trim() == "Y" {
+        return Ok(false);
+    }
+    fs::write(PARAMETER, "Y").map_err(on).map(|()| true)
+}
+
+/// Handles the requests that arrive on the io_uring queues.
+pub(super) trait RingHandler: Send + Sync + 'static {
+    /// Replies to a request, or stores `answer` to reply later. Must not block.
+    ///
+    /// `header` is `fuse_in_header`. `args` always has 128 bytes: the operation's structure, followed by
+    /// leftovers from earlier requests. `payload` holds names and data. Even NOTIFY_REPLY needs a reply,
+    /// whose contents do not matter.
+    fn handle(&self, header: &[u8; HEADER_BYTES], args: &[u8], payload: &[u8], answer: RingReply);
+}
+
+/// The buffer size and entry counts of each queue.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RingConfig {
+    /// The size of an entry's payload buffer. The kernel requires at least `max_write`, `max_pages` pages and
+    /// 8 KiB.
+    pub(super) payload_bytes: usize,
+    /// The initial number of entries per queue, which must be at least 1. Each entry holds one request.
+    pub(super) depth: usize,
+    /// The number of entries to which a queue may grow while requests are parked.
+    pub(super) entries_max: usize,
+}
+
+/// A failure to start the io_uring queues.
+#[derive(Debug)]
+pub(super) struct RingStartError {
+    pub(super) error: io::Error,
+    /// Whether the kernel fell back to /dev/fuse. If not, the connection will never deliver a request.
+    pub(super) usable: bool,
+}
+
+/// Queues that have their threads, rings and memory but are not registered with a connection yet. Dropping
+/// this value releases them.
+pub(super) struct PreparedRing {
+    queues: Vec<QueueThread>,
+    ended: Receiver<io::Result<()>>,
+}
+
+/// Queues that take the requests of a connection, until it ends.
+pub(super) struct Ring {
+    queues: Vec<QueueThread>,
+    ended: Receiver<io::Result<()>>,
+}
+
+struct QueueThread {
+    commands: Sender<QueueCommand>,
+    mailbox: Arc<Mailbox>,
+    thread: JoinHandle<()>,
+}
+
+/// A command to a queue's thread, which exits when the command channel closes.
+enum QueueCommand {
+    /// Register the queue's first entry, and report the result.
+    Register(Arc<OwnedFd>, Sender<io::Result<()>>),
+    /// Make the kernel fall back to /dev/fuse, and report whether that succeeded.
+    FallBack(Arc<OwnedFd>, Sender<bool>),
+    /// Serve requests until the connection ends.
+    Serve,
+}
+
+impl Ring {
+    /// Creates the threads, rings and buffers. Call this before replying to INIT with `FUSE_OVER_IO_URING`,
+    /// after which a failure could hang the mount.
+    ///
+    /// # Errors
+    /// Fails if io_uring is unavailable (ENOSYS, EPERM), or if threads, descriptors or memory run out.
+    pub(super) fn prepare<H: RingHandler>(config: RingConfig, handler: &Arc<H>) -> io::Result<PreparedRing> {
+        assert!(config.depth > 0 && config.entries_max >= config.depth, "{config:?}");
+        let processors =
+            count_cpus(&fs::read_to_string(POSSIBLE)?).ok_or_else(|| io::Error::other(POSSIBLE))?;
+        let mailboxes =
+            (0..processors).map(|_| Mailbox::new().map(Arc::new)).collect::<io::Result<Arc<[_]>>>()?;
+        let (ending, ended) = mpsc::channel();
+        let (reporting, reports) = mpsc::channel();
+        let mut members = Vec::new();
+        for (number, mailbox) in (0..processors).zip(&*mailboxes) {
+            let (commands, receiver) = mpsc::channel();
+            let (ending, reporting) = (ending.clone(), reporting.clone());
+            let (handler, all, own) = (Arc::clone(handler), Arc::clone(&mailboxes), Arc::clone(mailbox));
+            let run = move || {
+                let run = || run(number, config, handler, own, &reporting, &receiver);
+                let result = catch_unwind(AssertUnwindSafe(run));
+                let result = result.unwrap_or_else(|_| Err(io::Error::other("a queue's thread panicked")));
+                if result.is_ok() {
+                    // Stop the other queues, because the kernel does not report the disconnect to a queue
+                    // without a free entry.
+                    all.iter().for_each(|mailbox| mailbox.end());
+                }
+                // The send fails only if the ring was dropped.
+                let _ = ending.send(result);
+            };
+            let thread = thread::Builder::new().name(format!("ring-{number}")).spawn(run)?;
+            members.push(QueueThread { commands, mailbox: Arc::clone(mailbox), thread });
+        }
+        for _ in &members {
+            reports.recv().map_err(io::Error::other)??;
+        }
+        Ok(PreparedRing { queues: members, ended })
+    }
+
+    /// Waits for the connection to end. Replies to parked requests can still be sent afterwards, and are
+    /// discarded.
+    ///
+    /// # Errors
+    /// Returns a queue's error immediately. The other queues keep running, and the caller must end the
+    /// connection.
+    pub(super) fn join(self) -> io::Result<()> {
+        for _ in &self.queues {
+            self.ended.recv().map_err(io::Error::other)??;
+        }
+        for member in self.queues {
+            // The thread has already reported success.
+            let _ = member.thread.join();
+        }
+        Ok(())
+    }
+
+    /// Returns a function that stops all queues, for when /dev/fuse reports ENODEV. The queues cannot detect
+    /// the disconnect themselves if all their entries hold parked requests.
+    pub(super) fn stopper(&self) -> impl Fn() + Send + Sync + 'static {
+        let mailboxes = self.queues.iter().map(|member| Arc::clone(&member.mailbox)).collect::<Vec<_>>();
+        move || mailboxes.iter().for_each(|mailbox| mailbox.end())
+    }
+}
+
+impl PreparedRing {
+    /// Registers the queues with `device` and starts serving. INIT must have been answered with
+    /// `FUSE_OVER_IO_URING`.
+    ///
+    /// # Errors
+    /// Fails and releases all queues if the kernel rejects any entry: EINVAL if the payload buffer is too
+    /// small, EOPNOTSUPP if `enable_uring` was changed, EPERM or EACCES from a security module, or ENOMEM.
+    pub(super) fn start(self, device: &Arc<OwnedFd>) -> Result<Ring, RingStartError> {
+        let (reporting, reports) = mpsc::channel();
+        let mut failed = None;
+        for member in &self.queues {
+            if member.commands.send(QueueCommand::Register(Arc::clone(device), reporting.clone())).is_err() {
+                failed = Some(io::Error::other("a queue's thread has exited"));
+            }
+        }
+        drop(reporting);
+        for e in reports.into_iter().filter_map(Result::err) {
+            // Prefer the original error. After one queue was rejected, the others may fail with just
+            // EOPNOTSUPP.
+            if failed.is_none() || e.raw_os_error() != Some(libc::EOPNOTSUPP) {
+                failed = Some(e);
+            }
+        }
+        match failed {
+            None => {
+                for member in &self.queues {
+                    // If the thread has exited, `join` will report that.
+                    let _ = member.commands.send(QueueCommand::Serve);
+                }
+                Ok(Ring { queues: self.queues, ended: self.ended })
+            }
+            Some(error) => Err(RingStartError { error, usable: self.fall_back(device) }),
+        }
+    }
+
+    /// Makes the kernel fall back to /dev/fuse, and stops all queue threads. Returns whether the fallback
+    /// succeeded.
+    fn fall_back(self, device: &Arc<OwnedFd>) -> bool {
+        let usable = self.queues.iter().any(|member| {
+            let (reporting, report) = mpsc::channel();
+            member.commands.send(QueueCommand::FallBack(Arc::clone(device), reporting)).is_ok()
+                && report.recv() == Ok(true)
+        });
+        for QueueThread { commands, thread, .. } in self.queues {
+            drop(commands);
+            // The panic hook has already reported any panic.
+            let _ = thread.join();
+        }
+        usable
+    }
+}
+
+impl fmt::Debug for PreparedRing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Prepared").field("queues", &self.queues.len()).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Ring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Ring").field("queues", &self.queues.len()).finish_non_exhaustive()
+    }
+}
+
+/// The main function of a queue's thread.
+fn run<H: RingHandler>(
+    number: u16,
+    config: RingConfig,
+    handler: Arc<H>,
+    mailbox: Arc<Mailbox>,
+    prepared: &Sender<io::Result<()>>,
+    commands: &Receiver<QueueCommand>,
+) -> io::Result<()> {
+    pin(usize::from(number));
+    let made = RingQueue::new(number, config, handler, mailbox);
+    // If a report cannot be sent, the command channel is closed too and the thread exits.
+    let mut queue = match made {
+        Ok(queue) => {
+            let _ = prepared.send(Ok(()));
+            queue
+        }
+        Err(e) => {
+            let _ = prepared.send(Err(e));
+            return Ok(());
+        }
+    };
+    while let Ok(command) = commands.recv() {
+        match command {
+            QueueCommand::Register(device, report) => drop(report.send(queue.register(device))),
+            QueueCommand::FallBack(device, report) => drop(report.send(queue.fall_back(&device))),
+            QueueCommand::Serve => return queue.serve(),
+        }
+    }
+    Ok(())
+}
+
+/// Pins this thread to a CPU. The thread stays unpinned if that CPU is absent or not allowed.
+fn pin(processor: usize) {
+    let Ok(allowed) = sched_getaffinity(None) else { return };
+    if processor < CpuSet::MAX_CPU && allowed.is_set(processor) {
+        let mut only = CpuSet::new();
+        only.set(processor);
+        let _ = sched_setaffinity(None, &only);
+    }
+}
+
+/// How many processors a list like `0-3,6` has.
+fn count_cpus(list: &str) -> Option<u16> {
+    let mut count = 0u16;
+    for range in list.trim().split(',') {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let (first, last) = (first.parse::<u16>().ok()?, last.parse::<u16>().ok()?);
+        count = count.checked_add(last.checked_sub(first)?.checked_add(1)?)?;
+    }
+    Some(count)
+}

@@ -1,0 +1,378 @@
+//! The event loop and entries of one CPU's io_uring queue.
+
+use std::io;
+use std::mem;
+use std::os::fd::OwnedFd;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::memory::EntryBuffers;
+use super::reply::{Mailbox, ReplySlot};
+use super::submission::{self, QueueUring, RingEvent, RingWait};
+use super::{RingConfig, RingHandler};
+
+/// Free entries to maintain while requests are parked. Without free entries, the requests that parked ones
+/// depend on could not arrive. For example, a lease recall waits for the write-back of pages.
+const FREE_ENTRIES_MIN: usize = 16;
+/// Entries that parked requests may not occupy, so that a queue at its maximum size can still serve other
+/// requests.
+const RESERVE: usize = 2;
+/// Number of parked requests whose inodes [`RingQueue::nudge`] tries for its dummy request.
+const TRIES: usize = 8;
+/// A payload buffer is released when idle only if more than this many bytes of it were used.
+const TOUCHED_BYTES: usize = 64 << 10;
+/// The idle time after which the memory of entries beyond the initial ones is released.
+const IDLE: Duration = Duration::from_secs(1);
+
+pub(super) struct RingQueue<H> {
+    config: RingConfig,
+    handler: Arc<H>,
+    mailbox: Arc<Mailbox>,
+    // Declared before `entries`, so that the ring is closed before their memory is unmapped.
+    submission: QueueUring,
+    entries: Vec<QueueEntry>,
+    /// Number of entries that the kernel holds for new requests.
+    free: usize,
+    /// Number of free entries that prove that no request is queued in the kernel. An entry fetches a queued
+    /// request when it is committed, but not when it is registered.
+    fetching: usize,
+    /// Number of dummy requests triggered by [`Self::nudge`]. `nudged` is set until the next request arrives.
+    nudges: u64,
+    nudged: bool,
+    /// A regular file that was recently read or written, as a fallback target for dummy requests.
+    file: Option<u64>,
+    /// Number of entries whose request will be answered later.
+    parked: usize,
+    /// The current limit on entries, which is lowered if adding an entry fails.
+    entries_max: usize,
+    /// Number of additional entries whose payload memory should be released when the queue is idle.
+    touched: usize,
+    // Scratch vectors, which are reused to avoid allocations.
+    events: Vec<RingEvent>,
+    answered: Vec<u32>,
+    /// The connection is gone.
+    disconnected: bool,
+    /// Keeps the FUSE descriptor open while the ring uses it.
+    device: Option<Arc<OwnedFd>>,
+}
+
+struct QueueEntry {
+    slot: Arc<ReplySlot>,
+    owner: EntryOwner,
+    /// The commit ID of the entry's latest request, or 0 before the first.
+    commit_id: u64,
+    /// The inode of the entry's latest request.
+    node: u64,
+    /// Whether this entry is counted in [`RingQueue::fetching`].
+    fetching: bool,
+    touched: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EntryOwner {
+    Kernel,
+    Process,
+    /// The kernel rejected the entry, which is no longer used.
+    Rejected,
+}
+
+impl<H: RingHandler> RingQueue<H> {
+    /// Creates a ring for the calling thread, and allocates the initial entries.
+    ///
+    /// # Errors
+    /// Fails if the ring or the memory cannot be allocated.
+    pub(super) fn new(
+        number: u16,
+        config: RingConfig,
+        handler: Arc<H>,
+        mailbox: Arc<Mailbox>,
+    ) -> io::Result<Self> {
+        let submission = QueueUring::new(number, config.entries_max)?;
+        let mut queue = Self {
+            config,
+            handler,
+            mailbox,
+            submission,
+            entries: Vec::with_capacity(config.depth),
+            free: 0,
+            fetching: 0,
+            nudges: 0,
+            nudged: false,
+            file: None,
+            parked: 0,
+            entries_max: config.entries_max,
+            touched: 0,
+            events: Vec::new(),
+            answered: Vec::new(),
+            disconnected: false,
+            device: None,
+        };
+        while queue.entries.len() < config.depth {
+            queue.add_entry()?;
+        }
+        Ok(queue)
+    }
+
+    /// Registers the queue's first entry with the kernel.
+    ///
+    /// # Errors
+    /// The kernel's error, in which case no entry of this queue is registered.
+    pub(super) fn register(&mut self, device: Arc<OwnedFd>) -> io::Result<()> {
+        self.submission.open(&device, self.mailbox.wake_fd())?;
+        self.device = Some(device);
+        // The kernel cannot have queued any request yet.
+        self.entries[0].fetching = true;
+        self.fetching += 1;
+        self.register_entry(0)?;
+        self.submission.submit()?;
+        // A rejection completes immediately. A request may also have arrived, if all other queues are
+        // registered.
+        self.submission.events(&mut self.events)?;
+        let refused = self.events.iter().find_map(|event| match event {
+            RingEvent::Entry { result, .. } if *result < 0 => Some(-result),
+            _ => None,
+        });
+        refused.map_or(Ok(()), |errno| Err(io::Error::from_raw_os_error(errno)))
+    }
+
+    /// Makes the kernel abandon io_uring and send requests through /dev/fuse. Returns false if that fails.
+    pub(super) fn fall_back(&mut self, device: &OwnedFd) -> bool {
+        match self.submission.register_invalid(device) {
+            // EINVAL is the intended failure, and EOPNOTSUPP means that the connection already does not use
+            // io_uring.
+            Ok(errno) => matches!(errno, libc::EINVAL | libc::EOPNOTSUPP),
+            Err(_) => false,
+        }
+    }
+
+    /// Serves requests until the connection ends.
+    ///
+    /// # Errors
+    /// Fails if the ring breaks or the kernel has rejected all entries. This queue's requests then hang until
+    /// the connection is ended.
+    pub(super) fn serve(mut self) -> io::Result<()> {
+        for index in 1..self.entries.len() {
+            self.register_entry(index)?;
+        }
+        loop {
+            self.take_events()?;
+            self.take_answered()?;
+            if self.disconnected || self.mailbox.ended() {
+                return Ok(());
+            }
+            self.grow()?;
+            self.nudge()?;
+            self.wait()?;
+        }
+    }
+
+    /// Submits all pending replies in one `io_uring_enter`, and waits for events unless the mailbox already
+    /// has work.
+    fn wait(&mut self) -> io::Result<()> {
+        if self.mailbox.sleep() {
+            let waited = self.submission.wait((self.touched > 0).then_some(IDLE));
+            self.mailbox.awake();
+            let waited = waited?;
+            self.submission.events(&mut self.events)?;
+            if waited == RingWait::Idle && self.events.is_empty() {
+                self.release_idle_memory();
+            }
+            Ok(())
+        } else {
+            self.mailbox.awake();
+            self.submission.submit()?;
+            self.submission.events(&mut self.events)
+        }
+    }
+
+    fn take_events(&mut self) -> io::Result<()> {
+        let mut events = mem::take(&mut self.events);
+        for event in events.drain(..) {
+            if let RingEvent::Entry { index, result } = event {
+                self.on_completion(index, result)?;
+            }
+        }
+        // Completions caused by an early submit of a full submission queue are collected after the next
+        // `io_uring_enter`.
+        self.events = events;
+        Ok(())
+    }
+
+    fn on_completion(&mut self, index: usize, result: i32) -> io::Result<()> {
+        let entry = &mut self.entries[index];
+        assert!(entry.owner == EntryOwner::Kernel, "CQE for an entry that the kernel does not own");
+        entry.owner = EntryOwner::Process;
+        self.free -= 1;
+        self.fetching -= usize::from(mem::take(&mut entry.fetching));
+        match -result {
+            0 => self.on_request(index),
+            libc::ENOTCONN | libc::ECONNABORTED | libc::ENODEV | libc::ECANCELED => {
+                self.disconnected = true;
+                Ok(())
+            }
+            errno => {
+                entry.owner = EntryOwner::Rejected;
+                let e = io::Error::from_raw_os_error(errno);
+                if entry.commit_id == 0 {
+                    // Registering a new entry failed. Continue with the existing entries.
+                    kos_types::log!("kos-fuse: the kernel accepts no more io_uring entries: {e}");
+                    self.entries_max = self.entries.len();
+                } else {
+                    kos_types::log!("kos-fuse: the kernel rejected a reply: {e}");
+                }
+                if self.free + self.parked == 0 { Err(e) } else { Ok(()) }
+            }
+        }
+    }
+
+    fn on_request(&mut self, index: usize) -> io::Result<()> {
+        let parked_max = self.entries_max.saturating_sub(RESERVE);
+        let slot = Arc::clone(&self.entries[index].slot);
+        #[expect(unsafe_code, reason = "the request is in memory that the kernel wrote")]
+        // SAFETY: The CQE transferred the entry to this process. `commit` writes the reply only after this
+        // borrow has ended, and the handler writes to the payload buffer only if the request's payload is
+        // empty.
+        let request = unsafe { slot.buffers.request() };
+        let (commit_id, payload_len) = (request.commit_id, request.payload.len());
+        self.entries[index].commit_id = commit_id;
+        self.entries[index].node = request.node();
+        if request.is_file_io() {
+            self.file = Some(request.node());
+        }
+        self.nudged = false;
+        if submission::is_nudge(commit_id) {
+            slot.begin(false, false).bytes(&[]);
+            return self.commit(index);
+        }
+        let reply = slot.begin(payload_len > 0, self.parked < parked_max);
+        // If the handler panics, the dropped reply sends EIO and the panic hook logs the error.
+        let handled = catch_unwind(AssertUnwindSafe(|| {
+            self.handler.handle(request.header, request.args, request.payload, reply);
+        }));
+        drop(handled);
+        self.touch(index, payload_len);
+        if slot.park() {
+            self.parked += 1;
+            return Ok(());
+        }
+        self.commit(index)
+    }
+
+    fn take_answered(&mut self) -> io::Result<()> {
+        let mut answered = mem::take(&mut self.answered);
+        self.mailbox.take(&mut answered);
+        for index in answered.drain(..) {
+            self.parked -= 1;
+            self.commit(index as usize)?;
+        }
+        self.answered = answered;
+        Ok(())
+    }
+
+    /// Queues an entry's reply for the next `io_uring_enter`, which returns the entry to the kernel.
+    fn commit(&mut self, index: usize) -> io::Result<()> {
+        let entry = &mut self.entries[index];
+        assert!(entry.owner == EntryOwner::Process, "commit of an entry that the kernel owns");
+        let commit_id = entry.commit_id;
+        #[expect(unsafe_code, reason = "the answer goes into memory that the kernel reads")]
+        // SAFETY: This process owns the entry, the handler has returned, and the request's `RingReply` has
+        // been consumed.
+        let len = unsafe { entry.slot.deliver(commit_id) };
+        entry.owner = EntryOwner::Kernel;
+        self.free += 1;
+        entry.fetching = true;
+        self.fetching += 1;
+        self.touch(index, len);
+        self.submission.commit(index, commit_id)
+    }
+
+    /// Adds entries, up to the limit, if too few are free.
+    fn grow(&mut self) -> io::Result<()> {
+        let wanted = if self.parked == 0 { 1 } else { FREE_ENTRIES_MIN };
+        while self.free < wanted && self.entries.len() < self.entries_max {
+            match self.add_entry() {
+                Ok(index) => self.register_entry(index)?,
+                Err(e) => {
+                    kos_types::log!("kos-fuse: cannot allocate more io_uring entries: {e}");
+                    self.entries_max = self.entries.len();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the kernel deliver queued requests when all received requests are parked.
+    ///
+    /// The kernel delivers a queued request only when a reply is committed, and not when an entry is
+    /// registered. This function therefore triggers a dummy request, whose reply restarts the delivery.
+    fn nudge(&mut self) -> io::Result<()> {
+        let Some(device) =
+            self.device.as_ref().filter(|_| self.fetching == 0 && self.free > 0 && !self.nudged)
+        else {
+            return Ok(());
+        };
+        // Submit pending registrations, so that the dummy request finds a free entry.
+        self.submission.submit()?;
+        self.nudges += 1;
+        self.nudged = true;
+        // The dummy request needs a file that the kernel has cached. Prefer that of a parked request, which
+        // is held open, because this thread must not drop the last reference to an inode.
+        let parked =
+            self.entries.iter().filter(|entry| entry.owner == EntryOwner::Process).map(|entry| entry.node);
+        let mut nodes = parked.take(TRIES).chain(self.file);
+        if !nodes.any(|node| submission::nudge(device, self.nudges, node)) {
+            self.file = None;
+        }
+        Ok(())
+    }
+
+    fn add_entry(&mut self) -> io::Result<usize> {
+        let index = self.entries.len();
+        let number = u32::try_from(index).map_err(|_| io::ErrorKind::InvalidInput)?;
+        let slot =
+            ReplySlot::new(number, EntryBuffers::new(self.config.payload_bytes)?, Arc::clone(&self.mailbox));
+        self.entries.push(QueueEntry {
+            slot,
+            owner: EntryOwner::Process,
+            commit_id: 0,
+            node: 0,
+            fetching: false,
+            touched: false,
+        });
+        Ok(index)
+    }
+
+    /// Queues an entry's registration for the next `io_uring_enter`.
+    fn register_entry(&mut self, index: usize) -> io::Result<()> {
+        let entry = &mut self.entries[index];
+        entry.owner = EntryOwner::Kernel;
+        self.free += 1;
+        self.submission.register(index, &entry.slot.buffers)
+    }
+
+    fn touch(&mut self, index: usize, bytes: usize) {
+        let extra = index >= self.config.depth;
+        let entry = &mut self.entries[index];
+        if extra && bytes > TOUCHED_BYTES && !entry.touched {
+            entry.touched = true;
+            self.touched += 1;
+        }
+    }
+
+    /// Releases the payload memory of free entries that were added during a burst.
+    fn release_idle_memory(&mut self) {
+        for entry in
+            self.entries.iter_mut().filter(|entry| entry.touched && entry.owner == EntryOwner::Kernel)
+        {
+            #[expect(unsafe_code, reason = "releases memory that is shared with the kernel")]
+            // SAFETY: The kernel owns the entry, this is the queue's thread, and the caller has just found no
+            // pending CQE.
+            let given = unsafe { entry.slot.buffers.drop_payload() };
+            // A failure only leaves the memory allocated.
+            drop(given);
+            entry.touched = false;
+            self.touched -= 1;
+        }
+    }
+}

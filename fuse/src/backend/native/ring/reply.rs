@@ -1,0 +1,273 @@
+//! Replies to io_uring requests. Any thread can store the reply in the entry's slot, once, and the queue's
+//! thread then commits it to the kernel.
+
+use std::fmt;
+use std::mem;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
+
+use kos_types::lock;
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::memory::EntryBuffers;
+
+/// Replies up to this size are stored without allocating. The largest fixed-size reply, to STATX, has 288
+/// bytes.
+const SMALL_BYTES: usize = 352;
+
+/// Slot state: the handler is still running.
+const HANDLING: u8 = 0;
+/// Slot state: the handler returned without replying, so the thread that replies must notify the queue.
+const PARKED: u8 = 1;
+/// Slot state: the reply is stored. If the handler is still running, the queue finds the reply when it
+/// returns.
+const ANSWERED: u8 = 2;
+
+/// One entry of a queue, and its answer.
+#[derive(Debug)]
+pub(super) struct ReplySlot {
+    index: u32,
+    pub(super) buffers: EntryBuffers,
+    mailbox: Arc<Mailbox>,
+    state: AtomicU8,
+    answer: Mutex<StoredReply>,
+}
+
+#[derive(Debug)]
+struct StoredReply {
+    kind: ReplyBody,
+    small: [u8; SMALL_BYTES],
+}
+
+#[derive(Debug)]
+enum ReplyBody {
+    /// An error reply, with a positive errno.
+    Errno(i32),
+    /// The reply is this many bytes at the start of `small`.
+    Small(usize),
+    Owned(Vec<u8>),
+    /// The reply, of this many bytes, is already in the payload buffer.
+    Filled(usize),
+}
+
+impl ReplySlot {
+    pub(super) fn new(index: u32, buffers: EntryBuffers, mailbox: Arc<Mailbox>) -> Arc<Self> {
+        let answer = Mutex::new(StoredReply { kind: ReplyBody::Errno(libc::EIO), small: [0; SMALL_BYTES] });
+        Arc::new(Self { index, buffers, mailbox, state: AtomicU8::new(HANDLING), answer })
+    }
+
+    /// Creates the reply handle for a new request. `has_payload` says whether the handler borrows the payload
+    /// buffer.
+    pub(super) fn begin(self: &Arc<Self>, has_payload: bool, may_park: bool) -> RingReply {
+        self.state.store(HANDLING, Ordering::Relaxed);
+        RingReply { slot: Some(Arc::clone(self)), has_payload, may_park }
+    }
+
+    /// Called after the handler returns. Returns true if there is no reply yet, in which case the mailbox
+    /// will announce it.
+    pub(super) fn park(&self) -> bool {
+        self.state.compare_exchange(HANDLING, PARKED, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    }
+
+    /// Writes the stored reply into the memory shared with the kernel, and returns the payload's length.
+    ///
+    /// # Safety
+    /// This process must own the entry, a reply must be stored, and the handler must have returned.
+    #[expect(unsafe_code, reason = "only the caller knows who owns the entry")]
+    pub(super) unsafe fn deliver(&self, unique: u64) -> usize {
+        let mut answer = lock(&self.answer);
+        let kind = mem::replace(&mut answer.kind, ReplyBody::Errno(libc::EIO));
+        // SAFETY: The handler has returned, so the payload is no longer borrowed, and the request's only
+        // `RingReply` has been consumed.
+        let copy = |bytes: &[u8]| unsafe {
+            self.buffers.with_payload(bytes.len(), |to| to.copy_from_slice(bytes));
+            (0, bytes.len())
+        };
+        let (error, len) = match kind {
+            ReplyBody::Errno(errno) => (-errno, 0),
+            ReplyBody::Small(len) => copy(&answer.small[..len]),
+            ReplyBody::Owned(bytes) => copy(&bytes),
+            ReplyBody::Filled(len) => (0, len),
+        };
+        // SAFETY: as above; the request's headers are not borrowed either.
+        unsafe { self.buffers.write_reply_headers(unique, error, len as u32) };
+        len
+    }
+
+    fn answer(&self, write: impl FnOnce(&mut StoredReply)) {
+        write(&mut lock(&self.answer));
+        if self.state.swap(ANSWERED, Ordering::AcqRel) == PARKED {
+            self.mailbox.post(self.index);
+        }
+    }
+}
+
+/// The handle for replying to a request once, from any thread. Dropping it unused replies with EIO. If the
+/// connection has ended, the reply is discarded.
+pub(in super::super) struct RingReply {
+    /// `None` once the reply has been stored.
+    slot: Option<Arc<ReplySlot>>,
+    has_payload: bool,
+    may_park: bool,
+}
+
+impl RingReply {
+    /// Whether the request may be parked. If not, the queue is almost out of entries, and
+    /// [`RingHandler::handle`](super::RingHandler::handle) must reply before it returns. Parking another request
+    /// could deadlock the queue.
+    pub(in super::super) fn may_park(&self) -> bool {
+        self.may_park
+    }
+
+    /// Replies with an error. The kernel requires `errno` to be in `1..512`.
+    pub(in super::super) fn error(mut self, errno: i32) {
+        debug_assert!((1..512).contains(&errno), "errno {errno}");
+        self.complete(|answer| answer.kind = ReplyBody::Errno(errno));
+    }
+
+    /// Replies with a copy of `bytes`. The copy is staged in the slot, or in a `Vec` if it is large, because
+    /// the payload buffer may still be borrowed.
+    pub(in super::super) fn bytes(mut self, bytes: &[u8]) {
+        if bytes.len() > SMALL_BYTES {
+            return self.owned(bytes.to_vec());
+        }
+        self.complete(|answer| {
+            answer.small[..bytes.len()].copy_from_slice(bytes);
+            answer.kind = ReplyBody::Small(bytes.len());
+        });
+    }
+
+    /// Replies with `bytes`, or with EIO if they exceed the payload buffer.
+    pub(in super::super) fn owned(mut self, bytes: Vec<u8>) {
+        let fits = self.slot.as_ref().is_some_and(|slot| bytes.len() <= slot.buffers.payload_bytes());
+        self.complete(|answer| {
+            answer.kind = if fits { ReplyBody::Owned(bytes) } else { ReplyBody::Errno(libc::EIO) }
+        });
+    }
+
+    /// Replies with up to `len` bytes that `fill` writes directly into the payload buffer, which still holds
+    /// data of earlier requests. `fill` returns the length or an errno. A temporary `Vec` is used if the
+    /// request has its own payload.
+    ///
+    /// The reply is EIO if `len` exceeds the buffer, or if `fill` panics or returns more than `len`.
+    pub(in super::super) fn fill(mut self, len: usize, fill: impl FnOnce(&mut [u8]) -> Result<usize, i32>) {
+        let Some(slot) = &self.slot else { return };
+        if len > slot.buffers.payload_bytes() {
+            return self.error(libc::EIO);
+        }
+        if self.has_payload {
+            let mut bytes = vec![0; len];
+            return match fill(&mut bytes) {
+                Ok(filled) if filled <= len => {
+                    bytes.truncate(filled);
+                    self.owned(bytes);
+                }
+                Ok(_) => self.error(libc::EIO),
+                Err(errno) => self.error(errno),
+            };
+        }
+        #[expect(unsafe_code, reason = "writes into memory that is shared with the kernel")]
+        // SAFETY: This process owns the entry until this reply, the only one for the request, is consumed.
+        // The payload buffer is not borrowed, because the request has no payload.
+        let filled = unsafe { slot.buffers.with_payload(len, fill) };
+        self.complete(|answer| {
+            answer.kind = match filled {
+                Ok(filled) if filled <= len => ReplyBody::Filled(filled),
+                Ok(_) => ReplyBody::Errno(libc::EIO),
+                Err(errno) => ReplyBody::Errno(errno),
+            };
+        });
+    }
+
+    fn complete(&mut self, write: impl FnOnce(&mut StoredReply)) {
+        if let Some(slot) = self.slot.take() {
+            slot.answer(write);
+        }
+    }
+}
+
+impl Drop for RingReply {
+    fn drop(&mut self) {
+        self.complete(|answer| answer.kind = ReplyBody::Errno(libc::EIO));
+    }
+}
+
+impl fmt::Debug for RingReply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RingReply").finish_non_exhaustive()
+    }
+}
+
+/// Tells a queue's thread which parked requests have been answered. The number of queue entries bounds its
+/// size.
+#[derive(Debug)]
+pub(super) struct Mailbox {
+    answered: Mutex<Vec<u32>>,
+    /// Whether anything was posted since the queue's thread last checked.
+    any: AtomicBool,
+    /// The queue's thread waits for the kernel, or is about to.
+    asleep: AtomicBool,
+    ended: AtomicBool,
+    wake_fd: OwnedFd,
+}
+
+impl Mailbox {
+    /// # Errors
+    /// Fails if the eventfd cannot be created.
+    pub(super) fn new() -> std::io::Result<Self> {
+        let wake_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        let no = || AtomicBool::new(false);
+        Ok(Self { answered: Mutex::default(), any: no(), asleep: no(), ended: no(), wake_fd })
+    }
+
+    /// Returns the eventfd that wakes the queue's thread. It is never read, because the ring's multishot poll
+    /// fires on every write.
+    pub(super) fn wake_fd(&self) -> &OwnedFd {
+        &self.wake_fd
+    }
+
+    fn post(&self, index: u32) {
+        lock(&self.answered).push(index);
+        self.wake();
+    }
+
+    /// Tells the queue's thread to exit.
+    pub(super) fn end(&self) {
+        self.ended.store(true, Ordering::SeqCst);
+        self.wake();
+    }
+
+    pub(super) fn ended(&self) -> bool {
+        self.ended.load(Ordering::SeqCst)
+    }
+
+    fn wake(&self) {
+        self.any.store(true, Ordering::SeqCst);
+        // Only the first of several posts needs to wake the thread.
+        if self.asleep.swap(false, Ordering::SeqCst) {
+            // The write fails only if the eventfd's 64-bit counter would overflow.
+            let _ = rustix::io::write(&self.wake_fd, &1u64.to_ne_bytes());
+        }
+    }
+
+    /// Announces that the queue's thread is about to sleep. Returns false if it must not, because a reply or
+    /// a shutdown is pending.
+    pub(super) fn sleep(&self) -> bool {
+        // Store before loading, so that either this thread sees a concurrent post or the poster sees
+        // `asleep`.
+        self.asleep.store(true, Ordering::SeqCst);
+        !self.any.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn awake(&self) {
+        self.asleep.store(false, Ordering::SeqCst);
+    }
+
+    /// Swaps `empty` with the indices of the entries answered so far.
+    pub(super) fn take(&self, empty: &mut Vec<u32>) {
+        if self.any.swap(false, Ordering::SeqCst) {
+            mem::swap(&mut *lock(&self.answered), empty);
+        }
+    }
+}

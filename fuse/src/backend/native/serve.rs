@@ -1,0 +1,159 @@
+//! The serving loops of a connection: one reads requests from /dev/fuse, and one runs the io_uring requests
+//! that were passed to the thread pool.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread;
+
+use kos_types::Fabric;
+use rustix::io::Errno;
+
+use super::busy_poll::BusyPoll;
+use super::deferred::{DeferredQueue, DeferredRequest};
+use super::device::{Channel, Channels, is_cancellable};
+use super::dispatch::FuseDispatcher;
+use super::reply::NativeReply;
+use super::threads::{PoolWorker, ThreadPool};
+use super::unanswered::{RequestBuffer, Unanswered};
+use crate::backend::protocol::{HEADER_BYTES, InHeader, Negotiated, Operation, decode, opcode, split};
+
+/// Serves /dev/fuse until the connection ends, with `threads` threads but at least one per descriptor.
+pub(super) fn serve_device<F: Fabric + 'static>(
+    dispatch: &Arc<FuseDispatcher<F>>,
+    channels: &Arc<Channels>,
+    threads: usize,
+) -> io::Result<()> {
+    let (all, dispatch, channels) = (channels.all(), Arc::clone(dispatch), Arc::clone(channels));
+    let (threads, busy_poll) = (threads.max(all.len()), Arc::new(BusyPoll::new()));
+    // Additional threads share the existing descriptors, because a takeover needs every descriptor of the
+    // connection.
+    let serve = move |worker: &mut PoolWorker| {
+        serve_channel(&all[worker.number() % all.len()], (&channels, &busy_poll), &dispatch, worker)
+    };
+    ThreadPool::run("fuse", threads, serve)
+}
+
+/// Starts a pool of `threads` threads for deferred io_uring requests. The pool grows while all of them are
+/// blocked.
+pub(super) fn serve_deferred<F: Fabric + 'static>(
+    deferred: &Arc<DeferredQueue>,
+    threads: usize,
+    dispatch: &Arc<FuseDispatcher<F>>,
+) -> io::Result<()> {
+    let (deferred, dispatch) = (Arc::clone(deferred), Arc::clone(dispatch));
+    let work = move |worker: &mut PoolWorker| {
+        while let Some(DeferredRequest { header, args, payload, reply }) = deferred.next() {
+            let run = || dispatch.handle(&header, &args, &payload, reply);
+            if !worker.serve(|| deferred.slow.measure(&header, run)) {
+                break;
+            }
+        }
+        Ok(())
+    };
+    let run = move || {
+        if let Err(e) = ThreadPool::run("fuse-work", threads, work) {
+            kos_types::log!("kos-fuse: cannot start more threads for waiting requests: {e}");
+        }
+    };
+    thread::Builder::new().name("fuse-work".into()).spawn(run).map(drop)
+}
+
+/// Replays the previous process's unanswered requests, and then serves `channel` until the mount ends or the
+/// pool no longer needs this thread.
+fn serve_channel<F: Fabric + 'static>(
+    channel: &Arc<Channel>,
+    (channels, busy_poll): (&Channels, &BusyPoll),
+    dispatch: &FuseDispatcher<F>,
+    worker: &mut PoolWorker,
+) -> io::Result<()> {
+    let buffers = &dispatch.requests.fs.files.buffers;
+    let mut buffer = RequestBuffer::new(buffers, &dispatch.negotiated).map_err(io::Error::other)?;
+    while let Some((channel, inherited)) = channels.next_inherited() {
+        if !worker.serve(|| _ = handle_request(&channel, &inherited.header, inherited.request(), dispatch)) {
+            return Ok(());
+        }
+    }
+    loop {
+        let len = match rustix::io::read(channel.device(), buffer.bytes()) {
+            Ok(len) => len,
+            // The read was interrupted, no request was available, or the request was cancelled before it was
+            // read.
+            Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => continue,
+            // Unmounted, or aborted.
+            Err(Errno::NODEV | Errno::CONNABORTED | Errno::NOTCONN) => return Ok(()),
+            Err(e) => return Err(e.into()),
+        };
+        let request = &buffer.bytes()[..len];
+        let header = InHeader::decode(request).map_err(io::Error::other)?;
+        let mut is_answered = false;
+        let keep_running = worker.serve(|| is_answered = handle_request(channel, &header, request, dispatch));
+        buffer.done(header.opcode);
+        if !keep_running {
+            return Ok(());
+        }
+        if is_answered {
+            busy_poll.wait(channel.device(), header.pid);
+        }
+    }
+}
+
+/// Whether the next process can safely replay a request, no matter how much of it this process has executed.
+fn is_replay_safe(header: &InHeader, request: &[u8], negotiated: &Negotiated) -> bool {
+    match header.opcode {
+        // Write-back of mapped pages must not be paused, because lease recalls wait for it.
+        opcode::WRITE => {
+            split(header.opcode, &request[HEADER_BYTES..], negotiated).is_ok_and(|(args, payload)| {
+                matches!(decode(header, args, payload, negotiated), Ok(Operation::Write { cache: true, .. }))
+            })
+        }
+        opcode::LOOKUP | opcode::READDIRPLUS | opcode::FORGET | opcode::BATCH_FORGET | opcode::INTERRUPT => {
+            true
+        }
+        opcode::GETLK | opcode::SETLK | opcode::SETLKW | opcode::FSYNCDIR | opcode::SYNCFS => true,
+        other => is_cancellable(other),
+    }
+}
+
+/// Handles one request. Returns true if it was answered, and false if another thread will reply later.
+fn handle_request<F: Fabric + 'static>(
+    channel: &Arc<Channel>,
+    header: &InHeader,
+    request: &[u8],
+    dispatch: &FuseDispatcher<F>,
+) -> bool {
+    let fs = &dispatch.requests.fs;
+    let pauses = fs.is_remote && !is_replay_safe(header, request, &dispatch.negotiated);
+    let unanswered = Arc::new(Unanswered::new(pauses.then(|| fs.pause.begin())));
+    let cancellable = is_cancellable(header.opcode);
+    if cancellable {
+        channel.add_pending(header.unique, header.pid);
+    }
+    let reply = NativeReply::to(channel, header.unique, cancellable, Arc::clone(&unanswered));
+    match split(header.opcode, &request[HEADER_BYTES..], &dispatch.negotiated) {
+        Ok((args, payload)) => {
+            // Another thread may already have received the INTERRUPT for this request.
+            if cancellable && dispatch.requests.fs.interrupts.take(header.unique) {
+                dispatch.interrupt(header.unique);
+            }
+            dispatch.handle(header, args, payload, reply);
+        }
+        Err(e) => {
+            kos_types::log!("kos-fuse: request {} of the kernel: {e}", header.opcode);
+            reply.error(libc::EIO);
+        }
+    }
+    let is_answered = Arc::strong_count(&unanswered) == 1;
+    // Save a parked request for replay, because this thread's next read overwrites the buffer.
+    if !is_answered
+        && fs.is_resumable.load(Ordering::Relaxed)
+        && let Err(e) = unanswered.save(&fs.files.buffers, request)
+    {
+        kos_types::log!(
+            "kos-fuse: cannot record request {}: {e}; if this process is \
+             killed now, the request gets no reply",
+            header.unique
+        );
+    }
+    is_answered
+}

@@ -1,0 +1,74 @@
+//! Tracks which requests were recently slow. A ring's thread passes similar requests to the thread pool, so
+//! that they do not delay other programs on its CPU.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::backend::protocol::InHeader;
+
+/// The threshold for a slow request: above any in-memory operation, and below the latency of most disks.
+const SLOW: Duration = Duration::from_millis(1);
+/// Number of consecutive fast requests after which an operation runs on the ring's thread again.
+const FAST_STREAK: u8 = 8;
+/// The size of the hash table. Operations that collide are treated as slow together.
+const SLOTS: usize = 256;
+
+/// For each inode and operation, whether it was slow.
+#[derive(Debug)]
+pub(super) struct SlowRequests([AtomicU8; SLOTS]);
+
+impl Default for SlowRequests {
+    fn default() -> Self {
+        Self([const { AtomicU8::new(0) }; SLOTS])
+    }
+}
+
+impl SlowRequests {
+    fn slot(&self, header: &InHeader) -> &AtomicU8 {
+        // Fibonacci hashing (Knuth, vol. 3, 6.4).
+        let mixed = (header.node ^ u64::from(header.opcode) << 48).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        &self.0[(mixed >> 56) as usize]
+    }
+
+    pub(super) fn is_slow(&self, header: &InHeader) -> bool {
+        self.slot(header).load(Ordering::Relaxed) > 0
+    }
+
+    /// Run a request, and record how long it took.
+    pub(super) fn measure(&self, header: &InHeader, run: impl FnOnce()) {
+        let start = Instant::now();
+        run();
+        let (slot, took) = (self.slot(header), start.elapsed());
+        // The update is not atomic. A lost update only makes the switch happen slightly early or late.
+        match slot.load(Ordering::Relaxed) {
+            _ if took >= SLOW => slot.store(FAST_STREAK, Ordering::Relaxed),
+            0 => {}
+            mark => slot.store(mark - 1, Ordering::Relaxed),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+    use crate::backend::protocol::opcode;
+
+    #[test]
+    fn slow_mark_clears_after_fast_streak() {
+        let slow = SlowRequests::default();
+        let of =
+            |opcode| InHeader { len: 40, opcode, unique: 1, node: 7, uid: 0, gid: 0, pid: 0, extensions: 0 };
+        let (read, write) = (of(opcode::READ), of(opcode::WRITE));
+        slow.measure(&read, || ());
+        assert!(!slow.is_slow(&read));
+        slow.measure(&read, || thread::sleep(2 * SLOW));
+        assert!(slow.is_slow(&read) && !slow.is_slow(&write));
+        for _ in 0..FAST_STREAK {
+            assert!(slow.is_slow(&read));
+            slow.measure(&read, || ());
+        }
+        assert!(!slow.is_slow(&read));
+    }
+}

@@ -1,0 +1,155 @@
+//! Stores unanswered requests in the arena, so that the next process can replay them after a crash. The
+//! kernel does not resend them, but can be asked which are still pending.
+
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
+use kos_types::{Result, lock};
+
+use crate::arena::{ArenaBuf, BufferPool, InheritedBuffer};
+use crate::backend::protocol::{HEADER_BYTES, InHeader, Negotiated, args_bytes, opcode};
+use crate::pause::InFlightGuard;
+
+const PAGE_BYTES: usize = 4096;
+
+/// The position of the opcode in a request's header.
+const OPCODE: Range<usize> = 4..8;
+/// Overwrites the opcode of a processed FORGET, so that it is not replayed.
+const DONE: u32 = 0;
+
+/// Whether an opcode is FORGET or BATCH_FORGET, which take no reply.
+const fn is_forget(opcode: u32) -> bool {
+    matches!(opcode, opcode::FORGET | opcode::BATCH_FORGET)
+}
+
+/// The buffer that a thread reads its requests into.
+pub(super) struct RequestBuffer {
+    buf: ArenaBuf,
+    offset: usize,
+}
+
+impl RequestBuffer {
+    /// # Errors
+    /// `NoSpace` if the arena is out of request buffers, which the limit on threads should prevent.
+    pub(super) fn new(buffers: &Arc<BufferPool>, negotiated: &Negotiated) -> Result<Self> {
+        // Align the data of a WRITE to a page. The kernel copies whole pages, and some CPUs copy four times
+        // slower to an unaligned destination.
+        let head = HEADER_BYTES + args_bytes(opcode::WRITE, negotiated);
+        let offset = head.wrapping_neg() % PAGE_BYTES;
+        // Touch all pages now. A process that is being killed cannot fault pages in, and the kernel fails any
+        // request that it cannot copy.
+        let pages = vec![0; offset + negotiated.buffer_bytes()];
+        Ok(Self { buf: ArenaBuf::for_request(buffers, offset, &pages)?, offset })
+    }
+
+    pub(super) fn bytes(&mut self) -> &mut [u8] {
+        &mut self.buf.bytes()[self.offset..]
+    }
+
+    /// Marks a FORGET as processed. It has no reply, so the next process could not learn this from the
+    /// kernel.
+    pub(super) fn done(&mut self, opcode: u32) {
+        if is_forget(opcode) {
+            self.bytes()[OPCODE].fill(0);
+        }
+    }
+}
+
+/// State that lives until a request is answered. It holds a copy of a parked request, whose read buffer is
+/// reused.
+#[derive(Debug, Default)]
+pub(super) struct Unanswered {
+    saved: Mutex<Option<ArenaBuf>>,
+    _in_flight: Option<InFlightGuard>,
+}
+
+impl Unanswered {
+    pub(super) fn new(in_flight: Option<InFlightGuard>) -> Self {
+        Self { saved: Mutex::default(), _in_flight: in_flight }
+    }
+
+    /// Copies `request` into the arena until this value is dropped.
+    ///
+    /// # Errors
+    /// `NoSpace` if the arena has no free buffer.
+    pub(super) fn save(&self, buffers: &Arc<BufferPool>, request: &[u8]) -> Result<()> {
+        let saved = ArenaBuf::for_request(buffers, 0, request)?;
+        *lock(&self.saved) = Some(saved);
+        Ok(())
+    }
+}
+
+/// A request that an earlier process left unanswered.
+#[derive(Debug)]
+pub(super) struct InheritedRequest {
+    buf: ArenaBuf,
+    offset: usize,
+    pub(super) header: InHeader,
+}
+
+impl InheritedRequest {
+    /// Parses an inherited buffer. Returns `None` if the request is incomplete, already processed, or an
+    /// obsolete INTERRUPT.
+    pub(super) fn new(inherited: InheritedBuffer) -> Option<Self> {
+        let offset = inherited.off as usize;
+        let header = InHeader::decode(inherited.buf.get(offset..)?).ok()?;
+        let is_whole = inherited.buf.len() - offset >= header.len as usize;
+        let is_due = !matches!(header.opcode, DONE | opcode::INTERRUPT);
+        (is_whole && is_due).then_some(Self { buf: inherited.buf, offset, header })
+    }
+
+    /// Whether this is a FORGET or BATCH_FORGET, which takes no reply.
+    pub(super) const fn is_forget(&self) -> bool {
+        is_forget(self.header.opcode)
+    }
+
+    /// Returns the whole request, including its header.
+    pub(super) fn request(&self) -> &[u8] {
+        &self.buf[self.offset..][..self.header.len as usize]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::arena::Arena;
+
+    fn request(opcode: u32, unique: u64) -> Vec<u8> {
+        let len = HEADER_BYTES as u32 + 8;
+        let mut bytes = [len.to_ne_bytes(), opcode.to_ne_bytes()].concat();
+        bytes.extend(unique.to_ne_bytes());
+        bytes.resize(len as usize, 7);
+        bytes
+    }
+
+    #[test]
+    fn unanswered_requests_survive_restart() {
+        let arena = Arena::new().expect("arena");
+        let buffers = BufferPool::new(Arc::clone(&arena));
+        let [read, saved, answered] = [Unanswered::default(), Unanswered::default(), Unanswered::default()];
+        // A thread's buffer is larger than the request, and contains leftovers from earlier requests.
+        let mut buffer = vec![9; 100];
+        buffer.extend([request(opcode::READ, 2), vec![9; 100]].concat());
+        *lock(&read.saved) = Some(ArenaBuf::for_request(&buffers, 100, &buffer).expect("room"));
+        saved.save(&buffers, &request(opcode::WRITE, 4)).expect("room");
+        answered.save(&buffers, &request(opcode::WRITE, 6)).expect("room");
+        drop(answered);
+        let unprocessed = Unanswered::default();
+        unprocessed.save(&buffers, &request(opcode::FORGET, 8)).expect("room");
+        let negotiated = Negotiated::default();
+        let mut done = RequestBuffer::new(&buffers, &negotiated).expect("room");
+        let forget = request(opcode::BATCH_FORGET, 10);
+        done.bytes()[..forget.len()].copy_from_slice(&forget);
+        done.done(opcode::BATCH_FORGET);
+
+        let next = BufferPool::new(arena);
+        assert_eq!(next.inherited().len(), 0, "no buffer holds file data");
+        let mut found: Vec<_> =
+            next.inherited_requests().into_iter().filter_map(InheritedRequest::new).collect();
+        found.sort_by_key(|request| request.header.unique);
+        let found: Vec<_> = found.iter().map(InheritedRequest::request).collect();
+        assert_eq!(found, [request(opcode::READ, 2), request(opcode::WRITE, 4), request(opcode::FORGET, 8)]);
+        // A killed process runs no destructors.
+        std::mem::forget(([read, saved, unprocessed], done));
+    }
+}

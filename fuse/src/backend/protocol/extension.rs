@@ -1,0 +1,44 @@
+//! Parses the extensions that may follow a request that creates an inode.
+
+use super::cursor::{Cursor, Fault, Malformed};
+
+/// The length of an extension's header, which holds its size and type. The size includes the header.
+const HEAD_BYTES: u32 = 8;
+/// The size of each extension is a multiple of this.
+const ALIGNMENT: u32 = 8;
+/// The extension type for supplementary groups. Lower values denote security contexts, and give their number.
+const GROUPS: u32 = 32;
+
+/// Splits `bytes` of extensions off the end of `payload`. Returns the rest, and the caller's supplementary
+/// group that matches the directory's group, if the kernel sent one.
+pub(super) fn split_off(payload: &[u8], bytes: u32) -> Result<(&[u8], Option<u32>), Malformed> {
+    let short = Malformed::new("payload with extensions", Fault::Short);
+    let at = payload.len().checked_sub(bytes as usize).ok_or(short)?;
+    let (payload, extensions) = payload.split_at(at);
+    let mut from = Cursor::new(extensions, "extension");
+    let mut group = None;
+    while !from.is_empty() {
+        let (size, kind) = (from.u32()?, from.u32()?);
+        if size < HEAD_BYTES || !size.is_multiple_of(ALIGNMENT) {
+            return Err(Malformed::new("size of an extension", Fault::Range));
+        }
+        let inner = from.bytes((size - HEAD_BYTES) as usize)?;
+        if kind == GROUPS && group.is_none() {
+            group = first_group(inner)?;
+        }
+    }
+    Ok((payload, group))
+}
+
+/// Returns the first group in the list. The kernel sends only one, but the whole list is checked against its
+/// count.
+fn first_group(groups: &[u8]) -> Result<Option<u32>, Malformed> {
+    let mut from = Cursor::new(groups, "list of groups");
+    let count = from.u32()?;
+    let mut first = None;
+    for _ in 0..count {
+        let group = from.u32()?;
+        first = first.or(Some(group));
+    }
+    Ok(first)
+}

@@ -1,0 +1,697 @@
+//! The request handlers that all FUSE backends share.
+//!
+//! A handler acquires the leases that its request needs, calls [`Fs`], and passes the result to a reply
+//! callback (`replies`). If a lease is not available, the request is parked and another thread replies later,
+//! so that serving threads do not block. `names` handles namespace requests and `writing` handles writes and
+//! fsync. `retrying` repeats changes that a fence interrupted, and `timeouts` times out requests that hang.
+
+mod names;
+mod replies;
+mod retrying;
+mod timeouts;
+mod writing;
+
+use std::io;
+use std::sync::Arc;
+use std::thread;
+
+use kos_types::lease::{HeldPages, LeaseSpec, Mode, Span};
+use kos_types::{
+    APPEND_ONLY, Consistency, Cred, Error, Fabric, FileLock, IMMUTABLE, Ino, Kind, LockKind, SetAttr,
+    SetSize, XattrMode, xattr,
+};
+
+pub(crate) use self::names::CreateReply;
+pub(crate) use self::replies::{
+    AttrReply, DirReply, FuseResult, OpenReply, ReadReply, ReplyFn, StatfsReply, XattrReply, kind_of_mode,
+};
+use self::replies::{
+    attributes, errno, listing, lock_result, map_errno, reply_getattr, reply_with_size, value,
+};
+use self::retrying::{LeasedWork, leases, retrying, unless_fenced};
+use self::timeouts::{RequestTimeouts, TimeoutGuard};
+use self::writing::{LeasedWrite, fsync};
+use crate::arena::exactly_once;
+use crate::control;
+use crate::file::ReadData;
+use crate::fs::{ATTEMPTS_MAX, Allocate, Caller, Fs, InodeDomain};
+use crate::jobs::CONFINE;
+use crate::kernel_cache::CacheMode;
+use crate::leases::{AccessedRange, KernelNotification, is_write_access, whole_file};
+use crate::waiting::Requester;
+
+/// Handles the FUSE requests of one mount.
+pub(crate) struct RequestHandler<F> {
+    pub(crate) fs: Arc<Fs<F>>,
+    timeouts: RequestTimeouts,
+}
+
+/// The supported inode flags: the bit in linux/fs.h, kosfs's mode bit, and the chattr(1) letter.
+const FLAGS: [(u32, u32, u8); 2] = [(0x10, IMMUTABLE, b'i'), (0x20, APPEND_ONLY, b'a')];
+
+/// The ID and caller of a request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestContext {
+    /// The kernel's request ID.
+    pub(crate) unique: u64,
+    pub(crate) caller: Caller,
+}
+
+impl RequestContext {
+    /// Creates the context, and records `pid` as the caller that the current thread is serving.
+    pub(crate) fn begin(unique: u64, (uid, gid, pid): (u32, u32, u32)) -> Self {
+        kos_types::caller::set(pid);
+        Self { unique, caller: Caller { cred: Cred { uid, gid }, pid } }
+    }
+
+    const fn requester(self) -> Requester {
+        Requester { request: self.unique, thread: self.caller.pid }
+    }
+
+    fn uid(self) -> u32 {
+        self.caller.uid()
+    }
+}
+
+/// The arguments of a WRITE request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WriteArgs<'a> {
+    pub(crate) handle: u64,
+    pub(crate) off: u64,
+    pub(crate) data: &'a [u8],
+    /// The descriptor's flags as they are now, after any fcntl(2).
+    pub(crate) flags: i32,
+    /// Whether this is write-back of mapped pages, which may use any writable handle and never appends.
+    pub(crate) mapped: bool,
+    /// Whether to clear the setuid and setgid bits.
+    pub(crate) kill_suidgid: bool,
+}
+
+/// The arguments of a lock request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LockArgs {
+    pub(crate) owner: u64,
+    pub(crate) start: u64,
+    /// The last byte of the range, inclusive.
+    pub(crate) last: u64,
+    /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
+    pub(crate) kind: i32,
+    pub(crate) pid: u32,
+    /// Whether this is a flock(2) lock rather than a POSIX lock.
+    pub(crate) flock: bool,
+}
+
+impl LockArgs {
+    fn to_file_lock(&self) -> Option<FileLock> {
+        let kind = match self.kind {
+            libc::F_RDLCK => Some(LockKind::Read),
+            libc::F_WRLCK => Some(LockKind::Write),
+            libc::F_UNLCK => None,
+            _ => return None,
+        };
+        let end = self.last.saturating_add(1);
+        Some(FileLock { owner: self.owner, kind, start: self.start, end, pid: self.pid, flock: self.flock })
+    }
+}
+
+impl<F: Fabric + 'static> RequestHandler<F> {
+    /// Creates the handler. `time_out` must fail a request with `ETIMEDOUT`, or return `NotFound` if it was
+    /// already answered. `on_tick` is called once a second.
+    pub(crate) fn new(
+        fs: Arc<Fs<F>>,
+        time_out: impl Fn(u64) -> io::Result<()> + Send + 'static,
+        on_tick: impl Fn() + Send + 'static,
+    ) -> Self {
+        Self { timeouts: RequestTimeouts::new(fs.files.timeout(), time_out, on_tick), fs }
+    }
+
+    /// Puts a request that a hung disk could block under a timeout, until the returned guard is dropped.
+    fn start_timeout(&self, context: RequestContext) -> TimeoutGuard {
+        self.timeouts.watch(context.unique)
+    }
+
+    /// Tracks a request, so that a replay after a crash does not apply it twice.
+    fn exactly_once(&self, context: RequestContext) -> exactly_once::TrackedRequest {
+        self.fs.exactly_once(context.unique)
+    }
+
+    /// Tracks a request that opens a file for replay. If this is the replay, first closes the handle that the
+    /// previous process opened but never returned.
+    fn exactly_once_open(&self, context: RequestContext) -> exactly_once::TrackedRequest {
+        self.fs.close_unreturned_handle(context.unique);
+        self.exactly_once(context)
+    }
+
+    /// Checks that neither a lost lock nor job confinement forbids the caller to change the inode's
+    /// attributes.
+    fn check_attr_change(&self, node: Ino, context: RequestContext) -> Result<(), Error> {
+        self.fs.locks.check_process(context.caller.pid)?;
+        self.fs.confined.check(&*self.fs.fabric, node, context.caller.pid)
+    }
+
+    /// Handles an INTERRUPT by ending the request's wait for a lock or a job.
+    pub(crate) fn interrupt(&self, request: u64) {
+        self.fs.interrupts.record(request);
+        self.fs.locks.interrupt(&*self.fs.fabric, request);
+        self.fs.job_waiters.interrupt(request);
+    }
+
+    pub(crate) fn getattr(&self, node: Ino, context: RequestContext, reply: impl ReplyFn<AttrReply>) {
+        let thread = context.caller.pid;
+        if let Some(found) = self.fs.job_before_getattr(node).transpose() {
+            return reply(attributes(&self.fs, found));
+        }
+        if let Some(attr) = self.fs.leases.just_created.take(node, thread) {
+            return reply(attributes(&self.fs, Ok(attr)));
+        }
+        if self.fs.has_cached_attr(node) && self.fs.sole_mount().is_none() {
+            return self.fs.acquire(vec![LeaseSpec::names(node, Mode::Shared)], move |fs, leased| {
+                reply_getattr(fs, thread, leased.and_then(|()| fs.cached_or_fetched_attr(node)), reply);
+            });
+        }
+        if let Some(attr) = self.fs.attr_while_disconnected(node) {
+            return reply_with_size(&self.fs, attributes(&self.fs, Ok(attr)), reply);
+        }
+        let want = || vec![whole_file(node, Mode::Shared)];
+        self.fs.with_leases(want, move |fs, leased| {
+            match leased.and_then(|()| fs.attr(node)) {
+                // The leader may have become unreachable during the request, so try the fallback for
+                // passthrough files again.
+                Err(e) => {
+                    reply_with_size(fs, attributes(fs, fs.attr_while_disconnected(node).ok_or(e)), reply)
+                }
+                found => reply_getattr(fs, thread, found, reply),
+            }
+        });
+    }
+
+    /// Handles SETATTR. `is_open` says whether the call was made on a descriptor, as with ftruncate(2).
+    pub(crate) fn setattr(
+        &self,
+        node: Ino,
+        (set, is_open): (SetAttr, bool),
+        context: RequestContext,
+        reply: impl ReplyFn<AttrReply>,
+    ) {
+        if let Err(e) = self.check_attr_change(node, context) {
+            return reply(Err(errno(&e)));
+        }
+        if let (Some(file), Some(to)) = (self.fs.control.settings(node), set.size) {
+            let truncated = self.fs.control.drafts.truncate(node, file, to.size, context.caller.pid);
+            return reply(attributes(&self.fs, truncated.and_then(|()| self.fs.attr(node))));
+        }
+        let empties = set.size == Some(SetSize { size: 0 }) && !is_open;
+        if empties && self.fs.is_own_output(node, context.caller.pid) {
+            return self.getattr(node, context, reply);
+        }
+        let timeout = self.start_timeout(context);
+        // Write back mapped pages first, or their later write-back would overwrite the new mtime. This is
+        // impossible during a size change, when the kernel suspends write-back.
+        if set.mtime.is_some() && set.size.is_none() && self.fs.leases.may_have_dirty_pages(node) {
+            let fs = Arc::clone(&self.fs);
+            let change = move || set_attributes(&fs, (node, context.caller.pid), set, timeout, reply);
+            // Use a new thread, so that a slow disk cannot block the notification thread. If the spawn fails,
+            // the dropped reply sends EIO.
+            let then = || drop(thread::Builder::new().name("setattr".into()).spawn(change));
+            return self.fs.leases.notify_then(node, KernelNotification::Invalidate, Box::new(then));
+        }
+        set_attributes(&self.fs, (node, context.caller.pid), set, timeout, reply);
+    }
+
+    pub(crate) fn readlink(&self, node: Ino) -> FuseResult<Vec<u8>> {
+        map_errno(self.fs.readlink(node))
+    }
+
+    /// Handles OPEN with the given open(2) flags.
+    pub(crate) fn open(&self, node: Ino, flags: i32, context: RequestContext, reply: impl OpenReply) {
+        let once = self.exactly_once_open(context);
+        let consistency = match self.fs.consistency_of(node) {
+            Ok(consistency) => consistency,
+            Err(e) => return reply.opened(Err(errno(&e))),
+        };
+        // Opening for writing needs an exclusive lease, because a mapping can then modify cached pages
+        // without a request.
+        let needs_lease = is_write_access(flags) && consistency == Consistency::Strong;
+        let wants = needs_lease.then(|| whole_file(node, Mode::Exclusive)).into_iter().collect();
+        let begins = is_write_access(flags) && flags & libc::O_APPEND == 0;
+        let appends = begins && self.fs.is_own_output(node, context.caller.pid);
+        retrying(&self.fs, leases(wants), reply, move |fs, leased, reply| {
+            let (how, _current) = ((flags, consistency), once.enter());
+            let is_stored = InodeDomain::of(node).is_stored();
+            let allowed = leased
+                .and_then(|()| if is_stored { fs.locks.check_process(context.caller.pid) } else { Ok(()) });
+            let mut opened = allowed.and_then(|()| fs.open(node, how, &|copy| reply.register(copy)));
+            if let (true, Ok((handle, _))) = (flags & libc::O_ACCMODE != libc::O_RDONLY, &opened)
+                && let Some(file) = fs.control.settings(node)
+            {
+                fs.control.drafts.open((node, *handle), file, context.caller.pid);
+            }
+            if appends && let Ok((handle, caching)) = &mut opened {
+                fs.outputs.add(*handle);
+                // Bypass the page cache, where the kernel would store the appended data at the wrong offset.
+                *caching = CacheMode::Direct;
+            }
+            unless_fenced(opened, reply, |reply, opened| match map_errno(opened) {
+                answer @ (Err(_) | Ok((_, CacheMode::Passthrough(_)))) => reply.opened(answer),
+                answer => fs.after_dropping_stale_pages(node, move || reply.opened(answer)),
+            })
+        });
+    }
+
+    /// Handles READ. `pages` says that the read fills the page cache, whose pages stay locked until the
+    /// reply.
+    pub(crate) fn read(
+        &self,
+        (node, handle): (Ino, u64),
+        (off, len): (u64, u32),
+        pages: bool,
+        context: RequestContext,
+        reply: impl ReadReply,
+    ) {
+        if self.fs.is_wait(node) {
+            let deliver = move |text: Result<Vec<u8>, Error>| {
+                reply.fill(len as usize, |out| {
+                    let text = map_errno(text)?;
+                    let len = text.len().min(out.len());
+                    out[..len].copy_from_slice(&text[..len]);
+                    Ok(ReadData::Filled(len))
+                });
+            };
+            return self.fs.wait(node, context.requester(), off, Box::new(deliver));
+        }
+        let answer = move |fs: &Fs<F>, leased: Result<(), Error>| {
+            reply.fill(len as usize, |out| {
+                let wanted = out.len();
+                let read = map_errno(leased.and_then(|()| fs.read(node, handle, off, out)))?;
+                if read.len() < wanted {
+                    // The kernel treats a short read as the end of the file.
+                    fs.kernel_inodes.note_size(node, off + read.len() as u64);
+                }
+                Ok(read)
+            });
+        };
+        if let Some(_sole_mount) = self.fs.sole_mount() {
+            return answer(&self.fs, Ok(()));
+        }
+        let touched = AccessedRange { range: (off, len.into()), locks_pages: pages };
+        self.fs.with_lease_for_read(node, touched, move |fs, leased| answer(fs, leased));
+    }
+
+    /// Handles WRITE, and replies with the byte count. A successful write is never short.
+    pub(crate) fn write(
+        &self,
+        node: Ino,
+        write: WriteArgs<'_>,
+        context: RequestContext,
+        reply: impl ReplyFn<u32>,
+    ) {
+        let offset = (write.flags & libc::O_APPEND == 0).then_some(write.off);
+        if control::owns(node)
+            && let Some(written) = self.fs.control.drafts.write(write.handle, offset, write.data)
+        {
+            return reply(map_errno(written).map(|()| write.data.len() as u32));
+        }
+        if self.fs.outputs.has(write.handle) && !write.mapped {
+            let (fs, flags) = (Arc::clone(&self.fs), write.flags | libc::O_APPEND);
+            return self.write_or_append(node, WriteArgs { flags, ..write }, context, move |answer| {
+                fs.after_direct_append(node, move || reply(answer));
+            });
+        }
+        self.write_or_append(node, write, context, reply);
+    }
+
+    /// Performs a write at its offset, or at the end of the file if its flags include `O_APPEND`.
+    fn write_or_append(
+        &self,
+        node: Ino,
+        write: WriteArgs<'_>,
+        context: RequestContext,
+        reply: impl ReplyFn<u32>,
+    ) {
+        let timeout = self.start_timeout(context);
+        let WriteArgs { handle, off, data, flags, mapped, kill_suidgid } = write;
+        let at = (flags & libc::O_APPEND == 0 || mapped).then_some(off);
+        // A request holds at most a megabyte.
+        let len = data.len() as u32;
+        let once = at.is_none().then(|| self.exactly_once(context));
+        if let Some(_sole_mount) = self.fs.sole_mount() {
+            let _current = once.as_ref().map(exactly_once::TrackedRequest::enter);
+            let written = if mapped {
+                self.fs.write_mapped(node, off, data, kill_suidgid)
+            } else {
+                self.fs.write(node, at, data, kill_suidgid)
+            };
+            return reply(
+                map_errno(written.and_then(|_| self.fs.write_through(node, handle, flags))).map(|()| len),
+            );
+        }
+        if mapped {
+            // No lease is requested: pages are dirty only under an exclusive lease, which is not returned
+            // until they are written back.
+            return reply(map_errno(self.fs.write_mapped(node, off, data, kill_suidgid)).map(|_| len));
+        }
+        let (data, thread) = (data.to_vec(), context.caller.pid);
+        let write =
+            LeasedWrite { node, handle, off, at, data, flags, kill_suidgid, thread, once, _timeout: timeout };
+        write.run(&self.fs, ATTEMPTS_MAX, reply);
+    }
+
+    pub(crate) fn flush(
+        &self,
+        node: Ino,
+        handle: u64,
+        owner: u64,
+        context: RequestContext,
+    ) -> FuseResult<()> {
+        if self.fs.control.settings(node).is_some()
+            && let Err(e) = self.fs.control.drafts.flush(handle, Some(context.caller.pid))
+        {
+            return Err(errno(&e));
+        }
+        let _timeout = self.start_timeout(context);
+        let closed = self.fs.close_descriptor(node, handle, (owner, context.caller.pid));
+        let unlocked = self.fs.locks.closed(&*self.fs.fabric, node, owner);
+        map_errno(closed.and(unlocked))
+    }
+
+    /// Returns a lock that conflicts with `lock`, or the kind `F_UNLCK` if there is none.
+    pub(crate) fn getlk(&self, node: Ino, lock: LockArgs) -> FuseResult<LockArgs> {
+        let wanted = lock.to_file_lock().ok_or(libc::EINVAL)?;
+        let held = map_errno(self.fs.fabric.test_lock(node, &wanted))?;
+        Ok(held.map_or(LockArgs { kind: libc::F_UNLCK, pid: 0, ..lock }, |held| LockArgs {
+            owner: held.owner,
+            start: held.start,
+            last: held.end - 1,
+            kind: if held.kind == Some(LockKind::Read) { libc::F_RDLCK } else { libc::F_WRLCK },
+            pid: held.pid,
+            flock: held.flock,
+        }))
+    }
+
+    /// Acquires or releases a lock. With `sleep`, the request waits until the lock is available.
+    pub(crate) fn setlk(
+        &self,
+        (node, handle): (Ino, u64),
+        lock: LockArgs,
+        sleep: bool,
+        context: RequestContext,
+        reply: impl ReplyFn<()>,
+    ) {
+        let Some(wanted) = lock.to_file_lock() else { return reply(Err(libc::EINVAL)) };
+        if wanted.kind.is_some() {
+            if let Err(e) = self.fs.locks.check(handle) {
+                return reply(Err(errno(&e)));
+            }
+            // Commit first, because the read lock may downgrade a write lock.
+            if wanted.kind == Some(LockKind::Read) && self.fs.locks.locked_through(handle).is_some() {
+                self.fs.commit_before_unlock(node);
+            }
+            let fs = Arc::clone(&self.fs);
+            let respond =
+                move |answer| fs.invalidate_on_acquire(node, answer, |answer| reply(lock_result(answer)));
+            let deliver = Box::new(respond);
+            return self.fs.locks.acquire(
+                &*self.fs.fabric,
+                (node, handle),
+                (wanted, sleep),
+                context.requester(),
+                deliver,
+            );
+        }
+        self.fs.commit_before_unlock(node);
+        reply(lock_result(self.fs.locks.unlock(&*self.fs.fabric, (node, handle), &wanted)));
+    }
+
+    pub(crate) fn release(&self, handle: u64) -> FuseResult<()> {
+        self.fs.control.drafts.release(handle);
+        if let Some(ino) = self.fs.locks.locked_through(handle) {
+            self.fs.commit_before_unlock(ino);
+        }
+        self.fs.release(handle);
+        map_errno(self.fs.locks.released(&*self.fs.fabric, handle))
+    }
+
+    pub(crate) fn fsync(&self, node: Ino, handle: u64, context: RequestContext, reply: impl ReplyFn<()>) {
+        if self.fs.control.settings(node).is_some() {
+            return reply(map_errno(self.fs.control.drafts.flush(handle, None)));
+        }
+        fsync(&self.fs, (node, handle), self.start_timeout(context), ATTEMPTS_MAX, reply);
+    }
+
+    pub(crate) fn fsyncdir(&self, node: Ino, context: RequestContext, reply: impl ReplyFn<()>) {
+        let timeout = self.start_timeout(context);
+        if !InodeDomain::of(node).is_stored() {
+            let fs = Arc::clone(&self.fs);
+            // Flushing all mounts needs its own thread. If the spawn fails, the dropped reply sends EIO.
+            let flush = move || {
+                let _timeout = timeout;
+                reply(map_errno(fs.fsync_dir(node)));
+            };
+            drop(thread::Builder::new().name("sync".into()).spawn(flush));
+            return;
+        }
+        reply(map_errno(self.fs.fsync_dir(node)));
+    }
+
+    /// Lists the entries after the cookie `after`.
+    pub(crate) fn readdir<L: DirReply>(&self, dir: Ino, after: u64, reply: L) {
+        let sole_mount = self.fs.sole_mount();
+        if sole_mount.is_some() || !L::IS_PLUS {
+            return listing(&self.fs, reply, dir, after, None);
+        }
+        match self.fs.leases_for_listing(dir, after) {
+            Ok(wants) => {
+                let files = wants.iter().map(|want| want.ino).collect();
+                self.fs.acquire(wants, move |fs, leased| match leased {
+                    Ok(()) => listing(fs, reply, dir, after, Some(files)),
+                    Err(e) => reply.done(Err(errno(&e))),
+                });
+            }
+            Err(e) => reply.done(Err(errno(&e))),
+        }
+    }
+
+    pub(crate) fn statfs(&self, node: Ino) -> FuseResult<StatfsReply> {
+        let usage = map_errno(self.fs.usage(node))?;
+        let block = u64::from(StatfsReply::BLOCK_BYTES);
+        let (blocks, free) = (usage.bytes_total / block, usage.bytes_free / block);
+        // Inodes are limited by space alone.
+        Ok(StatfsReply { blocks, blocks_free: free, files: usage.inodes_used + free, files_free: free })
+    }
+
+    /// Handles SETXATTR with the given setxattr(2) flags.
+    pub(crate) fn setxattr(
+        &self,
+        node: Ino,
+        (name, value): (&[u8], &[u8]),
+        flags: i32,
+        context: RequestContext,
+        reply: impl ReplyFn<()>,
+    ) {
+        if node == control::MOUNT_ROOT && name == CONFINE {
+            return reply(map_errno(self.fs.confined.add(
+                &*self.fs.fabric,
+                (context.uid(), context.caller.pid),
+                value,
+                !self.fs.is_remote,
+            )));
+        }
+        if let Err(e) = self.check_attr_change(node, context) {
+            return reply(Err(errno(&e)));
+        }
+        let mode = match flags {
+            0 => XattrMode::Any,
+            libc::XATTR_CREATE => XattrMode::Create,
+            libc::XATTR_REPLACE => XattrMode::Replace,
+            _ => return reply(Err(libc::EINVAL)),
+        };
+        let (timeout, once) = (self.start_timeout(context), self.exactly_once(context));
+        let (name, value) = (name.to_vec(), value.to_vec());
+        // Take the names lease, because an ACL can change a directory's mode. Sealing also needs the data
+        // lease, so that it covers other mounts' buffered writes.
+        let mut want = vec![LeaseSpec::names(node, Mode::Exclusive)];
+        want.extend((name == xattr::SEAL).then(|| whole_file(node, Mode::Exclusive)));
+        let is_quota = xattr::is_quota(&name);
+        let run = move |fs: &Arc<Fs<F>>| {
+            retrying(fs, leases(want), reply, move |fs, leased, reply| {
+                let (_timeout, _current) = (&timeout, once.enter());
+                let set = |()| fs.set_xattr(node, &name, (&value, mode), context.uid());
+                unless_fenced(leased.and_then(set), reply, |reply, done| reply(map_errno(done)))
+            });
+        };
+        if !is_quota {
+            return run(&self.fs);
+        }
+        // Flush all mounts before setting a quota, so that it counts earlier writes and cannot fail their
+        // fsync(2). Flush errors are recorded for their files. If the spawn fails, the dropped reply sends
+        // EIO.
+        let fs = Arc::clone(&self.fs);
+        let set = move || {
+            drop(fs.flush_all_mounts());
+            run(&fs);
+        };
+        drop(thread::Builder::new().name("quota".into()).spawn(set));
+    }
+
+    /// Returns the inode flags that lsattr(1) shows.
+    pub(crate) fn flags(&self, node: Ino) -> FuseResult<u32> {
+        let mode = map_errno(self.fs.attr(node))?.mode;
+        Ok(FLAGS.iter().filter(|(_, bit, _)| mode & bit != 0).map(|(flag, ..)| flag).sum())
+    }
+
+    /// Sets inode flags for chattr(1). The kernel has already checked the caller's permission.
+    pub(crate) fn set_flags(&self, node: Ino, flags: u32, context: RequestContext, reply: impl ReplyFn<()>) {
+        let letters = FLAGS.iter().filter(|(flag, ..)| flags & flag != 0).map(|&(.., letter)| letter);
+        if flags & !FLAGS.iter().map(|(flag, ..)| flag).sum::<u32>() != 0 {
+            return reply(Err(libc::EOPNOTSUPP));
+        }
+        self.setxattr(node, (xattr::FLAGS, &letters.collect::<Vec<_>>()), 0, context, reply);
+    }
+
+    /// Handles GETXATTR. `size` is the caller's buffer size, or 0 to request only the length.
+    pub(crate) fn getxattr(&self, node: Ino, name: &[u8], size: u32) -> FuseResult<XattrReply> {
+        value(size, self.fs.xattr(node, name))
+    }
+
+    pub(crate) fn listxattr(&self, node: Ino, size: u32) -> FuseResult<XattrReply> {
+        let names = self.fs.xattrs(node);
+        let ended = |name: Vec<u8>| name.into_iter().chain([0]);
+        value(size, names.map(|names| names.into_iter().flat_map(ended).collect()))
+    }
+
+    pub(crate) fn removexattr(
+        &self,
+        node: Ino,
+        name: &[u8],
+        context: RequestContext,
+        reply: impl ReplyFn<()>,
+    ) {
+        if let Err(e) = self.check_attr_change(node, context) {
+            return reply(Err(errno(&e)));
+        }
+        let (timeout, once, name) = (self.start_timeout(context), self.exactly_once(context), name.to_vec());
+        retrying(
+            &self.fs,
+            leases(vec![LeaseSpec::names(node, Mode::Exclusive)]),
+            reply,
+            move |fs, leased, reply| {
+                let (_timeout, _current) = (&timeout, once.enter());
+                let removed = leased.and_then(|()| fs.remove_xattr(node, &name, context.uid()));
+                unless_fenced(removed, reply, |reply, done| reply(map_errno(done)))
+            },
+        );
+    }
+
+    /// Handles FALLOCATE with the given fallocate(2) mode.
+    pub(crate) fn fallocate(
+        &self,
+        node: Ino,
+        (off, len): (u64, u64),
+        mode: i32,
+        context: RequestContext,
+        reply: impl ReplyFn<()>,
+    ) {
+        const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+        const ZERO_KEEP: i32 = libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE;
+        let mode = match mode {
+            0 => Allocate::Extend,
+            libc::FALLOC_FL_KEEP_SIZE => Allocate::Reserve,
+            PUNCH => Allocate::Punch,
+            libc::FALLOC_FL_ZERO_RANGE => Allocate::Zero(false),
+            ZERO_KEEP => Allocate::Zero(true),
+            _ => return reply(Err(libc::EOPNOTSUPP)),
+        };
+        let timeout = self.start_timeout(context);
+        retrying(
+            &self.fs,
+            leases(vec![whole_file(node, Mode::Exclusive)]),
+            reply,
+            move |fs, leased, reply| {
+                let _timeout = &timeout;
+                let allowed = leased.and_then(|()| fs.locks.check_process(context.caller.pid));
+                let allocated = allowed.and_then(|()| fs.allocate(node, off, len, mode, context.uid()));
+                unless_fenced(allocated, reply, |reply, done| reply(map_errno(done)))
+            },
+        );
+    }
+
+    /// Handles LSEEK. `whence` must be `SEEK_DATA` or `SEEK_HOLE`.
+    pub(crate) fn lseek(&self, node: Ino, off: i64, whence: i32, reply: impl ReplyFn<i64>) {
+        let Ok(off) = u64::try_from(off) else { return reply(Err(libc::ENXIO)) };
+        let data = match whence {
+            libc::SEEK_DATA => true,
+            libc::SEEK_HOLE => false,
+            _ => return reply(Err(libc::EINVAL)),
+        };
+        let want = || vec![whole_file(node, Mode::Shared)];
+        self.fs.with_leases(want, move |fs, leased| {
+            let found = map_errno(leased.and_then(|()| fs.seek(node, off, data)));
+            // The cast is safe, because file sizes never exceed `i64::MAX`.
+            reply(found.and_then(|found| found.map(u64::cast_signed).ok_or(libc::ENXIO)));
+        });
+    }
+
+    /// Handles COPY_FILE_RANGE, and replies with the number of bytes copied.
+    pub(crate) fn copy(
+        &self,
+        source: (Ino, u64),
+        target: (Ino, u64),
+        len: u64,
+        context: RequestContext,
+        reply: impl ReplyFn<u64>,
+    ) {
+        let timeout = self.start_timeout(context);
+        let mode = if source.0 == target.0 { Mode::Exclusive } else { Mode::Shared };
+        let wants = vec![whole_file(source.0, mode), whole_file(target.0, Mode::Exclusive)];
+        retrying(&self.fs, leases(wants), reply, move |fs, leased, reply| {
+            let _timeout = &timeout;
+            let allowed = leased.and_then(|()| fs.locks.check_process(context.caller.pid));
+            let copied = allowed.and_then(|()| fs.copy(source, target, len, context.uid()));
+            unless_fenced(copied, reply, |reply, copied| reply(map_errno(copied)))
+        });
+    }
+}
+
+/// Changes an inode's attributes under the necessary leases.
+fn set_attributes<F: Fabric + 'static>(
+    fs: &Arc<Fs<F>>,
+    (node, thread): (Ino, u32),
+    set: SetAttr,
+    timeout: TimeoutGuard,
+    reply: impl ReplyFn<AttrReply>,
+) {
+    let resizes = set.size.is_some();
+    let lease = move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| with_attribute_leases(fs, node, resizes, run);
+    retrying(fs, lease, reply, move |fs, leased, reply| {
+        let _timeout = &timeout;
+        let allowed = leased.and_then(|()| fs.locks.check_process(thread));
+        let changed = allowed.and_then(|()| fs.set_attr(node, set.clone()));
+        unless_fenced(changed, reply, |reply, changed| reply(attributes(fs, changed)))
+    });
+}
+
+fn with_attribute_leases<F: Fabric + 'static>(fs: &Arc<Fs<F>>, node: Ino, resizes: bool, run: LeasedWork<F>) {
+    if let Some(_sole_mount) = fs.sole_mount() {
+        return run(fs, Ok(()));
+    }
+    let mut wants = vec![whole_file(node, Mode::Exclusive)];
+    let holds = if resizes {
+        // The kernel suspends write-back during a size change. Two mounts that both have dirty pages and
+        // resize the file would deadlock, so one request may fail with EINTR, which programs retry.
+        HeldPages::AcrossLeases(Span::ALL)
+    } else {
+        // The inode may be a directory, whose attributes are cached under its names lease.
+        wants.push(LeaseSpec::names(node, Mode::Exclusive));
+        HeldPages::Nothing
+    };
+    fs.acquire_holding_pages(wants, holds, None, move |fs, leased| {
+        let again = |e: Error| match e.kind() {
+            Kind::Busy if resizes => Error::new(
+                Kind::Interrupted,
+                "another mount is changing the size of the file at the same time",
+            ),
+            _ => e,
+        };
+        run(fs, leased.map_err(again));
+    });
+}

@@ -1,0 +1,219 @@
+//! The results of requests, and the traits through which a FUSE backend sends them to the kernel.
+
+use std::fs::File;
+use std::io;
+use std::time::Duration;
+
+use kos_types::{Attr, Dirent, Error, Fabric, FileKind, Ino, Kind, LockOutcome};
+
+use crate::file::ReadData;
+use crate::fs::Fs;
+use crate::jobs::names_ttl;
+use crate::kernel_cache::{Backing, CacheMode};
+use crate::leases::KernelNotification;
+
+/// The result of a request, with an errno as the error.
+pub(crate) type FuseResult<T> = Result<T, i32>;
+
+/// A callback that sends a request's reply to the kernel.
+pub(crate) trait ReplyFn<T>: FnOnce(FuseResult<T>) + Send + 'static {}
+impl<T, R: FnOnce(FuseResult<T>) + Send + 'static> ReplyFn<T> for R {}
+
+/// The reply to a read. The backend supplies the buffer, so that the data need not be copied again.
+pub(crate) trait ReadReply: Send + 'static {
+    /// Calls `fill` with a buffer of `len` bytes, and replies with the data that it read.
+    fn fill(self, len: usize, fill: impl FnOnce(&mut [u8]) -> FuseResult<ReadData>);
+}
+
+/// The reply to an open, which can first register a passthrough backing file.
+pub(crate) trait OpenReply: Send + 'static {
+    fn register(&self, copy: &File) -> io::Result<Backing>;
+    fn opened(self, answer: FuseResult<(u64, CacheMode)>);
+}
+
+/// The reply to a directory listing.
+pub(crate) trait DirReply: Send + 'static {
+    /// Whether the kernel gets attributes with each entry, and counts it as a lookup.
+    const IS_PLUS: bool;
+    /// Adds an entry. Returns true, without adding it, if the reply is full.
+    fn add(&mut self, entry: &Dirent, ttl: Duration) -> bool;
+    fn done(self, answer: FuseResult<()>);
+}
+
+/// Attributes, and how long the kernel may keep them.
+pub(crate) struct AttrReply {
+    pub(crate) attr: Attr,
+    pub(crate) ttl: Duration,
+    /// How long the kernel may cache the name, for requests that resolve or create one.
+    pub(crate) name_ttl: Duration,
+    /// Whether the kernel will accept the file size. If not, its cached size must be extended before the
+    /// reply.
+    pub(crate) size_accepted: bool,
+}
+
+impl AttrReply {
+    fn new<F: Fabric>(fs: &Fs<F>, attr: Attr, ttl: Duration) -> Self {
+        let size_accepted = attr.kind != FileKind::File || fs.kernel_inodes.note_size(attr.ino, attr.size);
+        Self { attr, ttl, name_ttl: ttl, size_accepted }
+    }
+}
+
+/// What getxattr and listxattr are answered with.
+pub(crate) enum XattrReply {
+    /// The length of the value, for a caller that passed a buffer size of 0.
+    Size(u32),
+    Bytes(Vec<u8>),
+}
+
+/// What statfs(2) shows, in blocks of [`Self::BLOCK_BYTES`].
+pub(crate) struct StatfsReply {
+    pub(crate) blocks: u64,
+    pub(crate) blocks_free: u64,
+    pub(crate) files: u64,
+    pub(crate) files_free: u64,
+}
+
+impl StatfsReply {
+    pub(crate) const BLOCK_BYTES: u32 = 4096;
+}
+
+/// Returns the file type in `mode`, if mknod(2) can create that type.
+pub(crate) const fn kind_of_mode(mode: u32) -> Option<FileKind> {
+    match mode & libc::S_IFMT {
+        libc::S_IFREG => Some(FileKind::File),
+        libc::S_IFIFO => Some(FileKind::Fifo),
+        libc::S_IFSOCK => Some(FileKind::Socket),
+        libc::S_IFCHR => Some(FileKind::CharDev),
+        libc::S_IFBLK => Some(FileKind::BlockDev),
+        _ => None,
+    }
+}
+
+pub(super) fn errno(e: &Error) -> i32 {
+    if e.kind() == Kind::Io {
+        kos_types::log!("kos-fuse: {e}");
+    }
+    e.errno()
+}
+
+pub(super) fn map_errno<T>(result: Result<T, Error>) -> FuseResult<T> {
+    result.map_err(|e| errno(&e))
+}
+
+/// Builds the reply for an entry of `parent`, and increments the inode's lookup count.
+pub(super) fn entry<F: Fabric>(
+    fs: &Fs<F>,
+    parent: Ino,
+    result: Result<Attr, Error>,
+) -> FuseResult<AttrReply> {
+    let attr = map_errno(result)?;
+    fs.looked_up(attr.ino);
+    let ttl = names_ttl(parent, fs.ttl(&attr));
+    Ok(AttrReply::new(fs, attr, ttl))
+}
+
+pub(super) fn attributes<F: Fabric>(fs: &Fs<F>, result: Result<Attr, Error>) -> FuseResult<AttrReply> {
+    let attr = map_errno(result)?;
+    let ttl = fs.ttl(&attr);
+    Ok(AttrReply::new(fs, attr, ttl))
+}
+
+/// Replies to a GETATTR whose lease is held. For a directory, the reply waits until its stale names are
+/// invalidated, because the request may be part of a path walk.
+pub(super) fn reply_getattr<F: Fabric>(
+    fs: &Fs<F>,
+    thread: u32,
+    result: Result<Attr, Error>,
+    reply: impl ReplyFn<AttrReply>,
+) {
+    let mut found = match attributes(fs, result) {
+        Ok(found) => found,
+        Err(e) => return reply(Err(e)),
+    };
+    found.ttl = fs.attr_ttl(&found.attr, thread, found.size_accepted).unwrap_or(found.ttl);
+    match map_errno(fs.stale_names(&found.attr)) {
+        Ok(stale) if stale.is_empty() => reply_with_size(fs, Ok(found), reply),
+        Ok(stale) => fs.leases.sweeps.reply_after_sweep(
+            (found.attr.ino, thread),
+            stale,
+            Box::new(move || reply(Ok(found))),
+        ),
+        Err(e) => reply(Err(e)),
+    }
+}
+
+/// Sends a reply with attributes, after forcing the kernel's cached size up if necessary. After a concurrent
+/// invalidation, the kernel returns the new size to the program but keeps the old one, so a memory mapping
+/// would end too early.
+pub(super) fn reply_with_size<F: Fabric>(
+    fs: &Fs<F>,
+    found: FuseResult<AttrReply>,
+    reply: impl ReplyFn<AttrReply>,
+) {
+    match found {
+        Ok(found) if !found.size_accepted => {
+            let (ino, size) = (found.attr.ino, found.attr.size);
+            fs.leases.notify_then(
+                ino,
+                KernelNotification::ExtendSize(size),
+                Box::new(move || reply(Ok(found))),
+            );
+        }
+        found => reply(found),
+    }
+}
+
+/// Builds a getxattr or listxattr reply: the length if `size` is 0, ERANGE if `size` is too small, and
+/// otherwise the data.
+pub(super) fn value(size: u32, result: Result<Vec<u8>, Error>) -> FuseResult<XattrReply> {
+    match map_errno(result)? {
+        // The length fits in a `u32`: a value has at most 64 KiB, and a list at most 1024 names of 256 bytes.
+        bytes if size == 0 => Ok(XattrReply::Size(bytes.len() as u32)),
+        bytes if bytes.len() > size as usize => Err(libc::ERANGE),
+        bytes => Ok(XattrReply::Bytes(bytes)),
+    }
+}
+
+pub(super) fn lock_result(answer: Result<LockOutcome, Error>) -> FuseResult<()> {
+    match map_errno(answer)? {
+        LockOutcome::Granted => Ok(()),
+        LockOutcome::Denied | LockOutcome::Waiting => Err(libc::EAGAIN),
+        LockOutcome::Deadlock => Err(libc::EDEADLK),
+        LockOutcome::Full => Err(libc::ENOLCK),
+    }
+}
+
+/// Lists a directory. File attributes need leases, so if `leased` is given, the reply ends before a file that
+/// is not in it. The first entry is always included.
+pub(super) fn listing<F: Fabric, L: DirReply>(
+    fs: &Fs<F>,
+    mut reply: L,
+    dir: Ino,
+    after: u64,
+    leased: Option<Vec<Ino>>,
+) {
+    let mut looked_up = Vec::new();
+    let mut first = true;
+    let result = fs.list(dir, after, L::IS_PLUS, |entry| {
+        let file = L::IS_PLUS && entry.attr.kind == FileKind::File;
+        if file {
+            // The size need not be forced here, because a program that uses it requests the attributes again.
+            fs.kernel_inodes.note_size(entry.attr.ino, entry.attr.size);
+        }
+        if file && !first && leased.as_ref().is_some_and(|leased| !leased.contains(&entry.attr.ino)) {
+            return true;
+        }
+        first = false;
+        let full = reply.add(entry, names_ttl(dir, fs.ttl(&entry.attr)));
+        // The kernel counts each entry as a lookup, except `.` and `..`.
+        if L::IS_PLUS && !full && entry.name != b"." && entry.name != b".." {
+            fs.note_entry_reply((dir, &entry.name), &entry.attr);
+            looked_up.push(entry.attr.ino);
+        }
+        full
+    });
+    if result.is_ok() {
+        looked_up.into_iter().for_each(|ino| fs.looked_up(ino));
+    }
+    reply.done(map_errno(result));
+}

@@ -1,0 +1,80 @@
+//! Writes and fsyncs under leases. If the session is fenced while one runs, it asks for its lease again in the next session.
+
+use std::sync::Arc;
+
+use kos_types::lease::Mode;
+use kos_types::{Fabric, Ino};
+
+use super::replies::{ReplyFn, map_errno};
+use super::timeouts::TimeoutGuard;
+use crate::arena::exactly_once;
+use crate::fs::{ATTEMPTS_MAX, Fs, should_retry};
+use crate::leases::whole_file;
+
+/// A write that owns its bytes, so that it can wait for a lease.
+pub(super) struct LeasedWrite {
+    pub(super) node: Ino,
+    pub(super) handle: u64,
+    /// The offset that the kernel assumes.
+    pub(super) off: u64,
+    /// The offset to write at, or `None` for an append.
+    pub(super) at: Option<u64>,
+    pub(super) data: Vec<u8>,
+    pub(super) flags: i32,
+    /// Whether setuid and setgid are cleared.
+    pub(super) kill_suidgid: bool,
+    pub(super) thread: u32,
+    pub(super) once: Option<exactly_once::TrackedRequest>,
+    pub(super) _timeout: TimeoutGuard,
+}
+
+impl LeasedWrite {
+    pub(super) fn run<F: Fabric + 'static>(self, fs: &Arc<Fs<F>>, attempts: u32, reply: impl ReplyFn<u32>) {
+        let (node, range) = (self.node, (self.off, self.data.len() as u64));
+        fs.with_lease_for_write(node, (self.at, range.1), range, move |fs, leased| {
+            let current = self.once.as_ref().map(exactly_once::TrackedRequest::enter);
+            let allowed = leased.and_then(|()| fs.locks.check(self.handle));
+            let allowed = allowed.and_then(|()| fs.locks.check_process(self.thread));
+            let written = allowed.and_then(|()| fs.write(node, self.at, &self.data, self.kill_suidgid));
+            if should_retry(&written, attempts) {
+                drop(current);
+                return self.run(fs, attempts - 1, reply);
+            }
+            fs.files.note_writer(node, self.thread);
+            let landed = *written.as_ref().unwrap_or(&self.off);
+            // A request holds at most a megabyte.
+            let len = self.data.len() as u32;
+            let synced = written.and_then(|_| fs.write_through(node, self.handle, self.flags));
+            if should_retry(&synced, attempts) {
+                // Retry only the sync. The data is already buffered and must not be written twice.
+                drop(current);
+                let reply = move |synced: Result<(), i32>| reply(synced.map(|()| len));
+                fsync(fs, (node, self.handle), self._timeout, ATTEMPTS_MAX, reply);
+            } else {
+                reply(map_errno(synced).map(|()| len));
+            }
+            fs.invalidate_misplaced_append(node, range, landed);
+        });
+    }
+}
+
+/// The lease makes the fsync include what was written through other mounts.
+pub(super) fn fsync<F: Fabric + 'static>(
+    fs: &Arc<Fs<F>>,
+    (node, handle): (Ino, u64),
+    timeout: TimeoutGuard,
+    attempts: u32,
+    reply: impl ReplyFn<()>,
+) {
+    fs.with_leases(
+        || vec![whole_file(node, Mode::Shared)],
+        move |fs, leased| {
+            let synced = leased.and_then(|()| fs.fsync(node, handle));
+            if should_retry(&synced, attempts) {
+                return fsync(fs, (node, handle), timeout, attempts - 1, reply);
+            }
+            reply(map_errno(synced));
+            drop(timeout);
+        },
+    );
+}

@@ -1,0 +1,171 @@
+//! Chooses the TTLs for which the kernel may cache names and attributes while other mounts exist.
+//!
+//! A reply gets a TTL only while the mount holds the inode's read lease. With `default_permissions`, every
+//! path walk needs the attributes of each directory on the path. By delaying those attributes, the mount can
+//! stop walks from using stale names.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use kos_types::{Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode, Result};
+
+use super::{Fs, InodeDomain, Name};
+use crate::leases::{TTL_MAX, TtlTracker, UnleasedName};
+
+impl<F: Fabric> Fs<F> {
+    /// Whether TTLs of this inode depend on read leases, which only client mounts take.
+    fn uses_leased_ttls(&self, ino: Ino) -> bool {
+        self.is_remote && InodeDomain::of(ino).is_shared()
+    }
+
+    /// Whether to enable READDIRPLUS. A client mount could not give those attributes a TTL, so they would
+    /// only replace validly cached ones.
+    pub(crate) const fn uses_readdirplus(&self) -> bool {
+        !self.is_remote
+    }
+
+    /// Records a reply that carries attributes, and returns its TTL. The TTL is zero unless the inode's read
+    /// lease is held and `grants` returns true.
+    fn grant_ttl(
+        &self,
+        (attr, counts): (&Attr, bool),
+        thread: u32,
+        mut grants: impl FnMut(&mut TtlTracker, Instant) -> bool,
+    ) -> Duration {
+        let sweeps = &self.leases.sweeps;
+        let is_busy = sweeps.with_ttls(|ttls, now| {
+            ttls.note_reply(now, thread, attr, counts);
+            ttls.was_recently_changed(now, attr.ino)
+        });
+        let mut ttl = Duration::ZERO;
+        // Give no TTL to inodes that this mount is changing, because their read leases would be recalled
+        // immediately.
+        if !is_busy && !self.leases.is_writable(attr.ino) && !self.has_volatile_attrs(attr) {
+            self.fabric.with_read_lease(attr, &mut |remaining| {
+                if sweeps.with_ttls(&mut grants) {
+                    ttl = remaining.min(TTL_MAX);
+                }
+            });
+        }
+        ttl
+    }
+
+    /// Returns the TTL for a GETATTR reply, or `None` if read leases do not apply to the inode. `size_accepted`
+    /// says that the kernel will accept the size without a forced update.
+    ///
+    /// Attributes in other replies get no TTL, because the kernel ignores invalidations of an inode that it
+    /// has not set up yet.
+    pub(crate) fn attr_ttl(&self, attr: &Attr, thread: u32, size_accepted: bool) -> Option<Duration> {
+        // Files with relaxed consistency have no data lease, so this mount would not learn of other mounts'
+        // buffered writes.
+        let may = !self.is_relaxed(attr.ino);
+        let grants = |ttls: &mut TtlTracker, _| may && ttls.grant_attr_ttl(attr);
+        self.uses_leased_ttls(attr.ino).then(|| self.grant_ttl((attr, size_accepted), thread, grants))
+    }
+
+    /// Returns the TTL of the name in a LOOKUP reply. The inode's read lease protects the name, because
+    /// changing the name recalls that lease.
+    pub(crate) fn entry_ttl(
+        &self,
+        (dir, name): Name<'_>,
+        attr: &Attr,
+        thread: u32,
+        size_accepted: bool,
+    ) -> Duration {
+        if InodeDomain::of(dir) == InodeDomain::Control {
+            // Names in the control tree never change.
+            return TTL_MAX;
+        }
+        self.note_entry_reply((dir, name), attr);
+        // Give no TTL if the size must be forced first, because the reply then waits for the notification
+        // thread.
+        let may = size_accepted && self.expires_names.load(Ordering::Relaxed);
+        self.grant_ttl((attr, size_accepted), thread, |ttls, now| {
+            // Check the name cache again, because the directory's lease may have been recalled since the
+            // lookup.
+            may && self.is_name_cached((dir, name), attr.ino)
+                && ttls.grant_entry_ttl(now, thread, (dir, name.to_vec()), attr.ino)
+        })
+    }
+
+    fn is_name_cached(&self, (dir, name): Name<'_>, ino: Ino) -> bool {
+        matches!(self.leases.names.target(dir, name), Some(Some((known, _))) if known == ino)
+    }
+
+    /// Records that a reply returns a directory under `name`. If the kernel has cached the directory under
+    /// another name, it moves that entry and its TTL.
+    pub(crate) fn note_entry_reply(&self, name: Name<'_>, attr: &Attr) {
+        if attr.kind == FileKind::Dir && self.uses_leased_ttls(name.0) {
+            self.leases.sweeps.revoke(|ttls, now| ttls.note_entry(now, name, attr));
+        }
+    }
+
+    /// Records that `thread` is about to modify `dirs`, which suspends kernel caching in those directories.
+    pub(crate) fn note_dir_changes(&self, dirs: &[Ino], thread: u32) {
+        if self.is_remote {
+            self.leases.sweeps.with_ttls(|ttls, now| {
+                ttls.note_request(now, thread);
+                dirs.iter().for_each(|&dir| ttls.note_dir_change(now, dir));
+            });
+        }
+    }
+
+    /// Checks under a rename's leases that the kernel's cached source entry is current, because the kernel
+    /// moves that entry and its TTL to the new name.
+    ///
+    /// # Errors
+    /// `Stale` if another mount has replaced the source. The kernel then retries, and the new path walk waits
+    /// until the stale entry is gone.
+    pub(super) fn check_moved(&self, from: Name<'_>, to: Name<'_>, mode: RenameMode) -> Result<()> {
+        let moved = [Some(from), (mode == RenameMode::Exchange).then_some(to)];
+        for (dir, name) in moved.into_iter().flatten().filter(|&(dir, _)| self.uses_leased_ttls(dir)) {
+            let had =
+                self.leases.sweeps.with_ttls(|ttls, now| ttls.unleased_target(now, &(dir, name.to_vec())));
+            if had.is_some() && had != Some(self.fabric.lookup(dir, name)?.ino) {
+                return Err(Error::new(Kind::Stale, "rename: another mount has just replaced it"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the kernel is about to move its cached entries for a rename. Both names must already be
+    /// removed from the mount's name cache.
+    pub(super) fn note_rename(&self, from: Name<'_>, to: Name<'_>, mode: RenameMode) {
+        if self.is_remote {
+            let [from, to] = [from, to].map(|(dir, name)| (dir, name.to_vec()));
+            self.leases.sweeps.revoke(|ttls, now| {
+                let there = ttls.note_rename(now, &from, to.clone());
+                let back = (mode == RenameMode::Exchange).then(|| ttls.note_rename(now, &to, from));
+                there.into_iter().chain(back.flatten())
+            });
+        }
+    }
+
+    /// Returns the possibly stale names that the kernel must drop before a path walk may pass through `dir`.
+    /// The caller holds a lease, so the mount's own name cache is current.
+    pub(crate) fn stale_names(&self, dir: &Attr) -> Result<Vec<UnleasedName>> {
+        if dir.kind != FileKind::Dir || !self.uses_leased_ttls(dir.ino) {
+            return Ok(Vec::new());
+        }
+        let (all, mut stale) =
+            (self.leases.sweeps.with_ttls(|ttls, now| ttls.unleased(now, dir.ino)), Vec::new());
+        let has_any = !all.is_empty();
+        for loose in all {
+            let is_current = match loose.ino {
+                Some(ino) if self.is_name_cached((dir.ino, &loose.name), ino) => true,
+                // Ask the leader first. A name with a reply in flight must be invalidated as if deleted,
+                // which would also unmount anything mounted on it.
+                Some(ino) if loose.has_reply_in_flight => match self.fabric.lookup(dir.ino, &loose.name) {
+                    Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
+                    found => found?.ino == ino,
+                },
+                _ => false,
+            };
+            stale.extend((!is_current).then_some(loose));
+        }
+        if has_any && stale.is_empty() {
+            self.leases.sweeps.note_valid_walk(dir.ino);
+        }
+        Ok(stale)
+    }
+}

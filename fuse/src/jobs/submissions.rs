@@ -1,0 +1,187 @@
+//! Tracks job files while they are being written in `jobs/`: their submitter, their open writers and their
+//! latest validation result.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex};
+
+use kos_types::{Error, Ino, JobId, Kind, Result, Submitter, lock};
+
+use super::recent::RecentSubmissions;
+use crate::file::RELEASE_WAIT_MAX;
+
+/// Maximum number of submissions in progress.
+const SUBMISSIONS_MAX: usize = 4096;
+
+/// Maximum number of job files created by other mounts that are remembered between their lookup and their
+/// open.
+const FOREIGN_MAX: usize = 64;
+
+/// The result of the latest validation of a job file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum SubmitVerdict {
+    /// Nothing was written yet.
+    None,
+    /// Accepted as this job.
+    Accepted(JobId),
+    /// The file was rejected. Every close returns the error, because the first close may come from a forked
+    /// child that ignores it.
+    Rejected(Error),
+}
+
+/// A job file whose submission is in progress.
+#[derive(Debug)]
+pub(crate) struct PendingSubmission {
+    pub(crate) name: Vec<u8>,
+    pub(crate) submitter: Submitter,
+    /// Handles open for writing.
+    pub(crate) writers: HashSet<u64>,
+    /// Whether the file was written since its last validation.
+    pub(crate) written: bool,
+    pub(crate) verdict: SubmitVerdict,
+}
+
+/// A table entry, with the fields that can be read without locking the submission.
+struct SubmissionEntry {
+    name: Vec<u8>,
+    /// Whether the file was validated at a close(2), so that a RELEASE may be about to complete the
+    /// submission.
+    closing: bool,
+    submission: Arc<Mutex<PendingSubmission>>,
+}
+
+/// The job submissions in progress on one mount.
+#[derive(Default)]
+pub(crate) struct PendingSubmissions {
+    all: Mutex<HashMap<Ino, SubmissionEntry>>,
+    /// Notified when a file leaves the table.
+    removed: Condvar,
+    /// The number of submissions, so that writes can skip the lock while there are none.
+    count: AtomicUsize,
+    /// Recently looked-up job files that this mount did not create.
+    foreign: Mutex<VecDeque<(Ino, Vec<u8>, Submitter)>>,
+    /// The length of `foreign`, so that opens can skip the lock while it is empty.
+    foreign_count: AtomicUsize,
+    pub(crate) recent: RecentSubmissions,
+}
+
+impl PendingSubmissions {
+    /// Whether any job file is open for writing.
+    pub(crate) fn any_writers(&self) -> bool {
+        let all: Vec<_> = lock(&self.all).values().map(|entry| Arc::clone(&entry.submission)).collect();
+        all.iter().any(|submission| !lock(submission).writers.is_empty())
+    }
+
+    /// Fails with `Busy` if the table is full, after evicting idle entries for which `is_gone` is true
+    /// because another mount completed them.
+    pub(crate) fn check_capacity(&self, is_gone: impl Fn(Ino) -> bool) -> Result<()> {
+        if self.count.load(Ordering::Relaxed) >= SUBMISSIONS_MAX {
+            let idle = |(&ino, entry): (&Ino, &SubmissionEntry)| {
+                lock(&entry.submission).writers.is_empty().then_some(ino)
+            };
+            let idle: Vec<Ino> = lock(&self.all).iter().filter_map(idle).collect();
+            idle.into_iter().filter(|&ino| is_gone(ino)).for_each(|ino| drop(self.take(ino)));
+        }
+        if self.count.load(Ordering::Relaxed) >= SUBMISSIONS_MAX {
+            return Err(Error::new(
+                Kind::Busy,
+                "jobs: too many job files are being submitted at once; try again later",
+            ));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn begin(&self, ino: Ino, name: &[u8], submitter: Submitter) {
+        let writers = HashSet::new();
+        let submission = PendingSubmission {
+            name: name.to_vec(),
+            submitter,
+            writers,
+            written: false,
+            verdict: SubmitVerdict::None,
+        };
+        let submission = Arc::new(Mutex::new(submission));
+        lock(&self.all).insert(ino, SubmissionEntry { name: name.to_vec(), closing: false, submission });
+        self.count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Remembers a looked-up job file that another mount, or a killed one, may have created, in case it is
+    /// then opened for writing.
+    pub(crate) fn note_foreign(&self, ino: Ino, name: &[u8], owner: Submitter) {
+        if self.find(ino).is_some() {
+            return;
+        }
+        let mut foreign = lock(&self.foreign);
+        foreign.retain(|(known, ..)| *known != ino);
+        if foreign.len() == FOREIGN_MAX {
+            foreign.pop_front();
+        }
+        foreign.push_back((ino, name.to_vec(), owner));
+        self.foreign_count.store(foreign.len(), Ordering::SeqCst);
+    }
+
+    pub(crate) fn find(&self, ino: Ino) -> Option<Arc<Mutex<PendingSubmission>>> {
+        if self.count.load(Ordering::Relaxed) == 0 {
+            return None;
+        }
+        lock(&self.all).get(&ino).map(|entry| Arc::clone(&entry.submission))
+    }
+
+    pub(crate) fn take(&self, ino: Ino) -> Option<Arc<Mutex<PendingSubmission>>> {
+        let taken = lock(&self.all).remove(&ino)?;
+        self.count.fetch_sub(1, Ordering::Relaxed);
+        self.removed.notify_all();
+        Some(taken.submission)
+    }
+
+    /// Records that a job file was closed and validated, so that its RELEASE is expected shortly.
+    pub(crate) fn mark_closing(&self, ino: Ino) {
+        if let Some(entry) = lock(&self.all).get_mut(&ino) {
+            entry.closing = true;
+        }
+    }
+
+    /// Waits for the RELEASE of the closed job files that `wanted` selects. close(2) returns before the
+    /// RELEASE arrives, but a program may expect the name to be free and the job to be started. The wait
+    /// times out if a duplicate descriptor is still open.
+    pub(crate) fn await_closing(&self, wanted: impl Fn(Ino, &[u8]) -> bool) {
+        if self.count.load(Ordering::Relaxed) == 0 {
+            return;
+        }
+        let closing = |all: &mut HashMap<Ino, SubmissionEntry>| {
+            all.iter().any(|(&ino, entry)| entry.closing && wanted(ino, &entry.name))
+        };
+        drop(self.removed.wait_timeout_while(lock(&self.all), RELEASE_WAIT_MAX, closing));
+    }
+
+    fn take_foreign(&self, ino: Ino) -> Option<(Ino, Vec<u8>, Submitter)> {
+        if self.foreign_count.load(Ordering::SeqCst) == 0 {
+            return None;
+        }
+        let mut foreign = lock(&self.foreign);
+        let at = foreign.iter().position(|(known, ..)| *known == ino)?;
+        let met = foreign.remove(at);
+        self.foreign_count.store(foreign.len(), Ordering::SeqCst);
+        met
+    }
+
+    /// Registers a writable handle. If another mount created the job file, this mount takes over its
+    /// submission.
+    pub(crate) fn opened(&self, ino: Ino, handle: u64) {
+        if let Some((_, name, owner)) = self.take_foreign(ino).filter(|_| self.find(ino).is_none()) {
+            self.begin(ino, &name, owner);
+        }
+        if let Some(submission) = self.find(ino) {
+            lock(&submission).writers.insert(handle);
+        }
+    }
+
+    pub(crate) fn written(&self, ino: Ino) {
+        if let Some(submission) = self.find(ino) {
+            lock(&submission).written = true;
+            if let Some(entry) = lock(&self.all).get_mut(&ino) {
+                entry.closing = false;
+            }
+        }
+    }
+}

@@ -1,0 +1,403 @@
+//! Decides which replies get a cache timeout (TTL) while other mounts exist, and what to invalidate when a
+//! read lease ends. This module does no I/O and reads no clock. The design is in docs/design/leases.md, which
+//! calls a name that is cached without a read lease *loose*.
+//!
+//! The kernel processes a reply, and starts its TTL, only when the requesting thread runs again. The mount
+//! learns of that from the thread's next request, or by inspecting the thread in /proc.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use kos_types::lease::TREE;
+use kos_types::{Attr, FileKind, Ino, Time};
+
+use super::OwnedName;
+
+/// The longest TTL that is granted. It equals the TTL used while there is only one mount.
+pub(crate) const TTL_MAX: Duration = Duration::from_secs(1);
+/// A safety margin on TTL expiry, because the kernel measures time in clock ticks.
+const MARGIN: Duration = Duration::from_millis(100);
+/// A thread that sends no further request for this long is inspected in /proc. Its reply has certainly been
+/// sent by then, because a mount that paused for this long would have lost its session.
+const INSPECT_AFTER: Duration = Duration::from_secs(5);
+/// How long a directory gets no TTLs after this mount has modified it. A modifying thread holds the
+/// directory's lock, which would block the invalidation of names.
+const QUIET: Duration = Duration::from_secs(5);
+/// Limit on the tracked threads, inodes and names, each counted separately. Untracked items get no TTL.
+const ENTRIES_MAX: usize = 65_536;
+/// Limit on the replies about one name that the kernel may not have processed yet.
+const IN_FLIGHT_MAX: usize = 256;
+/// Maximum number of unleased names that a path walk validates in one directory. If there are more, they are
+/// invalidated instead.
+const COMPARED_MAX: usize = 16;
+
+/// Identifies a version of an inode's attributes: ctime, mode, owner, group and size. An ACL change shows in
+/// the ctime.
+type AttrVersion = (Time, u32, u32, u32, u64);
+
+const fn version(attr: &Attr) -> AttrVersion {
+    (attr.ctime, attr.mode, attr.uid, attr.gid, attr.size)
+}
+
+/// When a reply was sent and, once known, a time by which the kernel had processed it.
+#[derive(Debug, Clone)]
+struct SentReply {
+    sent: Instant,
+    processed: Arc<OnceLock<Instant>>,
+}
+
+impl SentReply {
+    fn processed_by(&self) -> Option<Instant> {
+        self.processed.get().copied()
+    }
+}
+
+/// A thread that may not have processed its last reply yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct UnconfirmedReply {
+    pub(super) thread: u32,
+    /// The sequence number of the reply.
+    pub(super) sequence: u64,
+}
+
+/// The version of an inode's attributes that was last sent to the kernel.
+#[derive(Debug)]
+struct SentInode {
+    version: AttrVersion,
+    /// The sequence number of the first reply that carried this version.
+    since: u64,
+    /// A reply to a request that started after this version was first sent.
+    ///
+    /// The kernel ignores replies to requests that predate an invalidation, and keeps checking permissions
+    /// against its old attributes. Until it has processed this reply, the inode therefore gets no TTL, so
+    /// that no further invalidation is needed.
+    confirmation: Option<SentReply>,
+    has_ttl: bool,
+}
+
+impl SentInode {
+    /// Whether the kernel is known to have accepted this version.
+    fn is_confirmed(&self) -> bool {
+        self.confirmation.as_ref().is_some_and(|proof| proof.processed_by().is_some())
+    }
+}
+
+/// A directory entry that the kernel may have cached.
+#[derive(Debug, Clone)]
+struct KernelDentry {
+    ino: Ino,
+    /// The sequence number at which this record was created. `serial` is that of its last change, which shows
+    /// whether an invalidation covered the current state.
+    created: u64,
+    serial: u64,
+    /// A time by which the kernel had processed all replies except those in `in_flight`.
+    processed: Instant,
+    in_flight: Vec<SentReply>,
+    /// Whether, after a rename, the kernel may map this name to an inode other than `ino`.
+    is_ambiguous: bool,
+}
+
+impl KernelDentry {
+    fn has_expired(&self, now: Instant) -> bool {
+        let is_over = |used: Instant| used + TTL_MAX + MARGIN < now;
+        is_over(self.processed)
+            && self.in_flight.iter().all(|reply| reply.processed_by().is_some_and(is_over))
+    }
+
+    /// Whether the kernel may still have to process a reply about this name.
+    fn has_reply_in_flight(&mut self) -> bool {
+        let used = self.in_flight.extract_if(.., |reply| reply.processed_by().is_some());
+        self.processed = used.filter_map(|reply| reply.processed_by()).fold(self.processed, Instant::max);
+        !self.in_flight.is_empty()
+    }
+}
+
+/// A name that the kernel may still have cached although no read lease covers it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct UnleasedName {
+    pub(crate) name: Vec<u8>,
+    /// The cached inode, for checking whether the name is still valid. `None` if the name must be invalidated
+    /// regardless.
+    pub(crate) ino: Option<Ino>,
+    /// Whether a reply in flight could renew the TTL, so that merely expiring the name is not enough.
+    pub(crate) has_reply_in_flight: bool,
+    created: u64,
+    serial: u64,
+}
+
+/// Tracks the names and attributes for which the kernel was given a TTL. If a `#[must_use]` method returns
+/// inodes, the caller must invalidate their attributes before it calls any other method.
+#[derive(Debug, Default)]
+pub(crate) struct TtlTracker {
+    /// The latest sequence number, which each reply and each change to a name increments.
+    sequence: u64,
+    /// The last reply to each thread, and its sequence number.
+    threads: HashMap<u32, (SentReply, u64)>,
+    inodes: HashMap<Ino, SentInode>,
+    names: HashMap<OwnedName, KernelDentry>,
+    /// The keys of `names`, indexed by the inode that they refer to.
+    names_of: HashMap<Ino, Vec<OwnedName>>,
+    /// The cached names that no read lease covers, by directory.
+    unleased: HashMap<Ino, HashSet<Vec<u8>>>,
+    /// When this mount last modified each directory.
+    changed: HashMap<Ino, Instant>,
+    /// Disables TTLs before a handover, because the next process would not know what to invalidate.
+    pub(crate) is_handing_over: bool,
+}
+
+impl TtlTracker {
+    /// Records a request from `thread`, which proves that it has processed its previous reply. Returns that
+    /// reply's sequence number.
+    pub(crate) fn note_request(&mut self, now: Instant, thread: u32) -> Option<u64> {
+        let (reply, count) = self.threads.get(&thread)?;
+        reply.processed.get_or_init(|| now);
+        Some(*count)
+    }
+
+    /// Returns the threads whose last reply has been unconfirmed for so long that they should be inspected in
+    /// /proc.
+    pub(super) fn unconfirmed(&self, now: Instant) -> Vec<UnconfirmedReply> {
+        let is_due = |reply: &SentReply| reply.processed_by().is_none() && reply.sent + INSPECT_AFTER <= now;
+        let due = self.threads.iter().filter(|(_, (reply, _))| is_due(reply));
+        due.map(|(&thread, &(_, count))| UnconfirmedReply { thread, sequence: count }).collect()
+    }
+
+    /// Records that a thread has processed the given reply, unless it has received a newer one since.
+    pub(super) fn confirm(
+        &mut self,
+        now: Instant,
+        UnconfirmedReply { thread, sequence: count }: UnconfirmedReply,
+    ) {
+        if self.threads.get(&thread).is_some_and(|&(_, last)| last == count) {
+            self.note_request(now, thread);
+        }
+    }
+
+    /// Records a reply that sends `attr` to `thread`. `confirms` says that no notification about the inode
+    /// precedes the reply, so that it can confirm the kernel's version.
+    pub(crate) fn note_reply(&mut self, now: Instant, thread: u32, attr: &Attr, confirms: bool) {
+        let before = self.note_request(now, thread);
+        self.sequence += 1;
+        let reply = SentReply { sent: now, processed: Arc::default() };
+        // Thread ID 0 stands for any thread outside the mount's PID namespace.
+        if thread != 0 && (before.is_some() || self.threads.len() < ENTRIES_MAX) {
+            self.threads.insert(thread, (reply.clone(), self.sequence));
+        }
+        if self.inodes.len() == ENTRIES_MAX && !self.inodes.contains_key(&attr.ino) {
+            // This always frees entries, because a mount holds fewer read leases than `ENTRIES_MAX`.
+            self.inodes.retain(|_, inode| inode.has_ttl);
+        }
+        let new =
+            SentInode { version: version(attr), since: self.sequence, confirmation: None, has_ttl: false };
+        let inode = self.inodes.entry(attr.ino).or_insert(SentInode { confirmation: None, ..new });
+        if inode.version != new.version {
+            *inode = SentInode { has_ttl: inode.has_ttl, ..new };
+        }
+        if confirms && !inode.is_confirmed() && before.is_some_and(|before| before >= inode.since) {
+            inode.confirmation = Some(reply);
+        }
+    }
+
+    /// Records that this mount is modifying a directory.
+    pub(crate) fn note_dir_change(&mut self, now: Instant, dir: Ino) {
+        if self.changed.len() < ENTRIES_MAX {
+            self.changed.insert(dir, now);
+        }
+    }
+
+    /// Whether this mount modified `dir` too recently to grant TTLs in it.
+    pub(crate) fn was_recently_changed(&self, now: Instant, dir: Ino) -> bool {
+        self.changed.get(&dir).is_some_and(|&at| now < at + QUIET)
+    }
+
+    /// Tries to grant a TTL for the attributes just recorded with `answers`. The caller must hold the inode's
+    /// read lease.
+    pub(crate) fn grant_attr_ttl(&mut self, attr: &Attr) -> bool {
+        let is_open = !self.has_unleased(attr.ino) && !self.is_handing_over;
+        let Some(inode) = self.inodes.get_mut(&attr.ino).filter(|_| is_open) else { return false };
+        let granted = inode.is_confirmed() && inode.version == version(attr);
+        inode.has_ttl |= granted;
+        granted
+    }
+
+    /// Tries to grant a TTL for the name in the reply just recorded for `thread`. The caller must hold the
+    /// read lease of `ino`.
+    pub(crate) fn grant_entry_ttl(&mut self, now: Instant, thread: u32, key: OwnedName, ino: Ino) -> bool {
+        let Some((reply, _)) = self.threads.get(&thread).cloned() else { return false };
+        let is_loose = self.is_unleased(&key);
+        // Require confirmed attributes. If the size differed from its cached one, the kernel would wait for
+        // pages before it processed the reply.
+        let is_proved = self.inodes.get(&ino).is_some_and(SentInode::is_confirmed);
+        let is_full = self.names.len() >= ENTRIES_MAX || self.is_handing_over;
+        if is_loose || !is_proved || self.was_recently_changed(now, key.0) || is_full {
+            return false;
+        }
+        let name = self.record(now, key, ino);
+        let granted =
+            name.ino == ino && (!name.has_reply_in_flight() || name.in_flight.len() < IN_FLIGHT_MAX);
+        name.in_flight.extend(granted.then_some(reply));
+        granted
+    }
+
+    fn record(&mut self, now: Instant, key: OwnedName, ino: Ino) -> &mut KernelDentry {
+        self.sequence += 1;
+        let name = self.names.entry(key).or_insert_with_key(|key| {
+            self.names_of.entry(ino).or_default().push(key.clone());
+            KernelDentry {
+                ino,
+                created: self.sequence,
+                serial: 0,
+                processed: now,
+                in_flight: Vec::new(),
+                is_ambiguous: false,
+            }
+        });
+        name.serial = self.sequence;
+        name
+    }
+
+    /// Handles the end of an inode's read lease, or of all read leases for [`TREE`]. Returns the inodes whose
+    /// attributes must be invalidated.
+    #[must_use]
+    pub(crate) fn read_lease_ended(&mut self, now: Instant, ino: Ino) -> Vec<Ino> {
+        if ino == TREE {
+            let all: Vec<Ino> = self.inodes.keys().chain(self.names_of.keys()).copied().collect();
+            return all.into_iter().flat_map(|ino| self.read_lease_ended(now, ino)).collect();
+        }
+        let mut to_invalidate = Vec::from_iter(self.revoke_ttl(ino));
+        for key in self.names_of.get(&ino).cloned().unwrap_or_default() {
+            to_invalidate.extend(self.mark_unleased(now, key));
+        }
+        to_invalidate
+    }
+
+    fn revoke_ttl(&mut self, ino: Ino) -> Option<Ino> {
+        std::mem::take(&mut self.inodes.get_mut(&ino)?.has_ttl).then_some(ino)
+    }
+
+    /// Marks a name as unleased, so that every path walk through its directory must send GETATTR. Returns the
+    /// directory if its attributes have to be invalidated for that.
+    fn mark_unleased(&mut self, now: Instant, (dir, name): OwnedName) -> Option<Ino> {
+        self.names.get(&(dir, name.clone())).filter(|known| !known.has_expired(now))?;
+        self.unleased.entry(dir).or_default().insert(name);
+        self.revoke_ttl(dir)
+    }
+
+    /// Returns the inode that the kernel may still have cached for an unleased name.
+    pub(crate) fn unleased_target(&self, now: Instant, key: &OwnedName) -> Option<Ino> {
+        let name = self.names.get(key).filter(|name| self.is_unleased(key) && !name.has_expired(now))?;
+        Some(name.ino)
+    }
+
+    fn is_unleased(&self, (dir, name): &OwnedName) -> bool {
+        self.unleased.get(dir).is_some_and(|unleased| unleased.contains(name))
+    }
+
+    /// Records a rename, in which the kernel moves the cached entry `from` and its TTL to `to`. Returns the
+    /// target directory if its attributes must be invalidated.
+    #[must_use]
+    pub(crate) fn note_rename(&mut self, now: Instant, from: &OwnedName, to: OwnedName) -> Option<Ino> {
+        let old = self.names.get(from).filter(|old| !old.has_expired(now))?.clone();
+        let new = self.record(now, to.clone(), old.ino);
+        new.is_ambiguous |= old.is_ambiguous || new.ino != old.ino;
+        new.processed = new.processed.max(old.processed);
+        for reply in old.in_flight {
+            if !new.in_flight.iter().any(|known| Arc::ptr_eq(&known.processed, &reply.processed)) {
+                new.in_flight.push(reply);
+            }
+        }
+        self.mark_unleased(now, to)
+    }
+
+    /// Records a reply that returns a name. If the kernel has the same directory cached under another name,
+    /// it moves that entry as in a rename. Returns the inodes whose attributes must be invalidated.
+    #[must_use]
+    pub(crate) fn note_entry(&mut self, now: Instant, (dir, name): (Ino, &[u8]), attr: &Attr) -> Vec<Ino> {
+        let known = self.names_of.get(&attr.ino).filter(|_| attr.kind == FileKind::Dir);
+        let others = known.into_iter().flatten().filter(|other| (other.0, &other.1[..]) != (dir, name));
+        let others: Vec<OwnedName> = others.cloned().collect();
+        others.iter().filter_map(|other| self.note_rename(now, other, (dir, name.to_vec()))).collect()
+    }
+
+    /// Whether the kernel may have cached names in `dir` that no read lease covers.
+    pub(crate) fn has_unleased(&self, dir: Ino) -> bool {
+        self.unleased.contains_key(&dir)
+    }
+
+    /// Returns the unleased names in `dir`, which must be validated or invalidated before a path walk may
+    /// continue.
+    pub(crate) fn unleased(&mut self, now: Instant, dir: Ino) -> Vec<UnleasedName> {
+        let all = self.unleased.get(&dir).cloned().unwrap_or_default();
+        let are_many = all.len() > COMPARED_MAX;
+        let mut unleased = Vec::new();
+        for name in all {
+            let key = (dir, name);
+            let Some(known) = self.names.get_mut(&key).filter(|known| !known.has_expired(now)) else {
+                self.remove(&key);
+                continue;
+            };
+            let is_under_way = known.has_reply_in_flight();
+            let ino = Some(known.ino).filter(|_| !known.is_ambiguous && (is_under_way || !are_many));
+            unleased.push(UnleasedName {
+                name: key.1,
+                ino,
+                has_reply_in_flight: is_under_way,
+                created: known.created,
+                serial: known.serial,
+            });
+        }
+        unleased
+    }
+
+    /// Whether the kernel may still have this name cached.
+    pub(crate) fn is_cached(&self, now: Instant, dir: Ino, unleased: &UnleasedName) -> bool {
+        let known = self.names.get(&(dir, unleased.name.clone()));
+        known.is_some_and(|known| known.created == unleased.created && !known.has_expired(now))
+    }
+
+    /// Removes the record of a name that was invalidated, unless the record has changed since the
+    /// invalidation began.
+    pub(crate) fn swept(&mut self, dir: Ino, unleased: UnleasedName) {
+        let key = (dir, unleased.name);
+        if self.names.get(&key).is_some_and(|known| known.serial == unleased.serial) {
+            self.remove(&key);
+        }
+    }
+
+    fn remove(&mut self, key: &OwnedName) {
+        let Some(name) = self.names.remove(key) else { return };
+        if let Some(others) = self.names_of.get_mut(&name.ino) {
+            others.retain(|other| other != key);
+            if others.is_empty() {
+                self.names_of.remove(&name.ino);
+            }
+        }
+        if self
+            .unleased
+            .get_mut(&key.0)
+            .is_some_and(|unleased| unleased.remove(&key.1) && unleased.is_empty())
+        {
+            self.unleased.remove(&key.0);
+        }
+    }
+
+    /// Whether the TTLs of all names have expired.
+    pub(crate) fn all_expired(&self, now: Instant) -> bool {
+        self.names.values().all(|name| name.has_expired(now))
+    }
+
+    /// Removes expired records.
+    pub(crate) fn prune(&mut self, now: Instant) {
+        self.threads
+            .retain(|_, (reply, _)| reply.processed_by().is_none() || now < reply.sent + INSPECT_AFTER);
+        self.changed.retain(|_, at| now < *at + QUIET);
+        let lapsed = self.names.iter().filter(|(_, name)| name.has_expired(now));
+        for key in lapsed.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.remove(&key);
+        }
+    }
+}

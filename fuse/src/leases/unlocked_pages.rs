@@ -1,0 +1,122 @@
+//! Invalidates cached pages when the session may have expired.
+//!
+//! Pages that pending requests have locked are skipped, because the invalidation would block while those
+//! requests wait for the leader. Skipping them is safe, because a page cannot be read before it is filled.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_types::Ino;
+use kos_types::lease::Span;
+
+use super::pages::BLOCKED_AFTER;
+use crate::parallel::run_parallel;
+
+/// The page size. A request locks whole pages even if it covers only part of one.
+const PAGE: u64 = 4096;
+/// Maximum passes over pages that were locked. A request that outlasts all passes is assumed to be waiting
+/// for the leader.
+const PASSES_MAX: usize = 10;
+/// The time limit for the invalidation, which must finish before the leader grants the leases to another
+/// mount.
+const LIMIT: Duration = Duration::from_millis(300);
+
+/// A byte range of a file.
+type FileSpan = (Ino, Span);
+
+/// Splits ranges into the pages that requests have locked, and the unlocked remainder.
+fn split_locked(pieces: &[FileSpan], held: impl Fn(Ino) -> Vec<Span>) -> (Vec<FileSpan>, Vec<FileSpan>) {
+    let (mut all_held, mut all_free) = (Vec::new(), Vec::new());
+    for &(ino, span) in pieces {
+        let mut free = vec![span];
+        for Span { start, end } in held(ino) {
+            let pages = Span { start: start / PAGE * PAGE, end: end.saturating_add(PAGE - 1) / PAGE * PAGE };
+            let pages = pages.intersection(span);
+            if pages.start < pages.end {
+                all_held.push((ino, pages));
+                free = free.into_iter().flat_map(|part| part.minus(pages)).collect();
+            }
+        }
+        all_free.extend(free.into_iter().map(|part| (ino, part)));
+    }
+    (all_held, all_free)
+}
+
+/// Calls `drop` on all ranges of `files`, except the pages that `held` reports as locked by requests.
+pub(crate) fn invalidate_unlocked(
+    files: &[Ino],
+    held: impl Fn(Ino) -> Vec<Span>,
+    drop: impl Fn(FileSpan) + Clone + Send + Sync + 'static,
+) {
+    let until = Instant::now() + LIMIT;
+    let mut pieces: Vec<FileSpan> = files.iter().map(|&ino| (ino, Span::ALL)).collect();
+    for _ in 0..PASSES_MAX {
+        let (mut remaining, free) = split_locked(&pieces, &held);
+        // An invalidation blocks if a request has just locked one of its pages. The next pass covers the rest
+        // of that range.
+        remaining.extend(run_parallel(free, until, drop.clone()));
+        if remaining.is_empty() {
+            return;
+        }
+        pieces = remaining;
+        thread::sleep(BLOCKED_AFTER);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::{Arc, Mutex};
+
+    use super::*;
+
+    const fn pages(from: u64, to: u64) -> Span {
+        Span { start: from * PAGE, end: to * PAGE }
+    }
+
+    #[test]
+    fn locked_pages_are_skipped_until_unlocked() {
+        let (polls, dropped) = (AtomicUsize::new(0), Arc::new(Mutex::new(Vec::new())));
+        let held = |ino| {
+            let polls = polls.fetch_add(1, Ordering::SeqCst);
+            // A read keeps two pages locked throughout, and a short write unlocks its pages soon.
+            let short = (polls < 3).then_some(Span { start: 5 * PAGE + 7, end: 6 * PAGE + 9 });
+            if ino == Ino(7) { [pages(2, 4)].into_iter().chain(short).collect() } else { Vec::new() }
+        };
+        let gone = Arc::clone(&dropped);
+        invalidate_unlocked(&[Ino(7), Ino(8)], held, move |piece| gone.lock().expect("a lock").push(piece));
+        let mut dropped = dropped.lock().expect("a lock").clone();
+        dropped.sort_unstable();
+        let rest = Span { start: 7 * PAGE, end: u64::MAX };
+        let expected = [
+            (Ino(7), pages(0, 2)),
+            (Ino(7), pages(4, 5)),
+            (Ino(7), pages(5, 7)),
+            (Ino(7), rest),
+            (Ino(8), Span::ALL),
+        ];
+        assert_eq!(dropped, expected);
+    }
+
+    /// An invalidation that blocks on a newly locked page never reaches the later pages, so another pass must
+    /// cover them.
+    #[test]
+    fn newly_locked_page_does_not_block_others() {
+        let (page_lock, dropped) = (Arc::new(Mutex::new(())), Arc::new(Mutex::new(Vec::new())));
+        let waits = page_lock.lock().expect("a lock");
+        let is_known = AtomicUsize::new(0);
+        let held =
+            |_| if is_known.fetch_add(1, Ordering::SeqCst) == 0 { Vec::new() } else { vec![pages(3, 4)] };
+        let (kernel, gone) = (Arc::clone(&page_lock), Arc::clone(&dropped));
+        invalidate_unlocked(&[Ino(7)], held, move |(_, span)| {
+            if span.overlaps(pages(3, 4)) {
+                drop(kernel.lock());
+            }
+            gone.lock().expect("a lock").push(span);
+        });
+        let mut dropped = dropped.lock().expect("a lock").clone();
+        dropped.sort_unstable();
+        assert_eq!(dropped, [pages(0, 3), Span { start: 4 * PAGE, end: u64::MAX }]);
+        drop(waits);
+    }
+}

@@ -1,0 +1,47 @@
+//! The location of the GPU memory service's socket.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The environment variable that gives jobs the socket's path.
+pub const VARIABLE: &str = "KOS_GPU_MEMORY";
+/// The control file that gives any program the socket's path. Its contents describe the local machine,
+/// wherever the leader runs.
+pub const FILE: &str = "sys/gpu-memory";
+/// The base directory for sockets if root runs the node. All users can reach it, unlike the data directory.
+const ROOT_SOCKET_DIR: &str = "/run/kosfs";
+/// The socket's directory within the data directory if an ordinary user runs the node. Only that user needs
+/// to reach it.
+const USER_SOCKET_DIR: &str = "gpu-memory";
+
+/// Returns the socket path for the node with the data directory `state`, whether or not the service is
+/// running. The caller must be the user who started the node.
+///
+/// # Errors
+/// Fails if the data directory does not exist.
+pub fn socket(state: &Path) -> io::Result<PathBuf> {
+    let found = fs::metadata(state)?;
+    let dir = if rustix::process::geteuid().is_root() {
+        Path::new(ROOT_SOCKET_DIR).join(format!("{:x}-{}", found.dev(), found.ino()))
+    } else {
+        state.join(USER_SOCKET_DIR)
+    };
+    Ok(dir.join("socket"))
+}
+
+/// Returns the contents of [`FILE`] for the node with the data directory `state`: the socket's path, or an
+/// empty string if there is no socket.
+#[must_use]
+pub fn control_file_text(state: &Path) -> String {
+    let socket = socket(state).ok().filter(|socket| socket.exists());
+    socket.map_or_else(String::new, |socket| format!("{}\n", socket.display()))
+}
+
+/// Returns a `/proc/self/fd` path for a file in the open directory `dir`. Unlike the full path, it is short
+/// enough for a Unix socket address.
+pub(super) fn short_path(dir: &File, path: &Path) -> PathBuf {
+    Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(path.file_name().unwrap_or_default())
+}

@@ -1,0 +1,130 @@
+//! Samples the CPU and memory usage of running attempts from `/proc`.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use kos_types::lock;
+use rustix::param::{clock_ticks_per_second, page_size};
+use serde::{Deserialize, Serialize};
+
+use crate::Attempt;
+
+/// The maximum number of ancestors that are followed to find the attempt to which a process belongs.
+const DEPTH_MAX: usize = 256;
+/// The minimum interval for computing CPU usage. Linux counts CPU time in 10 ms ticks, so a shorter interval
+/// would exaggerate a single tick.
+const SPAN_MS_MIN: u64 = 100;
+
+/// The combined resource usage of a job's running attempts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LiveUsage {
+    /// The average CPU usage since the previous sample, in thousandths of a core.
+    pub cpu_milli: u64,
+    /// The total CPU time since the attempts started, in milliseconds.
+    pub cpu_ms: u64,
+    /// The resident memory in bytes. Shared pages are counted once per process.
+    pub mem_bytes: u64,
+}
+
+/// The PID of an attempt's top process, and the time and CPU total of its latest sample.
+#[derive(Debug, Clone, Copy)]
+struct AttemptSample {
+    pid: u32,
+    sampled_at: Instant,
+    cpu_ms: u64,
+}
+
+/// The attempts that a launcher runs.
+#[derive(Debug, Clone, Default)]
+pub struct RunningAttempts(Arc<Mutex<BTreeMap<Attempt, AttemptSample>>>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct ProcStat {
+    parent: u32,
+    session: u32,
+    /// The CPU time of the process and of its reaped children, in clock ticks.
+    ticks: u64,
+    pages: u64,
+}
+
+impl ProcStat {
+    /// Parses `/proc/PID/stat`; see proc_pid_stat(5).
+    fn of(stat: &str) -> Option<Self> {
+        // The second field is the command name in parentheses, which may contain any character.
+        let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
+        let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
+        let pid = |field| u32::try_from(number(field)?).ok();
+        let ticks = (14..=17).map(number).sum::<Option<_>>()?;
+        Some(Self { parent: pid(4)?, session: pid(6)?, ticks, pages: number(24)? })
+    }
+
+    /// Reads all processes on the machine, skipping any that exit during the scan.
+    fn all() -> HashMap<u32, Self> {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+        let stat = |pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok();
+        pids.filter_map(|pid| Some((pid, Self::of(&stat(pid)?)?))).collect()
+    }
+}
+
+impl RunningAttempts {
+    pub(crate) fn started(&self, attempt: Attempt, pid: u32) {
+        lock(&self.0).insert(attempt, AttemptSample { pid, sampled_at: Instant::now(), cpu_ms: 0 });
+    }
+
+    pub(crate) fn ended(&self, attempt: Attempt) {
+        lock(&self.0).remove(&attempt);
+    }
+
+    /// Returns the current usage of each running job, by job ID.
+    ///
+    /// If any attempt is running, this scans all processes on the machine, and can block on a process that is
+    /// in `exec`. Call it from a background thread.
+    #[must_use]
+    pub fn in_use(&self) -> Vec<(u64, LiveUsage)> {
+        let attempts_by_pid: HashMap<_, _> =
+            lock(&self.0).iter().map(|(&attempt, one)| (one.pid, attempt)).collect();
+        if attempts_by_pid.is_empty() {
+            return Vec::new();
+        }
+        let (all, now) = (ProcStat::all(), Instant::now());
+        let mut sums = BTreeMap::<Attempt, (u64, u64)>::new();
+        for (&pid, process) in &all {
+            let ancestors = std::iter::successors(Some(pid), |pid| all.get(pid).map(|one| one.parent));
+            // Also check the session ID, which is the only link to the attempt for an orphan in the light
+            // sandbox.
+            let mut candidates = ancestors.take(DEPTH_MAX).chain([process.session]);
+            if let Some(&attempt) = candidates.find_map(|pid| attempts_by_pid.get(&pid)) {
+                let (ticks, pages) = sums.entry(attempt).or_default();
+                (*ticks, *pages) = (*ticks + process.ticks, *pages + process.pages);
+            }
+        }
+        let (mut samples, mut jobs) = (lock(&self.0), BTreeMap::<u64, LiveUsage>::new());
+        for (attempt, (ticks, pages)) in sums {
+            let Some(before) = samples.get_mut(&attempt) else { continue };
+            let (job, cpu_ms) =
+                (jobs.entry(attempt.job).or_default(), ticks * 1000 / clock_ticks_per_second());
+            let since_ms = now.duration_since(before.sampled_at).as_millis() as u64;
+            job.cpu_milli += cpu_ms.saturating_sub(before.cpu_ms) * 1000 / since_ms.max(SPAN_MS_MIN);
+            job.cpu_ms += cpu_ms;
+            job.mem_bytes += pages * page_size() as u64;
+            (before.sampled_at, before.cpu_ms) = (now, cpu_ms);
+        }
+        jobs.into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stat_with_parentheses_in_name_is_parsed() {
+        let stat = "9 (a) 1 (b) S 4 5 6 0 -1 0 0 0 0 0 1 20 300 4000 20 0 1 0 7 8 24 0\n";
+        assert_eq!(ProcStat::of(stat), Some(ProcStat { parent: 4, session: 6, ticks: 4321, pages: 24 }));
+        assert_eq!(ProcStat::of("9 (a) S 4"), None);
+    }
+}

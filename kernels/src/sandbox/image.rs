@@ -1,0 +1,139 @@
+//! Opens a task's container image with the submitter's permissions. An archive is unpacked into the
+//! submitter's home directory on the mount, and reused by that user's later jobs.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{FileType, Mode, OFlags, fstat, openat};
+use rustix::io::Errno;
+use rustix::pipe::{PipeFlags, pipe_with};
+use rustix::process::{Resource, WaitOptions, waitpid};
+
+use super::users::{as_submitter, become_submitter};
+use super::{SandboxConfig, die_with_launcher, exit_child, fork, with_context};
+use crate::image::{CONFIG, ImageConfig, ROOT, unpack};
+use crate::{Task, home, program};
+
+/// The cache of unpacked images, relative to the user's home. Each entry is named after the archive's inode
+/// number and ctime.
+const UNPACKED: &str = ".cache/kosfs-images";
+/// How long to wait for another job that is unpacking the same archive.
+const UNPACK_LOCK_TIMEOUT: Duration = Duration::from_secs(3600);
+const LOCK_POLL: Duration = Duration::from_millis(100);
+/// The address space limit of the unpacking process. It must fit the file names of a large image.
+const MEM_BYTES: u64 = 2 << 30;
+
+pub(super) struct OpenedImage {
+    /// The image's root directory.
+    pub(super) root: OwnedFd,
+    pub(super) config: ImageConfig,
+}
+
+pub(super) fn open(
+    sandbox_config: &SandboxConfig,
+    task: &Task,
+    image: &crate::Image,
+) -> io::Result<OpenedImage> {
+    let look_up = |path: &Path| {
+        let mount_path = sandbox_config.mount_path(path)?;
+        as_submitter(task, || mount_path.open(sandbox_config))
+    };
+    let name = format!("image {}", image.path.display());
+    let mut found = look_up(&image.path)?;
+    let stat = fstat(&found)?;
+    if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
+        let unpacked = format!("{}-{}.{}", stat.st_ino, stat.st_ctime, stat.st_ctime_nsec);
+        let dir = image.home.join(UNPACKED).join(unpacked);
+        found = match look_up(&dir) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                with_context(&name, unpack_in_child(&found, &dir, task, image))?;
+                look_up(&dir)?
+            }
+            found => found?,
+        };
+    }
+    with_context(&name, as_submitter(task, || open_dir(&found)))
+}
+
+/// Opens an image directory, which either contains `rootfs` and `config.json` or is itself the root
+/// filesystem.
+fn open_dir(dir: &OwnedFd) -> io::Result<OpenedImage> {
+    let inner = |name: &str, flags| match openat(dir, name, flags | OFlags::CLOEXEC, Mode::empty()) {
+        Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR) => Ok(None),
+        found => found.map(Some),
+    };
+    // Opening `.` verifies that the submitter has search permission on the directory.
+    let opened =
+        |dir: &OwnedFd| openat(dir, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    let config = inner(CONFIG, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK)?;
+    match config.zip(inner(ROOT, OFlags::PATH | OFlags::NOFOLLOW | OFlags::DIRECTORY)?) {
+        Some((config, root)) => {
+            Ok(OpenedImage { root: opened(&root)?, config: ImageConfig::read(File::from(config))? })
+        }
+        None => Ok(OpenedImage { root: opened(dir)?, config: ImageConfig::default() }),
+    }
+}
+
+/// Unpacks an archive in a child process that has only the submitter's privileges.
+fn unpack_in_child(archive: &OwnedFd, dir: &Path, task: &Task, image: &crate::Image) -> io::Result<()> {
+    home::make(&image.home, task)?;
+    let (error_reader, error_writer) = pipe_with(PipeFlags::CLOEXEC)?;
+    let (mut error_reader, mut error_writer) = (File::from(error_reader), File::from(error_writer));
+    let Some(child) = fork(0)? else {
+        drop(error_reader);
+        let done = become_submitter(task)
+            .and_then(|()| die_with_launcher(&error_writer))
+            .and_then(|()| program::limit(Resource::As, MEM_BYTES))
+            .and_then(|()| File::open(format!("/proc/self/fd/{}", archive.as_raw_fd())))
+            .and_then(|archive| unpack_once(&archive, dir));
+        // If the error cannot be written, the parent still detects the failure from the exit status.
+        let reported = done.map_or_else(|e| error_writer.write_all(e.to_string().as_bytes()), |()| Ok(()));
+        exit_child(i32::from(reported.is_err()));
+    };
+    drop(error_writer);
+    let mut message = String::new();
+    error_reader.read_to_string(&mut message)?;
+    let ended = waitpid(Some(child), WaitOptions::empty())?;
+    match ended.and_then(|(_, status)| status.exit_status()) {
+        Some(0) if message.is_empty() => Ok(()),
+        Some(_) => Err(io::Error::other(message)),
+        None => Err(io::Error::other("unpacking was killed by a signal or ran out of memory")),
+    }
+}
+
+/// Unpacks an archive into `dir` unless that directory exists. A lock on the archive serializes concurrent
+/// jobs, including jobs on other machines.
+fn unpack_once(archive: &File, dir: &Path) -> io::Result<()> {
+    let began = Instant::now();
+    loop {
+        match archive.try_lock() {
+            Ok(()) => break,
+            Err(TryLockError::WouldBlock) if began.elapsed() < UNPACK_LOCK_TIMEOUT => {
+                thread::sleep(LOCK_POLL)
+            }
+            Err(TryLockError::WouldBlock) => {
+                return Err(io::Error::other(format!(
+                    "timed out after {UNPACK_LOCK_TIMEOUT:?} waiting for another job to release the image's lock"
+                )));
+            }
+            Err(TryLockError::Error(e)) => return Err(e),
+        }
+    }
+    if dir.exists() {
+        return Ok(());
+    }
+    let new = dir.with_extension("new");
+    // Remove the leftovers of an interrupted unpacking.
+    match fs::remove_dir_all(&new) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+        _ => fs::create_dir_all(&new)?,
+    }
+    unpack(archive, &new)?;
+    // On kosfs, this one sync also makes all previously closed files durable.
+    File::open(&new)?.sync_all()?;
+    fs::rename(&new, dir)
+}

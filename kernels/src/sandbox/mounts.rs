@@ -1,0 +1,252 @@
+//! Builds the mount namespace of a full sandbox.
+//!
+//! The job sees the machine's files read-only, the kosfs mount both at its own path and at `/kos`, and a
+//! private `/tmp` and `/proc`. The node's data directories and the sockets in `/run` are hidden.
+
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, FileType, Mode, OFlags, StatVfsMountFlags, fstat, fstatvfs, open};
+use rustix::io::Errno;
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags,
+    OpenTreeFlags, UnmountFlags, fsconfig_create, fsmount, fsopen, mount, mount_bind, mount_change,
+    mount_remount, move_mount, open_tree, unmount,
+};
+
+use super::users::as_submitter;
+use super::{SandboxConfig, hosts, readonly, root, with_context};
+use crate::Task;
+
+/// The path at which jobs can always find kosfs, whatever its actual mount point.
+pub(super) const KOS: &str = "/kos";
+/// The temporary directories. In the full sandbox, they all refer to one tmpfs that is private to the job.
+pub(super) const SCRATCH: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
+/// This directory is hidden, because a job could use the system services' sockets in it to escape the
+/// sandbox.
+pub(super) const RUN_DIR: &str = "/run";
+/// The DNS configuration. It may be a link into the hidden `/run`.
+const RESOLVER: &str = "/etc/resolv.conf";
+/// The machine's static table of host names.
+pub(super) const HOSTS: &str = "/etc/hosts";
+/// The host directories that are mounted into every container image.
+const HOST_DIRS: [&str; 2] = ["/dev", "/sys"];
+
+/// Sets up the sandbox's mounts. The calling process must already be in a new mount namespace.
+///
+/// Without a task, this only tests that the setup is possible. `image` is a directory that replaces the
+/// machine's root filesystem.
+pub(super) fn set_up(
+    sandbox_config: &SandboxConfig,
+    task: Option<&Task>,
+    image: Option<&OwnedFd>,
+) -> io::Result<()> {
+    // Use slave propagation, so that mounts propagate from the host into the sandbox but never back.
+    let slave = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
+    with_context("mounts", mount_change("/", slave))?;
+    // Detach other kosfs mounts. If unmounts do not propagate into this namespace, the job would keep those
+    // mounts alive.
+    for other in kosfs_mount_points()?.iter().filter(|other| **other != sandbox_config.mount) {
+        match unmount(other, UnmountFlags::DETACH) {
+            // The mount was unmounted concurrently, and its directory may have been removed too.
+            Err(Errno::INVAL | Errno::NOENT) | Ok(()) => (),
+            failed => with_context(&other.display().to_string(), failed)?,
+        }
+    }
+    let hidden = sandbox_config.hidden.iter().map(PathBuf::as_path).filter(|_| image.is_none());
+    let covered = hidden.chain([Path::new(RUN_DIR)]).filter(|dir| image.is_some() || dir.exists());
+    let covered: Vec<_> = covered.chain(SCRATCH.iter().map(Path::new)).collect();
+    let is_covered = |path: &Path| covered.iter().any(|dir| path.starts_with(dir));
+    let preserved = preserved_mounts(sandbox_config, task, is_covered)?;
+    let proc = with_context("/proc", new_procfs())?;
+    if let Some((image, task)) = image.zip(task) {
+        let machine = HOST_DIRS.map(|dir| DetachedMount::clone_recursive(dir.as_ref()));
+        let machine = machine.into_iter().collect::<io::Result<Vec<_>>>()?;
+        let own =
+            [RUN_DIR, "/proc"].into_iter().chain(SCRATCH).map(|dir| (Path::new(dir), FileType::Directory));
+        let shown = machine.iter().chain(&preserved).filter(|preserved| !is_covered(&preserved.path));
+        let shown = shown
+            .map(|preserved| Ok((&*preserved.path, preserved.kind()?)))
+            .collect::<io::Result<Vec<_>>>()?;
+        root::pivot_to_image(image, task, &own.chain(shown).collect::<Vec<_>>())?;
+        machine.iter().try_for_each(DetachedMount::attach)?;
+    }
+    with_context("read-only", readonly::remount_all())?;
+    for dir in &covered[..covered.len() - SCRATCH.len()] {
+        // Hide the directory under an empty tmpfs. Mode 711 lets the job reach the mounts that are reattached
+        // below it.
+        mount_tmpfs(dir, "mode=711,size=1m")?;
+    }
+    let size =
+        task.and_then(|task| task.mem_bytes).map_or_else(String::new, |bytes| format!(",size={bytes}"));
+    mount_tmpfs(SCRATCH[0].as_ref(), &format!("mode=1777{size}"))?;
+    for dir in SCRATCH[1..].iter().filter(|dir| Path::new(dir).exists()) {
+        with_context(dir, mount_bind(SCRATCH[0], *dir))?;
+    }
+    preserved.iter().try_for_each(DetachedMount::attach)?;
+    hosts::install(task.map_or(&[], |task| &task.hosts))?;
+    with_context("/proc", move_mount(&proc, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH))
+}
+
+/// Creates a detached procfs for the new PID namespace. Linux allows this only while the host's `/proc` is
+/// still visible.
+fn new_procfs() -> rustix::io::Result<OwnedFd> {
+    let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    let flags = MountAttrFlags::MOUNT_ATTR_NOSUID
+        | MountAttrFlags::MOUNT_ATTR_NODEV
+        | MountAttrFlags::MOUNT_ATTR_NOEXEC;
+    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, flags)
+}
+
+/// Returns the existing system directories that every full sandbox replaces with a tmpfs. The node's data
+/// directories are not included.
+pub(super) fn covered() -> Vec<&'static str> {
+    SCRATCH.into_iter().chain([RUN_DIR]).filter(|dir| Path::new(dir).exists()).collect()
+}
+
+/// Clones the mounts that must remain accessible after the tree has been made read-only and directories have
+/// been hidden.
+fn preserved_mounts(
+    sandbox_config: &SandboxConfig,
+    task: Option<&Task>,
+    is_covered: impl Fn(&Path) -> bool,
+) -> io::Result<Vec<DetachedMount>> {
+    let mut preserved = Vec::new();
+    let take_as = |shown: &Path, path: &Path, is_writable| {
+        let at = with_context(
+            &path.display().to_string(),
+            open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()),
+        )?;
+        DetachedMount::clone_from_fd(shown.to_owned(), &at, is_writable)
+    };
+    let take = |path: &Path, is_writable| take_as(path, path, is_writable);
+    let has_kos_dir = sandbox_config.has_kos_dir || task.is_some_and(|task| task.image.is_some());
+    if sandbox_config.mount != Path::new(KOS) && has_kos_dir {
+        preserved.push(take_as(KOS.as_ref(), &sandbox_config.mount, true)?);
+    }
+    match task.filter(|task| task.has_path_restrictions() && is_covered(&sandbox_config.mount)) {
+        None => preserved.push(take(&sandbox_config.mount, true)?),
+        // The mount is under a replaced directory such as `/tmp`, where Landlock grants full access. Mount
+        // only the listed paths, so that the rest stays unreachable.
+        Some(task) => {
+            let reads = task.reads.iter().map(|path| (path, false));
+            for (path, is_writable) in reads.chain(task.writes.iter().map(|path| (path, true))) {
+                let mount_path = sandbox_config.mount_path(path)?;
+                // Resolve the path as the submitter, because a bind mount bypasses the permissions of its
+                // parent directories.
+                let at = as_submitter(task, || mount_path.open(sandbox_config))?;
+                preserved.push(DetachedMount::clone_from_fd(
+                    sandbox_config.mount.join(&mount_path.relative_path),
+                    &at,
+                    is_writable,
+                )?);
+            }
+            // Mount the job's own directory last, because it may be inside one of the listed paths.
+            preserved.push(take(&task.home, true)?);
+        }
+    }
+    if task.is_some_and(|task| !task.gpus.is_empty())
+        && let Some(socket) = sandbox_config.gpu_memory()
+        && let Some(dir) =
+            socket.parent().filter(|dir| is_covered(dir) || task.is_some_and(|task| task.image.is_some()))
+    {
+        // Mount the socket's directory, because a restarted GPU memory service creates a new socket there.
+        preserved.push(take(dir, false)?);
+    }
+    if task.is_some_and(|task| task.network) {
+        let has_image = task.is_some_and(|task| task.image.is_some());
+        let resolver = fs::canonicalize(RESOLVER).ok();
+        match resolver {
+            Some(resolver) if has_image => preserved.push(take_as(RESOLVER.as_ref(), &resolver, false)?),
+            Some(resolver) if is_covered(&resolver) => preserved.push(take(&resolver, false)?),
+            _ => {}
+        }
+        if has_image && Path::new(HOSTS).exists() {
+            preserved.push(take(HOSTS.as_ref(), false)?);
+        }
+    }
+    Ok(preserved)
+}
+
+pub(super) fn mount_tmpfs(dir: &Path, options: &str) -> io::Result<()> {
+    let options = CString::new(options)?;
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    with_context(&dir.display().to_string(), mount("tmpfs", dir, "tmpfs", flags, Some(&*options)))
+}
+
+/// A detached bind mount, which is cloned before its parent directory is hidden and reattached afterwards.
+struct DetachedMount {
+    path: PathBuf,
+    tree: OwnedFd,
+    is_writable: bool,
+}
+
+impl DetachedMount {
+    fn clone_from_fd(path: PathBuf, at: &OwnedFd, is_writable: bool) -> io::Result<Self> {
+        let flags =
+            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+        let tree = with_context(&path.display().to_string(), open_tree(at, "", flags))?;
+        Ok(Self { path, tree, is_writable })
+    }
+
+    /// Clones `path` together with all mounts below it. Each mount retains its own read-only flag.
+    fn clone_recursive(path: &Path) -> io::Result<Self> {
+        let flags =
+            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+        let tree = with_context(&path.display().to_string(), open_tree(CWD, path, flags))?;
+        Ok(Self { path: path.to_owned(), tree, is_writable: true })
+    }
+
+    fn kind(&self) -> io::Result<FileType> {
+        Ok(FileType::from_raw_mode(fstat(&self.tree)?.st_mode))
+    }
+
+    fn attach(&self) -> io::Result<()> {
+        let name = self.path.display().to_string();
+        if with_context(&name, self.kind())? == FileType::Directory {
+            with_context(&name, fs::create_dir_all(&self.path))?;
+        } else {
+            with_context(&name, self.path.parent().map_or(Ok(()), fs::create_dir_all))?;
+            with_context(&name, File::options().create(true).append(true).open(&self.path))?;
+        }
+        let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
+        with_context(&name, move_mount(&self.tree, "", CWD, &self.path, flags))?;
+        if self.is_writable {
+            return Ok(());
+        }
+        // A remount replaces all flags, and unprivileged users may not clear `nosuid`, `nodev` or `noexec`,
+        // so repeat those flags.
+        let mut flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
+        if with_context(&name, fstatvfs(&self.tree))?.f_flag.contains(StatVfsMountFlags::NOEXEC) {
+            flags |= MountFlags::NOEXEC;
+        }
+        with_context(&name, mount_remount(&self.path, flags, ""))
+    }
+}
+
+/// Returns the mount points of all kosfs mounts. Any of them may expose the same files as the node's own
+/// mount.
+pub(super) fn kosfs_mount_points() -> io::Result<Vec<PathBuf>> {
+    let table = fs::read_to_string("/proc/self/mountinfo")?;
+    let is_kosfs =
+        |line: &&str| [" - fuse.kosfs ", " - fuseblk.kosfs "].iter().any(|kind| line.contains(kind));
+    let lines = table.lines().filter(is_kosfs);
+    Ok(lines.filter_map(|line| line.split(' ').nth(4)).map(unescaped).collect())
+}
+
+/// Decodes a path from `/proc/self/mountinfo`, in which whitespace and backslashes are octal escapes.
+pub(super) fn unescaped(field: &str) -> PathBuf {
+    let mut parts = field.split('\\');
+    let mut path = parts.next().unwrap_or_default().as_bytes().to_vec();
+    for part in parts {
+        let (code, rest) = part.split_at_checked(3).unwrap_or((part, ""));
+        path.extend(u8::from_str_radix(code, 8));
+        path.extend(rest.as_bytes());
+    }
+    PathBuf::from(std::ffi::OsString::from_vec(path))
+}

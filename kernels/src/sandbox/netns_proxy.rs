@@ -1,0 +1,107 @@
+//! Connects to a service instance that runs in its own network namespace.
+//!
+//! Entering that namespace would require root. Instead, a helper process stays inside it and passes new TCP
+//! sockets out over a Unix socket, but only to processes of the launcher's user.
+#![expect(unsafe_code, reason = "the safe wrapper cannot represent a peer outside this PID namespace")]
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::time::Duration;
+
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType, accept, bind, connect, listen,
+    recvmsg, sendmsg, socket_with,
+};
+
+use super::{exit_child, fork, init};
+use crate::ServiceEndpoint;
+
+/// The listen backlog of the helper's Unix socket.
+const BACKLOG: i32 = 1024;
+
+fn socket(family: AddressFamily) -> io::Result<OwnedFd> {
+    Ok(socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?)
+}
+
+/// Checks that the peer runs as the same user as this process. Abstract sockets have no file permissions that
+/// could restrict access.
+fn check_peer(connection: &OwnedFd) -> io::Result<()> {
+    let mut peer = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
+    let (fd, mut len) = (connection.as_raw_fd(), size_of_val(&peer) as libc::socklen_t);
+    // SAFETY: the call writes at most `len` bytes to `peer`, which has that size. Both variables outlive the
+    // call.
+    let failed = unsafe {
+        libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_PEERCRED, (&raw mut peer).cast(), &raw mut len)
+    };
+    if failed != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    if peer.uid == rustix::process::geteuid().as_raw() {
+        return Ok(());
+    }
+    Err(io::ErrorKind::PermissionDenied.into())
+}
+
+/// Binds the helper's abstract socket. Call this before leaving the host's network namespace.
+pub(super) fn open(service: &ServiceEndpoint) -> io::Result<OwnedFd> {
+    let listener = socket(AddressFamily::UNIX)?;
+    bind(&listener, &SocketAddrUnix::new_abstract_name(service.door.as_bytes())?)?;
+    listen(&listener, BACKLOG)?;
+    Ok(listener)
+}
+
+/// Forks the helper process, which hands out sockets until the job ends.
+pub(super) fn spawn_helper(listener: OwnedFd) -> io::Result<()> {
+    if fork(0)?.is_some() {
+        return Ok(());
+    }
+    if init::close_others(&listener).is_ok() {
+        while let Ok(connection) = accept(&listener) {
+            // On an error, the client sees the connection close.
+            let _ = send_socket(&connection);
+        }
+    }
+    // The service instance is now unreachable, so it will fail its health checks and be replaced.
+    exit_child(1)
+}
+
+fn send_socket(connection: &OwnedFd) -> io::Result<()> {
+    check_peer(connection)?;
+    let inner = socket(AddressFamily::INET)?;
+    let (mut space, fds) = ([MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))], [inner.as_fd()]);
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&fds));
+    sendmsg(connection, &[IoSlice::new(b"!")], &mut control, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)?;
+    Ok(())
+}
+
+impl ServiceEndpoint {
+    /// Connects to a service instance on this machine. The timeout applies separately to reaching the helper,
+    /// receiving the socket and connecting it.
+    ///
+    /// # Errors
+    /// Fails if the instance is not running, is not listening, or does not respond in time.
+    pub fn connect(&self, time_limit: Duration) -> io::Result<TcpStream> {
+        let connection = socket(AddressFamily::UNIX)?;
+        for timeout in [Timeout::Send, Timeout::Recv] {
+            set_socket_timeout(&connection, timeout, Some(time_limit))?;
+        }
+        connect(&connection, &SocketAddrUnix::new_abstract_name(self.door.as_bytes())?)?;
+        check_peer(&connection)?;
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        recvmsg(&connection, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+        let inner = control.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
+            _ => None,
+        });
+        let inner = inner.ok_or(io::ErrorKind::ConnectionAborted)?;
+        set_socket_timeout(&inner, Timeout::Send, Some(time_limit))?;
+        connect(&inner, &SocketAddr::from((Ipv4Addr::LOCALHOST, self.port)))?;
+        Ok(inner.into())
+    }
+}

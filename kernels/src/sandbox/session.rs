@@ -1,0 +1,80 @@
+//! Finds and signals the processes of a light-sandbox job. They all stay in one Unix session, even if they
+//! change their process group.
+
+use std::fs;
+use std::io;
+
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, kill_process, kill_process_group, waitid, waitpid,
+};
+
+/// The maximum number of passes for killing a session whose processes keep forking.
+const ROUNDS: usize = 100;
+
+/// Sends SIGTERM to the session, followed by SIGCONT so that stopped processes can handle it.
+pub(super) fn terminate(leader: Pid) {
+    signal(leader, Signal::TERM);
+    signal(leader, Signal::CONT);
+}
+
+/// Signals every process in the session of `leader`. The session leader must not have been reaped yet.
+pub(super) fn signal(leader: Pid, signal: Signal) {
+    // Fall back to the process itself, which may not have called `setsid` yet. Errors mean that it has
+    // already exited.
+    let _ = kill_process_group(leader, signal).or_else(|_| kill_process(leader, signal));
+    // Skip the session leader's process group, which was just signalled. A program may react differently to a
+    // second signal.
+    for (pid, _) in members(leader).into_iter().filter(|&(_, group)| group != Some(leader)) {
+        let _ = kill_process(pid, signal);
+    }
+}
+
+/// Kills the session's processes repeatedly, until only the unreaped session leader remains.
+pub(super) fn kill(leader: Pid) {
+    for _ in 0..ROUNDS {
+        signal(leader, Signal::KILL);
+        if members(leader).iter().all(|&(pid, _)| pid == leader) {
+            break;
+        }
+        std::thread::yield_now();
+    }
+}
+
+/// Kills all remaining processes of the session, and waits for its leader to exit. `leaders` is the number of
+/// other children that the launcher is expected to have.
+pub(super) fn kill_remaining(leader: Pid, leaders: usize) -> io::Result<()> {
+    // Ignore errors, because the process group may no longer exist.
+    let _ = kill_process_group(leader, Signal::KILL);
+    waitid(WaitId::Pid(leader), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
+    // Any surviving processes have been reparented to the launcher. If it has no extra children, skip the
+    // scan of `/proc`, which takes longer than most jobs.
+    let children = fs::read_to_string("/proc/thread-self/children");
+    if children.is_ok_and(|children| children.split_whitespace().count() <= leaders + 1) {
+        return Ok(());
+    }
+    kill(leader);
+    Ok(())
+}
+
+/// Returns the live processes of the session, each with its process group.
+fn members(leader: Pid) -> Vec<(Pid, Option<Pid>)> {
+    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
+    let pids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter_map(Pid::from_raw).filter_map(|pid| Some((pid, group_in(pid, leader)?))).collect()
+}
+
+/// Returns the process group of `pid` if it is a live member of the session. Reaps the process if it is an
+/// orphaned zombie of the session.
+fn group_in(pid: Pid, leader: Pid) -> Option<Option<Pid>> {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+    // The command name in parentheses may contain any character. It is followed by the state, parent, process
+    // group and session.
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    let (state, _parent, group, session) = (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
+    let is_member = session.parse() == Ok(leader.as_raw_nonzero().get());
+    if is_member && state == "Z" && pid != leader {
+        // Reap the orphan here, because no other code waits for it.
+        let _ = waitpid(Some(pid), WaitOptions::NOHANG);
+    }
+    (is_member && state != "Z" && state != "X").then(|| group.parse().ok().and_then(Pid::from_raw))
+}

@@ -1,0 +1,78 @@
+//! Spare sandboxes, whose namespaces, cgroups and mounts are set up before their task arrives. When a task
+//! starts, the launcher prepares spares for later tasks with the same settings. Each spare runs only one
+//! task.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::path::PathBuf;
+
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::pipe::{PipeFlags, pipe_with};
+
+use super::{SandboxConfig, SandboxProcess, mounts};
+use crate::{Sandbox, Task};
+
+/// The maximum number of spare sandboxes in total; `SPARES_PER_KIND` is the number per configuration. Spares pay
+/// off because entering a cgroup waits for all CPUs, which takes longer than many jobs run.
+pub(super) const SPARES_MAX: usize = 8;
+pub(super) const SPARES_PER_KIND: usize = 2;
+
+/// The settings that are fixed when a sandbox is prepared. A task can use a spare only if they all match.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct SpareKind {
+    uid: u32,
+    cpu_milli: Option<u32>,
+    mem_bytes: Option<u64>,
+    pids: Option<u32>,
+    covered: Vec<&'static str>,
+    /// The socket of the GPU memory service, if the task has a GPU.
+    gpu_memory: Option<PathBuf>,
+}
+
+impl SpareKind {
+    /// Returns `None` if the task cannot use a spare. That includes tasks with `reads`, `writes` or network
+    /// access, whose mounts depend on files that may change before the task starts.
+    pub(super) fn of(task: &Task, sandbox_config: &SandboxConfig) -> Option<Self> {
+        let Task { uid, cpu_milli, mem_bytes, pids, .. } = *task;
+        let is_plain = task.image.is_none() && task.service.is_none();
+        let is_common =
+            task.sandbox == Sandbox::Full && !task.network && !task.has_path_restrictions() && is_plain;
+        let gpu_memory = || sandbox_config.gpu_memory().filter(|_| !task.gpus.is_empty());
+        is_common.then(|| {
+            let (covered, gpu_memory) = (mounts::covered(), gpu_memory());
+            Self { uid, cpu_milli, mem_bytes, pids, covered, gpu_memory }
+        })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct SpareSandbox {
+    pub(super) kind: SpareKind,
+    pub(super) process: SandboxProcess,
+    /// The pipe through which the spare receives its task.
+    pub(super) task_writer: File,
+}
+
+impl SpareSandbox {
+    /// Sends a task to the spare without blocking. Returns false if the spare has exited or the task does not
+    /// fit in the pipe.
+    pub(super) fn assign(&self, task: &Task) -> io::Result<bool> {
+        let mut order = serde_json::to_vec(task)?;
+        order.push(b'\n');
+        Ok(rustix::io::write(&self.task_writer, &order) == Ok(order.len()))
+    }
+}
+
+/// Creates the pipe for a spare's task. Its write end is non-blocking.
+pub(super) fn task_pipe() -> io::Result<(File, File)> {
+    let (order, writer) = pipe_with(PipeFlags::CLOEXEC)?;
+    fcntl_setfl(&writer, OFlags::NONBLOCK)?;
+    Ok((order.into(), writer.into()))
+}
+
+/// Blocks in the spare sandbox until its task arrives.
+pub(super) fn receive(order: File) -> io::Result<Task> {
+    let mut line = Vec::new();
+    BufReader::new(order).read_until(b'\n', &mut line)?;
+    Ok(serde_json::from_slice(&line)?)
+}

@@ -1,0 +1,381 @@
+//! Appends to, reads and frees ranges in the segment files of one shard directory. Ranges are reserved under
+//! a mutex, and the I/O happens outside it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use kos_types::limits::BLOCK_BYTES;
+use kos_types::{Error, Kind, Result};
+
+use crate::fd_cache::FdCache;
+use crate::group_sync::ShardDirSync;
+use crate::{Location, fault, lock, segment};
+
+/// The space usage of one segment file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SegmentUsage {
+    /// The segment's number within its shard directory.
+    pub segment: u64,
+    /// The bytes that have been appended and not freed.
+    pub bytes_live: u64,
+    /// All bytes that have been appended, including those freed since.
+    pub bytes_total: u64,
+    /// Whether new appends go to this segment.
+    pub active: bool,
+}
+
+/// The contents of a shard directory at startup, according to the filesystem and to the caller's index.
+#[derive(Debug)]
+pub(crate) struct SegmentInventory {
+    /// The length of each segment file, by segment number.
+    pub(crate) files: BTreeMap<u64, u64>,
+    /// The `(offset, length)` ranges that the index references in each segment, even if the segment's file is
+    /// missing.
+    pub(crate) live: BTreeMap<u64, Vec<(u64, u64)>>,
+}
+
+/// The segment files of one shard directory.
+#[derive(Debug)]
+pub(crate) struct SegmentLog {
+    dir: PathBuf,
+    /// The device number of the directory's filesystem.
+    pub(crate) device: u64,
+    segment_bytes: u64,
+    flush: ShardDirSync,
+    fds: FdCache,
+    state: Mutex<SegmentTable>,
+    /// Serializes the creation of new segments. It is separate from `state`, so that `state` is not locked
+    /// during disk I/O.
+    rolling: Mutex<()>,
+    /// Keeps the shard directory locked for as long as any thread may still write to it.
+    _lock: File,
+}
+
+#[derive(Debug)]
+struct SegmentTable {
+    /// The number of the next segment. Numbers are never reused, even across restarts.
+    next: u64,
+    /// The file that appends go to; its number is `next - 1`.
+    active: Option<Arc<File>>,
+    segments: BTreeMap<u64, Segment>,
+}
+
+#[derive(Debug, Default)]
+struct Segment {
+    /// The offset for the next append to this segment.
+    end: u64,
+    /// The bytes that have been appended and not freed.
+    live: u64,
+    /// The number of appends and hole punches in progress, which prevent the segment's deletion.
+    pending: u32,
+}
+
+impl SegmentLog {
+    /// Starts a new segment, and frees all segments and ranges that the index does not reference. `dir_file`
+    /// is the open directory, and `lock_file` holds its lock.
+    pub(crate) fn open(
+        dir: PathBuf,
+        (dir_file, lock_file): (File, File),
+        found: &SegmentInventory,
+        segment_bytes: u64,
+        fds_max: usize,
+    ) -> Result<Self> {
+        let bytes = |ranges: &Vec<(u64, u64)>| ranges.iter().fold(0, |sum: u64, r| sum.saturating_add(r.1));
+        let live = |number: &u64| found.live.get(number).map_or(0, bytes);
+        let segment =
+            |(&number, &end): (&u64, &u64)| (number, Segment { end, live: live(&number), pending: 0 });
+        let newest = found.files.keys().chain(found.live.keys()).max();
+        let next = newest.map_or(Some(0), |n| n.checked_add(1));
+        let state = SegmentTable {
+            next: next.ok_or_else(|| Error::new(Kind::Io, "segment numbers are used up"))?,
+            active: None,
+            segments: found.files.iter().map(segment).collect(),
+        };
+        let device =
+            dir_file.metadata().map_err(|e| Error::io(&format!("open {}", dir.display()), &e))?.dev();
+        let log = Self {
+            dir,
+            device,
+            segment_bytes,
+            flush: ShardDirSync::new(dir_file),
+            fds: FdCache::new(fds_max),
+            state: Mutex::new(state),
+            rolling: Mutex::default(),
+            _lock: lock_file,
+        };
+        // Ignore a failure to create the segment: a full or read-only disk can still be read, and each append
+        // tries again.
+        let mut dead: Vec<u64> = log.roll(0).ok().flatten().into_iter().collect();
+        {
+            let mut state = lock(&log.state);
+            dead.extend(found.files.keys().filter_map(|&number| state.take_dead(number)));
+        }
+        dead.into_iter().for_each(|number| log.delete(number));
+        for (&number, ranges) in &found.live {
+            if let Some(&end) = found.files.get(&number) {
+                log.punch_gaps(number, end, ranges.clone());
+            }
+        }
+        Ok(log)
+    }
+
+    /// Punches holes between the live ranges of a segment, which frees appends that never reached the index.
+    /// Errors, such as from a read-only disk, are ignored.
+    fn punch_gaps(&self, number: u64, end: u64, mut live: Vec<(u64, u64)>) {
+        live.sort_unstable();
+        // Round the end up: a torn write may end within a block, and a hole frees only whole blocks.
+        live.push((end.next_multiple_of(BLOCK_BYTES as u64), 0));
+        let Ok(file) = File::options().write(true).open(segment::path(&self.dir, number)) else { return };
+        let mut at = 0;
+        for (offset, len) in live {
+            if offset > at {
+                let _ = segment::punch(&file, at, offset - at);
+            }
+            at = at.max(offset.saturating_add(len));
+        }
+    }
+
+    /// Returns the open shard directory.
+    pub(crate) const fn dir_file(&self) -> &File {
+        self.flush.dir()
+    }
+
+    /// Appends the concatenation of `parts` to the active segment, and returns its location.
+    pub(crate) fn append(&self, parts: &[&[u8]]) -> Result<Location> {
+        let len: u64 = parts.iter().map(|part| part.len() as u64).sum();
+        if len == 0 || !len.is_multiple_of(BLOCK_BYTES as u64) || len > self.segment_bytes {
+            return Err(Error::new(Kind::Invalid, format!("append of {len} bytes")));
+        }
+        self.flush.check()?;
+        if self.flush.has_too_many_dirty() {
+            self.flush.sync()?;
+        }
+        let (file, location) = self.reserve(len)?;
+        let written = fault::at(fault::APPEND).and_then(|()| segment::write(&file, parts, location.offset));
+        match written {
+            Ok(()) => {
+                self.flush.record_write(&file);
+                self.finish_io(location, true);
+                Ok(location)
+            }
+            Err(e) => {
+                // If the punch fails, the blocks are freed when the segment is deleted.
+                let _ = segment::punch(&file, location.offset, len);
+                lock(&self.state).unreserve(location);
+                self.finish_io(location, false);
+                Err(Error::io(&format!("append to {}", self.dir.display()), &e))
+            }
+        }
+    }
+
+    /// Returns a ticket for `sync_to` that covers all appends completed so far.
+    pub(crate) fn ticket(&self) -> u64 {
+        self.flush.ticket()
+    }
+
+    /// Makes all appends that completed before `ticket` was taken durable.
+    pub(crate) fn sync_to(&self, ticket: u64) -> Result<()> {
+        self.flush.sync_to(ticket)
+    }
+
+    /// Fails if an earlier sync of this directory has failed.
+    pub(crate) fn check(&self) -> Result<()> {
+        self.flush.check()
+    }
+
+    /// Checks that the range `at..at + len` is within `location`.
+    ///
+    /// # Errors
+    /// `Invalid` if it is not.
+    pub(crate) fn check_range(location: Location, at: u64, len: usize) -> Result<()> {
+        let end = at.checked_add(len as u64);
+        if location.is_valid() && end.is_some_and(|end| end <= location.len) {
+            return Ok(());
+        }
+        Err(Error::new(Kind::Invalid, format!("read of {len} bytes at {at} of {location:?}")))
+    }
+
+    /// Reads from offset `at` of `location` as far as the data is in the page cache, without waiting for the
+    /// disk. Returns the number of bytes read into `out`.
+    pub(crate) fn read_cached(&self, location: Location, at: u64, out: &mut [u8]) -> usize {
+        let Some(file) = self.fds.get_if_open(location.segment) else { return 0 };
+        let mut done = 0;
+        while done < out.len() {
+            match segment::read_cached(&file, &mut out[done..], location.offset + at + done as u64) {
+                Some(more) => done += more,
+                None => break,
+            }
+        }
+        done
+    }
+
+    /// Fills `out` from offset `at` of `location`.
+    pub(crate) fn read(&self, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
+        Self::check_range(location, at, out.len())?;
+        let path = segment::path(&self.dir, location.segment);
+        self.fds
+            .get(location.segment, || File::open(&path))
+            .and_then(|file| file.read_exact_at(out, location.offset + at))
+            .map_err(|e| Error::io(&format!("read {}", path.display()), &e))
+    }
+
+    /// Whether the segment of `location` exists and is long enough to contain it.
+    pub(crate) fn holds(&self, location: Location) -> bool {
+        let end = location.offset.checked_add(location.len);
+        let state = lock(&self.state);
+        state.segments.get(&location.segment).is_some_and(|s| end.is_some_and(|end| end <= s.end))
+    }
+
+    /// Punches a hole at `location`, and deletes the segment if this was its last live range.
+    pub(crate) fn free(&self, location: Location) -> Result<()> {
+        if !location.is_valid() {
+            return Err(Error::new(Kind::Invalid, format!("free of {location:?}")));
+        }
+        {
+            let mut state = lock(&self.state);
+            // The segment file was already missing when the store was opened, so there is nothing to free.
+            let Some(segment) = state.segments.get_mut(&location.segment) else { return Ok(()) };
+            let Some(live) = segment.live.checked_sub(location.len) else {
+                return Err(Error::new(Kind::Invalid, format!("free of {location:?}: more than is live")));
+            };
+            segment.live = live;
+            segment.pending += 1;
+        }
+        let path = segment::path(&self.dir, location.segment);
+        let punched = fault::at(fault::FREE)
+            .and_then(|()| File::options().write(true).open(&path))
+            .and_then(|file| segment::punch(&file, location.offset, location.len))
+            .map_err(|e| Error::io(&format!("free in {}", path.display()), &e));
+        let gone = punched.as_ref().map_or_else(|e| e.kind() == Kind::NotFound, |()| true);
+        self.finish_io(location, !gone);
+        if gone { Ok(()) } else { punched }
+    }
+
+    /// All segments, oldest first.
+    pub(crate) fn segments(&self) -> Vec<SegmentUsage> {
+        let state = lock(&self.state);
+        let usage = |(&segment, s): (&u64, &Segment)| SegmentUsage {
+            segment,
+            bytes_live: s.live,
+            bytes_total: s.end,
+            active: state.active.is_some() && segment + 1 == state.next,
+        };
+        state.segments.iter().map(usage).collect()
+    }
+
+    /// Reserves `len` bytes for an append, and starts a new segment if they do not fit in the active one.
+    fn reserve(&self, len: u64) -> Result<(Arc<File>, Location)> {
+        loop {
+            if let Some(reserved) = lock(&self.state).reserve(len, self.segment_bytes) {
+                return Ok(reserved);
+            }
+            let dead = self.roll(len)?;
+            dead.into_iter().for_each(|number| self.delete(number));
+        }
+    }
+
+    /// Starts a new segment, unless another thread has already made space for `len` bytes. Returns the number
+    /// of the previous segment if that is empty and should be deleted.
+    fn roll(&self, len: u64) -> Result<Option<u64>> {
+        let _one_at_a_time = lock(&self.rolling);
+        let number = {
+            let state = lock(&self.state);
+            if state.has_space(len, self.segment_bytes) {
+                return Ok(None);
+            }
+            state.next
+        };
+        let next =
+            number.checked_add(1).ok_or_else(|| Error::new(Kind::Io, "segment numbers are used up"))?;
+        let file = fault::at(fault::SEGMENT)
+            .and_then(|()| segment::create(&self.dir, number))
+            .map_err(|e| Error::io(&format!("new segment in {}", self.dir.display()), &e))?;
+        self.flush.record_create();
+        let mut state = lock(&self.state);
+        state.next = next;
+        state.active = Some(Arc::new(file));
+        state.segments.insert(number, Segment::default());
+        Ok(number.checked_sub(1).and_then(|previous| state.take_dead(previous)))
+    }
+
+    /// Completes an append or a free, and deletes the segment if it is now empty. `live` says whether
+    /// `location` holds live data afterwards.
+    fn finish_io(&self, location: Location, live: bool) {
+        let dead = lock(&self.state).finish_io(location, live);
+        dead.into_iter().for_each(|number| self.delete(number));
+    }
+
+    /// Deletes the file of an empty segment. If that fails, the next open deletes it.
+    fn delete(&self, number: u64) {
+        self.fds.forget(number);
+        // A newer segment's directory entry must be durable first, or this segment's number could be reused
+        // after a crash.
+        if self.flush.sync_dir().is_ok() {
+            let _ = fs::remove_file(segment::path(&self.dir, number));
+        }
+    }
+}
+
+impl SegmentTable {
+    fn newest_end(&self) -> u64 {
+        self.next.checked_sub(1).and_then(|newest| self.segments.get(&newest)).map_or(0, |s| s.end)
+    }
+
+    /// Whether `len` more bytes fit in the active segment.
+    fn has_space(&self, len: u64, segment_bytes: u64) -> bool {
+        self.active.is_some() && self.newest_end() + len <= segment_bytes
+    }
+
+    /// Reserves `len` bytes at the end of the active segment, if they fit.
+    fn reserve(&mut self, len: u64, segment_bytes: u64) -> Option<(Arc<File>, Location)> {
+        let file = self.active.as_ref().filter(|_| self.has_space(len, segment_bytes)).map(Arc::clone)?;
+        let number = self.next - 1;
+        let segment = self.segments.get_mut(&number).expect("the active segment is listed");
+        let location = Location { segment: number, offset: segment.end, len };
+        segment.end += len;
+        segment.pending += 1;
+        Some((file, location))
+    }
+
+    /// Makes the range of a failed append available again, unless a later range has already been reserved.
+    fn unreserve(&mut self, location: Location) {
+        let segment = self.segments.get_mut(&location.segment).expect("pending, so not deleted");
+        if segment.end == location.offset + location.len {
+            segment.end = location.offset;
+        }
+    }
+
+    fn finish_io(&mut self, location: Location, live: bool) -> Option<u64> {
+        let segment = self.segments.get_mut(&location.segment).expect("pending, so not deleted");
+        assert!(segment.pending > 0, "an operation ended that had not begun");
+        segment.pending -= 1;
+        if live {
+            segment.live += location.len;
+        }
+        self.take_dead(location.segment)
+    }
+
+    /// Removes a segment from the table, and returns its number, if it has no live data and no I/O in
+    /// progress. The newest segment always stays, because the next open derives the next number from it.
+    fn take_dead(&mut self, number: u64) -> Option<u64> {
+        let segment = self.segments.get(&number)?;
+        let dead = segment.live == 0 && segment.pending == 0 && number + 1 < self.next;
+        dead.then(|| self.segments.remove(&number)).map(|_| number)
+    }
+}
+
+#[cfg(test)]
+impl SegmentLog {
+    /// Redirects future appends to `file`, so that tests can inject failures.
+    pub(crate) fn divert(&self, file: File) {
+        lock(&self.state).active = Some(Arc::new(file));
+    }
+
+    /// How many files are open for reading.
+    pub(crate) fn read_fds(&self) -> usize {
+        self.fds.len()
+    }
+}

@@ -1,0 +1,209 @@
+//! Opens a shard directory: locks it, checks its identity and lists its segments.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+use kos_types::{Error, Kind, Result, make_dir};
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+
+use crate::disk_queue::{DiskQueues, PendingIo};
+use crate::segment;
+use crate::segment_log::{SegmentInventory, SegmentLog};
+
+/// The file that is locked while the store is open. It also records the shard directory's number.
+const LOCK: &str = "lock";
+
+/// The kind of storage that holds a store's shard directories.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Medium {
+    /// Disks, which may hang. Their I/O runs on dedicated threads with timeouts.
+    Disk,
+    /// A tmpfs, which does not hang. Its I/O runs on the caller's thread.
+    Memory,
+}
+
+/// One shard directory of a store.
+#[derive(Debug)]
+pub(crate) struct ShardDir {
+    /// The directory's path, as the caller gave it.
+    pub(crate) dir: PathBuf,
+    /// The directory's segments, or the error that prevented opening it.
+    pub(crate) log: Result<Arc<SegmentLog>>,
+    /// The I/O threads for the directory's disk. A directory in memory has none, and is accessed directly.
+    pub(crate) queues: Option<DiskQueues>,
+}
+
+/// A shard directory that has been locked and listed. Dropping this releases the lock.
+struct LockedDir {
+    dir: File,
+    lock: File,
+    /// The length of each segment file, by segment number.
+    files: BTreeMap<u64, u64>,
+}
+
+/// A shard directory that is being opened in the background.
+pub(crate) struct OpeningShardDir {
+    dir: PathBuf,
+    queues: Option<DiskQueues>,
+    claim: DirLockAttempt,
+}
+
+enum DirLockAttempt {
+    Pending(PendingIo<Result<LockedDir>>),
+    Done(Result<LockedDir>),
+}
+
+impl OpeningShardDir {
+    /// Starts opening shard directory `number`. `is_claimed` says that the index has shards in it, so it must
+    /// already exist.
+    pub(crate) fn begin(dir: &Path, number: usize, is_claimed: bool, medium: Medium) -> Self {
+        let own = dir.to_path_buf();
+        let claim = move || {
+            let lock = claim(&own, number, is_claimed)?;
+            let step = |e| Error::io(&format!("list {}", own.display()), &e);
+            let files = list(&own).map_err(step)?;
+            Ok(LockedDir { dir: File::open(&own).map_err(step)?, lock, files })
+        };
+        let queues = (medium == Medium::Disk).then(|| DiskQueues::new(&number.to_string()));
+        let claim = match &queues {
+            Some(queues) => queues
+                .reads
+                .submit(claim, drop)
+                .map_or_else(|e| DirLockAttempt::Done(Err(e)), DirLockAttempt::Pending),
+            None => DirLockAttempt::Done(claim()),
+        };
+        Self { dir: dir.to_path_buf(), queues, claim }
+    }
+
+    /// Finishes opening the directory, and keeps the ranges in `live`. A directory that is broken, or has not
+    /// responded by `until`, is returned as failed instead of causing an error.
+    ///
+    /// # Errors
+    /// `Busy` if another store has locked the directory; `Invalid` if it previously had a different number.
+    pub(crate) fn open(
+        self,
+        until: Instant,
+        live: BTreeMap<u64, Vec<(u64, u64)>>,
+        (segment_bytes, fds_max): (u64, usize),
+    ) -> Result<ShardDir> {
+        let Self { dir, mut queues, claim } = self;
+        let claimed = match claim {
+            DirLockAttempt::Done(claimed) => claimed,
+            DirLockAttempt::Pending(pending) => pending.wait(until).unwrap_or_else(|_| {
+                // Drop the queues, so that a late response does not make the directory look as if it had
+                // recovered.
+                queues = None;
+                let why = "its disk did not answer during startup; check dmesg, then restart the node";
+                Err(Error::new(Kind::Io, why))
+            }),
+        };
+        let opened = claimed.and_then(|LockedDir { dir: dir_file, lock, files }| {
+            SegmentLog::open(
+                dir.clone(),
+                (dir_file, lock),
+                &SegmentInventory { files, live },
+                segment_bytes,
+                fds_max,
+            )
+        });
+        let log = match opened {
+            Ok(log) => Ok(Arc::new(log)),
+            Err(e) if matches!(e.kind(), Kind::Busy | Kind::Invalid) => return Err(e),
+            Err(e) => Err(Error::new(Kind::Io, format!("shard directory {} failed: {e}", dir.display()))),
+        };
+        Ok(ShardDir { dir, log, queues })
+    }
+}
+
+impl ShardDir {
+    /// Returns the directory's segments if the directory is usable.
+    ///
+    /// # Errors
+    /// `Io` if it could not be opened; `TimedOut` while its disk is stalled.
+    pub(crate) fn usable_log(&self) -> Result<&Arc<SegmentLog>> {
+        self.queues.as_ref().map_or(Ok(()), DiskQueues::check)?;
+        self.log.as_ref().map_err(Clone::clone)
+    }
+
+    /// Returns the reason why the directory accepts no appends, or `None` if it is healthy.
+    pub(crate) fn failed(&self) -> Option<Error> {
+        let with_path = |e: Error| Error::new(e.kind(), format!("{}: {e}", self.dir.display()));
+        self.usable_log().map_err(with_path).and_then(|log| log.check()).err()
+    }
+}
+
+/// Locks `dir` and checks that it is shard directory `number`. Creates a missing directory, unless the index
+/// has shards in it (`claimed`).
+fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
+    let path = dir.join(LOCK);
+    let step = |e: io::Error| Error::io(&format!("lock {}", path.display()), &e);
+    if !path.try_exists().map_err(step)? {
+        if claimed {
+            // Do not initialize the directory: the mount point of an unmounted disk also looks empty.
+            return Err(Error::new(
+                Kind::Io,
+                format!(
+                    "its shards are missing: is the disk mounted? To start with \
+                     an empty directory, run: touch {}",
+                    path.display()
+                ),
+            ));
+        }
+        make_dir(dir).map_err(step)?;
+    }
+    let mut lock = open_lock(&path).map_err(step)?;
+    match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => {}
+        Err(Errno::WOULDBLOCK) => {
+            let why =
+                "is in use; stop the daemon that uses it with `kos down`, and do not list a directory twice";
+            return Err(Error::new(Kind::Busy, format!("shard directory {} {why}", dir.display())));
+        }
+        Err(errno) => return Err(step(errno.into())),
+    }
+    let expected = format!("kosfs place {number}\n");
+    let mut recorded = String::new();
+    lock.read_to_string(&mut recorded).map_err(step)?;
+    if recorded.is_empty() {
+        lock.write_all(expected.as_bytes()).and_then(|()| lock.sync_all()).map_err(step)?;
+    } else if recorded != expected {
+        // Under a different number, the directory's segments would appear unreferenced and be deleted.
+        return Err(Error::new(
+            Kind::Invalid,
+            format!(
+                "{} is listed as place {number} but was '{}'; list the data \
+                 directories in their original order",
+                dir.display(),
+                recorded.trim()
+            ),
+        ));
+    }
+    Ok(lock)
+}
+
+/// Opens the lock file. Falls back to read-only access, so that shards remain readable on a filesystem that
+/// has become read-only.
+fn open_lock(path: &Path) -> io::Result<File> {
+    let writable = File::options().read(true).write(true).create(true).truncate(false).open(path);
+    match writable {
+        Err(e) if e.kind() == io::ErrorKind::ReadOnlyFilesystem => File::open(path),
+        other => other,
+    }
+}
+
+/// The length of every segment in a directory.
+fn list(dir: &Path) -> io::Result<BTreeMap<u64, u64>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if let Some(number) = entry.file_name().to_str().and_then(segment::number) {
+            files.insert(number, entry.metadata()?.len());
+        }
+    }
+    Ok(files)
+}

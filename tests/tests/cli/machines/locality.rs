@@ -1,0 +1,41 @@
+//! Tests of data locality: the scheduler prefers machines that have a job's input cached.
+
+use kos_tests::{Rng, wait_for};
+
+use super::{Machine, cluster};
+
+/// Runs a job that reads the test file on a machine matching `label`. Returns the `node` and `data` fields of
+/// its status.
+fn run(leader: &Machine, label: &str) -> (String, String) {
+    leader.submit_job("reader", &format!("--reads=/kos/mem/file --on={label}"), "cksum /kos/mem/file");
+    assert_eq!(leader.expect(&["timeout", "60", "cat", "/kos/jobs/by-name/reader/wait"]), "0\n");
+    let status = leader.expect(&["cat", "/kos/jobs/by-name/reader/status"]);
+    let value = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).expect("a key").to_owned();
+    (value("node = "), value("data = "))
+}
+
+#[test]
+fn job_runs_where_its_input_is_cached() {
+    let (machines, _switch) = cluster(3);
+    let leader = &machines[0];
+    leader.write("file", &Rng::new(3).bytes(12_000_000));
+    leader.expect(&["setfattr", "-n", "user.kos.seal", "-v", "1", "/kos/mem/file"]);
+    // The first of these jobs makes node 3 cache the file.
+    wait_for("a copy on the third machine", || run(leader, "node=node-3").1 == "\"all of its data, 12 MB\"");
+    let host = leader.expect(&["uname", "-n"]);
+    for _ in 0..4 {
+        let (node, data) = run(leader, &format!("!node={}", host.trim()));
+        assert_eq!((&*node, &*data), ("\"node-3\"", "\"all of its data, 12 MB\""));
+    }
+}
+
+/// The leader's mount still holds a lease on the whole tree from when it was the only mount. Its writes must
+/// nevertheless be visible to a job on another machine.
+#[test]
+fn the_first_job_on_another_machine_finds_what_was_just_written() {
+    let (machines, _switch) = cluster(3);
+    machines[0].expect(&["sh", "-c", "echo written > /kos/mem/file"]);
+    machines[0].submit_job("reader", "--on=node=node-2", "cat /kos/mem/file");
+    machines[0].expect(&["timeout", "60", "cat", "/kos/jobs/by-name/reader/wait"]);
+    assert_eq!(machines[0].kos(&["logs", "reader"]), "written\n");
+}

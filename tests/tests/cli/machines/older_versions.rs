@@ -1,0 +1,100 @@
+//! Stored clusters that used the replication protocol before Raft migrate when they start.
+//!
+//! In `legacy-crashed`, all three machines of release 0.1.0 were killed after the file `before` was synced. In
+//! `legacy-failover`, machine 1 was killed first, machine 2 took over, and the file `after` was synced as well.
+
+use std::fs;
+use std::thread;
+
+use kos_tests::{repository, wait_for};
+
+use super::{Machine, lan};
+
+const UP: [&str; 3] = ["up", "--tier-ram", "64M"];
+
+/// Returns three stopped machines with a stored state, and their switch.
+fn restore(name: &str) -> ([Machine; 3], Machine) {
+    let machines = [(); 3].map(|()| Machine::boot());
+    let switch = lan(&machines);
+    for (number, machine) in (1..).zip(&machines) {
+        let archive = repository().join(format!("tests/states/machines/{name}-{number}.tar.gz"));
+        let unpack = "mkdir -p /var/lib/kosfs && exec tar --xattrs -C /var/lib/kosfs -xzf $1";
+        machine.expect(&["sh", "-c", unpack, "sh", &archive.display().to_string()]);
+    }
+    (machines, switch)
+}
+
+fn start_together(machines: &[Machine]) {
+    thread::scope(|scope| machines.iter().for_each(|machine| drop(scope.spawn(|| machine.kos(&UP)))));
+}
+
+/// Each stored file repeats its own name.
+fn assert_intact(machine: &Machine, name: &str) {
+    let expected: Vec<u8> = format!("{name}\n").bytes().cycle().take(700_000).collect();
+    assert!(machine.read(name) == expected, "{name} has changed");
+}
+
+fn await_three_replicas(machines: &[Machine]) {
+    wait_for("three replicas", || machines.iter().all(|machine| machine.replicas_in_sync() == 3));
+}
+
+#[test]
+fn pre_release_cluster_migrates_and_survives_its_leader() {
+    let (machines, _switch) = restore("format6-1500aec");
+    let states = repository().join("tests/states");
+    let expected = fs::read_to_string(states.join("machines/format6-1500aec.expected")).expect("the listing");
+    let list = |machine: &Machine| {
+        machine.expect(&["python3", &states.join("look.py").display().to_string(), "/kos"])
+    };
+    start_together(&machines);
+    await_three_replicas(&machines);
+    machines.iter().for_each(|machine| assert_eq!(list(machine), expected));
+
+    let [first, second, third] = &machines;
+    wait_for("the automatic finalization to be scheduled", || {
+        third.status()["upgrade"]["seconds_left"].as_u64() > Some(6 * 24 * 3600)
+    });
+    first.kos(&["down"]);
+    assert_eq!(list(second), expected);
+    wait_for("the status to name node 1", || second.status()["upgrade"]["silent"][0] == 1);
+    let (code, output) = second.try_kos(&["upgrade", "--finish"]);
+    assert!(code == Some(1) && output.contains("node-1 does not answer"), "{output}");
+    first.kos(&UP);
+    await_three_replicas(&machines);
+    assert!(second.kos(&["upgrade", "--finish"]).contains("you can no longer roll back"));
+    assert!(third.kos(&["upgrade", "--finish"]).contains("no upgrade to finish"));
+}
+
+#[test]
+fn crashed_legacy_cluster_migrates_with_two_of_three_machines() {
+    let (machines, _switch) = restore("legacy-crashed-be8417ba");
+    start_together(&machines[..2]);
+    assert_intact(&machines[1], "before");
+    machines[2].kos(&UP);
+    await_three_replicas(&machines);
+    assert_intact(&machines[2], "before");
+}
+
+#[test]
+fn legacy_leader_that_was_replaced_while_off_never_leads() {
+    let (machines, _switch) = restore("legacy-failover-be8417ba");
+    let (code, output) = machines[0].try_kos(&UP);
+    assert!(code == Some(1) && output.contains("no answer from node-2, node-3"), "{output}");
+    start_together(&machines[1..]);
+    assert!(machines[0].kos(&UP).contains("joins it as node 4"));
+    assert!(machines[0].root().join("var/lib/kosfs/before-node-4/meta").exists());
+    await_three_replicas(&machines);
+    wait_for("full redundancy", || machines[0].status()["health"] == "ok");
+    machines[1].kos(&["down"]);
+    for name in ["before", "after"] {
+        assert_intact(&machines[0], name);
+    }
+}
+
+#[test]
+fn legacy_follower_migrates_with_kos_recover() {
+    let (machines, _switch) = restore("legacy-crashed-be8417ba");
+    machines[1].kos(&["recover"]);
+    start_together(&machines[1..]);
+    assert_intact(&machines[2], "before");
+}

@@ -1,0 +1,325 @@
+//! Tests of rolling upgrades and mount restarts while programs and jobs use the cluster.
+
+use std::fs;
+use std::process::{Child, Command, Stdio};
+
+use kos_tests::second_mount::SuspendedProcess;
+use kos_tests::{binary, wait_for};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::failover::write_during;
+use super::{Machine, cluster};
+
+/// The directory in which a machine's second set of binaries is installed.
+const OTHER_BUILD_DIR: &str = "/opt/other";
+
+impl Machine {
+    /// Installs a second copy of the current binaries in `OTHER_BUILD_DIR`, to serve as an upgrade target.
+    fn install_other(&self) {
+        let dir = self.root().join(&OTHER_BUILD_DIR[1..]);
+        fs::create_dir_all(&dir).expect("mkdir");
+        for name in ["kos", "fabricd", "mount-kosfs"] {
+            fs::copy(binary(name), dir.join("new")).expect("a copy");
+            // Let install(1) write the final file. If a concurrent test's child inherited a writable
+            // descriptor for it, executing it would fail with `ETXTBSY`.
+            self.expect(&[
+                "install",
+                "-m",
+                "755",
+                &format!("{OTHER_BUILD_DIR}/new"),
+                &format!("{OTHER_BUILD_DIR}/{name}"),
+            ]);
+        }
+    }
+
+    fn other_kos(&self, words: &[&str]) -> String {
+        let (code, output) = self.run(&[&[&*format!("{OTHER_BUILD_DIR}/kos")], words].concat());
+        assert_eq!(code, Some(0), "the other kos {words:?}: {output}");
+        output
+    }
+
+    /// Returns the machine's processes whose command line contains all the given arguments.
+    fn find_processes(&self, words: &[&str]) -> Vec<Pid> {
+        let has = |pid: &Pid| {
+            let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
+            words.iter().all(|word| line.split(|byte| *byte == 0).any(|one| one == word.as_bytes()))
+        };
+        self.processes().into_iter().filter(has).collect()
+    }
+
+    /// Starts a bash script on the machine without waiting for it.
+    fn spawn_script(&self, script: &str) -> Child {
+        let mut command = Command::new("nsenter");
+        command.args([
+            "--target",
+            &self.namespace_holder.id().to_string(),
+            "--net",
+            "--mount",
+            "--root",
+            "--wdns=/",
+        ]);
+        command.args(["bash", "-c", script]).stdin(Stdio::null()).spawn().expect("nsenter")
+    }
+}
+
+#[test]
+fn rolling_upgrade_and_rollback_succeed_under_load() {
+    let (machines, _switch) = cluster(3);
+    machines.iter().for_each(Machine::install_other);
+    let runs = |machine: &Machine, what: &str, build: &str| {
+        let is_it = |pid: &Pid| {
+            fs::read_link(format!("/proc/{}/exe", pid.as_raw_nonzero())).is_ok_and(|exe| exe.ends_with(build))
+        };
+        machine.find_processes(&[what]).iter().any(is_it)
+    };
+    let (other, stays) = (&format!("{OTHER_BUILD_DIR}/fabricd")[1..], |number, file| {
+        format!("/kos/jobs/by-name/stays-{number}/{file}")
+    });
+    for (number, machine) in (1..).zip(&machines) {
+        let script = "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT";
+        machine.submit_job(&format!("stays-{number}"), &format!("--on=node=node-{number}"), script);
+        wait_for("the job", || machine.run(&["cat", &stays(number, "why")]).1.starts_with("it runs on"));
+    }
+    write_during(&machines, || {
+        for machine in &machines {
+            let output = machine.other_kos(&["upgrade"]);
+            assert!(output.contains("upgraded the node\nupgraded /kos\n"), "{output}");
+            assert!(runs(machine, "--store", other) && runs(machine, "mount.kosfs", "other/mount-kosfs"));
+        }
+    });
+    for (number, machine) in (1..).zip(&machines) {
+        machine.expect(&["touch", &stays(number, "work/go")]);
+        assert_eq!(machine.expect(&["cat", &stays(number, "wait"), &stays(number, "stdout")]), "0\n1\n");
+        wait_for("the agent's upgrade", || runs(machine, "--agent", other));
+        machine.submit_job(&format!("on-{number}"), &format!("--on=node=node-{number}"), "echo runs");
+        assert_eq!(machine.expect(&["cat", &format!("/kos/jobs/by-name/on-{number}/wait")]), "0\n");
+    }
+    write_during(&machines, || drop(machines[2].kos(&["upgrade"])));
+    assert!(!runs(&machines[2], "--store", other));
+    for machine in machines.iter().rev() {
+        machine.other_kos(&["down"]);
+    }
+}
+
+/// A script that holds locks, an unlinked file, a mapping and many open files. Until /tmp/stop exists, it
+/// repeats operations that fail unless each is applied exactly once.
+const HOLD_RESOURCES: &str = r#"exec python3 - <<'END'
+import fcntl, itertools, mmap, os
+os.chdir("/kos/mem")
+whole, part, gone, page = (open(name, "w+b", 0) for name in ("whole", "part", "gone", "page"))
+fcntl.flock(whole, fcntl.LOCK_EX)
+fcntl.lockf(part, fcntl.LOCK_EX, 30)
+fcntl.lockf(part, fcntl.LOCK_UN, 10, 10)
+gone.write(b"kept")
+os.unlink("gone")
+page.truncate(9)
+mapped = mmap.mmap(page.fileno(), 9)
+mapped[:5] = b"first"
+control = os.open("/kos/nodes/node-2/cpu", os.O_RDONLY)
+many = [open(f"/data/{nth}", "w") for nth in range(200)]
+with open("log", "ab", 0) as log:
+    for nth in itertools.count(1):
+        os.close(os.open("made", os.O_CREAT | os.O_EXCL))
+        os.link("made", "linked")
+        os.rename("made", "moved")
+        log.write(b"%d\n" % nth)
+        os.unlink("moved")
+        os.unlink("linked")
+        if os.path.exists("/tmp/stop"):
+            break
+assert os.pread(gone.fileno(), 9, 0) == b"kept" and b"cores" in os.read(control, 4096)
+mapped[5:] = b"last"
+END"#;
+
+#[test]
+fn mount_upgrade_preserves_open_files_locks_and_mappings() {
+    let (machines, _switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    second.install_other();
+    second.expect(&[
+        "sh",
+        "-ec",
+        &format!("mkdir /data /kos/mem/data; mount -t kosfs {}:/mem/data /data", first.addr()),
+    ]);
+    let inodes = || first.expect(&["grep", "inodes_used", "/kos/sys/usage"]);
+    let made =
+        "cd /kos/mem; touch whole part page log waited; for nth in $(seq 0 199); do : >data/$nth; done";
+    first.expect(&["sh", "-ec", made]);
+    let before = inodes();
+    let mut holds = second.spawn_script(HOLD_RESOURCES);
+    wait_for("its work", || first.run(&["test", "-s", "/kos/mem/log"]).0 == Some(0));
+    let mut waits = second.spawn_script("flock /kos/mem/whole echo got >/kos/mem/waited");
+
+    let mounts = second.find_processes(&["--serve"]);
+    let output = second.other_kos(&["upgrade"]);
+    assert!(output.contains("upgraded /kos\n") && output.contains("upgraded /data\n"), "{output}");
+    let program = |pid: &Pid| fs::read_link(format!("/proc/{}/exe", pid.as_raw_nonzero())).expect("it runs");
+    assert!(mounts.len() == 2 && mounts.iter().all(|pid| program(pid).ends_with("other/mount-kosfs")));
+    second.expect(&["install", "-m", "755", "/bin/false", &format!("{OTHER_BUILD_DIR}/mount-kosfs")]);
+    assert!(
+        second
+            .other_kos(&["upgrade"])
+            .contains("/kos was not upgraded: /opt/other/mount-kosfs cannot take over")
+    );
+
+    let is_free = |at: u32| {
+        let lock = format!(
+            "import fcntl; fcntl.lockf(open('/kos/mem/part', 'r+'), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, {at})"
+        );
+        first.run(&["python3", "-c", &lock]).0 == Some(0)
+    };
+    assert_eq!([5, 15, 25].map(is_free), [false, true, false]);
+    assert_eq!(first.run(&["flock", "-n", "/kos/mem/whole", "true"]).0, Some(1));
+    assert_eq!(first.expect(&["head", "-c", "5", "/kos/mem/page", "/kos/mem/waited", "-q"]), "first");
+    second.expect(&["touch", "/tmp/stop"]);
+    assert!([&mut holds, &mut waits].map(|child| child.wait().expect("its end").success()) == [true; 2]);
+    assert_eq!(first.expect(&["cat", "/kos/mem/page", "/kos/mem/waited"]), "firstlastgot\n");
+    first.expect(&["bash", "-c", "cmp /kos/mem/log <(seq $(wc -l </kos/mem/log))"]);
+    // No open file or lock may be left over from the mount's previous binary.
+    assert!(is_free(5) && first.run(&["flock", "-n", "/kos/mem/whole", "true"]).0 == Some(0));
+    wait_for("a seal", || first.try_kos(&["seal", "/kos/mem/log", "/kos/mem/data/7"]).0 == Some(0));
+    wait_for("unlinked inodes to be freed", || inodes() == before);
+    assert!(!first.expect(&["cat", "/kos/sys/events"]).contains("fenced"));
+    second.expect(&["umount", "/data"]);
+    for machine in [second, first] {
+        machine.kos(&["down"]);
+    }
+}
+
+#[test]
+fn job_file_open_during_failover_still_runs() {
+    let (machines, _switch) = cluster(3);
+    let (leader, other) =
+        if machines[0].is_leader() { (&machines[0], &machines[1]) } else { (&machines[1], &machines[0]) };
+    // The job is accepted when the shell closes a duplicate of descriptor 3, while the file itself stays
+    // open.
+    let mut drops = other.spawn_script(
+        "exec 3>/kos/jobs/open; printf '#!/bin/sh\\necho ran\\n' >&3; until [ -e /tmp/stop ]; do sleep 0.1; done",
+    );
+    wait_for("the job", || other.run(&["test", "-e", "/kos/jobs/by-name/open"]).0 == Some(0));
+    leader.kos(&["down"]);
+    other.expect(&["sh", "-c", "touch /kos/mem/led /tmp/stop"]);
+    assert!(drops.wait().expect("a shell").success());
+    assert_eq!(
+        other.expect(&["cat", "/kos/jobs/by-name/open/wait", "/kos/jobs/by-name/open/stdout"]),
+        "0\nran\n"
+    );
+}
+
+#[test]
+fn an_upgrade_waits_for_no_machine_that_is_cut_off() {
+    let (machines, switch) = cluster(3);
+    let [first, second, third] = &machines[..] else { panic!("three") };
+    let (code, output) = first.try_kos(&["upgrade", "--without", "node-9"]);
+    assert!(code == Some(1) && output.contains("there is no such node"), "{output}");
+    switch.expect(&["ip", "link", "set", "port3", "down"]);
+    first.kos(&["upgrade", "--without", "node-3"]);
+    second.write("meanwhile", b"words");
+    switch.expect(&["ip", "link", "set", "port3", "up"]);
+    let is_back = || third.run(&["sh", "-c", "echo back > /kos/mem/back"]).0 == Some(0);
+    wait_for("the third", is_back);
+    assert!(third.read("meanwhile") == b"words" && first.read("back") == b"back\n");
+}
+
+#[test]
+fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
+    let (machines, _switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    let mut holds = second.spawn_script("exec 3> /kos/mem/held; cd /kos/mem; exec sleep 1000");
+    wait_for("the file", || first.run(&["test", "-e", "/kos/mem/held"]).0 == Some(0));
+    for pid in second.find_processes(&["--serve", "/kos"]) {
+        kill_process(pid, Signal::KILL).expect("kills");
+    }
+    for number in 0..5 {
+        first.submit_job(&format!("job-{number}"), "--on=node=node-2", "echo runs");
+    }
+    // The agent leaves the cluster, so tasks already assigned to it can be rescheduled immediately.
+    wait_for("the agent's departure", || {
+        first.expect(&["cat", "/kos/sys/events"]).contains("node-2 is gone; running attempts lost: ")
+    });
+    let why = || first.run(&["cat", "/kos/jobs/by-name/job-4/why"]).1;
+    wait_for("the reason", || why().contains("no node has the label node=node-2"));
+    assert!(why().contains("run `kos status` on its machine"), "{}", why());
+    wait_for("the agent's warning", || {
+        second.try_kos(&["status"]).1.contains("this machine runs no jobs: /kos is not responding")
+    });
+    second.kos(&["up"]);
+    for number in 0..5 {
+        assert_eq!(first.expect(&["cat", &format!("/kos/jobs/by-name/job-{number}/wait")]), "0\n");
+    }
+    holds.kill().and_then(|()| holds.wait()).expect("a shell");
+    // `kos down` also removes a mount that is in use, and flushes its writes first.
+    let mut holds =
+        second.spawn_script("exec 3> /kos/mem/more; echo words >&3; cd /kos/mem; exec sleep 1000");
+    wait_for("the file", || first.run(&["test", "-e", "/kos/mem/more"]).0 == Some(0));
+    let output = second.kos(&["down"]);
+    assert!(output.contains("programs lose access to the files"), "{output}");
+    assert_eq!(first.expect(&["cat", "/kos/mem/more"]), "words\n");
+    holds.kill().and_then(|()| holds.wait()).expect("a shell");
+    second.kos(&["up"]);
+    assert_eq!(second.expect(&["cat", "/kos/mem/more"]), "words\n");
+    for machine in [second, first] {
+        machine.kos(&["down"]);
+    }
+}
+
+#[test]
+fn job_that_lost_nothing_in_a_fence_of_its_mount_runs_once() {
+    let (machines, _switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    let file = |name: &str| format!("/kos/jobs/by-name/writes/{name}");
+    let script = "echo $KOS_ATTEMPT >/kos/mem/result; until [ -e go ]; do sleep 0.1; done";
+    first.submit_job("writes", "--on=node=node-2", script);
+    wait_for("its file", || first.run(&["test", "-e", "/kos/mem/result"]).0 == Some(0));
+    let stopped: Vec<_> =
+        second.find_processes(&["--serve", "/kos"]).into_iter().map(SuspendedProcess::new).collect();
+    wait_for("the end of its session", || first.expect(&["cat", "/kos/sys/events"]).contains("fenced"));
+    first.expect(&["touch", &file("work/go")]);
+    drop(stopped);
+    assert_eq!(first.expect(&["cat", &file("wait"), "/kos/mem/result"]), "0\n1\n");
+    for machine in [second, first] {
+        machine.kos(&["down"]);
+    }
+}
+
+#[test]
+fn job_is_retried_after_its_mount_is_killed() {
+    let (machines, _switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    // The first attempt ignores its failed writes and exits with status 0. It must be retried anyway.
+    let script = "touch /kos/mem/began; while [ $KOS_ATTEMPT = 1 ] && ls /kos/mem >/dev/null 2>&1; do sleep 0.1; done; \
+                  echo $KOS_ATTEMPT >/kos/mem/result; true";
+    first.submit_job("writes", "--on=node=node-2", script);
+    wait_for("its file", || first.run(&["test", "-e", "/kos/mem/began"]).0 == Some(0));
+    second
+        .find_processes(&["--serve", "/kos"])
+        .into_iter()
+        .for_each(|pid| kill_process(pid, Signal::KILL).expect("kills"));
+    second.kos(&["up"]);
+    assert_eq!(first.expect(&["cat", "/kos/jobs/by-name/writes/wait"]), "0\n");
+    assert!(first.expect(&["cat", "/kos/mem/result"]).trim().parse::<u32>().expect("its attempt") > 1);
+    for machine in [second, first] {
+        machine.kos(&["down"]);
+    }
+}
+
+#[test]
+fn lost_lock_is_not_reacquired_by_upgraded_mount() {
+    let (machines, _switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    second.install_other();
+    let is_free = || first.run(&["flock", "-n", "/kos/mem/lock", "true"]).0 == Some(0);
+    let mut holds = second.spawn_script("exec 3>/kos/mem/lock; flock 3; touch /tmp/locked; exec sleep 1000");
+    wait_for("the lock", || second.run(&["test", "-e", "/tmp/locked"]).0 == Some(0));
+    let stopped: Vec<_> =
+        second.find_processes(&["--serve", "/kos"]).into_iter().map(SuspendedProcess::new).collect();
+    wait_for("the end of its session", is_free);
+    drop(stopped);
+    wait_for("its next session", || second.run(&["mkdir", "-p", "/kos/mem/back"]).0 == Some(0));
+    holds.kill().and_then(|()| holds.wait()).expect("a shell");
+    assert!(second.other_kos(&["upgrade"]).contains("upgraded /kos\n"));
+    assert!(is_free());
+    for machine in [second, first] {
+        machine.kos(&["down"]);
+    }
+}

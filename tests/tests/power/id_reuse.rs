@@ -1,0 +1,42 @@
+//! Tests that inode numbers and job IDs lost in a power cut are never reused, because programs on other
+//! machines may still refer to them.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use kos_tests::power::PowerCut;
+use kos_tests::{Rng, seed, wait_for};
+
+use crate::PowerCutNode;
+
+/// Creates 30 files without syncing them, and returns their inode numbers.
+fn create_unsynced(mem: &Path, name: &str) -> Vec<u64> {
+    let make = |number| File::create(mem.join(format!("{name}-{number}"))).and_then(|file| file.metadata());
+    (0..30).map(|number| make(number).expect("a file").ino()).collect()
+}
+
+/// Submits a job that depends on the job named `first`, and returns its ID.
+fn submit_job(jobs: &Path, name: &str) -> u64 {
+    fs::write(jobs.join(name), "#!/bin/sh\n#KOS --after=first\n").expect("drop");
+    let job = fs::read_link(jobs.join("by-name").join(name)).expect("its link");
+    job.file_name().and_then(|id| id.to_str()?.parse().ok()).expect("its number")
+}
+
+#[test]
+fn ids_lost_in_power_cut_are_not_reused() {
+    let mut machine = PowerCutNode::start(0);
+    let (mem, jobs) = (machine.daemon.mem(), machine.daemon.mount().join("jobs"));
+    // Starting a job forces a sync. Later jobs wait for this long-running one, so that they stay unsynced.
+    fs::write(jobs.join("first"), "#!/bin/sh\necho > \"$KOS_MOUNT\"/mem/begun\nsleep 1000\n").expect("drop");
+    wait_for("its start", || mem.join("begun").exists());
+    let (before, job) = (create_unsynced(&mem, "lost"), submit_job(&jobs, "lost"));
+    let off = machine.power_off();
+    machine.power_on(&off, PowerCut::Nothing, &mut Rng::new(seed())).expect("the node is back");
+    assert!(!mem.join("lost-7").exists() && fs::read_link(jobs.join("by-name/lost")).is_err());
+    let after = create_unsynced(&mem, "new");
+    assert!(after.iter().all(|ino| !before.contains(ino)), "{after:?} after {before:?}");
+    let next = submit_job(&jobs, "new");
+    assert!(next > job, "job {next} after {job}");
+    machine.daemon.stop();
+}
