@@ -4,60 +4,13 @@
 //! directory. Commands for files and jobs use ordinary file operations on the mount. To check a mount's
 //! health, `kos` starts a child process (`kos probe`), so that a hung mount cannot hang `kos` itself.
 
-mod address;
-mod backup;
 mod cli;
-mod config;
-mod console;
-mod csi;
-mod daemon;
-mod data_dir;
-mod disk;
-mod doctor;
-mod down;
-mod drain;
-mod du;
-mod failure_timeout;
+mod cluster;
 mod files;
-mod finalize;
-mod flush;
-mod forget;
-mod fstab;
-mod gpu_memory;
-mod history;
-mod info;
-mod init;
 mod jobs;
-mod join;
-mod memory_tier;
-mod mount_point;
-mod mount_servers;
-mod mounts;
-mod netns;
-mod nodes;
-mod notify;
-mod policy;
-mod progress;
-mod quota;
-mod rack;
-mod recover;
-mod rejoin;
-mod rescue;
-mod restore;
-mod sched;
-mod seal;
-mod sealed_cache;
-mod serve;
+mod node;
+mod process;
 mod slurm;
-mod snap;
-mod snapshot_paths;
-mod status;
-mod sync;
-mod take_over;
-mod units;
-mod up;
-mod upgrade;
-mod warm;
 
 use cli::{Args, Command, Outcome, Sched};
 use std::io::Write as _;
@@ -70,7 +23,7 @@ pub fn command() -> clap::Command {
 
 /// Parses the command line, runs the command and exits.
 pub fn main() -> ! {
-    let exit = config::parse().and_then(run).unwrap_or_else(|failure| {
+    let exit = cli::config::parse().and_then(run).unwrap_or_else(|failure| {
         cli::print_error(&failure.message);
         failure.exit
     });
@@ -83,37 +36,37 @@ pub fn main() -> ! {
 
 fn run(args: Args) -> Outcome {
     match args.command {
-        Command::Up(args) => up::run(&args),
-        Command::Init(args) => init::run(&args),
-        Command::Join(args) => join::run(&args),
-        Command::Recover(args) => recover::run(&args),
-        Command::Forget(args) => forget::run(&args),
-        Command::Down(args) => down::run(&args),
-        Command::Status(args) => status::run(&args),
-        Command::Disk(args) => disk::run(&args),
-        Command::Sync(args) => sync::run(&args),
-        Command::Upgrade(args) => upgrade::run(&args),
-        Command::Seal(args) => seal::run(&args, true),
-        Command::Unseal(args) => seal::run(&args, false),
-        Command::Near(args) => sealed_cache::run(&args),
-        Command::Warm(args) => warm::run(&args),
-        Command::Set(args) => policy::run(&args),
-        Command::Info(args) => info::run(&args),
-        Command::Du(args) => du::run(&args),
-        Command::Quota(args) => quota::run(&args),
-        Command::Doctor(args) => doctor::run(&args),
-        Command::Drain(args) => drain::drain(&args),
-        Command::Undrain(args) => drain::undrain(&args),
-        Command::History(args) => history::run(&args),
-        Command::Restore(args) => restore::run(&args),
-        Command::Snap(args) => snap::run(&args),
-        Command::Rescue(args) => rescue::run(&args),
-        Command::Sched(Sched::Compare(args)) => sched::compare(&args),
-        Command::Csi(args) => csi::run(&args),
-        Command::Serve(args) => serve::run(&args),
-        Command::Login(args) => serve::login(&args),
-        Command::Logout(args) => serve::logout(&args),
-        Command::Top(place) => serve::top(&place),
+        Command::Up(args) => node::up::run(&args),
+        Command::Init(args) => cluster::init::run(&args),
+        Command::Join(args) => cluster::join::run(&args),
+        Command::Recover(args) => cluster::recover::run(&args),
+        Command::Forget(args) => cluster::forget::run(&args),
+        Command::Down(args) => node::down::run(&args),
+        Command::Status(args) => node::status::run(&args),
+        Command::Disk(args) => node::disk::run(&args),
+        Command::Sync(args) => node::sync::run(&args),
+        Command::Upgrade(args) => node::upgrade::run(&args),
+        Command::Seal(args) => files::seal::run(&args, true),
+        Command::Unseal(args) => files::seal::run(&args, false),
+        Command::Near(args) => files::sealed_cache::run(&args),
+        Command::Warm(args) => files::warm::run(&args),
+        Command::Set(args) => files::policy::run(&args),
+        Command::Info(args) => files::info::run(&args),
+        Command::Du(args) => files::du::run(&args),
+        Command::Quota(args) => files::quota::run(&args),
+        Command::Doctor(args) => node::doctor::run(&args),
+        Command::Drain(args) => cluster::drain::drain(&args),
+        Command::Undrain(args) => cluster::drain::undrain(&args),
+        Command::History(args) => files::history::run(&args),
+        Command::Restore(args) => files::restore::run(&args),
+        Command::Snap(args) => files::snap::run(&args),
+        Command::Rescue(args) => node::rescue::run(&args),
+        Command::Sched(Sched::Compare(args)) => jobs::sched::compare(&args),
+        Command::Csi(args) => node::csi::run(&args),
+        Command::Serve(args) => node::serve::run(&args),
+        Command::Login(args) => node::serve::login(&args),
+        Command::Logout(args) => node::serve::logout(&args),
+        Command::Top(place) => node::serve::top(&place),
         Command::Jobs(command) => jobs::run(&command),
         Command::Slurm(args) => slurm::install(&args),
         Command::SlurmCall(call) => slurm::run(&call),
@@ -121,7 +74,7 @@ fn run(args: Args) -> Outcome {
             cli::print_line(kos_fuse::probe::outcome(&args.dir, args.fsync));
             Ok(cli::Exit::Done)
         }
-        Command::GoOn(args) => take_over::run(&args),
-        Command::Units(args) => units::run(&args),
+        Command::GoOn(args) => cluster::take_over::run(&args),
+        Command::Units(args) => process::units::run(&args),
     }
 }

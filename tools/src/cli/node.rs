@@ -2,8 +2,9 @@
 
 use super::values::{parse_address, parse_size};
 use super::{Failure, MOUNT_DEFAULT, Outcome};
-use crate::mounts::{self, MountEntry};
-use crate::{mount_servers, rack};
+use crate::cluster::rack;
+use crate::process::mount_servers;
+use crate::process::mounts::{self, MountEntry};
 use kos_fuse::FuseBackendKind;
 use kos_rpc::JoinToken;
 use kos_rpc::limits::{MOUNTS_MAX, NODES_MAX};

@@ -1,6 +1,6 @@
 //! Exit codes, error messages, output and confirmation prompts of `kos` commands.
 
-use crate::config;
+use crate::cli::config;
 use kos_fuse::FuseBackendKind;
 use std::ffi::OsStr;
 use std::fmt::Display;

@@ -3,8 +3,8 @@
 
 use super::options::{JobOption, job_options};
 use crate::cli::{self, Failure, MOUNT_DEFAULT, Outcome};
-use crate::data_dir::DataDir;
-use crate::join::LocalMembership;
+use crate::cluster::join::LocalMembership;
+use crate::node::data_dir::DataDir;
 use clap::{Arg, ArgAction, ArgMatches, FromArgMatches, Subcommand};
 use kos_types::JobState;
 use std::path::PathBuf;

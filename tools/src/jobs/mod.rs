@@ -15,6 +15,7 @@ mod options;
 mod progress;
 pub(crate) mod ps;
 mod rm;
+pub(crate) mod sched;
 mod spec;
 pub(crate) mod submit;
 pub(crate) mod table;
@@ -27,7 +28,7 @@ pub(crate) mod wait;
 pub(crate) use args::{Command, MountSelector};
 
 use crate::cli::{Exit, Failure, Outcome, print_error};
-use crate::up;
+use crate::node::up;
 pub(crate) use kos_view::status;
 use rustix::process::geteuid;
 use rustix::termios::tcgetwinsize;

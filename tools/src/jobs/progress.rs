@@ -1,7 +1,7 @@
 //! Formats the progress line that is shown while waiting for jobs.
 
 use super::status::{StatusFields, format_span};
-use crate::progress::bar;
+use crate::cli::progress::bar;
 use std::time::SystemTime;
 
 const SPINNER: [char; 4] = ['|', '/', '-', '\\'];

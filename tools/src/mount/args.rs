@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use kos_fuse::{FuseBackendKind, MountFlags};
-use kos_rpc::hosts;
+use kos_rpc::normalize_hosts;
 
 /// The first argument of the process that serves the mount.
 pub(crate) const SERVE: &str = "--serve";

@@ -16,13 +16,13 @@ use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Cache, Error, Geometry, Kind, NodeId, Policy, Result, StripeId, lock};
 
 use super::{Client, answer, unexpected};
-use crate::address::is_host_local;
-use crate::buffers::PayloadBufferPool;
-use crate::leader_locator::LeaderLocator;
+use crate::discovery::address::is_host_local;
+use crate::discovery::leader_locator::LeaderLocator;
 use crate::limits::FRAME_DEADLINE;
-use crate::message::{MountRequest, MountResponse, StripeLocations};
-use crate::shards::client::ShardClient;
-use crate::shards::server::CHECKSUMS_BYTES;
+use crate::peer::client::ShardClient;
+use crate::peer::server::CHECKSUMS_BYTES;
+use crate::protocol::message::{MountRequest, MountResponse, StripeLocations};
+use crate::transport::buffers::PayloadBufferPool;
 
 /// Stripes smaller than this are written through the leader, because requesting a placement would take longer
 /// than sending the data.

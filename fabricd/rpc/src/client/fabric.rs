@@ -11,8 +11,8 @@ use kos_types::{
 };
 
 use super::{Client, OpenFileCount, ResponsePayload, answer, unexpected};
-use crate::message::{MountRequest, MountResponse};
-use crate::metadata_cache::MetadataCacheKey;
+use crate::client::metadata_cache::MetadataCacheKey;
+use crate::protocol::message::{MountRequest, MountResponse};
 
 impl Fabric for Client {
     fn propose(&self, op: Op) -> Result<Reply> {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::session::GrantedSession;
 use super::{Client, ClientOptions};
-use crate::message::ClientId;
+use crate::protocol::message::ClientId;
 
 /// The client state that a mount process passes to its successor, so that the successor can resume the
 /// session.

@@ -6,7 +6,7 @@
 use kos_types::{Access, Attr, Error, Ino, Kind, Result, Seal, lock};
 
 use super::{Client, unexpected};
-use crate::message::{MountRequest, MountResponse};
+use crate::protocol::message::{MountRequest, MountResponse};
 
 /// The client's opens of one file in one access mode.
 #[derive(Default)]

@@ -8,8 +8,8 @@ use kos_types::{Error, Kind, Result, lock};
 
 use super::Client;
 use crate::limits::{CLIENT_CONNECTIONS_MAX, FRAME_DEADLINE, RESPONSE_DEADLINE};
-use crate::message::SessionClaim;
-use crate::stream::Stream;
+use crate::protocol::message::SessionClaim;
+use crate::transport::stream::Stream;
 
 /// A request that waits for a connection checks this often whether it should give up.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

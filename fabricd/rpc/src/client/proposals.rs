@@ -7,7 +7,7 @@ use kos_types::fabric::DirOpReply;
 use kos_types::{Access, Ino, Kind, Op, Reply, Result, lock};
 
 use super::{Client, answer, unexpected};
-use crate::message::{MountRequest, MountResponse};
+use crate::protocol::message::{MountRequest, MountResponse};
 
 /// Tracks the sequence numbers of this client's metadata changes, which start at 1.
 #[derive(Default)]

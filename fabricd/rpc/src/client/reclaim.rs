@@ -6,7 +6,7 @@ use kos_types::{Error, Kind, Op, Result, SessionId, lock};
 
 use super::{Client, answer, unexpected};
 use crate::limits::LOCKS_PER_MESSAGE_MAX;
-use crate::message::{MountRequest, MountResponse, SessionClaim};
+use crate::protocol::message::{MountRequest, MountResponse, SessionClaim};
 
 impl Client {
     /// Stops everything that needs the lost session's leases or locks. Returns that session, if this process had one.

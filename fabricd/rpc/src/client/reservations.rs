@@ -9,9 +9,9 @@ use kos_types::xattr::{USAGE, is_quota};
 use kos_types::{Ino, Kind, ROOT, Result, lock};
 
 use super::Client;
+use crate::client::metadata_cache::GrantCounter;
 use crate::limits::{RESERVE_AHEAD_MAX, RESERVE_AHEAD_THRESHOLD};
-use crate::message::MountRequest;
-use crate::metadata_cache::GrantCounter;
+use crate::protocol::message::MountRequest;
 
 /// The space reserved for one file since its reservation was last released.
 #[derive(Default)]

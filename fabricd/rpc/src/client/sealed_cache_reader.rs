@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use kos_types::{Ino, Seal, lock};
 
 use crate::limits::OPEN_CACHE_ENTRIES_MAX;
-use crate::sealed_cache_paths;
+use crate::statedir::sealed_cache_paths;
 
 /// How long a cache miss is remembered before the cache directory is checked again.
 const MISS_TTL: Duration = Duration::from_millis(20);

@@ -10,13 +10,15 @@ use kos_types::{Error, Kind, LockOutcome, Result, lock};
 use serde::{Deserialize, Serialize};
 
 use super::{Client, Connection, ResponsePayload, TransportError, round_trip, unreachable_error};
-use crate::address::Address;
-use crate::frame;
-use crate::leases::unexpected_lease_response;
+use crate::discovery::address::Address;
 use crate::limits::{FRAME_DEADLINE, LOCKS_PER_MESSAGE_MAX, MOUNT_VERSION, RESPONSE_DEADLINE};
-use crate::message::{ClientId, Hello, MountRequest, MountResponse, SessionClaim, Welcome, decode, encode};
-use crate::preamble::{self, ClientProtocol, Preamble};
-use crate::stream::Stream;
+use crate::protocol::leases::unexpected_lease_response;
+use crate::protocol::message::{
+    ClientId, Hello, MountRequest, MountResponse, SessionClaim, Welcome, decode, encode,
+};
+use crate::transport::frame;
+use crate::transport::preamble::{self, ClientProtocol, Preamble};
+use crate::transport::stream::Stream;
 
 /// The delay between connection attempts.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -1,0 +1,179 @@
+//! The contents of the allowlist: its file format, and the rules for admitting and revoking machines.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kos_types::{Error, Kind, NodeId, Result};
+use rustls::RootCertStore;
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use serde::{Deserialize, Serialize};
+
+use crate::auth::tls::{PeerRole, has_role};
+
+/// The allowlist entry of a current or revoked machine.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub(super) struct AllowlistEntry {
+    /// The machine's role: a node name such as `node-3`, or `mount` or `guest`.
+    pub(super) who: String,
+    /// The IP address from which the machine last connected.
+    pub(super) at: Option<IpAddr>,
+    /// True if the machine's access was revoked.
+    #[serde(default)]
+    pub(super) forgotten: bool,
+}
+
+/// The stored allowlist. Machines are keyed by the fingerprint of their public key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+pub(super) struct AllowlistData {
+    /// If true, unlisted machines are refused unless `signer` signed their certificate.
+    #[serde(default)]
+    pub(super) closed: bool,
+    /// The certificate of the CA key that was created after the last node was revoked. No revoked machine
+    /// knows this key.
+    #[serde(default)]
+    pub(super) signer: Option<String>,
+    #[serde(default)]
+    pub(super) machine: BTreeMap<String, AllowlistEntry>,
+}
+
+/// Selects the machines whose access is to be revoked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RevocationTarget {
+    /// The machine that runs this storage node.
+    Node(NodeId),
+    /// All mount-only machines and guests that last connected from this address.
+    Mounts(IpAddr),
+}
+
+impl AllowlistData {
+    pub(super) fn parse(text: &str) -> Result<Self> {
+        toml::from_str(text)
+            .map_err(|e| Error::new(Kind::Invalid, format!("invalid list of allowed machines: {e}")))
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut text = format!(
+            "# Machines that may come in, by their public keys; kos forget takes one off.\nclosed = {}\n",
+            self.closed
+        );
+        // Writing to a string does not fail.
+        if let Some(signer) = &self.signer {
+            let _ = writeln!(text, "signer = {signer:?}");
+        }
+        for (key, AllowlistEntry { who, at, forgotten }) in &self.machine {
+            let _ = write!(text, "\n[machine.{key}]\nwho = {who:?}\n");
+            if let Some(at) = at {
+                let _ = writeln!(text, "at = \"{at}\"");
+            }
+            if *forgotten {
+                text.push_str("forgotten = true\n");
+            }
+        }
+        text
+    }
+
+    pub(super) fn admits(&self, key: &str) -> bool {
+        self.machine.get(key).map_or(!self.closed, |entry| !entry.forgotten)
+    }
+
+    /// Whether `signer` signed the peer's certificate. This admits a machine that joined so recently that
+    /// this copy of the list lacks it. Node 1 is excluded, because its key is always listed.
+    pub(super) fn is_signed_by_current_ca(&self, peer: &[CertificateDer<'_>]) -> bool {
+        let signer =
+            self.signer.as_ref().and_then(|text| CertificateDer::from_pem_slice(text.as_bytes()).ok());
+        let (Some(signer), Some(own)) = (signer, peer.first()) else { return false };
+        let mut roots = RootCertStore::empty();
+        let verifier = roots.add(signer).ok().and_then(|()| {
+            let provider = Arc::new(default_provider());
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().ok()
+        });
+        let is_signed =
+            verifier.is_some_and(|verifier| verifier.verify_client_cert(own, &[], UnixTime::now()).is_ok());
+        is_signed && !has_role(Some(peer), PeerRole::Node(NodeId::FIRST))
+    }
+
+    /// Marks the selected machines as revoked. Revoking a node also closes the list to unlisted machines.
+    pub(super) fn revoke(&mut self, target: RevocationTarget) -> Result<()> {
+        let mut count = 0;
+        for entry in self.machine.values_mut().filter(|entry| !entry.forgotten) {
+            entry.forgotten = match target {
+                // Skip node 1, because the current leader uses that name until it gets a new key.
+                RevocationTarget::Node(node) => node != NodeId::FIRST && entry.who == node.name(),
+                RevocationTarget::Mounts(at) => entry.at == Some(at) && !entry.who.starts_with("node"),
+            };
+            count += usize::from(entry.forgotten);
+        }
+        match target {
+            // A node with a metadata replica knows the CA key and could issue certificates, so stop admitting
+            // unlisted machines.
+            RevocationTarget::Node(_) => (self.closed, self.signer) = (true, None),
+            RevocationTarget::Mounts(at) if count == 0 => {
+                let others =
+                    self.machine.values().filter(|entry| !entry.forgotten && !entry.who.starts_with("node"));
+                let others: Vec<_> = others.filter_map(|entry| Some(entry.at?.to_string())).collect();
+                let what = format!(
+                    "no mount-only machine joined from {at}; known addresses of such machines: {}",
+                    others.join(", ")
+                );
+                return Err(Error::new(Kind::NotFound, what));
+            }
+            RevocationTarget::Mounts(_) => {}
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn known(who: &str, at: Option<&str>) -> AllowlistEntry {
+        AllowlistEntry { who: who.into(), at: at.map(|at| at.parse().expect("an address")), forgotten: false }
+    }
+
+    fn list() -> AllowlistData {
+        let machines = [
+            ("a1", known("node-1", None)),
+            ("b2", known("node-2", Some("10.0.0.2"))),
+            ("c3", known("mount", Some("10.0.0.2"))),
+            ("d4", known("guest", Some("fe80::4"))),
+        ];
+        AllowlistData {
+            closed: false,
+            signer: None,
+            machine: machines.map(|(key, entry)| (key.to_owned(), entry)).into(),
+        }
+    }
+
+    #[test]
+    fn allowlist_round_trips() {
+        let mut list = list();
+        assert_eq!(AllowlistData::parse(&list.text()), Ok(list.clone()));
+        list.revoke(RevocationTarget::Node(NodeId(2))).expect("forgets");
+        list.signer = Some("-----BEGIN\nMII=\n".to_owned());
+        assert_eq!(AllowlistData::parse(&list.text()), Ok(list));
+        assert_eq!(AllowlistData::parse(""), Ok(AllowlistData::default()));
+        assert!(AllowlistData::parse("[machine.a1]\nwho = 1").is_err());
+    }
+
+    #[test]
+    fn revoked_machine_is_refused_and_revoked_node_closes_list() {
+        let mut list = list();
+        let admitted = |list: &AllowlistData| ["a1", "b2", "c3", "d4", "new"].map(|key| list.admits(key));
+        assert_eq!(admitted(&list), [true; 5]);
+        let refused =
+            list.revoke(RevocationTarget::Mounts([10, 0, 0, 9].into())).expect_err("the address is unknown");
+        assert!(refused.to_string().contains("10.0.0.2, fe80::4"), "{refused}");
+        list.revoke(RevocationTarget::Mounts([10, 0, 0, 2].into())).expect("forgets");
+        assert_eq!(admitted(&list), [true, true, false, true, true], "the node stays allowed");
+        list.revoke(RevocationTarget::Node(NodeId(2))).expect("forgets");
+        assert_eq!(admitted(&list), [true, false, false, true, false]);
+        list.revoke(RevocationTarget::Node(NodeId::FIRST)).expect("forgets");
+        assert!(list.admits("a1"), "until it has another key");
+    }
+}

@@ -1,0 +1,229 @@
+//! The cluster's certificate authority (CA), which signs the TLS certificate of each machine.
+
+use std::fmt;
+use std::io;
+use std::path::Path;
+
+use kos_types::NodeId;
+use kos_types::atomic_file::write;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
+};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use crate::auth::allowlist::Allowlist;
+use crate::auth::tls::{CERTIFICATE, DIR, Identity, KEY, PeerRole, ROOT, names_of, public_key_of};
+use crate::statedir::members::MemberEntry;
+
+/// The file with the CA's private key.
+const ROOT_KEY: &str = "ca.key";
+/// The PEM header of a certificate. In the CA's key file, certificates may follow the key.
+const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
+/// The file that stores the most recently allocated node ID.
+const LAST_NODE: &str = "last-node";
+
+/// The certificate authority that issues certificates to the machines of one cluster.
+pub struct CertificateAuthority {
+    issuer: Issuer<'static, KeyPair>,
+    /// The CA certificates of the current key and of earlier keys, with the current certificate first.
+    pem: String,
+    /// Cross-signed certificates that chain the current key to earlier CA keys, for machines that trust only
+    /// an earlier key.
+    cross_signed: String,
+}
+
+impl fmt::Debug for CertificateAuthority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Authority").finish_non_exhaustive()
+    }
+}
+
+fn failed(error: rcgen::Error) -> io::Error {
+    io::Error::other(error)
+}
+
+/// Reads a text file, or returns `None` if it does not exist.
+fn read(path: &Path) -> io::Result<Option<String>> {
+    match std::fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+impl CertificateAuthority {
+    /// Whether this data directory contains the CA's private key.
+    #[must_use]
+    pub fn exists_in(state: &Path) -> bool {
+        state.join(DIR).join(ROOT_KEY).exists()
+    }
+
+    /// Loads the CA from the leader's data directory, or creates a CA if there is none.
+    ///
+    /// # Errors
+    /// If the CA's files cannot be read or written.
+    pub fn open_or_create(state: &Path) -> io::Result<Self> {
+        let dir = state.join(DIR);
+        let (known, root) = (read(&dir.join(ROOT_KEY))?, read(&dir.join(ROOT))?);
+        let key = known.as_deref().map_or_else(KeyPair::generate, KeyPair::from_pem).map_err(failed)?;
+        let pem = match root {
+            // Put the current key's certificate first. The order in the file is not reliable, because a power
+            // failure may have interrupted a key rotation.
+            Some(pem) => {
+                let mut known: Vec<_> = certificates(&pem).collect();
+                known.sort_by_key(|known| !is_for(known, &key));
+                known.concat()
+            }
+            None => {
+                let pem = params()?.self_signed(&key).map_err(failed)?.pem();
+                write(&dir, ROOT_KEY, key.serialize_pem())?;
+                write(&dir, ROOT, &pem)?;
+                pem
+            }
+        };
+        let older = known.as_deref().and_then(|text| text.find(PEM_HEADER).map(|at| text[at..].to_owned()));
+        Ok(Self { issuer: Issuer::new(params()?, key), pem, cross_signed: older.unwrap_or_default() })
+    }
+
+    /// Rotates the CA key, because a removed machine knows it, and issues a new key and certificate to the
+    /// leader. The new CA key is cross-signed, so machines that trust only the old key accept both.
+    ///
+    /// # Errors
+    /// If a file cannot be written. Either the old key stays in use, or [`Identity::load`](crate::Identity::load)
+    /// completes the rotation.
+    pub(crate) fn rotate_key(&self, state: &Path) -> io::Result<()> {
+        let node = Identity::load(state).ok().and_then(|own| own.node()).unwrap_or(NodeId::FIRST);
+        let (dir, key) = (state.join(DIR), KeyPair::generate().map_err(failed)?);
+        let own = params()?.self_signed(&key).map_err(failed)?.pem();
+        let by_this = params()?.signed_by(&key, &self.issuer).map_err(failed)?.pem();
+        // Trust both CA keys before switching to the new key.
+        write(&dir, ROOT, format!("{}{own}", self.pem))?;
+        write(&dir, ROOT_KEY, format!("{}{by_this}{}", key.serialize_pem(), self.cross_signed))?;
+        std::fs::remove_file(dir.join(CERTIFICATE))?;
+        Self::open_or_create(state)?.issue_credentials(node, state)
+    }
+
+    /// Allocates a node ID that is higher than every ID allocated before, listed in `members` or recorded in
+    /// the allowlist.
+    ///
+    /// # Errors
+    /// If the allocation cannot be persisted.
+    pub fn allocate_node_id(state: &Path, members: &[MemberEntry]) -> io::Result<NodeId> {
+        let dir = state.join(DIR);
+        let last = read(&dir.join(LAST_NODE))?.and_then(|text| text.trim().parse().ok());
+        let known = members.iter().map(|member| member.id).max();
+        let allowlisted = Allowlist::load(state).map_err(io::Error::other)?.last_node();
+        let next = last.max(known).max(allowlisted).unwrap_or(NodeId::FIRST.0).saturating_add(1);
+        write(&dir, LAST_NODE, format!("{next}\n"))?;
+        Ok(NodeId(next))
+    }
+
+    /// Writes a new key and certificate to a node's data directory, unless it already has a certificate.
+    ///
+    /// # Errors
+    /// If the files cannot be written.
+    pub fn issue_credentials(&self, node: NodeId, state: &Path) -> io::Result<()> {
+        let dir = state.join(DIR);
+        // The certificate is written last, so its presence means that the credentials are complete.
+        if dir.join(CERTIFICATE).exists() {
+            return Ok(());
+        }
+        let key = KeyPair::generate().map_err(failed)?;
+        save_credentials(&dir, &self.pem, &key, &self.sign(PeerRole::Node(node), &key)?)
+    }
+
+    /// Reissues the certificate for a node's existing key, since the old certificate may be signed by an
+    /// earlier CA key.
+    ///
+    /// # Errors
+    /// If the node's key cannot be read, or the files cannot be written.
+    pub fn reissue_certificate(&self, node: NodeId, state: &Path) -> io::Result<()> {
+        let dir = state.join(DIR);
+        let key = KeyPair::from_pem(&std::fs::read_to_string(dir.join(KEY))?).map_err(failed)?;
+        save_credentials(&dir, &self.pem, &key, &self.sign(PeerRole::Node(node), &key)?)
+    }
+
+    /// Returns the CA certificates that machines must trust, in PEM format.
+    pub(crate) fn certificate(&self) -> &str {
+        &self.pem
+    }
+
+    /// Returns only the certificate of the current CA key.
+    pub(crate) fn current_certificate(&self) -> &str {
+        certificates(&self.pem).next().unwrap_or_default()
+    }
+
+    /// Issues a certificate for `key`. Returns it in PEM format, followed by the cross-signed certificates
+    /// that chain it to earlier CA keys.
+    pub(crate) fn sign(&self, role: PeerRole, key: &impl PublicKeyData) -> io::Result<String> {
+        let names = names_of(role);
+        let mut params = CertificateParams::new(&names[..]).map_err(failed)?;
+        params.distinguished_name.push(DnType::CommonName, format!("kosfs {}", names[0]));
+        Ok(params.signed_by(key, &self.issuer).map_err(failed)?.pem() + &self.cross_signed)
+    }
+}
+
+/// Returns the parameters of the CA's own certificate.
+fn params() -> io::Result<CertificateParams> {
+    let mut params = CertificateParams::new([]).map_err(failed)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params.distinguished_name.push(DnType::CommonName, "kosfs cluster");
+    Ok(params)
+}
+
+/// Splits PEM text into its individual certificates.
+fn certificates(pem: &str) -> impl Iterator<Item = &str> {
+    let begins: Vec<_> = pem.match_indices(PEM_HEADER).map(|(at, _)| at).collect();
+    let ends: Vec<_> = begins.iter().skip(1).copied().chain([pem.len()]).collect();
+    begins.into_iter().zip(ends).map(|(begin, end)| &pem[begin..end])
+}
+
+/// Whether a certificate is for this key.
+fn is_for(certificate: &str, key: &KeyPair) -> bool {
+    let known = CertificateDer::from_pem_slice(certificate.as_bytes()).ok();
+    known.and_then(|known| public_key_of(&known)).is_some_and(|known| known == key.subject_public_key_info())
+}
+
+/// Derives a secret for `purpose` from the CA's private key.
+pub(crate) fn derive_secret(state: &Path, purpose: &str) -> io::Result<[u8; 32]> {
+    std::fs::read(state.join(DIR).join(ROOT_KEY)).map(|key| blake3::derive_key(purpose, &key))
+}
+
+/// Stores a machine's TLS credentials: the CA certificates, its private key and its own certificate.
+pub(crate) fn save_credentials(dir: &Path, root: &str, key: &KeyPair, certificate: &str) -> io::Result<()> {
+    write(dir, ROOT, root)?;
+    write(dir, KEY, key.serialize_pem())?;
+    write(dir, CERTIFICATE, certificate)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::tls::Identity;
+
+    #[test]
+    fn issued_credentials_load_and_share_one_ca() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (first, second) = (dir.path().join("1"), dir.path().join("2"));
+        for (node, state) in [(NodeId::FIRST, &first), (NodeId(2), &second)] {
+            CertificateAuthority::open_or_create(&first)
+                .and_then(|authority| authority.issue_credentials(node, state))
+                .expect("signs");
+            Identity::load(state).expect("an identity");
+        }
+        let read = |state: &Path| std::fs::read(state.join(DIR).join(ROOT)).expect("a certificate");
+        assert_eq!(read(&first), read(&second));
+        assert!(!second.join(DIR).join(ROOT_KEY).exists(), "only node 1 has the CA key");
+        let before = Identity::load(&second).expect("an identity");
+        CertificateAuthority::open_or_create(&first)
+            .and_then(|authority| authority.rotate_key(&first))
+            .expect("another key");
+        let own = Identity::load(&first).expect("an identity");
+        assert_eq!(own.node(), Some(NodeId::FIRST));
+        assert_ne!(own.root_fingerprint(), before.root_fingerprint());
+        let next = || CertificateAuthority::allocate_node_id(&first, &[]).expect("a number");
+        assert_eq!([next(), next()], [NodeId(2), NodeId(3)], "IDs advance even if no node joins");
+    }
+}

@@ -1,0 +1,398 @@
+//! The protocol for joining a cluster. A machine exchanges a join token for a TLS certificate. A storage node
+//! then uses the certificate to register its address with the leader.
+
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
+use std::path::Path;
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_types::{Error, Kind, NodeId, Result, lock};
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{
+    CryptoProvider, aws_lc_rs::default_provider, verify_tls12_signature, verify_tls13_signature,
+};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use serde::{Deserialize, Serialize};
+
+use crate::auth::allowlist::{Allowlist, RevocationTarget};
+use crate::auth::authority::{CertificateAuthority, save_credentials};
+use crate::auth::renewal;
+use crate::auth::revocation;
+use crate::auth::rights::GuestRights;
+use crate::auth::tls::{
+    ANY_NODE_ID, CertificateClock, DIR, Identity, PeerRole, fingerprint, has_name, is_node, name_of,
+};
+use crate::auth::token::{JoinToken, TOKEN_PART_BYTES, redeem, rejoin_secret};
+use crate::client::ConnectError;
+use crate::discovery::leader_locator::{CONNECT_TIMEOUT, LeaderLocator};
+use crate::discovery::leader_redirect;
+use crate::limits::{FRAME_DEADLINE, NODES_MAX};
+use crate::peer::client::ShardClient;
+use crate::protocol::message::{decode, encode};
+use crate::statedir::members::{MemberEntry, MemberList};
+use crate::transport::frame;
+use crate::transport::tls_stream::TlsStream;
+
+/// The ALPN name of the join protocol. Increment its version after an incompatible change.
+pub(crate) const PROTOCOL: &[u8] = b"kosfs-join/1";
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum JoinRequest {
+    /// Redeems a join token for a certificate for this public key, as either a storage node or a mount-only
+    /// machine.
+    Certificate { secret: [u8; TOKEN_PART_BYTES], key: Vec<u8>, is_node: bool },
+    /// Registers or updates the address at which a node serves shards.
+    Node { id: u16, addr: SocketAddr },
+    /// Requests the allowlist of machines.
+    Allowlist,
+    /// Revokes a machine's access to the cluster.
+    Revoke(RevocationTarget),
+    /// Requests a certificate for the caller's existing public key, signed with the current CA key.
+    Renew { key: Vec<u8> },
+    /// Requests a join token for up to `joins` machines. For a guest token, `guest` holds the permissions.
+    Token { joins: u32, guest: Option<String> },
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum JoinResponse {
+    Certificate {
+        root: String,
+        certificate: String,
+        node: Option<u16>,
+    },
+    /// The node was added, or its address was updated.
+    NodeUpdated,
+    Acknowledged,
+    /// The allowlist, in the format of [`Allowlist::text`].
+    Allowlist(String),
+    Token(String),
+}
+
+type JoinOutcome = std::result::Result<JoinResponse, (Kind, String)>;
+
+/// The timeout for finding the leader through a list of hosts. It allows for slow DNS lookups.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a request waits for a leader to be elected.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The signature algorithm for the keys of joining machines.
+const KEY_ALGORITHM: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
+const KEY_BYTES: usize = 65;
+
+/// A public key of another machine.
+pub(crate) struct PeerPublicKey(pub(crate) Vec<u8>);
+
+impl PublicKeyData for PeerPublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        KEY_ALGORITHM
+    }
+}
+
+/// Serves one request of the join protocol. Calls `on_new_node` if a node was added or changed its address.
+pub(crate) fn serve(tls: &TlsStream, state: &Path, on_new_node: impl FnOnce()) -> io::Result<()> {
+    let mut message = Vec::new();
+    let Some(_) = frame::receive(tls, &mut message)? else { return Ok(()) };
+    let answer = decode(&message).and_then(|request| handle_request(tls, state, request));
+    let has_joined = answer == Ok(JoinResponse::NodeUpdated);
+    let answer: JoinOutcome = answer.map_err(|e| (e.kind(), e.to_string()));
+    let sent = frame::send(tls, &encode(&answer).map_err(io::Error::other)?, b"");
+    if has_joined {
+        on_new_node();
+    }
+    sent
+}
+
+fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result<JoinResponse> {
+    /// Serializes requests, so that two machines never get the same node ID or update a file concurrently.
+    static JOIN_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = lock(&JOIN_LOCK);
+    let failed = |e: io::Error| Error::io("join", &e);
+    let mut cluster = MemberList::load(state)?;
+    match request {
+        JoinRequest::Certificate { secret, key, is_node } => {
+            if key.len() != KEY_BYTES {
+                return Err(Error::new(Kind::Invalid, "join: the request has no valid public key"));
+            }
+            if is_node && cluster.members.len() + 1 >= NODES_MAX {
+                return Err(Error::new(
+                    Kind::Busy,
+                    format!("the cluster already has the maximum of {NODES_MAX} nodes"),
+                ));
+            }
+            let guest = redeem(state, secret, is_node)?;
+            let node =
+                is_node.then(|| CertificateAuthority::allocate_node_id(state, &cluster.members)).transpose();
+            let node = node.map_err(failed)?;
+            let authority = CertificateAuthority::open_or_create(state).map_err(failed)?;
+            let role = match node {
+                Some(node) => PeerRole::Node(node),
+                None if guest.is_some() => PeerRole::Guest,
+                None => PeerRole::Mount,
+            };
+            let certificate = authority.sign(role, &PeerPublicKey(key)).map_err(failed)?;
+            let own = CertificateDer::from_pem_slice(certificate.as_bytes());
+            let own = own.map_err(|e| failed(io::Error::other(e)))?;
+            if let Some(rights) = guest {
+                rights.grant(state, &own).map_err(failed)?;
+            }
+            let from = tls.socket().peer_addr().map_err(failed)?;
+            Allowlist::load(state)?.add(&[own], Some(from.ip()))?;
+            let (root, node) = (authority.certificate().to_owned(), node.map(|node| node.0));
+            Ok(JoinResponse::Certificate { root, certificate, node })
+        }
+        JoinRequest::Node { id, addr } => {
+            if !has_name(tls.peer().as_deref(), &name_of(NodeId(id))?) {
+                return Err(Error::new(
+                    Kind::NotPermitted,
+                    format!("the caller does not have the certificate of node {id}"),
+                ));
+            }
+            let before = cluster.members.iter().find(|member| member.id == id);
+            if before.is_some_and(|before| before.addr == addr) {
+                return Ok(JoinResponse::Acknowledged);
+            }
+            // Preserve the data directory path, which is recorded for nodes on the leader's machine.
+            let member = MemberEntry { id, addr, state: before.and_then(|before| before.state.clone()) };
+            cluster.members.retain(|member| member.id != id);
+            cluster.members.push(member);
+            cluster.write(state).map_err(failed)?;
+            Ok(JoinResponse::NodeUpdated)
+        }
+        JoinRequest::Allowlist => revocation::serve_allowlist(tls, state),
+        JoinRequest::Revoke(target) => revocation::serve_revocation(tls, state, cluster, target),
+        JoinRequest::Renew { key } if key.len() == KEY_BYTES => renewal::serve_renewal(tls, state, key),
+        JoinRequest::Renew { .. } => {
+            Err(Error::new(Kind::Invalid, "join: the request has no valid public key"))
+        }
+        JoinRequest::Token { joins, guest } if is_node(tls.peer().as_deref()) => {
+            let guest = guest.as_deref().map(GuestRights::parse).transpose()?;
+            JoinToken::issue(state, joins, guest).map(|token| JoinResponse::Token(token.to_string()))
+        }
+        JoinRequest::Token { .. } => {
+            Err(Error::new(Kind::NotPermitted, "only a machine that stores data can create join tokens"))
+        }
+    }
+}
+
+/// A certificate verifier that trusts only the CA whose fingerprint is in the join token.
+#[derive(Debug)]
+struct PinnedCaVerifier {
+    root: [u8; TOKEN_PART_BYTES],
+    provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for PinnedCaVerifier {
+    fn verify_server_cert(
+        &self,
+        server: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> std::result::Result<ServerCertVerified, rustls::Error> {
+        let root = others.iter().find(|other| fingerprint(other) == self.root);
+        let root = root.ok_or(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
+        let mut roots = RootCertStore::empty();
+        roots.add(root.clone().into_owned())?;
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&self.provider));
+        let verifier = verifier.build().map_err(|e| rustls::Error::General(e.to_string()))?;
+        verifier.verify_server_cert(server, &[], name, ocsp, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Joins a cluster through one of `hosts` (`HOST:PORT,…`), and stores the issued TLS credentials in the data
+/// directory `state`. Returns the new node ID if `is_node` is set, and the local address of the connection to
+/// the leader.
+///
+/// # Errors
+/// `NotPermitted` if the token is not valid; `Io`.
+pub fn join(
+    hosts: &str,
+    token: &JoinToken,
+    state: &Path,
+    is_node: bool,
+) -> Result<(Option<NodeId>, SocketAddr)> {
+    let invalid = |e: &dyn fmt::Display| Error::new(Kind::Invalid, format!("TLS: {e}"));
+    let provider = Arc::new(default_provider());
+    let verifier = PinnedCaVerifier { root: token.root, provider: Arc::clone(&provider) };
+    let mut config = ClientConfig::builder_with_details(provider, Arc::new(CertificateClock))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|e| invalid(&e))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth();
+    config.alpn_protocols = vec![PROTOCOL.to_vec()];
+    let key = KeyPair::generate_for(KEY_ALGORITHM).map_err(|e| invalid(&e))?;
+    let request = JoinRequest::Certificate { secret: token.secret, key: key.der_bytes().to_vec(), is_node };
+    let tls = connect_to_leader(hosts, &Arc::new(config))?;
+    let own = tls.socket().local_addr().map_err(|e| Error::io(hosts, &e))?;
+    let JoinResponse::Certificate { root, certificate, node } = round_trip(&tls, &request)? else {
+        return Err(Error::new(Kind::Io, "join: unexpected response from the cluster"));
+    };
+    save_credentials(&state.join(DIR), &root, &key, &certificate).map_err(|e| Error::io("join", &e))?;
+    Ok((node.map(NodeId), own))
+}
+
+/// Rejoins a replaced leader to its cluster as a new node with the data directory `new`. The CA key in its
+/// previous data directory `old` substitutes for a token. Tries the leader addresses in `known`, or asks the
+/// other nodes if that is empty. Returns the leader's address, the new node ID and the local address.
+///
+/// # Errors
+/// As [`join`], or `TimedOut` if no node knows the leader.
+pub fn rejoin(old: &Path, new: &Path, known: &[SocketAddr]) -> Result<(SocketAddr, NodeId, SocketAddr)> {
+    let identity = Identity::load(old)?;
+    let secret = rejoin_secret(old).map_err(|e| Error::io("join", &e))?;
+    let token = JoinToken { root: identity.root_fingerprint(), secret };
+    let mut failed = Error::new(Kind::TimedOut, "no machine reported the address of the current leader");
+    let mut others = MemberList::load(old)?.members;
+    others.retain(|member| member.state.is_none() && known.is_empty());
+    let request = |member: MemberEntry| {
+        let node = ShardClient::for_mount(NodeId(member.id), member.addr, &identity).ok()?;
+        node.leader_addr(FRAME_DEADLINE)
+    };
+    for leader in known.iter().copied().chain(others.into_iter().filter_map(request)) {
+        match join(&leader.to_string(), &token, new, true) {
+            Ok((Some(node), own)) => return Ok((leader, node, own)),
+            Ok(_) => {}
+            Err(e) => failed = e,
+        }
+    }
+    Err(failed)
+}
+
+/// Registers with the leader the address at which this node serves shards.
+///
+/// # Errors
+/// As [`join`].
+pub fn announce(host: &str, state: &Path, node: NodeId, addr: SocketAddr) -> Result<()> {
+    call_leader(host, state, &JoinRequest::Node { id: node.0, addr }).map(drop)
+}
+
+/// Asks the leader to create a join token with [`JoinToken::issue`]. `state` must be the data directory of a
+/// storage node.
+///
+/// # Errors
+/// As [`join`].
+pub fn request_token(host: &str, state: &Path, joins: u32, guest: Option<&GuestRights>) -> Result<JoinToken> {
+    match call_leader(host, state, &JoinRequest::Token { joins, guest: guest.map(GuestRights::text) })? {
+        JoinResponse::Token(token) => token.parse().map_err(|why: String| Error::new(Kind::Invalid, why)),
+        _ => Err(Error::new(Kind::Io, "join: unexpected response from the cluster")),
+    }
+}
+
+/// Finds the leader through `host` (`HOST:PORT,…`) and sends it a request, authenticated with this machine's
+/// certificate.
+pub(crate) fn call_leader(host: &str, state: &Path, request: &JoinRequest) -> Result<JoinResponse> {
+    let leader = Arc::new(LeaderLocator::new(host, Identity::load(state)?, PROTOCOL)?);
+    let until = Instant::now() + ELECTION_TIMEOUT;
+    loop {
+        match leader.connect() {
+            Ok(tls) => return round_trip(&tls, request),
+            // A node responded but is not the leader. Retry, because an election may be in progress.
+            Err(e) if e.kind() == ErrorKind::NotConnected && Instant::now() < until => {}
+            Err(e) => return Err(Error::io("connect", &e)),
+        }
+    }
+}
+
+/// Contacts all `hosts` in parallel, following redirects, and returns the first TLS connection to the leader.
+fn connect_to_leader(hosts: &str, config: &Arc<ClientConfig>) -> Result<TlsStream> {
+    let (sender, results) = mpsc::channel();
+    let mut left: Vec<_> = hosts.split(',').collect();
+    for host in left.clone() {
+        let (host, config, sender) = (host.to_owned(), Arc::clone(config), sender.clone());
+        let name = name_of(ANY_NODE_ID)?;
+        let visit = move || {
+            let handshake =
+                |host: &str| TlsStream::connect(connect(host)?, &config, name.clone(), FRAME_DEADLINE);
+            let tls = match handshake(&host) {
+                Err(e) if e.kind() == ErrorKind::NotConnected => connect(&host)
+                    .and_then(leader_redirect::query_leader)
+                    .and_then(|leader| handshake(&leader.to_string())),
+                tls => tls,
+            };
+            // The receiver is gone if another thread reached the leader first.
+            drop(sender.send((host, tls)));
+        };
+        thread::Builder::new().name("join".into()).spawn(visit).map_err(|e| Error::io("thread", &e))?;
+    }
+    let until = Instant::now() + SEARCH_TIMEOUT;
+    let mut failed = Vec::new();
+    while !left.is_empty() {
+        match results.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            Ok((_, Ok(tls))) => return Ok(tls),
+            Ok((host, Err(e))) => {
+                left.retain(|other| *other != host);
+                failed.push(Error::io(&host, &e));
+            }
+            Err(_) => failed.extend(left.drain(..).map(|host| Error::io(host, &ErrorKind::TimedOut.into()))),
+        }
+    }
+    match &failed[..] {
+        [one] => Err(one.clone()),
+        several => {
+            let why: Vec<_> = several.iter().map(ToString::to_string).collect();
+            Err(Error::new(Kind::Io, why.join("; ")))
+        }
+    }
+}
+
+/// Connect to the first address of `HOST:PORT` that answers.
+fn connect(host: &str) -> io::Result<TcpStream> {
+    let mut failed = io::Error::new(ErrorKind::NotFound, "the host name does not resolve to an address");
+    for addr in host.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT) {
+            Ok(socket) => return Ok(socket),
+            Err(e) => failed = e,
+        }
+    }
+    Err(failed)
+}
+
+pub(crate) fn round_trip(tls: &TlsStream, request: &JoinRequest) -> Result<JoinResponse> {
+    let exchange = || {
+        frame::send(tls, &encode(request).map_err(io::Error::other)?, b"")?;
+        let mut message = Vec::new();
+        frame::receive(tls, &mut message)?.ok_or(ErrorKind::UnexpectedEof)?;
+        decode::<JoinOutcome>(&message).map_err(io::Error::other)
+    };
+    let outcome = exchange().map_err(|e| match ConnectError::from_network_error(&e) {
+        ConnectError::Permanent(why) => why,
+        _ => Error::io("answer", &e),
+    })?;
+    outcome.map_err(|(kind, why)| Error::new(kind, why))
+}

@@ -1,0 +1,95 @@
+//! Renews a member's certificate after the CA key was rotated. The member keeps its private key and needs no
+//! restart.
+
+use std::fs;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use kos_types::atomic_file::write;
+use kos_types::{Error, Kind, Result};
+use rcgen::{KeyPair, PublicKeyData as _};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+
+use crate::auth::authority::CertificateAuthority;
+use crate::auth::joining::{JoinRequest, JoinResponse, PeerPublicKey};
+use crate::auth::revocation::call_leader_at;
+use crate::auth::tls::{CERTIFICATE, DIR, KEY, PeerRole, ROOT, certificates, has_role, public_key_of};
+use crate::transport::tls_stream::TlsStream;
+
+/// Starts a background certificate renewal if the leader's certificate chain `leader_chain` uses a different CA key
+/// than this machine last saw.
+pub(crate) fn renew_if_ca_changed(state: &Path, leader: SocketAddr, leader_chain: &[CertificateDer<'_>]) {
+    /// Set while a renewal is running, so that only one runs at a time.
+    static IS_RENEWING: AtomicBool = AtomicBool::new(false);
+    let known = certificates(&state.join(DIR), ROOT).unwrap_or_default();
+    // The leader's chain ends with the current CA certificate.
+    let is_new = leader_chain.len() > 1 && known.first() != leader_chain.last();
+    let is_guest = || has_role(certificates(&state.join(DIR), CERTIFICATE).ok().as_deref(), PeerRole::Guest);
+    if !is_new
+        || CertificateAuthority::exists_in(state)
+        || is_guest()
+        || IS_RENEWING.swap(true, Ordering::SeqCst)
+    {
+        return;
+    }
+    let state = state.to_owned();
+    let renewing = thread::Builder::new().name("renew".into()).spawn(move || {
+        // `NotPermitted` is not logged here, because a revoked machine gets that error from its other
+        // requests.
+        if let Err(e) = renew(&state, leader)
+            && e.kind() != Kind::NotPermitted
+        {
+            kos_types::log!("kos-rpc: cannot renew the certificate with the cluster's new key: {e}");
+        }
+        IS_RENEWING.store(false, Ordering::SeqCst);
+    });
+    if let Err(e) = renewing {
+        kos_types::log!("kos-rpc: cannot renew the certificate with the cluster's new key: {e}");
+        IS_RENEWING.store(false, Ordering::SeqCst);
+    }
+}
+
+fn renew(state: &Path, leader: SocketAddr) -> Result<()> {
+    let failed = |e: io::Error| Error::io("renew", &e);
+    let dir = state.join(DIR);
+    let key = KeyPair::from_pem(&fs::read_to_string(dir.join(KEY)).map_err(failed)?);
+    let key = key.map_err(|e| failed(io::Error::other(e)))?.der_bytes().to_vec();
+    let JoinResponse::Certificate { root, certificate, .. } =
+        call_leader_at(state, leader, &JoinRequest::Renew { key })?
+    else {
+        return Err(Error::new(Kind::Io, "join: unexpected response from the cluster"));
+    };
+    // Use a per-process temporary directory, because other processes on this machine may renew concurrently.
+    let own = dir.join(format!("renewed-{}", std::process::id()));
+    for (name, text) in [(CERTIFICATE, certificate), (ROOT, root)] {
+        write(&own, name, text).and_then(|()| fs::rename(own.join(name), dir.join(name))).map_err(failed)?;
+    }
+    fs::remove_dir(own).map_err(failed)
+}
+
+/// Handles a renewal request: issues a new certificate for `key`, which must be the key that the peer
+/// authenticated with.
+pub(crate) fn serve_renewal(tls: &TlsStream, state: &Path, key: Vec<u8>) -> Result<JoinResponse> {
+    let failed = |e: io::Error| Error::io("renew", &e);
+    let chain = tls.peer().unwrap_or_default();
+    let (Some(own), role) = (chain.first(), PeerRole::from_chain(&chain)) else {
+        return Err(Error::new(Kind::NotPermitted, "only members of the cluster may make this request"));
+    };
+    if role == PeerRole::Guest {
+        return Err(Error::new(
+            Kind::Unsupported,
+            "a guest's certificate cannot be renewed, because it identifies the guest",
+        ));
+    }
+    let authority = CertificateAuthority::open_or_create(state).map_err(failed)?;
+    let certificate = authority.sign(role, &PeerPublicKey(key)).map_err(failed)?;
+    let signed = CertificateDer::from_pem_slice(certificate.as_bytes());
+    if signed.ok().and_then(|signed| public_key_of(&signed)) != public_key_of(own) {
+        return Err(Error::new(Kind::NotPermitted, "the public key belongs to another machine"));
+    }
+    Ok(JoinResponse::Certificate { root: authority.certificate().to_owned(), certificate, node: None })
+}

@@ -1,0 +1,130 @@
+//! Removes a machine from the cluster (`kos forget`). The leader revokes the machine's access, and rotates
+//! the CA key if the machine could have known it.
+
+use std::fs;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use kos_types::atomic_file::write;
+use kos_types::{Error, Kind, NodeId, Result};
+
+use crate::auth::allowlist::{Allowlist, RevocationTarget};
+use crate::auth::joining::{JoinRequest, JoinResponse, PROTOCOL, call_leader, round_trip};
+use crate::auth::tls::{ANY_NODE_ID, Identity, PeerRole, TlsConnector, has_role, is_node};
+use crate::discovery::leader_locator::CONNECT_TIMEOUT;
+use crate::limits::FRAME_DEADLINE;
+use crate::peer::client::ShardClient;
+use crate::statedir::cluster_files::DRAINED;
+use crate::statedir::members::MemberList;
+use crate::transport::tls_stream::TlsStream;
+
+/// The timeout for notifying a node that the allowlist has changed. A node that misses the notification
+/// fetches the list when it reconnects.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Sends a membership request to the leader at the given address, authenticated with this machine's
+/// certificate.
+pub(crate) fn call_leader_at(
+    state: &Path,
+    leader: SocketAddr,
+    request: &JoinRequest,
+) -> Result<JoinResponse> {
+    let connector = TlsConnector::new(&Identity::load(state)?, PROTOCOL, ANY_NODE_ID)?;
+    let tls =
+        connector.connect(leader, CONNECT_TIMEOUT, FRAME_DEADLINE).map_err(|e| Error::io("connect", &e))?;
+    round_trip(&tls, request)
+}
+
+/// Asks the leader, found through `host` (`HOST:PORT,…`), to revoke a machine's access. `state` must be the
+/// data directory of a storage node.
+///
+/// # Errors
+/// `NotFound` if the leader does not know the machine; `Io`.
+pub fn revoke_machine(host: &str, state: &Path, target: RevocationTarget) -> Result<()> {
+    call_leader(host, state, &JoinRequest::Revoke(target)).map(drop)
+}
+
+/// Fetches the allowlist from the leader.
+///
+/// # Errors
+/// `Invalid` from an older leader that has no allowlist; `Io`.
+pub(crate) fn fetch_allowlist(state: &Path, leader: SocketAddr) -> Result<String> {
+    match call_leader_at(state, leader, &JoinRequest::Allowlist)? {
+        JoinResponse::Allowlist(text) => Ok(text),
+        _ => Err(Error::new(Kind::Io, "join: unexpected response from the cluster")),
+    }
+}
+
+/// Handles a request for the allowlist. Guests and unauthenticated peers are refused.
+pub(crate) fn serve_allowlist(tls: &TlsStream, state: &Path) -> Result<JoinResponse> {
+    if tls.peer().is_none() || has_role(tls.peer().as_deref(), PeerRole::Guest) {
+        return Err(Error::new(Kind::NotPermitted, "only members of the cluster may make this request"));
+    }
+    Ok(JoinResponse::Allowlist(Allowlist::load(state)?.text()))
+}
+
+/// Handles a removal request on the leader: revokes the machine's access, updates the membership and notifies
+/// the nodes.
+pub(crate) fn serve_revocation(
+    tls: &TlsStream,
+    state: &Path,
+    mut cluster: MemberList,
+    target: RevocationTarget,
+) -> Result<JoinResponse> {
+    let failed = |e: io::Error| Error::io("forget", &e);
+    if !is_node(tls.peer().as_deref()) {
+        return Err(Error::new(
+            Kind::NotPermitted,
+            "only a machine that stores data can remove other machines from the cluster",
+        ));
+    }
+    let allowlist = Allowlist::load(state)?;
+    if let RevocationTarget::Node(node) = target
+        && !allowlist.contains_node(node)
+        && cluster.members.iter().all(|member| member.id != node.0)
+    {
+        return Err(Error::new(Kind::NotFound, "there is no such node; `kos status` lists the nodes"));
+    }
+    let is_local = |node: NodeId| cluster.members.iter().any(|one| one.id == node.0 && one.state.is_some());
+    if matches!(target, RevocationTarget::Node(node) if is_local(node)) {
+        return Err(Error::new(Kind::InUse, "that node is the leader; run `kos down` on it first"));
+    }
+    allowlist.revoke(target)?;
+    if let RevocationTarget::Node(node) = target {
+        let name = node.name();
+        if cluster.members.iter().any(|member| member.id != node.0) {
+            cluster.members.retain(|member| member.id != node.0);
+            cluster.write(state).map_err(failed)?;
+        } else if !cluster.members.is_empty() {
+            // An empty member list would look as if it had been lost, so keep the last member listed and mark
+            // it as drained.
+            let drained = fs::read_to_string(state.join(DRAINED)).unwrap_or_default();
+            if drained.lines().all(|line| line != name) {
+                write(state, DRAINED, format!("{drained}{name}\n")).map_err(failed)?;
+            }
+        }
+        allowlist.rotate_ca_key()?;
+    }
+    notify_nodes(state, &cluster)?;
+    Ok(JoinResponse::Acknowledged)
+}
+
+/// Notifies all nodes in the background, so that they fetch the new allowlist.
+fn notify_nodes(state: &Path, cluster: &MemberList) -> Result<()> {
+    let Some(listen) = cluster.listen else { return Ok(()) };
+    let identity = Arc::new(Identity::load(state)?);
+    for member in cluster.members.clone() {
+        let identity = Arc::clone(&identity);
+        let notify = move || {
+            let node = ShardClient::new(NodeId(member.id), member.addr, &identity);
+            // A node that misses this notification fetches the allowlist when it reconnects.
+            _ = node.and_then(|node| node.announce_leader(listen.port(), NOTIFY_TIMEOUT));
+        };
+        thread::Builder::new().name("keys".into()).spawn(notify).map_err(|e| Error::io("thread", &e))?;
+    }
+    Ok(())
+}

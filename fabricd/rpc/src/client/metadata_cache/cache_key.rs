@@ -1,0 +1,98 @@
+//! Defines which responses can be cached under a read lease, and their cache keys.
+
+use kos_types::lease::POLICIES;
+use kos_types::xattr::{COPIES, USAGE};
+use kos_types::{
+    Dirent, Extent, FileKind, Ino, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Kind, Result, Source,
+};
+
+use crate::protocol::message::{MountRequest, MountResponse};
+
+/// The fixed memory cost of a cached response: the response itself, a key with the longest name, and the hash
+/// table slot.
+const ENTRY_OVERHEAD_BYTES: usize = 640;
+
+/// The cache key of a request about one inode.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum MetadataCacheKey {
+    Attr,
+    Parent,
+    JobOf,
+    /// The inode's sharing settings, which also depend on its ancestor directories.
+    Sharing,
+    /// The sharing settings of this directory, cached under the read lease on [`POLICIES`].
+    SharingIn(Ino),
+    Xattr(Vec<u8>),
+    Xattrs,
+    Extents {
+        off: u64,
+        len: u64,
+    },
+    List {
+        after: u64,
+        max: u32,
+    },
+}
+
+impl MetadataCacheKey {
+    /// Returns the inode and cache key for a request, or `None` if its response cannot be cached.
+    pub(crate) fn for_request(request: &MountRequest) -> Option<(Ino, Self)> {
+        let (ino, key) = match *request {
+            MountRequest::Attr(ino) => (ino, Self::Attr),
+            MountRequest::Parent(ino) => (ino, Self::Parent),
+            MountRequest::JobOf(ino) => (ino, Self::JobOf),
+            MountRequest::Sharing(ino) => (ino, Self::Sharing),
+            // The leader computes these two attributes on each request, so they cannot be cached.
+            MountRequest::Xattr(ino, ref name) if name != USAGE && name != COPIES => {
+                (ino, Self::Xattr(name.clone()))
+            }
+            MountRequest::Xattrs(ino) => (ino, Self::Xattrs),
+            MountRequest::Extents { ino, off, len } => (ino, Self::Extents { off, len }),
+            MountRequest::List { dir, after, max } => (dir, Self::List { after, max }),
+            _ => return None,
+        };
+        is_cacheable_inode(ino).then_some((ino, key))
+    }
+
+    /// Returns the cache key for a directory's sharing settings. They are cached under `POLICIES`, because
+    /// every file creation recalls the directory's own read lease.
+    pub(crate) fn sharing_in(dir: Ino) -> Option<(Ino, Self)> {
+        is_cacheable_inode(dir).then_some((POLICIES, Self::SharingIn(dir)))
+    }
+}
+
+/// Whether responses about an inode can be cached. Snapshots and the directories that list jobs are excluded,
+/// because the leader deletes or changes them without a recall.
+pub(super) fn is_cacheable_inode(ino: Ino) -> bool {
+    let lists_jobs =
+        matches!(ino, JOBS | JOBS_BY_NAME | JOBS_REJECTED) || JOBS_VIEWS.iter().any(|view| view.1 == ino);
+    ino.view() == 0 && !lists_jobs
+}
+
+/// Whether a response stays valid until the read lease is recalled. The attributes of unlinked inodes and
+/// symbolic links do not, because the leader deletes unlinked inodes and job links without a recall.
+pub(super) fn is_cacheable_response(key: &MetadataCacheKey, response: &Result<MountResponse>) -> bool {
+    match response {
+        Ok(MountResponse::Attr(attr)) => attr.nlink > 0 && attr.kind != FileKind::Symlink,
+        Ok(_) => true,
+        Err(e) => e.kind() == Kind::NoAttr && matches!(key, MetadataCacheKey::Xattr(_)),
+    }
+}
+
+/// Estimates the memory that a cached response uses.
+pub(super) fn estimated_bytes(response: &Result<MountResponse>) -> usize {
+    let extent = |extent: &Extent| match &extent.source {
+        Source::Inline(bytes) => size_of::<Extent>() + bytes.len(),
+        Source::Hole | Source::Stripe(..) => size_of::<Extent>(),
+    };
+    let lists = match response {
+        Ok(MountResponse::Bytes(bytes)) => bytes.len(),
+        Ok(MountResponse::Names(names)) => names.iter().map(|name| size_of::<Vec<u8>>() + name.len()).sum(),
+        Ok(MountResponse::Entries(entries)) => {
+            entries.iter().map(|entry| size_of::<Dirent>() + entry.name.len()).sum()
+        }
+        Ok(MountResponse::Extents(map)) => map.extents.iter().map(extent).sum(),
+        _ => 0,
+    };
+    ENTRY_OVERHEAD_BYTES + lists
+}

@@ -1,0 +1,412 @@
+//! The RPC client of a mount, which implements `Fabric` by sending requests to the leader.
+//!
+//! Each request borrows a connection from `pool`. If the connection breaks, the client reconnects and retries
+//! requests that are safe to repeat. Metadata changes carry sequence numbers (`proposals`), so a retry is
+//! never applied twice. The client tracks its open files and locks, and restores them on a new leader
+//! (`session`) or after a fence (`reclaim`). A request that depends on leases is sent only in the session
+//! that holds those leases.
+//!
+//! Several parts avoid round trips to the leader: deferred closes (`opens`), advance space reservations
+//! (`reservations`), direct shard I/O (`direct_io`) and reads from the local sealed cache (`sealed_cache_reader`). `handoff`
+//! hands the session over to the mount's next process.
+
+pub(crate) mod borrowed_copies;
+mod direct_io;
+mod fabric;
+mod handoff;
+pub(crate) mod lock_set;
+pub(crate) mod metadata_cache;
+mod opens;
+mod outage;
+mod pool;
+mod proposals;
+mod reclaim;
+mod reservations;
+mod sealed_cache_reader;
+mod session;
+pub(crate) mod shared_cache;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
+use std::sync::{Condvar, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use kos_types::{Access, Attr, Error, Ino, Kind, LockOutcome, Result, SessionId, Time, lock};
+
+use self::direct_io::DirectIo;
+pub use self::handoff::SessionHandoff;
+use self::opens::OpenFileCount;
+use self::outage::Outage;
+pub(crate) use self::pool::Connection;
+use self::pool::ConnectionPool;
+use self::proposals::Proposals;
+use self::reservations::WriteReservation;
+use self::sealed_cache_reader::SealedCacheReader;
+pub use self::session::ConnectError;
+pub(crate) use self::session::open;
+use self::session::{GrantedSession, ServerRegistration, new_client_id};
+use crate::client::borrowed_copies::BorrowedCopies;
+use crate::client::lock_set::LockSet;
+use crate::client::metadata_cache::MetadataCacheKey;
+use crate::client::shared_cache::SharedMetadataCache;
+use crate::discovery::address::Address;
+use crate::limits::{FRAME_DEADLINE, RESPONSE_DEADLINE};
+use crate::protocol::message::{
+    CLOCK_BYTES, ClientId, ControlInfo, MountOutcome, MountRequest, MountResponse, SessionClaim, decode,
+    encode,
+};
+use crate::transport::frame;
+use crate::transport::stream::Stream;
+
+/// The server that a client connects to, and how the client describes its mount.
+#[derive(Debug, Clone)]
+pub struct ClientOptions {
+    pub server: Address,
+    /// The mount point, which the server shows in its status output.
+    pub dir: String,
+    /// The mount's source, as shown by mount(8).
+    pub source: String,
+    /// How long a request waits for an unreachable server.
+    pub timeout: Duration,
+}
+
+/// A `Fabric` that forwards calls to the leader over a Unix socket or TLS.
+pub struct Client {
+    options: ClientOptions,
+    /// The client's random ID. A new ID is chosen whenever the client requests a new session.
+    id: Mutex<ClientId>,
+    /// The root directory's creation time, from the first connection. Used to detect that the server now
+    /// serves a different filesystem.
+    root_btime: OnceLock<Time>,
+    /// The current session. The server replaces it if the client was disconnected for too long.
+    session: Mutex<Option<GrantedSession>>,
+    /// The session in which the mount acquired its leases and locks. Requests that depend on them are not
+    /// sent in any other session.
+    leased_session: Mutex<Option<SessionId>>,
+    pool: Mutex<ConnectionPool>,
+    returned: Condvar,
+    outage: Mutex<Outage>,
+    /// The opens registered with the server, tracked so that they can be restored after a failover or
+    /// restart.
+    open_files: Mutex<HashMap<(Ino, Access), OpenFileCount>>,
+    /// The opens inherited from the mount's previous process, with their counts.
+    inherited_opens: Mutex<Vec<(Ino, Access, u32)>>,
+    registration: Mutex<ServerRegistration>,
+    registration_done: Condvar,
+    /// The locks granted by the server, tracked so that they can be restored after a failover or restart.
+    locks: Mutex<LockSet>,
+    /// The cached copies of sealed files that this mount has borrowed, tracked so that they can be reported
+    /// to a new server.
+    loans: Mutex<BorrowedCopies>,
+    /// Reads from the sealed cache of this machine's node.
+    sealed_cache: SealedCacheReader,
+    proposals: Mutex<Proposals>,
+    /// Connections to storage nodes, for shard I/O that bypasses the leader.
+    nodes: DirectIo,
+    /// The leader's responses, cached under read leases.
+    pub(crate) metadata_cache: SharedMetadataCache,
+    /// The space reservations of files with buffered writes.
+    reservations: Mutex<HashMap<Ino, WriteReservation>>,
+}
+
+/// The destination for a response's payload, and for a file descriptor passed with the response.
+#[derive(Default)]
+struct ResponsePayload<'a> {
+    bytes: &'a mut [u8],
+    file: Option<OwnedFd>,
+}
+
+/// How a connection ended in the middle of a request.
+enum TransportError {
+    /// The request was not sent completely, so the server cannot have executed it.
+    Unsent(io::Error),
+    /// The request was sent but got no response, so the server may have executed it.
+    Unanswered(io::Error),
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("options", &self.options).finish_non_exhaustive()
+    }
+}
+
+fn unreachable_error(why: impl fmt::Display) -> Error {
+    Error::new(Kind::Io, why.to_string())
+}
+
+fn unexpected(response: &MountResponse) -> Error {
+    Error::new(Kind::Io, format!("rpc: unexpected answer {response:?}"))
+}
+
+/// Unwraps the expected variant of a response. Any other variant is an error.
+macro_rules! answer {
+    ($kind:ident, $asked:expr) => {
+        match $asked? {
+            MountResponse::$kind(held) => Ok(held),
+            other => Err(unexpected(&other)),
+        }
+    };
+}
+use answer;
+
+impl Client {
+    /// Connects to the server, retrying for up to `wait`.
+    ///
+    /// # Errors
+    /// `Io` if the server is unreachable; `NotPermitted` if it rejects this client.
+    pub fn connect(options: ClientOptions, wait: Duration) -> Result<Self> {
+        let client = Self::new(options, new_client_id()?);
+        client.checkout(Instant::now() + wait)?.return_to_pool();
+        Ok(client)
+    }
+
+    fn new(options: ClientOptions, number: ClientId) -> Self {
+        let state = options.server.locator().map(|machine| machine.identity().state());
+        Self {
+            sealed_cache: SealedCacheReader::new(state),
+            options,
+            id: Mutex::new(number),
+            root_btime: OnceLock::new(),
+            session: Mutex::default(),
+            leased_session: Mutex::default(),
+            pool: Mutex::default(),
+            returned: Condvar::new(),
+            outage: Mutex::default(),
+            open_files: Mutex::default(),
+            inherited_opens: Mutex::default(),
+            registration: Mutex::default(),
+            registration_done: Condvar::new(),
+            locks: Mutex::default(),
+            loans: Mutex::default(),
+            proposals: Mutex::default(),
+            nodes: DirectIo::new(),
+            metadata_cache: SharedMetadataCache::default(),
+            reservations: Mutex::default(),
+        }
+    }
+
+    /// The server's control files.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn control_files(&self) -> Result<Vec<ControlInfo>> {
+        answer!(ControlFiles, self.call(&MountRequest::ControlFiles))
+    }
+
+    /// Reads a control file.
+    ///
+    /// # Errors
+    /// `NotFound`, `Io`.
+    pub fn control(&self, path: &str) -> Result<Vec<u8>> {
+        self.bytes(&MountRequest::Control(path.to_owned()))
+    }
+
+    /// Writes to a control file.
+    ///
+    /// # Errors
+    /// The error from the control file's handler, or `Io`.
+    pub fn write_control(&self, path: &str, bytes: &[u8]) -> Result<()> {
+        self.call(&MountRequest::WriteControl(path.to_owned(), bytes.to_vec())).map(drop)
+    }
+
+    /// Sends the mount's call metrics to the leader, without waiting for an unreachable leader.
+    ///
+    /// # Errors
+    /// `NotFound` from an older leader; `NotPermitted` for guests; `Io`.
+    pub fn report_calls(&self, json: Vec<u8>) -> Result<()> {
+        self.call_once(&MountRequest::WriteControl(kos_types::calls::REPORT.to_owned(), json)).map(drop)
+    }
+
+    /// Reads `sys/history` without waiting for an unreachable leader.
+    ///
+    /// # Errors
+    /// `NotPermitted` for guests; `Io`.
+    pub fn history(&self) -> Result<Vec<u8>> {
+        answer!(Bytes, self.call_once(&MountRequest::Control(kos_types::calls::HISTORY.to_owned())))
+    }
+
+    /// Sends an earlier leader's `sys/history` to the current leader, without waiting for an unreachable leader.
+    ///
+    /// # Errors
+    /// `NotFound` from release 0.1.0; `NotPermitted` for guests; `Invalid` for a malformed history; `Io`.
+    pub fn restore_history(&self, table: Vec<u8>) -> Result<()> {
+        self.call_once(&MountRequest::WriteControl(kos_types::calls::RESTORE_HISTORY.to_owned(), table))
+            .map(drop)
+    }
+
+    /// Ends the session after an unmount, so that the leader need not wait for it to expire.
+    ///
+    /// # Errors
+    /// `Io` if the leader is unreachable. The session then expires normally.
+    pub fn leave(&self) -> Result<()> {
+        let left = self.call_once(&MountRequest::Leave);
+        self.close_connections();
+        left.map(drop)
+    }
+
+    /// Returns the response from the metadata cache if possible, and otherwise sends the request to the
+    /// server.
+    fn call(&self, request: &MountRequest) -> Result<MountResponse> {
+        self.call_cached(request, MetadataCacheKey::for_request(request))
+    }
+
+    /// Like `Client::call`, but with an explicit cache key. `None` bypasses the cache.
+    fn call_cached(
+        &self,
+        request: &MountRequest,
+        key: Option<(Ino, MetadataCacheKey)>,
+    ) -> Result<MountResponse> {
+        let call = || self.exchange(request, b"", &mut ResponsePayload::default(), self.options.timeout);
+        let Some((ino, key)) = key else { return call() };
+        let (found, asked) =
+            self.metadata_cache.with(|cache, now| (cache.get(now, ino, &key), cache.grant_counter()));
+        found.unwrap_or_else(|| {
+            let response = call();
+            self.metadata_cache.with(|cache, now| cache.insert(now, asked, (ino, key), &response));
+            response
+        })
+    }
+
+    /// Sends a request without using the cache, and without waiting for an unreachable server.
+    fn call_once(&self, request: &MountRequest) -> Result<MountResponse> {
+        self.exchange(request, b"", &mut ResponsePayload::default(), Duration::ZERO)
+    }
+
+    fn bytes(&self, request: &MountRequest) -> Result<Vec<u8>> {
+        answer!(Bytes, self.call(request))
+    }
+
+    fn attributes(&self, request: &MountRequest) -> Result<Attr> {
+        answer!(Attr, self.call(request))
+    }
+
+    /// Sends a request and returns its response. After a connection failure, retries until the timeout if the
+    /// request is safe to repeat.
+    fn exchange(
+        &self,
+        request: &MountRequest,
+        data: &[u8],
+        out: &mut ResponsePayload<'_>,
+        timeout: Duration,
+    ) -> Result<MountResponse> {
+        let mut sent_in = None;
+        let response = self.exchange_in_session(request, data, out, timeout, &mut sent_in);
+        match (response, sent_in) {
+            (Err(e), Some(fenced)) if e.kind() == Kind::Fenced && request.op().is_some() => {
+                self.resolve_fenced_proposal(request, fenced)
+            }
+            (response, _) => response,
+        }
+    }
+
+    /// Runs the retry loop for one request. If the request is sent but gets no response, `sent_in` records
+    /// the session in which that first happened.
+    fn exchange_in_session(
+        &self,
+        request: &MountRequest,
+        data: &[u8],
+        out: &mut ResponsePayload<'_>,
+        timeout: Duration,
+        sent_in: &mut Option<SessionClaim>,
+    ) -> Result<MountResponse> {
+        let mut message = encode(request)?;
+        let unstamped = message.len();
+        if unstamped + CLOCK_BYTES > crate::limits::MESSAGE_BYTES_MAX {
+            return Err(Error::new(Kind::TooLarge, "rpc: the request is too long"));
+        }
+        let until = Instant::now() + timeout;
+        loop {
+            let lent = self.checkout(until)?;
+            let Some(Connection { stream, claim, id: number, sends_clock: takes_clock, .. }) =
+                &lent.connection
+            else {
+                return Err(unreachable_error("a connection without a socket"));
+            };
+            // Discard a connection that belongs to a previous session. It was in use when the session
+            // changed.
+            if lock(&self.session).is_none_or(|session| session.claim != *claim)
+                && Instant::now() < until + RESPONSE_DEADLINE
+            {
+                continue;
+            }
+            // The new session would not recognize the proposal as a duplicate.
+            if request.op().is_some() && sent_in.is_some_and(|first| first != *claim) {
+                lent.return_to_pool();
+                return Err(Error::new(Kind::Fenced, "the session ended during the request"));
+            }
+            // A reconnect can start a new session before the mount learns that the session holding its leases
+            // has ended.
+            let is_other = || lock(&self.leased_session).is_some_and(|leased| leased != claim.session);
+            if request.needs_leases() && (is_other() || lock(&self.locks).is_in_doubt()) {
+                lent.return_to_pool();
+                // `Waiting` makes the mount retry the lock in its next session.
+                if matches!(request, MountRequest::SetLock(..)) {
+                    return Ok(MountResponse::LockOutcome(LockOutcome::Waiting));
+                }
+                return Err(Error::new(Kind::Fenced, "the session and its leases were lost"));
+            }
+            let (claim, number) = (*claim, *number);
+            message.truncate(unstamped);
+            if *takes_clock {
+                message.extend(shared_cache::now().to_le_bytes());
+            }
+            match round_trip(stream, &message, data, out) {
+                Ok(response) => {
+                    lent.return_to_pool();
+                    return response.map_err(|(kind, step)| Error::new(kind, step));
+                }
+                Err(lost) => {
+                    drop(lent);
+                    self.mark_broken(number);
+                    let (TransportError::Unsent(e) | TransportError::Unanswered(e)) = &lost;
+                    // Do not retry after a timeout: the server may still be executing the request, and the
+                    // retry would run concurrently with it.
+                    let is_disconnected =
+                        matches!(&lost, TransportError::Unanswered(e) if !frame::is_timeout(e));
+                    let can_retry = matches!(lost, TransportError::Unsent(_))
+                        || is_disconnected && request.is_retryable();
+                    if !can_retry {
+                        return Err(unreachable_error(format!(
+                            "the connection to the daemon was lost ({e}); the request \
+                             may or may not have taken effect"
+                        )));
+                    }
+                    if Instant::now() > until {
+                        return Err(unreachable_error(format!("the daemon does not answer: {e}")));
+                    }
+                    if is_disconnected {
+                        sent_in.get_or_insert(claim);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Sends one request on `stream` and reads its response.
+fn round_trip(
+    stream: &Stream,
+    message: &[u8],
+    data: &[u8],
+    out: &mut ResponsePayload<'_>,
+) -> std::result::Result<MountOutcome, TransportError> {
+    frame::send(stream, message, data).map_err(TransportError::Unsent)?;
+    let mut response = Vec::new();
+    out.file = None;
+    let header = match stream.receive_file(&mut response, &mut out.file) {
+        Ok(Some(header)) => header,
+        Ok(None) => return Err(TransportError::Unanswered(ErrorKind::UnexpectedEof.into())),
+        Err(e) => return Err(TransportError::Unanswered(e)),
+    };
+    let broken = |why: String| TransportError::Unanswered(io::Error::new(ErrorKind::InvalidData, why));
+    let outcome: MountOutcome = decode(&response).map_err(|e| broken(e.to_string()))?;
+    let expected = if outcome == Ok(MountResponse::Data) { out.bytes.len() } else { 0 };
+    if header.data != expected {
+        return Err(broken(format!("received {} bytes, expected {expected}", header.data)));
+    }
+    frame::read_exact_until(stream, &mut out.bytes[..expected], Instant::now() + FRAME_DEADLINE)
+        .map_err(TransportError::Unanswered)?;
+    Ok(outcome)
+}

@@ -1,0 +1,90 @@
+//! Makes the metadata cache thread-safe, and connects it to the clock and the lease connection. Nothing here
+//! waits for a request, so the thread that receives a recall can acknowledge it immediately.
+
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use kos_types::lease::{Epoch, OnReadLeaseEnd, ToLeader};
+use kos_types::{Attr, Ino, lock};
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::client::metadata_cache::MetadataCache;
+use crate::transport::duplex::SendQueue;
+
+/// The send queue of the lease connection, and the session's epoch.
+pub(crate) type LeaseChannel = (Arc<SendQueue<(Epoch, ToLeader)>>, Epoch);
+
+type SharedCacheState = (MetadataCache, Option<LeaseChannel>, Option<OnReadLeaseEnd>);
+
+#[derive(Default)]
+pub(crate) struct SharedMetadataCache {
+    state: Mutex<SharedCacheState>,
+    closable: Condvar,
+}
+
+/// Returns `CLOCK_BOOTTIME` in microseconds, the clock on which session expiry is measured.
+pub(crate) fn now() -> u64 {
+    let time = clock_gettime(ClockId::Boottime);
+    // The clock counts from boot, so neither field is negative.
+    time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1000
+}
+
+impl SharedMetadataCache {
+    /// Calls `act` with the locked cache and the current time, and then sends the resulting lease messages to
+    /// the leader.
+    pub(crate) fn with<R>(&self, act: impl FnOnce(&mut MetadataCache, u64) -> R) -> R {
+        self.act(&mut lock(&self.state), act)
+    }
+
+    fn act<R>(
+        &self,
+        (cache, channel, callback): &mut SharedCacheState,
+        act: impl FnOnce(&mut MetadataCache, u64) -> R,
+    ) -> R {
+        let closable = cache.closable.len();
+        let result = act(cache, now());
+        // Notify the mount of ended read leases first, so that it invalidates its caches before the leader
+        // can change the inodes.
+        for ino in cache.ended.drain(..) {
+            callback.iter().for_each(|callback| callback(ino));
+        }
+        for message in cache.outbox.drain(..) {
+            channel.iter().for_each(|(outgoing, epoch)| outgoing.push((*epoch, message.clone())));
+        }
+        if cache.closable.len() > closable {
+            self.closable.notify_one();
+        }
+        result
+    }
+
+    /// Sets the lease connection after its `Hello` has been sent, or clears it after a disconnect. Both empty
+    /// the cache.
+    pub(crate) fn connected(&self, channel: Option<LeaseChannel>) {
+        let mut state = lock(&self.state);
+        let is_connected = channel.is_some();
+        state.1 = channel;
+        self.act(&mut state, |cache, _| cache.connected(is_connected));
+    }
+
+    /// Sets the callback that runs when a read lease ends; see [`kos_types::Fabric::on_read_lease_end`].
+    pub(crate) fn on_read_lease_end(&self, callback: Option<OnReadLeaseEnd>) {
+        lock(&self.state).2 = callback;
+    }
+
+    /// Runs `act` if `attr` is cached under a read lease; see [`kos_types::Fabric::with_read_lease`].
+    pub(crate) fn with_read_lease(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
+        let (cache, _, callback) = &mut *lock(&self.state);
+        if let Some(left) = cache.time_left(now(), attr).filter(|_| callback.is_some()) {
+            act(Duration::from_micros(left));
+        }
+    }
+
+    /// Waits up to `wait` for a file whose deferred close must now be sent. Returns `None` while the leader
+    /// may be unreachable, because a close cannot be retried.
+    pub(crate) fn next_deferred_close(&self, wait: Duration) -> Option<Ino> {
+        let is_due = |cache: &MetadataCache| !cache.closable.is_empty() && cache.is_live(now());
+        let waited = self.closable.wait_timeout_while(lock(&self.state), wait, |(cache, ..)| !is_due(cache));
+        let (cache, ..) = &mut *waited.unwrap_or_else(PoisonError::into_inner).0;
+        if is_due(cache) { cache.closable.pop() } else { None }
+    }
+}

@@ -1,0 +1,121 @@
+//! Server addresses, and connecting to them over a Unix socket or TLS.
+
+use std::fmt;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use kos_types::{Error, Kind, Result};
+
+use crate::auth::tls::Identity;
+use crate::client::ConnectError;
+use crate::discovery::leader_locator::{LeaderLocator, PROTOCOL};
+use crate::limits::FRAME_DEADLINE;
+use crate::statedir::joined::JoinSettings;
+use crate::transport::socket;
+use crate::transport::stream::Stream;
+
+/// How a client reaches the metadata server.
+#[derive(Debug, Clone)]
+pub enum Address {
+    /// A Unix socket on this machine.
+    Socket(PathBuf),
+    /// The Unix socket of a standalone node. Once the node joins a cluster, connections go to the cluster's
+    /// leader instead.
+    LocalNode(PathBuf, Arc<OnceLock<Arc<LeaderLocator>>>),
+    /// The leader of a cluster, reached over TLS.
+    Cluster(Arc<LeaderLocator>),
+}
+
+/// Whether an IP address is reachable only within one machine: a loopback address, or an address in the
+/// reserved range 240.0.0.0/4, which nodes in network namespaces use.
+#[must_use]
+pub fn is_host_local(ip: IpAddr) -> bool {
+    ip.is_loopback() || matches!(ip, IpAddr::V4(ip) if ip.octets()[0] >= 240)
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Socket(path) | Self::LocalNode(path, _) => path.display().fmt(f),
+            Self::Cluster(locator) => locator.hosts().fmt(f),
+        }
+    }
+}
+
+impl Address {
+    /// Returns the address of a cluster's leader, which is discovered through the hosts in `name`
+    /// (`HOST:PORT,…`).
+    ///
+    /// # Errors
+    /// `Invalid` if `identity` cannot be used for TLS.
+    pub fn cluster(name: &str, identity: Identity) -> Result<Self> {
+        LeaderLocator::new(name, identity, PROTOCOL).map(Arc::new).map(Self::Cluster)
+    }
+
+    /// Returns the address of the local node that owns `socket`. If the node belongs to a cluster, now or
+    /// later, the address refers to the cluster's leader.
+    ///
+    /// # Errors
+    /// `Invalid` if the node belongs to a cluster but has no valid certificate.
+    pub fn local_node(socket: PathBuf) -> Result<Self> {
+        Ok(cluster_of(&socket)?.map_or_else(|| Self::LocalNode(socket, Arc::default()), Self::Cluster))
+    }
+
+    /// Whether a connection to the leader can be established. No request is sent.
+    #[must_use]
+    pub fn is_reachable(&self) -> bool {
+        self.connect().is_ok()
+    }
+
+    /// Returns the leader locator, or `None` if the server is reached through a Unix socket.
+    pub(crate) fn locator(&self) -> Option<&LeaderLocator> {
+        match self {
+            Self::Socket(_) => None,
+            Self::LocalNode(_, cluster) => cluster.get().map(|locator| &**locator),
+            Self::Cluster(locator) => Some(locator),
+        }
+    }
+
+    pub(crate) fn connect(&self) -> std::result::Result<Stream, ConnectError> {
+        match self {
+            Self::Socket(path) => connect_local(path),
+            Self::LocalNode(path, cluster) => {
+                if cluster.get().is_none()
+                    && let Some(found) =
+                        cluster_of(path).map_err(|e| ConnectError::Temporary(e.to_string()))?
+                {
+                    cluster.get_or_init(|| found);
+                }
+                cluster.get().map_or_else(|| connect_local(path), connect_remote)
+            }
+            Self::Cluster(locator) => connect_remote(locator),
+        }
+    }
+}
+
+/// Returns a leader locator if the data directory that contains `socket` belongs to a cluster.
+fn cluster_of(socket: &Path) -> Result<Option<Arc<LeaderLocator>>> {
+    let state = socket.parent().unwrap_or(socket);
+    let Some(joined) = JoinSettings::load(state)? else { return Ok(None) };
+    LeaderLocator::new(&joined.host, Identity::load(state)?, PROTOCOL).map(|locator| Some(Arc::new(locator)))
+}
+
+fn connect_local(path: &Path) -> std::result::Result<Stream, ConnectError> {
+    let stream = socket::connect(path).map_err(|e| match e.kind() {
+        ErrorKind::PermissionDenied => {
+            ConnectError::Permanent(Error::new(Kind::NotPermitted, "only root may connect"))
+        }
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused => ConnectError::NoServer(e.to_string()),
+        _ => ConnectError::Temporary(e.to_string()),
+    })?;
+    stream.set_write_timeout(Some(FRAME_DEADLINE)).map_err(|e| ConnectError::Temporary(e.to_string()))?;
+    Ok(Stream::Local(Arc::new(stream)))
+}
+
+/// Connects to the leader over TLS. A refused connection never yields `ConnectError::NoServer`, because the refusal
+/// may come from a router and does not prove that the server is down.
+fn connect_remote(locator: &Arc<LeaderLocator>) -> std::result::Result<Stream, ConnectError> {
+    locator.connect().map(Stream::Remote).map_err(|e| ConnectError::from_network_error(&e))
+}

@@ -1,0 +1,166 @@
+//! Stores the leader's last known address in the data directory.
+//!
+//! The leader announces its address to each node, which saves it for the other processes on its machine. A
+//! mount-only machine also saves the addresses of nodes that it can ask for the leader.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+use std::{mem, thread};
+
+use kos_types::atomic_file::write;
+use kos_types::{NodeId, lock};
+
+use crate::auth::allowlist;
+
+/// The file in the data directory that stores the leader's address.
+const LEADER_FILE: &str = "first-at";
+
+/// Saves the leader's address, and triggers a refresh of the allowlist.
+///
+/// # Errors
+/// If the address cannot be written.
+pub fn save_leader_addr(state: &Path, leader: SocketAddr) -> io::Result<()> {
+    if saved_leader_addr(state) != Some(leader) {
+        write(state, LEADER_FILE, format!("{leader}\n"))?;
+    }
+    // The leader also announces its address to signal that the allowlist has changed.
+    allowlist::request_refresh(state);
+    Ok(())
+}
+
+/// Returns the leader address that was last saved in this data directory.
+#[must_use]
+pub fn saved_leader_addr(state: &Path) -> Option<SocketAddr> {
+    std::fs::read_to_string(state.join(LEADER_FILE)).ok()?.trim().parse().ok()
+}
+
+/// The file that lists the nodes that can be asked for the leader's address, one per line. Mount-only
+/// machines need it because they have no `nodes.toml`.
+const NODES_FILE: &str = "nodes-at";
+
+/// Saves the addresses of the cluster's nodes, if they have changed.
+///
+/// # Errors
+/// If the file cannot be written.
+fn save_node_addrs(state: &Path, nodes: &[(NodeId, SocketAddr)]) -> io::Result<()> {
+    if saved_node_addrs(state) == nodes {
+        return Ok(());
+    }
+    write(
+        state,
+        NODES_FILE,
+        nodes.iter().map(|(node, addr)| format!("{} {addr}\n", node.0)).collect::<String>(),
+    )
+}
+
+/// Returns the node addresses that were last saved in this data directory.
+pub(crate) fn saved_node_addrs(state: &Path) -> Vec<(NodeId, SocketAddr)> {
+    let node = |line: &str| {
+        let (node, addr) = line.split_once(' ')?;
+        Some((NodeId(node.parse().ok()?), addr.parse().ok()?))
+    };
+    std::fs::read_to_string(state.join(NODES_FILE)).unwrap_or_default().lines().filter_map(node).collect()
+}
+
+/// How long a mount waits for an address to be saved. The addresses are only hints for later mounts, so a
+/// stalled disk must not block this mount.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Saves the leader and node addresses on a background thread. A newer value replaces a value that has not
+/// been written yet.
+pub(crate) struct HintWriter {
+    state: PathBuf,
+    unwritten: Mutex<PendingHints>,
+    written: Condvar,
+}
+
+#[derive(Default)]
+struct PendingHints {
+    leader: Option<SocketAddr>,
+    nodes: Option<Vec<(NodeId, SocketAddr)>>,
+    has_writer: bool,
+}
+
+impl HintWriter {
+    pub(crate) fn new(state: &Path) -> Arc<Self> {
+        Arc::new(Self { state: state.to_owned(), unwritten: Mutex::default(), written: Condvar::new() })
+    }
+
+    /// Queues the leader's address for saving.
+    pub(crate) fn save_leader(self: &Arc<Self>, addr: SocketAddr) {
+        self.add(|unwritten| unwritten.leader = Some(addr));
+    }
+
+    /// Queues the addresses of the cluster's nodes for saving.
+    pub(crate) fn save_nodes(self: &Arc<Self>, nodes: Vec<(NodeId, SocketAddr)>) {
+        self.add(|unwritten| unwritten.nodes = Some(nodes));
+    }
+
+    fn add(self: &Arc<Self>, add: impl FnOnce(&mut PendingHints)) {
+        let mut unwritten = lock(&self.unwritten);
+        add(&mut unwritten);
+        if !mem::replace(&mut unwritten.has_writer, true) {
+            let own = Arc::clone(self);
+            let writer = thread::Builder::new().name("notes".into()).spawn(move || own.write_all());
+            unwritten.has_writer = writer.inspect_err(failed).is_ok();
+        }
+        drop(self.written.wait_timeout_while(unwritten, WRITE_TIMEOUT, |unwritten| unwritten.has_writer));
+    }
+
+    fn write_all(&self) {
+        loop {
+            let mut unwritten = lock(&self.unwritten);
+            let (leader, nodes) = (unwritten.leader.take(), unwritten.nodes.take());
+            if leader.is_none() && nodes.is_none() {
+                unwritten.has_writer = false;
+                return self.written.notify_all();
+            }
+            drop(unwritten);
+            let written = [
+                leader.map(|addr| save_leader_addr(&self.state, addr)),
+                nodes.map(|all| save_node_addrs(&self.state, &all)),
+            ];
+            written.iter().flatten().filter_map(|written| written.as_ref().err()).for_each(failed);
+        }
+    }
+}
+
+fn failed(e: &io::Error) {
+    kos_types::log!("kos-rpc: cannot access the saved address of the leader: {e}");
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use rustix::fs::{CWD, FileType, Mode, mknodat};
+
+    use super::*;
+
+    #[test]
+    fn latest_hint_is_saved_after_disk_stall() {
+        let dir = tempfile::tempdir().expect("a directory");
+        // A FIFO simulates a stalled disk: reading the saved address blocks until the test writes to it.
+        let fifo = dir.path().join(LEADER_FILE);
+        mknodat(CWD, &fifo, FileType::Fifo, Mode::RWXU, 0).expect("a pipe");
+        let (hints, at) = (HintWriter::new(dir.path()), |port| SocketAddr::from(([10, 0, 0, 1], port)));
+        (1..=3).for_each(|port| hints.save_leader(at(port)));
+        fs::write(&fifo, "").expect("unblocks the reader");
+        let limit = Duration::from_secs(60);
+        drop(hints.written.wait_timeout_while(lock(&hints.unwritten), limit, |left| left.has_writer));
+        assert_eq!(saved_leader_addr(dir.path()), Some(at(3)));
+    }
+
+    #[test]
+    fn node_addresses_round_trip() {
+        let dir = tempfile::tempdir().expect("a directory");
+        assert_eq!(saved_node_addrs(dir.path()), []);
+        let nodes = [(NodeId(2), "10.0.0.2:7660"), (NodeId(31), "[fe80::1]:9")];
+        let nodes = nodes.map(|(node, addr)| (node, addr.parse().expect("an address")));
+        save_node_addrs(dir.path(), &nodes).expect("writes");
+        assert_eq!(saved_node_addrs(dir.path()), nodes);
+    }
+}

@@ -1,0 +1,596 @@
+//! The client of the shard protocol. Each connection carries one request at a time. Sending and receiving are
+//! separate steps, so that one thread can query many nodes in parallel.
+
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, detection_time, lock};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{RecvFlags, recv};
+
+use super::fence::{ClusterTerm, RemovalEpochs};
+use super::message::{
+    LegacyReplicaRequest, LegacyReplicaState, MOUNT_PROTOCOL, MachinePart, PROTOCOL, PeerAnnouncement,
+    Removal, RemovalEpoch, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardOutcome, ShardRequest,
+    ShardResponse, ShardStatus,
+};
+use crate::auth::tls::{ANY_NODE_ID, Identity, TlsConnector};
+use crate::discovery::hosts::is_valid_hostname;
+use crate::limits::{FRAME_DEADLINE, SHARD_CONNECTIONS_IDLE, SHARDS_PER_MESSAGE_MAX};
+use crate::protocol::message::{decode, encode};
+use crate::statedir::backups::BackupChunk;
+use crate::transport::frame::{self, is_timeout};
+use crate::transport::tls_stream::TlsStream;
+
+/// The TCP connect timeout. It allows for one lost packet.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum duration of the TLS handshake, even if the request's own timeout is longer.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A client for one storage node, with a pool of connections to it.
+pub struct ShardClient {
+    node: NodeId,
+    addr: SocketAddr,
+    connector: TlsConnector,
+    idle: Mutex<Vec<IdleShardConnection>>,
+    epochs: RemovalEpochs,
+}
+
+/// An idle connection in the pool.
+struct IdleShardConnection {
+    stream: TlsStream,
+    /// The read and write timeout that is currently set on the socket.
+    timeout: Duration,
+    since: Instant,
+}
+
+impl fmt::Debug for ShardClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ShardClient")
+            .field("node", &self.node)
+            .field("addr", &self.addr)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A request that has been sent, and whose response has not been read yet.
+#[derive(Debug)]
+#[must_use = "the response must be read"]
+pub struct PendingShardResponse<'a> {
+    client: &'a ShardClient,
+    stream: TlsStream,
+    timeout: Duration,
+    until: Instant,
+}
+
+/// A connection for pipelined reads from a node's sealed cache. Several chunks can be requested at once, and
+/// arrive in request order.
+#[derive(Debug)]
+pub struct CacheChunkStream<'a> {
+    client: &'a ShardClient,
+    stream: TlsStream,
+}
+
+impl ShardClient {
+    /// Creates a client for the node at `addr`, whose certificate must match `node`.
+    ///
+    /// # Errors
+    /// `Invalid` if `identity` cannot be used for TLS.
+    pub fn new(node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
+        Self::with_protocol(PROTOCOL, node, addr, identity)
+    }
+
+    /// Creates a client that accepts any node of the cluster at `addr`.
+    ///
+    /// # Errors
+    /// `Invalid` if `identity` cannot be used for TLS.
+    pub fn any_node(addr: SocketAddr, identity: &Identity) -> Result<Self> {
+        Self::with_protocol(PROTOCOL, ANY_NODE_ID, addr, identity)
+    }
+
+    /// Creates a client that uses the restricted protocol for mounts, which can only write shards, read
+    /// shards and ask for the leader.
+    ///
+    /// # Errors
+    /// `Invalid` if `identity` cannot be used for TLS.
+    pub(crate) fn for_mount(node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
+        Self::with_protocol(MOUNT_PROTOCOL, node, addr, identity)
+    }
+
+    fn with_protocol(protocol: &[u8], node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
+        Ok(Self {
+            node,
+            addr,
+            connector: TlsConnector::new(identity, protocol, node)?,
+            idle: Mutex::default(),
+            epochs: RemovalEpochs::new(None),
+        })
+    }
+
+    /// Sets the sending leader's cluster and term, so that requests to remove shards carry a fencing token.
+    #[must_use]
+    pub fn with_leader(self, leadership: Option<ClusterTerm>) -> Self {
+        Self { epochs: RemovalEpochs::new(leadership), ..self }
+    }
+
+    #[must_use]
+    pub const fn node(&self) -> NodeId {
+        self.node
+    }
+
+    #[must_use]
+    pub const fn addr(&self) -> SocketAddr {
+        self.addr
+    }
+
+    /// Converts a transport error to `TimedOut`, because an unreachable node may still have its shards.
+    fn transport_error(&self, step: &str, e: &io::Error) -> Error {
+        Error::new(Kind::TimedOut, format!("node {}: {step}: {e}", self.node.0))
+    }
+
+    /// Converts an error response from the node, adding the node's ID to the message.
+    fn remote_error(&self, (kind, step): (Kind, String)) -> Error {
+        Error::new(kind, format!("node {}: {step}", self.node.0))
+    }
+
+    /// Reads a response. `buffer` receives the payload's length and returns the buffer for it. After an error,
+    /// the connection must not be reused.
+    fn receive<'o>(
+        &self,
+        stream: &TlsStream,
+        until: Instant,
+        buffer: impl FnOnce(usize) -> &'o mut [u8],
+    ) -> Result<ShardOutcome> {
+        let mut message = Vec::new();
+        let header = frame::receive(stream, &mut message)
+            .and_then(|header| header.ok_or_else(|| ErrorKind::UnexpectedEof.into()))
+            .map_err(|e| {
+                if is_timeout(&e) {
+                    self.transport_error("no answer", &e)
+                } else {
+                    self.transport_error("answer", &e)
+                }
+            })?;
+        let outcome: ShardOutcome = decode(&message)?;
+        let has_bytes = matches!(
+            outcome,
+            Ok(ShardResponse::Data | ShardResponse::CacheChunk(_) | ShardResponse::Replica(_))
+        );
+        let out = if has_bytes { buffer(header.data) } else { &mut [] };
+        if header.data != out.len() {
+            return Err(Error::new(Kind::Io, "shards: the response has the wrong length"));
+        }
+        if header.data > 0 {
+            frame::read_exact_until(stream, out, until).map_err(|e| self.transport_error("answer", &e))?;
+        }
+        Ok(outcome)
+    }
+
+    /// Returns an idle connection that the peer has not closed, or opens a new connection.
+    fn stream(&self, timeout: Duration) -> Result<TlsStream> {
+        let (stream, before) = loop {
+            let idle = lock(&self.idle).pop();
+            let Some(IdleShardConnection { stream, timeout: before, .. }) = idle else {
+                let limit = timeout.min(detection_time(HANDSHAKE_TIMEOUT));
+                let called =
+                    self.connector.connect(self.addr, limit.min(detection_time(CONNECT_TIMEOUT)), limit);
+                break (called.map_err(|e| self.transport_error("connect", &e))?, limit);
+            };
+            let peeked = recv(stream.socket(), &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+            if peeked.is_err_and(|e| e == rustix::io::Errno::AGAIN) {
+                break (stream, before);
+            }
+        };
+        if before != timeout {
+            let socket = stream.socket();
+            let set = socket.set_read_timeout(Some(timeout));
+            let set = set.and_then(|()| socket.set_write_timeout(Some(timeout)));
+            set.map_err(|e| self.transport_error("send", &e))?;
+        }
+        Ok(stream)
+    }
+
+    /// Sends a request with the payload `data`. The timeout for the response starts now.
+    fn send_request(
+        &self,
+        request: &ShardRequest,
+        data: &[&[u8]],
+        timeout: Duration,
+    ) -> Result<PendingShardResponse<'_>> {
+        let (message, timeout) = (encode(request)?, detection_time(timeout));
+        let until = Instant::now() + timeout;
+        let stream = self.stream(timeout)?;
+        frame::send_parts(&stream, &message, data).map_err(|e| self.transport_error("send", &e))?;
+        Ok(PendingShardResponse { client: self, stream, timeout, until })
+    }
+
+    /// Sends a shard for the node to store. `parts` holds the shard's bytes in at most three buffers.
+    ///
+    /// # Errors
+    /// `TimedOut` if the request cannot be sent.
+    pub fn put(
+        &self,
+        shard: ShardName,
+        (class, pin): (Class, Pin),
+        parts: &[&[u8]],
+        timeout: Duration,
+    ) -> Result<PendingShardResponse<'_>> {
+        self.send_request(&ShardRequest::Put { shard, class, pin }, parts, timeout)
+    }
+
+    /// Asks the node to make shards durable. The response lists the shards that it does not have.
+    ///
+    /// # Errors
+    /// `TimedOut` if the request cannot be sent.
+    pub fn sync(&self, shards: Vec<ShardName>, timeout: Duration) -> Result<PendingShardResponse<'_>> {
+        self.send_request(&ShardRequest::Sync(shards), &[], timeout)
+    }
+
+    /// Requests `len` bytes of a shard. `timeout` limits only how long the node may send nothing. The whole
+    /// transfer may take longer, because many reads share the network.
+    ///
+    /// # Errors
+    /// `TimedOut` if the request cannot be sent.
+    pub fn read(
+        &self,
+        shard: ShardName,
+        at: u64,
+        len: usize,
+        timeout: Duration,
+    ) -> Result<PendingShardResponse<'_>> {
+        let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a shard"))?;
+        let pending = self.send_request(&ShardRequest::Read { shard, at, len }, &[], timeout)?;
+        Ok(PendingShardResponse { until: Instant::now() + FRAME_DEADLINE, ..pending })
+    }
+
+    /// Requests a shard's header and checksum table, which total [`super::server::CHECKSUMS_BYTES`].
+    ///
+    /// # Errors
+    /// `TimedOut` if the request cannot be sent.
+    pub(crate) fn checksums(&self, shard: ShardName, timeout: Duration) -> Result<PendingShardResponse<'_>> {
+        self.send_request(&ShardRequest::Checksums(shard), &[], timeout)
+    }
+
+    /// Deletes shards from the node, using several requests if necessary.
+    ///
+    /// # Errors
+    /// `TimedOut` if the outcome is unknown; `Io` if the deletion fails; `Stale` if this leader is
+    /// superseded.
+    pub fn free(&self, shards: &[ShardName], timeout: Duration) -> Result<()> {
+        shards.chunks(SHARDS_PER_MESSAGE_MAX).try_for_each(|shards| self.send_free(shards, timeout))
+    }
+
+    /// Takes shards out of use, but has the node retain their data for `kos rescue`.
+    ///
+    /// # Errors
+    /// `TimedOut`, or the error that the node returns.
+    pub fn set_aside(&self, shards: &[ShardName], timeout: Duration) -> Result<()> {
+        self.epochs.send(|epoch| self.remove(epoch, Removal::SetAside, shards, timeout))
+    }
+
+    /// Makes sure that no delayed request removes a shard from the node after this call.
+    ///
+    /// # Errors
+    /// As [`Self::free`].
+    pub fn fence(&self, timeout: Duration) -> Result<()> {
+        if self.epochs.needs_fence() { self.send_free(&[], timeout) } else { Ok(()) }
+    }
+
+    fn send_free(&self, shards: &[ShardName], timeout: Duration) -> Result<()> {
+        self.epochs.send(|epoch| match self.remove(epoch, Removal::Free, shards, timeout) {
+            // Release 0.1.0 rejects `Remove` requests, so fall back to the unfenced `Free`.
+            Err(e) if e.kind() == Kind::Invalid => {
+                self.send_request(&ShardRequest::Free(shards.to_vec()), &[], timeout)?.done()
+            }
+            removed => removed,
+        })
+    }
+
+    fn remove(
+        &self,
+        epoch: Option<RemovalEpoch>,
+        how: Removal,
+        shards: &[ShardName],
+        timeout: Duration,
+    ) -> Result<()> {
+        self.send_request(&ShardRequest::Remove { epoch, how, shards: shards.to_vec() }, &[], timeout)?.done()
+    }
+
+    /// Lists the unreadable shards on disks that the node is draining.
+    ///
+    /// # Errors
+    /// `TimedOut`; `Invalid` from release 0.1.0.
+    pub fn list_unreadable(&self, timeout: Duration) -> Result<Vec<ShardName>> {
+        self.send_request(&ShardRequest::ListUnreadable, &[], timeout)?.shards()
+    }
+
+    /// Describes the shards that the node retains for `kos rescue`, with one line for each directory.
+    ///
+    /// # Errors
+    /// `TimedOut`; `Invalid` from release 0.1.0.
+    pub fn list_set_aside(&self, timeout: Duration) -> Result<String> {
+        match self.send_request(&ShardRequest::ListSetAside, &[], timeout)?.response(&mut [])? {
+            ShardResponse::Text(text) => Ok(text),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Lists up to `max` of the node's shards in sorted order, starting after the shard `after`.
+    ///
+    /// # Errors
+    /// `TimedOut`, `Io`.
+    pub fn list(&self, after: Option<ShardName>, max: usize, timeout: Duration) -> Result<Vec<ShardName>> {
+        // The limit is far below `u32::MAX`, so the cast is safe.
+        let max = max.min(SHARDS_PER_MESSAGE_MAX) as u32;
+        self.send_request(&ShardRequest::List { after, max }, &[], timeout)?.shards()
+    }
+
+    /// Returns the node's capacity and health.
+    ///
+    /// # Errors
+    /// `TimedOut`, `Io`.
+    pub fn status(&self, timeout: Duration) -> Result<ShardStatus> {
+        match self.send_request(&ShardRequest::Status, &[], timeout)?.response(&mut [])? {
+            ShardResponse::Status(status) => Ok(status),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Returns how long the node's oldest unfinished shard write has been running.
+    ///
+    /// # Errors
+    /// `TimedOut`, `Io`, or a rejection from an older version.
+    pub fn oldest_write_age(&self, timeout: Duration) -> Result<Duration> {
+        match self.send_request(&ShardRequest::OldestWriteAge, &[], timeout)?.response(&mut [])? {
+            ShardResponse::OldestWriteAge(millis) => Ok(Duration::from_millis(millis.into())),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Returns a human-readable description of one part of the node's hardware.
+    ///
+    /// # Errors
+    /// `TimedOut`, `Io`.
+    pub fn describe(&self, part: MachinePart, timeout: Duration) -> Result<String> {
+        match self.send_request(&ShardRequest::Describe(part), &[], timeout)?.response(&mut [])? {
+            ShardResponse::Text(text) => Ok(text),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Returns the host name of the node's machine.
+    ///
+    /// # Errors
+    /// `TimedOut`, `Io`, or a rejection from an older version.
+    pub fn hostname(&self, timeout: Duration) -> Result<String> {
+        match self.send_request(&ShardRequest::Hostname, &[], timeout)?.response(&mut [])? {
+            ShardResponse::Text(name) if is_valid_hostname(&name) => Ok(name),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Drains the GPU with this minor device number, or puts it back into use if `drains` is false.
+    ///
+    /// # Errors
+    /// `TimedOut`, `Io`, or the error that the node returns.
+    pub fn drain_gpu(&self, minor: u32, drains: bool, timeout: Duration) -> Result<()> {
+        self.send_request(&ShardRequest::DrainGpu { minor, drains }, &[], timeout)?.done()
+    }
+
+    /// Tells the node that this machine is the leader and listens on `port`.
+    ///
+    /// # Errors
+    /// `TimedOut`, or the error that the node returns.
+    pub fn announce_leader(&self, port: u16, timeout: Duration) -> Result<()> {
+        let stream = self.stream(timeout)?;
+        let own = stream.socket().local_addr().map_err(|e| self.transport_error("own address", &e))?;
+        self.send_request(&ShardRequest::AnnounceLeader((own.ip(), port).into()), &[], timeout)?.done()
+    }
+
+    /// Asks the node for the leader's address.
+    pub(crate) fn leader_addr(&self, timeout: Duration) -> Option<SocketAddr> {
+        match self.send_request(&ShardRequest::LeaderAddr, &[], timeout).ok()?.response(&mut []) {
+            Ok(ShardResponse::Text(addr)) => addr.parse().ok(),
+            _ => None,
+        }
+    }
+
+    /// Asks how far the node's pre-Raft metadata replica has come.
+    ///
+    /// # Errors
+    /// `NotFound` if the node has no such replica; `Unsupported` if it is a Raft member; `TimedOut`.
+    pub fn legacy_replica(&self, timeout: Duration) -> Result<LegacyReplicaState> {
+        let request = ShardRequest::LegacyReplica { term: 0, request: LegacyReplicaRequest::Status };
+        match self.send_request(&request, &[], timeout)?.response(&mut [])? {
+            ShardResponse::LegacyReplica(state) => Ok(state),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Sends an opaque replication message and payload to the node's metadata replica. Returns the response
+    /// and its payload.
+    ///
+    /// # Errors
+    /// `TimedOut`, or the error that the replica returns.
+    pub fn call_replica(&self, message: &[u8], data: &[u8], timeout: Duration) -> Result<(Vec<u8>, Vec<u8>)> {
+        let mut payload = Vec::new();
+        let pending = self.send_request(&ShardRequest::Replica(message.to_vec()), &[data], timeout)?;
+        let buffer = &mut payload;
+        let response = pending.response_with(move |len| {
+            buffer.resize(len, 0);
+            buffer
+        });
+        match response? {
+            ShardResponse::Replica(response) => Ok((response, payload)),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Exchanges cluster IDs and known machine addresses with the node.
+    ///
+    /// # Errors
+    /// `TimedOut`; `Unsupported` if the node has no metadata replica.
+    pub fn exchange_peers(&self, local: PeerAnnouncement, timeout: Duration) -> Result<PeerAnnouncement> {
+        match self.send_request(&ShardRequest::ExchangePeers(local), &[], timeout)?.response(&mut [])? {
+            ShardResponse::Peers(remote) => Ok(remote),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Sends the list of sealed files that the node should cache, or `None` if the list is unchanged. The
+    /// response is the cache's status.
+    ///
+    /// # Errors
+    /// `TimedOut` if the request cannot be sent.
+    pub fn update_sealed_cache(
+        &self,
+        files: Option<Vec<SealedCacheAssignment>>,
+        timeout: Duration,
+    ) -> Result<PendingShardResponse<'_>> {
+        self.send_request(&ShardRequest::SealedCache(files), &[], timeout)
+    }
+
+    /// Opens a connection for pipelined reads from the node's sealed cache. `timeout` is the socket timeout.
+    ///
+    /// # Errors
+    /// `TimedOut` if the node is unreachable.
+    pub fn cache_chunks(&self, timeout: Duration) -> Result<CacheChunkStream<'_>> {
+        Ok(CacheChunkStream { client: self, stream: self.stream(timeout)? })
+    }
+
+    /// Sends the next chunk of a metadata backup for the node to store.
+    ///
+    /// # Errors
+    /// `TimedOut`; `Exists` if the node already has the backup; or the error that the node returns, including
+    /// a rejection from an older version.
+    pub fn backup(&self, chunk: BackupChunk, bytes: &[u8], timeout: Duration) -> Result<()> {
+        self.send_request(&ShardRequest::Backup(chunk), &[bytes], timeout)?.done()
+    }
+
+    /// Closes all idle connections, which may be stale after the node was down.
+    pub fn close_connections(&self) {
+        lock(&self.idle).clear();
+    }
+
+    /// Closes the connections that have been idle for at least `age`.
+    pub(crate) fn close_idle(&self, age: Duration) {
+        lock(&self.idle).retain(|idle| idle.since.elapsed() < age);
+    }
+}
+
+fn unexpected(response: &ShardResponse) -> Error {
+    Error::new(Kind::Io, format!("shards: unexpected answer {response:?}"))
+}
+
+impl CacheChunkStream<'_> {
+    /// Requests `len` bytes at offset `at` of a cached sealed file.
+    ///
+    /// # Errors
+    /// `TimedOut` if the request cannot be sent.
+    pub fn send_request(&self, seal: Seal, at: u64, len: usize) -> Result<()> {
+        let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a piece"))?;
+        let message = encode(&ShardRequest::CacheChunk { seal, at, len })?;
+        frame::send_parts(&self.stream, &message, &[]).map_err(|e| self.client.transport_error("send", &e))
+    }
+
+    /// Reads the next chunk into `out`, which must have the requested length. Returns the node's checksum of
+    /// the chunk.
+    ///
+    /// # Errors
+    /// `TimedOut`, or the error that the node returns.
+    pub fn receive(&self, out: &mut [u8]) -> Result<u32> {
+        match self.client.receive(&self.stream, Instant::now() + FRAME_DEADLINE, |_| out)? {
+            Ok(ShardResponse::CacheChunk(sum)) => Ok(sum),
+            Ok(other) => Err(unexpected(&other)),
+            Err(refused) => Err(self.client.remote_error(refused)),
+        }
+    }
+}
+
+impl PendingShardResponse<'_> {
+    /// Waits up to `time`, and returns true if the response has started to arrive or the connection has
+    /// closed.
+    #[must_use]
+    pub fn wait(&self, time: Duration) -> bool {
+        let socket = self.stream.socket();
+        let time = Timespec { tv_sec: time.as_secs().cast_signed(), tv_nsec: time.subsec_nanos().into() };
+        // Treat an interrupted poll like an early timeout.
+        poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&time)).is_ok_and(|ready| ready > 0)
+    }
+
+    /// Reads the response, with its payload into `out`. The connection returns to the pool unless reading
+    /// fails.
+    fn response(self, out: &mut [u8]) -> Result<ShardResponse> {
+        self.response_with(|_| out)
+    }
+
+    /// Reads a response whose payload length is not known in advance. `buffer` receives the length and returns
+    /// the buffer.
+    fn response_with<'o>(self, buffer: impl FnOnce(usize) -> &'o mut [u8]) -> Result<ShardResponse> {
+        let client = self.client;
+        let outcome = client.receive(&self.stream, self.until, buffer)?;
+        let mut idle = lock(&client.idle);
+        if idle.len() < SHARD_CONNECTIONS_IDLE {
+            idle.push(IdleShardConnection {
+                stream: self.stream,
+                timeout: self.timeout,
+                since: Instant::now(),
+            });
+        }
+        drop(idle);
+        outcome.map_err(|refused| client.remote_error(refused))
+    }
+
+    /// Waits for the node to acknowledge the request.
+    ///
+    /// # Errors
+    /// `TimedOut`, or the error that the node returns.
+    pub fn done(self) -> Result<()> {
+        // Use the deadline set at send time, so that several requests to a stalled node time out together
+        // rather than one after another.
+        while !self.wait(self.until.saturating_duration_since(Instant::now())) {
+            if Instant::now() >= self.until {
+                return Err(self.client.transport_error("no answer", &ErrorKind::TimedOut.into()));
+            }
+        }
+        match self.response(&mut [])? {
+            ShardResponse::Done => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Reads the requested data into `out`, which must have the requested length.
+    ///
+    /// # Errors
+    /// `TimedOut`, or the error that the node returns.
+    pub fn bytes(self, out: &mut [u8]) -> Result<()> {
+        match self.response(out)? {
+            ShardResponse::Data => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Reads a response that contains a list of shards.
+    ///
+    /// # Errors
+    /// `TimedOut`, or the error that the node returns.
+    pub fn shards(self) -> Result<Vec<ShardName>> {
+        match self.response(&mut [])? {
+            ShardResponse::Shards(shards) => Ok(shards),
+            other => Err(unexpected(&other)),
+        }
+    }
+    /// Reads a response that contains the status of the node's sealed cache.
+    ///
+    /// # Errors
+    /// `TimedOut`, or the error that the node returns.
+    pub fn sealed_cache_status(self) -> Result<SealedCacheStatus> {
+        match self.response(&mut [])? {
+            ShardResponse::SealedCache(status) => Ok(status),
+            other => Err(unexpected(&other)),
+        }
+    }
+}

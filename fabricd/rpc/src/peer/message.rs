@@ -1,0 +1,229 @@
+//! The messages of the shard protocol. To stay compatible with other releases, add new variants only at the
+//! end. Any other change requires a new version in [`PROTOCOL`].
+
+use std::net::SocketAddr;
+
+use kos_types::{Class, Kind, NodeId, Pin, Seal, StripeId};
+use serde::{Deserialize, Serialize};
+
+use crate::statedir::backups::BackupChunk;
+
+/// The ALPN name of the protocol between nodes, including its version.
+pub(crate) const PROTOCOL: &[u8] = b"kosfs-shards/1";
+/// The ALPN name of the restricted protocol for mounts, which can only write shards, read shards and ask for
+/// the leader.
+pub(crate) const MOUNT_PROTOCOL: &[u8] = b"kosfs-shelf/1";
+
+/// Identifies a shard by its stripe and its index within the stripe.
+pub type ShardName = (StripeId, u8);
+
+/// A request to a storage node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ShardRequest {
+    /// Stores the request's payload as this shard, replacing any existing version.
+    Put { shard: ShardName, class: Class, pin: Pin },
+    /// Makes these shards durable. The response lists the shards that the node does not have.
+    Sync(Vec<ShardName>),
+    /// Reads part of a shard. The data is the response's payload.
+    Read { shard: ShardName, at: u64, len: u32 },
+    /// Deletes these shards, without a fencing token.
+    Free(Vec<ShardName>),
+    /// Lists up to `max` shards in sorted order, starting after the shard `after`.
+    List { after: Option<ShardName>, max: u32 },
+    /// Returns the node's capacity and health.
+    Status,
+    /// Reads a shard's header and checksum table, as the response's payload.
+    Checksums(ShardName),
+    /// Returns a human-readable description of one part of the machine.
+    Describe(MachinePart),
+    /// A request of the legacy (pre-Raft) metadata replication protocol. `term` is the sender's term.
+    LegacyReplica { term: u64, request: LegacyReplicaRequest },
+    /// Announces the leader's current address.
+    AnnounceLeader(SocketAddr),
+    /// Returns the leader's address, as far as the node knows it.
+    LeaderAddr,
+    /// Retired. The variant only reserves its number.
+    Changes(u64),
+    /// Sets the sealed files that the node should cache; `None` keeps the current list. Returns the cache's
+    /// status.
+    SealedCache(Option<Vec<SealedCacheAssignment>>),
+    /// Reads a chunk of a cached sealed file. The response holds the checksum, and its payload holds the
+    /// data.
+    CacheChunk { seal: Seal, at: u64, len: u32 },
+    /// Evicts all files from a GPU's memory and stops caching there, or resumes caching if `drains` is false.
+    DrainGpu { minor: u32, drains: bool },
+    /// Returns the machine's host name.
+    Hostname,
+    /// An opaque message between metadata replicas. Both the request and the response can have a payload.
+    Replica(Vec<u8>),
+    /// Exchanges cluster IDs and known machine addresses with the node.
+    ExchangePeers(PeerAnnouncement),
+    /// Stores the request's payload as the next chunk of a metadata backup.
+    Backup(BackupChunk),
+    /// Returns how long the node's oldest unfinished shard write has been running.
+    OldestWriteAge,
+    /// Remove these shards, unless `epoch` is superseded. Release 0.1.0 rejects this request, and the shards stay.
+    Remove { epoch: Option<RemovalEpoch>, how: Removal, shards: Vec<ShardName> },
+    /// Describes the shards retained for `kos rescue`, with one line for each directory. Release 0.1.0
+    /// rejects this request.
+    ListSetAside,
+    /// List the unreadable shards on disks that are being drained. `List` omits them. Release 0.1.0 rejects this request.
+    ListUnreadable,
+}
+
+/// What happens to the bytes of a removed shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Removal {
+    /// The node deletes the shard's data.
+    Free,
+    /// The node retains the shard's data, but only for `kos rescue`.
+    SetAside,
+}
+
+/// The fencing token of a request that removes shards. Only leaders of a Raft cluster have one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovalEpoch {
+    /// The id of the leader's cluster. A recovery starts a cluster with a new id.
+    pub cluster: u64,
+    /// The leader's term.
+    pub term: u64,
+    /// Increases within a term whenever the leader does not know the outcome of a request.
+    pub round: u64,
+}
+
+/// The discovery information that machines with metadata replicas exchange.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct PeerAnnouncement {
+    /// The ID of the sender's cluster, and the IDs of the clusters from which it was recovered. Empty if no
+    /// cluster exists yet.
+    pub clusters: Vec<u64>,
+    /// The sender's own address, followed by the last known addresses of other machines.
+    pub machines: Vec<(NodeId, SocketAddr)>,
+}
+
+/// A sealed file that a node should cache in its memory tier.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealedCacheAssignment {
+    pub seal: Seal,
+    /// The file's length in bytes.
+    pub size: u64,
+    /// The memory that the cache entry needs.
+    pub bytes: u64,
+    /// The node from whose cache to load the file, or `None` to read the file's shards.
+    pub from: Option<(NodeId, SocketAddr)>,
+}
+
+/// The contents and capacity of a node's sealed cache.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct SealedCacheStatus {
+    /// The cached files, each with the number of bytes loaded so far.
+    pub files: Vec<(Seal, u64)>,
+    /// The cache's current capacity in bytes.
+    pub capacity: u64,
+}
+
+/// The requests of the replication protocol that preceded Raft. Nodes still answer `Status`, which the migration
+/// uses. The other variants only reserve their numbers, and get `Unsupported`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LegacyReplicaRequest {
+    /// Returns the replica's current state.
+    Status,
+    /// Replaces the replica with an empty one, if it is older than the state described by this note.
+    Begin(String),
+    /// Applies the metadata changes in the request's payload.
+    Write {
+        /// The replica's local sequence number that the changes must directly follow.
+        after: u64,
+    },
+    /// Makes the applied changes durable.
+    Sync,
+    /// Stores a note that describes the replica's state.
+    Note {
+        note: String,
+        /// The sequence number of the replica's last change, or `None` if the replica is unusable.
+        at: Option<u64>,
+    },
+    /// Stores the cluster files in the request's payload, which a machine needs in order to take over as
+    /// leader.
+    ClusterFiles,
+    /// Closes the replica, because the leader is stopping.
+    End,
+    /// A heartbeat from the leader.
+    Heartbeat,
+    /// Requests a vote for a candidate that wants to replace an unreachable leader in a new term.
+    Vote {
+        /// The note that describes the state of the candidate's replica.
+        note: String,
+        /// True for a pre-vote, which does not bind the voter.
+        is_pre_vote: bool,
+    },
+}
+
+/// The state of a metadata replica in the legacy (pre-Raft) replication protocol.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LegacyReplicaState {
+    /// The last state description that the leader stored with the replica.
+    pub note: String,
+    /// The replica's local sequence number of its last change.
+    pub last: u64,
+    /// The replica refuses leaders with a term lower than this.
+    pub promise: u64,
+    /// True if the node is stopping, and is waiting for the leader to continue without it.
+    pub is_stopping: bool,
+}
+
+/// The parts of a machine that a node can describe for the status files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MachinePart {
+    Cpu,
+    /// The machine's RAM and the node's memory tier.
+    Memory,
+    /// The node's data directories.
+    Disks,
+    /// The usage of the machine's GPUs.
+    Gpus,
+    /// The machine's rack name, which is empty if none is configured.
+    Rack,
+}
+
+/// A storage node's response to a successful request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ShardResponse {
+    Done,
+    /// The requested data follows as the frame's payload.
+    Data,
+    Shards(Vec<ShardName>),
+    Status(ShardStatus),
+    Text(String),
+    LegacyReplica(LegacyReplicaState),
+    SealedCache(SealedCacheStatus),
+    /// The checksum of a chunk of a cached file. The data follows as the frame's payload.
+    CacheChunk(u32),
+    /// An opaque response from the metadata replica, which can have a payload.
+    Replica(Vec<u8>),
+    /// The responding node's cluster IDs and known machine addresses.
+    Peers(PeerAnnouncement),
+    /// The age of the oldest unfinished shard write, in milliseconds.
+    OldestWriteAge(u32),
+}
+
+/// The capacity and health of a storage node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ShardStatus {
+    /// Identifies this run of the node. A different value means that the node has restarted.
+    pub incarnation: u64,
+    pub pid: u32,
+    /// The total capacity of the node's disks.
+    pub bytes_total: u64,
+    /// The disk space still available for shards.
+    pub bytes_free: u64,
+    /// The size of the memory tier in bytes.
+    pub ram_total: u64,
+    /// The bytes in use in the memory tier.
+    pub ram_used: u64,
+    /// The number of data directories that have failed and accept no shards.
+    pub failed_dirs: u32,
+}
+
+/// The wire form of a shard request's result.
+pub(crate) type ShardOutcome = Result<ShardResponse, (Kind, String)>;

@@ -1,0 +1,234 @@
+//! The full-duplex connection that carries lease messages between a client and the leader.
+
+use std::fmt;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use kos_types::lease::{Epoch, ToClient, ToLeader};
+use kos_types::{Error, Kind, Result, SessionId, detection_time, lock};
+
+use crate::client::{Client, ConnectError, Connection};
+use crate::protocol::message::SessionClaim;
+use crate::server::backend::ClientSession;
+use crate::server::mounts::ConnectionGate;
+use crate::transport::duplex::{IdlePolicy, SendQueue, read_all, write_all};
+use crate::transport::stream::Stream;
+
+/// A callback that sends a lease message to a client. It must preserve message order and must not block.
+pub type LeaseOutbox = Box<dyn FnMut(Epoch, ToClient) + Send>;
+
+/// The delay between connection attempts.
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+/// If a remote leader sends nothing for this long, the client reconnects while its session is still valid. A
+/// healthy leader responds to every renewal, so it is never idle for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The polling interval of the thread that sends deferred closes, and its delay after a failed close.
+const DEFERRED_CLOSE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The client-side handler for events on the lease connection.
+pub trait LeaseHandler: Send + Sync + 'static {
+    /// Called when `session` has a new connection to the leader of `term`. Returning false closes the
+    /// connection.
+    fn connected(&self, session: SessionId, term: u64) -> bool;
+
+    /// Called for each lease message that the leader sends to `session`.
+    fn received(&self, session: SessionId, epoch: Epoch, message: ToClient);
+
+    /// Called when the connection is lost or cannot be established.
+    fn disconnected(&self);
+
+    /// Called when no process listens on the Unix socket, which proves that no leader is running.
+    fn leaderless(&self);
+}
+
+/// Serves a client's lease connection until it closes. `may_answer` is called for each message, with the
+/// client's send time if present; returning false closes the connection.
+pub(crate) fn serve<S: ClientSession>(
+    session: &S,
+    stream: &Stream,
+    gate: &ConnectionGate,
+    may_answer: &dyn Fn(Option<u64>) -> bool,
+) -> io::Result<()> {
+    // This thread and its writer thread handle session renewals, so a delay could make the session expire.
+    kos_types::raise_thread_priority();
+    let (outgoing, waiting) = SendQueue::new(stream);
+    let outgoing = Arc::new(outgoing);
+    let outbox = Arc::clone(&outgoing);
+    session.lease_connected(Box::new(move |epoch, message: ToClient| outbox.push((epoch, message))));
+    thread::scope(|scope| {
+        let writer = thread::Builder::new().name("rpc-leases".into());
+        let writer = writer.spawn_scoped(scope, move || write_all(stream, &waiting))?;
+        let on_message = |(epoch, message): (Epoch, ToLeader)| {
+            if may_answer(message.sent()) {
+                _ = gate.run_if_open(|| session.lease_message(epoch, message));
+            } else {
+                // The socket may already be closed.
+                drop(stream.shutdown(std::net::Shutdown::Both));
+            }
+        };
+        let read = read_all(stream, IdlePolicy::Allowed, on_message);
+        outgoing.close();
+        drop(writer.join());
+        read
+    })
+}
+
+/// The session and send queue of the current lease connection.
+type ActiveLeaseConnection = (SessionId, Arc<SendQueue<(Epoch, ToLeader)>>);
+
+struct LeaseLinkShared {
+    client: Arc<Client>,
+    outgoing: Mutex<Option<ActiveLeaseConnection>>,
+    stopping: AtomicBool,
+}
+
+/// A client's lease connection, which reconnects automatically until it is dropped.
+pub struct LeaseLink {
+    shared: Arc<LeaseLinkShared>,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+}
+
+impl fmt::Debug for LeaseLink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeaseLink").finish_non_exhaustive()
+    }
+}
+
+impl LeaseLink {
+    /// Creates the link without connecting. Call [`Self::start`] to connect.
+    #[must_use]
+    pub fn new(client: Arc<Client>) -> Self {
+        let shared = LeaseLinkShared { client, outgoing: Mutex::default(), stopping: AtomicBool::new(false) };
+        Self { shared: Arc::new(shared), threads: Mutex::default() }
+    }
+
+    /// Starts the threads that maintain the connection and report its events to `handler`.
+    ///
+    /// # Errors
+    /// `Io` if a thread cannot be started.
+    pub fn start(&self, handler: Arc<dyn LeaseHandler>) -> Result<()> {
+        self.spawn("lease-link", move |shared| shared.run(&*handler))?;
+        self.spawn("spare-opens", LeaseLinkShared::send_deferred_closes)
+    }
+
+    fn spawn(&self, name: &str, run: impl FnOnce(&LeaseLinkShared) + Send + 'static) -> Result<()> {
+        let shared = Arc::clone(&self.shared);
+        let thread = thread::Builder::new().name(name.into()).spawn(move || run(&shared));
+        lock(&self.threads).push(thread.map_err(|e| Error::io("cannot start the lease thread", &e))?);
+        Ok(())
+    }
+
+    /// Sets the session's expiry time, until which the metadata cache may be used. The unit is microseconds
+    /// of CLOCK_BOOTTIME, and 0 means no session. For a new session, call this after sending `Hello`, which
+    /// ends all read leases.
+    pub fn valid_until(&self, micros: u64) {
+        self.shared.client.metadata_cache.with(|cache, _| cache.set_valid_until(micros));
+    }
+
+    /// Sends a lease message. The message is dropped unless the current connection belongs to `session`.
+    pub fn send(&self, session: SessionId, epoch: Epoch, message: ToLeader) {
+        let outgoing = lock(&self.shared.outgoing);
+        if let Some((_, outgoing)) = outgoing.as_ref().filter(|(of, _)| *of == session) {
+            outgoing.push((epoch, message));
+        }
+    }
+
+    /// Closes the current connection, so that the link reconnects with the client's latest session.
+    pub fn reconnect(&self) {
+        if let Some((_, outgoing)) = &*lock(&self.shared.outgoing) {
+            outgoing.close();
+        }
+    }
+}
+
+impl Drop for LeaseLink {
+    fn drop(&mut self) {
+        self.shared.stopping.store(true, Ordering::SeqCst);
+        self.reconnect();
+        for thread in lock(&self.threads).drain(..) {
+            if thread.join().is_err() {
+                kos_types::log!("kos-rpc: a lease thread panicked");
+            }
+        }
+    }
+}
+
+impl LeaseLinkShared {
+    fn run(&self, handler: &dyn LeaseHandler) {
+        kos_types::raise_thread_priority();
+        while !self.stopping.load(Ordering::SeqCst) {
+            match self.client.connect_for_leases() {
+                Ok(connection) => {
+                    if let Err(e) = self.run_connection(&connection, handler) {
+                        kos_types::log!("kos-rpc: the lease connection closed: {e}");
+                    }
+                    self.client.mark_broken(connection.id);
+                    handler.disconnected();
+                }
+                Err(ConnectError::NoServer(_)) => {
+                    handler.disconnected();
+                    handler.leaderless();
+                }
+                // The error is not logged here, because the client's regular requests report it.
+                Err(ConnectError::Temporary(_) | ConnectError::Permanent(_)) => handler.disconnected(),
+            }
+            thread::sleep(RECONNECT_DELAY);
+        }
+    }
+
+    /// Sends deferred closes. Doing this on the thread that receives recalls could deadlock, because all
+    /// connections may be occupied by changes that wait for a further recall.
+    fn send_deferred_closes(&self) {
+        while !self.stopping.load(Ordering::SeqCst) {
+            let Some(ino) = self.client.metadata_cache.next_deferred_close(DEFERRED_CLOSE_INTERVAL) else {
+                continue;
+            };
+            if let Err(e) = self.client.send_deferred_close(ino) {
+                kos_types::log!("kos-rpc: inode {} may count as open until the session ends: {e}", ino.0);
+                thread::sleep(DEFERRED_CLOSE_INTERVAL);
+            }
+        }
+    }
+
+    fn run_connection(&self, connection: &Connection, handler: &dyn LeaseHandler) -> io::Result<()> {
+        let Connection { stream, claim: SessionClaim { session, epoch }, term, .. } = connection;
+        let (session, term) = (*session, *term);
+        let (outgoing, waiting) = SendQueue::new(stream);
+        let outgoing = Arc::new(outgoing);
+        if stream.is_remote() {
+            stream.set_read_timeout(Some(detection_time(IDLE_TIMEOUT)))?;
+        }
+        thread::scope(|scope| {
+            let writer = thread::Builder::new().name("lease-send".into());
+            let writer = writer.spawn_scoped(scope, move || write_all(stream, &waiting))?;
+            *lock(&self.outgoing) = Some((session, Arc::clone(&outgoing)));
+            let read = if handler.connected(session, term) {
+                let idle_policy =
+                    if stream.is_remote() { IdlePolicy::Disconnect } else { IdlePolicy::Allowed };
+                self.client.metadata_cache.connected(Some((Arc::clone(&outgoing), Epoch(*epoch))));
+                read_all(stream, idle_policy, |(epoch, message)| {
+                    if !self.client.metadata_cache.with(|cache, _| cache.handle_message(&message)) {
+                        self.client.close_idle_connections();
+                        handler.received(session, epoch, message);
+                    }
+                })
+            } else {
+                Ok(())
+            };
+            self.client.metadata_cache.connected(None);
+            *lock(&self.outgoing) = None;
+            outgoing.close();
+            drop(writer.join());
+            read
+        })
+    }
+}
+
+/// Builds the error for an unexpected response to `MountRequest::Leases`.
+pub(crate) fn unexpected_lease_response(answer: &impl fmt::Debug) -> Error {
+    Error::new(Kind::Io, format!("leases: unexpected answer {answer:?}"))
+}

@@ -1,0 +1,71 @@
+//! Tests that the wire format stays compatible between releases: messages may be added, but existing
+//! encodings must keep their meaning. `messages-1.txt` records sample encodings, each with a hash of the
+//! decoded value.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+
+use kos_types::Kind;
+use kos_types::lease::{Epoch, ToClient, ToLeader};
+use serde::de::DeserializeOwned;
+
+use crate::auth::joining::{JoinRequest, JoinResponse};
+use crate::peer::message::{LegacyReplicaRequest, MachinePart, ShardRequest, ShardResponse};
+use crate::protocol::message::{Hello, MountOutcome, MountRequest, Welcome};
+
+const RECORDED: &str = include_str!("messages-1.txt");
+/// The size of each generated input, far more than a message with short lists needs.
+const BYTES: usize = 1024;
+/// The number of enum discriminants to try, which must cover the largest message enum.
+const VARIANTS: u8 = 96;
+
+/// Decodes a message from the start of `bytes`. Returns a sample line with `name`, the consumed bytes in
+/// hexadecimal, and a hash of the message's `Debug` text.
+fn sample_line<M: DeserializeOwned + Debug>(name: &str, bytes: &[u8]) -> Option<String> {
+    let (message, rest) = postcard::take_from_bytes::<M>(bytes).ok()?;
+    let (hash, used) = (blake3::hash(format!("{message:?}").as_bytes()).to_hex(), bytes.len() - rest.len());
+    let text: String = bytes[..used].iter().map(|byte| format!("{byte:02x}")).collect();
+    Some(format!("{name} {text} {}", &hash[..12]))
+}
+
+/// Generates a sample for each variant of `M`. For the first variant, also varies the byte at offset
+/// `within`, which is the discriminant of a nested enum.
+fn samples<M: DeserializeOwned + Debug>((name, within): (&str, usize), all: &mut BTreeSet<String>) {
+    for fill in [0, 1] {
+        let mut bytes = vec![fill; BYTES];
+        for first in 0..VARIANTS {
+            bytes[0] = first;
+            all.extend(sample_line::<M>(name, &bytes));
+        }
+        for value in 0..VARIANTS {
+            (bytes[0], bytes[within]) = (0, value);
+            all.extend(sample_line::<M>(name, &bytes));
+        }
+    }
+}
+
+#[test]
+fn recorded_messages_decode_unchanged() {
+    let mut all = BTreeSet::new();
+    samples::<MountRequest>(("request", 3), &mut all);
+    samples::<MountOutcome>(("answer", 1), &mut all);
+    samples::<Hello>(("hello", 1), &mut all);
+    samples::<Result<Welcome, (Kind, String)>>(("welcome", 1), &mut all);
+    samples::<(Epoch, ToLeader)>(("to-leader", 1), &mut all);
+    samples::<(Epoch, ToClient)>(("to-client", 1), &mut all);
+    samples::<ShardRequest>(("to-node", 0), &mut all);
+    samples::<ShardResponse>(("of-node", 0), &mut all);
+    samples::<LegacyReplicaRequest>(("to-tables", 0), &mut all);
+    samples::<MachinePart>(("part", 0), &mut all);
+    samples::<JoinRequest>(("to-join", 0), &mut all);
+    samples::<JoinResponse>(("of-join", 0), &mut all);
+    let known: BTreeSet<String> = RECORDED.lines().map(str::to_owned).collect();
+    let gone: Vec<_> = known.difference(&all).take(9).collect();
+    assert!(gone.is_empty(), "these messages of earlier releases now decode differently: {gone:#?}");
+    let new: Vec<_> = all.difference(&known).cloned().collect();
+    let path = std::env::temp_dir().join("kos-messages.txt");
+    if !new.is_empty() {
+        std::fs::write(&path, new.join("\n")).expect("writes");
+    }
+    assert!(new.is_empty(), "add {} new samples to messages-1.txt from {}", new.len(), path.display());
+}

@@ -1,0 +1,178 @@
+//! The traits that the metadata server implements in order to be served over RPC.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use kos_types::lease::{ClientClock, Epoch, ToLeader};
+use kos_types::{
+    Error, Fabric, FileLock, Ino, Kind, NodeId, Op, Policy, Reply, Result, Seal, SessionId, StripeId,
+};
+
+use crate::auth::rights::GuestRights;
+use crate::protocol::agent_connection::AgentConnection;
+use crate::protocol::leases::LeaseOutbox;
+use crate::protocol::message::{ControlInfo, SessionClaim, StripeLocations};
+
+/// Describes a mount that is opening or resuming a session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MountPeer {
+    /// The client's process ID, or 0 for a network client.
+    pub pid: u32,
+    /// The client's network address, or `None` for a client on the Unix socket.
+    pub addr: Option<SocketAddr>,
+    /// The storage node on the client's machine, if there is one.
+    pub node: Option<NodeId>,
+    /// The client's mount point.
+    pub dir: String,
+    /// The mount's source, as shown by mount(8).
+    pub source: String,
+    /// The sealed files whose cached copies the client has borrowed. A new server learns of them only through
+    /// this list.
+    pub lent: Vec<Ino>,
+    /// The file locks that the client obtained from a previous server.
+    pub locks: Vec<(Ino, FileLock)>,
+    /// The client's permissions if it is a guest, or `None` for a full member.
+    pub rights: Option<GuestRights>,
+}
+
+/// The server-side session of one client, through which all of its requests are executed.
+pub trait ClientSession: Fabric + 'static {
+    /// The guard returned by `prepare`, which must be held while the operation is applied.
+    type Prepared;
+
+    /// Returns the session's ID and epoch.
+    fn claim(&self) -> SessionClaim;
+
+    /// Recalls all clients' read leases on the inodes that `op` modifies. Waits for the recalls as long as
+    /// `should_continue` returns true.
+    ///
+    /// # Errors
+    /// `TimedOut`, or the errors of `propose`.
+    fn prepare(&self, op: &Op, should_continue: &dyn Fn() -> bool) -> Result<Self::Prepared>;
+
+    /// Applies a [prepared](Self::prepare) operation like [`Fabric::propose`], at most once per sequence
+    /// number `seq`. The client has received all replies up to the sequence number `answered`.
+    ///
+    /// # Errors
+    /// The errors of `propose`, or `Fenced` if the session has ended.
+    fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply>;
+
+    /// Returns the leader's term.
+    fn term(&self) -> u64;
+
+    /// Registers the client's new lease connection. Messages still in flight on the previous connection are
+    /// lost.
+    fn lease_connected(&self, outbox: LeaseOutbox);
+
+    /// True if the client reclaimed this session after a failover, before any file could be unsealed.
+    fn was_resumed(&self) -> bool;
+
+    /// Whether the client is a guest, which may access only one directory.
+    fn is_guest(&self) -> bool;
+
+    /// Handles a message from the client's lease connection.
+    fn lease_message(&self, epoch: Epoch, message: ToLeader);
+
+    /// Allocates a stripe that the client will erasure-code itself, and assigns each shard to a node. Unless
+    /// [`Self::confirm_stripe`] follows, the stripe is discarded like any uncommitted stripe.
+    ///
+    /// # Errors
+    /// `Unsupported` if no other node stores shards; `Busy`, `Io`.
+    fn assign_stripe(&self, policy: Policy) -> Result<StripeLocations>;
+
+    /// Records that the client has written all shards of an assigned stripe, with `len` bytes of user data. A
+    /// commit may then refer to the stripe.
+    ///
+    /// # Errors
+    /// `Stale` if the stripe was discarded or a shard is missing.
+    fn confirm_stripe(&self, stripe: StripeId, len: u64) -> Result<()>;
+
+    /// Returns the node that stores each shard of a stripe.
+    ///
+    /// # Errors
+    /// `NotFound` if the stripe was freed; `Unsupported` if no other node stores shards.
+    fn find_stripe(&self, stripe: StripeId) -> Result<StripeLocations>;
+
+    /// Returns the seal under which a network client can look up an open file in its own node's sealed cache,
+    /// or `None` if it must not use that cache.
+    fn local_cache_seal(&self, ino: Ino) -> Option<Seal>;
+
+    /// Records the newest cluster version that the client supports. The default is version 1.
+    fn set_client_version(&self, version: u32);
+
+    /// Gives the client the locks that it held in a fenced session, unless another client has held a conflicting one since.
+    /// Returns whether it has them all.
+    ///
+    /// # Errors
+    /// `Fenced` when the present session has ended, too.
+    fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool>;
+
+    /// The reply to a numbered proposal of a fenced session, or `None` if the proposal was not applied and never will be.
+    ///
+    /// # Errors
+    /// `Io` if the outcome is unknown.
+    fn outcome_of_fenced(&self, fenced: SessionClaim, seq: u64) -> Result<Option<Reply>>;
+
+    /// Marks the session to be ended as soon as its connections close, because the client will not reconnect.
+    fn leave(&self);
+}
+
+/// The backend of the RPC server, which provides sessions and control files, and serves job agents.
+pub trait RpcBackend: Send + Sync + 'static {
+    /// A client's session, which the server drops when the client's last connection closes. A network client
+    /// may still be running at that point, so the backend must retain its state until it leaves or is fenced.
+    type Session: ClientSession;
+
+    /// Resumes the session in `claim`, or opens a new session if there is none or it has ended.
+    ///
+    /// # Errors
+    /// `Busy` if there are too many sessions.
+    fn open_session(&self, peer: &MountPeer, claim: Option<SessionClaim>) -> Result<Arc<Self::Session>>;
+
+    /// Whether this server is certain to still be the leader, so that network clients can rely on its
+    /// responses.
+    fn is_leader(&self) -> bool {
+        true
+    }
+
+    /// Whether a failover to another machine is possible. If so, responses to local mounts also require a
+    /// leadership check.
+    fn can_fail_over(&self) -> bool {
+        false
+    }
+
+    /// Whether this server was still the leader when a client sent a message. The client's clock is used
+    /// because the server's own clock is unreliable after its virtual machine was paused.
+    fn was_leader_at(&self, _clock: ClientClock) -> bool {
+        true
+    }
+
+    /// Whether the result of a read may be returned. The server must still be the [leader](Self::is_leader), and
+    /// the state that was read may have to be replicated first. If a client clock is given, [`Self::was_leader_at`]
+    /// must also hold.
+    fn may_serve_read(&self, _clock: Option<ClientClock>) -> bool {
+        self.is_leader()
+    }
+
+    fn control_files(&self) -> Vec<ControlInfo>;
+
+    /// Contents of a control file.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    fn control(&self, path: &str) -> Result<Vec<u8>>;
+
+    /// Serves a job agent until its connection ends.
+    ///
+    /// # Errors
+    /// If the agent is rejected or the connection fails.
+    fn serve_agent(&self, _connection: &AgentConnection) -> Result<()> {
+        Err(Error::new(Kind::Unsupported, "this server does not accept job agents"))
+    }
+
+    /// Executes a write to a control file.
+    ///
+    /// # Errors
+    /// The error from the control file's handler.
+    fn write_control(&self, path: &str, bytes: &[u8]) -> Result<()>;
+}

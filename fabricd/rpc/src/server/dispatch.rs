@@ -1,0 +1,185 @@
+//! Dispatches a mount's requests to its session on the server.
+
+use std::fs::File;
+
+use kos_types::fabric::{
+    DirOpReply, Files as _, Jobs as _, Locks as _, SealedCacheAccess as _, Stripes as _,
+};
+use kos_types::limits::LIST_ENTRIES_MAX;
+use kos_types::{Access, Error, Fabric as _, Ino, Kind, Reply, Result, StripeId};
+
+use crate::limits::{DATA_BYTES_MAX, FRAME_DEADLINE};
+use crate::protocol::message::{MountRequest, MountResponse};
+use crate::server::backend::{ClientSession, RpcBackend};
+
+/// Executes one request. `data` holds the request's payload and receives the response's payload. `cached_file`
+/// receives a file descriptor to pass to the client, if any.
+pub(crate) fn dispatch_request<H: RpcBackend>(
+    host: &H,
+    session: &H::Session,
+    request: MountRequest,
+    data: &mut Vec<u8>,
+    cached_file: &mut Option<File>,
+) -> Result<MountResponse> {
+    Ok(match request {
+        MountRequest::Propose { seq, answered, op } => {
+            MountResponse::Reply(session.propose_numbered(seq, answered, op)?)
+        }
+        MountRequest::ProposeIn { seq, answered, op, dir, opens } => {
+            dir_op_response(session, session.propose_numbered(seq, answered, op)?, dir, opens)
+        }
+        MountRequest::Lookup(parent, name) => MountResponse::Attr(session.lookup(parent, &name)?),
+        MountRequest::Attr(ino) => MountResponse::Attr(session.attr(ino)?),
+        MountRequest::Parent(dir) => MountResponse::Ino(session.parent(dir)?),
+        MountRequest::List { dir, after, max } => {
+            MountResponse::Entries(session.list(dir, after, (max as usize).min(LIST_ENTRIES_MAX))?)
+        }
+        MountRequest::Readlink(ino) => MountResponse::Bytes(session.readlink(ino)?),
+        MountRequest::Xattr(ino, name) => MountResponse::Bytes(session.xattr(ino, &name)?),
+        MountRequest::Xattrs(ino) => MountResponse::Names(session.xattrs(ino)?),
+        MountRequest::Policy(ino) => MountResponse::Policy(session.policy(ino)?),
+        MountRequest::Sharing(ino) => MountResponse::Sharing(session.sharing(ino)?),
+        MountRequest::Extents { ino, off, len } => MountResponse::Extents(session.extents(ino, off, len)?),
+        MountRequest::WriteStripe(policy) => MountResponse::Stripe(session.write_stripe(policy, data)?),
+        MountRequest::AssignStripe(policy) => MountResponse::StripeLocations(session.assign_stripe(policy)?),
+        MountRequest::ConfirmStripe { stripe, len } => {
+            session.confirm_stripe(stripe, len).map(|()| MountResponse::Done)?
+        }
+        MountRequest::DropStripe(stripe) => {
+            session.drop_stripe(stripe);
+            MountResponse::Done
+        }
+        MountRequest::FindStripe(stripe) => MountResponse::StripeLocations(session.find_stripe(stripe)?),
+        MountRequest::ReadStripe { stripe, at, len } => {
+            read_stripe(session, stripe, (at, len as usize), data)?
+        }
+        MountRequest::Reserve { ino, bytes, grows } => {
+            session.reserve(ino, bytes, grows).map(|()| MountResponse::Done)?
+        }
+        MountRequest::Release { ino, bytes } => {
+            session.release(ino, bytes);
+            MountResponse::Done
+        }
+        MountRequest::Leases => {
+            return Err(Error::new(Kind::Invalid, "lease requests need their own connection"));
+        }
+        MountRequest::Sync => session.sync().map(|()| MountResponse::Done)?,
+        MountRequest::Usage => MountResponse::Usage(session.usage()?),
+        MountRequest::Open(ino, access, times) => open_repeatedly(session, ino, access, times)?,
+        MountRequest::Close(ino, access) => {
+            session.close(ino, access);
+            MountResponse::Done
+        }
+        MountRequest::PrefetchSealed(ino) => {
+            session.prefetch_sealed(ino);
+            MountResponse::Done
+        }
+        MountRequest::BorrowCached(ino) => {
+            *cached_file = session.borrow_cached(ino);
+            let seal = if cached_file.is_none() { session.local_cache_seal(ino) } else { None };
+            seal.map_or_else(|| MountResponse::CachedFile(cached_file.is_some()), MountResponse::LocalCache)
+        }
+        MountRequest::ReturnCached(ino) => {
+            session.return_cached(ino);
+            MountResponse::Done
+        }
+        MountRequest::Snapshots => MountResponse::Snapshots(session.snapshots()?),
+        MountRequest::Job(id) => MountResponse::Job(session.job(id)?),
+        MountRequest::JobSpec(id) => MountResponse::Bytes(session.job_spec(id)?),
+        MountRequest::JobTasks(id, from, max) => {
+            MountResponse::JobTasks(session.job_tasks(id, from, (max as usize).min(LIST_ENTRIES_MAX))?)
+        }
+        MountRequest::JobWhy(id) => MountResponse::Bytes(session.job_why(id)?.into_bytes()),
+        MountRequest::JobOf(dir) => MountResponse::JobOf(session.job_of(dir)?),
+        MountRequest::JobsChanged { seen, wait } => {
+            MountResponse::Count(session.jobs_changed(seen, wait.min(FRAME_DEADLINE))?)
+        }
+        MountRequest::TestLock(ino, lock) => MountResponse::Lock(session.test_lock(ino, &lock)?),
+        MountRequest::SetLock(ino, lock, wait) => {
+            MountResponse::LockOutcome(session.set_lock(ino, &lock, wait)?)
+        }
+        MountRequest::RestoreLock(ino, lock) => MountResponse::LockOutcome(session.restore_lock(ino, &lock)?),
+        MountRequest::Version(version) => {
+            session.set_client_version(version);
+            MountResponse::Done
+        }
+        MountRequest::ReclaimLocks(fenced, locks) => {
+            MountResponse::Allowed(session.reclaim_locks_of(fenced, &locks)?)
+        }
+        MountRequest::UnchangedSince(fenced, ino) => {
+            MountResponse::Allowed(session.is_unchanged_since(fenced, ino)?)
+        }
+        MountRequest::OutcomeOfFenced(fenced, seq) => {
+            session.outcome_of_fenced(fenced, seq)?.map_or(MountResponse::Done, MountResponse::Reply)
+        }
+        MountRequest::ReportLoss(ino, reason) => {
+            MountResponse::Bytes(session.report_loss(ino, &reason).unwrap_or_default().into_bytes())
+        }
+        MountRequest::CancelLock(request) => session.cancel_lock(request).map(|()| MountResponse::Done)?,
+        MountRequest::LocksChanged { seen, wait } => {
+            MountResponse::Count(session.locks_changed(seen, wait.min(FRAME_DEADLINE))?)
+        }
+        MountRequest::Leave => {
+            session.leave();
+            MountResponse::Done
+        }
+        MountRequest::ControlFiles if session.is_guest() => MountResponse::ControlFiles(Vec::new()),
+        MountRequest::ControlFiles => MountResponse::ControlFiles(host.control_files()),
+        MountRequest::Control(path) => MountResponse::Bytes(require_member(session, host)?.control(&path)?),
+        MountRequest::WriteControl(path, bytes) => {
+            require_member(session, host)?.write_control(&path, &bytes).map(|()| MountResponse::Done)?
+        }
+    })
+}
+
+fn read_stripe(
+    session: &impl ClientSession,
+    stripe: StripeId,
+    (at, len): (u64, usize),
+    data: &mut Vec<u8>,
+) -> Result<MountResponse> {
+    if len > DATA_BYTES_MAX {
+        return Err(Error::new(Kind::Invalid, "read: longer than a stripe"));
+    }
+    data.resize(len, 0);
+    session.read_stripe(stripe, at, data)?;
+    Ok(MountResponse::Data)
+}
+
+/// Returns `host` unless the client is a guest. Guests may not use control files, which expose and control
+/// the whole cluster.
+fn require_member<'a, H: RpcBackend>(session: &H::Session, host: &'a H) -> Result<&'a H> {
+    if session.is_guest() {
+        return Err(Error::new(Kind::NotPermitted, "guests cannot access control files"));
+    }
+    Ok(host)
+}
+
+/// Adds the directory's attributes and the requested open to the reply of an applied operation. Errors in
+/// these extras are ignored: the client then requests them separately and sees the error.
+fn dir_op_response(
+    session: &impl ClientSession,
+    reply: Reply,
+    dir: Ino,
+    opens: Option<Access>,
+) -> MountResponse {
+    let opened = match (&reply, opens) {
+        (Reply::Attr(created), Some(access)) => session.open(created.ino, access).ok(),
+        _ => None,
+    };
+    MountResponse::DirOp(Box::new(DirOpReply { reply, dir: session.attr(dir).ok(), opened }))
+}
+
+fn open_repeatedly(
+    session: &impl ClientSession,
+    ino: Ino,
+    access: Access,
+    times: u32,
+) -> Result<MountResponse> {
+    let mut attr = session.open(ino, access)?;
+    for _ in 1..times {
+        attr = session.open(ino, access)?;
+    }
+    let seal = if attr.sealed && access == Access::Read { session.seal(ino) } else { None };
+    Ok(MountResponse::Opened(attr, seal))
+}

@@ -1,0 +1,67 @@
+//! Lets the shard server and the leader share one TCP port. The shard server accepts all connections. While
+//! the leader runs in the same process, connections for the mount and join protocols are passed to it.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use kos_types::lock;
+
+use crate::auth::joining;
+use crate::auth::tls::ServerConfig;
+use crate::discovery::leader_locator;
+use crate::peer::message::{MOUNT_PROTOCOL, PROTOCOL};
+use crate::transport::tls_stream::TlsStream;
+
+/// The ALPN protocols that the port offers while this process is the leader.
+pub(crate) const PROTOCOLS: [&[u8]; 4] =
+    [PROTOCOL, MOUNT_PROTOCOL, leader_locator::PROTOCOL, joining::PROTOCOL];
+
+/// The interface through which the shard server passes connections to the leader.
+pub(crate) trait LeaderAcceptor: Send + Sync {
+    /// Whether this process is currently the leader.
+    fn is_leader(&self) -> bool;
+
+    /// Takes over a connection whose TLS handshake is complete.
+    fn accept(&self, stream: TlsStream, peer: SocketAddr);
+}
+
+/// The TLS configuration and connection handler that a leader registers with the shared port.
+#[derive(Clone)]
+pub(crate) struct LeaderRegistration {
+    pub(crate) config: Arc<ServerConfig>,
+    pub(crate) leader: Arc<dyn LeaderAcceptor>,
+}
+
+impl LeaderRegistration {
+    /// Whether the connection has negotiated a protocol that the leader serves.
+    pub(crate) fn handles(&self, stream: &TlsStream) -> bool {
+        [leader_locator::PROTOCOL, joining::PROTOCOL].contains(&&*stream.protocol())
+    }
+}
+
+/// Holds the leader's registration with the node's shared port. Without a registration, clients that want the
+/// leader can only ask for its address.
+#[derive(Default)]
+pub struct ListenerDispatch(Mutex<Option<LeaderRegistration>>);
+
+impl fmt::Debug for ListenerDispatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lobby").field("is_open", &self.active_leader().is_some()).finish()
+    }
+}
+
+impl ListenerDispatch {
+    /// Returns the leader's registration, if this process is currently the leader.
+    pub(crate) fn active_leader(&self) -> Option<LeaderRegistration> {
+        let registration = lock(&self.0).clone();
+        registration.filter(|registration| registration.leader.is_leader())
+    }
+
+    pub(crate) fn set(&self, registration: Option<LeaderRegistration>) {
+        // Drop the old registration after releasing the mutex, because it may hold the last reference to the
+        // leader.
+        let before = std::mem::replace(&mut *lock(&self.0), registration);
+        drop(before);
+    }
+}

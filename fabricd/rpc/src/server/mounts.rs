@@ -1,0 +1,352 @@
+//! The server side of a mount's connections: the handshake and the request loop.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, TryLockError, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_types::fabric::Files as _;
+use kos_types::lease::ClientClock;
+use kos_types::{Error, Kind, NodeId, ROOT, Result, lock};
+
+use crate::auth::rights::Guest;
+use crate::limits::{
+    FRAME_DEADLINE, LENT_FILES_MAX, LOCKS_PER_MESSAGE_MAX, MOUNT_INFO_BYTES_MAX, SMALL_BYTES_MAX,
+};
+use crate::protocol::agent_connection::AgentConnection;
+use crate::protocol::leases;
+use crate::protocol::message::{
+    ClientId, Hello, MountOutcome, MountRequest, MountResponse, SessionClaim, Welcome, decode,
+    decode_request, encode,
+};
+use crate::server::backend::{ClientSession, MountPeer, RpcBackend};
+use crate::server::dispatch::dispatch_request;
+use crate::server::{ConnectionOrigin, RpcServerShared};
+use crate::statedir::members::MemberList;
+use crate::transport::frame;
+use crate::transport::preamble::{self, ClientProtocol, Preamble};
+use crate::transport::stream::Stream;
+
+/// How long a reconnect waits for a request that is still running on the broken connection. After that, the
+/// client is told to retry later.
+const GATE_SHUT_TIMEOUT: Duration = Duration::from_secs(2);
+const GATE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The sessions and connections of all connected mounts.
+pub(crate) struct ConnectedMounts<S> {
+    sessions: Mutex<HashMap<ClientId, Weak<S>>>,
+    gates: Mutex<HashMap<(ClientId, u64), Arc<ConnectionGate>>>,
+}
+
+impl<S> Default for ConnectedMounts<S> {
+    fn default() -> Self {
+        Self { sessions: Mutex::default(), gates: Mutex::default() }
+    }
+}
+
+/// Fences a connection. Once the client reports the connection as broken, the gate is shut, so that requests
+/// delayed in the network cannot take effect.
+pub(crate) struct ConnectionGate {
+    is_open: Mutex<bool>,
+    stream: Stream,
+}
+
+impl ConnectionGate {
+    /// Runs `act`, or returns `None` if the gate is shut. The gate cannot be shut while `act` runs.
+    pub(crate) fn run_if_open<R>(&self, act: impl FnOnce() -> R) -> Option<R> {
+        let is_open = lock(&self.is_open);
+        is_open.then(act)
+    }
+
+    fn shut(&self) -> Result<()> {
+        let until = Instant::now() + GATE_SHUT_TIMEOUT;
+        loop {
+            match self.is_open.try_lock() {
+                Ok(mut is_open) => *is_open = false,
+                Err(TryLockError::Poisoned(poisoned)) => *poisoned.into_inner() = false,
+                Err(TryLockError::WouldBlock) if Instant::now() < until => {
+                    thread::sleep(GATE_POLL_INTERVAL);
+                    continue;
+                }
+                Err(TryLockError::WouldBlock) => {
+                    return Err(Error::new(
+                        Kind::Busy,
+                        "a request from a broken connection is still running",
+                    ));
+                }
+            }
+            // The socket may already be closed.
+            drop(self.stream.shutdown(std::net::Shutdown::Both));
+            return Ok(());
+        }
+    }
+}
+
+/// Keeps a connection's gate registered until this guard is dropped.
+struct GateRegistration<'a, S> {
+    mounts: &'a ConnectedMounts<S>,
+    key: (ClientId, u64),
+    gate: Arc<ConnectionGate>,
+}
+
+impl<S> Drop for GateRegistration<'_, S> {
+    fn drop(&mut self) {
+        lock(&self.mounts.gates).remove(&self.key);
+    }
+}
+
+impl<S> ConnectedMounts<S> {
+    /// Registers a new connection, after fencing the connections that its client reports as broken.
+    fn register(&self, hello: &Hello, stream: &Stream) -> Result<GateRegistration<'_, S>> {
+        for &number in &hello.broken_connections {
+            let lost = lock(&self.gates).get(&(hello.client, number)).cloned();
+            lost.map_or(Ok(()), |gate| gate.shut())?;
+        }
+        let (key, gate) = (
+            (hello.client, hello.connection_id),
+            ConnectionGate { is_open: Mutex::new(true), stream: stream.clone() },
+        );
+        let gate = Arc::new(gate);
+        lock(&self.gates).insert(key, Arc::clone(&gate));
+        Ok(GateRegistration { mounts: self, key, gate })
+    }
+}
+
+impl<H: RpcBackend> RpcServerShared<H> {
+    /// Returns the client's session, opening or resuming it if necessary. The flag is true if the client had
+    /// no other connection.
+    fn session(
+        &self,
+        hello: Hello,
+        (caller, stream): (ConnectionOrigin, &Stream),
+        guest: Option<&Guest>,
+    ) -> Result<(Arc<H::Session>, bool)> {
+        if hello.dir.len() + hello.source.len() > MOUNT_INFO_BYTES_MAX {
+            return Err(Error::new(Kind::Invalid, "hello: the mount point and source names are too long"));
+        }
+        if hello.locks.len() > LOCKS_PER_MESSAGE_MAX {
+            return Err(Error::new(Kind::Invalid, "hello: too many locks in one message"));
+        }
+        if hello.lent.len() > LENT_FILES_MAX {
+            return Err(Error::new(Kind::Invalid, "hello: too many cached copies in one message"));
+        }
+        let mut sessions = lock(&self.mounts.sessions);
+        sessions.retain(|_, session| session.strong_count() > 0);
+        if let Some(session) = sessions.get(&hello.client).and_then(Weak::upgrade) {
+            return Ok((session, false));
+        }
+        let (pid, addr) = match caller {
+            ConnectionOrigin::Process(pid) => (pid, None),
+            ConnectionOrigin::Machine(addr) => (0, Some(addr)),
+        };
+        let Hello { dir, source, lent, locks, claim, .. } = hello;
+        // Session IDs can be guessed, so a guest must prove that it owns the session.
+        let claim = claim
+            .filter(|&(claim, proof)| guest.is_none_or(|guest| self.session_proof(claim, guest) == proof));
+        let rights = guest.map(|guest| guest.rights.clone());
+        let node = stream.node();
+        let peer = MountPeer { pid, addr, node, dir, source, lent, locks, rights };
+        let session = self.backend.open_session(&peer, claim.map(|(claim, _)| claim))?;
+        sessions.insert(hello.client, Arc::downgrade(&session));
+        Ok((session, true))
+    }
+
+    /// Returns the IDs and addresses of the nodes in the member list.
+    fn nodes(&self) -> Vec<(NodeId, SocketAddr)> {
+        let cluster = self.remote.as_ref().and_then(|remote| MemberList::load(&remote.state).ok());
+        let members = cluster.into_iter().flat_map(|cluster| cluster.members);
+        members.map(|member| (NodeId(member.id), member.addr)).collect()
+    }
+
+    /// Computes the unforgeable token that binds a session to a guest's certificate.
+    fn session_proof(&self, claim: SessionClaim, guest: &Guest) -> u128 {
+        let words = [&claim.session.0.to_le_bytes()[..], &guest.fingerprint].concat();
+        let hash = blake3::keyed_hash(&self.secret, &words);
+        hash.as_bytes().first_chunk().map_or(0, |bytes| u128::from_le_bytes(*bytes))
+    }
+}
+
+fn welcome(stream: &Stream, answer: std::result::Result<Welcome, &Error>) -> io::Result<()> {
+    let answer = answer.map_err(|e| (e.kind(), e.to_string()));
+    preamble::send(stream, ClientProtocol::Mount)?;
+    frame::send(stream, &encode(&answer).map_err(io::Error::other)?, b"")
+}
+
+/// Sends the reason for a rejection to the client, and returns that reason as an error.
+pub(crate) fn refuse(stream: &Stream, why: &Error) -> io::Result<()> {
+    welcome(stream, Err(why))?;
+    Err(io::Error::other(why.clone()))
+}
+
+/// Reads a connection's preamble, and serves the mount or job agent until it disconnects.
+pub(crate) fn serve_connection<H: RpcBackend>(
+    shared: &RpcServerShared<H>,
+    stream: &Stream,
+    caller: ConnectionOrigin,
+    guest: Option<&Guest>,
+) -> io::Result<()> {
+    let mut message = Vec::new();
+    match preamble::receive(stream, Instant::now() + FRAME_DEADLINE) {
+        Ok(Preamble::Compatible(ClientProtocol::Mount)) => {}
+        Ok(Preamble::Compatible(ClientProtocol::Agent)) if guest.is_some() => {
+            return refuse(stream, &Error::new(Kind::NotPermitted, "guests cannot run jobs"));
+        }
+        Ok(Preamble::Compatible(ClientProtocol::Agent)) => {
+            preamble::send(stream, ClientProtocol::Agent)?;
+            return shared
+                .backend
+                .serve_agent(&AgentConnection::new(stream.clone()))
+                .map_err(io::Error::other);
+        }
+        Ok(Preamble::Incompatible(how)) => {
+            preamble::send(stream, ClientProtocol::Mount)?;
+            // An incompatible mount reconnects for every request, so report it only once.
+            let first = shared.record_incompatible_peer(caller);
+            return if first { Err(io::Error::new(ErrorKind::InvalidData, how)) } else { Ok(()) };
+        }
+        // The peer closed without sending anything, so it was only probing whether the server is up.
+        Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(()),
+        Err(e) => return Err(e),
+    }
+    let Some(_) = frame::receive(stream, &mut message)? else { return Ok(()) };
+    match decode(&message) {
+        Ok(hello) => serve_mount(shared, stream, hello, (caller, guest)),
+        Err(e) => refuse(stream, &e),
+    }
+}
+
+/// Whether the result of a change may be returned, which requires that this server is still the leader. Local
+/// mounts are exempt if no failover is possible.
+fn may_acknowledge<H: RpcBackend>(host: &H, stream: &Stream, clock: Option<ClientClock>) -> bool {
+    !stream.is_remote() && !host.can_fail_over()
+        || host.is_leader() && clock.is_none_or(|clock| host.was_leader_at(clock))
+}
+
+/// Whether the result of a read may be returned. Local mounts skip the check if no failover is possible.
+fn may_serve_read<H: RpcBackend>(host: &H, stream: &Stream, clock: Option<ClientClock>) -> bool {
+    !stream.is_remote() && !host.can_fail_over() || host.may_serve_read(clock)
+}
+
+/// Completes a mount's handshake, and serves its requests until the connection closes.
+fn serve_mount<H: RpcBackend>(
+    shared: &RpcServerShared<H>,
+    stream: &Stream,
+    hello: Hello,
+    (caller, guest): (ConnectionOrigin, Option<&Guest>),
+) -> io::Result<()> {
+    let registration = match shared.mounts.register(&hello, stream) {
+        Ok(registration) => registration,
+        Err(e) => return refuse(stream, &e),
+    };
+    // Derive a non-zero clock ID from the random client ID. 0 identifies the leader's own clock, which local
+    // mounts share.
+    let client = hello.client.0 as u64 | 1;
+    let clock =
+        |sent: Option<u64>| sent.filter(|_| stream.is_remote()).map(|sent| ClientClock { client, sent });
+    let joined = shared.session(hello, (caller, stream), guest).and_then(|(session, fresh)| {
+        let (term, claim, born) = (session.term(), session.claim(), session.attr(ROOT)?.btime);
+        let proof = guest.map_or(0, |guest| shared.session_proof(claim, guest));
+        let nodes = if guest.is_none() && stream.is_remote() { shared.nodes() } else { Vec::new() };
+        Ok((
+            Welcome {
+                fresh,
+                was_resumed: session.was_resumed(),
+                term,
+                claim,
+                proof,
+                root_btime: born,
+                nodes,
+            },
+            session,
+        ))
+    });
+    let session = match joined {
+        Ok((words, session)) => {
+            welcome(stream, Ok(words))?;
+            session
+        }
+        Err(e) => return refuse(stream, &e),
+    };
+    let (mut message, mut small) = (Vec::new(), Vec::new());
+    loop {
+        let header = match frame::receive(stream, &mut message) {
+            Ok(Some(header)) => header,
+            Ok(None) => return Ok(()),
+            // The connection is idle. Free its buffer and keep waiting.
+            Err(e) if frame::is_timeout(&e) => {
+                message = Vec::new();
+                continue;
+            }
+            Err(e) => return Err(e),
+        };
+        let decoded = decode_request(&message);
+        let sent = clock(decoded.as_ref().ok().and_then(|(_, sent)| *sent));
+        let request = decoded.map(|(request, _)| request);
+        let mut large = None;
+        let data = if header.data.max(request.as_ref().map_or(0, MountRequest::response_payload_len))
+            > SMALL_BYTES_MAX
+        {
+            &mut **large.insert(shared.buffers.acquire().map_err(io::Error::other)?)
+        } else {
+            &mut small
+        };
+        data.resize(header.data, 0);
+        frame::read_exact_until(stream, &mut *data, Instant::now() + FRAME_DEADLINE)?;
+        if request == Ok(MountRequest::Leases) {
+            frame::send(
+                stream,
+                &encode(&MountOutcome::Ok(MountResponse::Done)).map_err(io::Error::other)?,
+                b"",
+            )?;
+            let may_answer = |sent| may_acknowledge(&shared.backend, stream, clock(sent));
+            return leases::serve(&*session, stream, &registration.gate, &may_answer);
+        }
+        let op = request.as_ref().ok().and_then(MountRequest::op);
+        let (mut cached_file, is_change) = (None, op.is_some());
+        let is_aborted = Cell::new(false);
+        let should_continue = || {
+            is_aborted.set(
+                shared.stopping.load(Ordering::SeqCst) || !may_acknowledge(&shared.backend, stream, None),
+            );
+            !is_aborted.get()
+        };
+        // Recall leases outside the gate to avoid a deadlock: the recall may wait for this same client, whose
+        // reconnect waits for the gate.
+        let prepared = op.map(|op| session.prepare(op, &should_continue)).transpose();
+        if is_aborted.get() {
+            // Close the connection without a response, so that the client retries with the next leader.
+            return Ok(());
+        }
+        let answer = request.and_then(|request| {
+            let _prepared = prepared?;
+            let has_side_effects = request.has_side_effects();
+            let run = || dispatch_request(&shared.backend, &*session, request, data, &mut cached_file);
+            if !has_side_effects {
+                return run();
+            }
+            let gone = || Error::new(Kind::Io, "the client has abandoned this connection");
+            registration.gate.run_if_open(run).ok_or_else(gone)?
+        });
+        // Only a `Data` response has a payload.
+        if answer != Ok(MountResponse::Data) {
+            data.clear();
+        }
+        let may_respond = if is_change {
+            may_acknowledge(&shared.backend, stream, sent)
+        } else {
+            may_serve_read(&shared.backend, stream, sent)
+        };
+        if !may_respond {
+            return Err(io::Error::new(ErrorKind::TimedOut, "the leader cannot reach a quorum"));
+        }
+        let outcome: MountOutcome = answer.map_err(|e| (e.kind(), e.to_string()));
+        let message = encode(&outcome).map_err(io::Error::other)?;
+        stream.send_file(&message, data, cached_file.as_ref().map(File::as_fd))?;
+    }
+}

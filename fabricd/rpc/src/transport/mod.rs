@@ -1,0 +1,14 @@
+//! Moves framed messages between processes. `stream` hides whether a connection is a Unix socket or TLS,
+//! `preamble` checks that both ends use the same protocol, and `frame` delimits messages and bounds their
+//! size. `duplex` serves connections on which both ends send unprompted. The `tls_*` modules perform the
+//! handshake and encrypt records.
+
+pub(crate) mod buffers;
+pub(crate) mod duplex;
+pub(crate) mod frame;
+pub(crate) mod preamble;
+pub(crate) mod socket;
+pub(crate) mod stream;
+pub(crate) mod tls_handshake;
+pub(crate) mod tls_records;
+pub(crate) mod tls_stream;

@@ -1,0 +1,323 @@
+//! A TLS connection that threads can share like a socket: writes can proceed while another thread is blocked
+//! in a read.
+
+use std::fmt;
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use kos_types::lock;
+use rustix::io::Errno;
+use rustix::net::sockopt::{
+    set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl, set_tcp_user_timeout,
+};
+use rustls::ClientConfig;
+use rustls::client::UnbufferedClientConnection;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::UnbufferedServerConnection;
+
+use crate::auth::allowlist::Allowlist;
+use crate::auth::tls::ServerConfig;
+use crate::transport::tls_handshake::{HandshakeResult, Handshaker, KeySchedule, handshake};
+use crate::transport::tls_records::{
+    DecryptedRecord, PLAIN_BYTES_MAX, RecordDecryptor, RecordEncryptor, tls_io_error,
+};
+
+/// The amount of data that is encrypted for one socket write, chosen to fit in the CPU cache.
+const WRITE_BYTES: usize = 8 * PLAIN_BYTES_MAX;
+/// The idle time after which TCP keepalive probes start. They then repeat every second.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
+/// The TCP user timeout: the connection fails if the peer acknowledges nothing for this long.
+const USER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A TLS connection whose handshake is complete.
+pub(crate) struct TlsStream {
+    /// Shared with the allowlist, which shuts the socket down if the peer is revoked.
+    socket: Arc<TcpStream>,
+    peer: Option<Vec<CertificateDer<'static>>>,
+    protocol: Vec<u8>,
+    keys: Mutex<KeySchedule>,
+    /// The receive state, locked for the duration of each read.
+    incoming: Mutex<RecordDecryptor>,
+    /// The send state, locked for the duration of each write so that records are sent in sequence order.
+    outgoing: Mutex<RecordEncryptor>,
+    /// True if the peer has requested a key update that has not been sent yet.
+    key_update_requested: AtomicBool,
+}
+
+impl fmt::Debug for TlsStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsStream").field("socket", &self.socket).finish_non_exhaustive()
+    }
+}
+
+/// Converts ETIMEDOUT to a connection reset. The kernel has given up on the connection, so callers must not
+/// mistake the error for a slow response.
+fn timeout_as_reset(e: io::Error) -> io::Error {
+    if e.raw_os_error() == Some(Errno::TIMEDOUT.raw_os_error()) {
+        return io::Error::new(ErrorKind::ConnectionReset, "the other machine does not answer");
+    }
+    e
+}
+
+impl TlsStream {
+    /// Performs the client side of the handshake. `timeout` is the timeout for the handshake, and for each
+    /// later read and write.
+    pub(crate) fn connect(
+        socket: TcpStream,
+        config: &Arc<ClientConfig>,
+        name: ServerName<'static>,
+        timeout: Duration,
+    ) -> io::Result<Self> {
+        let mut config = ClientConfig::clone(config);
+        config.enable_secret_extraction = true;
+        let own = UnbufferedClientConnection::new(config.into(), name).map_err(tls_io_error)?;
+        Self::open(socket, own, timeout)
+    }
+
+    /// Performs the server side of the handshake. A peer that the allowlist refuses gets a revocation alert
+    /// and is disconnected.
+    pub(crate) fn accept(
+        socket: TcpStream,
+        config: &Arc<ServerConfig>,
+        timeout: Duration,
+    ) -> io::Result<Self> {
+        let own = UnbufferedServerConnection::new(config.current()).map_err(tls_io_error)?;
+        let stream = Self::open(socket, own, timeout)?;
+        if stream.peer.is_none() || stream.is_allowed(&config.allowlist, true) {
+            return Ok(stream);
+        }
+        let mut outgoing = lock(&stream.outgoing);
+        outgoing.alert_revoked()?;
+        (&*stream.socket).write_all(&outgoing.ciphertext)?;
+        stream.socket.shutdown(Shutdown::Both)?;
+        Err(ErrorKind::UnexpectedEof.into())
+    }
+
+    /// Checks the peer against the allowlist, which also closes this connection if the peer is revoked later.
+    /// `is_inbound` is true if the peer initiated the connection.
+    pub(crate) fn is_allowed(&self, allowlist: &Arc<Allowlist>, is_inbound: bool) -> bool {
+        allowlist.authorize(self.peer.as_deref().unwrap_or_default(), &self.socket, is_inbound)
+    }
+
+    fn open(socket: TcpStream, own: impl Handshaker, timeout: Duration) -> io::Result<Self> {
+        socket.set_read_timeout(Some(timeout))?;
+        socket.set_write_timeout(Some(timeout))?;
+        socket.set_nodelay(true)?;
+        set_socket_keepalive(&socket, true)?;
+        set_tcp_keepidle(&socket, KEEPALIVE_IDLE)?;
+        set_tcp_keepintvl(&socket, Duration::from_secs(1))?;
+        set_tcp_keepcnt(&socket, 5)?;
+        set_tcp_user_timeout(&socket, USER_TIMEOUT.as_millis() as u32)?;
+        let HandshakeResult { peer, protocol, secrets, keys } =
+            handshake(&socket, own, Instant::now() + timeout)?;
+        let incoming = Mutex::new(RecordDecryptor::new(secrets.rx)?);
+        let outgoing = Mutex::new(RecordEncryptor::new(secrets.tx)?);
+        let (socket, keys, owes_update) = (Arc::new(socket), Mutex::new(keys), AtomicBool::new(false));
+        Ok(Self { socket, peer, protocol, keys, incoming, outgoing, key_update_requested: owes_update })
+    }
+
+    pub(crate) fn socket(&self) -> &TcpStream {
+        &self.socket
+    }
+
+    /// Returns the peer's certificate chain, if it presented one.
+    pub(crate) fn peer(&self) -> Option<Vec<CertificateDer<'static>>> {
+        self.peer.clone()
+    }
+
+    /// Returns the negotiated ALPN protocol.
+    pub(crate) fn protocol(&self) -> Vec<u8> {
+        self.protocol.clone()
+    }
+
+    /// Shuts the socket down if `result` is an error, because the record stream cannot continue after a
+    /// failure.
+    fn close_on_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        result.inspect_err(|_| drop(self.socket.shutdown(Shutdown::Both)))
+    }
+
+    /// Decrypts the next buffered record. Returns the number of bytes written to `out`, or `None` if no
+    /// complete record is buffered.
+    fn decrypt_next(&self, incoming: &mut RecordDecryptor, out: &mut [u8]) -> io::Result<Option<usize>> {
+        match incoming.decrypt_next(out)? {
+            Some(DecryptedRecord::Data(count)) => return Ok(Some(count)),
+            Some(DecryptedRecord::KeyUpdate { update_requested: asks }) => {
+                incoming.update_key(lock(&self.keys).next_receive_secrets().map_err(tls_io_error)?)?;
+                self.key_update_requested.fetch_or(asks, Ordering::Relaxed);
+            }
+            // The peer sent close_notify, so make further reads return end-of-file.
+            Some(DecryptedRecord::CloseNotify) => drop(self.socket.shutdown(Shutdown::Read)),
+            None => return Ok(None),
+        }
+        Ok(Some(0))
+    }
+
+    /// Encrypts and sends a prefix of `parts`, and returns the length of that prefix.
+    fn encrypt_and_send(
+        &self,
+        outgoing: &mut RecordEncryptor,
+        mut parts: &mut [IoSlice<'_>],
+    ) -> io::Result<usize> {
+        outgoing.ciphertext.clear();
+        if self.key_update_requested.swap(false, Ordering::Relaxed) || outgoing.needs_key_update() {
+            outgoing.update_key(lock(&self.keys).next_send_secrets().map_err(tls_io_error)?)?;
+        }
+        let mut count = 0;
+        while count < WRITE_BYTES && !parts.is_empty() {
+            count += outgoing.encrypt_next(&mut parts)?;
+        }
+        self.send(&outgoing.ciphertext).map_err(timeout_as_reset)?;
+        Ok(count)
+    }
+
+    /// Writes all of `bytes` within one write timeout. `write_all` would not do, because a write that times
+    /// out after partial progress succeeds, and the next write restarts the timeout.
+    fn send(&self, mut bytes: &[u8]) -> io::Result<()> {
+        let began = Instant::now();
+        loop {
+            match (&*self.socket).write(bytes) {
+                Ok(sent) if sent == bytes.len() => return Ok(()),
+                Ok(sent) => bytes = &bytes[sent..],
+                Err(e) if e.kind() == ErrorKind::Interrupted => {}
+                Err(e) => return Err(e),
+            }
+            // Allow some slack, because the kernel measures the timeout in ticks and may return early.
+            if self.socket.write_timeout()?.is_some_and(|timeout| began.elapsed() >= timeout - timeout / 16) {
+                return Err(ErrorKind::WouldBlock.into());
+            }
+        }
+    }
+}
+
+impl Read for &TlsStream {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let mut incoming = lock(&self.incoming);
+        let mut count = incoming.take(out);
+        while count < out.len() {
+            match self.close_on_error(self.decrypt_next(&mut incoming, &mut out[count..]))? {
+                Some(more) => count += more + incoming.take(&mut out[count + more..]),
+                None if count > 0 || incoming.read_from(&self.socket).map_err(timeout_as_reset)? == 0 => {
+                    break;
+                }
+                None => {}
+            }
+        }
+        Ok(count)
+    }
+}
+
+impl Write for &TlsStream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        // Close the connection after an error, because a partial record may have been sent.
+        self.close_on_error(self.encrypt_and_send(&mut lock(&self.outgoing), &mut parts.to_vec()))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::net::TcpListener;
+    use std::thread;
+
+    use rustls::{ClientConnection, StreamOwned};
+
+    use super::*;
+    use crate::auth::authority::CertificateAuthority;
+    use crate::auth::tls::{Identity, name_of};
+    use kos_types::NodeId;
+
+    /// Issues TLS credentials for nodes 1 and 2 of a test cluster.
+    fn identities() -> [Identity; 2] {
+        let dir = tempfile::tempdir().expect("a directory");
+        [1, 2].map(|node| {
+            let state = dir.path().join(node.to_string());
+            let authority =
+                CertificateAuthority::open_or_create(&dir.path().join("1")).expect("an authority");
+            authority.issue_credentials(NodeId(node), &state).expect("signs");
+            Identity::load(&state).expect("an identity")
+        })
+    }
+
+    /// Returns both ends of a loopback TLS connection. `connect` creates the client end.
+    fn pair_by<T>(
+        connect: impl FnOnce(TcpStream, Arc<ClientConfig>, ServerName<'static>) -> T,
+    ) -> (T, TlsStream) {
+        let [a, b] = identities();
+        let listener = TcpListener::bind("127.0.0.1:0").expect("binds");
+        let addr = listener.local_addr().expect("an address");
+        thread::scope(|scope| {
+            let accepted = scope.spawn(|| {
+                let (socket, _) = listener.accept().expect("accepts");
+                let config = b.server_config(&[b"test"]).expect("a config");
+                TlsStream::accept(socket, &config, USER_TIMEOUT).expect("handshake")
+            });
+            let socket = TcpStream::connect(addr).expect("connects");
+            let (config, name) =
+                (a.client_config(b"test").expect("a config"), name_of(NodeId(2)).expect("a name"));
+            (connect(socket, config, name), accepted.join().expect("a thread"))
+        })
+    }
+
+    /// Returns a loopback connection with a `TlsStream` at both ends.
+    pub(crate) fn pair() -> (TlsStream, TlsStream) {
+        pair_by(|socket, config, name| {
+            TlsStream::connect(socket, &config, name, USER_TIMEOUT).expect("handshake")
+        })
+    }
+
+    #[test]
+    fn record_layer_interoperates_with_rustls() {
+        let (mut other, own) = pair_by(|mut socket, config, name| {
+            let mut tls = ClientConnection::new(config, name).expect("a connection");
+            tls.complete_io(&mut socket).expect("handshake");
+            StreamOwned::new(tls, socket)
+        });
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let mut received = vec![0; 1 << 20];
+                while (&mut &own).read_exact(&mut received).is_ok() {
+                    (&mut &own).write_all(&received).expect("answers");
+                }
+            });
+            for byte in 1..4 {
+                let (sent, mut received) = (vec![byte; 1 << 20], vec![0; 1 << 20]);
+                other.write_all(&sent).expect("writes");
+                // Update the peer's key, which also requests a key update from the `TlsStream`.
+                other.conn.refresh_traffic_keys().expect("updates");
+                other.read_exact(&mut received).expect("reads");
+                assert!(received == sent);
+            }
+            other.conn.send_close_notify();
+            other.flush().expect("sends close_notify");
+        });
+    }
+
+    #[test]
+    fn both_ends_can_write_concurrently() {
+        const LEN: usize = 3 << 20;
+        let (a, b) = pair();
+        thread::scope(|scope| {
+            for (number, end) in [&a, &b].into_iter().enumerate() {
+                let payload = |byte: usize| vec![byte as u8; LEN];
+                scope.spawn(move || (&mut &*end).write_all(&payload(number)).expect("writes"));
+                scope.spawn(move || {
+                    let mut received = vec![9; LEN];
+                    (&mut &*end).read_exact(&mut received).expect("reads");
+                    assert!(received == payload(1 - number));
+                });
+            }
+        });
+        drop(a);
+        assert_eq!((&b).read(&mut [0]).expect("the end"), 0);
+    }
+}

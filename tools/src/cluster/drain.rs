@@ -1,0 +1,174 @@
+//! `kos drain` and `kos undrain`: write to a node's `ctl` file, and wait until the node holds no data and runs no jobs.
+
+use crate::cli::progress::{Progress, Unit};
+use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::files::cluster_status;
+use crate::jobs::MountSelector;
+use serde_json::Value;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Drain {
+    #[command(flatten)]
+    target: Target,
+    /// Start draining and return immediately
+    #[arg(long)]
+    no_wait: bool,
+    /// Stop waiting after this many seconds and exit with 1. The node keeps draining
+    #[arg(long, value_name = "SECONDS", conflicts_with = "no_wait")]
+    timeout: Option<u64>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Target {
+    /// Node name such as node-3, or the host name of its machine
+    #[arg(value_name = "NODE")]
+    node: String,
+    #[command(flatten)]
+    place: MountSelector,
+}
+
+/// A storage node and its directory under `nodes/`.
+struct Node {
+    id: String,
+    host: String,
+    dir: PathBuf,
+}
+
+pub(crate) fn drain(args: &Drain) -> Outcome {
+    let mount = args.target.place.dir()?;
+    let node = Node::find(&mount, &args.target.node)?;
+    node.send("drain")?;
+    let name = node.name();
+    if args.no_wait {
+        print_line(format_args!("{name} is draining; run `kos drain {name}` to wait until it is empty"));
+        return Ok(Exit::Done);
+    }
+    await_drained(&mount, &node, args.timeout.map(Duration::from_secs))?;
+    print_line(format_args!("{name} is drained: it holds no data and runs no jobs, so you can stop it"));
+    Ok(Exit::Done)
+}
+
+pub(crate) fn undrain(args: &Target) -> Outcome {
+    let node = Node::find(&args.place.dir()?, &args.node)?;
+    node.send("undrain")?;
+    print_line(format_args!("{} accepts data and jobs again", node.name()));
+    Ok(Exit::Done)
+}
+
+fn await_drained(mount: &Path, node: &Node, timeout: Option<Duration>) -> Outcome<()> {
+    let (start, name) = (Instant::now(), node.name());
+    let mut progress = Progress::new(format!("draining {name}"), Unit::Items("stripes"));
+    let (mut stripes_max, mut reported_jobs) = (0, false);
+    loop {
+        let (own, cluster) = (read_status(&node.dir)?, cluster_status(mount)?);
+        let is_empty = field(&own, "may_go") == Some("yes");
+        let tasks = node.running_tasks(&cluster);
+        if is_empty && tasks == 0 {
+            return Ok(());
+        }
+        if field(&own, "state") == Some("up") && field(&own, "may_go").is_none() {
+            return Err(Failure::new(format!("{name} is no longer draining; run `kos drain {name}` again")));
+        }
+        if timeout.is_some_and(|timeout| start.elapsed() >= timeout) {
+            let why = if is_empty {
+                "it still runs jobs; see `kos ps`"
+            } else {
+                "it still holds data; see `kos status`"
+            };
+            return Err(Failure::new(format!("timed out waiting for {name} to drain: {why}")));
+        }
+        if is_empty && !std::mem::replace(&mut reported_jobs, true) {
+            progress.clear();
+            print_line(format_args!("{name} holds no data; waiting for its jobs to finish (see `kos ps`)"));
+        }
+        let count = |key: &str| cluster[key].as_u64().unwrap_or(0);
+        let stripes = count("under_spread_stripes") + count("under_replicated_stripes");
+        stripes_max = stripes_max.max(stripes);
+        progress.update(stripes_max - stripes, stripes_max);
+        sleep(POLL);
+    }
+}
+
+impl Node {
+    fn find(mount: &Path, name: &str) -> Outcome<Self> {
+        let mut nodes = Self::all(mount)?;
+        let known: Vec<String> = nodes.iter().map(Self::name).collect();
+        nodes.retain(|node| node.name() == name || node.id == name || node.host == name);
+        let matching: Vec<String> = nodes.iter().map(Self::name).collect();
+        match nodes.pop() {
+            Some(node) if nodes.is_empty() => Ok(node),
+            Some(_) => Err(Failure::new(format!(
+                "{name} matches several nodes; use one of: {}",
+                matching.join(", ")
+            ))),
+            None => {
+                Err(Failure::new(format!("there is no node {name:?}; the nodes are: {}", known.join(", "))))
+            }
+        }
+    }
+
+    fn all(mount: &Path) -> Outcome<Vec<Self>> {
+        let parent = mount.join("nodes");
+        let failed = |error: std::io::Error| match error.kind() {
+            ErrorKind::NotFound | ErrorKind::NotConnected => Failure::not_mounted(mount),
+            _ => Failure::io("list", &parent, &error),
+        };
+        let mut nodes = Vec::new();
+        for entry in fs::read_dir(&parent).map_err(failed)? {
+            let dir = entry.map_err(failed)?.path();
+            let status = read_status(&dir)?;
+            // The directory of an agent has no `id`.
+            if let Some(id) = field(&status, "id") {
+                let host = field(&status, "host").unwrap_or_default().to_owned();
+                nodes.push(Self { id: id.to_owned(), host, dir });
+            }
+        }
+        // A node can also have a directory named after its host. The numbered directory is preferred.
+        nodes.sort_by_key(|node| (node.id.len(), node.id.clone(), !node.dir.ends_with(node.name())));
+        nodes.dedup_by(|later, earlier| later.id == earlier.id);
+        Ok(nodes)
+    }
+
+    fn name(&self) -> String {
+        format!("node-{}", self.id)
+    }
+
+    fn send(&self, command: &str) -> Outcome<()> {
+        let ctl = File::options().write(true).open(self.dir.join("ctl"));
+        ctl.and_then(|mut ctl| ctl.write_all(command.as_bytes())).map_err(|error| match error.kind() {
+            ErrorKind::Unsupported => Failure::new(format!(
+                "cannot {command} {}: no other machine can take over its metadata; add one with `kos init`",
+                self.name()
+            )),
+            _ => Failure::io(command, Path::new(&self.name()), &error),
+        })
+    }
+
+    /// Counts the tasks on this node's workers. The workers of node 1 can be named after its host.
+    fn running_tasks(&self, cluster: &Value) -> u64 {
+        let is_own = |worker: &&Value| {
+            let name = worker["name"].as_str().unwrap_or_default();
+            name == self.name()
+                || (self.id == "1" && worker["state"] == "draining" && name.starts_with(&self.host))
+        };
+        let workers = cluster["workers"].as_array().into_iter().flatten();
+        workers.filter(is_own).filter_map(|worker| worker["busy"].as_u64()).sum()
+    }
+}
+
+fn read_status(dir: &Path) -> Outcome<String> {
+    let path = dir.join("status");
+    fs::read_to_string(&path).map_err(|error| Failure::io("read", &path, &error))
+}
+
+/// Returns the value of a `key value` line.
+fn field<'a>(status: &'a str, key: &str) -> Option<&'a str> {
+    status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
+}

@@ -1,0 +1,107 @@
+//! `kos init`: makes a node accept other machines, and prints the `kos join` command to run on them.
+
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
+use crate::cluster::address;
+use crate::cluster::join::LocalMembership;
+use crate::cluster::recover;
+use crate::node::data_dir::DataDir;
+use crate::node::nodes;
+use crate::node::up;
+use crate::node::upgrade::{self, SkipUnresponsive};
+use kos_rpc::limits::PORT;
+use kos_rpc::{GuestRights, JoinToken, request_token};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(20);
+
+pub(crate) fn run(args: &cli::Init) -> Outcome {
+    let node = DataDir::primary(&args.up.place)?;
+    if let Some(joined) = LocalMembership::load(&node)? {
+        let Some(addr) = joined.addr().filter(|_| recover::uses_raft(&node)) else {
+            return joined.refuse_leader_only(&node, "init");
+        };
+        let token =
+            |guest: Option<GuestRights>| request_token(joined.host(), &node.path, args.joins, guest.as_ref());
+        return print_join_command(args, joined.mount(), addr, token);
+    }
+    let before = nodes::cluster(&node)?.listen;
+    let listen = args.listen.or(before).unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, PORT).into());
+    let given = Some(listen.ip()).filter(|ip| !ip.is_unspecified());
+    let host = given.or_else(address::external).ok_or_else(|| {
+        Failure::new(
+            "this machine has no address that other machines can reach; give one with: kos init --listen ADDRESS",
+        )
+    })?;
+    up::run(&args.up)?;
+    let lock = node.lock()?;
+    let mut cluster = nodes::cluster(&node)?;
+    nodes::authority(&node)?;
+    if cluster.listen != Some(listen) {
+        cluster.listen = Some(listen);
+        nodes::write(&node, &cluster)?;
+        upgrade::replace(&node, SkipUnresponsive::Listed(&[]))?;
+    }
+    await_listening(&node, listen)?;
+    drop(lock);
+    let run = node.run_file().map_err(|error| Failure::io("read", &node.path, &error))?;
+    let (mount, at) = (run.map(|run| run.mount).unwrap_or_default(), SocketAddr::new(host, listen.port()));
+    print_join_command(args, &mount, at, |guest| JoinToken::issue(&node.path, args.joins, guest))
+}
+
+/// Creates a token and prints the `kos join` command. `at` is the address that the other machine connects to.
+fn print_join_command(
+    args: &cli::Init,
+    mount: &Path,
+    at: SocketAddr,
+    token: impl FnOnce(Option<GuestRights>) -> kos_types::Result<JoinToken>,
+) -> Outcome {
+    let guest = args.share.as_deref().map(|dir| guest_rights(mount, dir, args.trust_root)).transpose()?;
+    let only = if guest.is_some() { "--only-mount " } else { "" };
+    let token = token(guest).map_err(|error| Failure::new(error.to_string()))?;
+    match args.joins {
+        1 => print_line(
+            "to add a machine, run this command on it within a day (run `kos init` again for each further machine):",
+        ),
+        joins => print_line(format_args!(
+            "to add up to {joins} machines, run this command on each within a day (`kos status` shows how \
+             many can still join):"
+        )),
+    }
+    print_line(format_args!("  sudo kos join {only}{at} {token}"));
+    Ok(Exit::Done)
+}
+
+/// Returns the access rights of a guest that may mount only `dir`.
+fn guest_rights(mount: &Path, dir: &Path, root: bool) -> Outcome<GuestRights> {
+    let failed = |error: std::io::Error| Failure::io("share", dir, &error);
+    let canonical = dir.canonicalize().map_err(failed)?;
+    let path = canonical.strip_prefix(mount).ok().filter(|_| canonical.is_dir());
+    let path = path.ok_or_else(|| {
+        Failure::new(format!(
+            "cannot share {}: it is not a directory under {}",
+            dir.display(),
+            mount.display()
+        ))
+    })?;
+    let ino = std::fs::metadata(&canonical).map_err(failed)?.ino();
+    Ok(GuestRights { path: Path::new("/").join(path).display().to_string(), dir: ino, root })
+}
+
+fn await_listening(node: &DataDir, addr: SocketAddr) -> Outcome<()> {
+    let started = Instant::now();
+    while let Err(error) = TcpStream::connect_timeout(&addr, LISTEN_TIMEOUT) {
+        if started.elapsed() > LISTEN_TIMEOUT {
+            let log = node.log_file();
+            return Err(Failure::new(format!(
+                "the daemon is not listening on {addr} ({error}); see {}",
+                log.display()
+            )));
+        }
+        std::thread::sleep(POLL);
+    }
+    Ok(())
+}

@@ -1,0 +1,477 @@
+//! `kos join`, and the behaviour of the other commands on a machine that has joined a cluster.
+//!
+//! Joining exchanges a token for a certificate and stores the membership (`LocalMembership`) in the data directory.
+//! The machine then starts its storage node, its mount and its agent, in that order. A client-only machine
+//! starts just the mount.
+//!
+//! `supervise` starts and supervises these processes, and `lifecycle` stops and upgrades them. `mount` manages the
+//! mount, and `leaderless` explains why the cluster has no leader.
+
+mod agents;
+mod convert;
+mod leaderless;
+mod lifecycle;
+mod mount;
+mod staged_upgrade;
+mod supervise;
+
+pub(crate) use convert::{Conversion, migrate};
+
+use crate::cli::{self, Args, Exit, Failure, Outcome, print_line, shell_quote};
+use crate::cluster::address;
+use crate::cluster::failure_timeout;
+use crate::cluster::rack;
+use crate::cluster::recover;
+use crate::cluster::rejoin::{self, NEW_ADDRESS_ADVICE};
+use crate::node::console;
+use crate::node::data_dir::{DataDir, DataDirCondition};
+use crate::node::fstab;
+use crate::node::gpu_memory;
+use crate::node::memory_tier;
+use crate::node::mount_point;
+use crate::node::nodes;
+use crate::process::daemon::DaemonProcess;
+use crate::process::mounts;
+use clap::CommandFactory;
+use clap::error::ErrorKind;
+use kos_fuse::FuseBackendKind;
+use kos_rpc::cluster_files::JOINED;
+use kos_rpc::{
+    Address, Identity, MemberEntry, announce, join, normalize_hosts, save_leader_addr, saved_leader_addr,
+};
+use kos_types::{Kind, NodeId};
+use serde::Deserialize;
+use std::fmt::Write as _;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// How long to retry announcing this node to the leader.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The shorter retry period that applies if the leader responds but rejects this machine.
+const REFUSED_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL: Duration = Duration::from_millis(200);
+
+/// The local health of a cluster member, for `kos status`.
+pub(crate) struct MemberHealth {
+    pub(crate) health: &'static str,
+    /// Whether the machine's mount responds, or `None` if nothing is mounted.
+    pub(crate) mounted: Option<bool>,
+    pub(crate) remarks: Vec<String>,
+}
+
+/// This machine's cluster membership, as stored in its data directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+pub(crate) struct LocalMembership {
+    /// The addresses (`HOST:PORT,…`) through which the leader is found.
+    host: String,
+    mount: PathBuf,
+    /// The ID of this machine's storage node, which listens at `addr`. Both are `None` on a machine that only
+    /// mounts.
+    node: Option<u16>,
+    addr: Option<SocketAddr>,
+    /// Whether the node listens on all addresses of the machine.
+    #[serde(default)]
+    everywhere: bool,
+    /// The remembered value of `--agents`.
+    #[serde(default)]
+    agents: u32,
+    /// The remembered value of `--session`.
+    session: Option<String>,
+}
+
+pub(crate) fn run(args: &cli::Join) -> Outcome {
+    let done = join_cluster(args)?;
+    let node = DataDir::primary(&args.place)?;
+    gpu_memory::start(&node, args.tier_gpu)?;
+    console::start(&node, args.web.as_deref());
+    Ok(done)
+}
+
+fn join_cluster(args: &cli::Join) -> Outcome {
+    if !rustix::process::geteuid().is_root() {
+        return Err(Failure::new(format!("only root can join a cluster; run: {}", cli::sudo_command())));
+    }
+    let mut data_dir = DataDir::primary(&args.place)?;
+    let dir = data_dir.path.display().to_string();
+    let host = normalize_hosts(&args.host).map_err(Failure::new)?;
+    if let Some(joined) = LocalMembership::load(&data_dir)? {
+        if args.token.is_some() {
+            return Err(Failure::new(format!(
+                "{dir} already belongs to a cluster; to mount that cluster, run: kos up"
+            )));
+        }
+        let _lock = data_dir.lock()?;
+        rack::store(&data_dir, args.rack.as_deref())?;
+        failure_timeout::store(&data_dir, args.failure_timeout)?;
+        return joined.set_cluster_address(&data_dir, host)?.up(&data_dir, args.tier_ram);
+    }
+    let has_node = data_dir.condition()? == DataDirCondition::Initialized && data_dir.has_node();
+    let Some(token) = &args.token else {
+        if has_node && nodes::cluster(&data_dir)?.listen.is_some() {
+            return after_lost_leadership(&data_dir, &host, args);
+        }
+        let why = "a TOKEN is missing; to get one, run `kos init` on a machine of the cluster";
+        Args::command().error(ErrorKind::MissingRequiredArgument, why).exit();
+    };
+    if has_node {
+        return Err(Failure::new(format!(
+            "{dir} already contains a node; choose another directory with --state"
+        )));
+    }
+    if let [_, other, ..] = &args.place.states[..] {
+        let other = shell_quote(other.as_os_str());
+        return Err(Failure::new(format!(
+            "a machine joins with one data directory; omit --state {other}, and after joining run: kos \
+             disk add {other}"
+        )));
+    }
+    let mount = mount_dir(args.mount.as_deref())?;
+    fstab::check_mounted(std::iter::once(&data_dir), data_dir.condition()? != DataDirCondition::Initialized)?;
+    data_dir.create()?;
+    let _lock = data_dir.lock()?;
+    rack::store(&data_dir, args.rack.as_deref())?;
+    failure_timeout::store(&data_dir, args.failure_timeout)?;
+    let tier_ram = memory_tier::size(&data_dir, &[], args.tier_ram)?;
+    let joined = join(&host, token, &data_dir.path, !args.only_mount);
+    let (node, seen_as) = joined.map_err(|error| Failure::new(format!("cannot join {host}: {error}")))?;
+    let addr = node.map(|_| address::find_free(args.listen, seen_as.ip())).transpose()?;
+    let joined =
+        LocalMembership { host, mount, node: node.map(|node| node.0), addr, ..LocalMembership::default() };
+    joined.write(&data_dir).map_err(|error| Failure::io("write to", &data_dir.path, &error))?;
+    joined.start(&data_dir, tier_ram)
+}
+
+/// Rejoins the cluster as a regular member after the machine at `host` has replaced this one as leader.
+fn after_lost_leadership(data_dir: &DataDir, host: &str, args: &cli::Join) -> Outcome {
+    let dir = data_dir.path.display();
+    let mount = mount_dir(args.mount.as_deref())?;
+    let _lock = data_dir.lock()?;
+    if DaemonProcess::find(data_dir)?.is_some() {
+        return Err(Failure::new(format!(
+            "the node in {dir} is running as a leader; if another machine has replaced it, run `kos down` \
+             and repeat this command"
+        )));
+    }
+    nodes::stop(nodes::local(data_dir)?)?;
+    rejoin::run_at(data_dir, &mount, &resolve(host)?)?
+        .start(data_dir, memory_tier::size(data_dir, &[], args.tier_ram)?)
+}
+
+/// Resolves each entry of `HOST:PORT,…` to one address. Fails only if no entry resolves.
+fn resolve(hosts: &str) -> Outcome<Vec<SocketAddr>> {
+    let (mut found, mut failed) = (Vec::new(), None);
+    for host in hosts.split(',') {
+        match host.to_socket_addrs().map(|mut addresses| addresses.next()) {
+            Ok(Some(addr)) => found.push(addr),
+            Ok(None) => {
+                failed = Some(Failure::new(format!("{host}: the host name does not resolve to an address")))
+            }
+            Err(error) => failed = Some(Failure::new(format!("{host}: {error}"))),
+        }
+    }
+    failed.filter(|_| found.is_empty()).map_or(Ok(found), Err)
+}
+
+/// Resolves the requested mount point, or the default if none was given.
+fn mount_dir(requested: Option<&Path>) -> Outcome<PathBuf> {
+    let wanted = requested.unwrap_or_else(|| Path::new(cli::MOUNT_DEFAULT));
+    mounts::resolve(wanted).map_err(|error| Failure::io("find the mount directory", wanted, &error))
+}
+
+impl LocalMembership {
+    /// Loads the membership from a data directory. Returns `None` if the machine has not joined a cluster.
+    pub(crate) fn load(data_dir: &DataDir) -> Outcome<Option<Self>> {
+        Self::read(&data_dir.path)
+    }
+
+    /// Reads the membership file in `dir`, if there is one.
+    pub(crate) fn read(dir: &Path) -> Outcome<Option<Self>> {
+        let path = dir.join(JOINED);
+        let text = match std::fs::read_to_string(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(Failure::io("read", &path, &error)),
+        };
+        toml::from_str(&text).map(Some).map_err(|error| Failure::new(format!("{}: {error}", path.display())))
+    }
+
+    /// Remembers `--agents` and `--session`, if they were given. A running machine cannot change them.
+    pub(crate) fn with_options(
+        self,
+        data_dir: &DataDir,
+        agents: u32,
+        session: Option<FuseBackendKind>,
+    ) -> Outcome<Self> {
+        let agents = if agents == 0 { self.agents } else { agents };
+        let session = session.map(|session| session.to_string()).or_else(|| self.session.clone());
+        let changed = Self { agents, session, ..self.clone() };
+        if changed == self {
+            return Ok(self);
+        }
+        if DaemonProcess::find_store(data_dir)?.is_some() && self.is_mounted()? {
+            print_line(
+                "--agents and --session are unchanged; to change them, run kos down, then repeat this command",
+            );
+            return Ok(self);
+        }
+        changed.write(data_dir).map_err(|error| Failure::io("write to", &data_dir.path, &error))?;
+        Ok(changed)
+    }
+
+    /// Creates the membership of a former leader that rejoins as a storage node.
+    pub(crate) fn after_lost_leadership(
+        leader: SocketAddr,
+        mount: PathBuf,
+        node: NodeId,
+        seen_as: SocketAddr,
+    ) -> Outcome<Self> {
+        let addr = address::find_free(None, seen_as.ip())?;
+        Ok(Self { host: leader.to_string(), mount, node: Some(node.0), addr: Some(addr), ..Self::default() })
+    }
+
+    pub(crate) fn write(&self, data_dir: &DataDir) -> io::Result<()> {
+        data_dir.write(JOINED, self.to_toml().as_bytes())
+    }
+
+    /// Returns the ID of this machine's node, or 0 if the machine only mounts.
+    pub(crate) fn node_id(&self) -> u16 {
+        self.node.unwrap_or(0)
+    }
+
+    fn to_toml(&self) -> String {
+        let Self { host, mount, node, addr, everywhere, agents, session } = self;
+        let mut text = format!(
+            "# How this machine belongs to a cluster; kos join wrote it.\nhost = {host:?}\nmount = {mount:?}\n"
+        );
+        // Writing to a string does not fail.
+        if let Some((node, addr)) = node.zip(*addr) {
+            let _ = write!(text, "node = {node}\naddr = \"{addr}\"\n");
+        }
+        if *agents > 0 {
+            let _ = writeln!(text, "agents = {agents}");
+        }
+        if let Some(session) = session {
+            let _ = writeln!(text, "session = {session:?}");
+        }
+        if *everywhere {
+            text.push_str("everywhere = true\n");
+        }
+        text
+    }
+
+    /// Returns the nodes of this machine with their data directories: the main node, then those of `--nodes`.
+    pub(crate) fn nodes(&self, data_dir: &DataDir) -> Outcome<Vec<(MemberEntry, DataDir)>> {
+        let Some((id, addr)) = self.node.zip(self.addr) else { return Ok(Vec::new()) };
+        let node = |id, port, dir: DataDir| {
+            (MemberEntry { id, addr: SocketAddr::new(addr.ip(), port), state: Some(dir.path.clone()) }, dir)
+        };
+        let mut all = vec![node(id, addr.port(), data_dir.clone())];
+        for dir in nodes::local_dirs(data_dir)? {
+            let local = Self::load(&dir)?.and_then(|local| local.node.zip(local.addr));
+            all.extend(local.map(|(id, addr)| node(id, addr.port(), dir)));
+        }
+        Ok(all)
+    }
+
+    /// Implements `kos up` on a cluster member.
+    pub(crate) fn up(self, data_dir: &DataDir, tier_ram: Option<u64>) -> Outcome {
+        self.refresh_address(data_dir)?
+            .start(data_dir, memory_tier::size(data_dir, &nodes::local_dirs(data_dir)?, tier_ram)?)
+    }
+
+    /// Records `host` (`HOST:PORT,…`) as the cluster's new address.
+    fn set_cluster_address(self, data_dir: &DataDir, host: String) -> Outcome<Self> {
+        let found = resolve(&host)?;
+        let joined = Self { host, ..self };
+        // Also publish the address to the running processes. One address is enough, because any member can
+        // redirect to the leader.
+        let noted = joined.write(data_dir).and_then(|()| save_leader_addr(&data_dir.path, found[0]));
+        noted.map_err(|error| Failure::io("write to", &data_dir.path, &error))?;
+        Ok(joined)
+    }
+
+    /// Picks and records a new listen address if this machine's IP address has changed.
+    fn refresh_address(self, data_dir: &DataDir) -> Outcome<Self> {
+        if self.addr.is_none_or(|addr| address::is_local(addr.ip())) {
+            return Ok(self);
+        }
+        // Without a network, keep the old address. The node then reports that it cannot listen.
+        let Some(ip) = address::source_for(&self.host).or_else(address::external) else { return Ok(self) };
+        // The node may still be running on the old, unreachable address.
+        nodes::stop(self.nodes(data_dir)?)?;
+        let joined = Self { addr: Some(address::find_free(None, ip)?), ..self };
+        joined.write(data_dir).map_err(|error| Failure::io("write to", &data_dir.path, &error))?;
+        print_line(format_args!("this machine's address is now {ip}"));
+        Ok(joined)
+    }
+
+    /// Starts this machine's storage node and announces its address to the leader.
+    pub(crate) fn start_and_announce_node(&self, data_dir: &DataDir, tier_ram: u64) -> Outcome<()> {
+        nodes::start(self.nodes(data_dir)?, tier_ram)?;
+        convert::migrate_elected_leader(data_dir)?;
+        for (MemberEntry { id: node, addr, .. }, dir) in self.nodes(data_dir)? {
+            let started = Instant::now();
+            while let Err(error) = announce(&self.host, &dir.path, NodeId(node), addr) {
+                // Keep retrying, because a leader that has moved sends its new address to this node.
+                let limit =
+                    if error.kind() == Kind::NotPermitted { REFUSED_TIMEOUT } else { ANNOUNCE_TIMEOUT };
+                if started.elapsed() > limit {
+                    let (host, advice) = (&self.host, Self::unreachable_leader_advice(data_dir));
+                    return Err(Failure::new(format!("{host}: {error}; try again: kos up{advice}")));
+                }
+                thread::sleep(POLL);
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn start(&self, data_dir: &DataDir, tier_ram: u64) -> Outcome {
+        self.start_and_announce_node(data_dir, tier_ram)?;
+        let (dir, host) = (self.mount.display(), &self.host);
+        match self.probe_and_remove_dead()? {
+            Some(true) => {
+                self.start_agents(data_dir)?;
+                print_line(format_args!("already up: {dir} (from {host})"));
+            }
+            Some(false) => {
+                return Err(Failure::new(format!("{dir} does not answer; try: kos down, then kos up")));
+            }
+            None => {
+                let prepared = mount_point::prepare(data_dir, &self.mount)?;
+                self.attach(data_dir).map_err(|mut failure| {
+                    failure.message.push_str(&self.advice(data_dir));
+                    failure
+                })?;
+                prepared.protect_after_mount(data_dir, &self.mount);
+                self.start_agents(data_dir)?;
+                let storage_note =
+                    self.node.map(|_| format!(" (this machine stores data in {})", data_dir.path.display()));
+                print_line(format_args!(
+                    "mounted the cluster of {host} at {dir}{}",
+                    storage_note.unwrap_or_default()
+                ));
+            }
+        }
+        Ok(Exit::Done)
+    }
+
+    /// Returns advice to append to an error if the leader is unreachable, or else an empty string.
+    fn advice(&self, data_dir: &DataDir) -> String {
+        let leader =
+            Identity::load(&data_dir.path).and_then(|identity| Address::cluster(&self.host, identity));
+        if leader.is_ok_and(|leader| leader.is_reachable()) {
+            String::new()
+        } else {
+            Self::unreachable_leader_advice(data_dir)
+        }
+    }
+
+    /// Explains why the leader may be unreachable, and what the user can do.
+    fn unreachable_leader_advice(data_dir: &DataDir) -> String {
+        leaderless::diagnose(data_dir).map_or_else(String::new, |why| format!("; {why}")) + NEW_ADDRESS_ADVICE
+    }
+
+    /// Returns this machine's own health for `kos status`. The cluster's health is read separately, through
+    /// the mount.
+    pub(crate) fn status(&self, data_dir: &DataDir) -> Outcome<MemberHealth> {
+        let (mounted, is_running) = (self.mount_responds()?, nodes::all_running(&self.nodes(data_dir)?)?);
+        let mut remarks = Vec::new();
+        let leaderless =
+            (is_running && mounted != Some(true)).then(|| leaderless::diagnose(data_dir)).flatten();
+        if let Some(why) = leaderless {
+            remarks.push(why);
+        } else if mounted != Some(true) {
+            let what = if mounted.is_some() { "does not answer" } else { "is not mounted" };
+            remarks.push(format!("{} {what}; run: kos up", self.mount.display()));
+        }
+        if !is_running {
+            remarks.push("the node on this machine is not running; run: kos up".to_owned());
+        }
+        remarks.extend(self.no_jobs_reason(data_dir)?);
+        let set_aside = crate::node::status::read_local(data_dir).and_then(|mut own| own.remove("set_aside"));
+        remarks
+            .extend(set_aside.and_then(|lines| Vec::<String>::deserialize(lines).ok()).unwrap_or_default());
+        remarks.extend(rejoin::old_data_dirs(data_dir)?.iter().map(|old| {
+            let word = shell_quote(old.as_os_str());
+            format!(
+                "this machine still has old data from when it was the leader; once you have checked your \
+                 files, delete it with: sudo rm -r {word}"
+            )
+        }));
+        let health = match (mounted, is_running) {
+            (Some(true), true) => "ok",
+            (None, false) => "down",
+            (None, _) if self.node.is_none() => "down",
+            _ => "degraded",
+        };
+        if !recover::uses_raft(data_dir) {
+            remarks.push(format!("this machine belongs to the cluster of {}", self.leader_address(data_dir)));
+        }
+        Ok(MemberHealth { health, mounted, remarks })
+    }
+
+    /// Returns the last known address of the leader.
+    fn leader_address(&self, data_dir: &DataDir) -> String {
+        saved_leader_addr(&data_dir.path).map_or_else(|| self.host.clone(), |leader| leader.to_string())
+    }
+
+    /// Fails with a message that says where to run a command that only works on the leader.
+    pub(crate) fn refuse_leader_only<T>(&self, data_dir: &DataDir, command: &str) -> Outcome<T> {
+        let leader = self.leader_address(data_dir);
+        Err(Failure::new(format!(
+            "this machine belongs to the cluster of {leader}; run `kos {command}` on that machine"
+        )))
+    }
+
+    /// Returns whether this machine runs a storage node, as opposed to only mounting.
+    pub(crate) const fn stores_data(&self) -> bool {
+        self.node.is_some()
+    }
+
+    /// Starts this machine's storage node unless it is already running.
+    pub(crate) fn start_node(&self, data_dir: &DataDir) -> Outcome<()> {
+        nodes::start(self.nodes(data_dir)?, memory_tier::size(data_dir, &nodes::local_dirs(data_dir)?, None)?)
+    }
+
+    /// Stops this machine's storage node and waits for it to exit.
+    pub(crate) fn stop_node(&self, data_dir: &DataDir) -> Outcome<()> {
+        nodes::stop(self.nodes(data_dir)?).map(drop)
+    }
+
+    pub(crate) fn mount(&self) -> &Path {
+        &self.mount
+    }
+
+    /// Returns the address at which other machines reach this machine's node.
+    pub(crate) const fn addr(&self) -> Option<SocketAddr> {
+        self.addr
+    }
+
+    pub(crate) fn host(&self) -> &str {
+        &self.host
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn membership_round_trips_through_toml() {
+        let whole = LocalMembership {
+            host: "a.example:7660".into(),
+            mount: "/k \"o\" s".into(),
+            node: Some(3),
+            addr: "10.0.0.3:7660".parse().ok(),
+            everywhere: true,
+            agents: 3,
+            session: Some("uring".into()),
+        };
+        for joined in [LocalMembership { node: None, addr: None, ..whole.clone() }, whole] {
+            assert_eq!(toml::from_str::<LocalMembership>(&joined.to_toml()).expect("parses"), joined);
+        }
+    }
+}

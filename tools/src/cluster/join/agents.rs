@@ -1,0 +1,94 @@
+//! Starts, upgrades and stops the agents of a cluster member.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+
+use kos_rpc::cluster_files::next_agent_file;
+use kos_types::NodeId;
+
+use super::LocalMembership;
+use crate::cli::{Failure, Outcome};
+use crate::node::data_dir::DataDir;
+use crate::node::up;
+use crate::process::daemon;
+
+/// The option that names the file from which an idle agent takes its next command line.
+const NEXT: &str = "--next";
+/// The option that gives an agent its share of the machine.
+const PART: &str = "--part";
+
+impl LocalMembership {
+    pub(super) fn agent_count(&self) -> u32 {
+        self.agents.max(1)
+    }
+
+    /// Starts the agents that are missing. A running agent of another version keeps its jobs, and switches to this
+    /// version when it is idle.
+    pub(crate) fn start_agents(&self, state: &DataDir) -> Outcome<()> {
+        let failed = |error| Failure::io("find the agents of", &state.path, &error);
+        let Some(node) = self.node else { return Ok(()) };
+        let (mut running, program) = (daemon::agents(state).map_err(failed)?, up::daemon_binary()?);
+        let has_number = |pid: i32, number: u32| {
+            daemon::option_value(pid, PART) == self.agent_share(number)
+                && daemon::option_value(pid, NEXT)
+                    .is_some_and(|file| file.ends_with(&next_agent_file(number)))
+        };
+        if !running.iter().all(|&pid| (1..=self.agent_count()).any(|number| has_number(pid, number))) {
+            self.stop_agents(state)?;
+            running.clear();
+        }
+        for number in 1..=self.agent_count() {
+            let (args, next) = (self.agent_args(state, NodeId(node), number), next_agent_file(number));
+            match running.iter().find(|&&pid| has_number(pid, number)) {
+                Some(&pid)
+                    if daemon::runs_executable(pid, &program)
+                        && daemon::option_value(pid, "--cluster").is_some() =>
+                {
+                    state.remove(&next).map_err(failed)?;
+                }
+                Some(_) => {
+                    let mut line = vec![program.as_os_str().as_bytes()];
+                    line.extend(args.iter().map(|arg| arg.as_bytes()));
+                    state.write(&next, &line.join(&0)).map_err(failed)?;
+                }
+                None => {
+                    state.remove(&next).map_err(failed)?;
+                    let (log, _) =
+                        state.open_log().map_err(|error| Failure::io("open", &state.log_file(), &error))?;
+                    up::spawn(&args, std::slice::from_ref(state), log)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn stop_agents(&self, state: &DataDir) -> Outcome<()> {
+        let failed = |error: io::Error| Failure::io("stop the agents of", &state.path, &error);
+        // An exiting agent would otherwise run the command line in its file.
+        (1..=self.agent_count())
+            .try_for_each(|number| state.remove(&next_agent_file(number)))
+            .map_err(failed)?;
+        daemon::stop_agents(state).map(drop).map_err(failed)
+    }
+
+    fn agent_share(&self, number: u32) -> Option<String> {
+        (self.agents > 0).then(|| format!("{number}/{}", self.agents))
+    }
+
+    fn agent_args(&self, state: &DataDir, node: NodeId, number: u32) -> Vec<OsString> {
+        let node = node.name();
+        let name = if self.agents > 1 { format!("{node}-{number}") } else { node.clone() };
+        let options: [(&str, OsString); 7] = [
+            ("--agent", name.into()),
+            ("--cluster", (&self.host).into()),
+            ("--state", (&state.path).into()),
+            ("--mount", (&self.mount).into()),
+            ("--hidden", (&state.path).into()),
+            ("--label", format!("node={node}").into()),
+            (NEXT, state.path.join(next_agent_file(number)).into()),
+        ];
+        let share = self.agent_share(number).map(|share| (PART, share.into()));
+        options.into_iter().chain(share).flat_map(|(name, value)| [name.into(), value]).collect()
+    }
+}

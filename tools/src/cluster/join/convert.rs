@@ -1,0 +1,93 @@
+//! Turns a standalone node, or the leader of a legacy cluster, into a cluster member.
+//!
+//! `fabricd --migrate` first confirms that this machine has the newest metadata. Writing `joined.toml` then commits
+//! the conversion. Every earlier step can be repeated after a crash.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use kos_rpc::cluster_files;
+use kos_types::NodeId;
+
+use super::LocalMembership;
+use crate::cli::{Failure, Outcome};
+use crate::cluster::address;
+use crate::cluster::recover;
+use crate::cluster::rejoin;
+use crate::node::data_dir::DataDir;
+use crate::node::nodes;
+use crate::node::up;
+use crate::process::daemon::DaemonProcess;
+
+/// The circumstances of a conversion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Conversion {
+    /// A supervisor holds the mount, whose locks and buffered writes must survive.
+    Mounted,
+    Stopped,
+    /// The node is stopped, and the user accepts the loss of newer changes.
+    AcceptingLoss,
+}
+
+/// Runs `fabricd --migrate`.
+pub(crate) fn migrate(state: &DataDir, option: Option<&str>) -> Outcome<()> {
+    up::run_offline(state, &["--migrate"].into_iter().chain(option).collect::<Vec<_>>())
+}
+
+/// Starts the migration if this machine joined a legacy cluster and became its leader in a failover.
+pub(super) fn migrate_elected_leader(state: &DataDir) -> Outcome<()> {
+    let Some(leader) = recover::local_leader_dir(state)? else { return Ok(()) };
+    let is_migrated = leader.path.join(cluster_files::BOOTSTRAP).exists() || recover::uses_raft(state);
+    // Release 0.1.0 runs such a leader as a daemon of its own, until the machine is upgraded.
+    if is_migrated || DaemonProcess::find(&leader)?.is_some() { Ok(()) } else { migrate(state, None) }
+}
+
+impl LocalMembership {
+    /// Converts the node in `state`, whose daemon must not be running. If another machine has replaced this one as
+    /// the leader, this machine joins that leader as a new node instead.
+    pub(crate) fn convert(state: &DataDir, mount: &Path, how: Conversion) -> Outcome<Self> {
+        if how == Conversion::AcceptingLoss || !rejoin::is_replaced(state) {
+            migrate(state, (how == Conversion::AcceptingLoss).then_some("--accept-loss"))?;
+        }
+        nodes::stop(nodes::local(state)?)?;
+        if rejoin::is_replaced(state) {
+            return rejoin::run(state, mount);
+        }
+        let failed = |error: io::Error| Failure::io("create a cluster member from", &state.path, &error);
+        let mut cluster = nodes::cluster(state)?;
+        let listen = cluster
+            .listen
+            .ok_or_else(|| Failure::new("this node does not accept other machines; run `kos init` first"))?;
+        let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(address::external);
+        let ip =
+            ip.ok_or_else(|| Failure::new("this machine has no address that other machines can reach"))?;
+        // The node keeps the port that the other machines already know.
+        let addr = SocketAddr::new(ip, listen.port());
+        let joined = Self {
+            host: addr.to_string(),
+            mount: mount.to_owned(),
+            node: Some(NodeId::FIRST.0),
+            addr: Some(addr),
+            everywhere: listen.ip().is_unspecified(),
+            ..Self::default()
+        };
+        // The nodes of `--nodes` move to the machine's address, so that a leader on another machine reaches them.
+        for member in &mut cluster.members {
+            let Some(dir) = &member.state else { continue };
+            member.addr.set_ip(ip);
+            let local = Self { node: Some(member.id), addr: Some(member.addr), ..joined.clone() };
+            DataDir::resolve(dir).and_then(|dir| local.write(&dir)).map_err(failed)?;
+        }
+        nodes::write(state, &cluster)?;
+        let mut replica = DataDir::resolve(&state.path.join(cluster_files::REPLICA_DIR)).map_err(failed)?;
+        replica.create()?;
+        if how == Conversion::Mounted {
+            replica.write(cluster_files::MOUNT_HANDOFF_PENDING, b"").map_err(failed)?;
+        }
+        cluster_files::prepare_bootstrap(&state.path, &replica.path).map_err(failed)?;
+        joined.write(state).map_err(failed)?;
+        cluster_files::remove_leader_files(&state.path).map_err(failed)?;
+        Ok(joined)
+    }
+}

@@ -1,0 +1,68 @@
+//! `kos down` and `kos upgrade` on a cluster member, and management of the agent that runs the member's jobs.
+
+use super::{LocalMembership, convert, staged_upgrade};
+use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::node::data_dir::DataDir;
+use crate::node::nodes;
+use crate::node::upgrade::not_running;
+use kos_rpc::cluster_files::NO_JOBS;
+use std::io;
+
+impl LocalMembership {
+    /// Implements `kos down`: stops this machine's agent, mount and node. Returns whether the mount or the
+    /// node was running.
+    pub(crate) fn down(&self, data_dir: &DataDir) -> Outcome<bool> {
+        // Stop the agent first, because its jobs keep the mount busy. They restart on other machines.
+        self.stop_agents(data_dir)?;
+        // Check only the mount table. If the leader is down, a probe would block and keep the mount busy.
+        let was_mounted = self.is_mounted()?;
+        if was_mounted {
+            self.detach(data_dir)?;
+            print_line(format_args!("unmounted {}", self.mount.display()));
+        }
+        let stopped = nodes::stop(self.nodes(data_dir)?)? > 0;
+        if stopped {
+            print_line(format_args!("stopped the node; the data stays in {}", data_dir.path.display()));
+        }
+        Ok(was_mounted || stopped)
+    }
+
+    /// Implements `kos upgrade`. If the leader no longer accepts the existing mount, the filesystem is
+    /// mounted again.
+    pub(crate) fn upgrade(&self, data_dir: &DataDir) -> Outcome {
+        if staged_upgrade::is_needed(data_dir)? {
+            return staged_upgrade::stage(data_dir);
+        }
+        let is_upgraded = nodes::upgrade(self.nodes(data_dir)?)? > 0;
+        if is_upgraded {
+            convert::migrate_elected_leader(data_dir)?;
+        }
+        if self.is_mounted()? && self.probe_and_remove_dead()?.is_none() {
+            self.attach(data_dir)?;
+            let node = if is_upgraded { "the node and " } else { "" };
+            print_line(format_args!("upgraded {node}{}", self.mount.display()));
+        } else {
+            if is_upgraded {
+                print_line(format_args!("upgraded the node"));
+            }
+            if !self.upgrade_mounts(data_dir)? && !is_upgraded {
+                return Err(not_running(data_dir));
+            }
+        }
+        self.start_agents(data_dir)?;
+        Ok(Exit::Done)
+    }
+
+    /// Returns a message that explains why this machine runs no jobs, if a reason was recorded.
+    pub(super) fn no_jobs_reason(&self, data_dir: &DataDir) -> Outcome<Option<String>> {
+        if self.node.is_none() {
+            return Ok(None);
+        }
+        let path = data_dir.path.join(NO_JOBS);
+        match std::fs::read_to_string(&path) {
+            Ok(why) => Ok(Some(format!("this machine runs no jobs: {}", why.trim_end()))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(Failure::io("read", &path, &error)),
+        }
+    }
+}

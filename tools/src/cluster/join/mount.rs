@@ -1,0 +1,186 @@
+//! Mounts, probes, upgrades and unmounts the filesystem on a cluster member.
+
+use super::LocalMembership;
+use crate::cli::{Failure, Outcome, print_error, print_line};
+use crate::node::data_dir::DataDir;
+use crate::node::up::PROBE_TIMEOUT;
+use crate::process::mount_servers::{self, MountServer};
+use crate::process::mounts;
+use crate::process::notify;
+use kos_fuse::probe::{self, ProbeOutcome};
+use kos_fuse::supervisor::TAKE_OVER;
+use rustix::io::Errno;
+use rustix::mount::{UnmountFlags, unmount};
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The mount helper's name in the build directory, and its installed path.
+const MOUNT_PROGRAMS: [&str; 2] = ["mount-kosfs", "/sbin/mount.kosfs"];
+
+/// How long to wait for buffered writes to be flushed before unmounting anyway.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait after unmounting for the mount process to close its session.
+const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL: Duration = Duration::from_millis(20);
+
+fn mount_program() -> Outcome<PathBuf> {
+    let own = std::env::current_exe()
+        .map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
+    let found =
+        MOUNT_PROGRAMS.into_iter().map(|name| own.with_file_name(name)).find(|program| program.is_file());
+    found.ok_or_else(|| Failure::new("mount.kosfs is missing; install it: make install"))
+}
+
+impl LocalMembership {
+    pub(super) fn is_mounted(&self) -> Outcome<bool> {
+        let found = mounts::at(&self.mount);
+        let found = found.map_err(|error| Failure::io("access the mount directory", &self.mount, &error))?;
+        Ok(found.is_some_and(|mount| mount.is_kosfs()))
+    }
+
+    /// Returns whether the mount responds, or `None` if nothing is mounted.
+    pub(crate) fn mount_responds(&self) -> Outcome<Option<bool>> {
+        Ok(self.probe_mount()?.map(|answer| answer == ProbeOutcome::Fuse))
+    }
+
+    /// Probes the mount with statfs(2). Returns `None` if nothing is mounted.
+    fn probe_mount(&self) -> Outcome<Option<ProbeOutcome>> {
+        let answer = self.is_mounted()?.then(|| probe::statfs(&self.mount, PROBE_TIMEOUT)).transpose();
+        answer.map_err(|error| Failure::io("access", &self.mount, &error))
+    }
+
+    /// Like [`Self::mount_responds`], but removes a mount that returns errors. Call this only while the leader is
+    /// reachable. Errors then mean that the mount process is dead or incompatible with the leader.
+    pub(super) fn probe_and_remove_dead(&self) -> Outcome<Option<bool>> {
+        let answer = self.probe_mount()?;
+        if !matches!(answer, Some(ProbeOutcome::Error(_))) {
+            return Ok(answer.map(|answer| answer == ProbeOutcome::Fuse));
+        }
+        self.force_unmount()?;
+        let dir = self.mount.display();
+        print_line(format_args!(
+            "removed the dead mount at {dir}: programs must reopen their files, and their most recent writes are lost"
+        ));
+        Ok(None)
+    }
+
+    /// Forcibly unmounts the filesystem, even if it is in use.
+    fn force_unmount(&self) -> Outcome<()> {
+        if !rustix::process::geteuid().is_root() {
+            return kos_fuse::detach_dead(&self.mount)
+                .map_err(|error| Failure::io("unmount", &self.mount, &error));
+        }
+        let cut = unmount(&self.mount, UnmountFlags::FORCE | UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
+        cut.map_err(|errno| Failure::io("unmount", &self.mount, &errno.into()))
+    }
+
+    /// Flushes buffered writes and unmounts. Programs that still use the mount lose access to it.
+    pub(super) fn detach(&self, data_dir: &DataDir) -> Outcome<()> {
+        let failed = |error| Failure::io("stop the mount at", &self.mount, &error);
+        let mut servers = MountServer::all(data_dir).map_err(failed)?;
+        servers.retain(|server| server.dir == self.mount);
+        self.flush_and_unmount(data_dir, &servers)?;
+        // Wait for the mount process to close its session. If a local leader stopped first, the next leader
+        // would wait for this mount and stall all others.
+        servers.iter().try_for_each(|server| server.await_exit(SESSION_CLOSE_TIMEOUT)).map_err(failed)
+    }
+
+    fn flush_and_unmount(&self, data_dir: &DataDir, servers: &[MountServer]) -> Outcome<()> {
+        let (dir, log) = (self.mount.display(), data_dir.path.join("log/mount.log"));
+        let flushed = probe::fsync(&self.mount, FLUSH_TIMEOUT, |_waited| ());
+        let serves = match flushed.map_err(|error| Failure::io("flush", &self.mount, &error))? {
+            ProbeOutcome::Fuse | ProbeOutcome::Other => true,
+            ProbeOutcome::Error(errno) => {
+                let log = log.display();
+                print_error(format_args!("some writes to {dir} could not be flushed: {errno}; see {log}"));
+                false
+            }
+            ProbeOutcome::TimedOut => {
+                let log = log.display();
+                print_error(format_args!("{dir} does not answer: recent writes may be lost; see {log}"));
+                // Force the unmount, because the blocked fsync probe keeps the mount busy.
+                return self.force_unmount();
+            }
+        };
+        match unmount(&self.mount, UnmountFlags::empty()) {
+            Err(Errno::BUSY) => print_line(format_args!(
+                "{dir} is in use: programs lose access to the files that they have open there"
+            )),
+            // A user other than root leaves the unmount to the mount process.
+            Err(Errno::PERM) => {}
+            other => return other.map_err(|errno| Failure::io("unmount", &self.mount, &errno.into())),
+        }
+        if serves {
+            // Let the mount process unmount, because it also flushes the dirty pages of memory mappings.
+            servers
+                .iter()
+                .try_for_each(MountServer::terminate)
+                .map_err(|error| Failure::io("stop the mount at", &self.mount, &error))?;
+            let started = Instant::now();
+            while self.is_mounted()? && started.elapsed() < FLUSH_TIMEOUT {
+                thread::sleep(POLL);
+            }
+        }
+        if self.is_mounted()? { self.force_unmount() } else { Ok(()) }
+    }
+
+    /// Upgrades this machine's mounts to the installed `mount.kosfs`, and prints each result. Returns whether
+    /// there are any mounts.
+    pub(super) fn upgrade_mounts(&self, data_dir: &DataDir) -> Outcome<bool> {
+        let results = mount_servers::upgrade(data_dir, &mount_program()?);
+        let results =
+            results.map_err(|error| Failure::io("upgrade the mounts of", &data_dir.path, &error))?;
+        for (dir, why) in &results {
+            let how =
+                if *dir == self.mount { "run: kos down; kos up" } else { "unmount it and mount it again" };
+            let dir = dir.display();
+            match why {
+                None => print_line(format_args!("upgraded {dir}")),
+                Some(why) => {
+                    print_line(format_args!("{dir} was not upgraded: {why}; to upgrade the mount, {how}"))
+                }
+            }
+        }
+        Ok(!results.is_empty())
+    }
+
+    /// Builds the `mount.kosfs` command line for this machine's mount.
+    fn mount_command(&self, data_dir: &DataDir, mode: Option<&str>) -> Outcome<Command> {
+        let mut options = OsString::from("state=");
+        options.push(&data_dir.path);
+        if let Some(session) = &self.session {
+            options.push(format!(",session={session}"));
+        }
+        let mut command = Command::new(mount_program()?);
+        command.args(mode).args([
+            // The source must not end in a slash, because it also names the block device through which the
+            // mount receives sync(2).
+            OsString::from(&self.host),
+            self.mount.clone().into(),
+            "-o".into(),
+            options,
+        ]);
+        Ok(command)
+    }
+
+    /// Replaces this process with `mount.kosfs`, which takes over the mount that the supervisor holds open.
+    pub(crate) fn take_over(&self, data_dir: &DataDir) -> Outcome {
+        let mut command = self.mount_command(data_dir, Some(TAKE_OVER))?;
+        let error = command.arg0("mount.kosfs").exec();
+        Err(Failure::io("run", Path::new(command.get_program()), &error))
+    }
+
+    pub(super) fn attach(&self, data_dir: &DataDir) -> Outcome<()> {
+        let mut command = self.mount_command(data_dir, None)?;
+        let output = command.env_remove(notify::SOCKET).stdin(Stdio::null()).output();
+        let output = output.map_err(|error| Failure::io("run", Path::new(command.get_program()), &error))?;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(Failure::new(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+    }
+}

@@ -1,0 +1,63 @@
+//! Postpones `kos upgrade` on a follower of a running legacy cluster until the leader has been upgraded.
+//!
+//! This version does not speak the legacy replication protocol, so upgraded followers would cost the old leader
+//! its quorum. A background process waits instead, and finishes the upgrade when the cluster has switched to Raft.
+
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use kos_rpc::cluster_files::REPLICA_DIR;
+use kos_types::state_files::METADATA_DIR;
+
+use super::LocalMembership;
+use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::cluster::recover;
+use crate::node::data_dir::DataDir;
+use crate::process::daemon::DaemonProcess;
+
+const POLL: Duration = Duration::from_millis(500);
+/// The followers restart this far apart, so that a quorum keeps running.
+const STAGGER: Duration = Duration::from_secs(3);
+
+pub(super) fn is_needed(state: &DataDir) -> Outcome<bool> {
+    let has_legacy_replica =
+        !recover::uses_raft(state) && state.path.join(REPLICA_DIR).join(METADATA_DIR).exists();
+    Ok(has_legacy_replica
+        && recover::local_leader_dir(state)?.is_none()
+        && DaemonProcess::find_store(state)?.is_some())
+}
+
+pub(super) fn stage(state: &DataDir) -> Outcome {
+    let spawn = || {
+        let (log, _) = state.open_log()?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["upgrade", "--staged", "--state"]).arg(&state.path).current_dir("/").process_group(0);
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()
+    };
+    spawn().map_err(|error| Failure::io("stage the upgrade of", &state.path, &error))?;
+    print_line(
+        "the upgrade is staged: this machine switches to the new version after you upgrade the leader",
+    );
+    Ok(Exit::Done)
+}
+
+impl LocalMembership {
+    /// Waits until the upgrade may proceed. Returns false if the machine was stopped in the meantime.
+    pub(crate) fn await_staged_upgrade(&self, state: &DataDir) -> Outcome<bool> {
+        while is_needed(state)? {
+            thread::sleep(POLL);
+        }
+        for pause in [POLL, STAGGER * u32::from(self.node_id())] {
+            thread::sleep(pause);
+            let _lock = state.lock()?;
+            if !self.is_mounted()? {
+                return Ok(false);
+            }
+            // The old daemon restarts itself to switch to Raft, which fails if its binary has been replaced.
+            self.start_node(state)?;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,156 @@
+//! `kos recover`: forces this machine to become the leader after the cluster has lost its quorum.
+//!
+//! The command refuses to run while a leader responds. It uses `survey` to find the newest reachable metadata
+//! replica, or restores a backup, and then writes a marker file that tells the local node to take over.
+
+mod survey;
+
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
+use crate::cluster::join::LocalMembership;
+use crate::node::backup;
+use crate::node::data_dir::{DataDir, DataDirCondition};
+use kos_rpc::cluster_files::{CLUSTER_FILES, REPLICA_DIR};
+use kos_rpc::{Address, Identity};
+use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER, RAFT_STATE_FILE};
+use serde_json::Value;
+use std::time::{Duration, Instant};
+
+/// The number of attempts to reach the leader, so that one lost packet does not make it appear dead.
+const TRIES: usize = 3;
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(100);
+
+pub(crate) fn run(args: &cli::Recover) -> Outcome {
+    let data_dir = DataDir::primary(&args.place)?;
+    let joined = if data_dir.condition()? == DataDirCondition::Initialized {
+        LocalMembership::load(&data_dir)?
+    } else {
+        None
+    };
+    let joined = joined.filter(LocalMembership::stores_data).ok_or_else(|| {
+        let what = "does not store data for a cluster of several machines, so there is nothing to recover";
+        Failure::new(format!("{} {what}", data_dir.path.display()))
+    })?;
+    let _lock = data_dir.lock()?;
+    refuse_if_leader_alive(&data_dir, joined.host())?;
+    let replica_dir = DataDir::resolve(&data_dir.path.join(REPLICA_DIR))
+        .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
+    let replicas = if uses_raft(&data_dir) { survey::run(&data_dir) } else { Ok(Vec::new()) };
+    if args.from_backup {
+        // Continue if the survey fails, because a backup is also the remedy for an unreadable local cluster
+        // state.
+        let replicas = replicas.inspect_err(|failure| cli::print_error(&failure.message)).unwrap_or_default();
+        if let Some(other) = replicas.iter().find(|replica| replica.is_newest && !replica.is_own) {
+            let advice = "has a metadata replica; run kos recover without --from-backup";
+            return Err(Failure::new(format!("{} {advice}", other.name())));
+        }
+        replicas.iter().for_each(|replica| print_line(replica.describe()));
+        backup::confirm(&data_dir)?;
+        joined.stop_node(&data_dir)?;
+        backup::restore(&data_dir)?;
+    } else {
+        let replicas = replicas?;
+        if !replicas.iter().any(|replica| replica.is_newest && !replica.is_own) {
+            if let Some(backup) = backup::describe_fallback(&data_dir) {
+                return Err(Failure::new(backup::advice_to_recover(&backup)));
+            }
+            check_replica_complete(&data_dir, &replica_dir)?;
+        }
+        if uses_raft(&data_dir) {
+            confirm(&replicas)?;
+        }
+    }
+    joined.stop_node(&data_dir)?;
+    let requested = if uses_raft(&data_dir) {
+        replica_dir
+            .write(FORCE_TAKEOVER_MARKER, b"")
+            .map_err(|error| Failure::io("write to", &replica_dir.path, &error))
+    } else {
+        crate::cluster::join::migrate(
+            &data_dir,
+            Some(if args.from_backup { "--accept-loss" } else { "--without-quorum" }),
+        )
+    };
+    joined.start_node(&data_dir)?;
+    requested?;
+    await_start(&data_dir, "this machine did not become the leader", || {
+        Ok(replica_dir.path.join(LEADER_MARKER).exists())
+    })?;
+    print_line("this machine is now the leader; the other machines that store data reconnect automatically");
+    Ok(Exit::Done)
+}
+
+/// Says from which replica the cluster continues. At a terminal, asks before giving up replicas that do not answer.
+fn confirm(replicas: &[survey::SurveyedReplica]) -> Outcome<()> {
+    replicas.iter().for_each(|replica| print_line(replica.describe()));
+    let newest = replicas.iter().find(|replica| replica.is_newest);
+    let newest = newest.ok_or_else(|| Failure::new("no reachable machine has a usable metadata replica"))?;
+    print_line(format_args!("the newest reachable replica is on {}", newest.name()));
+    let unreachable: Vec<_> =
+        replicas.iter().filter(|replica| !replica.answers).map(survey::SurveyedReplica::name).collect();
+    if unreachable.is_empty() {
+        return Ok(());
+    }
+    print_line(format_args!(
+        "changes that exist only on {} will be missing; if such a machine returns, they are set aside for a week",
+        unreachable.join(", ")
+    ));
+    if cli::confirms("continue without these machines?") {
+        Ok(())
+    } else {
+        Err(Failure::new("nothing was changed"))
+    }
+}
+
+/// Returns the leader's data directory if this cluster member is currently the leader.
+pub(crate) fn local_leader_dir(data_dir: &DataDir) -> Outcome<Option<DataDir>> {
+    let replica_dir = DataDir::resolve(&data_dir.path.join(REPLICA_DIR))
+        .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
+    Ok(Some(replica_dir).filter(|replica_dir| replica_dir.path.join(LEADER_MARKER).exists()))
+}
+
+/// Returns whether this machine belongs to a Raft cluster, as opposed to a cluster that uses the older
+/// protocol.
+pub(crate) fn uses_raft(data_dir: &DataDir) -> bool {
+    data_dir.path.join(REPLICA_DIR).join(RAFT_STATE_FILE).exists()
+}
+
+/// Polls until the condition holds. On a timeout, fails with the message `missing` and the end of the log.
+fn await_start(data_dir: &DataDir, missing: &str, has_started: impl Fn() -> Outcome<bool>) -> Outcome<()> {
+    let started = Instant::now();
+    while !has_started()? {
+        if started.elapsed() > START_TIMEOUT {
+            let (log, tail) = (data_dir.log_file(), data_dir.log_tail(0));
+            return Err(Failure::new(format!("{missing}; the log {} ends with:{tail}", log.display())));
+        }
+        std::thread::sleep(POLL);
+    }
+    Ok(())
+}
+
+/// Fails if the current leader responds, because two leaders would make diverging changes.
+fn refuse_if_leader_alive(data_dir: &DataDir, host: &str) -> Outcome<()> {
+    let leader = Identity::load(&data_dir.path).and_then(|identity| Address::cluster(host, identity));
+    let leader = leader.map_err(|error| Failure::new(error.to_string()))?;
+    if (0..TRIES).any(|_| leader.is_reachable()) {
+        return Err(Failure::new(format!(
+            "the leader is responding ({host}), so there is nothing to recover"
+        )));
+    }
+    Ok(())
+}
+
+fn check_replica_complete(data_dir: &DataDir, replica_dir: &DataDir) -> Outcome<()> {
+    if uses_raft(data_dir) && replica_dir.path.join(CLUSTER_FILES).exists() {
+        return Ok(());
+    }
+    let epochs = std::fs::read(replica_dir.path.join("meta/KOSFS-EPOCHS")).ok();
+    let epochs = epochs.and_then(|text| serde_json::from_slice::<Value>(&text).ok());
+    if epochs.is_some_and(|epochs| epochs["unfinished"] == false)
+        && replica_dir.path.join(CLUSTER_FILES).exists()
+    {
+        return Ok(());
+    }
+    let what = "has no complete metadata replica; run `kos recover` on another machine that stores data";
+    Err(Failure::new(format!("{} {what}", data_dir.path.display())))
+}

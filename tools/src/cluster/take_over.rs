@@ -1,0 +1,57 @@
+//! `kos go-on`: turns this machine into a regular cluster member without unmounting.
+//!
+//! The supervisor runs this command when a standalone node becomes part of a cluster, or when another machine
+//! has replaced it as leader. The command joins the cluster and executes `mount.kosfs`, which takes over the
+//! mount, so programs keep their open files.
+
+use crate::cli::{self, Exit, Failure, Outcome};
+use crate::cluster::join::{Conversion, LocalMembership};
+use crate::cluster::rejoin;
+use crate::node::data_dir::DataDir;
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// How long to retry joining, to tolerate an unstable network. The supervisor's own timeout is longer.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) fn run(args: &cli::GoOn) -> Outcome {
+    let data_dir = DataDir::resolve(&args.state)
+        .map_err(|error| Failure::io("find the data directory", &args.state, &error))?;
+    if args.prepare {
+        return prepare(args, &data_dir);
+    }
+    // Join in a subprocess, so that the node and agent that it starts are not children of the mount process.
+    let own = std::env::current_exe();
+    let own = own.map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
+    let mut prepare = Command::new(&own);
+    prepare.args(std::env::args_os().skip(1)).arg("--prepare").stdin(Stdio::null());
+    let started = Instant::now();
+    while !prepare.status().map_err(|error| Failure::io("run", &own, &error))?.success() {
+        if started.elapsed() > JOIN_TIMEOUT {
+            return Err(Failure::new(
+                "cannot keep the mount running: joining the cluster timed out; see kos status",
+            ));
+        }
+        thread::sleep(RETRY_INTERVAL);
+    }
+    let joined = LocalMembership::load(&data_dir)?;
+    joined.ok_or_else(|| Failure::new("this machine has not joined a cluster"))?.take_over(&data_dir)
+}
+
+fn prepare(args: &cli::GoOn, data_dir: &DataDir) -> Outcome {
+    rejoin::resume(data_dir)?;
+    let _lock = data_dir.lock()?;
+    let joined = match LocalMembership::load(data_dir)? {
+        Some(joined) => joined,
+        None => LocalMembership::convert(data_dir, &args.mount, Conversion::Mounted)?.with_options(
+            data_dir,
+            args.agents,
+            None,
+        )?,
+    };
+    joined.start_and_announce_node(data_dir, args.tier_ram)?;
+    joined.start_agents(data_dir)?;
+    Ok(Exit::Done)
+}

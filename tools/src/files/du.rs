@@ -1,0 +1,79 @@
+//! `kos du`: the space that directories use. The daemon counts it for directories with a quota; others are walked.
+
+use crate::cli::progress::{Progress, Unit, size};
+use crate::cli::{Exit, Outcome, print_error, print_line};
+use crate::files::quota::{self, Owner};
+use crate::files::{locate, walk};
+use crate::jobs::table;
+use serde_json::{Value, json};
+use std::collections::HashSet;
+use std::iter;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Du {
+    /// Files or directories on kosfs
+    #[arg(value_name = "PATH", default_value = ".")]
+    paths: Vec<PathBuf>,
+    /// Print a JSON array
+    #[arg(long)]
+    json: bool,
+}
+
+struct Usage {
+    bytes: u64,
+    inodes: u64,
+    was_walked: bool,
+}
+
+pub(crate) fn run(args: &Du) -> Outcome {
+    let (mut measured, mut exit) = (Vec::new(), Exit::Done);
+    for path in &args.paths {
+        match measure(path) {
+            Ok(usage) => measured.push((path.to_string_lossy().into_owned(), usage)),
+            Err(failure) => {
+                print_error(failure.message);
+                exit = Exit::Failed;
+            }
+        }
+    }
+    if args.json {
+        let objects = measured.iter().map(|(path, usage)| {
+            json!({ "path": path, "bytes": usage.bytes, "inodes": usage.inodes, "walked": usage.was_walked })
+        });
+        print_line(format_args!("{:#}", objects.collect::<Value>()));
+    } else if !measured.is_empty() {
+        let rows =
+            measured.into_iter().map(|(path, usage)| [size(usage.bytes), usage.inodes.to_string(), path]);
+        let head = ["USED", "INODES", "PATH"].map(str::to_owned);
+        print_line(table::render(&iter::once(head).chain(rows).collect::<Vec<_>>(), None));
+    }
+    Ok(exit)
+}
+
+fn measure(given: &Path) -> Outcome<Usage> {
+    let found = locate(given)?;
+    // A mount of a subtree has no control files.
+    if found.path.starts_with(found.mount.join("mem")) && found.mount.join("sys/usage").exists() {
+        let owner = Owner::Directory(found.path.clone());
+        if let Some(account) = quota::accounts(&found.mount)?.iter().find(|account| account.owner == owner) {
+            return Ok(Usage { bytes: account.bytes, inodes: account.inodes, was_walked: false });
+        }
+    }
+    let mut usage = Usage { bytes: 0, inodes: 0, was_walked: true };
+    let mut hard_links = HashSet::new();
+    let mut progress = Progress::new("counting", Unit::Items("files"));
+    walk(&found.path, |_, metadata| {
+        if metadata.is_dir() || metadata.nlink() == 1 || hard_links.insert(metadata.ino()) {
+            usage.inodes += 1;
+            usage.bytes += if metadata.is_file() { metadata.blocks() * BLOCK_BYTES } else { 0 };
+        }
+        progress.update(usage.inodes, 0);
+        Ok(())
+    })?;
+    Ok(usage)
+}

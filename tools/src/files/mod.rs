@@ -1,0 +1,103 @@
+//! The commands that manage files, such as `kos seal`, `kos quota`, `kos snap` and `kos restore`. They use
+//! only ordinary file operations on the mount, and so have exactly the permissions of the calling user.
+//!
+//! Access to files under a mount, shared by the commands that manage them: extended attributes and directory walks.
+
+pub(crate) mod du;
+pub(crate) mod history;
+pub(crate) mod info;
+pub(crate) mod policy;
+pub(crate) mod quota;
+pub(crate) mod restore;
+pub(crate) mod seal;
+pub(crate) mod sealed_cache;
+pub(crate) mod snap;
+pub(crate) mod snapshot_paths;
+pub(crate) mod warm;
+
+use crate::cli::{Failure, Outcome};
+use crate::files::snapshot_paths::is_missing;
+use crate::process::mounts;
+use rustix::fs::{getxattr, listxattr};
+use rustix::io::Errno;
+use serde_json::Value;
+use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// The kernel's limit for one attribute value and for the list of names.
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+
+/// An existing path on kosfs.
+pub(crate) struct Located {
+    /// The absolute path without symbolic links.
+    pub(crate) path: PathBuf,
+    pub(crate) mount: PathBuf,
+}
+
+/// Finds the kosfs mount of a path. Any other filesystem would silently store kosfs attributes, so it is refused.
+pub(crate) fn locate(given: &Path) -> Outcome<Located> {
+    let path = given.canonicalize().map_err(|error| Failure::io("access", given, &error))?;
+    let table = mounts::table().map_err(|error| Failure::io("find the mount of", given, &error))?;
+    let around = table.into_iter().filter(|mount| path.starts_with(&mount.point));
+    match around.max_by_key(|mount| mount.point.as_os_str().len()) {
+        Some(mount) if mount.is_kosfs() => Ok(Located { path, mount: mount.point }),
+        _ => Err(Failure::new(format!(
+            "{} is not on kosfs; use a path under a kosfs mount, such as /kos/mem",
+            given.display()
+        ))),
+    }
+}
+
+/// Returns the value of an extended attribute, or `None` if the attribute has no value.
+pub(crate) fn attribute(path: &Path, name: &str) -> Outcome<Option<String>> {
+    let mut value = vec![0; ATTRIBUTE_BYTES_MAX];
+    match getxattr(path, name, &mut value[..]) {
+        Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into_owned())),
+        Err(Errno::NODATA) => Ok(None),
+        Err(error) => Err(Failure::io(&format!("read {name} of"), path, &error.into())),
+    }
+}
+
+/// Returns true if the attribute is set on the path itself rather than inherited.
+pub(crate) fn has_own_attribute(path: &Path, name: &str) -> Outcome<bool> {
+    let mut names = vec![0_u8; ATTRIBUTE_BYTES_MAX];
+    let len = listxattr(path, &mut names[..])
+        .map_err(|error| Failure::io("list the attributes of", path, &error.into()))?;
+    Ok(names[..len].split(|&byte| byte == 0).any(|own| own == name.as_bytes()))
+}
+
+/// Reads the cluster's status from a mount.
+pub(crate) fn cluster_status(mount: &Path) -> Outcome<Value> {
+    let path = mount.join("sys/status");
+    let text = fs::read(&path).map_err(|error| Failure::io("read", &path, &error))?;
+    serde_json::from_slice(&text).map_err(|error| Failure::io("parse", &path, &error.into()))
+}
+
+/// Visits `top` and everything below it. Skips other filesystems and entries that are deleted during the walk, and
+/// follows no symbolic links below `top`.
+pub(crate) fn walk(top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> Outcome<()>) -> Outcome<()> {
+    let root = fs::metadata(top).map_err(|error| Failure::io("access", top, &error))?;
+    visit(top, &root)?;
+    let mut dirs: Vec<PathBuf> = root.is_dir().then(|| top.to_owned()).into_iter().collect();
+    while let Some(dir) = dirs.pop() {
+        let entries = match fs::read_dir(&dir) {
+            Err(error) if is_missing(&error) => continue,
+            entries => entries.map_err(|error| Failure::io("list", &dir, &error))?,
+        };
+        for entry in entries {
+            let path = entry.map_err(|error| Failure::io("list", &dir, &error))?.path();
+            let metadata = match fs::symlink_metadata(&path) {
+                Err(error) if is_missing(&error) => continue,
+                metadata => metadata.map_err(|error| Failure::io("access", &path, &error))?,
+            };
+            if metadata.dev() == root.dev() {
+                visit(&path, &metadata)?;
+                if metadata.is_dir() {
+                    dirs.push(path);
+                }
+            }
+        }
+    }
+    Ok(())
+}

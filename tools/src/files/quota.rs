@@ -1,0 +1,159 @@
+//! `kos quota`: lists the accounts in `sys/usage`, and sets their limits through `trusted.kos.quota` attributes.
+
+use crate::cli::progress::size;
+use crate::cli::{Exit, Failure, Outcome, parse_size, print_line, sudo_command};
+use crate::files::{attribute, locate};
+use crate::jobs::ps::{uid_of, users};
+use crate::jobs::{MountSelector, table};
+use rustix::fs::{XattrFlags, removexattr, setxattr};
+use rustix::io::Errno;
+use serde_json::{Value, json};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::{fs, iter};
+
+const QUOTA: &str = "trusted.kos.quota";
+
+#[derive(Debug, clap::Args)]
+#[command(group(clap::ArgGroup::new("owner").args(["dir", "user"])))]
+pub(crate) struct Quota {
+    /// Show or change the quota of this directory
+    #[arg(value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Show or change the quota of this user (name or user ID)
+    #[arg(short, long, value_name = "USER")]
+    user: Option<String>,
+    /// Set the limit on data, such as 500G (root only)
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "owner")]
+    bytes: Option<u64>,
+    /// Set the limit on the number of files and directories (root only)
+    #[arg(long, value_name = "N", requires = "owner")]
+    inodes: Option<u64>,
+    /// Remove both limits (root only)
+    #[arg(long, requires = "owner", conflicts_with_all = ["bytes", "inodes"])]
+    remove: bool,
+    /// Print a JSON array
+    #[arg(long, conflicts_with_all = ["bytes", "inodes", "remove"])]
+    json: bool,
+    #[command(flatten)]
+    place: MountSelector,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    User(u64),
+    Directory(PathBuf),
+}
+
+/// The usage and limits of a user or of a directory that has a quota.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Account {
+    pub(crate) owner: Owner,
+    pub(crate) bytes: u64,
+    pub(crate) inodes: u64,
+    bytes_max: Option<u64>,
+    inodes_max: Option<u64>,
+}
+
+pub(crate) fn run(args: &Quota) -> Outcome {
+    let (mount, owner) = match (&args.dir, &args.user) {
+        (Some(dir), _) => locate(dir).map(|found| (found.mount, Some(Owner::Directory(found.path))))?,
+        (None, Some(user)) => (args.place.dir()?, Some(Owner::User(uid_of(user, &users())?))),
+        (None, None) => (args.place.dir()?, None),
+    };
+    if let Some(owner) = owner.as_ref().filter(|_| args.remove || args.bytes.or(args.inodes).is_some()) {
+        change(&mount, owner, args)?;
+        return Ok(Exit::Done);
+    }
+    let mut accounts = accounts(&mount)?;
+    accounts.retain(|account| owner.as_ref().is_none_or(|owner| *owner == account.owner));
+    if args.json {
+        print_line(format_args!("{:#}", accounts.iter().map(Account::json).collect::<Value>()));
+        return Ok(Exit::Done);
+    }
+    let users = users();
+    let row = |account: &Account| {
+        let name = match &account.owner {
+            Owner::User(uid) => {
+                format!("user {}", users.get(&uid.to_string()).cloned().unwrap_or_else(|| uid.to_string()))
+            }
+            Owner::Directory(path) => path.display().to_string().replace(char::is_control, "?"),
+        };
+        let limit = |max: Option<String>| max.unwrap_or_else(|| "-".to_owned());
+        let inodes_max = limit(account.inodes_max.map(|max| max.to_string()));
+        [
+            name,
+            size(account.bytes),
+            limit(account.bytes_max.map(size)),
+            account.inodes.to_string(),
+            inodes_max,
+        ]
+    };
+    let head = ["ACCOUNT", "USED", "LIMIT", "INODES", "INODE LIMIT"].map(str::to_owned);
+    print_line(table::render(&iter::once(head).chain(accounts.iter().map(row)).collect::<Vec<_>>(), None));
+    Ok(Exit::Done)
+}
+
+/// Sets the limits that were given and keeps the other limit, or removes both.
+fn change(mount: &Path, owner: &Owner, args: &Quota) -> Outcome<()> {
+    let (path, name, shown) = match owner {
+        Owner::User(uid) => {
+            (locate(&mount.join("mem"))?.path, format!("{QUOTA}.uid.{uid}"), format!("user {uid}"))
+        }
+        Owner::Directory(path) => (path.clone(), QUOTA.to_owned(), path.display().to_string()),
+    };
+    let refused = |why: &str| Failure::new(format!("cannot change the quota of {shown}: {why}"));
+    let changed = if args.remove {
+        removexattr(&path, name.as_str()).or_else(|e| if e == Errno::NODATA { Ok(()) } else { Err(e) })
+    } else {
+        let current = attribute(&path, &name)?.unwrap_or_default();
+        let limit = |key: &str, given: Option<u64>| match given {
+            Some(max) => Some(format!("{key}={max}")),
+            None => current.split_whitespace().find(|word| word.starts_with(key)).map(str::to_owned),
+        };
+        let limits: Vec<String> =
+            limit("bytes", args.bytes).into_iter().chain(limit("inodes", args.inodes)).collect();
+        setxattr(&path, name.as_str(), limits.join(" ").as_bytes(), XattrFlags::empty())
+    };
+    changed.map_err(|error| match error {
+        Errno::PERM => refused(&format!("only root can change quotas; try: {}", sudo_command())),
+        Errno::INVAL if *owner == Owner::User(0) => refused("root cannot have a quota"),
+        Errno::INVAL => refused("the daemon rejected it; sys/events under the mount has the reason"),
+        _ => refused(&std::io::Error::from(error).to_string()),
+    })
+}
+
+/// Reads all accounts. The daemon keeps them up to date, so no directory is walked.
+pub(crate) fn accounts(mount: &Path) -> Outcome<Vec<Account>> {
+    let path = mount.join("sys/usage");
+    let text = fs::read_to_string(&path).map_err(|error| match error.kind() {
+        ErrorKind::NotFound | ErrorKind::NotConnected => Failure::not_mounted(mount),
+        _ => Failure::io("read", &path, &error),
+    })?;
+    Ok(text.lines().filter_map(|line| Account::parse(line, mount)).collect())
+}
+
+impl Account {
+    /// Parses `user UID` or `tree PATH`, followed by `bytes N inodes N` and the limits. Other lines hold totals.
+    fn parse(line: &str, mount: &Path) -> Option<Self> {
+        let (name, numbers) = line.split_at(line.rfind(" bytes ")?);
+        let owner = match name.split_once(' ')? {
+            ("user", uid) => Owner::User(uid.parse().ok()?),
+            ("tree", path) => Owner::Directory(mount.join("mem").join(path.trim_start_matches('/'))),
+            _ => return None,
+        };
+        let words: Vec<&str> = numbers.split_whitespace().collect();
+        let number = |key: &str| words.chunks(2).find(|pair| pair[0] == key)?.get(1)?.parse().ok();
+        let (bytes_max, inodes_max) = (number("bytes_max"), number("inodes_max"));
+        Some(Self { owner, bytes: number("bytes")?, inodes: number("inodes")?, bytes_max, inodes_max })
+    }
+
+    fn json(&self) -> Value {
+        let (uid, path) = match &self.owner {
+            Owner::User(uid) => (Some(uid), None),
+            Owner::Directory(path) => (None, Some(path.to_string_lossy())),
+        };
+        json!({ "uid": uid, "path": path, "bytes": self.bytes, "inodes": self.inodes,
+            "bytes_max": self.bytes_max, "inodes_max": self.inodes_max })
+    }
+}

@@ -1,0 +1,109 @@
+//! `kos seal` and `kos unseal`: set or remove the `user.kos.seal` attribute of files. A failure is reported,
+//! and the remaining paths are still processed.
+
+use crate::cli::progress::{Progress, Unit};
+use crate::cli::{self, Exit, Outcome, print_error, print_line};
+use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
+use rustix::io::Errno;
+use std::fs::{self, DirEntry, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+pub(crate) const SEAL: &str = "user.kos.seal";
+
+struct SealWalker {
+    seals: bool,
+    recursive: bool,
+    done: u64,
+    failed: u64,
+    progress: Progress,
+}
+
+pub(crate) fn run(args: &cli::Seal, seals: bool) -> Outcome {
+    let progress = Progress::new(if seals { "sealing" } else { "unsealing" }, Unit::Items("files"));
+    let mut walker = SealWalker { seals, recursive: args.recursive, done: 0, failed: 0, progress };
+    for path in &args.paths {
+        walker.path(path);
+    }
+    walker.progress.clear();
+    if args.recursive {
+        let word = if seals { "sealed" } else { "unsealed" };
+        print_line(format_args!("{word}: {} files", walker.done));
+    }
+    Ok(if walker.failed == 0 { Exit::Done } else { Exit::Failed })
+}
+
+impl SealWalker {
+    fn path(&mut self, path: &Path) {
+        match fs::metadata(path) {
+            Ok(kind) if kind.is_dir() && self.recursive => self.walk(path),
+            Ok(kind) if kind.is_dir() => self.fail(path, "is a directory; add -r to include the files in it"),
+            Ok(_) => self.change(path),
+            Err(e) => self.fail(path, &e.to_string()),
+        }
+    }
+
+    /// Processes all files under `top` recursively, skipping symbolic links.
+    fn walk(&mut self, top: &Path) {
+        let mut dirs = vec![top.to_path_buf()];
+        while let Some(dir) = dirs.pop() {
+            let entries = fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+            match entries {
+                Ok(entries) => entries.iter().for_each(|entry| self.entry(entry, &mut dirs)),
+                Err(e) => self.fail(&dir, &e.to_string()),
+            }
+        }
+    }
+
+    fn entry(&mut self, entry: &DirEntry, dirs: &mut Vec<PathBuf>) {
+        match entry.file_type() {
+            Ok(kind) if kind.is_dir() => dirs.push(entry.path()),
+            Ok(kind) if kind.is_file() => self.change(&entry.path()),
+            Ok(_) => (),
+            Err(e) => self.fail(&entry.path(), &e.to_string()),
+        }
+    }
+
+    fn change(&mut self, path: &Path) {
+        match self.file(path) {
+            Ok(()) => self.done += 1,
+            Err(e) => self.fail(path, &explain(&e)),
+        }
+        self.progress.update(self.done, 0);
+    }
+
+    fn file(&self, path: &Path) -> io::Result<()> {
+        // Read the attribute first to check that the file is on kosfs. Another filesystem would silently
+        // store it as an ordinary attribute.
+        getxattr(path, SEAL, &mut [0_u8; 16])?;
+        if self.seals {
+            return seal(path);
+        }
+        match removexattr(path, SEAL) {
+            Err(Errno::NODATA) => Ok(()),
+            other => Ok(other?),
+        }
+    }
+
+    fn fail(&mut self, path: &Path, why: &str) {
+        self.failed += 1;
+        self.progress.clear();
+        print_error(format_args!("{}: {why}", path.display()));
+    }
+}
+
+pub(crate) fn seal(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()?;
+    Ok(setxattr(path, SEAL, b"1", XattrFlags::empty())?)
+}
+
+/// Converts an error from sealing or unsealing to a message for the user.
+fn explain(e: &io::Error) -> String {
+    match e.raw_os_error().map(Errno::from_raw_os_error) {
+        Some(Errno::NODATA | Errno::OPNOTSUPP) => {
+            "is not on kosfs; use a path under a kosfs mount, such as /kos/mem".to_owned()
+        }
+        Some(Errno::BUSY) => "is in use: a program has it open or mapped; close it and try again".to_owned(),
+        _ => e.to_string(),
+    }
+}

@@ -1,0 +1,131 @@
+//! Reads and applies an inode's owner, mode, timestamps, extended attributes and seal.
+
+use super::stream::{Attributes, Time};
+use crate::files::seal::SEAL;
+use kos_types::limits::XATTR_VALUE_BYTES_MAX;
+use kos_types::xattr::{self, NEAR, PIN, SEALED, TIER, TYPE};
+use rustix::fs::{
+    AtFlags, CWD, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags, chownat, lgetxattr, llistxattr,
+    lremovexattr, lsetxattr, open, utimensat,
+};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+/// The attribute in which a destination directory records its received snapshot or the progress of a
+/// transfer.
+pub(super) const MARK: &str = "user.kosfs.received";
+
+/// Returns whether an attribute is excluded from transfers because it is specific to one cluster, like memory
+/// placement and quotas.
+fn is_cluster_specific(name: &[u8]) -> bool {
+    matches!(name, PIN | TYPE | NEAR | TIER) || xattr::is_quota(name) || name == MARK.as_bytes()
+}
+
+fn names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
+    // The kernel limits the list of names to the same size as a value.
+    let mut list = vec![0; XATTR_VALUE_BYTES_MAX];
+    let len = llistxattr(path, &mut list[..])?;
+    let names =
+        list[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_cluster_specific(name));
+    Ok(names.map(<[u8]>::to_vec).collect())
+}
+
+pub(super) fn value(path: &Path, name: &[u8]) -> io::Result<Option<Vec<u8>>> {
+    let mut value = vec![0; XATTR_VALUE_BYTES_MAX];
+    match lgetxattr(path, name, &mut value[..]) {
+        Err(Errno::NODATA) => Ok(None),
+        len => Ok(Some(value[..len?].to_vec())),
+    }
+}
+
+fn is_sealed(path: &Path, found: &Metadata) -> io::Result<bool> {
+    Ok(found.is_file() && value(path, SEAL.as_bytes())?.as_deref() == Some(SEALED))
+}
+
+/// Unseals a file, if it is sealed, so that its contents can be modified.
+pub(super) fn unseal(path: &Path) -> io::Result<()> {
+    match lremovexattr(path, SEAL) {
+        Err(Errno::NODATA) => Ok(()),
+        removed => Ok(removed?),
+    }
+}
+
+pub(super) fn read(path: &Path, found: &Metadata) -> io::Result<Attributes> {
+    let mut extended = Vec::new();
+    for name in names(path)? {
+        extended.extend(value(path, &name)?.map(|value| (name, value)));
+    }
+    // Reverse order applies ACLs after user attributes, because an ACL may remove the owner's write access.
+    extended.sort_unstable_by(|one, other| other.cmp(one));
+    Ok(Attributes {
+        mode: found.mode() & 0o7777,
+        owner: (found.uid(), found.gid()),
+        atime: (found.atime(), found.atime_nsec()),
+        mtime: (found.mtime(), found.mtime_nsec()),
+        extended,
+        is_sealed: is_sealed(path, found)?,
+    })
+}
+
+/// Returns a path that refers to this open inode even if it is renamed.
+pub(super) fn by_descriptor(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// Changes a mode without following a symbolic link at `path`, which chmod(2) would do.
+fn change_mode(path: &Path, change: impl FnOnce(u32) -> u32) -> io::Result<()> {
+    let inode = File::from(open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+    let found = inode.metadata()?;
+    let (old, new) = (found.mode() & 0o7777, change(found.mode() & 0o7777));
+    if found.is_symlink() || old == new {
+        return Ok(());
+    }
+    fs::set_permissions(by_descriptor(&inode), Permissions::from_mode(new))
+}
+
+/// Gives the owner full access to `path`, unless this process is root. The mode is restored when the inode's
+/// attributes are applied.
+pub(super) fn grant_owner_access(path: &Path) -> io::Result<()> {
+    if geteuid().is_root() { Ok(()) } else { change_mode(path, |mode| mode | 0o700) }
+}
+
+/// Applies `wanted` to `path`, and removes the extended attributes that are not in `wanted`.
+pub(super) fn apply(path: &Path, wanted: &Attributes) -> io::Result<()> {
+    let (uid, gid) = (Uid::from_raw(wanted.owner.0), Gid::from_raw(wanted.owner.1));
+    let mode = match chownat(CWD, path, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW) {
+        // A non-root receiver owns all received files, so clear setuid and setgid, which would grant that
+        // user's privileges.
+        Err(Errno::PERM) if !geteuid().is_root() => wanted.mode & 0o1777,
+        owned => owned.map(|()| wanted.mode)?,
+    };
+    grant_owner_access(path)?;
+    // Unseal without checking first, because a `seal=on-close` policy may be about to seal the file that was
+    // just closed.
+    if !wanted.is_sealed && fs::symlink_metadata(path)?.is_file() {
+        unseal(path)?;
+    }
+    let is_wanted = |name: &[u8]| {
+        wanted.is_sealed && name == SEAL.as_bytes() || wanted.extended.iter().any(|(known, _)| known == name)
+    };
+    // This also removes an ACL that was inherited from the parent directory.
+    for name in names(path)?.iter().filter(|name| !is_wanted(name)) {
+        lremovexattr(path, name.as_slice())?;
+    }
+    if wanted.is_sealed {
+        lsetxattr(path, SEAL, SEALED, XattrFlags::empty())?;
+    }
+    for (name, value) in &wanted.extended {
+        lsetxattr(path, name.as_slice(), value, XattrFlags::empty()).map_err(|errno| {
+            io::Error::other(format!("attribute {}: {errno}", String::from_utf8_lossy(name)))
+        })?;
+    }
+    change_mode(path, |_| mode)?;
+    let time = |(tv_sec, tv_nsec): Time| Timespec { tv_sec, tv_nsec };
+    let times = Timestamps { last_access: time(wanted.atime), last_modification: time(wanted.mtime) };
+    Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}

@@ -1,0 +1,193 @@
+//! `kos snap send`: writes each step of a plan to the stream, with the data and attributes from the snapshot.
+
+use super::plan::{PlanStep, plan};
+use super::stream::{FrameWriter, Hash, Snapshot, StreamHeader, StreamOp, StreamPosition};
+use super::tree::SnapshotTree;
+use super::{Send, attributes, bytes};
+use crate::cli::{Exit, Failure, Outcome, shell_quote};
+use crate::files::snapshot_paths::{SNAPSHOTS, no_such_snapshot};
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, IsTerminal as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Component, Path, PathBuf};
+
+/// The size of the output buffer, which combines small frames into one write.
+const BUFFER_BYTES: usize = 64 << 10;
+
+pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
+    let (snapshot, top) = find(mount, &args.name)?;
+    let since = args.since.as_ref().map(|name| find(mount, name)).transpose()?;
+    if io::stdout().is_terminal() {
+        let name = shell_quote(&args.name);
+        let how =
+            format!("kos snap send {name} > FILE, or kos snap send {name} | ssh HOST kos snap receive DIR");
+        return Err(Failure::new(format!("refusing to write a binary stream to a terminal; use: {how}")));
+    }
+    let old = since.as_ref().map(|(_, top)| SnapshotTree::read(top)).transpose()?.unwrap_or_default();
+    let new = SnapshotTree::read(&top)?;
+    let steps = plan(&old.entries, &new.entries);
+    let (from, since) = (args.resume.unwrap_or_default(), since.map(|(since, _)| since));
+    if from.step > steps.len() as u64 {
+        return Err(Failure::new(
+            "the --resume position belongs to another stream; run the exact command that `kos snap receive` printed",
+        ));
+    }
+    let head = StreamHeader { plan: hash(&snapshot, since.as_ref(), &steps), snapshot, since, from };
+    let unwritten = |error: io::Error| Failure::new(format!("cannot write the stream: {error}"));
+    // Write to the descriptor directly, to avoid the line buffering of `Stdout`.
+    let out = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(unwritten)?);
+    let out = FrameWriter::begin(BufWriter::with_capacity(BUFFER_BYTES, out), &head).map_err(unwritten)?;
+    let mut sender = SnapshotSender { old, new, out, at: from, write_failed: false };
+    for &step in &steps[from.step as usize..] {
+        sender.step(step).map_err(|error| match step {
+            PlanStep::Make(nth) | PlanStep::Change(nth, _) | PlanStep::Attributes(nth)
+                if !sender.write_failed =>
+            {
+                Failure::io("read", &sender.new.path(nth), &error)
+            }
+            _ => unwritten(error),
+        })?;
+        sender.at = StreamPosition { step: sender.at.step + 1, byte: 0 };
+    }
+    // If a snapshot was deleted and recreated under the same name during the transfer, the stream may mix
+    // data from both.
+    for sent in head.since.iter().chain([&head.snapshot]) {
+        if find(mount, OsStr::from_bytes(&sent.name))?.0 != *sent {
+            return Err(Failure::new(format!(
+                "the snapshot {sent} was replaced during the transfer; send it again, into a new directory"
+            )));
+        }
+    }
+    sender.send_op(&StreamOp::End).and_then(|()| sender.out.end()).map_err(unwritten)?;
+    Ok(Exit::Done)
+}
+
+/// Returns the identity and root directory of the snapshot `name`.
+fn find(mount: &Path, name: &OsStr) -> Outcome<(Snapshot, PathBuf)> {
+    let (all, mut parts) = (mount.join(SNAPSHOTS), Path::new(name).components());
+    let none = || no_such_snapshot(name);
+    let (Some(Component::Normal(name)), None) = (parts.next(), parts.next()) else { return Err(none()) };
+    let top = all.join(name);
+    match fs::metadata(&top) {
+        Ok(found) => {
+            Ok((Snapshot { name: name.as_bytes().to_vec(), taken: (found.ctime(), found.ctime_nsec()) }, top))
+        }
+        Err(_) if !all.exists() => Err(Failure::new(format!(
+            "{} is not a full kosfs mount; give the mount point with --mount",
+            mount.display()
+        ))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(none()),
+        Err(error) => Err(Failure::io("access", &top, &error)),
+    }
+}
+
+fn hash(snapshot: &Snapshot, since: Option<&Snapshot>, steps: &[PlanStep]) -> Hash {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(format!("{snapshot:?} {since:?}").as_bytes());
+    for step in steps {
+        hasher.update(format!("{step:?}").as_bytes());
+    }
+    hasher.finalize().into()
+}
+
+struct SnapshotSender {
+    old: SnapshotTree,
+    new: SnapshotTree,
+    out: FrameWriter<BufWriter<File>>,
+    at: StreamPosition,
+    /// True if writing the stream failed, as opposed to reading a file.
+    write_failed: bool,
+}
+
+impl SnapshotSender {
+    fn send_op(&mut self, op: &StreamOp) -> io::Result<()> {
+        self.send_op_with_data(op, &[])
+    }
+
+    fn send_op_with_data(&mut self, op: &StreamOp, data: &[u8]) -> io::Result<()> {
+        self.out.frame(&(self.at.step, op), data).inspect_err(|_| self.write_failed = true)
+    }
+
+    fn step(&mut self, step: PlanStep) -> io::Result<()> {
+        let op = match step {
+            PlanStep::Hold(nth) => StreamOp::Hold(self.old.relative_path(nth), self.old.entries[nth].ino),
+            PlanStep::Remove(nth) => StreamOp::Remove(self.old.relative_path(nth)),
+            PlanStep::Turn => StreamOp::Barrier,
+            PlanStep::Place(nth) => StreamOp::Place(self.new.relative_path(nth), self.new.entries[nth].ino),
+            PlanStep::Link(nth, first) => {
+                StreamOp::Link(self.new.relative_path(nth), self.new.relative_path(first))
+            }
+            PlanStep::Make(nth) if self.new.entries[nth].is_dir => {
+                StreamOp::Directory(self.new.relative_path(nth))
+            }
+            PlanStep::Make(nth) => return self.send_inode(nth, None),
+            PlanStep::Change(nth, was) => return self.send_inode(nth, Some(was)),
+            PlanStep::Attributes(nth) => return self.send_inode(nth, Some(nth)),
+            PlanStep::Tidy => StreamOp::Cleanup,
+        };
+        self.send_op(&op)
+    }
+
+    /// Sends the new or changed contents of entry `nth`, then its attributes. `was` is `None` for a new
+    /// inode. For an existing file, it is the file's index in the old tree.
+    fn send_inode(&mut self, nth: usize, was: Option<usize>) -> io::Result<()> {
+        let (path, relative) = (self.new.path(nth), self.new.relative_path(nth));
+        let found = fs::symlink_metadata(&path)?;
+        if found.is_file() {
+            let old = was.map(|was| File::open(self.old.path(was))).transpose()?;
+            self.send_op(&StreamOp::File {
+                path: relative.clone(),
+                size: found.len(),
+                is_new: old.is_none(),
+            })?;
+            self.send_contents(&File::open(&path)?, old.as_ref())?;
+        } else if was.is_none() && found.is_symlink() {
+            self.send_op(&StreamOp::Symlink(
+                relative.clone(),
+                fs::read_link(&path)?.into_os_string().into_vec(),
+            ))?;
+        } else if was.is_none() {
+            self.send_op(&StreamOp::Special(relative.clone(), found.mode(), found.rdev()))?;
+        }
+        self.send_op(&StreamOp::Attributes(relative, attributes::read(&path, &found)?))
+    }
+
+    /// Sends the ranges of `new` that differ from `old`, in order of offset.
+    fn send_contents(&mut self, new: &File, old: Option<&File>) -> io::Result<()> {
+        let (size, old_size) =
+            (new.metadata()?.len(), old.map_or(Ok(0), |old| old.metadata().map(|old| old.len()))?);
+        let mut at = self.at.byte;
+        let mut differs = at > 0 || size != old_size;
+        while at < size {
+            let data = bytes::next_data_range(new, at, size)?.unwrap_or(size..size);
+            if let Some(old) = old
+                && bytes::next_data_range(old, at, data.start)?.is_some()
+            {
+                self.send_op(&StreamOp::Hole(at, data.start - at))?;
+                differs = true;
+            }
+            at = data.end;
+            for piece in bytes::pieces(data) {
+                let contents = bytes::read(new, size, piece)?;
+                let ranges = match old {
+                    Some(old) => bytes::differences(&bytes::read(old, old_size, piece)?, &contents),
+                    None => std::iter::once(0..contents.len()).collect(),
+                };
+                for range in ranges {
+                    self.send_op_with_data(&StreamOp::Write(piece.0 + range.start as u64), &contents[range])?;
+                    differs = true;
+                }
+            }
+        }
+        // Send a checksum, because the unsent ranges are correct only if the file was not modified at the
+        // destination.
+        if old.is_some() && differs {
+            self.send_op(&StreamOp::Checksum(bytes::checksum(new)?))
+        } else {
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Maps a path on the mount, which may have been deleted, to its location in snapshots.
+
+use crate::cli::{Failure, Outcome, shell_quote};
+use crate::process::mounts::{self, MountEntry};
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// The directories under the mount point that hold the live files and the snapshots.
+const TREE: &str = "mem";
+pub(crate) const SNAPSHOTS: &str = "snap";
+
+pub(crate) struct VersionedPath {
+    /// The absolute live path, with symbolic links in its parent directories resolved.
+    pub(crate) path: PathBuf,
+    /// The path relative to `mem`. Empty for `mem` itself.
+    pub(crate) relative: PathBuf,
+    /// The directory that contains all snapshots.
+    snapshots: PathBuf,
+}
+
+pub(crate) struct ListedSnapshot {
+    pub(crate) name: OsString,
+    /// When the snapshot was taken, as seconds and nanoseconds since the Unix epoch.
+    pub(crate) taken: (i64, i64),
+}
+
+impl VersionedPath {
+    pub(crate) fn resolve(path: &Path) -> Outcome<Self> {
+        let failed = |error| Failure::io("find", path, &error);
+        let absolute = resolve_parents(path).map_err(failed)?;
+        let table = mounts::table().map_err(failed)?;
+        let around = table.iter().filter(|mount| absolute.starts_with(&mount.point));
+        let mount = around.max_by_key(|mount| mount.point.as_os_str().len()).filter(|mount| mount.is_kosfs());
+        let parts = mount.and_then(|MountEntry { point, .. }| {
+            let relative = absolute.strip_prefix(point.join(TREE)).ok()?.to_owned();
+            Some((relative, point.join(SNAPSHOTS)))
+        });
+        let Some((relative, snapshots)) = parts.filter(|(_, snapshots)| snapshots.is_dir()) else {
+            let what =
+                "has no snapshots: they cover only the mem directory of a full kosfs mount, such as /kos/mem";
+            return Err(Failure::new(format!("{} {what}", absolute.display())));
+        };
+        Ok(Self { path: absolute, relative, snapshots })
+    }
+
+    /// All snapshots, the newest first.
+    pub(crate) fn snapshots(&self) -> Outcome<Vec<ListedSnapshot>> {
+        snapshots(&self.snapshots)
+    }
+
+    /// Returns the name of the newest snapshot that contains the path.
+    pub(crate) fn newest(&self) -> Outcome<OsString> {
+        for ListedSnapshot { name, .. } in self.snapshots()? {
+            let path = self.in_snapshot(&name);
+            match fs::symlink_metadata(&path) {
+                Ok(_) => return Ok(name),
+                Err(error) if is_missing(&error) => {}
+                Err(error) => return Err(Failure::io("access", &path, &error)),
+            }
+        }
+        Err(self.in_no_snapshot())
+    }
+
+    pub(crate) fn in_no_snapshot(&self) -> Failure {
+        let path = self.path.display();
+        Failure::new(format!("no snapshot contains {path}; check the path, or run `kos snap list`"))
+    }
+
+    /// Returns the corresponding path in the snapshot `name`, without checking that it exists.
+    pub(crate) fn in_snapshot(&self, name: &OsString) -> PathBuf {
+        self.snapshots.join(name).join(&self.relative)
+    }
+}
+
+/// Lists a snapshot directory, newest first.
+pub(crate) fn snapshots(dir: &Path) -> Outcome<Vec<ListedSnapshot>> {
+    let read = || {
+        let mut all = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            match entry.metadata() {
+                Ok(found) => {
+                    all.push(ListedSnapshot {
+                        name: entry.file_name(),
+                        taken: (found.ctime(), found.ctime_nsec()),
+                    });
+                }
+                // The snapshot was deleted during the listing.
+                Err(error) if is_missing(&error) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        all.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.taken));
+        Ok(all)
+    };
+    read().map_err(|error| Failure::io("read", dir, &error))
+}
+
+pub(crate) fn no_such_snapshot(name: &OsStr) -> Failure {
+    Failure::new(format!(
+        "there is no snapshot {}; run `kos snap list` to see the snapshots",
+        shell_quote(name)
+    ))
+}
+
+/// Returns whether an error means that a path or one of its parent directories does not exist.
+pub(crate) fn is_missing(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::StaleNetworkFileHandle
+    )
+}
+
+/// Makes a path absolute and resolves symbolic links in the parent directories that exist. The last component
+/// is not resolved.
+fn resolve_parents(path: &Path) -> io::Result<PathBuf> {
+    let absolute = std::path::absolute(path)?;
+    let mut missing = Vec::new();
+    let mut dir = absolute.as_path();
+    while let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) {
+        missing.push(name);
+        match parent.canonicalize() {
+            Ok(found) => return Ok(missing.iter().rev().fold(found, |path, name| path.join(name))),
+            Err(error) if is_missing(&error) => dir = parent,
+            Err(error) => return Err(error),
+        }
+    }
+    // The path ends in `..` or is the root.
+    dir.canonicalize()
+}

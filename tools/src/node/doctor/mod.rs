@@ -1,0 +1,177 @@
+//! `kos doctor`: checks this machine and the cluster for common problems.
+//!
+//! `probes` collects facts by running a shell script locally and as a job on each worker. `checks` evaluates
+//! the facts without doing I/O, and `finding` merges and prints the results.
+
+mod checks;
+mod finding;
+mod probes;
+
+use crate::cli::progress::{Progress, Unit};
+use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::jobs::MountSelector;
+use crate::jobs::tree::JobsDir;
+use crate::node::status;
+use crate::node::status::reading::read_within;
+use crate::process::mounts;
+use checks::Probe;
+use finding::{Finding, Level};
+use kos_fuse::probe::{self, ProbeOutcome};
+use probes::Submitted;
+use serde_json::{Value, json};
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// How long one request to the mount may take.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Exit codes: 0 no problems, 1 failure, 2 usage error, 3 not running, 4 problems were found."
+)]
+pub(crate) struct Doctor {
+    /// Print a JSON array of objects with the fields `result`, `machine`, `check` and `message`
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    place: MountSelector,
+}
+
+pub(crate) fn run(args: &Doctor) -> Outcome {
+    // Check this machine even if kosfs is not running, because the findings may explain why.
+    let mount = find_mount(&args.place);
+    let cluster = mount.as_ref().ok().map(|mount| (mount, status::read_cluster(mount).map(Value::Object)));
+    let nodes = match &cluster {
+        Some((_, Ok(status))) => list(status, "nodes"),
+        _ => &[],
+    };
+    let arguments = probes::arguments(nodes);
+    let mut probes = vec![probes::run_locally(&arguments)?];
+    let host = probes[0].host().to_owned();
+    // A mount proves that FUSE works, even if this user may not open the device.
+    let open_device = || File::options().read(true).write(true).open("/dev/fuse").map(drop);
+    let mut findings = vec![checks::fuse(&host, if mount.is_ok() { Ok(()) } else { open_device() })];
+    match &cluster {
+        Some((mount, Ok(status))) => {
+            findings.push(checks::health(status));
+            probes.extend(probe_workers(mount, status, &arguments, &host, &mut findings));
+            findings.extend(nodes.iter().flat_map(|node| check_disks(mount, node)));
+            findings.extend(checks::accounts(&probes));
+        }
+        Some((mount, Err(_))) if is_subtree(mount) => {
+            let message =
+                "not checked: this mount shows only one directory; run `kos doctor` on a member machine";
+            findings.push(Finding::new(Level::Warning, "health", checks::CLUSTER, message));
+        }
+        Some((_, Err(failure))) => {
+            findings.push(Finding::new(Level::Problem, "health", checks::CLUSTER, failure.message.as_str()));
+        }
+        None => {}
+    }
+    for probe in &probes {
+        findings.extend([checks::kernel(probe), checks::gpus(probe)]);
+        findings.extend(checks::ports(probe));
+    }
+    let findings = finding::merge(findings);
+    print_line(if args.json { format!("{:#}", json!(findings)) } else { finding::text(&findings) });
+    mount?;
+    let has_problems = findings.iter().any(|finding| finding.level == Level::Problem);
+    Ok(if has_problems { Exit::Degraded } else { Exit::Done })
+}
+
+/// Finds the mount without accessing it, because it may hang.
+fn find_mount(place: &MountSelector) -> Outcome<PathBuf> {
+    let given = place.dir()?;
+    let found = mounts::resolve(&given).and_then(|dir| mounts::at(&dir));
+    match found {
+        Ok(Some(mount)) if mount.is_kosfs() => Ok(mount.point),
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(Failure::io("access", &given, &error))
+        }
+        _ => Err(Failure::not_mounted(&given)),
+    }
+}
+
+/// Returns true if the mount responds but has no control files, as on a guest.
+fn is_subtree(mount: &Path) -> bool {
+    probe::statfs(mount, READ_TIMEOUT).is_ok_and(|answer| answer == ProbeOutcome::Fuse)
+        && matches!(read_within(&mount.join("sys/version"), READ_TIMEOUT), Ok(None))
+}
+
+fn list<'a>(status: &'a Value, key: &str) -> &'a [Value] {
+    status[key].as_array().map_or(&[], Vec::as_slice)
+}
+
+fn node_name(node: &Value) -> String {
+    format!("node-{}", node["id"])
+}
+
+/// Runs the probe on each worker. Adds the findings that follow from the jobs themselves: FUSE, clocks and failures.
+fn probe_workers(
+    mount: &Path,
+    status: &Value,
+    arguments: &[String],
+    local_host: &str,
+    findings: &mut Vec<Finding>,
+) -> Vec<Probe> {
+    let tree = JobsDir { dir: mount.join("jobs") };
+    let submit = |worker: &Value| {
+        let name = worker["name"].as_str().unwrap_or_default().to_owned();
+        let job = match worker["state"].as_str().unwrap_or_default() {
+            "up" => label(mount, &name).and_then(|label| Submitted::new(&tree, &name, &label, arguments)),
+            "draining" => Err(Failure::new("the worker is drained and runs no jobs")),
+            _ => Err(Failure::new("the worker is down; run `kos up` on its machine")),
+        };
+        (name, job)
+    };
+    let jobs: Vec<_> = list(status, "workers").iter().map(submit).collect();
+    let (deadline, total) = (Instant::now() + probes::TIMEOUT, jobs.len() as u64);
+    let (mut progress, mut probes) = (Progress::new("checking", Unit::Items("workers")), Vec::new());
+    for (done, (name, job)) in (0..).zip(jobs) {
+        match job.and_then(|job| job.finish(deadline, || progress.update(done, total))) {
+            Ok(job) => {
+                // A job runs in a directory of its machine's mount, so FUSE works there.
+                findings.push(checks::fuse(job.probe.host(), Ok(())));
+                findings.push(checks::clock(job.probe.host(), job.probe.time(), job.run));
+                if probes.is_empty() {
+                    findings.push(checks::clock(local_host, job.submitted, Some(job.submission)));
+                }
+                probes.push(job.probe);
+            }
+            Err(failure) => {
+                let node = list(status, "nodes").iter().find(|node| node_name(node) == name);
+                let host = node.and_then(|node| node["host"].as_str()).filter(|host| !host.is_empty());
+                let message =
+                    format!("kernel, clock, ports, users and GPUs not checked: {}", failure.message);
+                findings.push(Finding::new(Level::Warning, "jobs", host.unwrap_or(&name), message));
+            }
+        }
+    }
+    probes
+}
+
+/// Returns the job label that selects a worker's machine. Workers that share a machine have no `node` label.
+fn label(mount: &Path, worker: &str) -> Outcome<String> {
+    let path = mount.join("nodes").join(worker).join("status");
+    let status = read_within(&path, READ_TIMEOUT).map_err(|error| Failure::io("read", &path, &error))?;
+    let status = String::from_utf8_lossy(status.as_deref().unwrap_or_default());
+    let find = |key| {
+        status.lines().filter_map(|line| line.strip_prefix("label ")).find(|label| label.starts_with(key))
+    };
+    Ok(find("node=").or_else(|| find("host=")).map_or_else(|| format!("node={worker}"), str::to_owned))
+}
+
+fn check_disks(mount: &Path, node: &Value) -> Vec<Finding> {
+    let name = node_name(node);
+    let host = node["host"].as_str().filter(|host| !host.is_empty()).unwrap_or(&name);
+    let read = |dir: &str| read_within(&mount.join("nodes").join(dir).join("disks"), READ_TIMEOUT);
+    // The directory of a standalone node is named after its host.
+    match read(&name).and_then(|bytes| if bytes.is_some() { Ok(bytes) } else { read(host) }) {
+        Ok(bytes) => checks::disks(host, &String::from_utf8_lossy(&bytes.unwrap_or_default())),
+        Err(error) => {
+            let message = format!("not checked: cannot read the disks of {name}: {error}; see `kos status`");
+            vec![Finding::new(Level::Warning, "disks", host, message)]
+        }
+    }
+}

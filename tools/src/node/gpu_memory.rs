@@ -1,0 +1,96 @@
+//! Starts and stops `fabricd gpu-memory`, the process that holds a node's GPU memory. A running process is
+//! never replaced, so its contents survive daemon restarts and upgrades.
+
+use crate::cli::{Failure, Outcome, print_error, print_line};
+use crate::node::data_dir::DataDir;
+use crate::node::up::spawn;
+use crate::process::daemon;
+use kos_kernels::gpu_memory::{socket, status};
+use rustix::process::Signal;
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The subcommand that runs `fabricd` as the GPU memory process.
+pub(crate) const MODE: &str = "gpu-memory";
+const TIER: &str = "--tier-gpu";
+/// The time allowed for startup, which includes the driver's enumeration of the GPUs.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(20);
+
+/// Whether this machine has a GPU: /dev/nvidia<N>.
+fn has_gpu() -> bool {
+    let names = fs::read_dir("/dev")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok());
+    names
+        .into_iter()
+        .any(|name| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok()))
+}
+
+/// Starts the GPU memory process with `bytes` of each GPU, unless it is already running.
+pub(crate) fn start(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
+    let failed = |error: io::Error| Failure::io("reserve GPU memory for", &data_dir.path, &error);
+    if let Some(&pid) = daemon::gpu_memory(data_dir).map_err(failed)?.first() {
+        let current = daemon::option_value(pid, TIER).and_then(|bytes| bytes.parse::<u64>().ok());
+        if let Some(current) = current.filter(|&current| bytes > 0 && current != bytes) {
+            print_line(format_args!(
+                "the GPU memory tier stays at {} MiB; to change it, run kos down, then kos up {TIER} SIZE",
+                current >> 20
+            ));
+        }
+        return Ok(());
+    }
+    if bytes == 0 {
+        return Ok(());
+    }
+    if !has_gpu() {
+        print_error(format_args!("{TIER}: this machine has no GPU (/dev/nvidia0)"));
+        return Ok(());
+    }
+    let (log, log_end) = data_dir.open_log().map_err(failed)?;
+    let args: [OsString; 5] =
+        [MODE.into(), "--state".into(), data_dir.path.clone().into(), TIER.into(), bytes.to_string().into()];
+    let mut child = spawn(&args, std::slice::from_ref(data_dir), log)?;
+    let (started, socket) = (Instant::now(), socket(&data_dir.path).map_err(failed)?);
+    while status(&socket, RESPONSE_TIMEOUT).is_err() {
+        let ended = child.try_wait().map_err(failed)?.is_some();
+        if ended || started.elapsed() > START_TIMEOUT {
+            // Only warn, because files can be read without the GPU memory process.
+            let (what, tail) = (if ended { "ended" } else { "does not answer" }, data_dir.log_tail(log_end));
+            print_error(format_args!("the process that holds GPU memory {what}; the log ends with:{tail}"));
+            break;
+        }
+        thread::sleep(POLL);
+    }
+    Ok(())
+}
+
+/// Stops the GPU memory process, which frees the memory that no other process uses. Returns whether it was
+/// running.
+pub(crate) fn stop(data_dir: &DataDir) -> Outcome<bool> {
+    let failed = |error: io::Error| Failure::io("release the GPU memory of", &data_dir.path, &error);
+    let pids = daemon::gpu_memory(data_dir).map_err(failed)?;
+    if pids.is_empty() {
+        return Ok(false);
+    }
+    let started = Instant::now();
+    pids.iter().try_for_each(|&pid| daemon::signal(pid, data_dir, Signal::TERM)).map_err(failed)?;
+    while !daemon::gpu_memory(data_dir).map_err(failed)?.is_empty() {
+        if started.elapsed() > STOP_TIMEOUT {
+            return Err(Failure::new(format!(
+                "the process that holds GPU memory (pid {}) did not exit; see the node's log",
+                pids[0]
+            )));
+        }
+        thread::sleep(POLL);
+    }
+    print_line("released the GPU memory");
+    Ok(true)
+}

@@ -1,0 +1,167 @@
+//! `--tier-ram`: chooses the size of a machine's memory tier, remembers it, and resizes a tier that is in use.
+
+use std::path::Path;
+
+use rustix::mount::{MountFlags, mount_remount};
+
+use crate::cli::{self, Failure, Outcome, print_line};
+use crate::node::data_dir::DataDir;
+use crate::process::daemon::DaemonProcess;
+use crate::process::mounts;
+
+/// The file in the data directory that stores the last `--tier-ram` value, in bytes.
+const REMEMBERED: &str = "tier-ram";
+/// The source that the mount table shows for a memory tier.
+const SOURCE: &str = "kosfs-ram";
+
+/// Returns the size of each node's tier on a machine that runs the node in `data_dir` and the nodes in `others`. A size that is
+/// `given` is remembered, and applied to running nodes. Without one, the size is the remembered one or a quarter of the available
+/// memory.
+pub(crate) fn size(data_dir: &DataDir, others: &[DataDir], given: Option<u64>) -> Outcome<u64> {
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let limit = cgroup_limit().unwrap_or(u64::MAX);
+    let nodes = 1 + others.len() as u64;
+    let Some(bytes) = given else {
+        let default = || memory(&meminfo, "MemAvailable:").map(|bytes| bytes.min(limit) / 4);
+        let unknown = || Failure::new("cannot determine the available memory; give --tier-ram SIZE");
+        return Ok(remembered(data_dir)?.or_else(default).ok_or_else(unknown)? / nodes);
+    };
+    if let Some(warning) = size_warning(bytes, memory(&meminfo, "MemTotal:").map(|total| total.min(limit))) {
+        cli::print_error(warning);
+    }
+    if remembered(data_dir).ok().flatten() != Some(bytes) {
+        let written = data_dir.write(REMEMBERED, format!("{bytes}\n").as_bytes());
+        written.map_err(|error| Failure::io("write to", &data_dir.path, &error))?;
+    }
+    if rustix::process::geteuid().is_root() {
+        std::iter::once(data_dir).chain(others).try_for_each(|node| resize(node, bytes / nodes))?;
+    } else if bytes > 0 {
+        cli::print_error(
+            "--tier-ram: only a node that runs as root has a memory tier; all data is stored on disk",
+        );
+    }
+    Ok(bytes / nodes)
+}
+
+fn remembered(data_dir: &DataDir) -> Outcome<Option<u64>> {
+    let path = data_dir.path.join(REMEMBERED);
+    let text = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        text => text.map_err(|error| Failure::io("read", &path, &error))?,
+    };
+    let damaged =
+        |_| Failure::new(format!("{} does not contain a size; give --tier-ram SIZE", path.display()));
+    text.trim().parse().map(Some).map_err(damaged)
+}
+
+/// Whether the node's memory tier is mounted. It stays mounted when the daemon is killed.
+pub(crate) fn is_mounted(data_dir: &DataDir) -> Outcome<bool> {
+    let table =
+        mounts::table().map_err(|error| Failure::new(format!("cannot read the table of mounts: {error}")))?;
+    let dir = data_dir.path.join("ram");
+    Ok(table.iter().any(|mount| mount.point == dir && mount.source == SOURCE))
+}
+
+/// Resizes a node's tier, or says why the new size has to wait for a restart.
+fn resize(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
+    let later =
+        |why: &str| print_line(format_args!("{why}; the new size applies after `kos down` and `kos up`"));
+    if !is_mounted(data_dir)? {
+        if bytes > 0
+            && (DaemonProcess::find(data_dir)?.is_some() || DaemonProcess::find_store(data_dir)?.is_some())
+        {
+            later("the node was started without a memory tier");
+        }
+        return Ok(());
+    }
+    let dir = data_dir.path.join("ram");
+    let tier = rustix::fs::statvfs(&dir).map_err(|errno| Failure::io("access", &dir, &errno.into()))?;
+    let (blocks, used) = (bytes.div_ceil(tier.f_frsize), tier.f_blocks - tier.f_bfree);
+    let mib = |blocks: u64| (blocks * tier.f_frsize) >> 20;
+    if blocks == tier.f_blocks {
+        return Ok(());
+    }
+    // To tmpfs, a size of 0 means no limit.
+    if blocks == 0 || blocks < used {
+        later(&format!(
+            "the memory tier stays at {} MiB, of which {} MiB are in use",
+            mib(tier.f_blocks),
+            mib(used)
+        ));
+        return Ok(());
+    }
+    let remount = |more: &str| {
+        mount_remount(
+            &dir,
+            MountFlags::NODEV | MountFlags::NOSUID | MountFlags::NOEXEC,
+            format!("size={bytes}{more}"),
+        )
+    };
+    // Some kernels refuse the remount unless it repeats `noswap`.
+    remount("")
+        .or_else(|_| remount(",noswap"))
+        .map_err(|errno| Failure::io("resize", &dir, &errno.into()))?;
+    print_line(format_args!(
+        "resized the memory tier from {} MiB to {} MiB",
+        mib(tier.f_blocks),
+        mib(blocks)
+    ));
+    Ok(())
+}
+
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, such as a container's limit.
+fn cgroup_limit() -> Option<u64> {
+    const GROUPS: &str = "/sys/fs/cgroup";
+    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let own = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    let own = Path::new(GROUPS).join(own);
+    let above = own.ancestors().take_while(|group| group.starts_with(GROUPS));
+    let limit = |group: &Path| std::fs::read_to_string(group.join("memory.max")).ok()?.trim().parse().ok();
+    above.filter_map(limit).min()
+}
+
+fn size_warning(bytes: u64, total: Option<u64>) -> Option<String> {
+    match total {
+        _ if (1..1 << 20).contains(&bytes) => Some(format!(
+            "--tier-ram: {bytes} bytes is too small to hold data; for {bytes} MiB, write {bytes}M"
+        )),
+        Some(total) if bytes > total => Some(format!(
+            "--tier-ram: {} MiB is more than the {} MiB of RAM in this machine",
+            bytes >> 20,
+            total >> 20
+        )),
+        _ => None,
+    }
+}
+
+fn memory(meminfo: &str, key: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(key))?;
+    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    kib.checked_mul(1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn available_memory_is_read_in_bytes() {
+        assert_eq!(
+            memory("MemTotal:  10 kB\nMemAvailable:    4096 kB\n", "MemAvailable:"),
+            Some(4096 * 1024)
+        );
+        assert_eq!(memory("MemTotal:  10 kB\n", "MemAvailable:"), None);
+        assert_eq!(memory("MemAvailable: many kB\n", "MemAvailable:"), None);
+    }
+
+    #[test]
+    fn implausible_sizes_cause_warning() {
+        let warning = |bytes| size_warning(bytes, Some(8 << 30)).unwrap_or_default();
+        assert_eq!(warning(512), "--tier-ram: 512 bytes is too small to hold data; for 512 MiB, write 512M");
+        assert_eq!(
+            warning(100 << 30),
+            "--tier-ram: 102400 MiB is more than the 8192 MiB of RAM in this machine"
+        );
+        assert_eq!([0, 1 << 20, 8 << 30].map(warning), [""; 3]);
+    }
+}

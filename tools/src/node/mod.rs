@@ -1,0 +1,23 @@
+//! The commands that manage this machine's node, such as `kos up`, `kos down`, `kos status` and `kos
+//! upgrade`. `data_dir` owns the data directory and its lock, which keeps two commands from changing the node
+//! at once. On a cluster member, these commands delegate to `cluster::join`.
+
+pub(crate) mod backup;
+pub(crate) mod console;
+pub(crate) mod csi;
+pub(crate) mod data_dir;
+pub(crate) mod disk;
+pub(crate) mod doctor;
+pub(crate) mod down;
+pub(crate) mod flush;
+pub(crate) mod fstab;
+pub(crate) mod gpu_memory;
+pub(crate) mod memory_tier;
+pub(crate) mod mount_point;
+pub(crate) mod nodes;
+pub(crate) mod rescue;
+pub(crate) mod serve;
+pub(crate) mod status;
+pub(crate) mod sync;
+pub(crate) mod up;
+pub(crate) mod upgrade;

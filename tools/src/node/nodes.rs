@@ -1,0 +1,213 @@
+//! Creates, starts, upgrades and stops the storage nodes (`fabricd --store`) on this machine.
+
+use crate::cli::{Failure, Outcome, print_line};
+use crate::node::data_dir::{DataDir, DataDirCondition};
+use crate::node::up::spawn;
+use crate::process::daemon::{self, DaemonProcess};
+use crate::process::netns;
+use crate::process::notify::ProgressDeadline;
+use kos_rpc::{CertificateAuthority, MemberEntry, MemberList};
+use kos_types::NodeId;
+use rustix::process::Signal;
+use std::ffi::OsString;
+use std::net::{TcpListener, TcpStream};
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+/// The subdirectory of the leader's data directory that holds the data directories of additional local nodes.
+const DIR: &str = "nodes";
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(20);
+
+/// Reads the cluster's member list from a data directory. The list is empty for a standalone node.
+pub(crate) fn cluster(leader_dir: &DataDir) -> Outcome<MemberList> {
+    MemberList::load(&leader_dir.path).map_err(|error| Failure::new(error.to_string()))
+}
+
+pub(crate) fn write(leader_dir: &DataDir, cluster: &MemberList) -> Outcome<()> {
+    cluster.write(&leader_dir.path).map_err(|error| Failure::io("write to", &leader_dir.path, &error))
+}
+
+/// Returns the additional nodes on this machine, with their data directories.
+pub(crate) fn local(leader_dir: &DataDir) -> Outcome<Vec<(MemberEntry, DataDir)>> {
+    let at = |member: MemberEntry| {
+        let path = member.state.clone()?;
+        let data_dir = DataDir::resolve(&path).map_err(|error| Failure::io("find", &path, &error));
+        Some(data_dir.map(|data_dir| (member, data_dir)))
+    };
+    cluster(leader_dir)?.members.into_iter().filter_map(at).collect()
+}
+
+/// Loads or creates the cluster's certificate authority, and issues a certificate for node 1.
+pub(crate) fn authority(leader_dir: &DataDir) -> Outcome<CertificateAuthority> {
+    let made = CertificateAuthority::open_or_create(&leader_dir.path).and_then(|authority| {
+        authority.issue_credentials(NodeId::FIRST, &leader_dir.path).map(|()| authority)
+    });
+    made.map_err(|error| Failure::io("read or make the certificates in", &leader_dir.path, &error))
+}
+
+/// Adds local nodes until the cluster has `wanted` nodes, including the leader. New nodes get network
+/// namespaces if the existing local nodes have them, or if there are none yet and `in_namespaces` is set.
+pub(crate) fn grow_to(leader_dir: &DataDir, wanted: u32, in_namespaces: bool) -> Outcome<()> {
+    let mut cluster = cluster(leader_dir)?;
+    let existing = cluster.members.len() as u32 + 1;
+    if wanted > 1 && wanted < existing {
+        return Err(Failure::new(format!(
+            "{} has {existing} nodes, and --nodes cannot reduce that number; omit --nodes, or use --nodes \
+             {existing} or more",
+            leader_dir.path.display()
+        )));
+    }
+    let network = netns::network(&cluster.members, in_namespaces)?;
+    if wanted <= existing {
+        return Ok(());
+    }
+    let authority = authority(leader_dir)?;
+    let failed =
+        |error: std::io::Error| Failure::new(format!("cannot find a free port on 127.0.0.1: {error}"));
+    // Keep all listeners open at once, so that each node gets a different port.
+    let ports: Vec<_> = (existing..wanted)
+        .map(|_| TcpListener::bind("127.0.0.1:0"))
+        .collect::<Result<_, _>>()
+        .map_err(failed)?;
+    for port in &ports {
+        let node = CertificateAuthority::allocate_node_id(&leader_dir.path, &cluster.members)
+            .map_err(|error| Failure::io("write to", &leader_dir.path, &error))?;
+        let path = leader_dir.path.join(DIR).join(node.0.to_string());
+        let mut data_dir = DataDir::resolve(&path).map_err(|error| Failure::io("find", &path, &error))?;
+        if data_dir.condition()? != DataDirCondition::Initialized {
+            data_dir.create()?;
+        }
+        let signed = authority.issue_credentials(node, &data_dir.path);
+        signed.map_err(|error| Failure::io("write certificates to", &data_dir.path, &error))?;
+        let mut addr = port.local_addr().map_err(failed)?;
+        if let Some(network) = network {
+            addr.set_ip(netns::node_address(network, node.0).into());
+        }
+        cluster.members.push(MemberEntry { id: node.0, addr, state: Some(data_dir.path) });
+    }
+    write(leader_dir, &cluster)
+}
+
+/// Starts the nodes that are not running, and waits until each accepts connections.
+pub(crate) fn start(nodes: Vec<(MemberEntry, DataDir)>, tier_ram: u64) -> Outcome<()> {
+    let mut starting = Vec::new();
+    for (member, data_dir) in nodes {
+        if DaemonProcess::find_store(&data_dir)?.is_some() {
+            continue;
+        }
+        let (log, log_end) =
+            data_dir.open_log().map_err(|error| Failure::io("open", &data_dir.log_file(), &error))?;
+        let mut args: Vec<OsString> =
+            vec![daemon::STORE.into(), "--state".into(), data_dir.path.clone().into()];
+        args.extend(["--listen".into(), member.addr.to_string().into()]);
+        args.extend(["--tier-ram".into(), tier_ram.to_string().into()]);
+        let child = netns::run_inside(member.addr, || spawn(&args, std::slice::from_ref(&data_dir), log))?;
+        starting.push((member, data_dir, log_end, child));
+    }
+    let (start_time, mut started) = (Instant::now(), Vec::new());
+    for (member, data_dir, log_end, mut child) in starting {
+        await_start(&member, &data_dir, log_end, &mut child, start_time)?;
+        started.push(member.id.to_string());
+    }
+    if !started.is_empty() {
+        print_line(format_args!("started node {}", started.join(", ")));
+    }
+    Ok(())
+}
+
+fn await_start(
+    member: &MemberEntry,
+    data_dir: &DataDir,
+    log_end: u64,
+    child: &mut Child,
+    start_time: Instant,
+) -> Outcome<()> {
+    while TcpStream::connect_timeout(&member.addr, CONNECT_TIMEOUT).is_err() {
+        let ended = !matches!(child.try_wait(), Ok(None));
+        if ended || start_time.elapsed() > START_TIMEOUT {
+            let what = if ended { "ended" } else { "does not answer" };
+            let (id, log, tail) = (member.id, data_dir.log_file(), data_dir.log_tail(log_end));
+            return Err(Failure::new(format!(
+                "node {id} {what}; the log {} ends with:{tail}",
+                log.display()
+            )));
+        }
+        std::thread::sleep(POLL);
+    }
+    Ok(())
+}
+
+/// Restarts the running nodes one at a time with the installed binary. Returns how many were restarted.
+pub(crate) fn upgrade(nodes: Vec<(MemberEntry, DataDir)>) -> Outcome<usize> {
+    let mut count = 0;
+    for (member, data_dir) in nodes {
+        let Some(daemon) = DaemonProcess::find_store(&data_dir)? else { continue };
+        let tier_ram =
+            daemon::option_value(daemon.pid, "--tier-ram").and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
+        // `SIGHUP` preserves the node's memory tier, from which programs may be reading cached files
+        // directly.
+        signal_and_wait(&[(member.id, data_dir.clone(), daemon)], Signal::HUP)?;
+        start(vec![(member, data_dir)], tier_ram)?;
+        count += 1;
+    }
+    Ok(count)
+}
+
+/// Stops the nodes and removes their network namespaces. Returns how many were running.
+pub(crate) fn stop(nodes: Vec<(MemberEntry, DataDir)>) -> Outcome<usize> {
+    let (mut stopping, mut addrs) = (Vec::new(), Vec::new());
+    for (member, data_dir) in nodes {
+        addrs.push(member.addr);
+        if let Some(daemon) = DaemonProcess::find_store(&data_dir)? {
+            stopping.push((member.id, data_dir, daemon));
+        }
+    }
+    signal_and_wait(&stopping, Signal::TERM)?;
+    addrs.into_iter().try_for_each(netns::remove)?;
+    Ok(stopping.len())
+}
+
+/// Returns whether all of the nodes are running.
+pub(crate) fn all_running(nodes: &[(MemberEntry, DataDir)]) -> Outcome<bool> {
+    nodes
+        .iter()
+        .try_fold(true, |all, (_, data_dir)| Ok(all && DaemonProcess::find_store(data_dir)?.is_some()))
+}
+
+/// Signals the nodes and waits for them to exit.
+fn signal_and_wait(nodes: &[(u16, DataDir, DaemonProcess)], how: Signal) -> Outcome<()> {
+    for (_, data_dir, daemon) in nodes {
+        daemon::signal(daemon.pid, data_dir, how)
+            .map_err(|error| Failure::io("stop the node of", &data_dir.path, &error))?;
+    }
+    let start_time = Instant::now();
+    let mut deadline = ProgressDeadline::new(STOP_TIMEOUT);
+    for (id, data_dir, daemon) in nodes {
+        while daemon.is_running(data_dir) {
+            if deadline.has_expired(|| Some(daemon.pid)) {
+                let (limit, log) = (start_time.elapsed().as_secs(), data_dir.log_file());
+                return Err(Failure::new(format!(
+                    "node {id} (pid {}) did not exit within {limit} s; run `kos down` again to keep waiting; see {}",
+                    daemon.pid,
+                    log.display()
+                )));
+            }
+            std::thread::sleep(POLL);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the data directories that `--nodes` has created below this one.
+pub(crate) fn local_dirs(data_dir: &DataDir) -> Outcome<Vec<DataDir>> {
+    let dir = data_dir.path.join(DIR);
+    match std::fs::read_dir(&dir)
+        .and_then(|entries| entries.map(|entry| DataDir::resolve(&entry?.path())).collect())
+    {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        dirs => dirs.map_err(|error| Failure::io("read", &dir, &error)),
+    }
+}

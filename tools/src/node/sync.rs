@@ -1,0 +1,100 @@
+//! `kos sync`: calls fsync on the mount's root directory, which returns once all earlier writes are durable.
+
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
+use crate::cluster::join::LocalMembership;
+use crate::node::data_dir::{DataDir, DataDirCondition};
+use crate::process::daemon::DaemonProcess;
+use crate::process::mounts;
+use kos_fuse::probe::{self, ProbeOutcome};
+use kos_types::Losses;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The sync timeout. It is long because a machine with much RAM can have much data to write to a slow disk.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
+const PROGRESS: Duration = Duration::from_secs(5);
+
+pub(crate) fn run(args: &cli::Sync) -> Outcome {
+    match mount_of(args) {
+        // Any user may sync the mount, even without access to the data directory.
+        Err(failure) if failure.denied => sync(&args.at.mount(), None).map_err(|_other| failure),
+        found => found.and_then(|(node, dir)| sync(&dir, Some(&node))),
+    }
+}
+
+fn mount_of(args: &cli::Sync) -> Outcome<(DataDir, PathBuf)> {
+    let node = DataDir::primary(&args.at.place()?)?;
+    if let Some(joined) = LocalMembership::load(&node)? {
+        let mount = joined.mount().to_owned();
+        return Ok((node, mount));
+    }
+    let daemon = match node.condition()? {
+        DataDirCondition::Initialized => DaemonProcess::find(&node)?,
+        DataDirCondition::Missing | DataDirCondition::Empty => None,
+    };
+    let Some(run) = daemon.and_then(|daemon| daemon.run) else {
+        let dir = node.path.display();
+        return Err(Failure::not_running(format!(
+            "not running: nothing to sync in {dir}; to start kosfs, run: kos up"
+        )));
+    };
+    Ok((node, run.mount))
+}
+
+/// Lists the files whose buffered writes the mount has discarded since the previous sync.
+fn discarded_writes(mount: &Path) -> String {
+    let Losses { since_sync, latest } = match Losses::of_mount(mount) {
+        Ok(losses) if losses.since_sync == 0 => return String::new(),
+        Ok(losses) => losses,
+        Err(error) => return format!("\n{error}"),
+    };
+    let listed = latest.len().min(usize::try_from(since_sync).unwrap_or(usize::MAX));
+    let mut lines = vec!["\nRecent writes to these files were lost:".to_owned()];
+    for loss in &latest[latest.len() - listed..] {
+        let root = if loss.path.starts_with('/') { mount } else { Path::new("") };
+        lines.push(format!("  {}{}", root.display(), loss.path));
+    }
+    if since_sync > listed as u64 {
+        lines.push(format!("  and {} more", since_sync - listed as u64));
+    }
+    lines.join("\n")
+}
+
+fn sync(mount: &Path, node: Option<&DataDir>) -> Outcome {
+    let failed = |error: io::Error| Failure::io("sync", mount, &error);
+    let dir = mounts::resolve(mount).map_err(failed)?;
+    let shown = dir.display();
+    if !mounts::at(&dir).map_err(failed)?.is_some_and(|mount| mount.is_kosfs()) {
+        return Err(Failure::new(format!(
+            "{shown} is not mounted, though its daemon runs; try: kos down, then kos up"
+        )));
+    }
+    let mut last_report = Duration::ZERO;
+    let answer = probe::fsync(&dir, SYNC_TIMEOUT, |waited| {
+        if waited >= last_report + PROGRESS {
+            last_report = waited;
+            print_line(format_args!("flushing {shown} ({} s)", waited.as_secs()));
+        }
+    });
+    match answer.map_err(failed)? {
+        ProbeOutcome::Fuse => {
+            print_line(format_args!("all data written to {shown} is flushed and synced"));
+            Ok(Exit::Done)
+        }
+        ProbeOutcome::Other => {
+            Err(Failure::new(format!("{shown} was unmounted during the sync; see kos status")))
+        }
+        ProbeOutcome::Error(errno) => {
+            let log = node.map_or_else(String::new, |node| format!("; see {}", node.log_file().display()));
+            let lost = discarded_writes(&dir);
+            Err(Failure::new(format!("not all data of {shown} could be synced: {errno}{log}{lost}")))
+        }
+        ProbeOutcome::TimedOut => {
+            let limit = SYNC_TIMEOUT.as_secs();
+            Err(Failure::new(format!(
+                "{shown} did not finish syncing within {limit} s; see kos status, and try again"
+            )))
+        }
+    }
+}

@@ -1,0 +1,487 @@
+//! `kos up`: checks the data directories and the mount point, starts the daemon, and waits until the mount
+//! responds.
+
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
+use crate::cluster::failure_timeout;
+use crate::cluster::join::{Conversion, LocalMembership};
+use crate::cluster::rack;
+use crate::cluster::rejoin;
+use crate::node::backup;
+use crate::node::console;
+use crate::node::data_dir::{DataDir, DataDirCondition};
+use crate::node::disk;
+use crate::node::down::clean_leftovers;
+use crate::node::fstab;
+use crate::node::gpu_memory;
+use crate::node::memory_tier;
+use crate::node::mount_point;
+use crate::node::nodes;
+use crate::node::status;
+use crate::process::daemon::{self, DaemonProcess, RunFile};
+use crate::process::mounts;
+use crate::process::notify::{self, ProgressDeadline};
+use kos_fuse::FuseBackendKind;
+use kos_fuse::probe::{self, ProbeOutcome};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const SERVICE_START_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long to wait for the mount of an already running daemon to respond, or for that daemon to exit.
+const RUNNING_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROGRESS: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(20);
+
+pub(crate) fn run(args: &cli::Up) -> Outcome {
+    let done = up(args).map_err(|mut failure| {
+        if failure.denied {
+            failure.message.push_str(", or choose directories of your own: kos up --state DIR --mount DIR");
+        }
+        failure
+    })?;
+    let node = DataDir::primary(&args.place)?;
+    gpu_memory::start(&node, args.tier_gpu)?;
+    console::start(&node, args.web.as_deref());
+    if notify::socket().is_some()
+        && let Some(joined) = LocalMembership::load(&node)?
+    {
+        return joined.supervise(&node);
+    }
+    // Only warn, because the node is running. systemd reports the missing notification itself.
+    if let Err(error) = notify::ready(&node) {
+        cli::print_error(format_args!("cannot notify the service manager that the node is ready: {error}"));
+    }
+    Ok(done)
+}
+
+/// Returns the startup timeout. It is longer under systemd, where no user can repeat the command to keep
+/// waiting.
+fn start_timeout() -> Duration {
+    if notify::socket().is_some() { SERVICE_START_TIMEOUT } else { START_TIMEOUT }
+}
+
+fn up(args: &cli::Up) -> Outcome {
+    check_fuse_access()?;
+    let mut data_dirs = DataDir::all(&args.place)?;
+    rejoin::resume(&data_dirs[0])?;
+    if LocalMembership::load(&data_dirs[0])?.is_some() {
+        if args.from_backup {
+            return Err(Failure::new(
+                "this machine is a member of a cluster; to restore a backup, run: kos recover --from-backup",
+            ));
+        }
+        rack::store(&data_dirs[0], args.rack.as_deref())?;
+        failure_timeout::store(&data_dirs[0], args.failure_timeout)?;
+        return LocalMembership::resume(&data_dirs[0], args)
+            .map_err(|failure| backup::add_restore_advice(&data_dirs[0], failure));
+    }
+    let wanted = args.mount.clone().unwrap_or_else(|| PathBuf::from(cli::MOUNT_DEFAULT));
+    let mount =
+        mounts::resolve(&wanted).map_err(|error| Failure::io("find the mount directory", &wanted, &error))?;
+    refuse_overlaps(&data_dirs, &mount)?;
+
+    let _lock = init_and_lock(&mut data_dirs, &mount)?;
+    let node = &data_dirs[0];
+    rack::store(node, args.rack.as_deref())?;
+    failure_timeout::store(node, args.failure_timeout)?;
+    let members = nodes::cluster(node)?.members.len();
+    let daemon = DaemonProcess::find(node)?;
+    if daemon.is_some() && args.nodes > members as u32 + 1 {
+        return Err(Failure::new(
+            "kosfs is already running with fewer nodes; to add nodes, run kos down, then kos up --nodes N",
+        ));
+    }
+    nodes::grow_to(node, args.nodes, args.netns)?;
+    let local_nodes = nodes::local(node)?;
+    let others: Vec<DataDir> = local_nodes.iter().map(|(_, data_dir)| data_dir.clone()).collect();
+    let tier_ram = memory_tier::size(node, &others, args.tier_ram)?;
+    if let Some(daemon) = daemon {
+        let requested = args.mount.is_some().then_some(mount.as_path());
+        if let Some(exit) = already_running(node, &daemon, requested)? {
+            nodes::start(local_nodes, tier_ram)?;
+            if args.agents > 0 {
+                print_line(format_args!(
+                    "the number of agents is unchanged; to change it, run kos down, then kos up --agents N"
+                ));
+            }
+            return Ok(exit);
+        }
+    }
+    clean_leftovers(node, Some(&mount))?;
+    if args.from_backup {
+        backup::confirm(node)?;
+        backup::restore(node)?;
+    }
+    if nodes::cluster(node)?.spans_machines() {
+        // The local nodes may be among the voters that the migration asks.
+        nodes::start(local_nodes, tier_ram)?;
+        let how = if args.accept_loss || args.from_backup {
+            Conversion::AcceptingLoss
+        } else {
+            Conversion::Stopped
+        };
+        let joined = LocalMembership::convert(node, &mount, how)
+            .map_err(|failure| backup::add_restore_advice(node, failure))?;
+        return joined.with_options(node, args.agents, args.session)?.start(node, tier_ram);
+    }
+    let accepted = node.accept_loss(args.accept_loss);
+    accepted.map_err(|error| Failure::io("write to", &node.path, &error))?;
+    let mount_dir = mount_point::prepare(node, &mount)?;
+    let mut daemon = daemon_args(&data_dirs, &mount, tier_ram, args.session);
+    if args.agents > 0 {
+        daemon.extend(["--agents".into(), args.agents.to_string().into()]);
+    }
+    let started = nodes::start(local_nodes, tier_ram).and_then(|()| start(&data_dirs, &mount, &daemon));
+    if started.is_ok() {
+        mount_dir.protect_after_mount(node, &mount);
+    } else if DaemonProcess::find(node)?.is_none() {
+        // Stop the other local nodes, which are useless without the leader.
+        nodes::stop(nodes::local(node)?)?;
+        mount_point::remove_created(node).map_err(|error| Failure::io("clean up in", &node.path, &error))?;
+        return started.map_err(|failure| backup::add_restore_advice(node, failure));
+    }
+    started
+}
+
+/// Checks that this user can mount. Root needs only `/dev/fuse`, and other users also need `fusermount3`.
+fn check_fuse_access() -> Outcome<()> {
+    let is_root = rustix::process::geteuid().is_root();
+    if let Err(error) = File::options().read(true).write(true).open("/dev/fuse") {
+        return Err(Failure::new(match error.kind() {
+            io::ErrorKind::PermissionDenied if is_root => {
+                format!(
+                    "/dev/fuse: {error}; start this container with: --device /dev/fuse --cap-add SYS_ADMIN"
+                )
+            }
+            io::ErrorKind::PermissionDenied => format!(
+                "/dev/fuse: {error}; run: {}, or let users mount: sudo chmod a+rw /dev/fuse",
+                cli::sudo_command()
+            ),
+            _ => format!("/dev/fuse: {error}; the kernel's FUSE module is missing; run: sudo modprobe fuse"),
+        }));
+    }
+    if is_root {
+        return Ok(());
+    }
+    let found = kos_fuse::fusermount().map(drop);
+    found.map_err(|error| Failure::new(format!("{error}, or: {}", cli::sudo_command())))
+}
+
+/// Fails if any data directory or the mount point contains another. The mount would hide data, or a wipe
+/// would delete too much.
+pub(crate) fn refuse_overlaps(data_dirs: &[DataDir], mount: &Path) -> Outcome<()> {
+    let data_dirs: Vec<&Path> = data_dirs.iter().map(|data_dir| data_dir.path.as_path()).collect();
+    for (nth, one) in data_dirs.iter().enumerate() {
+        for other in data_dirs[nth + 1..].iter().chain([&mount]) {
+            if one.starts_with(other) || other.starts_with(one) {
+                let (one, other) = (one.display(), other.display());
+                return Err(Failure::new(format!(
+                    "{one} and {other} overlap, because one contains the other; choose separate directories"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Initializes the node's data directories and returns its lock. The list is completed from the disk list in
+/// the first directory. All checks run before any directory is created.
+fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
+    let given = data_dirs.clone();
+    loop {
+        if let Some(first) = data_dirs[0].belongs_to()? {
+            let (dir, first) = (data_dirs[0].path.display(), first.display());
+            return Err(Failure::new(format!(
+                "{dir} is an additional data directory of the node in {first}; give that directory first: \
+                 --state {first}"
+            )));
+        }
+        // Check the mount point before the data directories. A concurrent `kos up` initializes them before it
+        // mounts, so this order never sees its mount together with uninitialized directories.
+        let mount_dir = mount_point::check_available(mount);
+        let known = given[0].disks()?;
+        let disks = disk::resolve_list(&given, known.clone())?;
+        *data_dirs = disk::active_dirs(&disks, &given)?;
+        let conditions: Vec<DataDirCondition> =
+            data_dirs.iter().map(DataDir::condition).collect::<Outcome<_>>()?;
+        if conditions[0] != DataDirCondition::Initialized {
+            mount_dir?;
+        }
+        refuse_overlaps(data_dirs, mount)?;
+        let lacking = conditions
+            .iter()
+            .zip(&*data_dirs)
+            .filter(|(condition, _)| **condition != DataDirCondition::Initialized);
+        fstab::check_mounted(
+            lacking.map(|(_, data_dir)| data_dir),
+            !conditions.contains(&DataDirCondition::Initialized),
+        )?;
+        for (data_dir, _) in data_dirs
+            .iter_mut()
+            .zip(conditions)
+            .filter(|(_, condition)| *condition != DataDirCondition::Initialized)
+        {
+            data_dir.create()?;
+        }
+        let lock = data_dirs[0].lock()?;
+        // Retry if the previous lock holder wiped the directory or changed the disk list.
+        if data_dirs[0].condition()? == DataDirCondition::Initialized && data_dirs[0].disks()? == known {
+            disk::write_list_to_all(&disks, data_dirs, &given)?;
+            return Ok(lock);
+        }
+    }
+}
+
+/// Reports that the daemon is already running. Fails if its mount does not respond or is not at the requested
+/// mount point. Returns `None` if the daemon exits meanwhile.
+fn already_running(
+    node: &DataDir,
+    daemon: &DaemonProcess,
+    requested: Option<&Path>,
+) -> Outcome<Option<Exit>> {
+    let pid = daemon.pid;
+    // A daemon without `run.json` is still starting, so it gets the full startup timeout.
+    let limit = if daemon.run.is_some() { RUNNING_TIMEOUT } else { start_timeout() };
+    match await_mount(node, &|run| daemon.wrote(run), &mut || daemon.is_running(node), limit)? {
+        MountWait::Exited => Ok(None),
+        MountWait::TimedOut => {
+            let log = node.log_file();
+            Err(Failure::new(format!(
+                "fabricd (pid {pid}) runs, but its mount does not answer; see {}, or stop it: kos down",
+                log.display()
+            )))
+        }
+        MountWait::Ready(pid, dir) => {
+            if let Some(requested) = requested.filter(|requested| *requested != dir) {
+                let (data_dir, dir, requested) = (node.path.display(), dir.display(), requested.display());
+                return Err(Failure::new(format!(
+                    "{data_dir} is already mounted at {dir}, not at {requested}; stop it first (kos down) or leave --mount out"
+                )));
+            }
+            print_line(format_args!(
+                "already up: {} (pid {pid}, data in {})",
+                dir.display(),
+                node.path.display()
+            ));
+            Ok(Some(Exit::Done))
+        }
+    }
+}
+
+fn start(data_dirs: &[DataDir], mount: &Path, args: &[OsString]) -> Outcome {
+    let node = &data_dirs[0];
+    let start_time = Instant::now();
+    let (log, log_end) = node.open_log().map_err(|error| Failure::io("open", &node.log_file(), &error))?;
+    let mut child = spawn(args, data_dirs, log)?;
+    let pid = child.id().cast_signed();
+    let mut exit = None;
+    // The child process is either the daemon or its supervisor.
+    let ours = |run: &RunFile| run.pid == pid || run.supervisor == Some(pid);
+    let waited = await_mount(node, &ours, &mut || still_runs(&mut child, &mut exit), start_timeout())?;
+    let (shown, log) = (mount.display(), node.log_file());
+    match waited {
+        MountWait::Ready(pid, _) => {
+            let seconds = start_time.elapsed().as_secs_f32();
+            let data_dir = node.path.display();
+            print_line(format_args!(
+                "kosfs is up at {shown} after {seconds:.1} s (pid {pid}, data in {data_dir}, log in {})",
+                log.display()
+            ));
+            status::remarks(node).iter().for_each(|remark| print_line(format_args!("note: {remark}")));
+            Ok(Exit::Done)
+        }
+        MountWait::Exited => {
+            let tail = node.log_tail(log_end);
+            let why = exit.unwrap_or_else(|| "no exit status".to_owned());
+            // Ignore cleanup errors, because the daemon's log is more useful to the user.
+            let _cleaned = clean_leftovers(node, Some(mount));
+            Err(Failure::new(format!(
+                "fabricd exited ({why}) before {shown} was mounted; the log {} ends with:{tail}",
+                log.display()
+            )))
+        }
+        MountWait::TimedOut => {
+            let (limit, tail) = (start_time.elapsed().as_secs(), node.log_tail(log_end));
+            let log = log.display();
+            Err(Failure::new(format!(
+                "{shown} does not answer after {limit} s; fabricd (pid {pid}) is still starting. Run `kos \
+                 up` again to keep waiting, or `kos down` to stop it; the log {log} ends with:{tail}"
+            )))
+        }
+    }
+}
+
+fn still_runs(child: &mut Child, exit: &mut Option<String>) -> bool {
+    match child.try_wait() {
+        Ok(None) => true,
+        Ok(Some(status)) => {
+            *exit = Some(status.to_string());
+            false
+        }
+        Err(_) => false,
+    }
+}
+
+/// Returns the path of the `fabricd` binary in the same directory as `kos`.
+pub(crate) fn daemon_binary() -> Outcome<PathBuf> {
+    let own = std::env::current_exe()
+        .map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
+    let program = own.with_file_name(daemon::PROGRAM);
+    if program.is_file() {
+        return Ok(program);
+    }
+    let program = program.display();
+    Err(Failure::new(format!(
+        "{program} is missing; build both programs (make build) or install them (make install)"
+    )))
+}
+
+/// Starts `fabricd` with its output redirected to `log`. The child gets no process group of its own, because
+/// it calls setsid(2), which fails for a group leader.
+pub(crate) fn spawn(args: &[OsString], data_dirs: &[DataDir], log: File) -> Outcome<Child> {
+    let program = daemon_binary()?;
+    let failed = |error: io::Error| Failure::io("start", &program, &error);
+    let mut command = Command::new(&program);
+    command.arg0(daemon::PROGRAM).args(args);
+    command.stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);
+    command.env_remove(notify::SOCKET);
+    if data_dirs.iter().all(|data_dir| data_dir.given.is_absolute()) {
+        // Otherwise the daemon would keep the user's working directory busy.
+        command.current_dir("/");
+    }
+    command.spawn().map_err(failed)
+}
+
+/// Runs a maintenance mode of `fabricd` on a data directory, and returns its error message if it fails.
+pub(crate) fn run_offline(data_dir: &DataDir, args: &[&str]) -> Outcome<()> {
+    let program = daemon_binary()?;
+    let ended =
+        Command::new(&program).args(args).arg("--").arg(&data_dir.path).stdout(Stdio::inherit()).output();
+    let ended = ended.map_err(|error| Failure::io("start", &program, &error))?;
+    if ended.status.success() {
+        return Ok(());
+    }
+    let why = String::from_utf8_lossy(&ended.stderr).trim_end().to_owned();
+    Err(Failure::new(if why.is_empty() { format!("{}: {}", program.display(), ended.status) } else { why }))
+}
+
+fn daemon_args(
+    data_dirs: &[DataDir],
+    mount: &Path,
+    tier_ram: u64,
+    session: Option<FuseBackendKind>,
+) -> Vec<OsString> {
+    let mut args = Vec::new();
+    // Only the `dev` FUSE backend can take over the mount of a previous daemon, so the others get no
+    // supervisor.
+    if session.unwrap_or_default() == FuseBackendKind::Dev {
+        args.push(daemon::SUPERVISE.into());
+    }
+    for data_dir in data_dirs {
+        args.extend(["--state".into(), data_dir.given.clone().into_os_string()]);
+    }
+    args.extend(["--mount".into(), mount.as_os_str().to_owned()]);
+    args.extend(["--tier-ram".into(), tier_ram.to_string().into()]);
+    if let Some(session) = session {
+        args.extend(["--session".into(), session.to_string().into()]);
+    }
+    args
+}
+
+#[derive(Debug)]
+enum MountWait {
+    /// The mount responds. Holds the daemon's PID and the mount point.
+    Ready(i32, PathBuf),
+    Exited,
+    TimedOut,
+}
+
+/// Waits until the daemon has written `run.json` and its mount responds.
+fn await_mount(
+    node: &DataDir,
+    is_expected: &dyn Fn(&RunFile) -> bool,
+    is_running: &mut dyn FnMut() -> bool,
+    limit: Duration,
+) -> Outcome<MountWait> {
+    let failed = |error: io::Error| Failure::io("monitor the startup of the node in", &node.path, &error);
+    let start = Instant::now();
+    let mut deadline = ProgressDeadline::new(limit);
+    let mut last_report = Duration::ZERO;
+    loop {
+        let alive = is_running();
+        let waited = start.elapsed();
+        if let Some(run) = node.run_file().map_err(failed)?.filter(|run| alive && is_expected(run))
+            && let Some(dir) = responsive_mount(node, &run).map_err(failed)?
+        {
+            return Ok(MountWait::Ready(run.pid, dir));
+        }
+        if !alive {
+            return Ok(MountWait::Exited);
+        }
+        if deadline.has_expired(|| Some(DaemonProcess::find(node).ok()??.pid)) {
+            return Ok(MountWait::TimedOut);
+        }
+        if waited >= last_report + PROGRESS {
+            last_report = waited;
+            print_line(format_args!("waiting for the mount to answer ({} s)", waited.as_secs()));
+        }
+        std::thread::sleep(POLL);
+    }
+}
+
+/// Returns the mount point if the daemon is running and its mount responds. The daemon is checked first,
+/// because without it a probe may block until the next daemon starts.
+pub(crate) fn responsive_mount(node: &DataDir, run: &RunFile) -> io::Result<Option<PathBuf>> {
+    let dir = mounts::resolve(&run.mount)?;
+    let is_mounted = run.is_live(node) && mounts::at(&dir)?.is_some_and(|mount| mount.is_kosfs());
+    Ok((is_mounted && probe::statfs(&dir, PROBE_TIMEOUT)? == ProbeOutcome::Fuse).then_some(dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn state(path: &str) -> DataDir {
+        DataDir { given: path.into(), path: path.into() }
+    }
+
+    #[test]
+    fn daemon_gets_data_dirs_as_given_and_in_order() {
+        let data_dirs = [DataDir { given: "b".into(), path: "/x/b".into() }, state("/a")];
+        let args = daemon_args(&data_dirs, Path::new("/kos"), 1 << 30, Some(FuseBackendKind::Uring));
+        let given = ["--state", "b", "--state", "/a", "--mount", "/kos", "--tier-ram", "1073741824"];
+        assert_eq!(args, [&given[..], &["--session", "uring"]].concat());
+    }
+
+    #[test]
+    fn only_dev_backend_gets_supervisor() {
+        let first = |session| daemon_args(&[state("/a")], Path::new("/kos"), 0, session)[0].clone();
+        assert_eq!(
+            (first(None), first(Some(FuseBackendKind::Dev))),
+            ("--supervise".into(), "--supervise".into())
+        );
+        for other in [FuseBackendKind::Uring, FuseBackendKind::Fuser] {
+            assert_eq!(first(Some(other)), "--state");
+        }
+    }
+
+    #[test]
+    fn nested_directories_are_refused() {
+        let refused = |data_dirs: &[&str], mount: &str| {
+            let data_dirs: Vec<DataDir> = data_dirs.iter().map(|path| state(path)).collect();
+            refuse_overlaps(&data_dirs, Path::new(mount)).is_err()
+        };
+        assert!(!refused(&["/var/lib/kosfs"], "/kos"));
+        assert!(!refused(&["/a", "/ab"], "/abc"));
+        assert!(refused(&["/a", "/a"], "/kos"));
+        assert!(refused(&["/a", "/b", "/a/c"], "/kos"));
+        assert!(refused(&["/kos/state"], "/kos"));
+        assert!(refused(&["/srv"], "/srv/mnt"));
+    }
+}

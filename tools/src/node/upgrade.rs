@@ -1,0 +1,289 @@
+//! `kos upgrade`: asks the supervisor to replace the daemon with the installed binary without unmounting,
+//! then waits and reports the result. The supervisor decides what happens if the new binary fails.
+
+use crate::cli::{self, Exit, Failure, Outcome, print_line};
+use crate::cluster::finalize;
+use crate::cluster::join::LocalMembership;
+use crate::cluster::recover;
+use crate::jobs;
+use crate::node::console;
+use crate::node::data_dir::{DataDir, DataDirCondition};
+use crate::node::flush::{self, FlushReport};
+use crate::node::nodes;
+use crate::node::status;
+use crate::node::up::{daemon_binary, responsive_mount};
+use crate::process::daemon::{self, DaemonProcess, RunFile};
+use kos_rpc::MemberEntry;
+use kos_types::NodeId;
+use rustix::process::Signal;
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// How long to wait for the new daemon. This exceeds the time that the old daemon may take to hand over.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time allowed for all mounts to flush, even to a slow disk.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout for `fabricd --version`.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
+const PROGRESS: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(20);
+
+pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
+    let node = DataDir::primary(&args.at.place()?)?;
+    if node.condition()? != DataDirCondition::Initialized {
+        return Err(not_running(&node));
+    }
+    if args.finish {
+        return finalize::run(&node);
+    }
+    if args.staged
+        && !LocalMembership::load(&node)?.map_or(Ok(false), |joined| joined.await_staged_upgrade(&node))?
+    {
+        return Ok(Exit::Done);
+    }
+    let lock = node.lock()?;
+    if let Some(joined) = LocalMembership::load(&node)? {
+        match recover::local_leader_dir(&node)? {
+            // No flush is needed: another machine becomes the leader, and the mounts send their buffered
+            // writes there.
+            Some(leader_dir) => refuse_unknown(&leader_dir, &args.without)?,
+            None if args.without.is_empty() || recover::uses_raft(&node) => {}
+            None => {
+                return Err(Failure::new(
+                    "--without applies only on the leader, because no other machine waits for mounts \
+                     during an upgrade",
+                ));
+            }
+        }
+        return joined.upgrade(&node).inspect(|_| console::upgrade(&node));
+    }
+    confirm_job_restarts(&node)?;
+    // The conversion to a cluster member takes the lock itself.
+    let _lock = (!nodes::cluster(&node)?.spans_machines()).then_some(lock);
+    let (old, new, version) = replace(&node, SkipUnresponsive::Listed(&args.without))?;
+    print_line(format_args!("upgraded: pid {old} → pid {new}, version {version}"));
+    if LocalMembership::load(&node)?.is_some() {
+        print_line(
+            "the cluster now replicates with Raft; upgrade the other machines, then run `kos upgrade --finish`",
+        );
+    }
+    let others = nodes::upgrade(nodes::local(&node)?)?;
+    if others > 0 {
+        print_line(format_args!("upgraded {others} more nodes"));
+    }
+    console::upgrade(&node);
+    Ok(Exit::Done)
+}
+
+/// Warns, and asks for confirmation on a terminal, if the upgrade will restart jobs. This affects jobs that
+/// an older daemon runs itself instead of through an agent.
+fn confirm_job_restarts(node: &DataDir) -> Outcome<()> {
+    // A hung daemon is replaced without checking its jobs.
+    let Some(run) = node.run_file().ok().flatten() else { return Ok(()) };
+    let Ok(Some(mount)) = responsive_mount(node, &run) else { return Ok(()) };
+    let count =
+        status::in_process_worker(node, run.pid).map_or(0, |worker| jobs::running_on(&mount, &worker));
+    if count == 0 {
+        return Ok(());
+    }
+    cli::print_error(format_args!(
+        "this upgrade restarts {count} running jobs from the beginning; later upgrades will not interrupt jobs"
+    ));
+    if cli::confirms("upgrade now?") {
+        Ok(())
+    } else {
+        Err(Failure::new("not upgraded; to wait for a job, run: kos wait JOB"))
+    }
+}
+
+pub(crate) fn not_running(node: &DataDir) -> Failure {
+    let dir = node.path.display();
+    Failure::not_running(format!(
+        "not running: there is nothing to upgrade in {dir}; to start kosfs, run: kos up"
+    ))
+}
+
+/// The machines whose unresponsive mounts do not block the replacement of the daemon.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SkipUnresponsive<'a> {
+    /// Only the listed machines.
+    Listed(&'a [String]),
+    /// All machines, because the replacement is urgent.
+    All,
+}
+
+/// Fails unless each `--without` value is a known node or an IP address.
+fn refuse_unknown(node: &DataDir, without: &[String]) -> Outcome<()> {
+    let members = nodes::cluster(node)?.members;
+    for name in without.iter().filter(|name| name.parse::<IpAddr>().is_err()) {
+        let is_match =
+            |member: &MemberEntry| *name == NodeId(member.id).name() || *name == member.id.to_string();
+        if !members.iter().any(is_match) {
+            return Err(Failure::new(format!(
+                "--without {name}: there is no such node; give a node that `kos status` lists, or a \
+                 machine's IP address"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Flushes all mounts. Fails if a mount does not respond, unless `without` covers its machine.
+fn flush_all(node: &DataDir, run: &RunFile, without: SkipUnresponsive<'_>) -> Outcome<FlushReport> {
+    let SkipUnresponsive::Listed(without) = without else {
+        let flushed = flush::all_mounts(node, run, FLUSH_TIMEOUT)?;
+        flushed.warn_unresponsive();
+        return Ok(flushed);
+    };
+    refuse_unknown(node, without)?;
+    let mut flushed = flush::all_mounts(node, run, FLUSH_TIMEOUT)?;
+    flushed.unresponsive.retain(|mount| !without.iter().any(|name| mount.is_on(name)));
+    if flushed.unresponsive.is_empty() {
+        return Ok(flushed);
+    }
+    let unresponsive = flushed.unresponsive;
+    let mounts: Vec<_> = unresponsive.iter().map(ToString::to_string).collect();
+    let options: BTreeSet<_> =
+        unresponsive.iter().map(|mount| format!(" --without {}", mount.name())).collect();
+    Err(Failure::new(format!(
+        "no answer from {}, and nothing was changed; to upgrade anyway and risk losing recent writes on \
+         those mounts, run: kos upgrade{}",
+        mounts.join(", "),
+        options.into_iter().collect::<String>()
+    )))
+}
+
+/// Replaces the daemon with the installed binary while keeping its mount. Returns the old PID, the new PID
+/// and the new version.
+pub(crate) fn replace(node: &DataDir, without: SkipUnresponsive<'_>) -> Outcome<(i32, i32, String)> {
+    let failed = |error: io::Error| Failure::io("replace the daemon of", &node.path, &error);
+    let daemon = DaemonProcess::find(node)?.ok_or_else(|| not_running(node))?;
+    let (run, supervisor) = supervised(&daemon)?;
+    let program = daemon_binary()?;
+    let version = version_of(&program)?;
+    let flushed = flush_all(node, run, without)?;
+    let log_end = node.log_end();
+    node.set_upgrade_binary(&program).map_err(failed)?;
+    flushed.flush_again().map_err(failed)?;
+    daemon::signal(supervisor, node, Signal::HUP)
+        .map_err(|error| Failure::io("signal the supervisor of", &node.path, &error))?;
+    let (old, log) = (run.pid, node.log_file());
+    let Some(new) = await_new_daemon(node, &daemon, run).map_err(failed)? else {
+        let (limit, tail) = (REPLACE_TIMEOUT.as_secs(), node.log_tail(log_end));
+        return Err(Failure::new(format!(
+            "fabricd (pid {old}) was not replaced by a working daemon within {limit} s; see kos status; \
+             the log {} ends with:{tail}",
+            log.display()
+        )));
+    };
+    if !daemon::runs_executable(new, &program) {
+        let tail = node.log_tail(log_end);
+        return Err(Failure::new(format!(
+            "the new version failed to start, so fabricd (pid {new}) runs the previous version; the log \
+             {} ends with:{tail}",
+            log.display()
+        )));
+    }
+    Ok((old, new, version))
+}
+
+/// Checks that the daemon can be replaced while mounted. Returns its `run.json` and its supervisor's PID.
+fn supervised(daemon: &DaemonProcess) -> Outcome<(&RunFile, i32)> {
+    let pid = daemon.pid;
+    let Some(run) = &daemon.run else {
+        return Err(Failure::new(format!(
+            "fabricd (pid {pid}) is starting or stopping; try again, or see kos status"
+        )));
+    };
+    let supervisor = daemon.supervisor.ok_or_else(|| {
+        Failure::new(format!(
+            "cannot upgrade while mounted: fabricd (pid {pid}) has no supervisor; run: kos down; kos up"
+        ))
+    })?;
+    if run.outlives == Some(false) {
+        return Err(Failure::new(format!(
+            "cannot upgrade while mounted: fabricd (pid {pid}) does not use session=dev; run: kos down; kos up"
+        )));
+    }
+    Ok((run, supervisor))
+}
+
+/// Returns the version that a `fabricd` binary reports, which also proves that the binary runs.
+fn version_of(program: &Path) -> Outcome<String> {
+    let failed = |error: io::Error| Failure::io("run", program, &error);
+    let mut command = Command::new(program);
+    command.arg("--version").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = command.spawn().map_err(failed)?;
+    let start = Instant::now();
+    while child.try_wait().map_err(failed)?.is_none() {
+        if start.elapsed() > VERSION_TIMEOUT {
+            child.kill().map_err(failed)?;
+            return Err(failed(io::ErrorKind::TimedOut.into()));
+        }
+        std::thread::sleep(POLL);
+    }
+    let mut output = String::new();
+    if let Some(stdout) = &mut child.stdout {
+        stdout.read_to_string(&mut output).map_err(failed)?;
+    }
+    let version = output.trim().strip_prefix("fabricd ").map(str::to_owned);
+    version.ok_or_else(|| Failure::new(format!("{} did not report its version", program.display())))
+}
+
+/// Waits until the new daemon's mount responds, and returns its PID. Returns `None` on a timeout or if the
+/// supervisor exits.
+fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io::Result<Option<i32>> {
+    let start = Instant::now();
+    let mut next_report = PROGRESS;
+    while start.elapsed() < REPLACE_TIMEOUT && daemon.is_running(node) {
+        let next = node.run_file()?.filter(|run| run.pid != old.pid && daemon.wrote(run));
+        if let Some(run) = next
+            && responsive_mount(node, &run)?.is_some()
+        {
+            return Ok(Some(run.pid));
+        }
+        // The leader of a legacy cluster continues as a cluster member.
+        if let Ok(Some(joined)) = LocalMembership::load(node)
+            && matches!(joined.mount_responds(), Ok(Some(true)))
+            && let Ok(Some(member)) = DaemonProcess::find_store(node)
+        {
+            return Ok(Some(member.pid));
+        }
+        let waited = start.elapsed();
+        if waited >= next_report {
+            next_report = waited + PROGRESS;
+            print_line(format_args!("waiting for the new fabricd to answer ({} s)", waited.as_secs()));
+        }
+        std::thread::sleep(POLL);
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_supervised_daemon_that_serves_is_replaced() {
+        let run = |outlives| Some(RunFile { pid: 7, supervisor: Some(6), outlives, mount: "/kos".into() });
+        let line = |daemon: &DaemonProcess| supervised(daemon).map(drop).map_err(|failure| failure.message);
+        let mut daemon = DaemonProcess { pid: 7, run: run(None), supervisor: Some(6) };
+        assert_eq!(line(&daemon), Ok(()));
+        daemon.run = run(Some(false));
+        assert!(line(&daemon).is_err_and(|line| line.contains("session=dev")));
+        daemon.supervisor = None;
+        assert!(line(&daemon).is_err_and(|line| line.contains("kos down; kos up")));
+        daemon.run = None;
+        assert!(line(&daemon).is_err_and(|line| line.contains("starting or stopping")));
+    }
+
+    #[test]
+    fn binary_without_version_is_refused() {
+        assert!(version_of(Path::new("/bin/true")).is_err());
+        assert!(version_of(Path::new("/no/such/program")).is_err());
+    }
+}
