@@ -84,6 +84,7 @@ pub(crate) fn main() -> ExitCode {
     if args.get(1).is_some_and(|mode| mode == "--store") {
         let args = store::Args::parse();
         detach();
+        kos_types::start_overload_monitor();
         return exit_with(store::run(args));
     }
     if args.get(1).is_some_and(|mode| mode == rescue::MODE) {

@@ -10,6 +10,8 @@ const ELECTION_DOUBLINGS: u32 = 4;
 /// An election counts as successful if no further term starts within this time after the election delay has
 /// expired.
 const STABLE: u64 = 3_000_000;
+/// The silence of a leader that a machine tolerates for each step of `overload_factor` above 1.
+const OVERLOAD_DELAY: u64 = 1_000_000;
 
 /// Delays this machine's next election, and doubles the delay after each election that failed.
 #[derive(Debug, Default)]
@@ -17,6 +19,8 @@ pub(crate) struct ElectionBackoff {
     term: Option<u64>,
     doublings: u32,
     until: u64,
+    /// When a leader last sent entries or a heartbeat.
+    leader_contact: u64,
 }
 
 impl ElectionBackoff {
@@ -30,8 +34,13 @@ impl ElectionBackoff {
         self.until = now + (INITIAL_ELECTION_DELAY << self.doublings);
     }
 
-    pub(crate) const fn allows_election(&self, now: u64) -> bool {
-        now >= self.until
+    pub(crate) const fn leader_made_contact(&mut self, now: u64) {
+        self.leader_contact = now;
+    }
+
+    /// An overloaded machine waits longer for its leader, whose heartbeats may only be waiting for a CPU here.
+    pub(crate) const fn allows_election(&self, now: u64, overload_factor: u32) -> bool {
+        now >= self.until && now >= self.leader_contact + (overload_factor as u64 - 1) * OVERLOAD_DELAY
     }
 }
 
@@ -66,9 +75,9 @@ mod tests {
     /// Votes in a new term as soon as the backoff allows it, after `pause`. Returns the next wait in milliseconds.
     fn elect(backoff: &mut ElectionBackoff, pause: u64) -> u64 {
         let now = backoff.until + pause;
-        assert!(backoff.allows_election(now));
+        assert!(backoff.allows_election(now, 1));
         backoff.voted(now, backoff.term.unwrap_or(0) + 1);
-        assert!(!backoff.allows_election(backoff.until - 1));
+        assert!(!backoff.allows_election(backoff.until - 1, 1));
         (backoff.until - now) / 1000
     }
 
@@ -84,7 +93,16 @@ mod tests {
         let mut backoff = ElectionBackoff::default();
         backoff.voted(0, 7);
         backoff.voted(100, 7);
-        assert!(backoff.allows_election(100 + INITIAL_ELECTION_DELAY));
+        assert!(backoff.allows_election(100 + INITIAL_ELECTION_DELAY, 1));
+    }
+
+    #[test]
+    fn only_an_overloaded_machine_waits_longer_for_its_leader() {
+        let mut backoff = ElectionBackoff::default();
+        backoff.leader_made_contact(100);
+        assert!(backoff.allows_election(100, 1));
+        assert!(!backoff.allows_election(99 + 3 * OVERLOAD_DELAY, 4));
+        assert!(backoff.allows_election(100 + 3 * OVERLOAD_DELAY, 4));
     }
 
     #[test]

@@ -93,9 +93,9 @@ impl RaftNetworkV2<Types> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         // Every election after a timeout starts with a pre-vote, so withholding it lengthens the timeout.
-        if !lock(&self.network.backoff).allows_election(now()) {
+        if !lock(&self.network.backoff).allows_election(now(), kos_types::overload_factor()) {
             return Err(RPCError::Unreachable(Unreachable::from_string(
-                "the last election may still succeed",
+                "this machine is postponing its election",
             )));
         }
         self.call(&RaftMessage::PreVote(request), option.hard_ttl()).await

@@ -382,6 +382,9 @@ impl Raft {
         if is_vote && now() < self.no_vote_until {
             return Err(Error::new(Kind::Busy, "this node has just started and does not vote yet"));
         }
+        if matches!(message, RaftMessage::Append(_)) {
+            lock(&self.log.backoff).leader_made_contact(now());
+        }
         crate::replay::guard(&core, &self.log, self.node_id, &message);
         if let RaftMessage::Propose(change) = message {
             return encode(&self.commit_locally(change, REQUEST_TIMEOUT));

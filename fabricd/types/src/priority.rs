@@ -2,7 +2,7 @@
 
 /// The niceness of latency-critical threads. It gives them about nine times the CPU share of an ordinary
 /// thread.
-const NICENESS: i32 = -10;
+pub(crate) const NICENESS: i32 = -10;
 
 /// Raises the priority of the calling thread. Threads and processes that it starts afterwards inherit the priority.
 ///

@@ -77,6 +77,7 @@ pub(crate) fn run(args: &MountArgs, origin: MountOrigin) -> Outcome {
     let _own_session = rustix::process::setsid();
     // Set the process name, which top(1) would otherwise show as `exe`.
     let _named = rustix::thread::set_name(c"mount.kosfs");
+    kos_types::start_overload_monitor();
     FailureTimeout::load(args.local_data_dir()).map_err(|e| e.to_string())?;
     let (client, startup) =
         if origin == MountOrigin::Upgraded { resume(args)? } else { connect(args, origin)? };
