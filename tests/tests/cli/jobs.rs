@@ -123,17 +123,25 @@ fn concurrent_submits_of_one_name_print_their_own_ids() {
 }
 
 #[test]
-fn an_abandoned_submission_does_not_block_its_name() {
+fn only_an_abandoned_submission_loses_its_name() {
     let env = started();
     let leave = |name: &str, mode| {
         let path = env.mount().join("jobs").join(name);
         fs::File::options().write(true).create_new(true).mode(mode).open(path).expect("a job file")
     };
     let unfinished = [leave("true", 0o1644), leave("false", 0o644)];
+    let slow = leave("echo", 0o1644);
+    rustix::fs::fcntl_lock(&slow, rustix::fs::FlockOperation::LockExclusive).expect("lock");
     thread::scope(|scope| {
+        let waiting = scope.spawn(|| kos(&env, &["submit", "--", "echo"], 0));
+        // With this head start, the submission would finish first if it ignored the lock.
+        thread::sleep(std::time::Duration::from_secs(1));
         scope.spawn(|| kos(&env, &["submit", "--", "true"], 0));
         kos(&env, &["submit", "--", "false"], 1);
+        assert!(!waiting.is_finished(), "a running submission keeps its name");
+        fs::remove_file(env.mount().join("jobs/echo")).expect("the locked file still exists");
     });
+    drop(slow);
     assert!(env.mount().join("jobs/false").exists(), "another program's file stays");
     drop(unfinished);
     env.kos(&["down"], 0);

@@ -6,6 +6,8 @@ use super::{here, spec, wait};
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
 use kos_core::job::sched::is_unschedulable;
 use kos_types::limits::JOB_SPEC_BYTES_MAX;
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::process::{Flock, FlockType, fcntl_getlk};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -15,8 +17,12 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How long to wait for a concurrent submission that uses the same file name.
-const NAME_IN_USE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for a file of the same name that no running submission has locked.
+const UNLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest total wait for a name. By default, a mount waits equally long for a leader.
+const NAME_IN_USE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The longest delay between two attempts to take a name.
+const NAME_POLL_MAX: Duration = Duration::from_millis(250);
 /// The sticky bit marks the files that [`submit`] writes. Other programs may take any time to write theirs.
 const SUBMISSION: u32 = 0o1000;
 const POLL: Duration = Duration::from_millis(5);
@@ -110,23 +116,26 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
         )),
         _ => failed(e),
     })?;
-    let written = file.try_clone().and_then(|copy| file.write_all(text).map(|()| copy));
-    let last = written.map_err(|e| {
+    let withdraw = |e| {
         // Remove the file, so that a partially written script does not run.
         let _left = fs::remove_file(&job_file);
         failed(e)
-    })?;
+    };
+    let last = lock(&file).and_then(|()| file.try_clone()).map_err(withdraw)?;
+    file.write_all(text).map_err(withdraw)?;
     close(file).map_err(|e| match why_rejected(tree, name, &e) {
         Some(why) => refused(format!("refused: {}", why.trim_end())),
         None => failed(e),
     })?;
+    // Closing the first descriptor has released the lock.
+    lock(&last).map_err(withdraw)?;
     let Some(job) = tree.named(Path::new(name)) else {
         fs::remove_file(&job_file).map_err(failed)?;
         return Err(refused(
             "names like .*, *~, *.tmp and *.part mark unfinished files; choose another name".to_owned(),
         ));
     };
-    // If this process stalled, another submission may have removed the file as abandoned, and `job` may be that submission's.
+    // If this mount was fenced, another submission may have removed the file as abandoned, and `job` may be that submission's.
     if last.metadata().map_err(failed)?.nlink() == 0 {
         return Err(refused(format!(
             "{} was removed during the submission; submit the job again",
@@ -137,26 +146,47 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
     Ok(job)
 }
 
-/// Creates the job file, and waits while another file has its name. A submission whose mount died leaves its file behind, which
-/// would block the name for ever. Such a file is removed if it stays for the whole wait.
+/// Locks a job file, which shows other submissions that its writer is alive.
+fn lock(file: &File) -> io::Result<()> {
+    Ok(fcntl_lock(file, FlockOperation::NonBlockingLockExclusive)?)
+}
+
+/// Whether another process has locked a job file. The lock is only tested, because taking it would cost a fenced
+/// mount all its locks and buffered writes.
+fn is_locked(path: &Path) -> io::Result<bool> {
+    match File::open(path) {
+        Ok(file) => Ok(fcntl_getlk(&file, &Flock::from(FlockType::WriteLock))?.is_some()),
+        // The file belongs to another user, so this process cannot remove it either.
+        Err(e) if e.kind() == ErrorKind::PermissionDenied => Ok(false),
+        Err(e) => Err(e),
+    }
+}
+
+/// Creates the job file, and waits while other submissions use its name. A submission whose mount died leaves
+/// its file behind, which is removed once it has been unlocked for [`UNLOCKED_TIMEOUT`].
 fn create(path: &Path, mode: u32) -> io::Result<File> {
-    let submission =
-        || fs::metadata(path).ok().filter(|file| file.mode() & SUBMISSION != 0).map(|file| file.ino());
-    let (mut start, mut first_seen) = (Instant::now(), None);
+    let start = Instant::now();
+    let (mut occupant, mut waited) = (None, Duration::ZERO);
     loop {
-        match File::options().write(true).create_new(true).mode(mode | SUBMISSION).open(path) {
-            Err(e) if e.kind() == ErrorKind::AlreadyExists => {
-                let first = *first_seen.get_or_insert_with(submission);
-                if start.elapsed() < NAME_IN_USE_TIMEOUT {
-                    sleep(POLL);
-                } else if first.is_some() && first == submission() {
-                    kos_types::ignore_not_found(fs::remove_file(path))?;
-                    (start, first_seen) = (Instant::now(), Some(None));
-                } else {
-                    return Err(e);
-                }
-            }
+        let in_use = match File::options().write(true).create_new(true).mode(mode | SUBMISSION).open(path) {
+            Err(e) if e.kind() == ErrorKind::AlreadyExists && start.elapsed() < NAME_IN_USE_TIMEOUT => e,
             other => return other,
+        };
+        // Only the pauses count, because an outage or overload that delays these calls delays the writer too.
+        let pause = (start.elapsed() / 20).clamp(POLL, NAME_POLL_MAX);
+        sleep(pause);
+        waited += pause;
+        // If the file cannot be examined, it has probably just been submitted. The next attempt finds out.
+        let Ok(file) = fs::metadata(path) else { continue };
+        let is_submission = file.is_file() && file.mode() & SUBMISSION != 0;
+        let is_replaced = occupant.replace(file.ino()) != Some(file.ino());
+        if is_replaced || is_submission && waited > NAME_POLL_MAX && is_locked(path).unwrap_or(true) {
+            waited = Duration::ZERO;
+        } else if waited > UNLOCKED_TIMEOUT {
+            if !is_submission {
+                return Err(in_use);
+            }
+            kos_types::ignore_not_found(fs::remove_file(path))?;
         }
     }
 }
