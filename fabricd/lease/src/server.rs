@@ -44,6 +44,12 @@ pub trait SessionStore: Send + Sync + 'static {
     fn leads_for(&self) -> Duration {
         Duration::MAX
     }
+
+    /// Returns the factor by which sessions currently age more slowly. An overloaded leader may be late in
+    /// reading renewals that were sent on time.
+    fn slowdown(&self) -> u32 {
+        1
+    }
 }
 
 /// A microsecond clock that advances only while this process is running and is certain to be the leader.
@@ -60,10 +66,10 @@ impl LeaseClock {
 
     /// Advances the clock, given the current system time `seen`. Updates normally occur at least once per
     /// [`SLEEP_MAX`]. A longer gap means that the process was paused and could not receive renewals, so the excess
-    /// is not counted.
-    fn advance(&mut self, seen: u64, leads: bool) -> u64 {
+    /// is not counted. The clock runs `slowdown` times more slowly than the system clock.
+    fn advance(&mut self, seen: u64, leads: bool, slowdown: u32) -> u64 {
         if leads {
-            self.time += (seen - self.seen).min(SLEEP_MAX.as_micros() as u64);
+            self.time += (seen - self.seen).min(SLEEP_MAX.as_micros() as u64) / u64::from(slowdown.max(1));
         }
         self.seen = seen;
         self.time
@@ -205,6 +211,18 @@ impl LeaseServer {
         lock(&self.shared.state).table.has_others()
     }
 
+    /// Whether a session of the previous leader has neither reported its leases nor expired, or this machine's
+    /// mount is still [resuming](Self::set_resuming).
+    #[must_use]
+    pub fn is_recovering(&self) -> bool {
+        lock(&self.shared.state).table.is_recovering()
+    }
+
+    /// Reports that a request has arrived from a session; see [`LeaseTable::postpone_expiry`].
+    pub fn postpone_expiry(&self, session: SessionId, epoch: Epoch) {
+        lock(&self.shared.state).table.postpone_expiry(self.shared.now(), session, epoch);
+    }
+
     /// Makes all sessions commit their buffered writes, including sessions that have not yet reported their
     /// leases to this leader. With `retire`, mounts in other processes also return all leases and are granted
     /// no more.
@@ -337,8 +355,8 @@ impl LeaseServerShared {
     /// Returns the lease clock's current time, and the time for which no other machine can become the leader,
     /// both in microseconds.
     fn now_and_leadership_left(&self) -> (u64, u64) {
-        let leads_for = self.log.leads_for();
-        let time = lock(&self.clock).advance(now(), !leads_for.is_zero());
+        let (leads_for, slowdown) = (self.log.leads_for(), self.log.slowdown());
+        let time = lock(&self.clock).advance(now(), !leads_for.is_zero(), slowdown);
         (time, u64::try_from(leads_for.as_micros()).unwrap_or(u64::MAX))
     }
 
@@ -428,15 +446,38 @@ impl Drop for LeaseServer {
 mod tests {
     use super::*;
 
+    #[test]
+    fn requests_postpone_a_fence_within_a_limit() {
+        let (session, epoch, limits) = (SessionId(1), Epoch(1), LeaseLimits::DEFAULT);
+        let lifetime = limits.ttl + limits.margin;
+        let mut table = LeaseTable::new(0, 2, limits, [(session, epoch)]);
+        table.postpone_expiry(limits.ttl, session, Epoch(0));
+        assert_eq!(table.next_deadline(), Some(lifetime), "a request from another epoch does not count");
+        for now in (0..lifetime + limits.recall).step_by(1_000_000) {
+            table.postpone_expiry(now, session, epoch);
+            let actions = table.step(now, LeaseEvent::MachineDown(vec![session]));
+            assert_eq!(actions, [], "the session is neither fenced nor renewed");
+        }
+        let actions = table.step(lifetime + limits.recall, LeaseEvent::Tick);
+        assert!(actions.contains(&LeaseAction::Fence { session, epoch }));
+    }
+
     /// A paused leader cannot receive renewals, so the pause must not make sessions expire.
     #[test]
     fn leader_pause_does_not_age_sessions() {
         let mut clock = LeaseClock::new(0);
-        let mut advance = |tenths: u64, leads| clock.advance(tenths * 100_000, leads) / 100_000;
+        let mut advance = |tenths: u64, leads| clock.advance(tenths * 100_000, leads, 1) / 100_000;
         assert_eq!(advance(9, true), 9);
         assert_eq!(advance(49, true), 19, "a pause counts as at most one second");
         assert_eq!(advance(50, true), 20);
         assert_eq!(advance(55, false), 20, "the clock stops while leadership is uncertain");
         assert_eq!(advance(60, true), 25);
+    }
+
+    #[test]
+    fn overloaded_leader_ages_sessions_more_slowly() {
+        let mut clock = LeaseClock::new(0);
+        assert_eq!(clock.advance(600_000, true, 6), 100_000);
+        assert_eq!(clock.advance(700_000, true, 1), 200_000, "the clock does not catch up afterwards");
     }
 }

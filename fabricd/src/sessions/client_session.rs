@@ -15,6 +15,10 @@ use kos_types::{
 
 use super::Session;
 
+/// A session's activity is reported to the lease server once in this many microseconds, so that requests do not
+/// compete with renewals for its mutex.
+const ACTIVITY_INTERVAL: u64 = 100_000;
+
 impl ClientSession for Session {
     type Prepared = Vec<ChangeGuard>;
 
@@ -48,6 +52,13 @@ impl ClientSession for Session {
             (false, false) => Locality::Standalone,
         };
         self.sessions.leases.connected(self.origin.session, outbox, locality);
+    }
+
+    fn record_activity(&self) {
+        let interval = self.sessions.locks.micros(Instant::now()) / ACTIVITY_INTERVAL;
+        if self.last_active_interval.swap(interval, Ordering::Relaxed) != interval {
+            self.sessions.leases.postpone_expiry(self.origin.session, Epoch(self.origin.epoch));
+        }
     }
 
     fn set_client_version(&self, version: u32) {

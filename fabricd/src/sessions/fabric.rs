@@ -240,11 +240,11 @@ impl Session {
 impl fabric::Locks for Session {
     fn test_lock(&self, ino: Ino, lock: &FileLock) -> Result<Option<FileLock>> {
         self.check_access(ino, RequiredAccess::Read)?;
-        self.sessions.locks.test(self.number, ino, lock)
+        self.sessions.locks.test(self.lock_holder, ino, lock)
     }
 
     fn set_lock(&self, ino: Ino, lock: &FileLock, wait: Option<u64>) -> Result<LockOutcome> {
-        if lock.kind.is_some() && self.sessions.in_lock_grace() {
+        if lock.kind.is_some() && self.sessions.in_grace_period() {
             return Ok(LockOutcome::Waiting);
         }
         self.take_lock(ino, lock, wait)
@@ -255,11 +255,11 @@ impl fabric::Locks for Session {
     }
 
     fn locks_held(&self, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
-        self.sessions.locks.held(self.number, ino, owner, flock)
+        self.sessions.locks.held(self.lock_holder, ino, owner, flock)
     }
 
     fn cancel_lock(&self, request: u64) -> Result<()> {
-        self.sessions.locks.cancel(self.number, request);
+        self.sessions.locks.cancel(self.lock_holder, request);
         Ok(())
     }
 

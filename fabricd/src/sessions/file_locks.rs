@@ -10,7 +10,7 @@ use kos_types::{Error, FileLock, Ino, Kind, LockKind, LockOutcome, Result, Sessi
 
 use crate::sync::change_counter::ChangeCounter;
 
-/// The file locks of all mounts. A mount is identified by its in-memory `Session::number`, not by its
+/// The file locks of all mounts. A mount is identified by its in-memory `Session::lock_holder`, not by its
 /// persistent session id.
 #[derive(Debug)]
 pub(crate) struct FileLockManager {

@@ -11,6 +11,7 @@ use kos_types::lease::Epoch;
 use kos_types::{Error, Fabric as _, FileLock, Ino, Kind, Op, Origin, Result, SessionId, lock};
 
 use super::guest_scope::GuestScope;
+use super::unnamed_files::RECONNECT_GRACE;
 use super::{MountDescription, PersistedSession, RETAINED_SESSIONS_MAX, Session, Sessions};
 
 /// The session id of read-only clients that are not mounts, such as a node that fills its cache. It is never
@@ -45,18 +46,10 @@ impl Sessions {
             return Ok(Arc::new(self.session(self.next_number(), origin, false)));
         }
         self.enter_shared_mode()?;
-        let known =
-            claim.filter(|claim| lock(&self.table).persisted.get(&claim.session).is_some_and(|l| !l.ended));
-        let known = known.filter(|claim| !self.locks.reclaims().is_fenced(claim.session));
+        let known = claim.filter(|claim| self.can_resume(claim.session, locks));
         let SessionClaim { session, epoch } = known.map_or_else(|| self.new_session(), Ok)?;
         self.external_mounts.fetch_add(1, Ordering::SeqCst);
         let number = self.next_number();
-        // Restore the locks before marking the mount as returned, which lets other mounts take locks again.
-        // If the session has ended, the mount must reclaim its locks instead.
-        for (ino, held) in locks.iter().filter(|_| known.is_some()) {
-            // A refusal can be ignored here: the mount sends the lock again, and logs the failure then.
-            drop(self.locks.set((number, session), *ino, held, None));
-        }
         let is_remote = mount.addr.is_some();
         let mut table = lock(&self.table);
         table.unreachable_mounts.returned(&mount);
@@ -66,13 +59,28 @@ impl Sessions {
         lent.iter().for_each(|&ino| _ = table.loans.begin(number, ino));
         let new = || PersistedSession::new(Instant::now(), false, false);
         let persisted = table.persisted.entry(session).or_insert_with(new);
+        let is_rejoining = persisted.users > 0;
+        if !is_rejoining {
+            persisted.lock_holder = number;
+        }
+        let lock_holder = persisted.lock_holder;
         persisted.users += 1;
+        // If the session has ended, the mount must reclaim its locks instead.
+        for (ino, held) in locks.iter().filter(|_| known.is_some()) {
+            // A refusal can be ignored here: the mount sends the lock again, and handles the refusal then.
+            drop(self.locks.set((lock_holder, session), *ino, held, None));
+        }
         // The mount has returned, so it will free its unlinked files itself.
         persisted.orphans.clear();
         let was_resumed = std::mem::take(&mut persisted.awaited) && !persisted.ended;
+        if is_rejoining {
+            // The earlier `Session` may close the mount's files before the mount has reopened them.
+            table.retain_orphans_for(RECONNECT_GRACE);
+        }
         drop(table);
         let origin = Origin { session, epoch, ..Origin::default() };
         let mut joined = self.session(number, origin, was_resumed);
+        joined.lock_holder = lock_holder;
         joined.guest_scope = rights.map(GuestScope::new);
         joined.is_remote_mount = is_remote;
         let joined = Arc::new(joined);
@@ -81,6 +89,17 @@ impl Sessions {
             drop(before);
         }
         Ok(joined)
+    }
+
+    /// Whether a mount that believes it holds `locks` may continue its session. A local mount's locks are
+    /// released when its last connection closes, so another mount may have held one of them in between.
+    fn can_resume(&self, session: SessionId, locks: &[(Ino, FileLock)]) -> bool {
+        let table = lock(&self.table);
+        let Some(persisted) = table.persisted.get(&session) else { return false };
+        let reclaims = self.locks.reclaims();
+        let has_lost_lock =
+            persisted.users == 0 && locks.iter().any(|(ino, held)| reclaims.was_taken(session, *ino, held));
+        !persisted.ended && !reclaims.is_fenced(session) && !has_lost_lock
     }
 
     /// Switches to shared mode, in which the mount in this process needs leases. That mount first writes back

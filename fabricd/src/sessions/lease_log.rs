@@ -8,6 +8,7 @@ use kos_types::lease::Epoch;
 use kos_types::{Error, Fabric, Kind, Op, Reply, Result, SessionId, lock};
 
 use super::file_locks::FileLockManager;
+use super::unnamed_files::RECONNECT_GRACE;
 use super::{RemoteSessions, SessionTable};
 use crate::node::MetadataServer;
 
@@ -58,11 +59,15 @@ impl SessionStore for LeaseLog {
                 }
                 lock(&self.table).persisted.entry(session).and_modify(|persisted| persisted.is_fenced = true);
                 let fenced = lock(&self.remote).remove(&session);
+                let is_awaited =
+                    lock(&self.table).persisted.get(&session).is_some_and(|persisted| persisted.awaited);
                 let mut description = String::new();
                 // In a cluster with elections, a session that only the previous leader knew may also belong
                 // to a remote mount.
                 if fenced.is_some() || self.node.is_elected() {
-                    lock(&self.table).retain_orphans_until = Some(Instant::now() + UNLINKED_GRACE);
+                    lock(&self.table).retain_orphans_for(UNLINKED_GRACE);
+                } else if is_awaited {
+                    lock(&self.table).retain_orphans_for(RECONNECT_GRACE);
                 }
                 if let Some(fenced) = fenced {
                     description = self.record_fenced(fenced.number);
@@ -89,6 +94,10 @@ impl SessionStore for LeaseLog {
 
     fn leads_for(&self) -> Duration {
         self.node.lease_remaining()
+    }
+
+    fn slowdown(&self) -> u32 {
+        kos_types::overload_factor()
     }
 
     fn close(&self, session: SessionId) -> Result<()> {

@@ -32,7 +32,7 @@ mod unreachable_mounts;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -42,8 +42,7 @@ use kos_rpc::limits::MOUNTS_MAX;
 use kos_types::fabric::Stripes as _;
 use kos_types::lease::{Epoch, LeasedCache};
 use kos_types::{
-    Access, Error, Fabric, FailureTimeout, Ino, Kind, NodeId, Op, Origin, Reply, Result, SessionId,
-    detection_time, lock,
+    Access, Error, Fabric, FailureTimeout, Ino, Kind, NodeId, Op, Origin, Reply, Result, SessionId, lock,
 };
 
 use kos_core::lease::LeaseLimits;
@@ -69,9 +68,6 @@ const QUIESCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a session is retained after its client has disconnected, or after the daemon has started without
 /// it. This exceeds the largest value of the mount option `timeout=`.
 pub const SESSION_RETENTION: Duration = Duration::from_secs(3660);
-/// The grace period after startup in which returning mounts restore their file locks and no new locks are
-/// granted. A healthy mount reconnects sooner.
-const LOCK_GRACE: Duration = Duration::from_secs(5);
 /// Maximum number of sessions that are retained for disconnected clients. Beyond it, the sessions that have
 /// been disconnected longest end early.
 const RETAINED_SESSIONS_MAX: usize = MOUNTS_MAX + 256;
@@ -120,7 +116,7 @@ struct SessionTable {
     /// Unlinked inodes that are not freed yet, because a mount may still reopen them after a restart or a
     /// fence.
     deferred_orphans: Vec<Ino>,
-    /// Until this time no unlinked inode is freed, because a fenced mount may return and reopen it.
+    /// Until this time no unlinked inode is freed, because a fenced or rejoining mount may reopen it.
     retain_orphans_until: Option<Instant>,
     fenced_opens: FencedOpens,
     loans: CacheLoans,
@@ -149,6 +145,8 @@ impl OpenCounts {
 struct PersistedSession {
     /// The number of live `Session` objects that have joined with this session id.
     users: u32,
+    /// The `Session::lock_holder` that all users share.
+    lock_holder: u64,
     /// When the session expires if it has no users.
     expires_at: Instant,
     ended: bool,
@@ -163,6 +161,11 @@ struct PersistedSession {
 }
 
 impl SessionTable {
+    /// Prevents unlinked inodes from being freed for at least `time`.
+    fn retain_orphans_for(&mut self, time: Duration) {
+        self.retain_orphans_until = self.retain_orphans_until.max(Some(Instant::now() + time));
+    }
+
     /// Whether any mount of an earlier daemon is still expected to reconnect.
     fn awaits_reconnects(&self) -> bool {
         self.persisted.values().any(|persisted| persisted.awaited && !persisted.ended)
@@ -171,7 +174,15 @@ impl SessionTable {
 
 impl PersistedSession {
     const fn new(until: Instant, ended: bool, awaited: bool) -> Self {
-        Self { users: 0, expires_at: until, ended, is_fenced: false, awaited, orphans: UnnamedFiles::new() }
+        Self {
+            users: 0,
+            lock_holder: 0,
+            expires_at: until,
+            ended,
+            is_fenced: false,
+            awaited,
+            orphans: UnnamedFiles::new(),
+        }
     }
 }
 
@@ -195,12 +206,9 @@ pub struct Sessions {
     embedded: Mutex<Option<Arc<EmbeddedMountHooks>>>,
     locks: Arc<FileLockManager>,
     remote: RemoteSessions,
-    since: Instant,
     /// This machine's mount has inherited buffered writes and locks from its previous process, and is still
     /// restoring them.
     resumes: AtomicBool,
-    /// Sessions of an earlier daemon were open at startup, so their mounts may reconnect.
-    had_mounts: bool,
 }
 
 impl fmt::Debug for Sessions {
@@ -213,6 +221,11 @@ impl fmt::Debug for Sessions {
 pub struct Session {
     sessions: Arc<Sessions>,
     number: u64,
+    /// Identifies the mount in the lock table. A mount that rejoins while its earlier `Session` still exists keeps
+    /// that session's value, and therefore its locks.
+    lock_holder: u64,
+    /// The interval in which the mount's activity was last reported to the lease server.
+    last_active_interval: AtomicU64,
     /// The identity under which the session proposes changes. The mount in this process uses the node's own
     /// identity.
     origin: Origin,
@@ -251,6 +264,11 @@ impl Sessions {
         let living = persisted.iter().filter(|(.., ended)| !ended);
         let living: Vec<_> = living.map(|&(id, epoch, _)| (id, Epoch(epoch))).collect();
         let had_mounts = !living.is_empty();
+        // A mount that an earlier leader fenced may still have any of the unlinked files open.
+        let mut fenced_opens = FencedOpens::default();
+        for &(id, ..) in persisted.iter().filter(|&&(_, epoch, ended)| ended && epoch > 1) {
+            fenced_opens.add(id, None, node.unnamed.iter().copied().collect(), Instant::now());
+        }
         let persisted = persisted.into_iter();
         let persisted = persisted
             .map(|(id, epoch, ended)| {
@@ -259,6 +277,7 @@ impl Sessions {
             .collect();
         let table = Arc::new(Mutex::new(SessionTable {
             persisted,
+            fenced_opens,
             deferred_orphans: node.unnamed.clone(),
             ..SessionTable::default()
         }));
@@ -283,9 +302,7 @@ impl Sessions {
             embedded: Mutex::default(),
             locks,
             remote,
-            since: Instant::now(),
             resumes: AtomicBool::new(false),
-            had_mounts,
         });
         let weak = Arc::downgrade(&sessions);
         let flush = move || weak.upgrade().map_or(Ok(()), |sessions| sessions.flush_all_and_embedded());
@@ -335,6 +352,8 @@ impl Sessions {
         Session {
             sessions: Arc::clone(self),
             number,
+            lock_holder: number,
+            last_active_interval: AtomicU64::new(u64::MAX),
             origin,
             is_remote_mount: false,
             leaving: AtomicBool::new(false),
@@ -458,11 +477,11 @@ impl Sessions {
         }
     }
 
-    /// Whether new lock requests must wait, because a mount may still return with locks that an earlier
-    /// daemon granted.
-    fn in_lock_grace(&self) -> bool {
-        self.is_resuming()
-            || self.since.elapsed() < detection_time(LOCK_GRACE) && lock(&self.table).awaits_reconnects()
+    /// Whether a mount may still return with locks and open files from an earlier leader. Meanwhile no new lock
+    /// is granted and no unlinked file is freed. A mount restores both before it reports its leases, so the
+    /// period ends when every earlier session has either done that or expired.
+    fn in_grace_period(&self) -> bool {
+        self.leases.is_recovering()
     }
 
     /// Closes one of a session's opens of `ino`, or all of them if `access` is `None`. The last close of an
@@ -485,7 +504,7 @@ impl Sessions {
             if !table.orphans.remove(&ino) || table.fenced_opens.defer_deletion(ino) {
                 return;
             }
-            if table.retain_orphans_until.is_some_and(|until| Instant::now() < until) {
+            if self.retains_orphans(table, Instant::now()) {
                 table.deferred_orphans.push(ino);
             } else if let Err(e) = self.node.propose(Op::Reap { ino }) {
                 kos_types::log!("fabricd: cannot free inode {}: {e}; the next start frees it", ino.0);
@@ -523,11 +542,17 @@ impl Session {
                 persisted.expires_at =
                     Instant::now() + if self.is_leaving() { Duration::ZERO } else { SESSION_RETENTION };
             }
+            let has_rejoined = table
+                .persisted
+                .get(&self.origin.session)
+                .is_some_and(|persisted| persisted.users > 0 && !persisted.is_fenced);
+            if !has_rejoined || self.is_leaving() {
+                self.sessions.locks.end(self.lock_holder);
+            }
             let own = table.opens.iter().filter(|(_, sessions)| sessions.contains_key(&self.number));
             own.map(|(&ino, _)| ino).collect()
         };
         self.queue_orphans(&held);
-        self.sessions.locks.end(self.number);
         for (ino, bytes) in lock(&self.reserved).drain() {
             self.sessions.node.release(ino, bytes);
         }
@@ -546,7 +571,7 @@ impl Session {
     }
 
     const fn holder(&self) -> file_locks::LockingMount {
-        (self.number, self.origin.session)
+        (self.lock_holder, self.origin.session)
     }
 
     fn has_open(&self, ino: Ino) -> bool {

@@ -12,7 +12,7 @@ use super::{Session, SessionTable, Sessions};
 
 /// How long unlinked files are retained after their mount disconnects. A mount that is still running
 /// reconnects and reopens them much sooner.
-const RECONNECT_GRACE: Duration = Duration::from_secs(10);
+pub(super) const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 
 /// The unlinked files that one mount had open when it disconnected, each with the time of the disconnect.
 #[derive(Debug)]
@@ -29,6 +29,11 @@ impl UnnamedFiles {
 }
 
 impl Sessions {
+    /// Whether all unlinked inodes are kept, because a mount whose open files are unknown may still return.
+    pub(super) fn retains_orphans(&self, table: &SessionTable, now: Instant) -> bool {
+        self.in_grace_period() || table.retain_orphans_until.is_some_and(|until| now < until)
+    }
+
     /// Defers freeing an unlinked inode if a mount has it open or may still reopen it. Returns true if it was
     /// deferred.
     pub(super) fn defer_reap(&self, table: &mut SessionTable, ino: Ino, now: Instant) -> bool {
@@ -39,8 +44,7 @@ impl Sessions {
         if table.fenced_opens.defer_deletion(ino) {
             return true;
         }
-        let is_new = self.had_mounts && now.saturating_duration_since(self.since) < RECONNECT_GRACE;
-        let may_return = is_new || table.retain_orphans_until.is_some_and(|until| now < until);
+        let may_return = self.retains_orphans(table, now);
         if may_return {
             table.deferred_orphans.push(ino);
         }
@@ -56,10 +60,10 @@ impl Sessions {
             let table = &mut *lock(&self.table);
             table.deferred_orphans.extend(table.fenced_opens.expire(now, is_any_machine_down));
         }
-        while now.saturating_duration_since(self.since) >= RECONNECT_GRACE {
+        loop {
             // Hold the lock until the inodes are freed, so that a concurrent open cannot succeed in between.
             let mut table = lock(&self.table);
-            if table.retain_orphans_until.is_some_and(|until| now < until) {
+            if self.retains_orphans(&table, now) {
                 break;
             }
             let rest = table.deferred_orphans.len().saturating_sub(GROUP_MAX);

@@ -13,6 +13,7 @@ use fabricd::{MountDescription, SESSION_RETENTION, Session, Sessions};
 use kos_rpc::limits::MOUNTS_MAX;
 use kos_rpc::{Address, Client, ClientSession, GuestRights, Server, SessionClaim};
 use kos_types::fabric::{Files as _, Locks as _, SealedCacheAccess as _};
+use kos_types::lease::{Epoch, ToLeader};
 use kos_types::{
     Access, Cred, Fabric, FileKind, FileLock, Ino, Kind, LockKind, LockOutcome, Op, Policy, ROOT, Reply,
     StripeId, XattrMode,
@@ -40,6 +41,15 @@ fn mkdir(name: &str) -> Op {
 
 fn join(sessions: &Arc<Sessions>, claim: Option<SessionClaim>) -> Arc<Session> {
     sessions.join(test_mount(), claim, (&[], &[]), None).expect("joins")
+}
+
+/// Completes a mount's return to a new leader.
+fn report_leases(session: &Session) {
+    session.lease_message(Epoch(session.claim().epoch), ToLeader::Hello { sent: 0, held: Vec::new() });
+}
+
+const fn byte_lock(start: u64) -> FileLock {
+    FileLock { owner: 1, kind: Some(LockKind::Write), start, end: start + 1, pid: 1, flock: false }
 }
 
 #[test]
@@ -186,7 +196,13 @@ fn open_unnamed_file_survives_restart() {
     sessions.expire(Instant::now()).expect("expire");
     assert_eq!(exists(), [true; 2], "the mount has not reconnected");
     let session = join(&sessions, Some(claim));
+    session.open(files[1], Access::Read).expect("open");
+    session.propose(Op::Reap { ino: files[1] }).expect("deferred");
+    session.close(files[1], Access::Read);
+    sessions.expire(Instant::now() + Duration::from_secs(600)).expect("expire");
+    assert_eq!(exists(), [true; 2], "a session is still restoring its open files");
     session.open(files[0], Access::Read).expect("open");
+    report_leases(&session);
     sessions.expire(Instant::now() + Duration::from_secs(20)).expect("expire");
     assert_eq!(exists(), [true, false]);
     session.close(files[0], Access::Read);
@@ -473,9 +489,11 @@ fn open_files_are_restored_even_if_first_response_is_lost() {
     let server = serve(&sessions);
     assert_eq!(client.attr(made.ino).map(|attr| attr.nlink), Ok(0));
     assert!(!loses.load(Ordering::SeqCst), "one answer was lost");
+    report_leases(&join(&sessions, Some(client.session().expect("a session").0)));
     sessions.expire(Instant::now() + Duration::from_secs(20)).expect("expire");
     assert_eq!(client.attr(made.ino).map(|attr| attr.nlink), Ok(0), "it is open");
     client.close(made.ino, Access::Read);
+    sessions.expire(Instant::now() + Duration::from_secs(20)).expect("expire");
     assert!(client.attr(made.ino).is_err(), "nobody has it open any more");
     drop(client);
     Server::stop(server).expect("stop");
@@ -491,18 +509,92 @@ fn first_mount_to_reconnect_cannot_take_lock_of_another() {
     Arc::into_inner(first).expect("the only one").close().expect("close");
 
     let sessions = Sessions::new(node(state.path())).expect("hub");
-    let lock = |start| FileLock {
-        owner: 1,
-        kind: Some(LockKind::Write),
-        start,
-        end: start + 1,
-        pid: 1,
-        flock: false,
-    };
     let other = join(&sessions, Some(other));
-    assert_eq!(other.set_lock(ROOT, &lock(0), None), Ok(LockOutcome::Waiting));
-    assert_eq!(other.restore_lock(ROOT, &lock(5)), Ok(LockOutcome::Granted), "one that it had");
-    let _holder = sessions.join(test_mount(), Some(holder), (&[], &[(ROOT, lock(0))]), None).expect("joins");
-    assert_eq!(other.set_lock(ROOT, &lock(0), None), Ok(LockOutcome::Denied));
-    assert_eq!(other.set_lock(ROOT, &lock(1), None), Ok(LockOutcome::Granted));
+    assert_eq!(other.set_lock(ROOT, &byte_lock(0), None), Ok(LockOutcome::Waiting));
+    assert_eq!(other.restore_lock(ROOT, &byte_lock(5)), Ok(LockOutcome::Granted), "one that it had");
+    report_leases(&other);
+    let holder =
+        sessions.join(test_mount(), Some(holder), (&[], &[(ROOT, byte_lock(0))]), None).expect("joins");
+    assert_eq!(other.set_lock(ROOT, &byte_lock(1), None), Ok(LockOutcome::Waiting), "more locks may follow");
+    report_leases(&holder);
+    assert_eq!(other.set_lock(ROOT, &byte_lock(0), None), Ok(LockOutcome::Denied));
+    assert_eq!(other.set_lock(ROOT, &byte_lock(1), None), Ok(LockOutcome::Granted));
+}
+
+#[test]
+fn rejoining_mount_keeps_its_locks_and_files_unless_another_took_a_lock() {
+    let state = tempfile::tempdir().expect("temporary directory");
+    let sessions = Sessions::new(node(state.path())).expect("sessions");
+    let (earlier, other, held) = (join(&sessions, None), sessions.embedded_session(), byte_lock(0));
+    let (claim, ino) = (earlier.claim(), create_unnamed(&earlier, 1));
+    let rejoin = || sessions.join(test_mount(), Some(claim), (&[], &[(ROOT, held)]), None).expect("joins");
+    earlier.open(ino, Access::Write).expect("open");
+    other.propose(Op::Reap { ino }).expect("deferred");
+    assert_eq!(earlier.set_lock(ROOT, &held, None), Ok(LockOutcome::Granted));
+    let later = rejoin();
+    drop(earlier);
+    assert_eq!(other.set_lock(ROOT, &held, None), Ok(LockOutcome::Denied));
+    later.open(ino, Access::Write).expect("the file still exists");
+    drop(later);
+    assert_eq!(rejoin().claim(), claim, "no other mount wanted the lock");
+    for change in [held, FileLock { kind: None, ..held }] {
+        assert_eq!(other.set_lock(ROOT, &change, None), Ok(LockOutcome::Granted));
+    }
+    assert_ne!(rejoin().claim(), claim, "the mount must learn that it lost the lock");
+}
+
+#[test]
+fn lock_that_cannot_be_restored_is_reported_as_lost() {
+    const LOCKS: usize = 1100;
+    let state = tempfile::tempdir().expect("temporary directory");
+    let (socket, node) = (state.path().join("kos.sock"), node(state.path()));
+    let serve = |sessions| kos_rpc::serve(&socket, None, 64, SocketHost(sessions)).expect("serve");
+    let server = serve(Sessions::new(Arc::clone(&node)).expect("sessions"));
+    let (timeout, source) = (Duration::from_secs(60), String::new());
+    let options = kos_rpc::ClientOptions {
+        server: Address::Socket(socket.clone()),
+        dir: "/mnt".into(),
+        source,
+        timeout,
+    };
+    let client = Client::connect(options, timeout).expect("connects");
+    let (claim, _) = client.lease_session().expect("a session");
+    for nth in 0..LOCKS as u64 {
+        assert_eq!(client.set_lock(ROOT, &byte_lock(2 * nth), None), Ok(LockOutcome::Granted));
+    }
+    Server::stop(server).expect("stop");
+
+    let sessions = Sessions::new(node).expect("sessions");
+    let other = sessions.embedded_session();
+    assert_eq!(other.restore_lock(ROOT, &byte_lock(0)), Ok(LockOutcome::Granted));
+    let server = serve(sessions);
+    client.attr(ROOT).expect("reconnects");
+    assert_eq!(client.propose(mkdir("a")).map_err(|e| e.kind()), Err(Kind::Fenced));
+    assert_eq!(client.suspend_session(), Some(claim.session));
+    let is_reported = AtomicBool::new(false);
+    client
+        .reclaim_locks(&|lost| is_reported.store(lost.len() == LOCKS, Ordering::SeqCst))
+        .expect("an answer");
+    assert!(is_reported.into_inner());
+    Server::stop(server).expect("stop");
+}
+
+#[test]
+fn unnamed_file_of_a_mount_that_an_earlier_leader_fenced_is_retained() {
+    let state = tempfile::tempdir().expect("temporary directory");
+    let first = node(state.path());
+    let sessions = Sessions::new(Arc::clone(&first)).expect("sessions");
+    let mount = join(&sessions, None);
+    let (session, ino) = (mount.claim().session, create_unnamed(&mount, 1));
+    drop((mount, sessions));
+    first.propose(Op::FenceSession { session }).expect("fenced");
+    first.propose(Op::EndSession { session }).expect("ended");
+    Arc::into_inner(first).expect("the only one").close().expect("close");
+
+    let (second, start) = (node(state.path()), Instant::now());
+    let sessions = Sessions::new(Arc::clone(&second)).expect("sessions");
+    sessions.expire(start + Duration::from_secs(50)).expect("expire");
+    assert!(second.attr(ino).is_ok(), "the mount may return");
+    sessions.expire(start + SESSION_RETENTION).expect("expire");
+    assert!(second.attr(ino).is_err());
 }

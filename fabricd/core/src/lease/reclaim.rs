@@ -122,11 +122,22 @@ impl Reclaims {
     #[must_use]
     pub fn is_uncontended(&self, session: SessionId, ino: Ino, lock: &FileLock) -> bool {
         let since = self.released.get(&session).copied().unwrap_or(0);
+        self.is_fenced(session) && self.is_uncontended_since(since, ino, lock)
+    }
+
+    /// Returns true if this leader released the session's locks, and may since have granted one that conflicts
+    /// with `lock`.
+    #[must_use]
+    pub fn was_taken(&self, session: SessionId, ino: Ino, lock: &FileLock) -> bool {
+        self.released.get(&session).is_some_and(|&since| !self.is_uncontended_since(since, ino, lock))
+    }
+
+    fn is_uncontended_since(&self, since: Tick, ino: Ino, lock: &FileLock) -> bool {
         let is_clear = |grants: &Grants| {
             let mut later = grants.locks.iter().filter(|(tick, _)| *tick > since);
             grants.forgotten <= since && !later.any(|(_, other)| conflicts(lock, other))
         };
-        self.is_fenced(session) && self.locked.get(&ino).map_or(self.grants_forgotten <= since, is_clear)
+        self.locked.get(&ino).map_or(self.grants_forgotten <= since, is_clear)
     }
 }
 

@@ -141,6 +141,8 @@ pub(super) struct LeaseSession {
     has_unreported_leases: bool,
     /// The time at which the session expires, or `NEVER` for the mount in the leader's process.
     expires: u64,
+    /// If requests have arrived since the last renewal, the latest time to which they can postpone `expires`.
+    postponement_limit: Option<u64>,
     /// If the mount is on the leader's machine, the time at which it first connected to this leader.
     pub(super) colocated_since: Option<u64>,
     /// The maximum lifetime that a renewal gives this session.
@@ -245,6 +247,7 @@ impl LeaseTable {
             state,
             has_unreported_leases: state == SessionStatus::Unclaimed,
             expires: now + self.limits.ttl + self.limits.margin,
+            postponement_limit: None,
             colocated_since: None,
             ttl: self.limits.ttl,
             bit: self.session_bits.allocate(id),
@@ -300,7 +303,8 @@ impl LeaseTable {
             }
             LeaseEvent::MachineDown(gone) => {
                 let gone = |(id, entry): &(&SessionId, &mut LeaseSession)| {
-                    entry.state == SessionStatus::Unclaimed && gone.contains(id)
+                    let is_silent = entry.postponement_limit.is_none();
+                    entry.state == SessionStatus::Unclaimed && is_silent && gone.contains(id)
                 };
                 self.sessions.iter_mut().filter(gone).for_each(|(_, entry)| entry.expires = now);
                 self.handle_timers(now);
@@ -315,6 +319,19 @@ impl LeaseTable {
         }
         self.process_queue(now);
         core::mem::take(&mut self.out)
+    }
+
+    /// Postpones a session's expiry, because a request has shown that its mount is alive. The mount's own
+    /// lease is not extended. Between two renewals the total delay is at most [`LeaseLimits::recall`], so that a
+    /// mount whose lease connection is stuck cannot block the others forever.
+    pub fn postpone_expiry(&mut self, now: u64, session: SessionId, epoch: Epoch) {
+        if let Some(entry) = self.sessions.get_mut(&session).filter(|entry| entry.epoch == epoch)
+            && matches!(entry.state, SessionStatus::Unclaimed | SessionStatus::Live)
+        {
+            let latest = entry.expires.saturating_add(self.limits.recall);
+            let limit = *entry.postponement_limit.get_or_insert(latest);
+            entry.expires = entry.expires.max(limit.min(now + entry.ttl + self.limits.margin));
+        }
     }
 
     /// Returns the time at which the next [`LeaseEvent::Tick`] is needed.
@@ -473,6 +490,7 @@ impl LeaseTable {
             // Never move the expiry earlier: the mount may miss this response and still rely on a previous,
             // longer lifetime.
             entry.expires = entry.expires.max(now + entry.ttl + self.limits.margin);
+            entry.postponement_limit = None;
             let term = entry.colocated_since.map_or(entry.ttl, |_| entry.ttl.min(self.leader_lease_left));
             // Mounts of all versions count the full `ttl` from the returned timestamp, so shorten the
             // lifetime by backdating it.

@@ -7,11 +7,7 @@ use kos_types::{FileLock, Ino, SessionId};
 
 use crate::limits::LOCKS_PER_MESSAGE_MAX;
 
-/// The maximum number of tracked ranges per owner and file. Beyond it, the oldest ranges are not restored
-/// after a server restart.
-const RANGES_MAX: usize = 1024;
-
-/// The client's locked ranges for each file and owner, oldest first.
+/// The client's locked ranges for each file and owner, oldest first. The leader limits their number.
 #[derive(Debug, Default)]
 pub(crate) struct LockSet {
     held: BTreeMap<Owner, Vec<FileLock>>,
@@ -62,9 +58,6 @@ impl LockSet {
             (new.start, new.end) = (new.start.min(old.start), new.end.max(old.end));
         }
         own.extend(lock.kind.map(|_| new));
-        if own.len() > RANGES_MAX {
-            own.remove(0);
-        }
         if own.is_empty() {
             self.held.remove(&(ino, lock.owner, lock.flock));
         }

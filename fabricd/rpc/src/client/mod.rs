@@ -85,6 +85,8 @@ pub struct Client {
     /// The session in which the mount acquired its leases and locks. Requests that depend on them are not
     /// sent in any other session.
     leased_session: Mutex<Option<SessionId>>,
+    /// The last session that the client gave up because one of its locks could not be restored.
+    pub(crate) forfeited_session: Mutex<Option<SessionId>>,
     pool: Mutex<ConnectionPool>,
     returned: Condvar,
     outage: Mutex<Outage>,
@@ -171,6 +173,7 @@ impl Client {
             root_btime: OnceLock::new(),
             session: Mutex::default(),
             leased_session: Mutex::default(),
+            forfeited_session: Mutex::default(),
             pool: Mutex::default(),
             returned: Condvar::new(),
             outage: Mutex::default(),

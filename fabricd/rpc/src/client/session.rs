@@ -275,7 +275,10 @@ impl Client {
     ) -> std::result::Result<(), ConnectError> {
         let done = if is_first {
             lock(&self.registration).is_restoring = true;
-            let done = self.send_version(stream, server.1).and_then(|_| self.restore_opens_and_locks(stream));
+            let done = self
+                .send_version(stream, server.1)
+                .and_then(|_| self.restore_opens(stream))
+                .and_then(|()| self.restore_locks(stream, server.0));
             let mut registration = lock(&self.registration);
             registration.is_restoring = false;
             if done.is_ok() {
@@ -312,8 +315,8 @@ impl Client {
         done.map_err(ConnectError::Temporary)
     }
 
-    /// Registers this client's open files and locks with a server that does not know them.
-    fn restore_opens_and_locks(&self, stream: &Stream) -> std::result::Result<(), String> {
+    /// Registers this client's open files with a server that does not know them.
+    fn restore_opens(&self, stream: &Stream) -> std::result::Result<(), String> {
         let open_files: Vec<_> = {
             let mut open_files = lock(&self.open_files);
             open_files.values_mut().for_each(|open| open.has_deferred_close = false);
@@ -333,14 +336,38 @@ impl Client {
                 Err(TransportError::Unsent(e) | TransportError::Unanswered(e)) => return Err(e.to_string()),
             }
         }
-        for (ino, lock) in lock(&self.locks).all() {
-            let request = encode(&MountRequest::RestoreLock(ino, lock)).map_err(|e| e.to_string())?;
+        Ok(())
+    }
+
+    /// Registers this client's locks with a server that does not know them. Gives up the session if one is refused.
+    fn restore_locks(&self, stream: &Stream, client_id: ClientId) -> std::result::Result<(), String> {
+        // Hold the mutex throughout, so that a lock is not restored after its release.
+        let locks = lock(&self.locks);
+        for (ino, held) in locks.all() {
+            let request = encode(&MountRequest::RestoreLock(ino, held)).map_err(|e| e.to_string())?;
             match round_trip(stream, &request, b"", &mut ResponsePayload::default()) {
                 Ok(Ok(MountResponse::LockOutcome(LockOutcome::Granted))) => {}
-                // Another mount acquired a conflicting lock first.
-                Ok(other) => kos_types::log!("kos-rpc: a lock on inode {} is lost: {other:?}", ino.0),
+                Ok(refusal) => {
+                    drop(locks);
+                    kos_types::log!("kos-rpc: cannot restore a lock on inode {}: {refusal:?}", ino.0);
+                    self.forfeit_session(client_id).map_err(|e| e.to_string())?;
+                    return Err("a lock could not be restored".to_owned());
+                }
                 Err(TransportError::Unsent(e) | TransportError::Unanswered(e)) => return Err(e.to_string()),
             }
+        }
+        Ok(())
+    }
+
+    /// Suspends the locks and makes the next connection open a new session, unless the client's ID has already
+    /// changed. The mount then proceeds as after a fence, which reports the lost locks to their programs.
+    fn forfeit_session(&self, client_id: ClientId) -> Result<()> {
+        let mut id = lock(&self.id);
+        if *id == client_id {
+            *id = new_client_id()?;
+            lock(&self.locks).suspend(None);
+            let session = lock(&self.session).take();
+            *lock(&self.forfeited_session) = session.map(|session| session.claim.session);
         }
         Ok(())
     }

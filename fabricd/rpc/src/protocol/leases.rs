@@ -211,7 +211,10 @@ impl LeaseLinkShared {
                     if stream.is_remote() { IdlePolicy::Disconnect } else { IdlePolicy::Allowed };
                 self.client.metadata_cache.connected(Some((Arc::clone(&outgoing), Epoch(*epoch))));
                 read_all(stream, idle_policy, |(epoch, message)| {
-                    if !self.client.metadata_cache.with(|cache, _| cache.handle_message(&message)) {
+                    if *lock(&self.client.forfeited_session) == Some(session) {
+                        // The handler learns of the new session from the next connection.
+                        outgoing.close();
+                    } else if !self.client.metadata_cache.with(|cache, _| cache.handle_message(&message)) {
                         self.client.close_idle_connections();
                         handler.received(session, epoch, message);
                     }

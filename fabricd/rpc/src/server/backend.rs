@@ -97,6 +97,9 @@ pub trait ClientSession: Fabric + 'static {
     /// or `None` if it must not use that cache.
     fn local_cache_seal(&self, ino: Ino) -> Option<Seal>;
 
+    /// Records that a request or a new connection has arrived, which shows that the client is alive.
+    fn record_activity(&self);
+
     /// Records the newest cluster version that the client supports. The default is version 1.
     fn set_client_version(&self, version: u32);
 

@@ -268,6 +268,7 @@ fn serve_mount<H: RpcBackend>(
     });
     let session = match joined {
         Ok((words, session)) => {
+            session.record_activity();
             welcome(stream, Ok(words))?;
             session
         }
@@ -285,6 +286,7 @@ fn serve_mount<H: RpcBackend>(
             }
             Err(e) => return Err(e),
         };
+        session.record_activity();
         let decoded = decode_request(&message);
         let sent = clock(decoded.as_ref().ok().and_then(|(_, sent)| *sent));
         let request = decoded.map(|(request, _)| request);
