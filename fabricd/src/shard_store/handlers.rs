@@ -1,0 +1,278 @@
+//! Handles the requests that the leader, the other members and mounts send to a shard node.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kos_code::shard::{self, HEADER_BYTES};
+use kos_rpc::backups::{self, BackupChunk};
+use kos_rpc::{
+    LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch, SealedCacheAssignment,
+    SealedCacheStatus, ShardIo, ShardName, ShardStatus, ShardStore, rack, save_leader_addr,
+    saved_leader_addr,
+};
+use kos_store::fault;
+use kos_types::{Class, Error, Kind, Pin, Result, Seal, lock};
+
+use super::{ShardNodeState, leader_check};
+use crate::gpus;
+use crate::machine;
+use crate::metadata::db::WriteThread;
+use crate::storage::location::{ShardLocation, TargetTier, TierId};
+use crate::storage::shards::{self, ShardIndexEntry};
+use crate::storage::writing::placement_rotation;
+
+impl ShardNodeState {
+    /// Returns a location of the shard that a sync will make durable, or `None` if the shard is missing or
+    /// damaged.
+    ///
+    /// A sync covers only this process's writes, and a power failure may have torn earlier ones. A shard from
+    /// an earlier process is therefore verified and written again.
+    fn syncable(&self, (id, index): ShardName) -> Result<Option<ShardLocation>> {
+        let is_old = |location: &ShardLocation| {
+            location.tier == TierId::Disk
+                && self
+                    .inherited_segments
+                    .get(&location.shard_dir)
+                    .is_some_and(|&last| location.location.segment <= last)
+        };
+        let location = self.shards.locate(id, index)?.filter(|location| self.shards.tiers.holds(location));
+        let Some(old) = location.filter(is_old) else { return Ok(location) };
+        if self.shards.check(id, index).is_err() {
+            return Ok(None);
+        }
+        let mut bytes = vec![0; old.location.len as usize];
+        self.shards.tiers.read(&old, 0, &mut bytes)?;
+        self.put((id, index), (Class::Disk, Pin::None), &bytes)?;
+        self.shards.locate(id, index)
+    }
+
+    /// Returns the other shards of the same stripe that this node stores.
+    fn siblings(&self, (id, index): ShardName) -> Result<Vec<ShardIndexEntry>> {
+        let mut all = shards::of_stripe(&self.db, id)?;
+        all.retain(|shard| shard.1 != index);
+        Ok(all)
+    }
+}
+
+impl ShardIo for ShardNodeState {
+    fn put(&self, name: ShardName, durability: (Class, Pin), bytes: &[u8]) -> Result<()> {
+        let header =
+            bytes.first_chunk::<HEADER_BYTES>().ok_or_else(|| Error::new(Kind::Invalid, "put: too short"))?;
+        let header = shard::decode_header(header)?;
+        if (header.stripe, header.index) != name {
+            return Err(Error::new(Kind::Invalid, "put: the header belongs to another shard"));
+        }
+        let _in_flight = self.owed.begin();
+        if let Some(cache) = self.near.as_ref().filter(|_| TargetTier::from(durability) != TargetTier::Disk) {
+            cache.make_space_for_shard(self.shards.tiers.ram_usage()?, bytes.len() as u64);
+        }
+        let _move_guard = self.move_lock();
+        let siblings: Vec<ShardLocation> = self.siblings(name)?.into_iter().map(|shard| shard.2).collect();
+        let new = self.shards.tiers.append(
+            TargetTier::from(durability),
+            placement_rotation(name),
+            &siblings,
+            &[bytes],
+        )?;
+        let is_pinned = new.tier == TierId::Memory && durability.1 == Pin::Ram;
+        let record = if is_pinned { new.encode_pinned() } else { new.encode() };
+        // Sync the replacement before the index points to it. The old shard may be the last good copy, so one
+        // of the two must survive a power failure.
+        let replaces_durable =
+            self.shards.locate(name.0, name.1)?.is_some_and(|old| old.tier == TierId::Disk);
+        if replaces_durable && new.tier == TierId::Disk {
+            let synced = self.shards.tiers.sync(&BTreeSet::from([new.shard_dir]));
+            synced.into_iter().try_for_each(|(_, synced)| synced)?;
+        }
+        let old = {
+            let _index_guard = lock(&self.index_lock);
+            let old = self.shards.locate(name.0, name.1)?;
+            // If this write fails, the index may point to either copy, so both stay until the next start.
+            self.db.write_by(WriteThread::Caller, [(shards::key(name.0, name.1), record)])?;
+            old
+        };
+        self.shards.invalidate(name.0, name.1);
+        self.unreadable.remove(name);
+        if replaces_durable {
+            self.sync_index()?;
+        }
+        if let Some(old) = old {
+            self.shards.tiers.free(&old)?;
+        }
+        if new.tier == TierId::Memory && !is_pinned {
+            self.lru.insert(name.0);
+        }
+        Ok(())
+    }
+
+    fn read(&self, name: ShardName, at: u64, out: &mut [u8]) -> Result<()> {
+        self.shards.read_stored(name, at, out, |location| {
+            if location.tier == TierId::Memory {
+                self.lru.touch_in_memory(name.0);
+            }
+        })
+    }
+
+    fn leader_addr(&self) -> Option<SocketAddr> {
+        self.peer_connections().map_or_else(|| saved_leader_addr(&self.state), |peers| peers.leader())
+    }
+}
+
+impl ShardStore for ShardNodeState {
+    fn sync(&self, shards: &[ShardName]) -> Result<Vec<ShardName>> {
+        let (mut places, mut missing) = (BTreeSet::new(), Vec::new());
+        let mut found = Vec::new();
+        for &name in shards {
+            match self.syncable(name)? {
+                Some(location) => found.push((name, location)),
+                None => missing.push(name),
+            }
+        }
+        let on_disk = found.iter().filter(|(_, location)| location.tier == TierId::Disk);
+        places.extend(on_disk.map(|(_, location)| location.shard_dir));
+        for (place, synced) in self.shards.tiers.sync(&places) {
+            if synced.is_err() {
+                let lost =
+                    found.iter().filter(|(_, location)| location.destination() == (TierId::Disk, place));
+                missing.extend(lost.map(|(name, _)| *name));
+            }
+        }
+        self.sync_index()?;
+        fault::at(fault::NODE_SYNCED).map_err(|e| Error::io("sync", &e))?;
+        Ok(missing)
+    }
+
+    fn free(&self, shards: &[ShardName]) -> Result<()> {
+        let _move_guard = self.move_lock();
+        let mut locations = Vec::with_capacity(shards.len());
+        let index_guard = lock(&self.index_lock);
+        for name in BTreeSet::from_iter(shards) {
+            locations.extend(self.shards.locate(name.0, name.1)?);
+        }
+        self.db.write(shards.iter().map(|name| (shards::key(name.0, name.1), None)))?;
+        drop(index_guard);
+        for name in shards {
+            self.shards.invalidate(name.0, name.1);
+            self.unreadable.remove(*name);
+            if self.siblings(*name)?.is_empty() {
+                self.lru.remove(name.0);
+            }
+        }
+        locations.iter().try_for_each(|location| self.shards.tiers.free(location))
+    }
+
+    fn set_aside(&self, shards: &[ShardName]) -> Result<()> {
+        self.move_aside(shards)
+    }
+
+    fn list_set_aside(&self) -> Vec<String> {
+        kos_replication::set_aside::describe_all(&self.state, kos_rpc::cluster_files::REPLICA_DIR)
+    }
+
+    fn list(&self, after: Option<ShardName>, max: usize) -> Result<Vec<ShardName>> {
+        let (mut found, mut last) = (Vec::new(), None);
+        // Fill the page completely, because a short page tells the caller that the listing has ended.
+        while found.len() < max {
+            let page = shards::after(&self.db, last.or(after), max - found.len())?;
+            let Some(&(id, index, _)) = page.last() else { break };
+            last = Some((id, index));
+            // Leave out shards that are missing, unreadable or on a stalled disk, so that the leader rebuilds
+            // them.
+            let is_there = |shard: &&ShardIndexEntry| {
+                self.shards.tiers.holds(&shard.2) && !self.unreadable.contains((shard.0, shard.1))
+            };
+            found.extend(page.iter().filter(is_there).map(|shard| (shard.0, shard.1)));
+        }
+        Ok(found)
+    }
+
+    fn list_unreadable(&self) -> Vec<ShardName> {
+        self.unreadable.all()
+    }
+
+    fn check_leader(&self, epoch: RemovalEpoch) -> Result<()> {
+        // A node that is about to switch from the older protocol to Raft has no cluster state to check against.
+        self.replica_and_peers()
+            .map_or(Ok(()), |(member, _)| leader_check::check(epoch, member.cluster_state().as_deref()))
+    }
+
+    fn status(&self) -> Result<ShardStatus> {
+        let usage = self.shards.tiers.local_usage()?;
+        let (ram_used, ram_total) = self.shards.tiers.ram_usage()?;
+        Ok(ShardStatus {
+            incarnation: self.generation.load(Ordering::Relaxed),
+            pid: std::process::id(),
+            bytes_total: usage.bytes_total,
+            bytes_free: usage.bytes_free,
+            ram_total,
+            ram_used,
+            // The cast is safe: a store has at most 32 shard directories.
+            failed_dirs: self.shards.tiers.failed().len() as u32,
+        })
+    }
+
+    fn oldest_write_age(&self) -> Duration {
+        self.owed.oldest_age()
+    }
+
+    fn describe(&self, part: MachinePart) -> String {
+        let tiers = &self.shards.tiers;
+        match part {
+            MachinePart::Cpu => machine::cpu(),
+            MachinePart::Memory => machine::memory(tiers.ram_usage(), Vec::new()),
+            MachinePart::Disks => machine::disks(tiers.shard_dirs()),
+            MachinePart::Gpus => gpus::usage_text(&self.state),
+            MachinePart::Rack => rack(&self.state).unwrap_or_default(),
+        }
+    }
+
+    fn drain_gpu(&self, minor: u32, drains: bool) -> Result<()> {
+        gpus::drain(&self.state, minor, drains)
+    }
+
+    fn legacy_replica(&self) -> Result<LegacyReplicaState> {
+        if self.peer_connections().is_some() {
+            return Err(Error::new(
+                Kind::Unsupported,
+                "this machine's metadata replica already uses the newer cluster protocol",
+            ));
+        }
+        crate::migrate::describe_replica(&self.state)
+    }
+
+    fn handle_replica_message(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)> {
+        self.replica_and_peers()?.0.handle_message(message, data)
+    }
+
+    fn exchange_peers(&self, peer: &PeerAnnouncement) -> Result<PeerAnnouncement> {
+        self.replica_and_peers().map(|(_, peers)| peers.exchange_announcement(peer)).inspect_err(|_| {
+            // A sender that knows no cluster is only probing whether this version supports the protocol.
+            self.is_met.fetch_or(!peer.clusters.is_empty(), Ordering::Relaxed);
+        })
+    }
+
+    fn set_leader_addr(&self, first: SocketAddr) -> Result<()> {
+        save_leader_addr(&self.state, first)
+            .map_err(|e| Error::io("cannot save the address of the leader", &e))
+    }
+
+    fn update_sealed_cache(&self, files: Option<Vec<SealedCacheAssignment>>) -> Result<SealedCacheStatus> {
+        let cache = self.near.as_ref();
+        let cache =
+            cache.ok_or_else(|| Error::new(Kind::Unsupported, "cache: this node has no memory tier"))?;
+        cache.update(files, self.shards.tiers.ram_usage()?)
+    }
+
+    fn read_cache_chunk(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
+        let cache = self.near.as_ref();
+        cache
+            .ok_or_else(|| Error::new(Kind::NotFound, "cache: this node has no memory tier"))?
+            .read_block(seal, at, out)
+    }
+
+    fn backup(&self, piece: BackupChunk, bytes: &[u8]) -> Result<()> {
+        backups::put(&self.state, piece, bytes)
+    }
+}

@@ -1,0 +1,217 @@
+//! Tests of a shard node on real directories: its index, its listings and damage to its files.
+
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+use kos_code::compress::Layout;
+use kos_code::shard;
+use kos_rpc::{MemberList, ShardIo as _};
+use kos_types::{Class, Geometry, Pin, StripeId};
+use tempfile::TempDir;
+
+use super::*;
+
+fn options(dir: &TempDir) -> NodeOptions {
+    let state = vec![dir.path().to_owned()];
+    NodeOptions {
+        data_dirs: state,
+        ram_bytes: 0,
+        resumes: false,
+        accepts_loss: false,
+        cluster: MemberList::default(),
+    }
+}
+
+/// Stores shard 0 of each stripe in `ids`. Consecutive ids go to different shard directories.
+fn put(store: &ShardNode, ids: std::ops::Range<u64>) {
+    let payload = vec![7; 4096];
+    for id in ids.map(StripeId) {
+        let (header, table) =
+            shard::frame(id, 0, Geometry::DEFAULT, &Layout::plain(4 * payload.len()), &payload)
+                .expect("seals");
+        let bytes = [&header[..], &payload, &table].concat();
+        store.inner.put((id, 0), (Class::Disk, Pin::None), &bytes).expect("keeps");
+    }
+}
+
+#[test]
+fn a_drained_disk_keeps_an_unreadable_shard_until_it_is_freed() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let state = dirs.iter().map(|dir| dir.path().to_owned()).collect();
+    let options = NodeOptions { data_dirs: state, ..options(&dirs[0]) };
+    let store = ShardNode::open(&options).expect("opens");
+    put(&store, 0..2);
+    let mut disks = kos_rpc::Disks::initial(&options.data_dirs);
+    let places: HashMap<_, _> = disks.all()[1].shard_dirs().collect();
+    let index = || shards::all(&store.inner.db).expect("the index");
+    let (id, _, location) =
+        index().into_iter().find(|shard| places.contains_key(&shard.2.shard_dir)).expect("a shard");
+    let segment = places[&location.shard_dir].join("seg-0000000000000000.kos");
+    let file = std::fs::File::options().write(true).open(&segment).expect("a segment");
+    file.write_all_at(&[0; 512], 5000).expect("damages it");
+
+    let generation = || store.inner.generation.load(Ordering::Relaxed);
+    let (before, began) = (generation(), std::time::Instant::now());
+    disks.start_drain(dirs[1].path());
+    disks.write().expect("writes");
+    while generation() == before {
+        assert!(began.elapsed() < Duration::from_mins(1), "the drain does not report the shard");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    assert!(index().len() == 2 && segment.exists());
+    assert_eq!(store.inner.list_unreadable(), [(id, 0)]);
+    assert!(!store.inner.list(None, 9).expect("lists").contains(&(id, 0)), "the leader must rebuild it");
+    store.inner.free(&[(id, 0)]).expect("frees");
+    assert_eq!((index().len(), store.inner.list_unreadable()), (1, Vec::new()));
+    store.close().expect("closes");
+}
+
+#[test]
+fn listing_continues_past_missing_shards() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = options(&dir);
+    let store = ShardNode::open(&options).expect("opens");
+    put(&store, 0..4);
+    let list = |store: &ShardNode, after| store.inner.list(after, 2).expect("lists");
+    let names = |ids: [u64; 2]| ids.map(|id| (StripeId(id), 0));
+    assert_eq!(list(&store, None), names([0, 1]));
+    assert_eq!(list(&store, None), names([0, 1]), "the same again");
+    store.close().expect("closes");
+    // Without its lock file, the shard directory looks like an unmounted disk.
+    std::fs::remove_file(options.shard_dirs()[1].join("lock")).expect("removes");
+    let store = ShardNode::open(&options).expect("opens");
+    assert_eq!(list(&store, None), names([0, 2]));
+    assert_eq!(list(&store, Some((StripeId(2), 0))), [(StripeId(3), 0)]);
+    store.close().expect("closes");
+}
+
+#[test]
+fn concurrent_frees_leave_other_shards_intact() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let store = ShardNode::open(&options(&dir)).expect("opens");
+    put(&store, 0..1000);
+    let names: Vec<ShardName> = (10..1000).map(|id| (StripeId(id), 0)).collect();
+    let barrier = std::sync::Barrier::new(4);
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                barrier.wait();
+                store.inner.free(&names).expect("frees");
+            });
+        }
+    });
+    assert_eq!(store.inner.list(None, 100).expect("lists").len(), 10);
+    (0..10).for_each(|id| store.inner.read((StripeId(id), 0), 0, &mut [0; 16]).expect("reads"));
+    store.close().expect("closes");
+}
+
+#[test]
+fn a_damaged_or_missing_index_is_rebuilt_from_the_segments() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (options, index) = (options(&dir), dir.path().join("meta"));
+    let store = ShardNode::open(&options).expect("opens");
+    put(&store, 0..20);
+    store.inner.free(&[(StripeId(3), 0)]).expect("frees");
+    let names = store.inner.list(None, 100).expect("lists");
+    store.close().expect("closes");
+    let assert_whole = || {
+        let store = ShardNode::open(&options).expect("opens");
+        assert_eq!(store.inner.list(None, 100).expect("lists"), names);
+        names.iter().for_each(|&(id, index)| _ = store.inner.shards.check(id, index).expect("intact"));
+        store.close().expect("closes");
+    };
+    std::fs::write(index.join("CURRENT"), "damage").expect("writes");
+    assert_whole();
+    std::fs::remove_dir_all(&index).expect("removes");
+    assert_whole();
+
+    // A disk that is not mounted stops the rebuild, and nothing is lost.
+    let (lock, away) = (options.shard_dirs()[1].join("lock"), dir.path().join("away"));
+    std::fs::remove_dir_all(&index).and_then(|()| std::fs::rename(&lock, &away)).expect("moves");
+    let refused = ShardNode::open(&options).expect_err("a disk is missing");
+    assert!(refused.to_string().contains("mount its disk"), "{refused}");
+    std::fs::rename(&away, &lock).expect("moves");
+    assert_whole();
+}
+
+#[test]
+fn truncated_shard_is_freed_at_startup() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = options(&dir);
+    let store = ShardNode::open(&options).expect("opens");
+    put(&store, 0..2);
+    store.close().expect("closes");
+    let torn = options.shard_dirs()[0].join("seg-0000000000000000.kos");
+    let file = std::fs::File::options().write(true).open(&torn).expect("a segment");
+    file.set_len(file.metadata().expect("its size").len() - 1).expect("tears it");
+    let store = ShardNode::open(&options).expect("opens");
+    assert!(!torn.exists(), "nothing else was in it");
+    assert_eq!(shards::all(&store.inner.db).expect("the index").len(), 1);
+    store.close().expect("closes");
+}
+
+#[test]
+fn sync_reports_torn_shard_as_missing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = options(&dir);
+    let store = ShardNode::open(&options).expect("opens");
+    put(&store, 0..2);
+    drop(store);
+    // Simulate a power failure that preserved the index and the file's size, but not all of its data.
+    let [torn, whole] = [0, 1].map(|place| options.shard_dirs()[place].join("seg-0000000000000000.kos"));
+    let file = std::fs::File::options().write(true).open(torn).expect("a segment");
+    file.write_all_at(&[0; 512], 5000).expect("tears it");
+    let store = ShardNode::open(&options).expect("opens");
+    let names = [0, 1].map(|id| (StripeId(id), 0));
+    assert_eq!(store.inner.sync(&names).expect("syncs"), names[..1]);
+    assert!(!whole.exists(), "it is in a file that was synced");
+    assert_eq!(store.inner.sync(&names[1..]).expect("syncs"), []);
+    store.close().expect("closes");
+}
+
+#[test]
+fn index_from_an_old_image_is_rebuilt_and_keeps_newer_shards() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (options, index, image) = (options(&dir), dir.path().join("meta"), dir.path().join("image"));
+    let run = |ids| {
+        let store = ShardNode::open(&options).expect("opens");
+        put(&store, ids);
+        let count = store.inner.list(None, 100).expect("lists").len() as u64;
+        (0..count).for_each(|id| _ = store.inner.shards.check(StripeId(id), 0).expect("intact"));
+        store.close().expect("closes");
+        count
+    };
+    run(0..10);
+    assert!(
+        std::process::Command::new("cp").arg("-a").args([&index, &image]).status().expect("cp").success()
+    );
+    run(10..20);
+    let rebuilt = dir.path().join("index.damaged");
+    assert!(!rebuilt.exists(), "a current index is not rebuilt");
+    std::fs::remove_dir_all(&index).and_then(|()| std::fs::rename(&image, &index)).expect("restores");
+    assert_eq!(run(20..20), 20);
+    std::fs::remove_dir_all(&rebuilt).expect("the old index");
+    assert!(run(20..21) == 21 && !rebuilt.exists(), "the rebuilt index is current");
+}
+
+#[test]
+fn unreadable_shard_stays_while_the_rest_of_its_batch_is_set_aside() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = options(&dir);
+    let store = ShardNode::open(&options).expect("opens");
+    put(&store, 0..3);
+    let segment = options.shard_dirs()[1].join("seg-0000000000000000.kos");
+    std::fs::File::create(segment).expect("truncates the segment");
+    let names = store.inner.list(None, 100).expect("lists");
+    let error = store.inner.set_aside(&names).expect_err("one shard is unreadable");
+    assert_eq!(error.kind(), Kind::Io, "{error}");
+    assert_eq!(store.inner.list(None, 100).expect("lists"), [(StripeId(1), 0)]);
+    let items = kos_replication::set_aside::list(&dir.path().join(kos_rpc::cluster_files::REPLICA_DIR))
+        .expect("lists");
+    let found = crate::rescue::shards::ScannedShards::scan(
+        vec![items[0].path.join("seg-0000000000000000.kos")],
+        &|_| (),
+    );
+    assert_eq!(found.stripes().collect::<Vec<_>>(), [StripeId(0), StripeId(2)]);
+    store.close().expect("closes");
+}
