@@ -1,5 +1,6 @@
 //! Finds shards by scanning segment files for their headers, and decodes stripes from the intact shards.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -12,7 +13,7 @@ use kos_code::shard::{self, HEADER_BYTES, ShardHeader};
 use kos_code::stripe;
 use kos_core::record::Stripe;
 use kos_types::limits::BLOCK_BYTES;
-use kos_types::{Cache, StripeId};
+use kos_types::{Cache, Error, Kind, Result, StripeId};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
@@ -40,20 +41,31 @@ pub(crate) struct ScannedShards {
     /// Sorted by stripe, for binary search.
     entries: Vec<ScannedShard>,
     stripes: Cache<StripeId, Option<Arc<Vec<u8>>>>,
+    /// The first read error, with the path of its file.
+    read_error: OnceCell<String>,
 }
 
 impl ScannedShards {
     /// Scans the segment files `files` for shards.
     pub(crate) fn scan(files: Vec<PathBuf>, log: &dyn Fn(&str)) -> Self {
-        let mut entries = Vec::new();
+        let (mut entries, read_error) = (Vec::new(), OnceCell::new());
         for (number, path) in (0..).zip(&files) {
             if let Err(e) = scan_segment(path, number, &mut entries) {
-                log(&format!("{}: {e}; skipping the rest of this file", path.display()));
+                log(&format!("{}: {e}; some of its shards may not be found", path.display()));
+                read_error.get_or_init(|| format!("{}: {e}", path.display()));
             }
         }
         entries.sort_unstable();
         log(&format!("found {} shards in {} files", entries.len(), files.len()));
-        Self { files, entries, stripes: Cache::new(CACHED) }
+        Self { files, entries, stripes: Cache::new(CACHED), read_error }
+    }
+
+    /// Fails if a read error may have hidden a shard from the scan or from a lookup since. An index must not
+    /// be built from such results, because the store deletes the shards that its index does not list.
+    pub(crate) fn ensure_complete(&self) -> Result<()> {
+        let advice = "if the error persists, replace this file with a copy of its readable parts \
+                      (see ddrescue), or move it out of its directory to continue without its shards";
+        self.read_error.get().map_or(Ok(()), |error| Err(Error::new(Kind::Io, format!("{error}; {advice}"))))
     }
 
     /// Returns a stripe's user data, or `None` if too many of its shards are missing or damaged.
@@ -98,10 +110,19 @@ impl ScannedShards {
         let candidates: Vec<_> = self.entries_of(id).filter(|entry| entry.index == index).collect();
         candidates.iter().find_map(|entry| {
             let path = &self.files[entry.file as usize];
-            let header = header_at(&File::open(path).ok()?, entry.offset).ok()?;
+            let record_error = |e: &io::Error| {
+                if is_read_error(e) {
+                    self.read_error.get_or_init(|| format!("{}: {e}", path.display()));
+                }
+            };
+            let header = File::open(path).and_then(|file| header_at(&file, entry.offset));
+            let header = header.inspect_err(record_error).ok()?;
             let is_unambiguous = candidates.len() == 1 && !entry.is_doubtful;
-            let is_intact =
-                || self.read(entry).is_ok_and(|(header, payload)| shard::verify_whole(&header, &payload));
+            let is_intact = || {
+                self.read(entry)
+                    .inspect_err(record_error)
+                    .is_ok_and(|(header, payload)| shard::verify_whole(&header, &payload))
+            };
             let len = shard::stored_len(header.payload_len as usize) as u64;
             (fits(&header, entry) && (is_unambiguous || is_intact())).then_some((
                 path.as_path(),
@@ -164,6 +185,11 @@ fn header_matches(header: &ShardHeader, entry: &ScannedShard, record: &Stripe) -
         == (entry.stripe, entry.index, record.policy.geometry, record.len)
 }
 
+/// Whether the read itself failed, as opposed to returning damaged or truncated data.
+fn is_read_error(error: &io::Error) -> bool {
+    error.raw_os_error().is_some()
+}
+
 fn header_at(file: &File, at: u64) -> io::Result<ShardHeader> {
     let mut block = [0; HEADER_BYTES];
     file.read_exact_at(&mut block, at)?;
@@ -171,10 +197,11 @@ fn header_at(file: &File, at: u64) -> io::Result<ShardHeader> {
 }
 
 /// Scans one segment file for shards. They are stored back to back, with holes where shards were freed.
+/// Continues past unreadable blocks, and returns the first read error at the end.
 fn scan_segment(path: &Path, number: u32, entries: &mut Vec<ScannedShard>) -> io::Result<()> {
     let file = File::open(path)?;
     let end = file.metadata()?.len();
-    let (mut at, mut is_doubtful) = (0, false);
+    let (mut at, mut is_doubtful, mut result) = (0, false, Ok(()));
     while at + HEADER_BYTES as u64 <= end {
         match seek(&file, SeekFrom::Data(at)) {
             Ok(data) if data >= at + BLOCK_BYTES as u64 => {
@@ -195,13 +222,16 @@ fn scan_segment(path: &Path, number: u32, entries: &mut Vec<ScannedShard>) -> io
                 });
                 shard::stored_len(header.payload_len as usize)
             }
-            // The header is damaged or has another format version. Try the next block.
-            Err(_) => {
+            // The header is unreadable, is damaged or has another format version. Try the next block.
+            Err(e) => {
+                if is_read_error(&e) {
+                    result = result.and(Err(e));
+                }
                 is_doubtful = true;
                 BLOCK_BYTES
             }
         };
         at += len as u64;
     }
-    Ok(())
+    result
 }

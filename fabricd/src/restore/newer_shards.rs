@@ -13,7 +13,7 @@ use crate::rescue::shards::ScannedShards;
 use crate::storage::shards;
 
 /// Preserves every shard of `found` that the restored index does not list, by linking or copying it into a
-/// set-aside directory under `state`.
+/// set-aside directory under `state`. Fails if a read error may have hidden a shard.
 pub(super) fn set_aside(
     tables: &OfflineMetadata,
     found: &ScannedShards,
@@ -28,6 +28,7 @@ pub(super) fn set_aside(
             unreferenced.entry(segment).or_default().push((offset, len));
         }
     }
+    found.ensure_complete()?;
     if unreferenced.is_empty() {
         return Ok(());
     }

@@ -103,9 +103,6 @@ fn rebuild(
         for entry in fs::read_dir(&dir).map_err(path_error(&dir))? {
             let entry = entry.map_err(path_error(&dir))?;
             if let Some(segment) = segment_number(&entry.file_name()) {
-                // Fail here if the file cannot be opened, because the scan below would skip it and lose its
-                // shards.
-                File::open(entry.path()).map_err(path_error(&entry.path()))?;
                 segments.insert(entry.path(), (tier, place, segment));
             }
         }
@@ -117,6 +114,7 @@ fn rebuild(
         Some((shards::key(id, index), location.encode()))
     });
     let records: Vec<_> = records.collect();
+    found.ensure_complete()?;
 
     let (draft, damaged, own) = (first.join(DRAFT), first.join(DAMAGED), first.join(METADATA_DIR));
     ignore_not_found(fs::remove_dir_all(&draft))

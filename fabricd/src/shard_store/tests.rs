@@ -215,3 +215,26 @@ fn unreadable_shard_stays_while_the_rest_of_its_batch_is_set_aside() {
     assert_eq!(found.stripes().collect::<Vec<_>>(), [StripeId(0), StripeId(2)]);
     store.close().expect("closes");
 }
+
+#[test]
+fn read_error_stops_an_index_rebuild() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = options(&dir);
+    let store = ShardNode::open(&options).expect("opens");
+    put(&store, 0..2);
+    store.close().expect("closes");
+    std::fs::remove_dir_all(dir.path().join("meta")).expect("removes");
+    // A directory stands in for a segment that can be opened but not read.
+    let (segment, away) = (options.shard_dirs()[0].join("seg-0000000000000000.kos"), dir.path().join("away"));
+    std::fs::rename(&segment, &away).and_then(|()| std::fs::create_dir(&segment)).expect("moves");
+    let is_short = |_: &usize| segment.metadata().expect("its size").len() < shard::HEADER_BYTES as u64;
+    for name in (0..shard::HEADER_BYTES).take_while(is_short) {
+        std::fs::write(segment.join(name.to_string()), "").expect("grows the directory");
+    }
+    let refused = ShardNode::open(&options).expect_err("a segment is unreadable");
+    assert!(refused.to_string().contains("seg-0000000000000000.kos"), "{refused}");
+    std::fs::remove_dir_all(&segment).and_then(|()| std::fs::rename(&away, &segment)).expect("moves");
+    let store = ShardNode::open(&options).expect("opens");
+    store.inner.shards.check(StripeId(0), 0).expect("intact");
+    store.close().expect("closes");
+}
