@@ -30,7 +30,7 @@ use crate::storage::location::{ShardLocation, TierId};
 use crate::storage::shards;
 
 /// The directory in which the restored metadata is built before it is renamed into place.
-const DRAFT: &str = "meta.of-backup";
+pub(crate) const DRAFT: &str = "meta.of-backup";
 /// Keys that a restore deletes because they apply only to the original database: its replication history, and
 /// the record of whose shards it indexes.
 const REPLICA_LOCAL_KEYS: [&[u8]; 2] = [b"h", b"l"];

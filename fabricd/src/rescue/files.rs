@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kos_core::{SnapshotView, read};
-use kos_types::limits::{LIST_ENTRIES_MAX, NAME_BYTES_MAX};
+use kos_types::limits::LIST_ENTRIES_MAX;
 use kos_types::{Attr, Error, FileKind, Ino, Result, Source, Time, ignore_not_found};
 use rustix::fs::{
     AtFlags, CWD, FileType, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags, chownat, lsetxattr, mknodat,
@@ -20,15 +20,12 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::names::ReservedNames;
 use super::offline_metadata::OfflineMetadata;
 use super::shards::ScannedShards;
 
 /// The report in the destination directory, which lists each file as whole, damaged or lost.
 const REPORT_FILE: &str = "rescue.txt";
-/// The temporary name of a file while it is being written.
-const TEMP_FILE: &str = ".kos-rescue-part";
-/// The suffix for the name of a file whose contents are partly lost.
-const DAMAGED_SUFFIX: &str = ".damaged";
 /// Files of at least this size are synced before they get their final name. A smaller file that a power
 /// failure interrupts is left too short, so the next run copies it again.
 const SYNCED_BYTES: u64 = 1 << 20;
@@ -56,10 +53,24 @@ pub(super) struct RescueCopier<'a> {
     to: &'a Path,
     log: &'a dyn Fn(&str),
     report: BufWriter<File>,
-    /// The first destination path of each inode that has several hard links.
+    /// The path of the first complete copy of each inode that has several hard links.
     links: HashMap<Ino, PathBuf>,
     counts: RescueCounts,
     last_progress: Cell<Instant>,
+}
+
+/// The paths of a file's copy when it is complete, while it is being written, and if it is partly lost.
+struct EntryPaths {
+    whole: PathBuf,
+    part: PathBuf,
+    damaged: PathBuf,
+}
+
+impl EntryPaths {
+    /// Removes the damaged copy that an earlier run with fewer data directories may have left.
+    fn remove_damaged(&self) -> Result<()> {
+        ignore_not_found(fs::remove_file(&self.damaged)).map_err(path_error(&self.damaged))
+    }
 }
 
 /// Returns a function that adds `path` to an I/O error.
@@ -112,20 +123,21 @@ impl<'a> RescueCopier<'a> {
             }
             make_dir(&path).map_err(path_error(&path))?;
             stack.push((ino, path.clone(), true));
-            let mut after = 0;
-            loop {
-                let page = read::list(tables, ino, after, LIST_ENTRIES_MAX)?;
-                let Some(last) = page.last() else { break };
-                after = last.cookie;
-                for entry in page {
-                    let path = path.join(OsStr::from_bytes(&entry.name));
-                    if entry.attr.kind == FileKind::Dir {
-                        stack.push((entry.attr.ino, path, false));
-                    } else {
-                        self.copy_entry(tables, &entry.attr, path)?;
-                    }
+            let mut names = ReservedNames::default();
+            for_each_entry(tables, ino, |name, _| {
+                names.reserve(name);
+                Ok(())
+            })?;
+            for_each_entry(tables, ino, |name, attr| {
+                let whole = path.join(OsStr::from_bytes(name));
+                if attr.kind == FileKind::Dir {
+                    stack.push((attr.ino, whole, false));
+                    return Ok(());
                 }
-            }
+                let (part, damaged) =
+                    (path.join(names.temporary(attr.ino)), path.join(names.damaged(name, attr.ino)));
+                self.copy_entry(tables, attr, &EntryPaths { whole, part, damaged })
+            })?;
         }
         Ok(())
     }
@@ -134,28 +146,27 @@ impl<'a> RescueCopier<'a> {
         &mut self,
         tables: &SnapshotView<'_, OfflineMetadata>,
         attr: &Attr,
-        path: PathBuf,
+        paths: &EntryPaths,
     ) -> Result<()> {
-        if attr.nlink > 1
-            && let Some(first) = self.links.get(&attr.ino)
-        {
-            return match fs::hard_link(first, &path) {
-                Err(e) if e.kind() != io::ErrorKind::AlreadyExists => Err(path_error(&path)(e)),
-                _ => Ok(()),
+        let path = &paths.whole;
+        if let Some(first) = self.links.get(&attr.ino) {
+            return match fs::hard_link(first, path) {
+                Err(e) if e.kind() != io::ErrorKind::AlreadyExists => Err(path_error(path)(e)),
+                _ => paths.remove_damaged(),
             };
         }
         if attr.kind == FileKind::File {
-            let destination = self.copy_file(tables, attr, &path)?;
-            self.links
-                .extend(destination.filter(|_| attr.nlink > 1).map(|destination| (attr.ino, destination)));
+            // Each name of a damaged file gets its own copy, so that each is marked and reported.
+            if !self.copy_file(tables, attr, paths)? {
+                return Ok(());
+            }
+        } else if fs::symlink_metadata(path).is_ok() {
             return Ok(());
+        } else {
+            self.copy_special(tables, attr, path).map_err(path_error(path))?;
         }
-        if fs::symlink_metadata(&path).is_ok() {
-            return Ok(());
-        }
-        self.copy_special(tables, attr, &path).map_err(path_error(&path))?;
         if attr.nlink > 1 {
-            self.links.insert(attr.ino, path);
+            self.links.insert(attr.ino, path.clone());
         }
         Ok(())
     }
@@ -190,13 +201,14 @@ impl<'a> RescueCopier<'a> {
         }
     }
 
-    /// Copies a regular file. Returns the path of the copy, or `None` if all its data is lost.
+    /// Copies a regular file. Returns whether the copy is complete.
     fn copy_file(
         &mut self,
         tables: &SnapshotView<'_, OfflineMetadata>,
         attr: &Attr,
-        path: &Path,
-    ) -> Result<Option<PathBuf>> {
+        paths: &EntryPaths,
+    ) -> Result<bool> {
+        let EntryPaths { whole: path, part, damaged } = paths;
         let name = path.strip_prefix(self.to).unwrap_or(path).display().to_string();
         let is_done = fs::symlink_metadata(path).is_ok_and(|found| {
             let times = (found.mtime(), found.mtime_nsec());
@@ -205,22 +217,20 @@ impl<'a> RescueCopier<'a> {
         if is_done {
             self.counts.whole += 1;
             self.add_to_report("whole", &name)?;
-            return Ok(Some(path.to_owned()));
+            return Ok(true);
         }
-        let part = path.with_file_name(TEMP_FILE);
-        let (lost, recovered) = self.bytes(tables, attr, &part)?;
+        let (lost, recovered) = self.bytes(tables, attr, part)?;
         self.counts.bytes += recovered;
         self.progress(&name);
-        let damaged = damaged(path);
         if lost > 0 && recovered == 0 {
-            fs::remove_file(&part).map_err(path_error(&part))?;
+            fs::remove_file(part).map_err(path_error(part))?;
             self.counts.lost += 1;
             self.add_to_report("lost", &name)?;
-            return Ok(None);
+            return Ok(false);
         }
-        let destination = if lost == 0 { path } else { &damaged };
-        self.restore_attributes(tables, attr, &part)
-            .and_then(|()| fs::rename(&part, destination))
+        let destination = if lost == 0 { path } else { damaged };
+        self.restore_attributes(tables, attr, part)
+            .and_then(|()| fs::rename(part, destination))
             .map_err(path_error(destination))?;
         if lost > 0 {
             self.counts.damaged += 1;
@@ -228,13 +238,11 @@ impl<'a> RescueCopier<'a> {
                 "damaged",
                 &format!("{name}: {lost} of {} bytes are lost and were replaced with zeros", attr.size),
             )?;
-            return Ok(Some(damaged));
+            return Ok(false);
         }
         self.counts.whole += 1;
         self.add_to_report("whole", &name)?;
-        // An earlier run that was given fewer data directories may have left a damaged copy.
-        ignore_not_found(fs::remove_file(&damaged)).map_err(path_error(&damaged))?;
-        Ok(Some(path.to_owned()))
+        paths.remove_damaged().map(|()| true)
     }
 
     /// Writes a file's contents to the path `part`. Returns the numbers of lost and of recovered bytes.
@@ -338,11 +346,19 @@ impl<'a> RescueCopier<'a> {
     }
 }
 
-/// Returns the path for a partly lost file, shortening its name if the suffix would not fit.
-fn damaged(path: &Path) -> PathBuf {
-    let name = path.file_name().unwrap_or_default().as_bytes();
-    let name = &name[..name.len().min(NAME_BYTES_MAX - DAMAGED_SUFFIX.len())];
-    path.with_file_name(OsStr::from_bytes(&[name, DAMAGED_SUFFIX.as_bytes()].concat()))
+/// Calls `act` with the name and the attributes of each entry of the directory `dir`.
+fn for_each_entry(
+    tables: &SnapshotView<'_, OfflineMetadata>,
+    dir: Ino,
+    mut act: impl FnMut(&[u8], &Attr) -> Result<()>,
+) -> Result<()> {
+    let mut after = 0;
+    loop {
+        let page = read::list(tables, dir, after, LIST_ENTRIES_MAX)?;
+        let Some(last) = page.last() else { return Ok(()) };
+        after = last.cookie;
+        page.iter().try_for_each(|entry| act(&entry.name, &entry.attr))?;
+    }
 }
 
 /// Creates a directory, or accepts the one that an earlier run created. A symlink at `path` is an error and

@@ -6,6 +6,7 @@
 //! it can find, `shards` scans the segment files and decodes stripes, and `files` writes the directory trees.
 
 mod files;
+mod names;
 pub(crate) mod offline_metadata;
 pub(crate) mod shards;
 
@@ -13,6 +14,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use kos_core::{SnapshotView, read, snapshots};
+use kos_replication::set_aside::is_replica;
 use kos_rpc::backups::Backup;
 use kos_types::{Error, HOMES, Ino, JOBS, KERNELS, Kind, ROOT, Result};
 
@@ -22,8 +24,9 @@ use self::shards::ScannedShards;
 
 /// The root inode of each directory tree, with its name below the mount point.
 const TREES: [(&str, Ino); 4] = [("mem", ROOT), ("home", HOMES), ("jobs", JOBS), ("kernels", KERNELS)];
-/// Subdirectories that the scan skips. They hold neither shards nor metadata, and `mnt` may be a dead mount.
-const SKIPPED_DIRS: [&str; 3] = ["mnt", "log", "tls"];
+/// Subdirectories that the scan skips. They hold neither shards nor usable metadata, and `mnt` may be a dead
+/// mount. The draft of an interrupted restore would look newer than any replica.
+const SKIPPED_DIRS: [&str; 4] = ["mnt", "log", "tls", crate::restore::DRAFT];
 /// Maximum depth of the scan below a data directory.
 const DEPTH_MAX: usize = 8;
 
@@ -100,17 +103,22 @@ fn copy(
     let mut found = DataDirScan::default();
     states.iter().for_each(|state| found.scan(state, 0, log));
     found.segments.sort();
-    let is_set_aside = |dir: &&PathBuf| kos_replication::set_aside::is_replica(dir);
-    if let Some(chosen) = states.iter().find(is_set_aside) {
-        (found.databases, found.backups) = (vec![chosen.clone()], Vec::new());
-    } else {
-        for dir in found.databases.iter().filter(is_set_aside) {
-            log(&format!("{} is a set-aside replica; to copy its files, name it as well", dir.display()));
-        }
+    let mut set_aside: Vec<_> = found.databases.extract_if(.., |dir| is_replica(dir)).collect();
+    if let Some(chosen) = states.iter().find(|dir| is_replica(dir)) {
+        (found.databases, found.backups, set_aside) = (vec![chosen.clone()], Vec::new(), Vec::new());
     }
-    let surviving =
-        if options.from_backup { None } else { offline_metadata::newest(&found.databases, to, log)? };
-    let tables = offline_metadata::or_backup(surviving, found.backups, to, log)?.ok_or_else(|| {
+    for dir in &set_aside {
+        log(&format!("{} is a set-aside replica; to copy its files, name it as well", dir.display()));
+    }
+    let newest = |dirs: &[PathBuf]| {
+        if options.from_backup { Ok(None) } else { offline_metadata::newest(dirs, to, log) }
+    };
+    // A set-aside replica is the last resort: its abandoned history may be longer than the current one.
+    let tables = match offline_metadata::or_backup(newest(&found.databases)?, found.backups, to, log)? {
+        None => newest(&set_aside)?,
+        current => current,
+    };
+    let tables = tables.ok_or_else(|| {
         let what = if options.from_backup { "no metadata backup" } else { "no metadata" };
         let what = format!("{what} was found; also give the data directories of other disks or machines");
         Error::new(Kind::NotFound, what)

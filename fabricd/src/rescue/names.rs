@@ -1,0 +1,65 @@
+//! Chooses names for temporary and damaged files that differ from all names in the directory being rescued.
+//! Every run chooses the same names, so that it can replace what an earlier run left.
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+
+use kos_types::Ino;
+use kos_types::limits::NAME_BYTES_MAX;
+
+/// The temporary name of a file while it is being written.
+const TEMP_FILE: &str = ".kos-rescue-part";
+/// The suffix for the name of a file whose contents are partly lost.
+const DAMAGED_SUFFIX: &str = ".damaged";
+
+/// The names in one source directory that a generated name could collide with.
+#[derive(Default)]
+pub(super) struct ReservedNames(HashSet<Vec<u8>>);
+
+impl ReservedNames {
+    /// Records an entry of the source directory.
+    pub(super) fn reserve(&mut self, name: &[u8]) {
+        let text = String::from_utf8_lossy(name);
+        if text.starts_with(TEMP_FILE) || text.contains(DAMAGED_SUFFIX) {
+            self.0.insert(name.to_vec());
+        }
+    }
+
+    /// Returns the name under which the file `ino` is written until it is complete.
+    pub(super) fn temporary(&self, ino: Ino) -> OsString {
+        self.unused(b"", TEMP_FILE, ino)
+    }
+
+    /// Returns the name for a partly lost copy of the file `name`.
+    pub(super) fn damaged(&self, name: &[u8], ino: Ino) -> OsString {
+        self.unused(name, DAMAGED_SUFFIX, ino)
+    }
+
+    /// Joins `stem` and `suffix`. If the result is taken or too long, adds the inode number, which keeps
+    /// shortened names distinct.
+    fn unused(&self, stem: &[u8], suffix: &str, ino: Ino) -> OsString {
+        let (mut name, mut attempt) = ([stem, suffix.as_bytes()].concat(), 0_u64);
+        while name.len() > NAME_BYTES_MAX || self.0.contains(&name) {
+            attempt += 1;
+            let suffix = format!("{suffix}-{}-{attempt}", ino.0);
+            name = [&stem[..stem.len().min(NAME_BYTES_MAX - suffix.len())], suffix.as_bytes()].concat();
+        }
+        OsString::from_vec(name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generated_names_avoid_user_files_and_each_other() {
+        let mut names = ReservedNames::default();
+        ["x.damaged", "x.damaged-7-1"].iter().for_each(|name| names.reserve(name.as_bytes()));
+        assert_eq!(names.damaged(b"x", Ino(7)), "x.damaged-7-2");
+        assert_eq!(names.damaged(b"y", Ino(8)), "y.damaged");
+        let [one, other] = [1, 2].map(|ino| names.damaged(&[b'a'; NAME_BYTES_MAX], Ino(ino)));
+        assert!(one != other && one.len() == NAME_BYTES_MAX);
+    }
+}
