@@ -18,7 +18,7 @@ use kos_types::{Error, ExtentPut, Ino, Kind, Op, Origin, Pin, Policy, Result, Se
 use crate::committer::NodeState;
 use crate::maintenance::destage::destage;
 use crate::storage::reservations::coded;
-use crate::storage::safety::tolerates_a_loss;
+use crate::storage::safety::{has_too_few_disks, is_recoding_urgent, tolerates_a_loss};
 use crate::sync::thread::{Stop, Worker};
 
 /// Interval between checks for whether a compaction pass is due.
@@ -120,6 +120,9 @@ impl CompactionPass<'_> {
         // needed.
         let newest_snapshot = auto_snapshots::newest_manual(&*self.node.db)?;
         let is_in_snapshot = |birth| newest_snapshot.is_some_and(|newest| birth <= newest);
+        let last_shared = self.node.stripes.last_shared_batch()?;
+        let live = self.node.stripes.tiers().placement_view();
+        let domains = if live.members > 1 { live.members } else { live.layout.dirs() };
         let mut file: Option<(Ino, Policy)> = None;
         let mut run = ExtentRun::default();
         let done = counted
@@ -130,8 +133,11 @@ impl CompactionPass<'_> {
                     file = self.node.policies.of(&*self.node.db, ino).map(|policy| Some((ino, policy)))?;
                 }
                 let Some((_, policy)) = file else { return Ok(should_continue) };
+                // A rewrite frees the old stripe, which would damage the files of abandoned metadata.
+                let is_held = last_shared.is_some_and(|last| put.stripe.batch() <= last)
+                    && !is_recoding_urgent(stripe.policy, policy, domains);
                 // Rewriting an extent that a snapshot references would store its data twice.
-                let ended = if is_in_snapshot(birth) {
+                let ended = if is_held || is_in_snapshot(birth) {
                     run.end()
                 } else {
                     let sparse = used.get(&put.stripe).is_some_and(|used| used * 2 < stripe.len);
@@ -222,10 +228,11 @@ impl CompactionPass<'_> {
         // This early check only avoids wasted work. The commit checks the actual placement of the shards.
         let live = self.node.stripes.tiers().placement_view();
         if tolerates_a_loss(policy.geometry, live.members) && !tolerates_a_loss(policy.geometry, live.nodes())
+            || has_too_few_disks(policy, &live)
         {
             return Err(Error::new(
                 Kind::Busy,
-                "compact: the new stripe would not survive the loss of a node",
+                "compact: the new stripe would not survive the loss of a node or disk",
             ));
         }
         let len = extents.iter().map(|put| put.len).sum::<u64>();

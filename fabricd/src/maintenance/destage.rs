@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use kos_core::read;
 use kos_core::record::{ExtentLocation, ExtentRecord};
 use kos_types::limits::INLINE_BYTES_MAX;
-use kos_types::{Ino, Kind, Op, Origin, Policy, Result, StagedExtent};
+use kos_types::{Error, Ino, Kind, Op, Origin, Policy, Result, StagedExtent};
 
 use crate::committer::NodeState;
+use crate::storage::safety::has_too_few_disks;
 use crate::sync::thread::Worker;
 
 /// Interval between checks of how much inline data is waiting to be destaged.
@@ -75,6 +76,10 @@ pub(crate) fn destage(node: &NodeState, all: bool) -> bool {
 /// Returns the end offset of the last extent.
 fn gather(node: &NodeState, (ino, off, end): (Ino, u64, u64), stripe: &mut StripeBuilder) -> Result<u64> {
     let Some(policy) = policy_of(node, ino)? else { return Ok(end) };
+    // This early check only avoids wasted work. The commit checks the actual placement of the shards.
+    if has_too_few_disks(policy, &node.stripes.tiers().placement_view()) {
+        return Err(Error::new(Kind::Io, "the new stripe would not survive the loss of a disk"));
+    }
     let mut from = off;
     loop {
         let found = read::starting(&*node.db, ino, from, end, EXTENTS_MAX)?;

@@ -28,6 +28,9 @@ const BATCHES_SKIPPED: u64 = 4096;
 /// For this many seconds after a recovery, surplus shards of known stripes are set aside too. A restored backup does not know
 /// where a rebuild has moved them.
 const PLACEMENT_DOUBT_SECS: u64 = 7 * 24 * 3600;
+/// For this many seconds after the metadata may have gone back in time, compaction assumes that abandoned
+/// metadata exists on a machine or disk that has not returned yet.
+const RETURN_SECS: u64 = 7 * 24 * 3600;
 /// Maximum number of shards in one set-aside request. The node has to copy each of them.
 const SHARDS_MAX: usize = 32;
 
@@ -81,7 +84,29 @@ pub(crate) fn record_lineage(db: &MetadataStore) -> Result<()> {
     db.write(skip_to(state, batch, LINEAGE, &[opened, batch, now(), id]))
 }
 
+/// Whether abandoned metadata may exist, `age` seconds after the current lineage began.
+const fn may_have_diverged(divergence: Divergence, age: u64) -> bool {
+    match divergence {
+        Divergence::None => false,
+        Divergence::Unknown => age < RETURN_SECS,
+        Divergence::Found => true,
+    }
+}
+
 impl Stripes {
+    /// Returns the last batch of stripe ids whose live stripes abandoned metadata may reference too.
+    pub(crate) fn last_shared_batch(&self) -> Result<Option<u64>> {
+        let db = &*self.db;
+        let recovery =
+            fields(db, LAST_BATCH)?.and_then(|[last, time]| (now() < time + RETURN_SECS).then_some(last));
+        let (Some(lead), Some([opened, _, time])) = (db.leadership(), fields(db, LINEAGE)?) else {
+            return Ok(recovery);
+        };
+        let unreachable = self.tiers().nodes.unreachable();
+        let divergence = lead.divergence(|node| unreachable.contains(&node))?;
+        Ok(recovery.max(may_have_diverged(divergence, now().saturating_sub(time)).then_some(opened)))
+    }
+
     /// Removes unreferenced shards from a node: sets aside those that abandoned metadata may need, and frees
     /// the others. Shards that cannot be classified until every machine has responded are reported as
     /// undecided.
@@ -139,5 +164,20 @@ impl Stripes {
         }
         outcome.undecided.extend(doubtful);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_absent_member_delays_compaction_for_a_week_and_a_set_aside_replica_until_it_expires() {
+        let at = |age| {
+            [Divergence::None, Divergence::Unknown, Divergence::Found]
+                .map(|found| may_have_diverged(found, age))
+        };
+        assert_eq!(at(RETURN_SECS - 1), [false, true, true]);
+        assert_eq!(at(RETURN_SECS), [false, false, true]);
     }
 }

@@ -87,12 +87,12 @@ impl Stripes {
     }
 
     /// As [`Self::make_durable`], for a stripe that replaces committed data. Discards the stripe if it would not survive the loss
-    /// of a node, unless the cluster is too small for that.
+    /// of a node or disk, unless there are too few of them for that.
     pub(crate) fn make_replacement_durable(&self, stripe: (StripeId, Policy, u64)) -> Result<DurableStripes> {
         let durable = self.make_durable(&[stripe])?;
         if durable.is_needlessly_exposed(&self.tiers().placement_view()) {
             self.discard(&durable);
-            return Err(Error::new(Kind::Io, "the new stripe would not survive the loss of a node"));
+            return Err(Error::new(Kind::Io, "the new stripe would not survive the loss of a node or disk"));
         }
         Ok(durable)
     }

@@ -355,7 +355,8 @@ impl RemoteNode {
         Ok(())
     }
 
-    fn is_straggler(&self) -> bool {
+    /// Whether the node's disk is stalled or has recently delayed a sync.
+    pub(super) fn is_straggler(&self) -> bool {
         self.is_disk_stalled()
             || lock(&self.straggled_at).is_some_and(|since| since.elapsed() < STRAGGLER_PERIOD)
     }

@@ -570,7 +570,7 @@ impl Stripes {
         let parts: [&[u8]; 3] = [&header, &payload, &table];
         let policy = record.policy;
         let new = self.append_to((id, index), policy, policy.into(), &siblings, &parts, allowed)?;
-        *bytes += 2 * new.location.len;
+        *bytes += 2 * shard::stored_len(payload.len()) as u64;
         moves.push(ShardMove { id, index, old: Some(old), new, is_repair: false });
         Ok(())
     }

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use kos_types::{Geometry, NodeId, Pin, Placement, Policy};
+use kos_types::{Class, Geometry, NodeId, Pin, Placement, Policy};
 
-use super::location::{PlacementView, ShardLocation};
+use super::location::{PlacementView, ShardLocation, TierId};
 use super::redundancy::{can_place, excess};
 
 /// What to do with a surplus shard.
@@ -51,6 +51,38 @@ pub(super) fn is_needlessly_exposed(
         shards.iter().map(|location| location.filter(|location| !live.is_unreachable(location))).collect();
     let most = per_node(&reachable).into_values().max().unwrap_or(0);
     tolerates_a_loss(geometry, live.members) && reachable.iter().flatten().count() - most < geometry.k()
+}
+
+/// Whether this is a standalone node with enough disks, working or not, to survive the loss of one.
+fn should_survive_disk_loss(geometry: Geometry, live: &PlacementView) -> bool {
+    live.members == 1 && !live.remote_only && tolerates_a_loss(geometry, live.layout.dirs())
+}
+
+/// Whether the loss of one disk would lose the stripe, although its standalone node has enough disks to
+/// prevent that.
+pub(super) fn depends_on_one_disk(
+    geometry: Geometry,
+    shards: &[Option<ShardLocation>],
+    live: &PlacementView,
+) -> bool {
+    let on_disk = shards.iter().flatten().filter(|shard| shard.tier == TierId::Disk);
+    let most = on_disk.map(|shard| live.shards_in_domain(shards, shard.destination())).max().unwrap_or(0);
+    should_survive_disk_loss(geometry, live) && shards.iter().flatten().count() - most < geometry.k()
+}
+
+/// Whether so many disks of a standalone node have failed that any new stripe would depend on one disk.
+pub(crate) fn has_too_few_disks(policy: Policy, live: &PlacementView) -> bool {
+    policy.class == Class::Disk
+        && should_survive_disk_loss(policy.geometry, live)
+        && !tolerates_a_loss(policy.geometry, live.disk)
+}
+
+/// Whether rewriting a stripe with the policy `wanted` does more than save space: it applies a user's
+/// setting, or adds fault tolerance on this many nodes or disks.
+pub(crate) fn is_recoding_urgent(stored: Policy, wanted: Policy, domains: usize) -> bool {
+    (Policy { geometry: wanted.geometry, ..stored }) != wanted
+        || wanted.geometry.m() > stored.geometry.m()
+        || tolerates_a_loss(wanted.geometry, domains) && !tolerates_a_loss(stored.geometry, domains)
 }
 
 /// Whether a new stripe with these locations should be written again as 2+2, which needs only two nodes to survive the loss of one.

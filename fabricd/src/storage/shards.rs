@@ -369,8 +369,7 @@ impl Shards {
         })
     }
 
-    /// Reads a whole shard and verifies its header, block checksums and hash. Returns its stored size, which
-    /// is 0 for a remote shard.
+    /// Reads a whole shard and verifies its header, block checksums and hash. Returns its stored size.
     pub(crate) fn check(&self, id: StripeId, index: u8) -> Result<u64> {
         // Bypass the cache, so that the stored header and checksum table are verified too.
         self.invalidate(id, index);
@@ -378,7 +377,7 @@ impl Shards {
             let mut payload = vec![0; shard.header.payload_len as usize];
             self.read_blocks(shard, 0, &mut payload)?;
             if shard::verify_whole(&shard.header, &payload) {
-                Ok(shard.location.location.len)
+                Ok(shard::stored_len(payload.len()) as u64)
             } else {
                 Err(Error::new(Kind::Io, "shard: hash mismatch"))
             }

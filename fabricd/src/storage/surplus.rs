@@ -57,7 +57,8 @@ impl Stripes {
         stripe: &record::Stripe,
     ) -> Result<Option<ShardMove>> {
         let ((id, index), new) = (name, ShardLocation::remote(node, name));
-        if !self.shards.is_intact_at(name, new, stripe) {
+        // An adoption syncs the shard, and the stripe cannot be rebuilt while that sync waits.
+        if self.tiers().nodes.find(node)?.is_straggler() || !self.shards.is_intact_at(name, new, stripe) {
             return Ok(None);
         }
         Ok(Some(ShardMove { id, index, old: self.shards.locate(id, index)?, new, is_repair: false }))

@@ -88,11 +88,12 @@ pub(crate) struct DurableStripes {
 }
 
 impl DurableStripes {
-    /// Whether the loss of one node would lose a stripe, although the cluster has enough members to prevent that.
+    /// Whether the loss of one node or disk would lose a stripe, although there are enough to prevent that.
     pub(super) fn is_needlessly_exposed(&self, live: &PlacementView) -> bool {
-        self.stripes
-            .iter()
-            .any(|claimed| safety::is_needlessly_exposed(claimed.policy.geometry, &claimed.locations, live))
+        self.stripes.iter().any(|ClaimedStripe { policy, locations, .. }| {
+            safety::is_needlessly_exposed(policy.geometry, locations, live)
+                || safety::depends_on_one_disk(policy.geometry, locations, live)
+        })
     }
 
     /// Returns the entries that the commit adds to the local shard index.
@@ -283,7 +284,10 @@ impl Stripes {
         let live = &self.tiers().placement_view();
         let mut pending = self.uncommitted.pending();
         for &(id, policy, len) in stripes {
-            let found = pending.remove(&id).filter(|p| p.policy == policy && p.len == len);
+            // A stripe that does not match stays pending, so that it is freed when it expires.
+            let matches =
+                pending.get(&id).is_some_and(|written| (written.policy, written.len) == (policy, len));
+            let found = if matches { pending.remove(&id) } else { None };
             let found = found.ok_or_else(|| {
                 Error::new(Kind::Stale, "commit: the stripe was never written, or has been deleted")
             })?;
@@ -301,8 +305,8 @@ impl Stripes {
         Ok(())
     }
 
-    /// Syncs the shards of `disk`-class stripes. Shards on unresponsive disks or nodes are dropped if the
-    /// parity covers them, and the rebuilder recreates them later.
+    /// Syncs the shards of `disk`-class stripes. Shards on unresponsive disks or nodes are left out of the
+    /// placement if the parity covers them. They are adopted or rebuilt later.
     fn sync_claimed(&self, durable: &mut DurableStripes) -> Result<()> {
         let to_sync = durable.stripes.iter().filter(|claimed| claimed.policy.class == Class::Disk);
         let to_sync: Vec<_> =
@@ -334,7 +338,14 @@ impl Stripes {
                 }
             }
         }
-        self.free(&out);
+        // A slow node's shards are probably intact, and the stripe needs them if another node fails before
+        // the rebuild. They stay as surplus shards.
+        for location in out {
+            match location.as_remote() {
+                Some((node, _)) => self.tiers().nodes.request_reconcile(node),
+                None => self.free(&[location]),
+            }
+        }
         Ok(())
     }
 

@@ -90,3 +90,13 @@ fn rebuild_starts_only_if_it_adds_fault_tolerance() {
     let drained = PlacementView { drained: vec![NodeId(3)], ..cluster(3, &[3]) };
     assert!(!is_useless([1, 2, 3, 1, 2, 3], &[3], &drained));
 }
+
+#[test]
+fn recoding_is_urgent_unless_it_only_saves_space() {
+    let wide = Policy::default();
+    let narrow = Policy { geometry: Geometry::FOR_TWO_DIRS, ..wide };
+    assert!(!is_recoding_urgent(wide, wide, 2) && !is_recoding_urgent(narrow, wide, 3));
+    assert!(is_recoding_urgent(wide, narrow, 2));
+    assert!(is_recoding_urgent(Policy { class: Class::Scratch, ..wide }, wide, 3));
+    assert!(is_recoding_urgent(Policy { geometry: Geometry::new(4, 0).expect("a code"), ..wide }, wide, 1));
+}
