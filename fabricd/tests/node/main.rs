@@ -1,10 +1,11 @@
 //! Integration tests of the node as a library, without FUSE. Each test opens real nodes in temporary
 //! directories, and calls them directly or over local sockets. The modules cover client clocks, the
-//! sealed-file cache, redundancy, sessions and batched changes.
+//! sealed-file cache, redundancy, rescue, sessions and batched changes.
 
 mod batches;
 mod clocks;
 mod redundancy;
+mod rescue;
 mod sealed_cache;
 mod sessions;
 

@@ -28,7 +28,7 @@ fn options(state: &Path, cluster: MemberList) -> NodeOptions {
     }
 }
 
-fn data() -> Vec<u8> {
+pub(crate) fn data() -> Vec<u8> {
     (0..LEN).map(|at| (at % 251) as u8).collect()
 }
 
@@ -95,28 +95,12 @@ impl Trio {
         ShardClient::new(node, self.addrs[usize::from(node.0) - 2], &identity).expect("a client")
     }
 
-    /// Writes a file of one stripe, as a mount does.
     fn write(&self, name: &str, policy: Policy) -> Ino {
-        let ino = ino(self.leader.propose(create(name)));
-        let stripe = self.leader.write_stripe(policy, &data()).expect("writes");
-        let commit = Op::Commit {
-            ino,
-            stripes: vec![(stripe, policy, LEN)],
-            holes: Vec::new(),
-            extents: vec![whole(stripe)],
-            inline: Vec::new(),
-            size_min: 0,
-            mtime: None,
-            may_exceed_quota: false,
-        };
-        self.leader.propose(commit).expect("commits");
-        ino
+        write(&self.leader, name, policy)
     }
 
     fn stripe(&self, file: Ino) -> StripeLocations {
-        let map = self.leader.extents(file, 0, LEN).expect("extents");
-        let Source::Stripe(id, _) = map.extents[0].source else { panic!("{map:?}") };
-        self.leader.find_stripe(id).expect("a stripe")
+        self.leader.find_stripe(stripe_id(&self.leader, file)).expect("a stripe")
     }
 
     fn assert_readable(&self, file: Ino) {
@@ -128,6 +112,41 @@ impl Trio {
     fn is_removable(&self, node: u16) -> bool {
         self.leader.drained().contains(&(NodeId(node), true))
     }
+}
+
+/// Writes a file of one stripe, as a mount does.
+pub(crate) fn write(server: &MetadataServer, name: &str, policy: Policy) -> Ino {
+    let ino = ino(server.propose(create(name)));
+    let stripe = server.write_stripe(policy, &data()).expect("writes");
+    server.propose(commit(ino, stripe, policy, 0)).expect("commits");
+    ino
+}
+
+/// Commits a whole stripe at the file offset `off`.
+pub(crate) fn commit(ino: Ino, stripe: StripeId, policy: Policy, off: u64) -> Op {
+    Op::Commit {
+        ino,
+        stripes: vec![(stripe, policy, LEN)],
+        holes: Vec::new(),
+        extents: vec![ExtentPut { off, ..whole(stripe) }],
+        inline: Vec::new(),
+        size_min: 0,
+        mtime: None,
+        may_exceed_quota: false,
+    }
+}
+
+pub(crate) fn stripe_id(server: &MetadataServer, file: Ino) -> StripeId {
+    let map = server.extents(file, 0, LEN).expect("extents");
+    let Source::Stripe(id, _) = map.extents[0].source else { panic!("{map:?}") };
+    id
+}
+
+/// The first segment file of each shard directory of a node with one data directory.
+pub(crate) fn first_segments(state: &Path) -> Vec<PathBuf> {
+    let disks = Disks::initial(&[state.to_owned()]);
+    let all = disks.all()[0].shard_dirs().map(|(_, dir)| dir.join("seg-0000000000000000.kos"));
+    all.filter(|segment| segment.exists()).collect()
 }
 
 const fn whole(stripe: StripeId) -> ExtentPut {
@@ -223,4 +242,37 @@ fn a_moved_shard_is_freed_only_after_the_other_shards_were_found() {
     trio.leader.drain(NodeId(3), true).expect("drains");
     wait_for("the drain", || trio.is_removable(3));
     assert_eq!(listed().len(), shards_on(&trio.stripe(file), 2));
+}
+
+#[test]
+fn mismatched_commit_leaves_the_stripe_pending() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (server, policy) = (crate::node(dir.path()), Policy::default());
+    let file = ino(server.propose(create("file")));
+    let stripe = server.write_stripe(policy, &data()).expect("writes");
+    let other = Policy { geometry: Geometry::FOR_TWO_DIRS, ..policy };
+    assert_eq!(server.propose(commit(file, stripe, other, 0)).expect_err("another code").kind(), Kind::Stale);
+    server.propose(commit(file, stripe, policy, 0)).expect("commits");
+}
+
+#[test]
+fn compaction_does_not_commit_a_stripe_that_depends_on_one_disk() {
+    let (dir, policy) = (tempfile::tempdir().expect("a directory"), Policy::default());
+    let data_dirs = ["a", "b", "c"].map(|name| dir.path().join(name)).to_vec();
+    data_dirs.iter().for_each(|dir| fs::create_dir(dir).expect("creates"));
+    let options = NodeOptions { data_dirs, ..options(dir.path(), MemberList::default()) };
+    let compact = |server: &MetadataServer, ino| {
+        let new = server.write_stripe(policy, &data()).expect("writes");
+        let extents = vec![whole(stripe_id(server, ino))];
+        server.propose(Op::Compact { ino, stripe: (new, policy, LEN), extents })
+    };
+    let server = MetadataServer::open(&options).expect("opens");
+    let file = write(&server, "file", policy);
+    compact(&server, file).expect("all disks work");
+    server.close().expect("closes");
+    let shards = options.data_dirs[2].join("shards");
+    fs::remove_dir_all(&shards).and_then(|()| fs::write(&shards, "")).expect("breaks the disk");
+    let server = MetadataServer::open(&options).expect("opens");
+    let refused = compact(&server, file).expect_err("two disks hold three shards each");
+    assert!(refused.to_string().contains("would not survive"), "{refused}");
 }
