@@ -99,7 +99,7 @@ fn commit(
         inline: Vec::new(),
         size_min: 0,
         mtime: None,
-        promised: false,
+        may_exceed_quota: false,
     };
     // A commit with overlapping ranges may be rejected, in which case the file is unchanged.
     if fs.run(op).is_err() {
@@ -125,7 +125,7 @@ fn inline(fs: &mut Fs, ino: Ino, model: &mut Model, (off, input): (u64, &mut Inp
         inline: vec![(off, bytes)],
         size_min: 0,
         mtime: None,
-        promised: false,
+        may_exceed_quota: false,
     };
     fs.run(op).expect("inline bytes");
     put(model, off, &own);

@@ -1,13 +1,13 @@
 //! An in-memory filesystem for the fuzz targets. Each call applies one metadata command.
 
-use kos_core::{MemTables, apply, initialise};
+use kos_core::{InMemoryMetadata, apply, initialise};
 use kos_types::{Command, Cred, FileKind, Ino, Op, Origin, Reply, Result, Time};
 
-pub(crate) struct Fs(pub(crate) MemTables);
+pub(crate) struct Fs(pub(crate) InMemoryMetadata);
 
 impl Fs {
     pub(crate) fn new() -> Self {
-        let mut tables = MemTables::default();
+        let mut tables = InMemoryMetadata::default();
         tables.write(initialise(Time::default()));
         Self(tables)
     }
@@ -15,7 +15,7 @@ impl Fs {
     pub(crate) fn run(&mut self, op: Op) -> Result<Reply> {
         let applied = apply(
             &self.0,
-            &Command { now: Time::default(), origin: Origin::default(), op, placed: Vec::new() },
+            &Command { now: Time::default(), origin: Origin::default(), op, placements: Vec::new() },
         )?;
         self.0.write(applied.changes);
         Ok(applied.reply)

@@ -1,10 +1,10 @@
 //! Fuzzes the FUSE wire protocol. Any input must decode to a request or an error, decoded names must point
 //! into the request's buffer, and `INIT` must negotiate only features that both sides support.
 
-use crate::protocol::reply::{Attr, Entry};
+use crate::protocol::reply::{EntryOut, FuseAttr};
 use crate::protocol::{
-    Agreed, HEADER_BYTES, Header, InitIn, Listing, Malformed, Name, Operation, Refused, TimeSet, Wanted,
-    agree, args_bytes, decode, flag, init, opcode, ring, split,
+    DirentWriter, FuseDirent, HEADER_BYTES, InHeader, InitConfig, InitIn, InitVersionError, Malformed,
+    Negotiated, Operation, TimeSet, args_bytes, decode, flag, init, negotiate, opcode, ring, split,
 };
 
 use crate::input::Input;
@@ -22,18 +22,18 @@ pub(crate) fn run(data: &[u8]) {
     }
 }
 
-fn agreed(input: &mut Input<'_>) -> Agreed {
+fn negotiated(input: &mut Input<'_>) -> Negotiated {
     let flags = if input.below(2) == 0 { 0 } else { flag::SETXATTR_EXT };
-    Agreed { minor: 45, flags, max_write: 4096, max_readahead: 0, max_pages: 32 }
+    Negotiated { minor: 45, flags, max_write: 4096, max_readahead: 0, max_pages: 32 }
 }
 
 /// Decodes a request header, biased towards known opcodes and short extensions. Without the bias, almost no
 /// input would be a valid request.
-fn header(input: &mut Input<'_>) -> Result<Header, Malformed> {
+fn header(input: &mut Input<'_>) -> Result<InHeader, Malformed> {
     let mut bytes = [0; HEADER_BYTES];
     let given = input.bytes(HEADER_BYTES);
     bytes[..given.len()].copy_from_slice(given);
-    let mut header = Header::decode(&bytes)?;
+    let mut header = InHeader::decode(&bytes)?;
     assert!(header.len as usize >= HEADER_BYTES);
     if header.opcode & 0x80 == 0 {
         header.opcode &= 0x3f;
@@ -44,40 +44,40 @@ fn header(input: &mut Input<'_>) -> Result<Header, Malformed> {
 
 /// Decodes a request in the layout that `/dev/fuse` delivers.
 fn device(input: &mut Input<'_>) {
-    let agreed = agreed(input);
+    let negotiated = negotiated(input);
     let Ok(header) = header(input) else { return };
     let body = input.bytes(usize::MAX);
-    let Ok((args, payload)) = split(header.opcode, body, &agreed) else {
-        assert!(body.len() < args_bytes(header.opcode, &agreed));
+    let Ok((args, payload)) = split(header.opcode, body, &negotiated) else {
+        assert!(body.len() < args_bytes(header.opcode, &negotiated));
         return;
     };
     assert_eq!(args.len() + payload.len(), body.len());
-    let result = decode(&header, args, payload, &agreed);
+    let result = decode(&header, args, payload, &negotiated);
     check(&header, payload, &result);
     // In an io_uring entry, leftover bytes after the arguments must not affect decoding.
     let mut op_in = [0xa5; OP_IN];
     op_in[..args.len()].copy_from_slice(args);
-    assert_eq!(decode(&header, &op_in, payload, &agreed), result);
+    assert_eq!(decode(&header, &op_in, payload, &negotiated), result);
 }
 
 /// Decodes a request in the io_uring layout, but with an argument area of arbitrary length.
 fn entry(input: &mut Input<'_>) {
-    let agreed = agreed(input);
+    let negotiated = negotiated(input);
     let Ok(header) = header(input) else { return };
     let args = input.text();
     let payload = input.bytes(usize::MAX);
-    if let Ok(entry) = ring::Entry::decode(payload) {
-        let again = ring::Entry::decode(&entry.encode());
+    if let Ok(entry) = ring::RingEntryHeader::decode(payload) {
+        let again = ring::RingEntryHeader::decode(&entry.encode());
         assert_eq!(again, Ok(entry));
     }
-    let result = decode(&header, args, payload, &agreed);
+    let result = decode(&header, args, payload, &negotiated);
     check(&header, payload, &result);
-    if args.len() < args_bytes(header.opcode, &agreed) {
+    if args.len() < args_bytes(header.opcode, &negotiated) {
         assert!(result.is_err());
     }
 }
 
-fn check(header: &Header, payload: &[u8], result: &Result<Operation<'_>, Malformed>) {
+fn check(header: &InHeader, payload: &[u8], result: &Result<Operation<'_>, Malformed>) {
     let Ok(operation) = result else {
         assert!(!result.as_ref().expect_err("it is one").to_string().is_empty());
         return;
@@ -141,31 +141,34 @@ impl Payload<'_> {
 }
 
 fn terms(input: &mut Input<'_>) {
-    let wanted = Wanted {
+    let wanted = InitConfig {
         flags: input.u64(),
         max_write: input.u64() as u32,
         max_readahead: input.u64() as u32,
         max_pages: input.u64() as u16,
         max_background: input.u64() as u16,
         max_stack_depth: input.u8().into(),
-        ..Wanted::default()
+        ..InitConfig::default()
     };
     let Ok(kernel) = InitIn::decode(input.bytes(64)) else { return };
-    match agree(&kernel, &wanted) {
-        Ok((agreed, answer)) => {
+    match negotiate(&kernel, &wanted) {
+        Ok((negotiated, answer)) => {
             assert_eq!(answer.len(), 64);
             assert!(
-                (init::MINOR_LEAST..=init::MINOR).contains(&agreed.minor) && agreed.minor <= kernel.minor
+                (init::MINOR_MIN..=init::MINOR).contains(&negotiated.minor)
+                    && negotiated.minor <= kernel.minor
             );
-            assert_eq!(agreed.flags & !kernel.flags, 0, "what is not offered");
-            assert_eq!(agreed.flags & !(wanted.flags | flag::INIT_EXT), 0, "what is not wanted");
-            assert_eq!(agreed.lacks(&wanted) & agreed.flags, 0);
-            assert!(agreed.flags >> 32 == 0 || agreed.has(flag::INIT_EXT));
-            assert!(agreed.max_readahead <= kernel.max_readahead && agreed.max_pages > 0);
-            assert!(agreed.buffer_bytes() >= 8192 && agreed.ring_payload_bytes(4096) >= 8192);
+            assert_eq!(negotiated.flags & !kernel.flags, 0, "what is not offered");
+            assert_eq!(negotiated.flags & !(wanted.flags | flag::INIT_EXT), 0, "what is not wanted");
+            assert_eq!(negotiated.missing_flags(&wanted) & negotiated.flags, 0);
+            assert!(negotiated.flags >> 32 == 0 || negotiated.has(flag::INIT_EXT));
+            assert!(negotiated.max_readahead <= kernel.max_readahead && negotiated.max_pages > 0);
+            assert!(negotiated.buffer_bytes() >= 8192 && negotiated.ring_payload_bytes(4096) >= 8192);
         }
-        Err(Refused::Newer(answer)) => assert!(answer.len() == 64 && kernel.major > init::MAJOR),
-        Err(Refused::Older(major, minor)) => assert!((major, minor) < (init::MAJOR, init::MINOR_LEAST)),
+        Err(InitVersionError::Newer(answer)) => assert!(answer.len() == 64 && kernel.major > init::MAJOR),
+        Err(InitVersionError::Older(major, minor)) => {
+            assert!((major, minor) < (init::MAJOR, init::MINOR_MIN))
+        }
     }
 }
 
@@ -174,17 +177,17 @@ fn listing(input: &mut Input<'_>) {
     let mut buffer = vec![0xa5; usize::from(input.u8()) * 4];
     let plus = input.below(2) == 0;
     let head = if plus { 152 } else { 24 };
-    let entry = Entry {
-        attr: Attr { ino: 7, ..Attr::default() },
+    let entry = EntryOut {
+        attr: FuseAttr { ino: 7, ..FuseAttr::default() },
         generation: 0,
         entry_ttl: std::time::Duration::ZERO,
         attr_ttl: std::time::Duration::ZERO,
     };
-    let mut list = Listing::new(&mut buffer);
+    let mut list = DirentWriter::new(&mut buffer);
     let mut kept = Vec::new();
     while !input.is_empty() {
         let name = input.text();
-        let of = Name { ino: input.u8().into(), next: kept.len() as u64, mode: 0o100_644, name };
+        let of = FuseDirent { ino: input.u8().into(), next: kept.len() as u64, mode: 0o100_644, name };
         let is_full = if plus { list.add_plus(&of, Some(&entry)) } else { list.add(&of) };
         if !is_full {
             kept.push(of);

@@ -1,7 +1,7 @@
 //! Fuzzes metadata records and keys. Any record that decodes must survive an encode/decode round trip.
 
-use kos_core::record::{Dentry, ExtentRecord, Inode, Session, SnapshotRecord, State, Stripe};
-use kos_core::{MemTables, apply, initialise, keys};
+use kos_core::record::{Dentry, ExtentRecord, Inode, SessionRecord, SnapshotRecord, StateRecord, Stripe};
+use kos_core::{InMemoryMetadata, apply, initialise, keys};
 use kos_store::Location;
 use kos_types::{Command, Ino, Op, Origin, SessionId, Time};
 
@@ -16,13 +16,13 @@ macro_rules! same_again {
 pub(crate) fn run(data: &[u8]) {
     let Some((&table, bytes)) = data.split_first() else { return };
     match table % 9 {
-        0 => same_again!(bytes, State::decode, State::encode),
+        0 => same_again!(bytes, StateRecord::decode, StateRecord::encode),
         1 => same_again!(bytes, |bytes: &[u8]| Inode::decode(Ino(7), bytes), Inode::encode),
         2 => same_again!(bytes, Dentry::decode, Dentry::encode),
         3 => same_again!(bytes, ExtentRecord::decode, ExtentRecord::encode),
         4 => same_again!(bytes, Stripe::decode, Stripe::encode),
         5 => same_again!(bytes, SnapshotRecord::decode, SnapshotRecord::encode),
-        6 => same_again!(bytes, Session::decode, Session::encode),
+        6 => same_again!(bytes, SessionRecord::decode, SessionRecord::encode),
         7 => same_again!(bytes, Location::from_bytes, Location::to_bytes),
         _ => answer(bytes),
     }
@@ -31,18 +31,18 @@ pub(crate) fn run(data: &[u8]) {
 
 /// Stores `bytes` as a session's cached reply, then retries the command so that the reply is decoded.
 fn answer(bytes: &[u8]) {
-    let mut tables = MemTables::default();
+    let mut tables = InMemoryMetadata::default();
     tables.write(initialise(Time::default()));
     let session = SessionId(1);
-    tables.write([(keys::answer(session, 1), Some(bytes.to_vec()))].into());
+    tables.write([(keys::reply(session, 1), Some(bytes.to_vec()))].into());
     let origin = Origin { session, epoch: 1, seq: 1, ..Origin::default() };
-    let command = Command { now: Time::default(), origin, op: Op::OpenBatch, placed: Vec::new() };
+    let command = Command { now: Time::default(), origin, op: Op::OpenBatch, placements: Vec::new() };
     // Both success and an error are acceptable. The call only must not panic.
     drop(apply(&tables, &command));
 }
 
 fn key(bytes: &[u8]) {
-    let end = keys::end_of(bytes);
+    let end = keys::prefix_end(bytes);
     // Every key with a given prefix sorts below the prefix's upper bound. Only an all-0xff prefix has no
     // bound.
     assert!(end.is_empty() == bytes.iter().all(|&byte| byte == 0xff));

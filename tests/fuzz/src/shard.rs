@@ -15,7 +15,7 @@ pub(crate) fn run(data: &[u8]) {
     let mut input = Input(data);
     let Ok(geometry) = Geometry::new(input.u8(), input.u8()) else { return };
     chosen(&mut input, geometry);
-    sealed(&mut input, geometry);
+    framed(&mut input, geometry);
 }
 
 /// Checks that a header with arbitrary fields and a valid checksum is either rejected or safe to use.
@@ -47,14 +47,14 @@ fn chosen(input: &mut Input<'_>, geometry: Geometry) {
 }
 
 /// Builds a shard from the input, and checks that it verifies when intact and fails after a bit flip.
-fn sealed(input: &mut Input<'_>, geometry: Geometry) {
+fn framed(input: &mut Input<'_>, geometry: Geometry) {
     let (flip, index) = (input.u64() as usize, input.u8());
     let mut payload = input.0.to_vec();
     payload.resize(payload.len().next_multiple_of(limits::BLOCK_BYTES), 0);
     let layout = Layout::plain(payload.len() * geometry.k());
-    let Ok((block, table)) = shard::seal(StripeId(1), index, geometry, &layout, &payload) else { return };
-    let header = shard::decode_header(&block).expect("just sealed");
-    let sums = shard::decode_table(&header, &table).expect("just sealed");
+    let Ok((block, table)) = shard::frame(StripeId(1), index, geometry, &layout, &payload) else { return };
+    let header = shard::decode_header(&block).expect("just framed");
+    let sums = shard::decode_table(&header, &table).expect("just framed");
     assert!(shard::verify_whole(&header, &payload) && shard::verify_blocks(&payload, 0, &sums));
     assert!(!shard::verify_blocks(&payload, 1, &sums), "beyond the table");
     let at = flip % payload.len();
