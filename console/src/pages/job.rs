@@ -29,7 +29,7 @@ pub(crate) struct JobPage {
     pub(crate) name: String,
     pub(crate) sign: &'static str,
     pub(crate) class: &'static str,
-    pub(crate) life: String,
+    pub(crate) timeline: String,
     pub(crate) why: Vec<String>,
     /// The actions that apply to the job in its current state.
     pub(crate) commands: Vec<OfferedAction>,
@@ -87,7 +87,7 @@ impl JobPage {
         let more = if results.is_truncated { "more than " } else { "" };
         Ok(Self {
             frame: PageFrame::new(source, &cluster, "/jobs", format!("{name} {id}")),
-            life: life(&job, &state),
+            timeline: timeline(&job, &state),
             why: restarts(&job).into_iter().chain(why(&job, &state)).collect(),
             commands: commands(status, &state, source),
             may_not: may_not(status, source),
@@ -144,7 +144,7 @@ fn restarts(job: &JobDetails) -> Option<String> {
 
 /// Returns the job's summary line, such as `failed with exit status 1 on node-2 after 14m00s, 3h02m ago,
 /// submitted by bob`.
-fn life(job: &JobDetails, state: &str) -> String {
+fn timeline(job: &JobDetails, state: &str) -> String {
     let status = &job.status;
     let uid = status.display("uid");
     let user = users().remove(&uid).unwrap_or(uid);

@@ -54,7 +54,7 @@ pub(crate) struct JobRow {
     pub(crate) sign: &'static str,
     pub(crate) class: &'static str,
     pub(crate) bar: Option<Bar>,
-    pub(crate) far: String,
+    pub(crate) progress: String,
     pub(crate) time: String,
     pub(crate) never: bool,
     pub(crate) why: String,
@@ -73,7 +73,7 @@ impl JobRow {
             sign,
             class,
             bar: is_array.then(|| bar(job)),
-            far: if is_array {
+            progress: if is_array {
                 format!("{} of {}", count(job.count("tasks_done")), count(tasks))
             } else {
                 String::new()
@@ -198,7 +198,8 @@ fn add_running_details(source: &MountAccess, rows: &mut [JobRow]) {
     for row in running {
         let own = placements.iter().filter(|placement| placement.count("id") == row.id);
         if let Some(address) = address_of(source, row.id) {
-            (row.why, row.bar, row.far) = (format!("service at {address}; {}", row.why), None, String::new());
+            (row.why, row.bar, row.progress) =
+                (format!("service at {address}; {}", row.why), None, String::new());
         } else if let Some(left) = seconds_left(own) {
             row.why += &format!("; about {} left", format_span(left));
         }

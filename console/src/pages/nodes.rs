@@ -35,7 +35,7 @@ pub(crate) struct NodesPage {
 pub(crate) struct NodeRow {
     pub(crate) name: String,
     /// The node's host name, rack, role (leader or metadata replica) and any abnormal state.
-    pub(crate) more_of_it: String,
+    pub(crate) details: String,
     pub(crate) state: String,
     pub(crate) answers: bool,
     pub(crate) load: Option<(Bar, String)>,
@@ -90,7 +90,7 @@ impl NodesPage {
             jobs.truncate(JOBS_PER_NODE_MAX);
             gpus.extend(machine.gpus.iter().map(|lines| gpu(&name, lines)));
             nodes.push(NodeRow {
-                more_of_it: node_details(node, &cluster),
+                details: node_details(node, &cluster),
                 state: node.state.clone(),
                 answers: node.is_reachable(),
                 load: machine.load.map(|(load, cores)| {

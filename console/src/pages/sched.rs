@@ -31,7 +31,7 @@ pub(crate) struct SchedPage {
     pub(crate) more: String,
     pub(crate) steps: Vec<QueueTimeBucket>,
     pub(crate) waiting: Vec<JobRow>,
-    pub(crate) figures: Vec<(&'static str, String)>,
+    pub(crate) statistics: Vec<(&'static str, String)>,
     pub(crate) month: String,
     pub(crate) usage: Vec<[String; 5]>,
 }
@@ -79,7 +79,7 @@ impl SchedPage {
             more: format!("{of}The scheduling policy is {policy}."),
             steps: steps(&waits),
             waiting: waiting(source, WAITING_MAX)?.iter().map(|job| JobRow::new(job, &users)).collect(),
-            figures: figures(&metrics),
+            statistics: statistics(&metrics),
             usage: usage.collect(),
             month,
         })
@@ -108,19 +108,19 @@ fn steps(waits: &[u64]) -> Vec<QueueTimeBucket> {
 }
 
 /// Returns the scheduler's statistics since the daemon started. The list is empty until a job has ended.
-fn figures(metrics: &StatusFields) -> Vec<(&'static str, String)> {
+fn statistics(metrics: &StatusFields) -> Vec<(&'static str, String)> {
     if metrics.count("jobs_ended") == 0 {
         return Vec::new();
     }
     let share = metrics.0.get("utilisation").and_then(serde_json::Value::as_f64);
-    let mut figures = vec![
+    let mut statistics = vec![
         ("Finished jobs", count(metrics.count("jobs_ended"))),
         ("Mean queue time", format!("{} s", metrics.display("wait_seconds"))),
         ("Mean turnaround time", format!("{} s", metrics.display("turnaround_seconds"))),
         ("Preemptions", count(metrics.count("context_switches"))),
     ];
-    figures.extend(share.map(|share| ("Core utilization", format!("{:.0}%", share * 100.0))));
-    figures
+    statistics.extend(share.map(|share| ("Core utilization", format!("{:.0}%", share * 100.0))));
+    statistics
 }
 
 #[cfg(test)]

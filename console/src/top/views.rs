@@ -113,7 +113,7 @@ fn job_row(job: &jobs::JobRow) -> TextRow {
         .cell(&job.name, 16, "head");
     let mut row = row.cell(&job.user, 8, "").cell(&job.time, 6, "");
     if job.bar.is_some() {
-        row = row.bar(job.bar.as_ref(), 10).and(format!("{}  ", job.far), "");
+        row = row.bar(job.bar.as_ref(), 10).and(format!("{}  ", job.progress), "");
     }
     row = row.and(if job.never { "✕ cannot run: " } else { "" }, "act").and(&job.why, "");
     row.job = Some(job.id);
@@ -225,7 +225,7 @@ fn nodes(page: &NodesPage) -> ViewContent {
         let row = usage_cells(usage_cells(row, node.load.as_ref(), 10), node.memory.as_ref(), 20)
             .cell(&node.busy, 8, "");
         let runs: Vec<_> = node.runs.iter().map(|(name, _)| name.as_str()).collect();
-        row.and(runs.join(", "), "").and(format!(" {}", node.more_of_it), "soft")
+        row.and(runs.join(", "), "").and(format!(" {}", node.details), "soft")
     });
     content.add_section(
         "  Node        Load / cores        System memory                 Tasks     Running jobs",
@@ -249,8 +249,10 @@ fn sched(page: &SchedPage) -> ViewContent {
         page.steps.iter().map(|step| cells([step.word, &step.number], 12).bar(Some(&step.bar), 30)),
     );
     content.add_section("Queued jobs", page.waiting.iter().map(job_row));
-    content
-        .add_section("Statistics", page.figures.iter().map(|(name, value)| cells([name], 24).and(value, "")));
+    content.add_section(
+        "Statistics",
+        page.statistics.iter().map(|(name, value)| cells([name], 24).and(value, "")),
+    );
     content.add_section(
         "User          Tasks         Core hours    GPU hours     GiB hours",
         page.usage.iter().map(|one| cells(one, 12)),
@@ -263,7 +265,7 @@ fn job(page: JobPage) -> ViewContent {
         &page.frame,
         TextRow::of(&page.name, "head").and(format!("  (job {})", page.id), "soft"),
     );
-    content.rows.push(TextRow::of(format!("{} ", page.sign), page.class).and(&page.life, ""));
+    content.rows.push(TextRow::of(format!("{} ", page.sign), page.class).and(&page.timeline, ""));
     content.add_lines(page.why.iter().chain(
         &page.address.as_ref().map(|address| format!("The service accepts connections at {address}.")),
     ));

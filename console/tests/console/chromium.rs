@@ -83,16 +83,16 @@ impl Chromium {
         let id = self.send(method, params);
         loop {
             let message = self.messages.recv_timeout(DEADLINE).unwrap_or_else(|e| panic!("{method}: {e}"));
-            let told = &message["params"];
+            let params = &message["params"];
             match message["method"].as_str() {
                 None if message["id"] == id => return message,
                 Some("Page.javascriptDialogOpening") => {
-                    self.dialogs.push_back(told["message"].as_str().unwrap_or_default().to_owned());
+                    self.dialogs.push_back(params["message"].as_str().unwrap_or_default().to_owned());
                     self.send("Page.handleJavaScriptDialog", json!({ "accept": true }));
                 }
-                Some("Runtime.exceptionThrown") => self.faults.push(told.to_string()),
-                Some("Log.entryAdded") if told["entry"]["source"] == "security" => {
-                    self.faults.push(told.to_string())
+                Some("Runtime.exceptionThrown") => self.faults.push(params.to_string()),
+                Some("Log.entryAdded") if params["entry"]["source"] == "security" => {
+                    self.faults.push(params.to_string())
                 }
                 _ => {}
             }

@@ -423,11 +423,11 @@ fn clusters_from_older_versions_open_intact() {
         fs::write(state.join("nodes.toml"), list).expect("writes");
         drop(ports);
         cluster.0.kos(&["up"], 0);
-        let mut look = Command::new("python3");
-        look.arg(states.with_file_name("look.py")).arg(&mount);
+        let mut listing = Command::new("python3");
+        listing.arg(states.with_file_name("look.py")).arg(&mount);
         let expected =
             fs::read_to_string(states.join(archive.replace("tar.gz", "expected"))).expect("what was seen");
-        assert_eq!(expect(look, 0), expected);
+        assert_eq!(expect(listing, 0), expected);
         assert_eq!(cluster.status()["under_replicated_stripes"], 0);
         cluster.0.kos(&["down"], 0);
     }

@@ -14,7 +14,7 @@ pub(crate) struct Seal {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Near {
+pub(crate) struct NearArgs {
     /// Sealed files, or directories to search for sealed files
     #[arg(required = true, value_name = "FILE")]
     pub(crate) paths: Vec<PathBuf>,

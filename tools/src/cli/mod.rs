@@ -109,7 +109,7 @@ pub(crate) enum Command {
     /// The cached copies of the files are dropped. Unsealing can fail while a program has the file open.
     Unseal(Seal),
     /// Cache sealed files on this machine and show which nodes cache them
-    Near(Near),
+    Near(NearArgs),
     /// Load sealed files into the RAM cache of this machine or of all machines
     ///
     /// The command waits until the cached copies are complete. It searches directories recursively and skips unsealed

@@ -74,7 +74,7 @@ impl CacheLocations {
     }
 }
 
-pub(crate) fn run(args: &cli::Near) -> Outcome {
+pub(crate) fn run(args: &cli::NearArgs) -> Outcome {
     let mut exit = Exit::Done;
     for path in &args.paths {
         if let Err(failure) = show(path, !args.list) {
