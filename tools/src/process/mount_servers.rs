@@ -96,9 +96,9 @@ impl MountServer {
         self.signal(Signal::TERM)
     }
 
-    /// Waits up to `limit` for the process to exit.
-    pub(crate) fn await_exit(&self, limit: Duration) -> io::Result<()> {
-        exits_within(&self.handle, limit).map(drop)
+    /// Waits up to `limit` for the process to exit, and returns whether it has.
+    pub(crate) fn await_exit(&self, limit: Duration) -> io::Result<bool> {
+        exits_within(&self.handle, limit)
     }
 
     /// Returns whether the process handles `SIGUSR1`, which requests an upgrade. The signal would kill an

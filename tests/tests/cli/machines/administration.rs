@@ -39,3 +39,15 @@ fn status_reports_a_hung_mount_and_down_warns_of_a_second_loss() {
     let output = machines[1].kos(&["down"]);
     assert!(output.contains("warning: some files may be unreadable"), "{output}");
 }
+
+#[test]
+fn down_stops_a_mount_that_a_container_also_has() {
+    let (machines, _switch) = cluster(2);
+    let machine = &machines[1];
+    let container =
+        "unshare --mount --propagation unchanged sh -c 'touch /tmp/ready; exec sleep 999' >/dev/null 2>&1 &";
+    machine.expect(&["sh", "-c", container]);
+    wait_for("the container", || machine.root().join("tmp/ready").exists());
+    machine.kos(&["down"]);
+    assert_eq!(machine.processes_with_option(&["--serve"]), []);
+}

@@ -86,7 +86,21 @@ impl LocalMembership {
         self.flush_and_unmount(data_dir, &servers)?;
         // Wait for the mount process to close its session. If a local leader stopped first, the next leader
         // would wait for this mount and stall all others.
-        servers.iter().try_for_each(|server| server.await_exit(SESSION_CLOSE_TIMEOUT)).map_err(failed)
+        for server in &servers {
+            if server.await_exit(SESSION_CLOSE_TIMEOUT).map_err(failed)? {
+                continue;
+            }
+            // The process does not notice the unmount while another mount namespace has a copy of the mount.
+            server.terminate().map_err(failed)?;
+            if !server.await_exit(FLUSH_TIMEOUT).map_err(failed)? {
+                let (dir, log) = (self.mount.display(), data_dir.path.join("log/mount.log"));
+                print_error(format_args!(
+                    "the mount process of {dir} has not exited yet; see {}",
+                    log.display()
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn flush_and_unmount(&self, data_dir: &DataDir, servers: &[MountServer]) -> Outcome<()> {
