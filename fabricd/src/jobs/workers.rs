@@ -396,10 +396,7 @@ impl Workers {
         let mut drained = table.drained.clone();
         let _ = if drains { drained.insert(name.to_owned()) } else { drained.remove(name) };
         let text: String = drained.iter().flat_map(|name| [name, "\n"]).collect();
-        let file = self.state.join(DRAINED);
-        let new = file.with_extension("new");
-        fs::write(&new, text)
-            .and_then(|()| fs::rename(&new, &file))
+        kos_types::atomic_file::write(&self.state, DRAINED, text)
             .map_err(|e| Error::io("cannot access the list of drained workers", &e))?;
         table.drained = drained;
         drop(table);
