@@ -15,6 +15,8 @@ mod imports;
 pub mod linearizability;
 pub mod power;
 pub mod proxy;
+#[cfg(test)]
+mod retired_names;
 pub mod seal;
 pub mod second_mount;
 pub mod tmpfile;

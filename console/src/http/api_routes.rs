@@ -34,7 +34,7 @@ const EVENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
     info(title = "kosfs", description = "Requests without a token can read only world-readable information. A request \
         with a token from `kos login --token NAME` has the permissions of the token's owner. Unknown values are omitted. \
         A failed request returns a status of 400 or higher and a body with the field `error`."),
-    paths(status, jobs, submit, job, put, remove, output, tell, nodes, devices, regions, history, export, events, audit, metrics),
+    paths(status, jobs, submit, job, put, remove, output, control_job, nodes, devices, regions, history, export, events, audit, metrics),
     security((), ("token" = []))
 )]
 struct Description;
@@ -46,7 +46,7 @@ pub(super) fn router() -> Router<AppState> {
         .route("/api/status", get(status))
         .route("/api/jobs", get(jobs).post(submit))
         .route("/api/jobs/{job}", get(job).put(put).delete(remove))
-        .route("/api/jobs/{job}/{word}", get(output).post(tell))
+        .route("/api/jobs/{job}/{word}", get(output).post(control_job))
         .route("/api/nodes", get(nodes))
         .route("/api/devices", get(devices))
         .route("/api/regions", get(regions))
@@ -181,7 +181,7 @@ async fn output(
 }
 
 /// Cancel, suspend or resume a job, or submit one of your own jobs again
-#[utoipa::path(post, path = "/api/jobs/{job}/{word}", params(
+#[utoipa::path(post, path = "/api/jobs/{job}/{word}", operation_id = "tell", params(
     ("job" = u64, Path, description = "The job ID"),
     ("word" = String, Path, description = "`cancel`, `suspend`, `resume` or `again`"),
 ), security(("token" = [])), responses(
@@ -189,7 +189,7 @@ async fn output(
     (status = CREATED, description = "The new job that `again` submitted", body = api::Done),
     (status = CONFLICT, description = "The job has ended already", body = Error),
 ))]
-async fn tell(caller: HttpCaller, path: PathResult<(u64, String)>) -> Response {
+async fn control_job(caller: HttpCaller, path: PathResult<(u64, String)>) -> Response {
     let unknown = || HttpError::not_found("Unknown job command. Use cancel, suspend, resume or again.");
     let change = path_params(path).and_then(|(id, word)| JobAction::from_verb(&word, id).ok_or_else(unknown));
     handle_parsed(&caller, change.map(ConsoleRequest::ApiAction)).await

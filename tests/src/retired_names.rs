@@ -1,0 +1,64 @@
+//! Keeps the identifiers that were replaced by standard terms from coming back. docs/GLOSSARY.md has the terms.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Each row has the keywords that declare an item, and the names that such an item must not have.
+const RETIRED: [(&str, &str); 3] = [
+    (
+        "struct enum trait type",
+        "Belonging Border Copy Door Far Figures Held Here Keeper Kept Leading Line Lobby Near News Numbered \
+         Place Record Rest Roster Said ShardHost Shelf Standing Told Turns Ways",
+    ),
+    (
+        "mod",
+        "anew beacon beside border door far figures firsts go_back go_on ground keeper keeping kept life \
+         lobby meter near room roster shelf signpost site",
+    ),
+    (
+        "fn",
+        "begin_anew first_here go_back go_on goes_on hear is_beside is_far keep look look_at mend said \
+         tell told",
+    ),
+];
+
+fn rust_files(dir: &Path, found: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).expect("a source directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() && !path.ends_with("target") && !path.ends_with(".git") {
+            rust_files(&path, found);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            found.push(path);
+        }
+    }
+}
+
+fn declares_retired_name(line: &str) -> bool {
+    let code = line.split(['/', '"']).next().unwrap_or_default();
+    let words: Vec<_> = code.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
+    let contains = |list: &str, word: &str| list.split(' ').any(|entry| entry == word);
+    words.windows(2).any(|pair| {
+        RETIRED.iter().any(|(keywords, names)| contains(keywords, pair[0]) && contains(names, pair[1]))
+    })
+}
+
+#[test]
+fn only_declarations_of_retired_names_match() {
+    assert!(
+        ["pub struct Kept {", "mod lobby;", "    fn look(&self) {"].into_iter().all(declares_retired_name)
+    );
+    assert!(!["fn look_up() {", "#[derive(Copy)]", "// fn look"].into_iter().any(declares_retired_name));
+}
+
+#[test]
+fn no_source_declares_a_retired_name() {
+    let (mut files, mut violations) = (Vec::new(), Vec::new());
+    rust_files(&crate::repository(), &mut files);
+    assert!(files.iter().any(|file| file.ends_with("fabricd/src/main.rs")));
+    for file in files {
+        let text = fs::read_to_string(&file).expect("a source file");
+        let lines = text.lines().filter(|line| declares_retired_name(line));
+        violations.extend(lines.map(|line| format!("{}: {}", file.display(), line.trim())));
+    }
+    assert!(violations.is_empty(), "use the terms of docs/GLOSSARY.md: {violations:#?}");
+}
