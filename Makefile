@@ -141,7 +141,8 @@ stop: toolchain
 	@[ -x "$(BIN)/kos" ] || { echo "make: nothing is built, so nothing of it runs"; exit 0; }; \
 	$(KOS) down || { code=$$?; [ "$$code" = 3 ] || exit "$$code"; }
 
-# Programs first: cargo compiles for one at a time.
+# Everything is compiled first, because cargo runs one build at a time. stress-ng runs alone: its sync(2) waits for every mount of
+# the machine, and can deadlock with a test that has stopped its daemon.
 test: test-deps rocksdb
 	@$(STEP) begin
 	@$(STEP) format cargo fmt --all --check
@@ -154,7 +155,9 @@ test: test-deps rocksdb
 	@$(STEP) lints tools/lint.sh
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
 	@$(STEP) programs cargo test --release --locked --workspace --no-run
+	@$(STEP) suites-programs tests/suites/tools.sh
 	@$(MAKE) --no-print-directory -j test-own test-others test-fuzz || { $(STEP) end; exit 1; }
+	@$(STEP) stress tests/suites/run.sh stress
 	@$(STEP) chaos $(CHAOS) --pause 2 --rebuild-delay 10 --faults $(FAULTS)
 	@$(STEP) end
 
@@ -166,11 +169,10 @@ test-own:
 	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
 
 test-others:
-	@$(STEP) suites-programs tests/suites/tools.sh
 	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 machines::
 	@$(STEP) demo $(MACHINES) examples/serve/machines.sh
 	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{one-machine,three-machines}.md docs/{JOBS,KERNELS}.md docs/guides/{slurm,services,small-file-datasets}.md
-	@$(STEP) suites tests/suites/run.sh
+	@$(STEP) suites tests/suites/run.sh --skip stress
 	@$(STEP) suites-cluster tests/suites/run.sh --nodes 6 --lose pjdfstest fio fsx-two-mounts sqlite-two-mounts
 	@$(STEP) suites-fuser env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
 	@$(STEP) suites-uring env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
@@ -179,46 +181,79 @@ test-others:
 test-fuzz:
 	@$(STEP) --aside fuzz tests/fuzz/run.sh 3
 
-# More than five hours on four cores (docs/TESTING.md).
-soak: build
-	@tools/deps.sh $(TEST_DEPS) $(SOAK_DEPS)
+# The long suites take many hours in all. Each part also runs alone, as in `make soak-seeds` (docs/TESTING.md).
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale failover chaos overload versions tools boot one-mount two-mounts nodes)
+.PHONY: soak-setup $(SOAK_PARTS)
+
+soak:
 	@$(STEP) begin
+	@$(MAKE) --no-print-directory -j1 --keep-going $(SOAK_PARTS) || { $(STEP) end; exit 1; }
+	@$(STEP) end
+
+$(SOAK_PARTS): soak-setup
+
+soak-setup: build
+	@tools/deps.sh $(TEST_DEPS) $(SOAK_DEPS)
+	@tests/suites/tools.sh
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
+
+soak-fuzz:
 	@$(STEP) licences tools/deny.sh
 	@$(STEP) fuzz tests/fuzz/run.sh 300
+
+soak-seeds:
 	@$(STEP) seeds env KOS_SEEDS=10000 $(TEST) --lib --test suite -- lease:: leases::ttls
 	@$(STEP) seeds-record env KOS_SEEDS=20000 $(TEST) --test suite -- cluster::no_seed
 	@$(STEP) seeds-driver env KOS_SEEDS=200 $(TEST) --test simulation -- seeded
+
+soak-power:
 	@$(STEP) cuts env KOS_CUTS=50 $(TEST) --test power
 	@$(STEP) kills env KOS_KILLS=50 $(TEST) --test power kills
-	@tests/suites/tools.sh
+
+soak-scale:
 	@$(STEP) tasks env KOS_SCALE=5 $(TEST) --test jobs a_large_array
 	@$(STEP) many-jobs env KOS_JOBS=100000 $(TEST) --test jobs pages_of_many
 	@$(STEP) console $(TEST) --test console -- --ignored --nocapture --test-threads 1
-	@$(STEP) firsts env KOS_FIRSTS=200 $(TEST) --test cli each_machine
-	@$(STEP) machines $(TEST) --test cli -- --ignored --test-threads 1 soak
 	@$(STEP) memory env KOS_SCALE=5 $(TEST) --test node footprint::
 	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- --skip passthrough:: --skip fstab
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
 	@$(STEP) million env KOS_ENTRIES=1000000 $(TEST) --test node limits::
+
+soak-failover:
+	@$(STEP) firsts env KOS_FIRSTS=200 $(TEST) --test cli each_machine
+	@$(STEP) machines $(TEST) --test cli -- --ignored --test-threads 1 soak
+
+soak-chaos:
 	@$(STEP) chaos $(CHAOS) --minutes 30
 	@$(STEP) chaos-five $(CHAOS) --machines 5 --minutes 15 --rebuild-delay 10
+
+soak-overload:
 	@$(STEP) chaos-seven $(CHAOS) --machines 7 --rebuild-delay 10 --faults long,second-fault,old-image,clone,recover,flip-bits
 	@$(STEP) chaos-overload $(CHAOS) --overload --minutes 15 --rebuild-delay 10 --faults kill-daemon,cut-5,slow-disk,halt,second-fault
+
+soak-versions:
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
 	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade,kill-daemon --minutes 4
+
+soak-tools:
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py
 	@$(STEP) manifests tests/suites/manifests.sh
 	@$(STEP) parallel $(MACHINES) tests/slurm/parallel.sh
 	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{serve-a-model,distributed-training}.md docs/guides/{python-environments,huggingface-cache}.md
+
+soak-boot:
 	@$(STEP) package tools/package.sh
 	@$(STEP) boot tests/boot/run.sh kosfs_*.deb
-	@$(STEP) one-mount tests/suites/run.sh --long one-mount & one=$$!; two=0; \
-	$(STEP) two-mounts tests/suites/run.sh --long two-mounts || two=$$?; \
-	wait $$one && exit $$two
+
+soak-one-mount:
+	@$(STEP) one-mount tests/suites/run.sh --long one-mount
+
+soak-two-mounts:
+	@$(STEP) two-mounts tests/suites/run.sh --long two-mounts
+
+soak-nodes:
 	@$(STEP) cluster tests/suites/run.sh --long --nodes 6
 	@$(STEP) cluster-loses tests/suites/run.sh --nodes 6 --lose
-	@$(STEP) end
 
 bench: test-deps build
 	@tools/deps.sh $(BENCH_DEPS) || echo "make: the benchmark goes on without"

@@ -61,7 +61,8 @@ status=0
 mkdir -p "$outputs"
 exec {output}> >(exec tee "$outputs/$name")
 tee=$!
-${how:-} "$@" >&"$output" 2>&1 {output}>&- || status=$?
+# A step that hangs fails with 124 or 137 and leaves its output, instead of blocking the whole run.
+${how:-} timeout --foreground --kill-after=30 "${KOS_STEP_MINUTES:-0}m" "$@" >&"$output" 2>&1 {output}>&- || status=$?
 exec {output}>&-
 # What it left running may keep its output open.
 for _ in {1..20}; do
@@ -71,6 +72,7 @@ done
 if [ "$status" = 0 ]; then
     echo "== $name: $(minutes $((SECONDS - began)))"
 else
+    [ "$status" != 124 ] || ps -eo pid,ppid,stat,etime,wchan:24,args --forest --cols 200 >&2
     echo "== $name: FAILED (exit $status) after $(minutes $((SECONDS - began)))" >&2
     [ ! -f "$clock" ] || echo "$name" >>"$clock"
 fi

@@ -1,17 +1,20 @@
 #!/usr/bin/env bash
 # Suites nobody here wrote, on a node and mount of their own: run.sh [--long] [--nodes N [--lose]] [SUITE…]; one-mount and
 # two-mounts are all of the first and of the second kind. With --lose nodes 3 and 5 are killed under the first of each kind.
+# With --running, the one-mount suites use the node that already runs on this machine at /kos. --skip SUITE leaves a suite out.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 repository=$(cd "$here/../.." && pwd)
 target=${CARGO_TARGET_DIR:?make sets it}
 tools=$target/suites
 options=("$@")
-long='' nodes=1 lose=0
+long='' nodes=1 lose=0 running='' skipped=''
 while [[ "${1:-}" = --* ]]; do
     case $1 in
     --long) long=1 ;;
     --lose) lose=1 ;;
+    --running) running=1 ;;
+    --skip) skipped=${2:?which suite} && shift ;;
     --nodes) nodes=${2:?how many} && shift ;;
     *) echo "suites: no such option: $1" >&2 && exit 2 ;;
     esac
@@ -27,15 +30,16 @@ wanted=" $* "
 unset KOS_MOUNT KOS_STATE
 tmp=$(mktemp -d -t kos-suites.XXXXXX)
 chmod 755 "$tmp" # pjdfstest and PostgreSQL act as other users
-mount=$tmp/mnt
+mount=$tmp/mnt state=$tmp/state
+[ -z "$running" ] || mount=/kos state=/var/lib/kosfs
 other=$tmp/other # where the same node is mounted again
 work=$mount/mem/suites
-daemon_log=$tmp/state/log/fabricd.log
+daemon_log=$state/log/fabricd.log
 # The repository may be another user's. A file, because git clears the environment for its other end.
 export GIT_CONFIG_GLOBAL=$tmp/gitconfig
 printf '[safe]\n\tdirectory = *\n[user]\n\tname = t\n\temail = t@t\n' >"$GIT_CONFIG_GLOBAL"
 kos() { timeout --kill-after=10 120 "$target/release/kos" "$@"; }
-up() { kos up --state "$tmp/state" --mount "$mount" --tier-ram 256M --nodes "$nodes" && whole=1; }
+up() { kos up --state "$state" --mount "$mount" --tier-ram 256M --nodes "$nodes" && whole=1; }
 # lose_two: what becomes of the nodes 3 and 5 when their machines do
 lose_two() {
     sleep 3
@@ -76,6 +80,7 @@ run() {
     local name=$1 limit=$2 began=$SECONDS status=0 health=0
     shift 2
     [[ "$wanted" = "  " || "$wanted" = *" $name "* || "$wanted" = *" $kind "* ]] || return 0
+    [ "$name" != "$skipped" ] || return 0
     ran=$((ran + 1))
     [ "$lose" = 0 ] || [ -z "$whole" ] || lose_two >/dev/null &
     # The function's own words, not this shell's.
@@ -88,7 +93,7 @@ run() {
     whole=
     tail -n 8 "$tmp/$name.log" >"$tmp/last" # what it said itself
     # A suite that passes on a node that is down after it, or degraded for no reason, has not passed.
-    kos status --state "$tmp/state" >>"$tmp/$name.log" 2>&1 || health=$?
+    kos status --state "$state" >>"$tmp/$name.log" 2>&1 || health=$?
     [ "$health" = $((lose * 4)) ] || status="$status, kos status $health"
     grep -qx 'kos_stripes_lost 0' "$mount/sys/metrics" || status="$status, lost stripes"
     if [ "$status" = 0 ]; then
@@ -423,7 +428,7 @@ END
 
 exported() { without_others unshare --net bash -euo pipefail -c 'nfs "$@"' bash "$@"; }
 
-mkdir "$mount" "$other" "$tmp/second"
+mkdir -p "$mount" "$other" "$tmp/second"
 mount -t tmpfs none "$tmp/second"
 up
 export -f posix exercise exercise_two verify without_others stress sqlite postgres clone tree same round_trip archive build
@@ -464,6 +469,21 @@ run rsync 300 round_trip
 run tar 300 archive
 run build 300 build
 
+report() {
+    echo "suites: $ran suites, $(minutes $((SECONDS - began_all)))"
+    if [ ${#failed[@]} -gt 0 ]; then
+        cat "$tmp/failures" >&2 || true
+        echo "suites: FAILED: ${failed[*]}" >&2
+        exit 1
+    fi
+    if [ "$ran" = 0 ]; then
+        echo "suites: none is called$wanted" >&2
+        exit 2
+    fi
+    exit 0
+}
+[ -z "$running" ] || report
+
 # Two mounts of one node, whose locks exclude each other.
 kind=two-mounts
 kos down --state "$tmp/state"
@@ -500,13 +520,4 @@ else
     echo "suites: nfs: left out: ganesha.nfsd is not installed (apt-get install nfs-ganesha-vfs libnfs-utils)"
 fi
 
-echo "suites: $ran suites, $(minutes $((SECONDS - began_all)))"
-if [ ${#failed[@]} -gt 0 ]; then
-    cat "$tmp/failures" >&2 || true
-    echo "suites: FAILED: ${failed[*]}" >&2
-    exit 1
-fi
-if [ "$ran" = 0 ]; then
-    echo "suites: none is called$wanted" >&2
-    exit 2
-fi
+report
