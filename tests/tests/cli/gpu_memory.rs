@@ -201,7 +201,7 @@ fn a_sealed_file_is_loaded_once_and_outlives_programs_the_daemon_and_its_upgrade
     let (response, memory) = machine.client().request(&format!("take {GPU}"), &[file.as_fd()]);
     assert_eq!(response, format!("memory {} {} sealed", 2 * UNIT, UNIT + 5));
     let first = memory.expect("memory");
-    assert!(bytes(&first, 2 * UNIT) == [data, vec![0; UNIT - 5]].concat(), "zeros are behind it");
+    assert!(bytes(&first, 2 * UNIT) == [data.clone(), vec![0; UNIT - 5]].concat(), "zeros are behind it");
     assert_eq!(allocation_id(&machine.client().take(&file)), allocation_id(&first));
 
     // The allocation survives a crash and an upgrade of the daemon.
@@ -218,7 +218,8 @@ fn a_sealed_file_is_loaded_once_and_outlives_programs_the_daemon_and_its_upgrade
     let next = || !machine.place.processes().contains(&holder) && server_is_listening(&machine.socket());
     wait_for("the next one", next);
     assert_ne!(allocation_id(&machine.client().take(&file)), allocation_id(&first));
-    assert_eq!((bytes(&first, 1), machine.mover_requests().len()), (bytes(&first, 1), 2));
+    assert!(bytes(&first, data.len()) == data);
+    assert_eq!(machine.mover_requests().len(), 2);
     machine.place.kos(&["down"], 0);
     machine.place.assert_stopped();
 }

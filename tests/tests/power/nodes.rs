@@ -423,13 +423,12 @@ fn nothing_acked_is_lost_when_all_nodes_lose_their_power() {
 fn stripe_lost_in_leader_power_cut_does_not_reappear() {
     let mut nodes = PowerCutCluster::start(seed());
     let (path, before) = (nodes.path(0), nodes.node.appended());
+    // A create can wait behind a stalled sync, and no shard would ever be written.
+    let mut file = File::create(path).expect("creates");
     let hang = nodes.leader.power.stall_syncs("meta");
     let off = thread::scope(|scope| {
         scope.spawn(move || {
-            let written = File::create(path).and_then(|mut file| {
-                file.write_all(&data(7))?;
-                file.sync_all()
-            });
+            let written = file.write_all(&data(7)).and_then(|()| file.sync_all());
             written.expect_err("the power went");
         });
         wait_for("shards", || nodes.node.appended() >= before + data(7).len() as u64 / 2);

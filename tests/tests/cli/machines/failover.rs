@@ -224,7 +224,7 @@ fn programs_on_partitioned_leader_resume_after_failover() {
     let (machines, switch) = cluster(3);
     machines[0].write("value", b"old");
     for (program, file) in [(READ, "values"), (APPEND_DESPITE_ERRORS, "synced")] {
-        let background = format!("python3 -c \"$1\" goes-on > /var/lib/{file} &");
+        let background = format!("python3 -c \"$1\" survivor > /var/lib/{file} &");
         machines[0].expect(&["bash", "-c", &background, "bash", program]);
     }
     let output =
@@ -247,7 +247,7 @@ fn programs_on_partitioned_leader_resume_after_failover() {
     assert_no_stale_reads(&text, changed);
     let has = output("synced").len();
     wait_for("more to be synced", || output("synced").len() > has + 99);
-    machines[0].expect(&["pkill", "-KILL", "-f", "goes-on"]);
+    machines[0].kill_by_argument("survivor");
     let (synced, there) = (output("synced"), machines[2].read("written"));
     let there: Vec<&str> = std::str::from_utf8(&there).expect("text").lines().collect();
     let numbers = synced.lines().filter(|line| line.parse::<u32>().is_ok());
@@ -352,7 +352,7 @@ fn each_machine_can_lead_fail_and_rejoin() {
         wait_for("its end", is_over);
         machines[leader].kos(&["up", "--tier-ram", "64M"]);
         // Ignore the result, because the writer may have exited already.
-        machines[leader].run(&["pkill", "-KILL", "-f", &acked]);
+        machines[leader].kill_by_argument(&acked);
         let (synced, there) = (synced(), machines[next].read(&acked));
         assert!(!synced.is_empty());
         assert!(there.starts_with(&synced), "{} of {} bytes", there.len(), synced.len());

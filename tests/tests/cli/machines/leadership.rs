@@ -53,7 +53,7 @@ fn max_failover_latency(machines: &[Machine], action: impl FnOnce(&Machine)) -> 
     let more = "touch /var/lib/now; until [ /kos/mem/made-8 -nt /var/lib/now ]; do sleep 0.1; done";
     other.expect(&["timeout", "60", "sh", "-c", more]);
     let last = output().lines().last().map(|line| line.parse().unwrap_or_else(|_| panic!("{line}")));
-    other.expect(&["pkill", "-f", "makes"]);
+    other.kill_by_argument("makes");
     last.expect("a time")
 }
 

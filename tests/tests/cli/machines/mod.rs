@@ -20,6 +20,7 @@ mod older_versions;
 mod outages;
 mod partitions;
 mod passthrough;
+mod posix;
 mod power_cut;
 mod ranks;
 mod recovery;
@@ -93,6 +94,10 @@ impl Machine {
     }
 
     fn run(&self, words: &[&str]) -> (Option<i32>, String) {
+        run(self.command(words))
+    }
+
+    fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new("nsenter");
         command.args([
             "--target",
@@ -103,7 +108,7 @@ impl Machine {
             "--root",
         ]);
         command.arg("--wdns=/").args(words);
-        run(command)
+        command
     }
 
     fn expect(&self, words: &[&str]) -> String {
@@ -223,6 +228,16 @@ impl Machine {
         self.kill();
         let mounted = "awk '$5 ~ \"^/kos|^/var/lib/kosfs/\" { print $5 }' /proc/self/mountinfo";
         self.expect(&["sh", "-c", &format!("{mounted} | xargs -r -n 1 umount -l")]);
+    }
+}
+
+impl Machine {
+    /// Kills the processes that have this argument. `pkill` would also reach the host, whose PIDs all machines share.
+    fn kill_by_argument(&self, argument: &str) {
+        // A process may exit in the meantime.
+        self.processes_with_option(&[argument])
+            .into_iter()
+            .for_each(|pid| _ = kill_process(pid, Signal::KILL));
     }
 }
 

@@ -207,8 +207,12 @@ fn file_whose_shards_moved_after_the_backup_can_be_rescued_after_restoring_it() 
         !first.listed_aside("shards").is_empty()
             || first.run(&["cp", "/kos/mem/untouched", "/dev/null"]).0 == Some(0)
     });
-    first.kos(&["down"]);
-    first.kos(&["rescue", "/var/lib/kosfs", "--to", "/mnt/files"]);
+    // Adopted shards may already have been spread over all machines again.
+    for (number, machine) in machines.iter().enumerate().rev() {
+        machine.kos(&["down"]);
+        first.shell(&format!("cp -a {}/var/lib/kosfs /var/lib/disk{number}", machine.root().display()));
+    }
+    first.kos(&["rescue", "/var/lib/disk0", "/var/lib/disk1", "/var/lib/disk2", "--to", "/mnt/files"]);
     assert!(fs::read(first.root().join("mnt/files/mem/untouched")).expect("the file") == data);
 }
 
