@@ -446,9 +446,9 @@ impl Daemon {
 
     /// Waits for the daemon to exit, without signalling it.
     pub fn wait(&mut self) -> ExitStatus {
-        let mut child = self.child.take().expect("running");
-        wait_for("the end", || child.try_wait().expect("child").is_some());
-        child.wait().expect("child")
+        // The child stays in place until it has exited, so that a daemon that hangs is described and killed.
+        wait_for("the daemon to exit", || self.has_exited());
+        self.child.take().expect("running").wait().expect("child")
     }
 
     /// Kills the daemon with SIGKILL and detaches the dead mount.
@@ -541,9 +541,21 @@ pub fn send_signal(pid: u32, signal: rustix::process::Signal) {
     rustix::process::kill_process(pid, signal).expect("signal");
 }
 
+/// Prints the name of each thread of a process, and the kernel function in which the thread waits.
+fn print_threads(pid: u32) {
+    for thread in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
+        let [name, wait] =
+            ["comm", "wchan"].map(|file| fs::read_to_string(thread.path().join(file)).unwrap_or_default());
+        eprintln!("thread {}: {wait}", name.trim_end());
+    }
+}
+
 impl Drop for Daemon {
     fn drop(&mut self) {
         if let Some(child) = self.child.take() {
+            if std::thread::panicking() {
+                print_threads(child.id());
+            }
             drop(self.kill_all(child));
         }
         if std::thread::panicking() {

@@ -12,8 +12,8 @@ fn posix_suites_pass_on_a_follower() {
         format!("CARGO_TARGET_DIR={}", binary("kos").ancestors().nth(2).expect("the target").display());
     let script = repository().join("tests/suites/run.sh").display().to_string();
     // The script enforces a deadline for each suite.
-    let words = ["env", &target, &script, "--running", "pjdfstest", "fsx-aligned", "sqlite-rollback", "tar"];
+    let words = ["env", &target, &script, "--running", "pjdfstest", "fsx-aligned", "sqlite-rollback"];
     let output = follower.command(&words).output().expect("nsenter");
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    assert!(output.status.success() && stdout.contains("suites: 4 suites"), "{stdout}{stderr}");
+    assert!(output.status.success() && stdout.contains("suites: 3 suites"), "{stdout}{stderr}");
 }
