@@ -1,6 +1,7 @@
 //! A leader and two real shard nodes: writes, compaction and drains keep the redundancy of stripes.
 
 use std::fs;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -28,8 +29,10 @@ fn options(state: &Path, cluster: MemberList) -> NodeOptions {
     }
 }
 
+/// Incompressible bytes, so that reading them needs every data shard.
 pub(crate) fn data() -> Vec<u8> {
-    (0..LEN).map(|at| (at % 251) as u8).collect()
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    (0..LEN / 8).flat_map(|at| hasher.hash_one(at).to_le_bytes()).collect()
 }
 
 fn start_store(state: &Path, addr: SocketAddr) -> (ShardNode, SocketAddr) {
@@ -245,6 +248,25 @@ fn a_moved_shard_is_freed_only_after_the_other_shards_were_found() {
 }
 
 #[test]
+fn shards_that_missed_their_sync_are_used_when_another_node_fails() {
+    let (mut trio, policy) = (Trio::start(), Policy::default());
+    let file = ino(trio.leader.propose(create("file")));
+    let stripe = trio.leader.write_stripe(policy, &data()).expect("writes");
+    // A restarted node reads a shard before it confirms the sync, so hiding the files fails the sync.
+    trio.stop_third();
+    wait_for("the outage to be detected", || !trio.leader.storage_nodes()[1].is_reachable);
+    trio.start_third();
+    let segments = first_segments(&trio.third_state());
+    segments.iter().for_each(|path| fs::rename(path, path.with_extension("away")).expect("hides"));
+    trio.leader.propose(commit(file, stripe, policy, 0)).expect("commits");
+    trio.stores[0].take().expect("it runs").close().expect("closes");
+    segments.iter().for_each(|path| fs::rename(path.with_extension("away"), path).expect("restores"));
+    let mut read = vec![0; LEN as usize];
+    wait_for("the adoption", || trio.leader.read_stripe(stripe, 0, &mut read).is_ok());
+    assert!(read == data());
+}
+
+#[test]
 fn mismatched_commit_leaves_the_stripe_pending() {
     let dir = tempfile::tempdir().expect("a directory");
     let (server, policy) = (crate::node(dir.path()), Policy::default());
@@ -253,6 +275,19 @@ fn mismatched_commit_leaves_the_stripe_pending() {
     let other = Policy { geometry: Geometry::FOR_TWO_DIRS, ..policy };
     assert_eq!(server.propose(commit(file, stripe, other, 0)).expect_err("another code").kind(), Kind::Stale);
     server.propose(commit(file, stripe, policy, 0)).expect("commits");
+}
+
+#[test]
+fn scrub_and_drain_count_the_bytes_of_remote_shards() {
+    let trio = Trio::start();
+    trio.write("file", Policy::default());
+    let counters = trio.leader.counters();
+    trio.leader.scrub();
+    wait_for("the scrub", || counters.scrub_passes.load(Ordering::Relaxed) == 1);
+    let shards = counters.scrub_shards.load(Ordering::Relaxed);
+    assert!(counters.scrub_bytes.load(Ordering::Relaxed) > shards * LEN / 4);
+    trio.leader.drain(NodeId(3), true).expect("drains");
+    wait_for("two shards to be read and written", || counters.rebuild_bytes.load(Ordering::Relaxed) > LEN);
 }
 
 #[test]
