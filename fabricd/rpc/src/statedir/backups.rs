@@ -16,6 +16,9 @@ const DIR: &str = "backups";
 /// The file name prefix of a complete backup. An incomplete backup uses `PARTIAL_PREFIX`.
 const COMPLETE_PREFIX: &str = "tables-";
 const PARTIAL_PREFIX: &str = "draft-";
+/// The file name prefix of a backup from a history that a rollback abandoned. Such a backup is neither
+/// restored nor deleted automatically.
+const ABANDONED_PREFIX: &str = "abandoned-";
 /// The interval between backups, in seconds.
 const HOUR: i64 = 3600;
 /// The retention rules, as (period in seconds, count): keep the newest backup from each of the last three
@@ -62,6 +65,11 @@ impl Backup {
         utc(self.taken) + "Z"
     }
 
+    /// Whether this backup is later than `old` but has fewer commits, so the metadata was rolled back.
+    const fn abandons(self, old: Self) -> bool {
+        self.taken > old.taken && self.seq < old.seq
+    }
+
     fn named(self, state: &Path, kind: &str) -> PathBuf {
         state.join(DIR).join(format!("{kind}{}-{}", self.taken, self.seq))
     }
@@ -85,12 +93,13 @@ fn names(state: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Whether the backup `next` should be taken: no existing backup is less than an hour old, and the metadata
-/// has changed.
+/// has changed. After a rollback, a backup is due at once.
 #[must_use]
 pub fn is_due(all: &[Backup], next: Backup) -> bool {
     // A backup dated in the future comes from a wrong clock, and does not count as recent.
     let is_recent = |backup: &Backup| (0..HOUR).contains(&next.taken.saturating_sub(backup.taken));
-    !all.iter().any(|backup| is_recent(backup) || backup.seq == next.seq)
+    all.iter().any(|&old| next.abandons(old))
+        || !all.iter().any(|backup| is_recent(backup) || backup.seq == next.seq)
 }
 
 /// Returns the backups to retain, which always include `new`. `all` must be sorted newest first.
@@ -147,8 +156,12 @@ fn append(state: &Path, chunk: BackupChunk, bytes: &[u8]) -> io::Result<()> {
 
 fn finalize(state: &Path, new: Backup) -> io::Result<()> {
     fs::rename(new.named(state, PARTIAL_PREFIX), new.path(state))?;
+    let mut all = list(state)?;
+    // Abandoned backups would outrank the current ones, both in a restore and in the retention rules.
+    for old in all.extract_if(.., |old| new.abandons(*old)) {
+        fs::rename(old.path(state), old.named(state, ABANDONED_PREFIX))?;
+    }
     File::open(state.join(DIR))?.sync_all()?;
-    let all = list(state)?;
     let kept = retained(&all, new);
     all.iter()
         .filter(|old| !kept.contains(old))
@@ -180,6 +193,21 @@ mod tests {
                 .expect("keeps");
         }
         assert_eq!(list(dir.path()).expect("lists"), [75, 74, 73, 71, 47].map(at));
+    }
+
+    #[test]
+    fn backup_after_a_rollback_supersedes_the_abandoned_ones() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = |backup| {
+            put(dir.path(), BackupChunk { backup, at: 0, is_last: true }, b"tables").expect("stores");
+            list(dir.path()).expect("lists")
+        };
+        store(at(9));
+        assert_eq!(store(at(2)), [at(9), at(2)], "a late copy of an old backup abandons nothing");
+        let current = Backup { seq: 3, taken: at(9).taken + 1 };
+        assert!(is_due(&[at(9), at(2)], current));
+        assert_eq!(store(current), [current, at(2)]);
+        assert!(at(9).named(dir.path(), ABANDONED_PREFIX).exists());
     }
 
     #[test]
