@@ -66,21 +66,27 @@ pub(crate) struct PendingSubmissions {
 }
 
 impl PendingSubmissions {
+    /// Returns a copy of the table. A submission must never be locked while the table is, because the holder of a
+    /// submission's lock updates the table.
+    fn snapshot(&self) -> Vec<(Ino, Arc<Mutex<PendingSubmission>>)> {
+        lock(&self.all).iter().map(|(&ino, entry)| (ino, Arc::clone(&entry.submission))).collect()
+    }
+
     /// Whether any job file is open for writing.
     pub(crate) fn any_writers(&self) -> bool {
-        let all: Vec<_> = lock(&self.all).values().map(|entry| Arc::clone(&entry.submission)).collect();
-        all.iter().any(|submission| !lock(submission).writers.is_empty())
+        self.snapshot().iter().any(|(_, submission)| !lock(submission).writers.is_empty())
     }
 
     /// Fails with `Busy` if the table is full, after evicting idle entries for which `is_gone` is true
     /// because another mount completed them.
     pub(crate) fn check_capacity(&self, is_gone: impl Fn(Ino) -> bool) -> Result<()> {
         if self.count.load(Ordering::Relaxed) >= SUBMISSIONS_MAX {
-            let idle = |(&ino, entry): (&Ino, &SubmissionEntry)| {
-                lock(&entry.submission).writers.is_empty().then_some(ino)
-            };
-            let idle: Vec<Ino> = lock(&self.all).iter().filter_map(idle).collect();
-            idle.into_iter().filter(|&ino| is_gone(ino)).for_each(|ino| drop(self.take(ino)));
+            for (ino, submission) in self.snapshot() {
+                let is_idle = lock(&submission).writers.is_empty();
+                if is_idle && is_gone(ino) {
+                    self.take(ino);
+                }
+            }
         }
         if self.count.load(Ordering::Relaxed) >= SUBMISSIONS_MAX {
             return Err(Error::new(
@@ -183,5 +189,32 @@ impl PendingSubmissions {
                 entry.closing = false;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+    use std::time::{Duration, Instant};
+
+    use super::*;
+
+    #[test]
+    fn capacity_check_waits_for_a_submission_without_locking_the_table() {
+        let table = PendingSubmissions::default();
+        (0..SUBMISSIONS_MAX as u64).for_each(|nth| table.begin(Ino(nth), b"job", Submitter::default()));
+        let closing = table.find(Ino(0)).expect("a submission");
+        thread::scope(|scope| {
+            let guard = lock(&closing);
+            let check = scope.spawn(|| table.check_capacity(|ino| ino == Ino(1)));
+            let start = Instant::now();
+            // The third reference belongs to the capacity check.
+            while Arc::strong_count(&closing) < 3 || table.all.try_lock().is_err() {
+                assert!(start.elapsed() < Duration::from_secs(60), "the table stays locked");
+                thread::yield_now();
+            }
+            drop(guard);
+            assert_eq!(check.join().expect("no panic"), Ok(()));
+        });
     }
 }
