@@ -33,7 +33,7 @@ struct FileFlush<'a> {
 /// bytes released, and the files that failed with their errors.
 ///
 /// Data that failed, or was not started before the deadline, becomes dirty again. The data of deleted files
-/// is discarded.
+/// is discarded, unless they are still open.
 pub(crate) fn flush<'a, F: Fabric>(
     fabric: &F,
     files: impl Iterator<Item = &'a OpenFile>,
@@ -120,13 +120,13 @@ fn finish<F: Fabric>(
     result: Result<Attr>,
 ) -> (usize, Option<Error>) {
     let error = result.as_ref().err().cloned();
-    // If the inode itself is stale, another mount has deleted the file.
-    let removed = is_stale(&result) && is_stale(&fabric.attr(file.ino()));
+    let is_deleted = error.as_ref().is_some_and(|e| is_deleted(fabric, file, e));
+    let removed = is_deleted && !file.state().opens.any();
     let released =
         if removed { file.finish_flush_of_removed(&taken) } else { file.finish_flush(taken, result) };
     fabric.release(file.ino(), released as u64);
     let error = error.filter(|_| !removed);
-    if let Some(e) = &error {
+    if let Some(e) = error.as_ref().filter(|_| !is_deleted) {
         report(fabric, file, e);
     }
     (released, error)
@@ -142,6 +142,11 @@ fn report<F: Fabric>(fabric: &F, file: &OpenFile, e: &Error) {
         );
         fabric.report("unflushed", &what);
     }
+}
+
+/// Whether a flush failed with `e` because the leader has deleted the file.
+pub(super) fn is_deleted<F: Fabric>(fabric: &F, file: &OpenFile, e: &Error) -> bool {
+    e.kind() == Kind::Stale && is_stale(&fabric.attr(file.ino()))
 }
 
 fn is_stale<T>(result: &Result<T>) -> bool {

@@ -27,7 +27,7 @@ mod zeros;
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
@@ -86,9 +86,9 @@ pub(crate) struct FileTable<F> {
     /// flush and are fetched again.
     evictions: AtomicU64,
     read_cache: ReadCache,
-    /// Whether the mount has ever been fenced. Until then no buffer can be suspended, and requests skip that
-    /// check.
-    was_fenced: AtomicBool,
+    /// Counts the times that buffers were suspended after a fence. While it is zero, requests skip the check for
+    /// suspended buffers.
+    fences: AtomicU64,
     /// Held while the mount decides whether to resume or discard a buffer that was suspended by a fence.
     resolving: TimedLock,
     pub(crate) losses: Mutex<LossLog>,
@@ -107,7 +107,7 @@ impl<F: Fabric> FileTable<F> {
             reaping: Mutex::default(),
             evictions: AtomicU64::new(0),
             read_cache: ReadCache::default(),
-            was_fenced: AtomicBool::new(false),
+            fences: AtomicU64::new(0),
             resolving: TimedLock::default(),
             losses: Mutex::default(),
         }
@@ -437,9 +437,22 @@ impl<F: Fabric> FileTable<F> {
         self.fabric.release(ino, bytes as u64);
     }
 
-    fn flush_file(&self, file: &OpenFile) -> Result<()> {
-        let (released, failed) = flush::flush(&*self.fabric, std::iter::once(file), self.deadline());
+    /// Flushes files that are sorted by inode, and returns those that failed. The buffer of an open file that
+    /// the leader has deleted can never be committed, so it is discarded and reported.
+    fn flush_batch<'a>(&self, files: impl Iterator<Item = &'a OpenFile>) -> Vec<(&'a OpenFile, Error)> {
+        let (released, mut failed) = flush::flush(&*self.fabric, files, self.deadline());
         self.dirty.fetch_sub(released, Ordering::Relaxed);
+        for (file, e) in &mut failed {
+            if flush::is_deleted(&*self.fabric, file, e) {
+                *e = Error::new(Kind::Io, "the leader deleted the file while it was still open");
+                self.discard(file.ino(), e);
+            }
+        }
+        failed
+    }
+
+    fn flush_file(&self, file: &OpenFile) -> Result<()> {
+        let failed = self.flush_batch(std::iter::once(file));
         failed.into_iter().next().map_or(Ok(()), |(_, e)| Err(e))
     }
 
@@ -503,8 +516,7 @@ impl<F: Fabric> FileTable<F> {
                 scope.spawn(|| {
                     while let Some(batch) = batches.get(next.fetch_add(1, Ordering::Relaxed)) {
                         let files = batch.iter().map(|(_, file)| &**file);
-                        let (released, failed) = flush::flush(&*self.fabric, files, self.deadline());
-                        self.dirty.fetch_sub(released, Ordering::Relaxed);
+                        let failed = self.flush_batch(files);
                         for (_, e) in failed.into_iter().filter(|(file, _)| reports_error(file)) {
                             let mut first = lock(&first);
                             if first.is_ok() {

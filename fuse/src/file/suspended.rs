@@ -9,7 +9,7 @@ use super::FileTable;
 impl<F: Fabric> FileTable<F> {
     /// Suspends every buffer. A buffer that is already suspended keeps its earlier session.
     pub(crate) fn suspend_all(&self, fenced: SessionId) {
-        self.was_fenced.store(true, Ordering::SeqCst);
+        self.fences.fetch_add(1, Ordering::SeqCst);
         for file in self.known_files().into_iter().filter_map(|ino| self.find(ino)) {
             // A flush in progress fails, and puts its bytes back before it unlocks.
             let _no_flush = loop {
@@ -27,14 +27,19 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
+    /// A counter that increases whenever the mount is fenced.
+    pub(crate) fn fences(&self) -> u64 {
+        self.fences.load(Ordering::SeqCst)
+    }
+
     /// The fenced session in which a file's buffer was written, if the file is suspended.
     pub(crate) fn suspended_by(&self, ino: Ino) -> Option<SessionId> {
-        self.was_fenced.load(Ordering::SeqCst).then(|| self.find(ino)?.state().suspended)?
+        (self.fences() > 0).then(|| self.find(ino)?.state().suspended)?
     }
 
     /// All suspended files.
     pub(crate) fn suspended(&self) -> Vec<Ino> {
-        let mut files = if self.was_fenced.load(Ordering::SeqCst) { self.known_files() } else { Vec::new() };
+        let mut files = if self.fences() > 0 { self.known_files() } else { Vec::new() };
         files.retain(|&ino| self.suspended_by(ino).is_some());
         files
     }

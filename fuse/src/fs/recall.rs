@@ -18,14 +18,21 @@ use crate::leases::{PageInvalidator, invalidate_unlocked, to_range};
 
 /// The delay between flush attempts during a recall.
 const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long a recall retries a failing flush. The buffer is then discarded, because another mount is waiting
-/// for the lease.
+/// How long a recall retries a flush that is refused, for example for lack of space. The buffer is then
+/// discarded, because another mount is waiting for the lease.
 const FLUSH_RETRY_LIMIT: Duration = Duration::from_secs(8);
 
 /// Lets the lease client flush the mount's buffers and invalidate its caches.
 pub(crate) struct MountCache<F> {
     pub(crate) fs: Arc<Fs<F>>,
     pub(crate) kernel: Arc<dyn KernelCache>,
+}
+
+/// Whether a recall discards a buffer whose flush still fails with `error` after `waited`. A mount that can be
+/// fenced waits out an outage instead: the fence lets the other mount continue, and preserves the buffer.
+fn should_discard(error: Kind, waited: Duration, can_await_fence: bool) -> bool {
+    let is_outage = matches!(error, Kind::Io | Kind::TimedOut | Kind::Busy);
+    waited > FLUSH_RETRY_LIMIT && !(is_outage && can_await_fence)
 }
 
 fn log_invalidation_error(ino: Ino, dropped: io::Result<()>) {
@@ -47,14 +54,18 @@ impl<F: Fabric> MountCache<F> {
         if ino == TREE { self.fs.files.known_files() } else { vec![ino] }
     }
 
-    /// Commits a file's buffer for a recall that began at `start`, or discards it and reports the loss.
-    fn flush_file(&self, ino: Ino, start: Instant) {
-        while let Err(e) = self.fs.files.flush(ino) {
+    /// Commits a file's buffer for a recall, or discards it and reports the loss. `start` and `fences` are the time
+    /// and the mount's fence count when the recall began.
+    fn flush_file(&self, ino: Ino, (start, fences): (Instant, u64)) {
+        while self.fs.files.fences() == fences
+            && let Err(e) = self.fs.files.flush(ino)
+        {
             // The lease is gone already, and the reclaim decides what becomes of the buffer.
             if e.kind() == Kind::Fenced {
                 return;
             }
-            if start.elapsed() > FLUSH_RETRY_LIMIT {
+            let is_stopping = self.fs.leases.client.get().is_some_and(|client| client.strong_count() == 0);
+            if should_discard(e.kind(), start.elapsed(), self.fs.is_remote && !is_stopping) {
                 let why = Error::new(e.kind(), format!("{e}; another mount was waiting for the file"));
                 return self.fs.files.discard(ino, &why);
             }
@@ -94,7 +105,7 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         if lane == Lane::Names && ino != TREE {
             return;
         }
-        let start = Instant::now();
+        let start = (Instant::now(), self.fs.files.fences());
         self.files(ino).into_iter().for_each(|ino| self.flush_file(ino, start));
     }
 
@@ -120,7 +131,7 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
             // files.
             self.fs.leases.sweeps.revoke(|ttls, now| ttls.read_lease_ended(now, TREE));
         }
-        let start = Instant::now();
+        let start = (Instant::now(), self.fs.files.fences());
         for ino in self.files(ino) {
             self.fs.files.forget_size(ino);
             // A file that is open for writing caches pages only under an exclusive lease, so a shared recall
@@ -264,5 +275,21 @@ impl Drop for CacheThreads {
                 kos_types::log!("kos-fuse: a lease thread panicked");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outage_during_a_recall_keeps_the_buffer() {
+        let long = 100 * FLUSH_RETRY_LIMIT;
+        for outage in [Kind::Io, Kind::TimedOut, Kind::Busy] {
+            assert!(!should_discard(outage, long, true));
+            assert!(should_discard(outage, long, false), "no fence would end the wait");
+        }
+        assert!(!should_discard(Kind::NoSpace, FLUSH_RETRY_LIMIT, true));
+        assert!(should_discard(Kind::NoSpace, long, true));
     }
 }

@@ -128,3 +128,14 @@ fn a_write_that_finds_no_buffer_flushes_others() {
     files.flush_all(None).expect("flush");
     drop(taken);
 }
+
+#[test]
+fn handle_fails_if_its_inherited_lock_cannot_be_restored() {
+    let (arena, handle) = (super::arena(), 7);
+    let (ino, owner, start, end, pid) = (2, 1, 0, 1, 1);
+    arena.locks().insert([ino, owner, start, end, pid, handle]).expect("a free slot");
+    // The model refuses all locks.
+    let fs = crate::fs::Fs::<ModelFabric>::new(Arc::default(), Vec::new(), arena);
+    fs.locks.recover(&*fs.fabric);
+    assert!(fs.locks.check(handle).is_err() && fs.locks.check(handle + 1).is_ok());
+}

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use kos_types::limits::STRIPE_BYTES_MAX;
-use kos_types::{Kind, ROOT, Result, SetAttr, SetSize};
+use kos_types::{Fabric as _, Kind, Op, ROOT, Result, SetAttr, SetSize};
 
 use super::{ModelFabric, Rng, create, pin_in_ram, read, unmounted};
 use crate::fs::Fs;
@@ -168,4 +168,22 @@ fn a_refused_commit_fails_its_own_file_only() {
     for file in files {
         assert_eq!(read(&fs, file, 0, 8).expect("read"), file.0.to_le_bytes());
     }
+}
+
+#[test]
+fn buffer_of_an_open_file_that_the_leader_deleted_is_reported_as_lost() {
+    let (model, fs) = unmounted();
+    let [open, closed] = ["open", "closed"].map(|name| create(&fs, name));
+    let (handle, _) =
+        fs.open(open, (libc::O_RDWR, kos_types::Consistency::Strong), &no_passthrough).expect("open");
+    for (ino, name) in [(open, "open"), (closed, "closed")] {
+        fs.write(ino, Some(0), b"bytes", false).expect("write");
+        model.propose(Op::Unlink { parent: ROOT, name: name.into() }).expect("unlink");
+        model.propose(Op::Reap { ino }).expect("reap");
+    }
+    assert_eq!(kind(fs.files.flush_all(None)), Kind::Io);
+    assert_eq!(kos_types::lock(&fs.files.losses).unsynced(), [open]);
+    assert_eq!(kind(fs.close_descriptor(open, handle, (0, 0))), Kind::Io);
+    assert_eq!(kind(fs.fsync(open, handle)), Kind::Io);
+    assert_eq!(model.reserved.load(Ordering::Relaxed), 0);
 }

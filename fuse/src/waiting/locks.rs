@@ -56,14 +56,20 @@ impl MountLocks {
     }
 
     /// Reacquires the locks that programs held when the previous process was killed. Must run before other
-    /// mounts can take them.
+    /// mounts can take them. A handle whose lock is refused fails from then on.
     pub(crate) fn recover<F: Fabric>(&self, fabric: &F) {
+        let mut lost = Vec::new();
         for (ino, handle, held) in self.records.inherited() {
-            match fabric.restore_lock(ino, &held) {
-                Ok(LockOutcome::Granted) => self.add_owner(ino, handle, &held),
-                other => kos_types::log!("kos-fuse: a lock of inode {} is lost: {other:?}", ino.0),
+            self.add_owner(ino, handle, &held);
+            let restored = fabric.restore_lock(ino, &held);
+            if restored != Ok(LockOutcome::Granted) {
+                kos_types::log!("kos-fuse: a lock of inode {} is lost: {restored:?}", ino.0);
+                lost.push((handle, ino));
             }
         }
+        // The owners stay registered, so that closing a handle releases the ranges that were restored.
+        self.has_lost.fetch_or(!lost.is_empty(), Ordering::Relaxed);
+        lock(&self.lost).extend(lost);
     }
 
     /// Records locks as lost and makes their handles fail, because other mounts may now change the data that
