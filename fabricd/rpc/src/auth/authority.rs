@@ -13,11 +13,13 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use crate::auth::allowlist::Allowlist;
-use crate::auth::tls::{CERTIFICATE, DIR, Identity, KEY, PeerRole, ROOT, names_of, public_key_of};
+use crate::auth::tls::{self, CERTIFICATE, DIR, KEY, PeerRole, ROOT, names_of, public_key_of};
 use crate::statedir::members::MemberEntry;
 
 /// The file with the CA's private key.
 const ROOT_KEY: &str = "ca.key";
+/// The leader's certificate during a key rotation. It tells for which node the new certificate must be issued.
+const PREVIOUS_CERTIFICATE: &str = "previous-cert.pem";
 /// The PEM header of a certificate. In the CA's key file, certificates may follow the key.
 const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 /// The file that stores the most recently allocated node ID.
@@ -93,15 +95,33 @@ impl CertificateAuthority {
     /// If a file cannot be written. Either the old key stays in use, or [`Identity::load`](crate::Identity::load)
     /// completes the rotation.
     pub(crate) fn rotate_key(&self, state: &Path) -> io::Result<()> {
-        let node = Identity::load(state).ok().and_then(|own| own.node()).unwrap_or(NodeId::FIRST);
+        self.begin_rotation(state)?;
+        Self::finish_rotation(state)
+    }
+
+    fn begin_rotation(&self, state: &Path) -> io::Result<()> {
         let (dir, key) = (state.join(DIR), KeyPair::generate().map_err(failed)?);
         let own = params()?.self_signed(&key).map_err(failed)?.pem();
         let by_this = params()?.signed_by(&key, &self.issuer).map_err(failed)?.pem();
         // Trust both CA keys before switching to the new key.
         write(&dir, ROOT, format!("{}{own}", self.pem))?;
         write(&dir, ROOT_KEY, format!("{}{by_this}{}", key.serialize_pem(), self.cross_signed))?;
-        std::fs::remove_file(dir.join(CERTIFICATE))?;
-        Self::open_or_create(state)?.issue_credentials(node, state)
+        std::fs::rename(dir.join(CERTIFICATE), dir.join(PREVIOUS_CERTIFICATE))
+    }
+
+    /// Issues the leader's new key and certificate, for the node that its previous certificate names.
+    pub(crate) fn finish_rotation(state: &Path) -> io::Result<()> {
+        let dir = state.join(DIR);
+        let previous = dir.join(PREVIOUS_CERTIFICATE);
+        // A new CA has no previous certificate, and release 0.1.0 did not keep it.
+        let chain = previous.exists().then(|| tls::certificates(&dir, PREVIOUS_CERTIFICATE));
+        let node =
+            match chain.transpose().map_err(io::Error::other)?.map(|chain| PeerRole::from_chain(&chain)) {
+                Some(PeerRole::Node(node)) => node,
+                _ => NodeId::FIRST,
+            };
+        Self::open_or_create(state)?.issue_credentials(node, state)?;
+        kos_types::ignore_not_found(std::fs::remove_file(previous))
     }
 
     /// Allocates a node ID that is higher than every ID allocated before, listed in `members` or recorded in
@@ -225,5 +245,14 @@ mod tests {
         assert_ne!(own.root_fingerprint(), before.root_fingerprint());
         let next = || CertificateAuthority::allocate_node_id(&first, &[]).expect("a number");
         assert_eq!([next(), next()], [NodeId(2), NodeId(3)], "IDs advance even if no node joins");
+    }
+
+    #[test]
+    fn interrupted_rotation_keeps_the_node_id() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let authority = CertificateAuthority::open_or_create(dir.path()).expect("an authority");
+        authority.issue_credentials(NodeId(3), dir.path()).expect("signs");
+        authority.begin_rotation(dir.path()).expect("another key");
+        assert_eq!(Identity::load(dir.path()).expect("an identity").node(), Some(NodeId(3)));
     }
 }

@@ -121,9 +121,8 @@ impl Identity {
         let dir = &state.join(DIR);
         if CertificateAuthority::exists_in(state) && !dir.join(CERTIFICATE).exists() {
             // An interrupted key rotation removed the certificate, so issue a new one.
-            let made = CertificateAuthority::open_or_create(state)
-                .and_then(|authority| authority.issue_credentials(NodeId::FIRST, state));
-            made.map_err(|e| invalid(&display_path(dir, CERTIFICATE), e))?;
+            CertificateAuthority::finish_rotation(state)
+                .map_err(|e| invalid(&display_path(dir, CERTIFICATE), e))?;
         }
         let mut roots = RootCertStore::empty();
         let trusted = certificates(dir, ROOT)?;
@@ -238,10 +237,16 @@ impl Identity {
 #[derive(Debug)]
 pub(crate) struct CertificateClock;
 
+impl CertificateClock {
+    pub(crate) fn now() -> UnixTime {
+        const YEAR_2000: Duration = Duration::from_hours(262_968);
+        UnixTime::since_unix_epoch(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().max(YEAR_2000))
+    }
+}
+
 impl rustls::time_provider::TimeProvider for CertificateClock {
     fn current_time(&self) -> Option<UnixTime> {
-        const YEAR_2000: Duration = Duration::from_hours(262_968);
-        Some(UnixTime::since_unix_epoch(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().max(YEAR_2000)))
+        Some(Self::now())
     }
 }
 

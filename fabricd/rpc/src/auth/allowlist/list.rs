@@ -8,12 +8,12 @@ use std::sync::Arc;
 use kos_types::{Error, Kind, NodeId, Result};
 use rustls::RootCertStore;
 use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::tls::{PeerRole, has_role};
+use crate::auth::tls::{CertificateClock, PeerRole, has_role};
 
 /// The allowlist entry of a current or revoked machine.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -92,8 +92,8 @@ impl AllowlistData {
             let provider = Arc::new(default_provider());
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().ok()
         });
-        let is_signed =
-            verifier.is_some_and(|verifier| verifier.verify_client_cert(own, &[], UnixTime::now()).is_ok());
+        let is_signed = verifier
+            .is_some_and(|verifier| verifier.verify_client_cert(own, &[], CertificateClock::now()).is_ok());
         is_signed && !has_role(Some(peer), PeerRole::Node(NodeId::FIRST))
     }
 
