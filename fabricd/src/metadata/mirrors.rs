@@ -26,7 +26,16 @@ pub(crate) struct MirrorSet {
 /// # Errors
 /// `Io`, also if the existing mirror has diverged, which can happen if its disk has only just reappeared.
 pub(crate) fn prepare_mirror_dir(dir: &Path, epochs: &Epochs) -> Result<()> {
-    if Epochs::read(dir).is_ok_and(|there| there.is_some_and(|there| !epochs.covers(&there))) {
+    let there = Epochs::read(dir);
+    // Without its epochs, nothing proves that the active metadata has all the changes of this database.
+    if there.is_err()
+        && dir.join("CURRENT").exists()
+        && let Some(parent) = dir.parent()
+    {
+        kos_replication::set_aside::replica(parent, dir, "a metadata mirror of unknown age")
+            .map_err(|e| Error::io("metadata: cannot set a mirror aside", &e))?;
+    }
+    if there.is_ok_and(|there| there.is_some_and(|there| !epochs.covers(&there))) {
         let what = format!(
             "metadata: the mirror in {} holds changes that the active \
              metadata lacks, so it was not overwritten",
@@ -224,5 +233,17 @@ mod tests {
         assert_eq!(Epochs::read(dir.path()), Ok(Some(epochs(&[1, 3]))));
         prepare_mirror_dir(dir.path(), &epochs(&[1, 3, 4])).expect("a stale mirror");
         assert!(Epochs::read(dir.path()).is_ok_and(|made| made.is_some_and(|made| made.unfinished)));
+    }
+
+    #[test]
+    fn mirror_with_unreadable_epochs_is_set_aside() {
+        let root = tempfile::tempdir().expect("a directory");
+        let dir = root.path().join("meta");
+        for name in ["CURRENT", "KOSFS-EPOCHS"] {
+            kos_types::atomic_file::write(&dir, name, "?").expect("writes");
+        }
+        prepare_mirror_dir(&dir, &Epochs::default()).expect("makes room");
+        let items = kos_replication::set_aside::list(root.path()).expect("lists");
+        assert!(items[0].path.join("CURRENT").exists() && !dir.join("CURRENT").exists());
     }
 }

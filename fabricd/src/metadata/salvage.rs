@@ -1,10 +1,12 @@
 //! Salvages the readable records of a damaged metadata database, for `kos up --accept-loss`.
 
-use std::fs;
-use std::path::Path;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
 
 use kos_types::{Error, Result};
 use rocksdb::{DB, ReadOptions, WriteBatch};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
 
 use super::db::io;
 use super::inspect::unmark;
@@ -12,12 +14,12 @@ use super::options::options;
 
 /// The size of the write batches in which records are copied.
 const BATCH_BYTES: usize = 4 << 20;
-/// The number of leading key bits that the search for the end of a damaged range considers. They cover the
-/// table prefix, two numbers and the start of a name.
-const BITS: usize = 8 * 24;
+/// The search for the end of a damaged block considers at least this many leading bytes of a key. They cover
+/// the table prefix, two numbers and the start of a name.
+const KEY_BYTES_MIN: usize = 24;
 
 /// Replaces the database in `dir` with a copy of its readable records, if any are unreadable. The damaged
-/// original is retained as `meta.damaged`.
+/// original is retained as `meta.damaged`, with a number appended if that name is taken.
 pub(crate) fn salvage(dir: &Path, report: impl Fn(&str)) -> Result<()> {
     unmark(dir)?;
     let tables = match DB::open(&options(), dir) {
@@ -34,15 +36,7 @@ pub(crate) fn salvage(dir: &Path, report: impl Fn(&str)) -> Result<()> {
     if made == 0 {
         return fs::remove_dir_all(&new).map_err(|e| Error::io("metadata: salvage", &e));
     }
-    let old = dir.with_extension("damaged");
-    let swap = || {
-        if old.exists() {
-            fs::remove_dir_all(&old)?;
-        }
-        fs::rename(dir, &old)?;
-        fs::rename(&new, dir)
-    };
-    swap().map_err(|e| Error::io("metadata: salvage", &e))?;
+    let old = install(&new, dir).map_err(|e| Error::io("metadata: salvage", &e))?;
     let (old, dir) = (old.display(), dir.display());
     report(&format!(
         "{made} parts of the metadata in {dir} could not be read and are lost; \
@@ -51,7 +45,34 @@ pub(crate) fn salvage(dir: &Path, report: impl Fn(&str)) -> Result<()> {
     Ok(())
 }
 
-/// Copies the readable records to a new database in `new`. Returns the number of damaged ranges that were
+/// Replaces the database in `dir` with `new`, and returns the path at which the original is kept.
+fn install(new: &Path, dir: &Path) -> std::io::Result<PathBuf> {
+    let (mut old, mut number) = (dir.with_extension("damaged"), 1);
+    while old.exists() {
+        number += 1;
+        old = dir.with_extension(format!("damaged-{number}"));
+    }
+    // An atomic exchange never leaves the node without metadata, but not every filesystem supports it.
+    fs::rename(new, &old)?;
+    match renameat_with(CWD, &old, CWD, dir, RenameFlags::EXCHANGE) {
+        Err(Errno::INVAL | Errno::NOSYS) => {
+            fs::rename(&old, new)?;
+            fs::rename(dir, &old)?;
+            fs::rename(new, dir)?;
+        }
+        exchanged => exchanged?,
+    }
+    File::open(dir.join(".."))?.sync_all()?;
+    Ok(old)
+}
+
+/// Returns the part of a read error that names the file and the offset of the damaged block.
+fn damaged_block(error: &rocksdb::Error) -> &str {
+    let text: &str = error.as_ref();
+    text.split_once(" in ").map_or(text, |(_, block)| block)
+}
+
+/// Copies the readable records to a new database in `new`. Returns the number of damaged blocks that were
 /// skipped.
 fn copy_readable(tables: &DB, new: &Path) -> Result<u64> {
     if new.exists() {
@@ -59,25 +80,28 @@ fn copy_readable(tables: &DB, new: &Path) -> Result<u64> {
     }
     let to = DB::open(&options(), new).map_err(io("metadata: salvage"))?;
     let (mut from, mut damaged, mut batch) = (Vec::new(), 0, WriteBatch::default());
+    let mut key_bytes = KEY_BYTES_MIN;
     loop {
         let mut iter = tables.raw_iterator_opt(ReadOptions::default());
         iter.seek(&from);
         while let Some((key, value)) = iter.item() {
             batch.put(key, value);
+            key_bytes = key_bytes.max(key.len() + 1);
             from = [key, &[0]].concat();
             if batch.size_in_bytes() > BATCH_BYTES {
                 to.write(std::mem::take(&mut batch)).map_err(io("metadata: salvage"))?;
             }
             iter.next();
         }
-        if iter.status().is_ok() {
-            break;
-        }
+        let Err(error) = iter.status() else { break };
         damaged += 1;
-        match next_readable_key(&from, |key| {
-            iter.seek(key);
-            iter.status().is_ok()
-        }) {
+        // Skip only this block. Readable records may lie between it and the next damaged one.
+        let is_past = |key: &[u8]| {
+            let mut probe = tables.raw_iterator();
+            probe.seek(key);
+            !probe.status().is_err_and(|other| damaged_block(&other) == damaged_block(&error))
+        };
+        match first_key_past(&from, key_bytes, is_past) {
             Some(next) => from = next,
             None => break,
         }
@@ -87,28 +111,19 @@ fn copy_readable(tables: &DB, new: &Path) -> Result<u64> {
     Ok(damaged)
 }
 
-/// Searches for the first key after `from` at which `is_readable` succeeds, to a precision of `BITS` bits.
-fn next_readable_key(from: &[u8], mut is_readable: impl FnMut(&[u8]) -> bool) -> Option<Vec<u8>> {
-    let mut key = [0; BITS / 8];
-    let len = from.len().min(key.len());
-    key[..len].copy_from_slice(&from[..len]);
-    // Binary search: start from the highest key, and clear each bit in turn if the resulting key is still
-    // after `from` and readable.
-    let mut found = None;
-    let mut at = [0xff; BITS / 8];
-    if is_readable(&at) {
-        found = Some(at);
-    }
-    for bit in 0..BITS {
+/// Searches for the first key of `len` bytes after `from` for which `is_past` holds.
+fn first_key_past(from: &[u8], len: usize, is_past: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let qualifies = |key: &[u8]| key > from && is_past(key);
+    // Binary search: start from the highest key, and clear each bit in turn if the result still qualifies.
+    let mut at = vec![0xff; len];
+    for bit in 0..8 * len {
         let mask = 0x80 >> (bit % 8);
         at[bit / 8] &= !mask;
-        if at > key && is_readable(&at) {
-            found = Some(at);
-        } else {
+        if !qualifies(&at) {
             at[bit / 8] |= mask;
         }
     }
-    found.map(|found| found.to_vec())
+    qualifies(&at).then_some(at)
 }
 
 #[cfg(test)]
@@ -118,10 +133,42 @@ mod tests {
     #[test]
     fn search_finds_first_key_after_the_damage() {
         for (from, end) in [(&b"E\0\0\x07"[..], &b"E\0\x01\x02\x03"[..]), (b"a", b"a\x01"), (b"", b"I")] {
-            let found = next_readable_key(from, |key| key >= end).expect("something is readable");
+            let found = first_key_past(from, KEY_BYTES_MIN, |key| key >= end).expect("something is readable");
             assert!(found.as_slice() >= end && found.starts_with(end), "{found:?} for {end:?}");
             assert!(found[end.len()..].iter().all(|&byte| byte == 0), "{found:?} for {end:?}");
         }
-        assert_eq!(next_readable_key(b"a", |_| false), None);
+        assert_eq!(first_key_past(b"a", KEY_BYTES_MIN, |_| false), None);
+    }
+
+    #[test]
+    fn every_readable_record_and_every_original_is_kept() {
+        let root = tempfile::tempdir().expect("a directory");
+        let dir = root.path().join("meta");
+        for (prefix, original) in [(1, "meta.damaged"), (40, "meta.damaged-2")] {
+            let key = |number: u16| [vec![b'E'; prefix], number.to_be_bytes().to_vec()].concat();
+            let (db, mut rng) = (DB::open(&options(), &dir).expect("opens"), crate::metadata::rng::Rng(7));
+            for number in 0..1000 {
+                let value: Vec<_> = (0..500).map(|_| rng.below(256) as u8).collect();
+                db.put(key(number), value).expect("writes");
+            }
+            db.flush().expect("flushes");
+            let table = dir.join(db.live_files().expect("lists")[0].name.trim_start_matches('/'));
+            drop(db);
+            let mut bytes = fs::read(&table).expect("reads");
+            for at in (50_000..60_000).chain(200_000..400_000).step_by(1000) {
+                bytes[at] ^= 4;
+            }
+            fs::write(&table, bytes).expect("writes");
+            let readable = || {
+                let db = DB::open_for_read_only(&options(), &dir, false).expect("opens");
+                (0..1000).filter(|number| matches!(db.get(key(*number)), Ok(Some(_)))).count()
+            };
+            let before = readable();
+            assert!((400..700).contains(&before), "{before}");
+            salvage(&dir, |_| ()).expect("salvages");
+            assert_eq!(readable(), before);
+            assert!(root.path().join(original).join("CURRENT").exists());
+            fs::remove_dir_all(&dir).expect("removes");
+        }
     }
 }
