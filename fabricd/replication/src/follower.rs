@@ -178,15 +178,19 @@ impl ReplicaInner {
         let items = set_aside::list(&self.dir).map_err(|e| Error::io("list set-aside data", &e))?;
         let report = WireSummary {
             lineage,
-            has_abandoned: items.iter().any(|item| item.reason == ABANDONED),
+            has_abandoned: items.iter().any(|item| set_aside::is_replica(&item.path)),
             cluster_state: cluster_state.to_text()?,
             position: RaftPosition::read(&self.dir)?,
             last,
             changed: SyncMarker::last_sync_time(tables.dir()),
             is_damaged: tables.is_damaged(),
         };
-        let cluster_files = match fs::read(self.dir.join(CLUSTER_FILES)) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+        let is_missing = |e: &std::io::Error| e.kind() == std::io::ErrorKind::NotFound;
+        let archive = fs::read(self.dir.join(CLUSTER_FILES));
+        let cluster_files = match archive
+            .or_else(|e| if is_missing(&e) { (self.pack_cluster_files)(&self.dir) } else { Err(e) })
+        {
+            Err(e) if is_missing(&e) => Vec::new(),
             read => read.map_err(|e| Error::io(CLUSTER_FILES, &e))?,
         };
         Ok((ReplicationResponse::Summary(report), cluster_files))

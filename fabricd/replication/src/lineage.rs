@@ -108,8 +108,9 @@ impl LeaderHandle {
                     let is_abandoned = was_abandoned((report.last, report.lineage), (&history, lineage));
                     if is_abandoned || report.has_abandoned { Divergence::Found } else { Divergence::None }
                 }
-                // The machine runs release 0.1.0, which keeps no abandoned replica, or it has never had a replica.
-                Err(e) if matches!(e.kind(), Kind::Invalid | Kind::NotFound) => Divergence::None,
+                // The machine runs release 0.1.0, which keeps no abandoned replica.
+                Err(e) if e.kind() == Kind::Invalid => Divergence::None,
+                // This includes a machine without a cluster state, which may just have abandoned its replica.
                 _ => Divergence::Unknown,
             }
         };

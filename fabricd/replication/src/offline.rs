@@ -5,10 +5,10 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use kos_core::cluster::{ClusterState, LogPosition, TermHistory};
+use kos_core::cluster::{ClusterState, TermHistory};
 use kos_raft::RaftPosition;
 use kos_types::state_files::METADATA_DIR;
-use kos_types::{Error, NodeId, Result};
+use kos_types::{Error, Kind, NodeId, Result};
 use rocksdb::Options;
 
 use crate::messages::{Envelope, ReplicationMessage, ReplicationResponse, decode, encode};
@@ -51,8 +51,10 @@ impl OfflineReplica<'_> {
 
     /// Asks all other machines in `cluster_state` about their replicas. A machine that does not answer, runs release 0.1.0, or belongs
     /// to neither this cluster nor a successor is left out.
-    #[must_use]
-    pub fn survey(&self, cluster_state: &ClusterState) -> Vec<ReplicaSummary> {
+    ///
+    /// # Errors
+    /// `Exists` if a machine was recovered separately from this one, so that each would have its own leader.
+    pub fn survey(&self, cluster_state: &ClusterState) -> Result<Vec<ReplicaSummary>> {
         let ask = |node: NodeId| {
             let (ReplicationResponse::Summary(report), cluster_files) =
                 self.call(node, ReplicationMessage::Summary, SURVEY_TIMEOUT).ok()?
@@ -72,13 +74,23 @@ impl OfflineReplica<'_> {
                 cluster_files,
             })
         };
-        thread::scope(|scope| {
+        let mut peers: Vec<_> = thread::scope(|scope| {
             let others =
                 cluster_state.current_machines().map(|(node, _)| node).filter(|node| *node != self.node_id);
             let asked: Vec<_> = others.map(|node| scope.spawn(move || ask(node))).collect();
-            let answers = asked.into_iter().filter_map(|asked| asked.join().ok().flatten());
-            answers.filter(|peer| peer.cluster_state.cluster_ids().contains(&cluster_state.id)).collect()
-        })
+            asked.into_iter().filter_map(|asked| asked.join().ok().flatten()).collect()
+        });
+        if let Some(peer) = peers.iter().find(|peer| peer.was_recovered_apart_from(cluster_state)) {
+            let why = format!(
+                "this machine and {} were recovered separately, and hold different changes. On the machines \
+                 whose changes you give up, copy the files that you need with `kos rescue`, run \
+                 `kos down --wipe`, and join the cluster again",
+                peer.node.name()
+            );
+            return Err(Error::new(Kind::Exists, why));
+        }
+        peers.retain(|peer| peer.cluster_state.cluster_ids().contains(&cluster_state.id));
+        Ok(peers)
     }
 
     /// Describes the machine's own replica without changing it. A replica that cannot be opened counts as damaged.
@@ -108,11 +120,22 @@ impl OfflineReplica<'_> {
         self.dir.join(METADATA_DIR).join(damage::DAMAGE_MARKER).exists()
     }
 
-    /// Keeps using a damaged replica, because no peer has a better one. The next scrub finds the damage again.
+    /// Sets a damaged replica aside if one of `peers` can replace it. Otherwise the replica stays in use, and the
+    /// next scrub finds the damage again.
     ///
     /// # Errors
     /// `Io`.
-    pub fn keep_damaged(&self) -> Result<()> {
+    pub fn replace_if_damaged(&self, cluster_state: &ClusterState, peers: &[ReplicaSummary]) -> Result<()> {
+        // Joining a successor cluster resets the cluster state, without which no peer can be asked. Damage that
+        // has not been marked yet must therefore be found now.
+        let joins_successor = peers.iter().any(|peer| peer.cluster_state.id != cluster_state.id);
+        if !self.is_damaged() && !joins_successor {
+            return Ok(());
+        }
+        let own = self.summary(cluster_state.clone())?;
+        if own.is_damaged && own.has_substitute(peers) {
+            return self.set_aside("a damaged metadata replica");
+        }
         let removed = kos_types::ignore_not_found(fs::remove_file(
             self.dir.join(METADATA_DIR).join(damage::DAMAGE_MARKER),
         ));
@@ -120,10 +143,7 @@ impl OfflineReplica<'_> {
     }
 
     /// Sets the machine's replica aside. The machine then starts with an empty one, which the leader resyncs.
-    ///
-    /// # Errors
-    /// `Io`.
-    pub fn set_aside(&self, reason: &str) -> Result<()> {
+    fn set_aside(&self, reason: &str) -> Result<()> {
         let moved = set_aside::replica(self.dir, &resync::recover_db_dir(self.dir)?, reason);
         moved.map(drop).map_err(|e| Error::io("set the metadata replica aside", &e))
     }
@@ -136,16 +156,19 @@ impl OfflineReplica<'_> {
         self.set_aside(crate::lineage::ABANDONED)
     }
 
-    /// Replaces the machine's replica, which ends at `own_last`, with that of `source`. The old replica is set aside unless the
+    /// Replaces the machine's replica, which `own` describes, with that of `source`. The old replica is set aside unless the
     /// new one has all its changes.
     ///
     /// # Errors
     /// `TimedOut` or `Io`; the old replica then stays.
-    pub fn adopt(&self, source: NodeId, own_last: LogPosition) -> Result<()> {
+    pub fn adopt(&self, source: NodeId, own: &ReplicaSummary) -> Result<()> {
         resync::recover_db_dir(self.dir)?;
         let history =
             download(self.dir, self.options, |message| self.call(source, message, RELEASE_TIMEOUT))?;
-        let is_contained = own_last.number > 0 && history.contains(own_last);
+        let (_, lineage) = ReplicaDb::last_change_in(&resync::download_dir(self.dir), self.options)?;
+        // Positions prove nothing in a term that was used twice, or if damage hides the latest changes.
+        let is_contained =
+            own.is_usable() && history.contains(own.last) && !lineage.reuses_term_of(own.last, own.lineage);
         resync::swap_in_download(
             self.dir,
             (!is_contained).then_some("a metadata replica that a newer one replaced"),
@@ -170,5 +193,5 @@ pub(crate) fn download(
     // Damage must not spread from one replica to the next.
     tables.verify(&[], usize::MAX)?;
     tables.sync(tables.last_sequence())?;
-    tables.history()?.ok_or_else(|| Error::new(kos_types::Kind::Io, "the downloaded replica has no history"))
+    tables.history()?.ok_or_else(|| Error::new(Kind::Io, "the downloaded replica has no history"))
 }

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
@@ -45,6 +46,9 @@ pub struct ReplicaConfig {
     /// True if this machine bootstraps the cluster. Its existing database then becomes the first replica,
     /// even if it has no replication history.
     pub bootstraps: bool,
+    /// Packs the cluster files in `dir` for a peer that recovers from this replica. The last leader holds them
+    /// unpacked. Fails with `NotFound` if there are none.
+    pub pack_cluster_files: fn(&Path) -> io::Result<Vec<u8>>,
 }
 
 impl fmt::Debug for ReplicaConfig {
@@ -92,6 +96,7 @@ pub(crate) struct ReplicaInner {
     pub(crate) dir: PathBuf,
     pub(crate) options: Options,
     pub(crate) network: Arc<dyn ReplicationTransport>,
+    pub(crate) pack_cluster_files: fn(&Path) -> io::Result<Vec<u8>>,
     raft: OnceLock<Raft>,
     pub(crate) replica_db: RwLock<Option<Arc<ReplicaDb>>>,
     /// Serializes writes to the database. Must be locked before `state`.
@@ -138,13 +143,14 @@ impl Replica {
     /// # Errors
     /// `Io`, or `Unsupported` if the cluster state was written by a later version.
     pub fn start(config: ReplicaConfig) -> Result<(Self, Receiver<ReplicaRole>)> {
-        let ReplicaConfig { node_id: own, dir, options, network, bootstraps } = config;
+        let ReplicaConfig { node_id: own, dir, options, network, bootstraps, pack_cluster_files } = config;
         let tables = ReplicaDb::open(&resync::recover_db_dir(&dir)?, &options)?;
         let (roles, role_changes) = channel();
         let inner = Arc::new_cyclic(|inner: &Weak<ReplicaInner>| ReplicaInner {
             node_id: own,
             options,
             network,
+            pack_cluster_files,
             raft: OnceLock::new(),
             replica_db: RwLock::new(Some(Arc::new(tables))),
             write_lock: Mutex::default(),

@@ -54,15 +54,11 @@ pub(crate) fn download_dir(dir: &Path) -> PathBuf {
     dir.join(NEW)
 }
 
-/// Renames a database that has no replication history to `OLD`, so that an empty replica can take its place.
-/// The old database is retained until the new replica has data.
+/// Sets aside a database that has no replication history, so that an empty replica can take its place. Without
+/// a history, nothing proves that the cluster has all its changes.
 pub(crate) fn retire_db(dir: &Path) -> Result<()> {
-    let set_aside = || {
-        clear(&dir.join(OLD))?;
-        fs::rename(dir.join(METADATA_DIR), dir.join(OLD))?;
-        sync(dir)
-    };
-    set_aside().map_err(|e| resync_error(&e))
+    let reason = "metadata from before this machine joined the current cluster";
+    crate::set_aside::replica(dir, &dir.join(METADATA_DIR), reason).map(drop).map_err(|e| resync_error(&e))
 }
 
 /// Deletes the previous database (`OLD`), which a newer replica has replaced.
@@ -149,7 +145,7 @@ pub(crate) fn swap_in_download(dir: &Path, reason: Option<&str>) -> Result<()> {
         if dir.join(METADATA_DIR).exists() {
             clear(&dir.join(OLD))?;
             if let Some(reason) = reason {
-                // After a crash, this directory tells `tables` that the new replica is complete.
+                // After a crash, this directory tells `recover_db_dir` that the new replica is complete.
                 fs::create_dir(dir.join(OLD))?;
                 crate::set_aside::replica(dir, &dir.join(METADATA_DIR), reason)?;
             } else {

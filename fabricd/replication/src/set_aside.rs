@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 use kos_types::atomic_file;
 use kos_types::state_files::METADATA_DIR;
 
-/// The `KEY_ALGORITHM` in the name of a directory of set-aside shards. Set-aside replicas use [`METADATA_DIR`].
+/// The `KIND` in the name of a directory of set-aside shards. Set-aside replicas use [`METADATA_DIR`].
 pub const SHARDS: &str = "shards";
 const INFIX: &str = ".before-";
 /// The file that says why a directory was set aside. A directory without this file is never deleted, because
@@ -151,9 +151,10 @@ fn unused_path(dir: &Path, kind: &str) -> PathBuf {
 /// If the replica cannot be moved.
 pub fn replica(dir: &Path, from: &Path, reason: &str) -> io::Result<PathBuf> {
     let path = unused_path(dir, METADATA_DIR);
+    // The reason comes first: an item without one is not listed, so the leader would free its shards.
+    atomic_file::write(from, REASON, reason)?;
     fs::rename(from, &path)?;
     File::open(dir)?.sync_all()?;
-    atomic_file::write(&path, REASON, reason)?;
     kos_types::log!("kos-replication: set aside {}: {reason}", path.display());
     Ok(path)
 }

@@ -42,8 +42,7 @@ pub struct ReplicaSummary {
     pub changed: Option<u64>,
     /// Part of the replica cannot be read.
     pub is_damaged: bool,
-    /// The cluster files (keys and member list) that the machine received from a leader. Empty if the machine
-    /// was itself the last leader.
+    /// The cluster files (keys and member list) of a peer. Empty if it has none.
     pub cluster_files: Vec<u8>,
 }
 
@@ -58,6 +57,25 @@ impl ReplicaSummary {
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
         self.is_usable() && self.cluster_state.in_sync.contains(&self.node)
+    }
+
+    /// Orders machines by how recent their cluster state is. A recovery restarts the Raft log at a higher term.
+    const fn state_version(&self) -> (u64, u64) {
+        (self.cluster_state.term(0), self.position.applied)
+    }
+
+    /// Whether one of `peers` can replace this replica. A machine that was cut off still believes that it is in
+    /// sync, so the most recent cluster state must agree.
+    pub(crate) fn has_substitute(&self, peers: &[Self]) -> bool {
+        let latest = peers.iter().chain([self]).max_by_key(|one| one.state_version()).unwrap_or(self);
+        peers.iter().any(|peer| peer.is_in_sync() && latest.cluster_state.in_sync.contains(&peer.node))
+    }
+
+    /// Whether this peer's cluster and `own` result from separate recoveries of one cluster.
+    pub(crate) fn was_recovered_apart_from(&self, own: &ClusterState) -> bool {
+        let (ours, theirs) = (own.cluster_ids(), self.cluster_state.cluster_ids());
+        let is_related = ours.iter().any(|id| theirs.contains(id));
+        is_related && !theirs.contains(&own.id) && !ours.contains(&self.cluster_state.id)
     }
 
     /// Whether this peer proves that the state of machine `own` was rolled back, and that `own` would lead with that state.
@@ -119,5 +137,40 @@ mod tests {
         assert!(peer(10, 10).proves_rollback(own, &cluster_state, &position));
         let three = RaftPosition { voters: [own, other, NodeId(3)].into(), ..position.clone() };
         assert!(!peer(10, 10).proves_rollback(own, &cluster_state, &three), "the others have a quorum");
+    }
+
+    fn summary(node: u16, applied: u64, in_sync: &[u16]) -> ReplicaSummary {
+        let mut cluster_state = ClusterState::new(7, NodeId(1), String::new(), MachineDetails::default());
+        cluster_state.in_sync = in_sync.iter().copied().map(NodeId).collect();
+        ReplicaSummary {
+            node: NodeId(node),
+            cluster_state,
+            position: RaftPosition { last: applied, applied, voters: [NodeId(1)].into() },
+            last: at(1, 5),
+            lineage: Lineage::default(),
+            changed: None,
+            is_damaged: false,
+            cluster_files: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn peer_that_missed_its_removal_from_the_in_sync_set_is_no_substitute() {
+        let peer = || summary(2, 8, &[1, 2]);
+        assert!(!summary(1, 9, &[1]).has_substitute(&[peer()]));
+        assert!(!summary(1, 8, &[1, 2]).has_substitute(&[peer(), summary(3, 9, &[1])]));
+        assert!(summary(1, 9, &[1, 2]).has_substitute(&[peer()]));
+        assert!(summary(1, 7, &[1]).has_substitute(&[peer()]), "the peer has caught up since");
+    }
+
+    #[test]
+    fn separate_recoveries_differ_from_successive_ones() {
+        let mut peer = summary(2, 1, &[2]);
+        let original = peer.cluster_state.clone();
+        peer.cluster_state = original.successor_cluster(8, NodeId(2));
+        assert!(peer.was_recovered_apart_from(&original.successor_cluster(9, NodeId(1))));
+        for own in [&original, &peer.cluster_state, &peer.cluster_state.successor_cluster(9, NodeId(1))] {
+            assert!(!peer.was_recovered_apart_from(own), "{}", own.id);
+        }
     }
 }

@@ -8,7 +8,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_core::cluster::{ClusterEntry, ClusterMachine, ClusterState, MachineDetails, MachineRole};
-use kos_replication::{LeaderHandle, Replica, ReplicaConfig, ReplicaRole, ReplicationTransport};
+use kos_replication::{
+    Divergence, LeaderHandle, Lineage, OfflineReplica, Replica, ReplicaConfig, ReplicaRole,
+    ReplicationTransport, set_aside,
+};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, Kind, NodeId, Result, lock};
 use rocksdb::{IteratorMode, Options, WriteBatch};
@@ -20,6 +23,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 struct Switch {
     machines: Mutex<BTreeMap<NodeId, Weak<Replica>>>,
     cut_off: Mutex<BTreeSet<NodeId>>,
+    /// If set, only this thread's messages are delivered.
+    only_from: Mutex<Option<thread::ThreadId>>,
 }
 
 struct TestTransport {
@@ -37,7 +42,8 @@ impl ReplicationTransport for TestTransport {
     ) -> Result<(Vec<u8>, Vec<u8>)> {
         let is_cut = |node: &NodeId| lock(&self.switch.cut_off).contains(node);
         let peer = lock(&self.switch.machines).get(&node).and_then(Weak::upgrade);
-        let peer = peer.filter(|_| !is_cut(&self.own) && !is_cut(&node));
+        let is_held = lock(&self.switch.only_from).is_some_and(|only| only != thread::current().id());
+        let peer = peer.filter(|_| !is_held && !is_cut(&self.own) && !is_cut(&node));
         let answer = peer
             .ok_or_else(|| Error::new(Kind::TimedOut, "it does not answer"))?
             .handle_message(message, data)?;
@@ -81,6 +87,7 @@ impl TestMachine {
                 options: options(),
                 network: Arc::new(TestTransport { own: self.node, switch: Arc::clone(switch) }),
                 bootstraps: false,
+                pack_cluster_files: |_| Ok(b"packed".to_vec()),
             };
             started = Some(Replica::start(config));
             !matches!(&started, Some(Err(e)) if e.to_string().contains("lock hold by current process"))
@@ -256,7 +263,7 @@ fn ordinary_failover_sets_no_replica_aside() {
     write_key(&mut machines, Some(old), 1002);
     lock(&switch.cut_off).clear();
     await_in_sync(&mut machines, 3);
-    assert_eq!(kos_replication::set_aside::list(machines[old].dir.path()).expect("lists"), []);
+    assert_eq!(set_aside::list(machines[old].dir.path()).expect("lists"), []);
 }
 
 #[test]
@@ -385,9 +392,53 @@ fn first_replica_survives_a_restart_before_its_first_term() {
         options: options(),
         network,
         bootstraps: true,
+        pack_cluster_files: |_| Ok(Vec::new()),
     };
     drop(Replica::start(config).expect("starts"));
     let mut machine = TestMachine { node: NodeId::FIRST, dir, replica: None, roles: None, leader_term: None };
     machine.start(&switch);
     assert_eq!(machine.keys(), Some(vec![5]));
+}
+
+#[test]
+fn database_without_a_history_is_set_aside_and_protects_its_shards() {
+    let switch = Arc::default();
+    let mut machines = cluster(2, &switch);
+    wait("the cluster state", || machines[0].leader_handle().divergence(|_| false) == Ok(Divergence::None));
+    machines[1].stop();
+    let _previous = std::mem::replace(&mut machines[1].dir, tempfile::tempdir().expect("a directory"));
+    rocksdb::DB::open(&options(), machines[1].dir.path().join("meta"))
+        .and_then(|db| db.put(b"only", b"copy"))
+        .expect("writes");
+    // Keep the cluster state from reaching the machine.
+    *lock(&switch.only_from) = Some(thread::current().id());
+    machines[1].start(&switch);
+    assert_eq!(machines[0].leader_handle().divergence(|_| false), Ok(Divergence::Unknown));
+    *lock(&switch.only_from) = None;
+    wait("the machine's summary", || {
+        machines[0].leader_handle().divergence(|_| false) == Ok(Divergence::Found)
+    });
+    await_in_sync(&mut machines, 2);
+    let items = set_aside::list(machines[1].dir.path()).expect("lists");
+    let kept = rocksdb::DB::open(&options(), &items[0].path).and_then(|db| db.get(b"only"));
+    assert_eq!(kept, Ok(Some(b"copy".to_vec())));
+}
+
+#[test]
+fn recovery_gets_the_leaders_files_and_sets_aside_a_replica_of_a_reused_term() {
+    let switch = Arc::default();
+    let machines = cluster(1, &switch);
+    let dir = tempfile::tempdir().expect("a directory");
+    let network = TestTransport { own: NodeId(2), switch };
+    let replica =
+        OfflineReplica { node_id: NodeId(2), dir: dir.path(), options: &options(), network: &network };
+    let cluster_state = machines[0].replica().cluster_state().expect("a cluster state");
+    let mut summary = replica.survey(&cluster_state).expect("asks").remove(0);
+    assert_eq!(summary.cluster_files, b"packed");
+    std::fs::create_dir(dir.path().join("meta")).expect("a replica");
+    for (lineage, kept) in [(summary.lineage, 0), (Lineage { id: 1, ..summary.lineage }, 1)] {
+        summary.lineage = lineage;
+        replica.adopt(NodeId(1), &summary).expect("downloads");
+        assert_eq!(set_aside::list(dir.path()).expect("lists").len(), kept);
+    }
 }

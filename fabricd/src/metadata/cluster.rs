@@ -260,6 +260,7 @@ pub(crate) fn start(
             options: replica_options(),
             network,
             bootstraps: begins,
+            pack_cluster_files: cluster_files::pack_for_replicas,
         })
     };
     let (member, roles) = match open() {

@@ -2,7 +2,7 @@
 //! whether its replica is damaged, and from which replica `kos recover` continues.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,7 +13,7 @@ use kos_replication::{
     OfflineReplica, RECOVERY_TERMS, RaftPosition, ReplicaSummary, ReplicationTransport, newest,
     read_cluster_state, reset_raft_state, set_aside,
 };
-use kos_rpc::{Identity, ShardClient, cluster_files};
+use kos_rpc::{CertificateAuthority, Identity, ShardClient, cluster_files};
 use kos_types::state_files::FORCE_TAKEOVER_MARKER;
 use kos_types::{Error, Kind, NodeId, Result, atomic_file, ignore_not_found};
 use serde_json::{Value, json};
@@ -70,16 +70,16 @@ fn with_replica<T>(
 /// Runs the startup checks for a machine that will listen at `addr`, and performs a recovery if one is
 /// requested or needed.
 pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Result<()> {
-    let is_wanted = state.join(cluster_files::REPLICA_DIR).join(FORCE_TAKEOVER_MARKER).exists();
+    let dir = state.join(cluster_files::REPLICA_DIR);
     let prepared = with_replica(state, identity, |replica, cluster_state| {
-        let peers = replica.survey(cluster_state);
+        let peers = replica.survey(cluster_state)?;
         let records = peers.iter().map(|peer| &peer.cluster_state).chain([cluster_state]);
         let elsewhere = records
             .flat_map(|cluster_state| addresses(cluster_state, replica.node_id))
             .filter(|at| *at != addr);
         refuse_clone(replica.node_id, &elsewhere.collect(), identity)?;
-        if is_wanted {
-            return recover(replica, cluster_state, &peers);
+        if dir.join(FORCE_TAKEOVER_MARKER).exists() {
+            serve_request(replica, &replica.summary(cluster_state.clone())?, &peers)?;
         }
         if replica.dir.join(cluster_files::BOOTSTRAP).exists() {
             return Ok(());
@@ -95,7 +95,10 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             // If the peers still regard this machine as the only voter, none of them can be elected, so this
             // machine must perform a recovery.
             if peer.position.voters == position.voters {
-                return recover(replica, cluster_state, &peers);
+                let own = replica.summary(cluster_state.clone())?;
+                let source = newest([&own].into_iter().chain(&peers)).unwrap_or(&own);
+                fetch(replica, &own, source)?;
+                return commit(replica, &own, source, &peers);
             }
             return reset_raft_state(replica.dir).map_err(failed);
         }
@@ -123,18 +126,12 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
                 return reset_raft_state(replica.dir).map_err(failed);
             }
         }
-        match replica.is_damaged() {
-            true if peers.iter().any(ReplicaSummary::is_in_sync) => {
-                replica.set_aside("a damaged metadata replica")
-            }
-            true => replica.keep_damaged(),
-            false => Ok(()),
-        }
+        replica.replace_if_damaged(cluster_state, &peers)
     })?;
-    if prepared.is_none() && is_wanted {
+    if prepared.is_none() && is_request_awaited(&dir)? {
         return Err(Error::new(Kind::Invalid, "recover: this machine has no saved cluster state"));
     }
-    Ok(())
+    ignore_not_found(fs::remove_file(dir.join(FORCE_TAKEOVER_MARKER))).map_err(failed)
 }
 
 /// Whether the last attempt to open the machine's replica found damage.
@@ -157,35 +154,87 @@ fn refuse_clone(own: NodeId, addresses: &BTreeSet<SocketAddr>, identity: &Identi
     Ok(())
 }
 
-/// Makes this machine the only voter of a successor cluster that continues from the newest replica.
-fn recover(
+/// Whether `kos recover` is still waiting for the request in `dir`. Its lock ends even if it is killed.
+fn is_request_awaited(dir: &Path) -> Result<bool> {
+    match File::open(dir.join(FORCE_TAKEOVER_MARKER)).map(|request| request.try_lock_shared()) {
+        Ok(Ok(())) => Ok(false),
+        Ok(Err(TryLockError::WouldBlock)) => Ok(true),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(e) | Ok(Err(TryLockError::Error(e))) => Err(failed(e)),
+    }
+}
+
+/// Performs the recovery that `kos recover` has requested, unless that command has ended.
+fn serve_request(replica: &OfflineReplica<'_>, own: &ReplicaSummary, peers: &[ReplicaSummary]) -> Result<()> {
+    let name = fs::read_to_string(replica.dir.join(FORCE_TAKEOVER_MARKER)).map_err(failed)?;
+    if is_request_awaited(replica.dir)? {
+        let source = if name.is_empty() { own } else { announced_source(&name, own, peers)? };
+        fetch(replica, own, source)?;
+        // The command may have given up during a long download.
+        if is_request_awaited(replica.dir)? {
+            return commit(replica, own, source, peers);
+        }
+        return Err(Error::new(Kind::TimedOut, "`kos recover` was interrupted; run it again"));
+    }
+    // A restored backup, which has term 0, has already replaced the replica. Only a recovery can put it to use.
+    if own.is_usable() && own.last.term == 0 && newest(peers).is_none() {
+        return commit(replica, own, own, peers);
+    }
+    kos_types::log!("fabricd: dropping the request of a `kos recover` that did not finish");
+    Ok(())
+}
+
+/// Returns the replica that `kos recover` has announced to the user, provided that it is still the newest.
+fn announced_source<'a>(
+    name: &str,
+    own: &'a ReplicaSummary,
+    peers: &'a [ReplicaSummary],
+) -> Result<&'a ReplicaSummary> {
+    let all = || [own].into_iter().chain(peers);
+    let is_announced = |one: &&ReplicaSummary| one.node.name() == name;
+    newest(all().filter(is_announced).chain(all())).filter(is_announced).ok_or_else(|| {
+        let why = format!("{name} no longer has the newest reachable replica; run `kos recover` again");
+        Error::new(Kind::Stale, why)
+    })
+}
+
+/// Copies the replica and the cluster files of `source` to this machine. Fails first if it could not lead with them.
+fn fetch(replica: &OfflineReplica<'_>, own: &ReplicaSummary, source: &ReplicaSummary) -> Result<()> {
+    let has_keys = replica.dir.join(cluster_files::CLUSTER_FILES).exists()
+        || CertificateAuthority::exists_in(replica.dir);
+    if !has_keys && source.cluster_files.is_empty() {
+        let why = "this machine has not received the cluster's keys; run `kos recover` on another machine";
+        return Err(Error::new(Kind::NotFound, why));
+    }
+    if source.node == own.node {
+        return Ok(());
+    }
+    kos_types::log!("fabricd: continuing from the metadata replica of {}", source.node.name());
+    // The files come first: after an interruption, the new metadata must not be used with an old member list.
+    if !source.cluster_files.is_empty() {
+        atomic_file::write(replica.dir, cluster_files::CLUSTER_FILES, &source.cluster_files)
+            .map_err(failed)?;
+    }
+    replica.adopt(source.node, own)
+}
+
+/// Makes this machine the only voter of a successor cluster that continues from the replica of `source`.
+fn commit(
     replica: &OfflineReplica<'_>,
-    cluster_state: &ClusterState,
+    own: &ReplicaSummary,
+    source: &ReplicaSummary,
     peers: &[ReplicaSummary],
 ) -> Result<()> {
-    let own = replica.summary(cluster_state.clone())?;
-    // Metadata restored from a backup has term 0. The user chose it explicitly, so no peer's replica may
-    // replace it.
-    let is_backup = own.is_usable() && own.last.term == 0;
-    let mut cluster_state = cluster_state.clone();
-    let source = newest([&own].into_iter().chain(peers)).filter(|best| best.node != own.node && !is_backup);
-    if let Some(source) = source {
-        kos_types::log!("fabricd: continuing from the metadata replica of {}", source.node.name());
-        replica.adopt(source.node, own.last)?;
-        if !source.cluster_files.is_empty() {
-            atomic_file::write(replica.dir, cluster_files::CLUSTER_FILES, &source.cluster_files)
-                .map_err(failed)?;
-        }
-        cluster_state = source.cluster_state.clone();
-    }
+    // A peer that has been through a later recovery than `source` joins only a successor of its own cluster.
+    let latest = peers.iter().chain([source]).max_by_key(|one| one.cluster_state.term(0)).unwrap_or(source);
+    let mut cluster_state = latest.cluster_state.clone();
     let terms = peers
         .iter()
-        .chain([&own])
+        .chain([own])
         .map(|one| one.cluster_state.leader.map_or(0, |(term, _)| term).max(one.last.term));
     cluster_state.leader = Some((terms.fold(cluster_state.term(0), u64::max) + RECOVERY_TERMS, own.node));
     let next = cluster_state.successor_cluster(new_cluster_id()?, own.node).to_text()?;
-    atomic_file::write(replica.dir, cluster_files::BOOTSTRAP, next).map_err(failed)?;
-    ignore_not_found(fs::remove_file(replica.dir.join(FORCE_TAKEOVER_MARKER))).map_err(failed)
+    atomic_file::write(replica.dir, cluster_files::BOOTSTRAP, next).map_err(failed)
 }
 
 /// Describes the replicas of the cluster for `kos recover`, as a JSON array. Changes nothing.
@@ -195,7 +244,7 @@ fn recover(
 pub fn survey(state: &Path) -> Result<Value> {
     let described = with_replica(state, &Identity::load(state)?, |replica, cluster_state| {
         let mut found = vec![replica.summary(cluster_state.clone())?];
-        found.extend(replica.survey(cluster_state));
+        found.extend(replica.survey(cluster_state)?);
         let best = newest(&found).map(|best| best.node);
         let latest = found
             .iter()
@@ -220,4 +269,35 @@ pub fn survey(state: &Path) -> Result<Value> {
         Ok(holders.into_iter().map(describe).collect())
     })?;
     Ok(Value::Array(described.unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use kos_core::cluster::{LogPosition, MachineDetails};
+    use kos_replication::Lineage;
+
+    use super::*;
+
+    fn summary(node: u16, number: u64) -> ReplicaSummary {
+        ReplicaSummary {
+            node: NodeId(node),
+            cluster_state: ClusterState::new(7, NodeId(1), String::new(), MachineDetails::default()),
+            position: RaftPosition { last: 1, applied: 1, voters: BTreeSet::new() },
+            last: LogPosition { term: 1, number },
+            lineage: Lineage::default(),
+            changed: None,
+            is_damaged: false,
+            cluster_files: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn recovery_uses_the_announced_replica_or_fails() {
+        let own = summary(1, 5);
+        let source =
+            |peers: &[ReplicaSummary]| announced_source("node-3", &own, peers).ok().map(|one| one.node);
+        assert_eq!(source(&[summary(2, 9), summary(3, 9)]), Some(NodeId(3)));
+        assert_eq!(source(&[summary(2, 8)]), None, "it no longer answers");
+        assert_eq!(source(&[summary(2, 10), summary(3, 9)]), None, "a newer one has appeared");
+    }
 }

@@ -1,7 +1,8 @@
 //! `kos recover`: forces this machine to become the leader after the cluster has lost its quorum.
 //!
 //! The command refuses to run while a leader responds. It uses `survey` to find the newest reachable metadata
-//! replica, or restores a backup, and then writes a marker file that tells the local node to take over.
+//! replica, or restores a backup, and then writes a request that tells the local node to take over. The request
+//! is valid only while the command runs, so that a failed recovery does not happen at a later start.
 
 mod survey;
 
@@ -10,9 +11,11 @@ use crate::cluster::join::LocalMembership;
 use crate::node::backup;
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use kos_rpc::cluster_files::{CLUSTER_FILES, REPLICA_DIR};
-use kos_rpc::{Address, Identity};
+use kos_rpc::{Address, CertificateAuthority, Identity};
 use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER, RAFT_STATE_FILE};
 use serde_json::Value;
+use std::fs::File;
+use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 /// The number of attempts to reach the leader, so that one lost packet does not make it appear dead.
@@ -36,7 +39,7 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
     let replica_dir = DataDir::resolve(&data_dir.path.join(REPLICA_DIR))
         .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
     let replicas = if uses_raft(&data_dir) { survey::run(&data_dir) } else { Ok(Vec::new()) };
-    if args.from_backup {
+    let source = if args.from_backup {
         // Continue if the survey fails, because a backup is also the remedy for an unreadable local cluster
         // state.
         let replicas = replicas.inspect_err(|failure| cli::print_error(&failure.message)).unwrap_or_default();
@@ -46,8 +49,7 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
         }
         replicas.iter().for_each(|replica| print_line(replica.describe()));
         backup::confirm(&data_dir)?;
-        joined.stop_node(&data_dir)?;
-        backup::restore(&data_dir)?;
+        String::new()
     } else {
         let replicas = replicas?;
         if !replicas.iter().any(|replica| replica.is_newest && !replica.is_own) {
@@ -56,32 +58,52 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
             }
             check_replica_complete(&data_dir, &replica_dir)?;
         }
-        if uses_raft(&data_dir) {
-            confirm(&replicas)?;
-        }
+        if uses_raft(&data_dir) { confirm(&replicas)? } else { String::new() }
+    };
+    // The leader may have returned while the question was open.
+    if io::stdin().is_terminal() {
+        refuse_if_leader_alive(&data_dir, joined.host())?;
     }
     joined.stop_node(&data_dir)?;
-    let requested = if uses_raft(&data_dir) {
-        replica_dir
-            .write(FORCE_TAKEOVER_MARKER, b"")
+    if args.from_backup {
+        backup::restore(&data_dir)?;
+    }
+    let request = if uses_raft(&data_dir) {
+        write_request(&replica_dir, &source)
+            .map(Some)
             .map_err(|error| Failure::io("write to", &replica_dir.path, &error))
     } else {
-        crate::cluster::join::migrate(
-            &data_dir,
-            Some(if args.from_backup { "--accept-loss" } else { "--without-quorum" }),
-        )
+        let option = if args.from_backup { "--accept-loss" } else { "--without-quorum" };
+        crate::cluster::join::migrate(&data_dir, Some(option)).map(|()| None)
     };
-    joined.start_node(&data_dir)?;
-    requested?;
-    await_start(&data_dir, "this machine did not become the leader", || {
-        Ok(replica_dir.path.join(LEADER_MARKER).exists())
-    })?;
+    let started = joined.start_node(&data_dir);
+    let _request = request?;
+    let is_leader = || Ok(replica_dir.path.join(LEADER_MARKER).exists());
+    if let Err(mut failure) =
+        started.and_then(|()| await_start(&data_dir, "this machine did not become the leader", is_leader))
+    {
+        if !replica_dir.path.join(FORCE_TAKEOVER_MARKER).exists() {
+            failure
+                .message
+                .push_str("\nkos: the recovery is recorded; this machine leads once its node starts");
+        }
+        return Err(failure);
+    }
     print_line("this machine is now the leader; the other machines that store data reconnect automatically");
     Ok(Exit::Done)
 }
 
-/// Says from which replica the cluster continues. At a terminal, asks before giving up replicas that do not answer.
-fn confirm(replicas: &[survey::SurveyedReplica]) -> Outcome<()> {
+/// Requests a recovery from the replica of node `source`. The request is valid until the returned file is closed.
+fn write_request(replica_dir: &DataDir, source: &str) -> io::Result<File> {
+    replica_dir.write(FORCE_TAKEOVER_MARKER, source.as_bytes())?;
+    let request = File::options().write(true).open(replica_dir.path.join(FORCE_TAKEOVER_MARKER))?;
+    request.lock()?;
+    Ok(request)
+}
+
+/// Says from which replica the cluster continues, and returns its node. At a terminal, asks before
+/// giving up replicas that do not answer.
+fn confirm(replicas: &[survey::SurveyedReplica]) -> Outcome<String> {
     replicas.iter().for_each(|replica| print_line(replica.describe()));
     let newest = replicas.iter().find(|replica| replica.is_newest);
     let newest = newest.ok_or_else(|| Failure::new("no reachable machine has a usable metadata replica"))?;
@@ -89,14 +111,14 @@ fn confirm(replicas: &[survey::SurveyedReplica]) -> Outcome<()> {
     let unreachable: Vec<_> =
         replicas.iter().filter(|replica| !replica.answers).map(survey::SurveyedReplica::name).collect();
     if unreachable.is_empty() {
-        return Ok(());
+        return Ok(newest.node.clone());
     }
     print_line(format_args!(
         "changes that exist only on {} will be missing; if such a machine returns, they are set aside for a week",
         unreachable.join(", ")
     ));
     if cli::confirms("continue without these machines?") {
-        Ok(())
+        Ok(newest.node.clone())
     } else {
         Err(Failure::new("nothing was changed"))
     }
@@ -141,14 +163,15 @@ fn refuse_if_leader_alive(data_dir: &DataDir, host: &str) -> Outcome<()> {
 }
 
 fn check_replica_complete(data_dir: &DataDir, replica_dir: &DataDir) -> Outcome<()> {
-    if uses_raft(data_dir) && replica_dir.path.join(CLUSTER_FILES).exists() {
+    // The last leader holds the cluster files unpacked.
+    let has_keys =
+        replica_dir.path.join(CLUSTER_FILES).exists() || CertificateAuthority::exists_in(&replica_dir.path);
+    if uses_raft(data_dir) && has_keys {
         return Ok(());
     }
     let epochs = std::fs::read(replica_dir.path.join("meta/KOSFS-EPOCHS")).ok();
     let epochs = epochs.and_then(|text| serde_json::from_slice::<Value>(&text).ok());
-    if epochs.is_some_and(|epochs| epochs["unfinished"] == false)
-        && replica_dir.path.join(CLUSTER_FILES).exists()
-    {
+    if epochs.is_some_and(|epochs| epochs["unfinished"] == false) && has_keys {
         return Ok(());
     }
     let what = "has no complete metadata replica; run `kos recover` on another machine that stores data";

@@ -8,8 +8,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use kos_replication::{
-    OfflineReplica, RaftPosition, Replica, ReplicaConfig, ReplicaRole, ReplicaSummary, read_cluster_state,
-    reset_raft_state,
+    OfflineReplica, RaftPosition, Replica, ReplicaConfig, ReplicaRole, read_cluster_state, reset_raft_state,
 };
 use kos_types::{Error, Kind, NodeId, Result, lock};
 
@@ -34,17 +33,11 @@ pub(crate) struct Process {
 /// Checks for a rollback or a damaged replica before the start, by the same rules as the daemon.
 fn prepare(replica: &OfflineReplica<'_>) -> Result<()> {
     let Some(record) = read_cluster_state(replica.dir)? else { return Ok(()) };
-    let (peers, position) = (replica.survey(&record), RaftPosition::read(replica.dir)?);
+    let (peers, position) = (replica.survey(&record)?, RaftPosition::read(replica.dir)?);
     if peers.iter().any(|peer| peer.proves_rollback(replica.node_id, &record, &position)) {
         return reset_raft_state(replica.dir).map_err(|e| Error::io("forget the Raft log", &e));
     }
-    match replica.is_damaged() {
-        true if peers.iter().any(ReplicaSummary::is_in_sync) => {
-            replica.set_aside("a damaged metadata replica")
-        }
-        true => replica.keep_damaged(),
-        false => Ok(()),
-    }
+    replica.replace_if_damaged(&record, &peers)
 }
 
 impl Process {
@@ -65,6 +58,7 @@ impl Process {
                 options: options(),
                 network,
                 bootstraps: false,
+                pack_cluster_files: |_| Ok(Vec::new()),
             })
         };
         let (member, roles) = open().or_else(|e| if replica.is_damaged() { open() } else { Err(e) })?;

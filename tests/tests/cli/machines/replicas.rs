@@ -154,6 +154,46 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
 }
 
 #[test]
+fn failed_recover_has_no_effect_on_a_later_start() {
+    let (machines, _switch) = cluster(2);
+    let (newer, stale) = (&machines[0], &machines[1]);
+    stale.kos(&["down"]);
+    newer.write("new", b"only on the leader");
+    newer.kos(&["down"]);
+    // The node cannot start without its log.
+    stale.shell("cd /var/lib/kosfs/log; rm fabricd.log; mkdir fabricd.log");
+    let (code, output) = stale.try_kos(&["recover"]);
+    assert!(code == Some(1) && output.contains("fabricd.log"), "{output}");
+    stale.shell("rmdir /var/lib/kosfs/log/fabricd.log");
+    stale.shell("test -e /var/lib/kosfs/first/wanted");
+    newer.kos(&UP);
+    stale.kos(&UP);
+    assert_eq!(stale.read("new"), b"only on the leader");
+    assert!(!stale.shell("cat /kos/sys/events").contains(" recovered "));
+}
+
+#[test]
+fn last_leader_recovers_and_a_separately_recovered_machine_is_refused() {
+    let (machines, _switch) = cluster(2);
+    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    machines[1].kos(&["recover"]);
+    machines[1].kos(&["down"]);
+    machines[0].kos(&["recover"]);
+    let (code, output) = machines[1].try_kos(&UP);
+    assert!(code == Some(1) && output.contains("node-1 were recovered separately"), "{output}");
+}
+
+#[test]
+fn replica_with_undetected_damage_rejoins_after_a_recovery() {
+    let (machines, _switch) = cluster(2);
+    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    machines[0].shell("echo damaged > /var/lib/kosfs/first/meta/CURRENT");
+    machines[1].kos(&["recover"]);
+    machines[0].kos(&UP);
+    wait_for("the resync", || machines[0].replicas_in_sync() == 2);
+}
+
+#[test]
 fn recovery_is_recorded_although_the_first_leader_stops_before_it_serves() {
     let (machines, _switch) = cluster(2);
     let survivor = &machines[1];

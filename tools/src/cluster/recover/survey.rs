@@ -10,7 +10,7 @@ use std::process::Command;
 /// A machine that has a replica, or should have one.
 #[derive(Debug, Deserialize)]
 pub(super) struct SurveyedReplica {
-    node: String,
+    pub(super) node: String,
     host: String,
     pub(super) is_own: bool,
     pub(super) answers: bool,
