@@ -137,9 +137,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
 ) -> Result<Mounted> {
     let (link, inherited) =
         supervised.map_or_else(|| (None, Inherited::default()), |(link, inherited)| (Some(link), inherited));
-    let arena = inherited.memory.map_or_else(Arena::new, Arena::adopt);
-    let arena = arena
-        .map_err(|e| Error::io("mount: cannot set up the memory that is shared with the next process", &e))?;
+    let arena = open_arena(inherited.memory)?;
     let resumes = !inherited.devices.is_empty();
     let mut fs = Fs::with_timeout(fabric, control, arena, REQUEST_TIMEOUT + options.leader_wait);
     fs.is_resumable.store(options.remote || link.is_some_and(|link| !link.is_watchdog()), Ordering::Relaxed);
@@ -240,6 +238,12 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
         _cache_threads: threads,
         _leases: leases,
     })
+}
+
+/// Adopts the shared memory of the previous process, or creates new shared memory.
+fn open_arena(inherited: Option<OwnedFd>) -> Result<Arc<Arena>> {
+    let arena = inherited.map_or_else(Arena::new, Arena::adopt);
+    arena.map_err(|e| Error::io("mount: cannot set up the memory that is shared with the next process", &e))
 }
 
 /// Returns the FUSE connection number of the mount at `dir`, and raises its readahead. The mount must be

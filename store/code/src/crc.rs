@@ -49,7 +49,7 @@ fn each_block_interleaved(blocks: &[Block], each: &mut impl FnMut(usize, u32) ->
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-fn side_by_side(_blocks: &[Block], _each: &mut impl FnMut(usize, u32) -> bool) -> Option<usize> {
+fn each_block_interleaved(_blocks: &[Block], _each: &mut impl FnMut(usize, u32) -> bool) -> Option<usize> {
     Some(0)
 }
 

@@ -21,6 +21,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
     data: &mut Vec<u8>,
     cached_file: &mut Option<File>,
 ) -> Result<MountResponse> {
+    let done = |()| MountResponse::Done;
     Ok(match request {
         MountRequest::Propose { seq, answered, op } => {
             MountResponse::Reply(session.propose_numbered(seq, answered, op)?)
@@ -32,7 +33,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::Attr(ino) => MountResponse::Attr(session.attr(ino)?),
         MountRequest::Parent(dir) => MountResponse::Ino(session.parent(dir)?),
         MountRequest::List { dir, after, max } => {
-            MountResponse::Entries(session.list(dir, after, (max as usize).min(LIST_ENTRIES_MAX))?)
+            MountResponse::Entries(session.list(dir, after, page(max))?)
         }
         MountRequest::Readlink(ino) => MountResponse::Bytes(session.readlink(ino)?),
         MountRequest::Xattr(ino, name) => MountResponse::Bytes(session.xattr(ino, &name)?),
@@ -42,28 +43,20 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::Extents { ino, off, len } => MountResponse::Extents(session.extents(ino, off, len)?),
         MountRequest::WriteStripe(policy) => MountResponse::Stripe(session.write_stripe(policy, data)?),
         MountRequest::AssignStripe(policy) => MountResponse::StripeLocations(session.assign_stripe(policy)?),
-        MountRequest::ConfirmStripe { stripe, len } => {
-            session.confirm_stripe(stripe, len).map(|()| MountResponse::Done)?
-        }
+        MountRequest::ConfirmStripe { stripe, len } => session.confirm_stripe(stripe, len).map(done)?,
         MountRequest::DropStripe(stripe) => {
             session.drop_stripe(stripe);
             MountResponse::Done
         }
         MountRequest::FindStripe(stripe) => MountResponse::StripeLocations(session.find_stripe(stripe)?),
-        MountRequest::ReadStripe { stripe, at, len } => {
-            read_stripe(session, stripe, (at, len as usize), data)?
-        }
-        MountRequest::Reserve { ino, bytes, grows } => {
-            session.reserve(ino, bytes, grows).map(|()| MountResponse::Done)?
-        }
+        MountRequest::ReadStripe { stripe, at, len } => read_stripe(session, stripe, (at, len), data)?,
+        MountRequest::Reserve { ino, bytes, grows } => session.reserve(ino, bytes, grows).map(done)?,
         MountRequest::Release { ino, bytes } => {
             session.release(ino, bytes);
             MountResponse::Done
         }
-        MountRequest::Leases => {
-            return Err(Error::new(Kind::Invalid, "lease requests need their own connection"));
-        }
-        MountRequest::Sync => session.sync().map(|()| MountResponse::Done)?,
+        MountRequest::Leases => return Err(Error::new(Kind::Invalid, "leases need their own connection")),
+        MountRequest::Sync => session.sync().map(done)?,
         MountRequest::Usage => MountResponse::Usage(session.usage()?),
         MountRequest::Open(ino, access, times) => open_repeatedly(session, ino, access, times)?,
         MountRequest::Close(ino, access) => {
@@ -74,11 +67,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
             session.prefetch_sealed(ino);
             MountResponse::Done
         }
-        MountRequest::BorrowCached(ino) => {
-            *cached_file = session.borrow_cached(ino);
-            let seal = if cached_file.is_none() { session.local_cache_seal(ino) } else { None };
-            seal.map_or_else(|| MountResponse::CachedFile(cached_file.is_some()), MountResponse::LocalCache)
-        }
+        MountRequest::BorrowCached(ino) => borrow_cached(session, ino, cached_file),
         MountRequest::ReturnCached(ino) => {
             session.return_cached(ino);
             MountResponse::Done
@@ -87,7 +76,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::Job(id) => MountResponse::Job(session.job(id)?),
         MountRequest::JobSpec(id) => MountResponse::Bytes(session.job_spec(id)?),
         MountRequest::JobTasks(id, from, max) => {
-            MountResponse::JobTasks(session.job_tasks(id, from, (max as usize).min(LIST_ENTRIES_MAX))?)
+            MountResponse::JobTasks(session.job_tasks(id, from, page(max))?)
         }
         MountRequest::JobWhy(id) => MountResponse::Bytes(session.job_why(id)?.into_bytes()),
         MountRequest::JobOf(dir) => MountResponse::JobOf(session.job_of(dir)?),
@@ -115,7 +104,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::ReportLoss(ino, reason) => {
             MountResponse::Bytes(session.report_loss(ino, &reason).unwrap_or_default().into_bytes())
         }
-        MountRequest::CancelLock(request) => session.cancel_lock(request).map(|()| MountResponse::Done)?,
+        MountRequest::CancelLock(request) => session.cancel_lock(request).map(done)?,
         MountRequest::LocksChanged { seen, wait } => {
             MountResponse::Count(session.locks_changed(seen, wait.min(FRAME_DEADLINE))?)
         }
@@ -127,17 +116,29 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::ControlFiles => MountResponse::ControlFiles(host.control_files()),
         MountRequest::Control(path) => MountResponse::Bytes(require_member(session, host)?.control(&path)?),
         MountRequest::WriteControl(path, bytes) => {
-            require_member(session, host)?.write_control(&path, &bytes).map(|()| MountResponse::Done)?
+            require_member(session, host)?.write_control(&path, &bytes).map(done)?
         }
     })
+}
+
+/// Limits the number of entries that a client has asked for.
+fn page(max: u32) -> usize {
+    (max as usize).min(LIST_ENTRIES_MAX)
+}
+
+fn borrow_cached(session: &impl ClientSession, ino: Ino, cached_file: &mut Option<File>) -> MountResponse {
+    *cached_file = session.borrow_cached(ino);
+    let seal = if cached_file.is_none() { session.local_cache_seal(ino) } else { None };
+    seal.map_or_else(|| MountResponse::CachedFile(cached_file.is_some()), MountResponse::LocalCache)
 }
 
 fn read_stripe(
     session: &impl ClientSession,
     stripe: StripeId,
-    (at, len): (u64, usize),
+    (at, len): (u64, u32),
     data: &mut Vec<u8>,
 ) -> Result<MountResponse> {
+    let len = len as usize;
     if len > DATA_BYTES_MAX {
         return Err(Error::new(Kind::Invalid, "read: longer than a stripe"));
     }

@@ -250,21 +250,11 @@ fn serve_mount<H: RpcBackend>(
     let clock =
         |sent: Option<u64>| sent.filter(|_| stream.is_remote()).map(|sent| ClientClock { client, sent });
     let joined = shared.session(hello, (caller, stream), guest).and_then(|(session, fresh)| {
-        let (term, claim, born) = (session.term(), session.claim(), session.attr(ROOT)?.btime);
+        let (term, claim, root_btime) = (session.term(), session.claim(), session.attr(ROOT)?.btime);
         let proof = guest.map_or(0, |guest| shared.session_proof(claim, guest));
         let nodes = if guest.is_none() && stream.is_remote() { shared.nodes() } else { Vec::new() };
-        Ok((
-            Welcome {
-                fresh,
-                was_resumed: session.was_resumed(),
-                term,
-                claim,
-                proof,
-                root_btime: born,
-                nodes,
-            },
-            session,
-        ))
+        let was_resumed = session.was_resumed();
+        Ok((Welcome { fresh, was_resumed, term, claim, proof, root_btime, nodes }, session))
     });
     let session = match joined {
         Ok((words, session)) => {

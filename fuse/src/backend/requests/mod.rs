@@ -102,7 +102,7 @@ pub(crate) struct LockArgs {
 }
 
 impl LockArgs {
-    fn to_file_lock(&self) -> Option<FileLock> {
+    fn to_file_lock(self) -> Option<FileLock> {
         let kind = match self.kind {
             libc::F_RDLCK => Some(LockKind::Read),
             libc::F_WRLCK => Some(LockKind::Write),
