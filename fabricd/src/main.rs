@@ -136,7 +136,9 @@ fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
 fn detach() {
     // `setsid` fails only for a process group leader, which already has its own session or was started from a
     // shell.
-    if let Err(e) = rustix::process::setsid() {
+    if let Err(e) = rustix::process::setsid()
+        && rustix::process::getsid(None) != Ok(rustix::process::getpid())
+    {
         kos_types::log!("fabricd: cannot detach from the parent's session: {e}");
     }
     kos_types::start_log_thread();

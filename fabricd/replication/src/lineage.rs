@@ -114,8 +114,11 @@ impl LeaderHandle {
                 _ => Divergence::Unknown,
             }
         };
-        // Only full members are asked. Other machines have no replica, and may be permanently switched off.
-        let members = record.current_machines().filter(|(_, machine)| machine.state == MachineRole::Member);
+        // A drained machine may hold a set-aside replica too, but it may also be switched off for good.
+        let members = record.current_machines().filter(|(node, machine)| {
+            machine.state == MachineRole::Member
+                || machine.state == MachineRole::Drained && !is_unreachable(*node)
+        });
         Ok(members.map(|(node, _)| judge(node)).max().unwrap_or(Divergence::None))
     }
 }

@@ -310,6 +310,7 @@ impl LocalMembership {
 
     /// Starts this machine's storage node and announces its address to the leader.
     pub(crate) fn start_and_announce_node(&self, data_dir: &DataDir, tier_ram: u64) -> Outcome<()> {
+        convert::remove_standalone_files(data_dir)?;
         nodes::start(self.nodes(data_dir)?, tier_ram)?;
         convert::migrate_elected_leader(data_dir)?;
         for (MemberEntry { id: node, addr, .. }, dir) in self.nodes(data_dir)? {

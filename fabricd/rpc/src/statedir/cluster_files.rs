@@ -158,7 +158,7 @@ pub fn prepare_bootstrap(state: &Path, replica_dir: &Path) -> io::Result<()> {
 /// # Errors
 /// If a file cannot be removed.
 pub fn remove_leader_files(state: &Path) -> io::Result<()> {
-    for name in [FILE, DRAINED].into_iter().chain(RETIRED_MARKERS) {
+    for name in [DRAINED].into_iter().chain(RETIRED_MARKERS) {
         ignore_not_found(fs::remove_file(state.join(name)))?;
     }
     for entry in fs::read_dir(state.join(DIR))? {
@@ -170,7 +170,8 @@ pub fn remove_leader_files(state: &Path) -> io::Result<()> {
             fs::remove_dir_all(entry.path())?;
         }
     }
-    Ok(())
+    // The member list goes last, because its presence shows that this function must run again.
+    ignore_not_found(fs::remove_file(state.join(FILE)))
 }
 
 /// Extracts the member list from packed cluster files.

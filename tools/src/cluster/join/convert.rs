@@ -43,6 +43,16 @@ pub(super) fn migrate_elected_leader(state: &DataDir) -> Outcome<()> {
     if is_migrated || DaemonProcess::find(&leader)?.is_some() { Ok(()) } else { migrate(state, None) }
 }
 
+/// Removes the member list and the keys of a converted node, which are now kept beside its metadata replica. A
+/// member does this at every start, in case it crashed just after its conversion.
+pub(super) fn remove_standalone_files(data_dir: &DataDir) -> Outcome<()> {
+    if nodes::cluster(data_dir)?.listen.is_none() {
+        return Ok(());
+    }
+    cluster_files::remove_leader_files(&data_dir.path)
+        .map_err(|error| Failure::io("clean up in", &data_dir.path, &error))
+}
+
 impl LocalMembership {
     /// Converts the node in `state`, whose daemon must not be running. If another machine has replaced this one as
     /// the leader, this machine joins that leader as a new node instead.
@@ -87,7 +97,6 @@ impl LocalMembership {
         }
         cluster_files::prepare_bootstrap(&state.path, &replica.path).map_err(failed)?;
         joined.write(state).map_err(failed)?;
-        cluster_files::remove_leader_files(&state.path).map_err(failed)?;
         Ok(joined)
     }
 }
