@@ -2,12 +2,17 @@
 //! runtime bundle.
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::io::Errno;
 use serde::Deserialize;
 
+use super::sif;
 use crate::{Image, Task};
 
+pub(super) const OS: &str = "linux";
 const PATH: &str = "PATH";
 /// Maps Rust's architecture names to OCI's names, for the architectures where they differ.
 const ARCHITECTURES: [(&str, &str); 2] = [("x86_64", "amd64"), ("aarch64", "arm64")];
@@ -35,6 +40,8 @@ pub(crate) struct ImageConfig {
 struct ConfigJson {
     #[serde(default)]
     architecture: String,
+    #[serde(default)]
+    os: String,
     config: Option<OciImageConfig>,
     process: Option<OciProcess>,
     starter: Option<String>,
@@ -60,8 +67,11 @@ struct OciProcess {
 impl ImageConfig {
     pub(crate) fn read(from: impl io::Read) -> io::Result<Self> {
         let wrong = |e| io::Error::other(format!("{}: {e}", super::CONFIG));
-        let ConfigJson { architecture, config, process, starter } =
+        let ConfigJson { architecture, os, config, process, starter } =
             serde_json::from_slice(&super::read_metadata(from)?).map_err(wrong)?;
+        if !["", OS].contains(&&*os) {
+            return Err(io::Error::other(format!("the image is for {os}, but this machine runs {OS}")));
+        }
         if !["", host_architecture()].contains(&&*architecture) {
             return Err(io::Error::other(format!(
                 "the image is for {architecture}, but this machine is {}",
@@ -80,6 +90,23 @@ impl ImageConfig {
             dir: working_dir.unwrap_or_default(),
             starter,
         })
+    }
+
+    /// Returns the configuration of a bare root filesystem, which is empty unless Apptainer built it.
+    pub(crate) fn of_root(root: &OwnedFd) -> io::Result<Self> {
+        match openat2(root, sif::EXEC, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT) {
+            Ok(_) => Self::read(&sif::config()[..]),
+            Err(Errno::NOENT | Errno::NOTDIR) => Ok(Self::default()),
+            Err(e) => Err(super::in_file(sif::EXEC, e)),
+        }
+    }
+
+    pub(crate) const fn is_apptainer(&self) -> bool {
+        self.starter.is_some()
+    }
+
+    pub(super) fn working_dir(&self) -> &str {
+        &self.dir
     }
 
     /// Fills in a task's command, working directory and environment from the image's defaults.

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Write as _};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
@@ -24,6 +24,9 @@ const NAMES_MAX: u64 = 4_000_000;
 const WRITE_BYTES: usize = 1 << 20;
 /// The maximum directory depth for recursive removal.
 const DEPTH_MAX: usize = 1024;
+/// The maximum number of attempts to resolve a path. `openat2` fails with EAGAIN if a link contains `..` and
+/// any process on the machine renames or mounts something during the lookup.
+const LOOKUPS_MAX: usize = 1000;
 /// The name prefix of a whiteout, which deletes a file of the lower layers. An `OPAQUE` entry deletes all of
 /// their files in its directory.
 const WHITEOUT: &[u8] = b".wh.";
@@ -41,6 +44,13 @@ impl UnpackBudget {
     pub(super) fn charge_entry(&mut self, bytes: u64) -> io::Result<()> {
         self.names += 1;
         self.charge_bytes(bytes)
+    }
+
+    /// Copies a whole stream and accounts for its size. Stops as soon as the limit is exceeded.
+    pub(super) fn copy(&mut self, from: impl Read, mut to: impl Write) -> io::Result<()> {
+        let copied = io::copy(&mut from.take(BYTES_MAX.saturating_sub(self.bytes) + 1), &mut to)?;
+        self.charge_bytes(copied)?;
+        to.flush()
     }
 
     pub(super) fn charge_bytes(&mut self, bytes: u64) -> io::Result<()> {
@@ -91,7 +101,8 @@ pub(super) fn extract(from: impl Read, root: &Path, budget: &mut UnpackBudget) -
             .apply_entry(&mut entry, &path, &name)
             .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
     }
-    Ok(())
+    // Read the padding after the last entry, because checksums are verified at the end of the stream.
+    budget.copy(archive.into_inner(), io::sink())
 }
 
 /// Creates a directory within the image's root if it does not exist.
@@ -143,7 +154,9 @@ impl LayerWriter {
     fn open(&self, path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
         let inside = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-        openat2(&self.root, path, flags | OFlags::CLOEXEC, Mode::empty(), inside)
+        let attempt = |_| openat2(&self.root, path, flags | OFlags::CLOEXEC, Mode::empty(), inside);
+        let mut attempts = (0..LOOKUPS_MAX).map(attempt);
+        attempts.find(|opened| !matches!(opened, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
     }
 
     /// Opens a directory of the image, creating it and its parents if necessary.

@@ -1,18 +1,27 @@
 //! Unpacks container images without a container engine.
 //!
-//! `archive` reads Docker and OCI archives, and `sif` and `squash` read Apptainer images. `layer` extracts
-//! their files into one directory, and `config` parses the image's default command and environment. Images
-//! are untrusted, so every name, link and size is validated.
+//! `archive` and `manifest` read Docker and OCI images, and `sif` and `squash` read Apptainer images. `layer`
+//! extracts their files into one directory, and `config` parses the image's default command and environment.
+//! Images are untrusted, so every name, link, size and digest is validated.
 
 mod archive;
+mod compression;
 mod config;
+mod digest;
 mod layer;
+mod manifest;
 mod sif;
 mod squash;
 
 use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io::{self, BufReader, Read as _};
 use std::path::Path;
+
+use archive::Archive;
+use compression::{Codec, decompress};
+use digest::verified;
+use layer::UnpackBudget;
+use manifest::Manifest;
 
 pub(crate) use config::ImageConfig;
 
@@ -20,23 +29,24 @@ pub(crate) use config::ImageConfig;
 /// same layout.
 pub(crate) const ROOT: &str = "rootfs";
 pub(crate) const CONFIG: &str = "config.json";
+/// The entry point of an OCI layout.
+pub(crate) const OCI_INDEX: &str = "index.json";
+/// The buffer size for reading a layer.
+const READ_BYTES: usize = 1 << 20;
 /// The size limit for an image's JSON metadata files, which typically have tens of kilobytes.
 const METADATA_BYTES_MAX: u64 = 4 << 20;
 
-/// Unpacks an image archive into the empty directory `dir`.
-pub(crate) fn unpack(archive: &File, dir: &Path) -> io::Result<()> {
+/// Unpacks an image archive or an OCI layout directory into the empty directory `dir`.
+pub(crate) fn unpack(source: &File, dir: &Path) -> io::Result<()> {
     let root = dir.join(ROOT);
     fs::create_dir(&root)?;
-    let mut budget = layer::UnpackBudget::default();
-    let config = if let Some(begin) = sif::root_offset(archive)? {
-        squash::extract(archive, begin, &root, &mut budget)?;
-        serde_json::json!({ "config": { "Entrypoint": [sif::RUN] }, "starter": sif::EXEC }).to_string().into()
+    let config = if source.metadata()?.is_dir() {
+        extract_layers(source, &Archive::LayoutDir(source), &root)?
+    } else if let Some(begin) = sif::root_offset(source)? {
+        squash::extract(source, begin, &root, &mut UnpackBudget::default())?;
+        sif::config()
     } else {
-        let archive = archive::Archive::read(archive)?;
-        for &layer in archive.layers() {
-            layer::extract(archive.open(layer)?, &root, &mut budget)?;
-        }
-        archive.config()?
+        extract_tar(source, &root)?
     };
     // Create the mount points that the sandbox needs. Images may omit them, because a container engine
     // normally provides them.
@@ -47,6 +57,48 @@ pub(crate) fn unpack(archive: &File, dir: &Path) -> io::Result<()> {
         layer::make_file(&root, name)?;
     }
     fs::write(dir.join(CONFIG), config)
+}
+
+/// Extracts the image in a tar file, which may be compressed. Returns the image's configuration.
+fn extract_tar(file: &File, root: &Path) -> io::Result<Vec<u8>> {
+    let mut stored = BufReader::with_capacity(READ_BYTES, archive::whole(file)?);
+    if Codec::detect(&mut stored)? == Codec::Uncompressed {
+        return extract_layers(file, &Archive::index(file)?, root);
+    }
+    // The manifest may follow the layers, so reading the archive needs random access.
+    let path = root.with_file_name("archive.tar");
+    let plain = File::create_new(&path)?;
+    UnpackBudget::default().copy(decompress(stored)?, io::BufWriter::with_capacity(READ_BYTES, &plain))?;
+    let config = extract_layers(&plain, &Archive::index(&plain)?, root)?;
+    fs::remove_file(path)?;
+    Ok(config)
+}
+
+/// Extracts and verifies all layers, and returns the image's configuration. Without a manifest, `source` itself
+/// is the only layer.
+fn extract_layers(source: &File, archive: &Archive<'_>, root: &Path) -> io::Result<Vec<u8>> {
+    let mut budget = UnpackBudget::default();
+    let Some(Manifest { config, layers }) = Manifest::read(archive)? else {
+        layer::extract(BufReader::with_capacity(READ_BYTES, archive::whole(source)?), root, &mut budget)?;
+        return Ok(b"{}".to_vec());
+    };
+    // Parse the configuration first, so that an image for another platform is rejected without unpacking it.
+    let parsed = ImageConfig::read(&config[..])?;
+    for layer in &layers {
+        let stored = verified(archive.open(&layer.name)?, layer.stored_digest.as_ref());
+        decompress(BufReader::with_capacity(READ_BYTES, stored))
+            .and_then(|plain| layer::extract(verified(plain, layer.diff_id.as_ref()), root, &mut budget))
+            .map_err(|e| in_file(&layer.name, e))?;
+    }
+    // Container engines create the working directory if no layer contains it.
+    let dir = parsed.working_dir();
+    layer::make_dir(root, dir).map_err(|e| in_file(&format!("working directory {dir}"), e))?;
+    Ok(config)
+}
+
+/// Builds an error that names the file of the image in which it occurred.
+fn in_file(name: &str, why: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("{name}: {why}"))
 }
 
 fn read_metadata(from: impl io::Read) -> io::Result<Vec<u8>> {

@@ -24,8 +24,13 @@ const ARCHITECTURES: [(&[u8], &str); 5] =
     [(b"01", "386"), (b"02", "amd64"), (b"03", "arm"), (b"04", "arm64"), (b"06", "ppc64le")];
 /// The script that sets an Apptainer image's environment and runs its default command. `EXEC` does the same
 /// for any other command.
-pub(super) const RUN: &str = "/.singularity.d/actions/run";
+const RUN: &str = "/.singularity.d/actions/run";
 pub(super) const EXEC: &str = "/.singularity.d/actions/exec";
+
+/// Returns the JSON configuration that starts programs through an Apptainer image's scripts.
+pub(super) fn config() -> Vec<u8> {
+    serde_json::json!({ "config": { "Entrypoint": [RUN] }, "starter": EXEC }).to_string().into()
+}
 
 /// Returns the offset of the root SquashFS, or `None` if the file is not a SIF image.
 pub(super) fn root_offset(file: &File) -> io::Result<Option<u64>> {

@@ -1,4 +1,4 @@
-//! Extracts a gzip-compressed SquashFS 4 filesystem, as created by Apptainer. Mounting it instead would
+//! Extracts a gzip or zstd SquashFS 4 filesystem, as created by Apptainer. Mounting it instead would
 //! require root and a loop device, and would expose the Linux kernel to untrusted data.
 
 use std::collections::{HashMap, HashSet};
@@ -12,9 +12,11 @@ use std::path::{Path, PathBuf};
 use flate2::bufread::ZlibDecoder;
 use tar::EntryType;
 
+use super::compression::ZstdReader;
 use super::layer::{ImageEntry, LayerWriter, UnpackBudget};
 
 const GZIP: u64 = 1;
+const ZSTD: u64 = 6;
 /// The uncompressed size of a SquashFS metadata block.
 const TABLE_BLOCK_BYTES: u64 = 8192;
 const BLOCK_BYTES_MAX: u64 = 1 << 20;
@@ -59,6 +61,8 @@ struct SquashFs<'a> {
     file: &'a File,
     begin: u64,
     block_bytes: u64,
+    /// `GZIP` or `ZSTD`.
+    compressor: u64,
     /// The offset of the inode table. The next two fields locate the directory table and the fragment table.
     inodes: u64,
     dirs: u64,
@@ -94,13 +98,14 @@ pub(super) fn extract(file: &File, begin: u64, root: &Path, budget: &mut UnpackB
     {
         return Err(damaged("the superblock is invalid"));
     }
-    if number(&head[20..22]) != GZIP {
+    let compressor = number(&head[20..22]);
+    if ![GZIP, ZSTD].contains(&compressor) {
         let instead =
             "build it without --mksquashfs-args, or convert it with apptainer build --sandbox DIR FILE";
-        return Err(io::Error::other(format!("the image is not compressed with gzip: {instead}")));
+        return Err(io::Error::other(format!("the image is not compressed with gzip or zstd: {instead}")));
     }
     let [top, inodes, dirs, fragments] = [32, 64, 72, 80].map(|at| number(&head[at..at + 8]));
-    let squash = SquashFs { file, begin, block_bytes, inodes, dirs, fragments };
+    let squash = SquashFs { file, begin, block_bytes, compressor, inodes, dirs, fragments };
     let mut walk = SquashExtractor {
         layer: LayerWriter::new(root)?,
         budget,
@@ -232,7 +237,10 @@ impl SquashFs<'_> {
         let mut block = self.bytes(at, len)?;
         if size & plain == 0 {
             let packed = std::mem::take(&mut block);
-            ZlibDecoder::new(&packed[..]).take(max + 1).read_to_end(&mut block)?;
+            match self.compressor {
+                ZSTD => ZstdReader::new(&packed[..]).take(max + 1).read_to_end(&mut block)?,
+                _ => ZlibDecoder::new(&packed[..]).take(max + 1).read_to_end(&mut block)?,
+            };
         }
         if block.is_empty() || block.len() as u64 > max {
             return Err(damaged("a block is empty or too large"));

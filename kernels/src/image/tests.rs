@@ -7,6 +7,9 @@ use std::process::Command;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
@@ -47,23 +50,58 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     out.finish().expect("compressed")
 }
 
-/// Builds an OCI archive like `docker save` does, with the metadata files after the layers.
+/// Compresses like `zstd:chunked`, into several frames with skippable frames between them.
+fn zstd(bytes: &[u8]) -> Vec<u8> {
+    let frames = bytes.chunks(700).map(|chunk| compress_to_vec(chunk, CompressionLevel::Uncompressed));
+    frames.flat_map(|frame| [&frame[..], b"\x50\x2a\x4d\x18\x02\0\0\0ab"].concat()).collect()
+}
+
+fn sha256(bytes: &[u8]) -> String {
+    digest::hex(&Sha256::digest(bytes))
+}
+
+fn append(archive: &mut Builder<Vec<u8>>, name: &str, bytes: &[u8]) {
+    let mut header = Header::new_gnu();
+    header.set_size(bytes.len() as u64);
+    archive.append_data(&mut header, name, bytes).expect("appended");
+}
+
+/// Builds an OCI archive whose index lists the image twice, beside images for other platforms.
 fn oci_archive(layers: &[Vec<u8>], config: &str) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
-    let mut put = |name: &str, bytes: &[u8]| {
-        let mut header = Header::new_gnu();
-        header.set_size(bytes.len() as u64);
-        archive.append_data(&mut header, name, bytes).expect("appended");
+    let mut blob = |bytes: &[u8]| {
+        append(&mut archive, &format!("blobs/sha256/{}", sha256(bytes)), bytes);
+        json!({ "digest": format!("sha256:{}", sha256(bytes)) })
     };
-    let names: Vec<_> = (0..layers.len()).map(|number| format!("blobs/sha256/{number}")).collect();
-    names.iter().zip(layers).for_each(|(name, layer)| put(name, layer));
-    put("blobs/sha256/c", config.as_bytes());
-    let blob = |name: &str| format!(r#"{{"digest":"{}"}}"#, name[6..].replace('/', ":"));
-    let blobs: Vec<_> = names.iter().map(|name| blob(name)).collect();
-    let manifest = format!(r#"{{"config":{},"layers":[{}]}}"#, blob("blobs/sha256/c"), blobs.join(","));
-    put("blobs/sha256/m", manifest.as_bytes());
-    let other = r#"{"digest":"sha256:0","platform":{"architecture":"s390x"}}"#;
-    put("index.json", format!(r#"{{"manifests":[{other},{}]}}"#, blob("blobs/sha256/m")).as_bytes());
+    let layers: Vec<_> = layers.iter().map(|layer| blob(layer)).collect();
+    let manifest = json!({ "config": blob(config.as_bytes()), "layers": layers, "schemaVersion": 2 });
+    let own = blob(manifest.to_string().as_bytes());
+    let other = |os: &str, architecture: &str, variant: &str| {
+        let platform = json!({ "os": os, "architecture": architecture, "variant": variant });
+        json!({ "digest": format!("sha256:{}", sha256(b"")), "platform": platform })
+    };
+    let host = config::host_architecture();
+    let all = [
+        other("linux", "s390x", ""),
+        own.clone(),
+        other("windows", host, ""),
+        other("linux", host, "v3"),
+        own,
+    ];
+    append(&mut archive, "index.json", json!({ "manifests": all }).to_string().as_bytes());
+    archive.into_inner().expect("a tar file")
+}
+
+/// Builds a Docker archive like skopeo, buildah and podman do, with the layer at the top level.
+fn docker_archive(layer: &[u8]) -> Vec<u8> {
+    let mut archive = Builder::new(Vec::new());
+    let config =
+        json!({ "author": "", "rootfs": { "diff_ids": [format!("sha256:{}", sha256(layer))] } }).to_string();
+    let (layer_name, config_name) = (sha256(layer) + ".tar", sha256(config.as_bytes()) + ".json");
+    append(&mut archive, &layer_name, layer);
+    append(&mut archive, &config_name, config.as_bytes());
+    let manifest = json!([{ "Config": config_name, "Layers": [layer_name] }]);
+    append(&mut archive, "manifest.json", manifest.to_string().as_bytes());
     archive.into_inner().expect("a tar file")
 }
 
@@ -127,6 +165,38 @@ fn plain_tar_is_a_root_filesystem() {
 }
 
 #[test]
+fn every_format_unpacks_with_every_compression() {
+    let (fixture, layer) = (UnpackFixture::new(), tar(&[(FILE, "file", "contents")]));
+    for archive in [docker_archive(&layer), oci_archive(&[zstd(&layer)], "{}"), layer] {
+        for stored in [gzip(&archive), zstd(&archive), archive] {
+            let root = fixture.unpacked(&stored).expect("unpacked");
+            assert_eq!(fs::read(root.join("file")).expect("reads"), b"contents");
+            assert_eq!(fs::read_dir(root.join("..")).expect("lists").count(), 2, "no temporary file is left");
+        }
+    }
+}
+
+#[test]
+fn damaged_layer_or_metadata_is_refused() {
+    let (fixture, layer) = (UnpackFixture::new(), tar(&[(FILE, "file", "contents")]));
+    let (docker, compressed) = (docker_archive(&layer), zstd(&layer));
+    let oci = oci_archive(&[layer], r#"{"author":""}"#);
+    for (archive, word, why) in [
+        (&docker, "contents", "digest"),
+        (&docker, "author", "digest"),
+        (&oci, "contents", "digest"),
+        (&oci, "author", "digest"),
+        (&oci, "schemaVersion", "digest"),
+        (&compressed, "contents", "checksum"),
+    ] {
+        let mut damaged = archive.clone();
+        damaged[archive.windows(word.len()).position(|bytes| bytes == word.as_bytes()).expect(word)] = b'X';
+        let refused = fixture.refused(&damaged);
+        assert!(refused.contains(why), "{word}: {refused}");
+    }
+}
+
+#[test]
 fn nothing_is_written_outside() {
     let fixture = UnpackFixture::new();
     let (outside, linked) = (fixture.0.path().join("outside"), fixture.0.path().join("linked"));
@@ -158,8 +228,9 @@ fn nothing_is_written_outside() {
 fn invalid_archive_reports_reason() {
     let fixture = UnpackFixture::new();
     for (archive, why) in [
-        (gzip(&tar(&[])), "gunzip"),
-        (b"\x28\xb5\x2f\xfd and more".to_vec(), "unzstd"),
+        (b"\xfd7zXZ\0".to_vec(), "xz compression is not supported"),
+        (oci_archive(&[], r#"{"os":"windows"}"#), "the image is for windows"),
+        (b"\x28\xb5\x2f\xfd and more".to_vec(), "cannot decompress zstd"),
         (vec![b'x'; 2000], "not a valid image archive"),
         (oci_archive(&[b"\x28\xb5\x2f\xfd and more".to_vec()], "{}"), "zstd"),
         (tar(&[(FILE, "manifest.json", "[]")]), "0 images"),
@@ -170,7 +241,7 @@ fn invalid_archive_reports_reason() {
         ),
         (
             tar(&[(FILE, "index.json", r#"{"manifests":[{"digest":"../index.json"}]}"#)]),
-            "does not contain it",
+            "is not a SHA-256 or SHA-512 digest",
         ),
         (tar(&[(FILE, "index.json", r#"{"manifests":[]}"#)]), "no image for"),
     ] {
@@ -298,7 +369,12 @@ fn an_image_of_apptainer_has_the_files_that_were_packed() {
     let dir = fixture.0.path().join("tree");
     tree(&dir, 700);
     // The second set of options produces a fragment table that spans several metadata blocks.
-    for options in [&[][..], &["-b", "4096", "-always-use-fragments"], &["-noI", "-noD", "-no-fragments"]] {
+    for options in [
+        &[][..],
+        &["-b", "4096", "-always-use-fragments"],
+        &["-noI", "-noD", "-no-fragments"],
+        &["-comp", "zstd", "-b", "8192"],
+    ] {
         let root = fixture.unpacked(&sif(&dir, options)).expect("unpacked");
         let mut diff = Command::new("diff");
         diff.args(["-r", "--no-dereference"]);

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kos_types::ignore_not_found;
 use rustix::fs::{FileType, Mode, OFlags, fstat, openat};
 use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, pipe_with};
@@ -15,11 +16,11 @@ use rustix::process::{Resource, WaitOptions, waitpid};
 
 use super::users::{as_submitter, become_submitter};
 use super::{SandboxConfig, die_with_launcher, exit_child, fork, with_context};
-use crate::image::{CONFIG, ImageConfig, ROOT, unpack};
+use crate::image::{CONFIG, ImageConfig, OCI_INDEX, ROOT, unpack};
 use crate::{Task, home, program};
 
-/// The cache of unpacked images, relative to the user's home. Each entry is named after the archive's inode
-/// number and ctime.
+/// The cache of unpacked images, relative to the user's home. Each entry is named after the inode number and
+/// ctime of the image's version file.
 const UNPACKED: &str = ".cache/kosfs-images";
 /// How long to wait for another job that is unpacking the same archive.
 const UNPACK_LOCK_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -44,19 +45,40 @@ pub(super) fn open(
     };
     let name = format!("image {}", image.path.display());
     let mut found = look_up(&image.path)?;
-    let stat = fstat(&found)?;
-    if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
+    if let Some(version) = with_context(&name, as_submitter(task, || version_file(&found)))? {
+        let stat = fstat(&version)?;
         let unpacked = format!("{}-{}.{}", stat.st_ino, stat.st_ctime, stat.st_ctime_nsec);
         let dir = image.home.join(UNPACKED).join(unpacked);
         found = match look_up(&dir) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                with_context(&name, unpack_in_child(&found, &dir, task, image))?;
+                with_context(&name, unpack_in_child(&found, &version, &dir, task, image))?;
                 look_up(&dir)?
             }
             found => found?,
         };
     }
     with_context(&name, as_submitter(task, || open_dir(&found)))
+}
+
+/// Returns the file that changes whenever the image does: the archive itself, or the index of an OCI layout
+/// directory. Returns `None` for other directories, which need no unpacking.
+fn version_file(image: &OwnedFd) -> io::Result<Option<OwnedFd>> {
+    let is_file =
+        |fd: &OwnedFd| fstat(fd).map(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile);
+    if is_file(image)? {
+        return image.try_clone().map(Some);
+    }
+    let inner =
+        |name: &str| openat(image, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
+    match inner("oci-layout") {
+        Err(Errno::NOENT) => return Ok(None),
+        marker => marker?,
+    };
+    let index = with_context(OCI_INDEX, inner(OCI_INDEX))?;
+    if !is_file(&index)? {
+        return Err(io::Error::other(format!("{OCI_INDEX} is not a regular file")));
+    }
+    Ok(Some(index))
 }
 
 /// Opens an image directory, which either contains `rootfs` and `config.json` or is itself the root
@@ -74,22 +96,28 @@ fn open_dir(dir: &OwnedFd) -> io::Result<OpenedImage> {
         Some((config, root)) => {
             Ok(OpenedImage { root: opened(&root)?, config: ImageConfig::read(File::from(config))? })
         }
-        None => Ok(OpenedImage { root: opened(dir)?, config: ImageConfig::default() }),
+        None => Ok(OpenedImage { root: opened(dir)?, config: ImageConfig::of_root(dir)? }),
     }
 }
 
 /// Unpacks an archive in a child process that has only the submitter's privileges.
-fn unpack_in_child(archive: &OwnedFd, dir: &Path, task: &Task, image: &crate::Image) -> io::Result<()> {
+fn unpack_in_child(
+    source: &OwnedFd,
+    version: &OwnedFd,
+    dir: &Path,
+    task: &Task,
+    image: &crate::Image,
+) -> io::Result<()> {
     home::make(&image.home, task)?;
     let (error_reader, error_writer) = pipe_with(PipeFlags::CLOEXEC)?;
     let (mut error_reader, mut error_writer) = (File::from(error_reader), File::from(error_writer));
     let Some(child) = fork(0)? else {
         drop(error_reader);
+        let reopen = |fd: &OwnedFd| File::open(format!("/proc/self/fd/{}", fd.as_raw_fd()));
         let done = become_submitter(task)
             .and_then(|()| die_with_launcher(&error_writer))
             .and_then(|()| program::limit(Resource::As, MEM_BYTES))
-            .and_then(|()| File::open(format!("/proc/self/fd/{}", archive.as_raw_fd())))
-            .and_then(|archive| unpack_once(&archive, dir));
+            .and_then(|()| unpack_once(&reopen(source)?, &reopen(version)?, dir));
         // If the error cannot be written, the parent still detects the failure from the exit status.
         let reported = done.map_or_else(|e| error_writer.write_all(e.to_string().as_bytes()), |()| Ok(()));
         exit_child(i32::from(reported.is_err()));
@@ -105,12 +133,12 @@ fn unpack_in_child(archive: &OwnedFd, dir: &Path, task: &Task, image: &crate::Im
     }
 }
 
-/// Unpacks an archive into `dir` unless that directory exists. A lock on the archive serializes concurrent
+/// Unpacks an archive into `dir` unless that directory exists. A lock on `version` serializes concurrent
 /// jobs, including jobs on other machines.
-fn unpack_once(archive: &File, dir: &Path) -> io::Result<()> {
+fn unpack_once(source: &File, version: &File, dir: &Path) -> io::Result<()> {
     let began = Instant::now();
     loop {
-        match archive.try_lock() {
+        match version.try_lock() {
             Ok(()) => break,
             Err(TryLockError::WouldBlock) if began.elapsed() < UNPACK_LOCK_TIMEOUT => {
                 thread::sleep(LOCK_POLL)
@@ -128,12 +156,15 @@ fn unpack_once(archive: &File, dir: &Path) -> io::Result<()> {
     }
     let new = dir.with_extension("new");
     // Remove the leftovers of an interrupted unpacking.
-    match fs::remove_dir_all(&new) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => fs::create_dir_all(&new)?,
-    }
-    unpack(archive, &new)?;
-    // On kosfs, this one sync also makes all previously closed files durable.
-    File::open(&new)?.sync_all()?;
-    fs::rename(&new, dir)
+    ignore_not_found(fs::remove_dir_all(&new))?;
+    fs::create_dir_all(&new)?;
+    let done = unpack(source, &new)
+        // On kosfs, this one sync also makes all previously closed files durable.
+        .and_then(|()| File::open(&new)?.sync_all())
+        .and_then(|()| fs::rename(&new, dir));
+    // A partly unpacked image would count against the user's quota.
+    done.map_err(|why| match fs::remove_dir_all(&new) {
+        Ok(()) => why,
+        Err(e) => io::Error::other(format!("{why}; cannot remove {}: {e}", new.display())),
+    })
 }
