@@ -14,6 +14,7 @@
 )]
 
 mod cgroups;
+mod gpu_driver;
 mod hosts;
 mod image;
 mod init;
@@ -393,7 +394,7 @@ impl SandboxFactory {
                 if task.has_path_restrictions() {
                     write_scope::restrict(&self.config, task)?;
                 }
-                mounts::set_up(&self.config, Some(task), image.as_ref().map(|image| &image.root))?;
+                mounts::set_up(&self.config, Some(task), image.as_ref())?;
                 let config = image.map(|image| image.config);
                 // Set the parent-death signal again, because switching to the submitter's filesystem IDs
                 // cleared it.
@@ -406,7 +407,11 @@ impl SandboxFactory {
                     None => {
                         let mut given = task_reader.map(spares::receive).transpose()?;
                         if let Some((config, asked)) = config.zip(task.image.as_ref()) {
-                            config.apply_defaults(asked, given.insert(task.clone()))?;
+                            let task = given.insert(task.clone());
+                            config.apply_defaults(asked, task)?;
+                            if !task.gpus.is_empty() {
+                                gpu_driver::extend_search_paths(&config, &mut task.env);
+                            }
                         }
                         Ok(program::run(given.as_ref().unwrap_or(task), self, true, &mut error_writer))
                     }

@@ -1,34 +1,63 @@
-//! Gives the ranks of a distributed job their own `/etc/hosts`. A machine's normal file may map its host name
-//! to a loopback address, which a rank would then advertise to the other ranks.
+//! Gives a job its own `/etc/hosts` where the existing file is not enough.
+//!
+//! A machine's file may map its host name to a loopback address, which a rank of a distributed job would then
+//! advertise to the other ranks. An image's file is usually empty, because container engines provide it.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Read as _};
 use std::path::Path;
 
 use rustix::mount::{MountFlags, mount_bind, mount_remount};
 
 use super::mounts::{HOSTS, RUN_DIR};
+use super::users::as_submitter;
 use super::with_context;
+use crate::Task;
 
-/// Bind-mounts an `/etc/hosts` in which the lines in `hosts` replace the machine's entries for the same
-/// names.
-pub(super) fn install(hosts: &[String]) -> io::Result<()> {
-    if hosts.is_empty() || !Path::new(HOSTS).exists() {
+/// The size limit of the file, which is also the size of the tmpfs that holds it.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// Bind-mounts the task's own `/etc/hosts`, if it needs one.
+pub(super) fn install(task: &Task) -> io::Result<()> {
+    // With network access, the machine's file has already replaced the image's.
+    let is_from_image = task.image.is_some() && !task.network;
+    if (task.hosts.is_empty() && !is_from_image) || !Path::new(HOSTS).is_file() {
         return Ok(());
     }
-    let names: BTreeSet<&str> = hosts.iter().flat_map(|line| line.split(' ').skip(1)).collect();
-    let is_other = |line: &&str| {
-        let words = line.split('#').next().unwrap_or_default().split_whitespace();
-        !words.skip(1).any(|name| names.contains(name))
-    };
-    let known = fs::read_to_string(HOSTS)?;
-    let own: BTreeSet<&str> = hosts.iter().map(String::as_str).collect();
-    let text: String =
-        own.into_iter().chain(known.lines().filter(is_other)).flat_map(|line| [line, "\n"]).collect();
+    let mut known = Vec::new();
+    let read = as_submitter(task, || File::open(HOSTS)?.take(BYTES_MAX + 1).read_to_end(&mut known));
+    if with_context(HOSTS, read)? as u64 > BYTES_MAX {
+        return Err(io::Error::other(format!("{HOSTS} is larger than {} MiB", BYTES_MAX >> 20)));
+    }
+    let mut text = with_ranks(&String::from_utf8_lossy(&known), &task.hosts);
+    if is_from_image {
+        add_loopback(&mut text, "localhost");
+        add_loopback(&mut text, &rustix::system::uname().nodename().to_string_lossy());
+    }
     let file = Path::new(RUN_DIR).join("hosts");
     with_context(HOSTS, fs::write(&file, text))?;
     with_context(HOSTS, mount_bind(&file, HOSTS))?;
     let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
     with_context(HOSTS, mount_remount(HOSTS, flags, ""))
+}
+
+/// Returns the host names in one line of a hosts file.
+fn names(line: &str) -> impl Iterator<Item = &str> {
+    line.split('#').next().unwrap_or_default().split_whitespace().skip(1)
+}
+
+/// Returns a hosts file in which the lines in `ranks` replace the known entries for the same names.
+fn with_ranks(known: &str, ranks: &[String]) -> String {
+    let own: BTreeSet<&str> = ranks.iter().map(String::as_str).collect();
+    let replaced: BTreeSet<&str> = own.iter().copied().flat_map(names).collect();
+    let others = known.lines().filter(|line| !names(line).any(|name| replaced.contains(name)));
+    own.into_iter().chain(others).flat_map(|line| [line, "\n"]).collect()
+}
+
+/// Maps `name` to the loopback addresses, unless the file has an entry for it.
+fn add_loopback(text: &mut String, name: &str) {
+    if !text.lines().flat_map(names).any(|known| known == name) {
+        *text += &format!("127.0.0.1 {name}\n::1 {name}\n");
+    }
 }

@@ -18,6 +18,7 @@ use crate::{Task, gpus};
 /// The `LANDLOCK_ACCESS_FS_*` bits for read-only access: execute, read a file and list a directory.
 const READ: u64 = 1 | 1 << 2 | LIST;
 const WRITE: u64 = 1 << 1;
+const TRUNCATE: u64 = 1 << 14;
 const LIST: u64 = 1 << 3;
 /// The access rights that apply to non-directories: execute, write, read, truncate and device ioctl.
 const FILE_RIGHTS: u64 = 1 | 1 << 1 | 1 << 2 | 1 << 14 | 1 << 15;
@@ -115,10 +116,11 @@ impl LandlockRuleset {
             with_context(&path.display().to_string(), rules.allow_file_or_dir(&at, rights))?;
         }
         if !task.gpus.is_empty() {
-            // NVIDIA's driver names its threads by writing to `/proc`. Root gets only its own task directory,
-            // because it could otherwise change system settings.
-            let own = if task.uid == 0 { "/proc/self/task" } else { "/proc" };
-            rules.allow(own.as_ref(), READ | WRITE)?;
+            // `cuInit` fails unless it can open `/proc/self/task/TID/comm` with `O_TRUNC`. Only a rule for all
+            // of `/proc` covers child processes. Root gets that rule only in the full sandbox, where the system
+            // settings in `/proc` are mounted read-only.
+            let own = if task.uid == 0 && !is_full { "/proc/self/task" } else { "/proc" };
+            rules.allow(own.as_ref(), READ | WRITE | TRUNCATE)?;
         }
         if !task.has_path_restrictions() {
             rules.allow(&sandbox_config.mount, rules.all)?;

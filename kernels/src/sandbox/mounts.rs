@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{CWD, FileType, Mode, OFlags, StatVfsMountFlags, fstat, fstatvfs, open};
+use rustix::fs::{CWD, FileType, Mode, OFlags, StatVfsMountFlags, fstat, fstatvfs, open, readlinkat};
 use rustix::io::Errno;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags,
@@ -18,8 +18,9 @@ use rustix::mount::{
     mount_remount, move_mount, open_tree, unmount,
 };
 
+use super::image::OpenedImage;
 use super::users::as_submitter;
-use super::{SandboxConfig, hosts, readonly, root, with_context};
+use super::{SandboxConfig, gpu_driver, hosts, readonly, root, with_context};
 use crate::Task;
 
 /// The path at which jobs can always find kosfs, whatever its actual mount point.
@@ -38,12 +39,12 @@ const HOST_DIRS: [&str; 2] = ["/dev", "/sys"];
 
 /// Sets up the sandbox's mounts. The calling process must already be in a new mount namespace.
 ///
-/// Without a task, this only tests that the setup is possible. `image` is a directory that replaces the
+/// Without a task, this only tests that the setup is possible. `image` replaces the
 /// machine's root filesystem.
 pub(super) fn set_up(
     sandbox_config: &SandboxConfig,
     task: Option<&Task>,
-    image: Option<&OwnedFd>,
+    image: Option<&OpenedImage>,
 ) -> io::Result<()> {
     // Use slave propagation, so that mounts propagate from the host into the sandbox but never back.
     let slave = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
@@ -61,9 +62,14 @@ pub(super) fn set_up(
     let covered = hidden.chain([Path::new(RUN_DIR)]).filter(|dir| image.is_some() || dir.exists());
     let covered: Vec<_> = covered.chain(SCRATCH.iter().map(Path::new)).collect();
     let is_covered = |path: &Path| covered.iter().any(|dir| path.starts_with(dir));
-    let preserved = preserved_mounts(sandbox_config, task, is_covered)?;
+    let mut preserved = preserved_mounts(sandbox_config, task, is_covered)?;
     let proc = with_context("/proc", new_procfs())?;
     if let Some((image, task)) = image.zip(task) {
+        if !task.gpus.is_empty() {
+            for (shown, path) in gpu_driver::files(&image.config)? {
+                preserved.push(DetachedMount::clone_from_path(&shown, &path, false)?);
+            }
+        }
         let machine = HOST_DIRS.map(|dir| DetachedMount::clone_recursive(dir.as_ref()));
         let machine = machine.into_iter().collect::<io::Result<Vec<_>>>()?;
         let own =
@@ -72,7 +78,10 @@ pub(super) fn set_up(
         let shown = shown
             .map(|preserved| Ok((&*preserved.path, preserved.kind()?)))
             .collect::<io::Result<Vec<_>>>()?;
-        root::pivot_to_image(image, task, &own.chain(shown).collect::<Vec<_>>())?;
+        // If `/etc` is a symbolic link, creating a mount point below it would replace the link.
+        let is_etc_linked = readlinkat(&image.root, "etc", Vec::new()).is_ok();
+        let hosts = (!is_etc_linked).then_some((Path::new(HOSTS), FileType::RegularFile));
+        root::pivot_to_image(&image.root, task, &own.chain(shown).chain(hosts).collect::<Vec<_>>())?;
         machine.iter().try_for_each(DetachedMount::attach)?;
     }
     with_context("read-only", readonly::remount_all())?;
@@ -88,8 +97,27 @@ pub(super) fn set_up(
         with_context(dir, mount_bind(SCRATCH[0], *dir))?;
     }
     preserved.iter().try_for_each(DetachedMount::attach)?;
-    hosts::install(task.map_or(&[], |task| &task.hosts))?;
-    with_context("/proc", move_mount(&proc, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH))
+    task.map_or(Ok(()), hosts::install)?;
+    with_context("/proc", move_mount(&proc, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH))?;
+    if task.is_some_and(needs_procfs_protection) { protect_procfs() } else { Ok(()) }
+}
+
+/// Returns whether only mounts keep the task from changing system settings: Landlock lets GPU jobs write to
+/// `/proc`, and file permissions do not restrict root.
+pub(super) const fn needs_procfs_protection(task: &Task) -> bool {
+    task.uid == 0 && !task.gpus.is_empty()
+}
+
+/// Makes everything in `/proc` read-only, except for the directories of processes.
+fn protect_procfs() -> io::Result<()> {
+    for entry in fs::read_dir("/proc")? {
+        let entry = entry?;
+        let is_process = entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
+        if !is_process && !entry.file_type()?.is_symlink() {
+            DetachedMount::clone_from_path(&entry.path(), &entry.path(), false)?.attach()?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates a detached procfs for the new PID namespace. Linux allows this only while the host's `/proc` is
@@ -117,13 +145,7 @@ fn preserved_mounts(
     is_covered: impl Fn(&Path) -> bool,
 ) -> io::Result<Vec<DetachedMount>> {
     let mut preserved = Vec::new();
-    let take_as = |shown: &Path, path: &Path, is_writable| {
-        let at = with_context(
-            &path.display().to_string(),
-            open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()),
-        )?;
-        DetachedMount::clone_from_fd(shown.to_owned(), &at, is_writable)
-    };
+    let take_as = DetachedMount::clone_from_path;
     let take = |path: &Path, is_writable| take_as(path, path, is_writable);
     let has_kos_dir = sandbox_config.has_kos_dir || task.is_some_and(|task| task.image.is_some());
     if sandbox_config.mount != Path::new(KOS) && has_kos_dir {
@@ -187,6 +209,12 @@ struct DetachedMount {
 }
 
 impl DetachedMount {
+    /// Clones `path`, to be attached at `shown`.
+    fn clone_from_path(shown: &Path, path: &Path, is_writable: bool) -> io::Result<Self> {
+        let at = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+        Self::clone_from_fd(shown.to_owned(), &with_context(&path.display().to_string(), at)?, is_writable)
+    }
+
     fn clone_from_fd(path: PathBuf, at: &OwnedFd, is_writable: bool) -> io::Result<Self> {
         let flags =
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
@@ -210,7 +238,8 @@ impl DetachedMount {
         let name = self.path.display().to_string();
         if with_context(&name, self.kind())? == FileType::Directory {
             with_context(&name, fs::create_dir_all(&self.path))?;
-        } else {
+        } else if !self.path.exists() {
+            // An existing mount point may be read-only by now, so only a missing one is opened for writing.
             with_context(&name, self.path.parent().map_or(Ok(()), fs::create_dir_all))?;
             with_context(&name, File::options().create(true).append(true).open(&self.path))?;
         }

@@ -27,6 +27,7 @@ pub(super) struct SpareKind {
     covered: Vec<&'static str>,
     /// The socket of the GPU memory service, if the task has a GPU.
     gpu_memory: Option<PathBuf>,
+    protects_procfs: bool,
 }
 
 impl SpareKind {
@@ -40,7 +41,8 @@ impl SpareKind {
         let gpu_memory = || sandbox_config.gpu_memory().filter(|_| !task.gpus.is_empty());
         is_common.then(|| {
             let (covered, gpu_memory) = (mounts::covered(), gpu_memory());
-            Self { uid, cpu_milli, mem_bytes, pids, covered, gpu_memory }
+            let protects_procfs = mounts::needs_procfs_protection(task);
+            Self { uid, cpu_milli, mem_bytes, pids, covered, gpu_memory, protects_procfs }
         })
     }
 }

@@ -105,4 +105,47 @@ pub(crate) fn image_is_opened_with_submitter_permissions(fixture: &ExecutorFixtu
     refused("/usr".into(), "must be under");
     fs::write(fixture.mount_path("text"), "x".repeat(2000)).expect("write");
     refused(fixture.mount_path("text"), "not a valid image archive");
+    let left = fs::read_dir(fixture.mount_path("home/.cache/kosfs-images")).expect("lists").count();
+    assert_eq!(left, 0, "a failed unpack leaves nothing behind");
+}
+
+fn run_in(dir: &Path, script: &str) {
+    assert!(Command::new("bash").args(["-ec", script]).current_dir(dir).status().expect("bash").success());
+}
+
+pub(crate) fn image_has_hosts_with_and_without_network(fixture: &ExecutorFixture) {
+    let at = fixture.mount_path("image");
+    root(&at);
+    let hosts =
+        |network| fixture.output(&Task { network, ..with_image(fixture, at.clone(), "cat /etc/hosts") });
+    assert!(hosts(false).starts_with("127.0.0.1 localhost\n"));
+    assert_eq!(hosts(true), read("/etc/hosts".as_ref()));
+    run_in(&at, "mkdir etc; touch etc/resolv.conf; printf '127.0.0.9 own' > etc/hosts");
+    assert!(hosts(false).starts_with("127.0.0.9 own\n127.0.0.1 localhost\n"));
+    assert_eq!(hosts(true), read("/etc/hosts".as_ref()));
+}
+
+pub(crate) fn apptainer_directory_starts_through_its_scripts(fixture: &ExecutorFixture) {
+    let at = fixture.mount_path("image");
+    root(&at);
+    run_in(
+        &at,
+        r#"printf '#!/bin/sh\nOWN=set exec "$@"' > exec; install -D exec .singularity.d/actions/exec"#,
+    );
+    assert_eq!(fixture.output(&with_image(fixture, at, "echo $OWN")), "set\n");
+}
+
+pub(crate) fn oci_layout_directory_is_unpacked(fixture: &ExecutorFixture) {
+    root(&fixture.mount_path("root"));
+    let save = r#"mkdir -p oci/blobs/sha512; cd oci; echo '{"imageLayoutVersion":"1.0.0"}' > oci-layout
+        blob() { cat > new; sum=$(sha512sum new | cut -c-128); mv new blobs/sha512/$sum; echo "{\"digest\":\"sha512:$sum\"}"; }
+        config=$(echo '{"config":{"WorkingDir":"/not/there"}}' | blob)
+        layer=$(tar -C ../root -c . | blob)
+        echo "{\"manifests\":[$(echo "{\"config\":$config,\"layers\":[$layer]}" | blob)]}" > index.json"#;
+    for version in ["first", "second"] {
+        fs::write(fixture.mount_path("root/data/whose"), version).expect("write");
+        run_in(&fixture.mount_path(""), save);
+        let task = with_image(fixture, fixture.mount_path("oci"), "pwd; cat /whose");
+        assert_eq!(fixture.output(&task), format!("/not/there\n{version}"));
+    }
 }

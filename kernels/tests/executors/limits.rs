@@ -89,3 +89,17 @@ pub(crate) fn gpus_have_one_task_at_a_time(fixture: &ExecutorFixture) {
     assert_eq!(fixture.run(&both).exit, 0);
     assert_eq!(read(&both.stdout), "GPU-100,GPU-101\n");
 }
+
+pub(crate) fn gpu_task_can_name_threads_but_not_change_settings(fixture: &ExecutorFixture) {
+    // The setting is only opened, and belongs to the sandbox's own IPC namespace.
+    let script = "sh -c 'printf name > /proc/thread-self/comm' && echo named
+        true >> /proc/sys/kernel/shmmax || echo protected";
+    let gpu = Gpu { minor: 100, uuid: "GPU-100".to_owned(), model: "none".to_owned(), mem_bytes: 0 };
+    for uid in [crate::fixture::USER, 0] {
+        // The first task leaves spare sandboxes behind, which lack the mounts for root's GPU task.
+        for (gpu_count, expected) in [(0, "protected\n"), (1, "named\nprotected\n")] {
+            let task = Task { uid, gpu_count, gpus: vec![gpu.clone()], ..fixture.script(script) };
+            assert_eq!(fixture.output(&task), expected, "user {uid}");
+        }
+    }
+}

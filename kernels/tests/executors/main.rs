@@ -18,12 +18,15 @@ macro_rules! conformance {
             repeated_tasks_start_in_identical_state, resource_usage_is_reported,
             ranks_resolve_each_others_hosts);
         conformance!($make; limits: memory_limit_covers_all_processes, processes_are_bounded, cpu_time_is_bounded,
-            temporary_files_are_bounded_and_private, gpus_have_one_task_at_a_time);
+            temporary_files_are_bounded_and_private, gpus_have_one_task_at_a_time,
+            gpu_task_can_name_threads_but_not_change_settings);
         conformance!($make; hostile: foreign_and_unlisted_files_are_denied,
             listed_paths_must_be_accessible_and_on_mount, other_processes_are_out_of_reach,
             the_nodes_state_and_services_are_out_of_reach, network_is_available_only_on_request,
             dangerous_syscalls_are_denied, host_files_are_read_only);
-        conformance!($make; images: image_replaces_host_root, an_archive_is_unpacked_once, image_is_opened_with_submitter_permissions);
+        conformance!($make; images: image_replaces_host_root, an_archive_is_unpacked_once, image_is_opened_with_submitter_permissions,
+            image_has_hosts_with_and_without_network, apptainer_directory_starts_through_its_scripts,
+            oci_layout_directory_is_unpacked);
     };
     ($make:expr; $module:ident: $($name:ident),*) => {
         $(#[test]
