@@ -3,9 +3,9 @@
 
 import ctypes
 import json
+import math
 import os
 import socket
-import struct
 import sys
 import uuid
 import weakref
@@ -19,8 +19,15 @@ POSIX_FILE_DESCRIPTOR, DEVICE, READ, READ_AND_WRITE = 1, 1, 1, 3
 # How arrays name the types of safetensors. Those without a name of their own are plain bytes or halves of a word.
 KINDS = {"BOOL": "|b1", "U8": "|u1", "I8": "|i1", "F8_E4M3": "|u1", "F8_E5M2": "|u1", "U16": "<u2", "I16": "<i2", "F16": "<f2"}
 KINDS |= {"BF16": "<u2", "U32": "<u4", "I32": "<i4", "F32": "<f4", "U64": "<u8", "I64": "<i8", "F64": "<f8"}
+KINDS |= {"C64": "<c8"} | dict.fromkeys(["F8_E8M0", "F8_E4M3FNUZ", "F8_E5M2FNUZ", "F4", "F6_E2M3", "F6_E3M2"], "|u1")
+# The bits per element of the types that are packed more tightly than bytes.
+PACKED_BITS = {"F4": 4, "F6_E2M3": 6, "F6_E3M2": 6}
+# The limit that the safetensors format sets.
+HEADER_BYTES_MAX = 100_000_000
 # Where torch's name is not the letter's word and the number of bits.
 TORCH = {"BOOL": "bool", "BF16": "bfloat16", "F8_E4M3": "float8_e4m3fn", "F8_E5M2": "float8_e5m2"}
+TORCH |= {"F8_E8M0": "float8_e8m0fnu", "F8_E4M3FNUZ": "float8_e4m3fnuz", "F8_E5M2FNUZ": "float8_e5m2fnuz"}
+TORCH |= {"C64": "complex64", "F4": "float4_e2m1fn_x2", "F6_E2M3": "uint8", "F6_E3M2": "uint8"}
 
 
 class Access(ctypes.Structure):
@@ -54,14 +61,14 @@ class Memory(Array):
         cuda("cuInit", 0)
         name = (ctypes.c_ubyte * 16)()
         cuda("cuDeviceGetUuid", name, device)
-        self.path, self.gpu = path, f"GPU-{uuid.UUID(bytes=bytes(name))}"
+        self.path, self.device, self.gpu = path, device, f"GPU-{uuid.UUID(bytes=bytes(name))}"
         self.holder = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         weakref.finalize(self, self.holder.close)  # it keeps what a connected program has
         self.holder.connect(holder(Path(path)))
-        (mapped, size, state), [self.descriptor] = self.ask(order, flags)
+        (mapped, size, state, *offset), [self.descriptor] = self.ask(order, flags)
         weakref.finalize(self, os.close, self.descriptor)
         self.size, self.is_sealed = int(size), state == "sealed"
-        self.pointer = self.map(int(mapped), device)
+        self.pointer = self.map(int(mapped), device) + (int(offset[0]) if offset else 0)
         super().__init__(self.pointer, [self.size], "|u1")
 
     def ask(self, order: str, flags: int, *beside: int) -> tuple[list[str], list[int]]:
@@ -92,18 +99,35 @@ class Memory(Array):
         cuda("cuMemRelease", memory)  # the mapping keeps it
         access = Access(DEVICE, device, READ if self.is_sealed else READ_AND_WRITE)
         cuda("cuMemSetAccess", at, c_size_t(size), byref(access), c_size_t(1))
-        weakref.finalize(self, unmap, at, size).atexit = False  # the driver ends with the process
+        weakref.finalize(self, unmap, at, size, device).atexit = False  # the driver ends with the process
         return at.value
 
     def seal(self) -> None:
         """Make a region of it, whole and durable on all machines. Whoever has mapped it writes nothing from now on."""
-        cuda("cuCtxSynchronize")  # what this process has begun there
+        synchronize(self.device)
         self.ask(f"give {self.size}", os.O_WRONLY, self.descriptor)
         self.is_sealed = True
 
 
-def unmap(at: c_uint64, size: int) -> None:
-    """The memory itself stays with its file."""
+def synchronize(device: int) -> None:
+    """Wait for this process's work on a GPU. The calling thread may be using another GPU, or none."""
+    current, current_device, primary = c_void_p(), c_int(), c_void_p()
+    cuda("cuCtxGetCurrent", byref(current))
+    cuda("cuDevicePrimaryCtxRetain", byref(primary), device)
+    if current and current.value != primary.value:
+        cuda("cuCtxGetDevice", byref(current_device))
+        if current_device.value == device:  # a context that the program created itself
+            cuda("cuCtxSynchronize")
+    cuda("cuCtxSetCurrent", primary)
+    try:
+        cuda("cuCtxSynchronize")
+    finally:
+        cuda("cuCtxSetCurrent", current)
+
+
+def unmap(at: c_uint64, size: int, device: int) -> None:
+    """Unmap memory once no queued work can use it. The memory itself stays with its file."""
+    synchronize(device)
     cuda("cuMemUnmap", at, c_size_t(size))
     cuda("cuMemAddressFree", at, c_size_t(size))
 
@@ -120,6 +144,12 @@ def holder(path: Path) -> str:
 
 def take(path: str | os.PathLike[str], device: int = 0) -> Memory:
     """The bytes of a sealed file, or of a buffer that somebody created, in a GPU's memory."""
+    try:
+        return Memory(path, "take aligned", os.O_RDONLY, device)
+    except OSError as error:
+        # The service of release 0.1.0 keeps running after an upgrade, and rejects the request by quoting it.
+        if ' aligned"' not in str(error):
+            raise
     return Memory(path, "take", os.O_RDONLY, device)
 
 
@@ -128,10 +158,22 @@ def create(path: str | os.PathLike[str], size: int, device: int = 0) -> Memory:
     return Memory(path, f"create {size}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, device)
 
 
+def stored_shape(kind: str, shape: list[int]) -> list[int]:
+    """The shape of a tensor's array. A packed type is an array of bytes, which is flat if its rows split a byte."""
+    bits = PACKED_BITS.get(kind)
+    if bits is None:
+        return shape
+    if shape and shape[-1] * bits % 8 == 0:
+        return [*shape[:-1], shape[-1] * bits // 8]
+    return [(math.prod(shape) * bits + 7) // 8]
+
+
 def tensors(path: str | os.PathLike[str], device: int = 0) -> dict[str, Any]:
     """What a safetensors file holds, by name: tensors of torch where that is imported, else arrays for any library."""
     with open(path, "rb") as file:
-        (length,) = struct.unpack("<Q", file.read(8))
+        length = int.from_bytes(file.read(8), "little")
+        if not 0 < length <= HEADER_BYTES_MAX:
+            raise ValueError(f"{path} is not a safetensors file")
         header = json.loads(file.read(length))
     header.pop("__metadata__", None)
     memory, torch = take(path, device), sys.modules.get("torch")
@@ -141,12 +183,15 @@ def tensors(path: str | os.PathLike[str], device: int = 0) -> dict[str, Any]:
         start, end = (8 + length + offset for offset in about["data_offsets"])
         if (kind := about["dtype"]) not in KINDS:
             raise ValueError(f"{path}: {name} is of type {kind}, which kosgpu does not know")
+        shape = stored_shape(kind, about["shape"])
+        if not 8 + length <= start <= end <= memory.size or end - start != math.prod(shape) * int(KINDS[kind][2:]):
+            raise ValueError(f"{path}: the data of {name} is outside the file, or does not match its shape")
         if torch is None or whole is None:
-            found[name] = Array(memory.pointer + start, about["shape"], KINDS[kind], memory)
+            found[name] = Array(memory.pointer + start, shape, KINDS[kind], memory)
             continue
         word = kind.replace("F", "float").replace("I", "int").replace("U", "uint")
         dtype, part = getattr(torch, TORCH.get(kind, word)), whole[start:end]
         if (memory.pointer + start) % dtype.itemsize:
             part = part.clone()  # kernels read whole words
-        found[name] = part.view(dtype).view(about["shape"])
+        found[name] = part.view(dtype).view(shape)
     return found

@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -22,6 +23,8 @@ const NAME_MAX: usize = 512;
 /// How long to wait for a client to close its writable descriptor, so that the file can be sealed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
+/// The alignment of `cudaMalloc`, on which GPU libraries rely.
+const TENSOR_ALIGNMENT: u64 = 256;
 
 /// A kosfs file that a client has sent, verified to be open in the required access mode.
 #[derive(Debug)]
@@ -76,7 +79,20 @@ impl ClientFile {
         let name = fs::read_link(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
         let mut name = name.map_or_else(|_| String::new(), |name| printable(&name));
         name.truncate(name.floor_char_boundary(NAME_MAX));
-        AllocationSpec { file: self.id, version, size, owner: self.owner, name }
+        AllocationSpec { file: self.id, version, size, offset: 0, owner: self.owner, name }
+    }
+
+    /// Returns the offset in GPU memory that aligns the data of a safetensors file, or 0 for any other file.
+    /// Such a file has an 8-byte length, a JSON object of that length, and then the data.
+    pub(super) fn aligning_offset(&self) -> io::Result<u64> {
+        let mut start = [0; 9];
+        if self.size < start.len() as u64 {
+            return Ok(0);
+        }
+        self.file.read_exact_at(&mut start, 0)?;
+        let [length @ .., b'{'] = start else { return Ok(0) };
+        let data = u64::from_le_bytes(length).saturating_add(8);
+        Ok(if data < self.size { data.next_multiple_of(TENSOR_ALIGNMENT) - data } else { 0 })
     }
 
     /// Reopens the file read-only, so that it remains accessible after the writable descriptor is closed.

@@ -36,10 +36,10 @@ pub(super) struct GpuAllocation {
     _node: Arc<File>,
 }
 
-/// A request to the helper process. The `u64` in each variant is the size in bytes.
+/// A request to the helper process. An unnamed `u64` is the size in bytes.
 pub(super) enum MoverCommand<'a> {
-    /// Allocates GPU memory and uploads the file into it.
-    Load(&'a File, u64),
+    /// Allocates GPU memory and uploads the file into it at `offset`.
+    Load { file: &'a File, size: u64, offset: u64 },
     /// Allocates zeroed GPU memory.
     Allocate(u64),
     /// Writes GPU memory to the file and syncs the file.
@@ -130,7 +130,12 @@ impl GpuDevice {
 
     fn run_mover(self: &Arc<Self>, request: &MoverCommand<'_>) -> io::Result<(String, Option<OwnedFd>)> {
         let (text, files, size) = match *request {
-            MoverCommand::Load(file, size) => (format!("load {size}"), vec![file.as_fd()], size),
+            MoverCommand::Load { file, size, offset: 0 } => {
+                (format!("load {size}"), vec![file.as_fd()], size)
+            }
+            MoverCommand::Load { file, size, offset } => {
+                (format!("load {size} {offset}"), vec![file.as_fd()], size)
+            }
             MoverCommand::Allocate(size) => (format!("make {size}"), Vec::new(), size),
             MoverCommand::Save(file, memory, size) => {
                 (format!("save {size}"), vec![file.as_fd(), memory], size)

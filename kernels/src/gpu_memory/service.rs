@@ -81,8 +81,13 @@ impl GpuMemoryService {
             _ => Err(invalid(format!("{word:?} is not a positive number of bytes"))),
         };
         match words[..] {
-            ["take", gpu] => self.take(client, self.gpu(gpu)?, file()?, false),
-            ["take", gpu, "again"] => self.take(client, self.gpu(gpu)?, file()?, true),
+            ["take", gpu] => {
+                self.take(client, self.gpu(gpu)?, &Self::owned_file(client, file()?, false)?, false)
+            }
+            ["take", gpu, "again"] => {
+                self.take(client, self.gpu(gpu)?, &Self::owned_file(client, file()?, false)?, true)
+            }
+            ["take", gpu, "aligned"] => self.take_aligned(client, self.gpu(gpu)?, file()?),
             ["create", gpu, bytes] => {
                 let (gpu, size) = (self.gpu(gpu)?, size(bytes)?);
                 self.create(client, gpu, file()?, size)
@@ -142,13 +147,18 @@ impl GpuMemoryService {
 
     /// Returns the GPU memory of a sealed file, or the writable buffer of an unsealed file. A client sets
     /// `again` to force a reload if the GPU has lost the memory that it received earlier.
-    fn take(&self, client: GpuClient, gpu: usize, file: OwnedFd, again: bool) -> io::Result<GpuResponse> {
-        let client_file = Self::owned_file(client, file, false)?;
+    fn take(
+        &self,
+        client: GpuClient,
+        gpu: usize,
+        client_file: &ClientFile,
+        again: bool,
+    ) -> io::Result<GpuResponse> {
         if client_file.sealed.is_some() {
             if again {
                 self.with_table(|table| table.invalidate_file(client_file.id, gpu));
             }
-            return self.sealed_memory(client.id, gpu, &client_file);
+            return self.sealed_memory(client.id, gpu, client_file, 0);
         }
         let (at, spec) = self.with_table(|table| table.buffer(client_file.id)).ok_or_else(|| {
             invalid("the file is not sealed, so its contents could change; run `kos seal` on it")
@@ -165,19 +175,36 @@ impl GpuMemoryService {
         self.memory((client.id, gpu), &spec, gone, || Err(io::Error::other("the buffer no longer exists")))
     }
 
-    /// Returns GPU memory with the contents of a sealed file, loading the file if necessary.
+    /// Like `take`, but shifts a safetensors file so that its data is aligned, and appends the file's offset to
+    /// the response. Clients must ask for this, because a plain "take" promises the file at offset 0.
+    fn take_aligned(&self, client: GpuClient, gpu: usize, file: OwnedFd) -> io::Result<GpuResponse> {
+        let client_file = Self::owned_file(client, file, false)?;
+        let offset = if client_file.sealed.is_some() { client_file.aligning_offset()? } else { 0 };
+        let (text, memory) = match offset {
+            0 => self.take(client, gpu, &client_file, false)?,
+            _ => self.sealed_memory(client.id, gpu, &client_file, offset)?,
+        };
+        Ok((format!("{text} {offset}"), memory))
+    }
+
+    /// Returns GPU memory with the contents of a sealed file at `offset`, loading the file if necessary.
     fn sealed_memory(
         &self,
         client: GpuClientId,
         gpu: usize,
         client_file: &ClientFile,
+        offset: u64,
     ) -> io::Result<GpuResponse> {
         let version = client_file.sealed.ok_or_else(|| invalid("the file is no longer sealed"))?;
         if version.size == 0 {
             return Err(invalid("the file is empty"));
         }
         let load = || {
-            let memory = self.devices[gpu].allocate(&MoverCommand::Load(&client_file.file, version.size))?;
+            let memory = self.devices[gpu].allocate(&MoverCommand::Load {
+                file: &client_file.file,
+                size: version.size,
+                offset,
+            })?;
             // The file may have been unsealed and modified while it was loading.
             if client_file.refresh()?.sealed == Some(version) {
                 Ok(memory)
@@ -187,7 +214,7 @@ impl GpuMemoryService {
         };
         self.memory(
             (client, gpu),
-            &client_file.allocation_spec(Some(version), version.size),
+            &AllocationSpec { offset, ..client_file.allocation_spec(Some(version), version.size) },
             AllocationSlot::default,
             load,
         )
@@ -279,7 +306,9 @@ impl GpuMemoryService {
         let Some(version) = client_file.sealed.filter(|version| version.size > 0) else { return Ok(()) };
         let spec = client_file.allocation_spec(Some(version), version.size);
         let gpu = self.with_table(|table| if table.has(&spec) { None } else { table.emptiest() });
-        gpu.map_or(Ok(()), |gpu| self.sealed_memory(client, gpu, &client_file).map(drop))
+        gpu.map_or(Ok(()), |gpu| {
+            self.sealed_memory(client, gpu, &client_file, client_file.aligning_offset()?).map(drop)
+        })
     }
 
     /// Reports each GPU's usage and resident files. The report is returned in a memfd, because it may exceed

@@ -37,9 +37,24 @@ pub(super) struct AllocationSpec {
     /// The version of a sealed file, or `None` for a writable buffer.
     pub(super) version: Option<SealedVersion>,
     pub(super) size: u64,
+    /// The position of the file's first byte in the allocation.
+    pub(super) offset: u64,
     /// The user ID of the file's owner. Like `name`, it is used only for status reports.
     pub(super) owner: u32,
     pub(super) name: String,
+}
+
+/// A file, a GPU index and the file's offset in the allocation.
+type AllocationKey = (LocalFileId, usize, u64);
+
+impl AllocationSpec {
+    const fn key(&self, gpu: usize) -> AllocationKey {
+        (self.file, gpu, self.offset)
+    }
+
+    const fn bytes(&self) -> u64 {
+        allocation_size(self.size.saturating_add(self.offset))
+    }
 }
 
 /// The reason why GPU memory cannot be allocated.
@@ -105,7 +120,7 @@ struct AllocationEntry<M> {
 impl<M> AllocationEntry<M> {
     /// Returns the size that counts against the GPU's budget.
     const fn bytes(&self) -> u64 {
-        allocation_size(self.spec.size)
+        self.spec.bytes()
     }
 }
 
@@ -134,9 +149,9 @@ pub(super) struct AllocationInfo {
 pub(super) struct AllocationTable<M> {
     gpus: Vec<GpuBudget>,
     allocations: BTreeMap<AllocationId, AllocationEntry<M>>,
-    /// The current allocation for each file and GPU index. Stale allocations that clients still use are not
+    /// The current allocation for each key. Stale allocations that clients still use are not
     /// listed here.
-    current: BTreeMap<(LocalFileId, usize), AllocationId>,
+    current: BTreeMap<AllocationKey, AllocationId>,
     clients: BTreeMap<GpuClientId, BTreeSet<AllocationId>>,
     allocations_max: usize,
     /// The last value of the counter that provides both allocation IDs and LRU timestamps.
@@ -168,14 +183,17 @@ impl<M: Clone> AllocationTable<M> {
         if self.gpus[gpu].is_drained {
             return Err(AllocationError::Drained);
         }
-        let found = self.current.get(&(wanted.file, gpu)).copied();
+        let found = self.current.get(&wanted.key(gpu)).copied();
         let same = found.filter(|id| self.allocations[id].spec.version == wanted.version);
         let id = match same {
             Some(id) => id,
             None => {
-                // Any existing allocation holds another version of the file, so invalidate it.
-                found.into_iter().for_each(|id| self.invalidate(id));
-                self.evict(gpu, allocation_size(wanted.size))?;
+                // Invalidate the other versions of the file on this GPU, whatever their offset.
+                let on_gpu = self.current_of(wanted.file).filter(|(key, _)| key.1 == gpu).map(|(_, &id)| id);
+                let stale: Vec<_> =
+                    on_gpu.filter(|id| self.allocations[id].spec.version != wanted.version).collect();
+                stale.into_iter().for_each(|id| self.invalidate(id));
+                self.evict(gpu, wanted.bytes())?;
                 self.add(gpu, wanted.clone(), make())
             }
         };
@@ -187,16 +205,20 @@ impl<M: Clone> AllocationTable<M> {
         Ok((id, entry.memory.clone()))
     }
 
+    fn current_of(&self, file: LocalFileId) -> impl Iterator<Item = (&AllocationKey, &AllocationId)> {
+        self.current.range((file, 0, 0)..=(file, usize::MAX, u64::MAX))
+    }
+
     /// Returns the GPU index and description of a file's writable buffer, if it has one.
     pub(super) fn buffer(&self, file: LocalFileId) -> Option<(usize, AllocationSpec)> {
-        let mut found = self.current.range((file, 0)..=(file, usize::MAX));
-        let (&(_, gpu), id) = found.find(|(_, id)| self.allocations[id].spec.version.is_none())?;
+        let mut found = self.current_of(file);
+        let (&(_, gpu, _), id) = found.find(|(_, id)| self.allocations[id].spec.version.is_none())?;
         Some((gpu, self.allocations[id].spec.clone()))
     }
 
     /// Returns whether this version of the file is resident on any GPU.
     pub(super) fn has(&self, wanted: &AllocationSpec) -> bool {
-        let found = self.current.range((wanted.file, 0)..=(wanted.file, usize::MAX));
+        let found = self.current_of(wanted.file);
         found.into_iter().any(|(_, id)| self.allocations[id].spec.version == wanted.version)
     }
 
@@ -208,8 +230,8 @@ impl<M: Clone> AllocationTable<M> {
 
     fn add(&mut self, gpu: usize, spec: AllocationSpec, memory: M) -> AllocationId {
         let id = AllocationId(self.next());
-        self.gpus[gpu].used += allocation_size(spec.size);
-        self.current.insert((spec.file, gpu), id);
+        self.gpus[gpu].used += spec.bytes();
+        self.current.insert(spec.key(gpu), id);
         self.allocations.insert(id, AllocationEntry { gpu, spec, memory, clients: 0, last_used: id.0 });
         id
     }
@@ -249,17 +271,16 @@ impl<M: Clone> AllocationTable<M> {
         Ok(())
     }
 
-    /// Invalidates a file's allocation on a GPU, because the GPU has lost its contents.
+    /// Invalidates a file's allocations on a GPU, because the GPU has lost their contents.
     pub(super) fn invalidate_file(&mut self, file: LocalFileId, gpu: usize) {
-        if let Some(&id) = self.current.get(&(file, gpu)) {
-            self.invalidate(id);
-        }
+        let lost: Vec<_> = self.current_of(file).filter(|(key, _)| key.1 == gpu).map(|(_, &id)| id).collect();
+        lost.into_iter().for_each(|id| self.invalidate(id));
     }
 
     /// Stops handing out an allocation. It is removed as soon as no client uses it.
     fn invalidate(&mut self, id: AllocationId) {
         let Some(entry) = self.allocations.get(&id) else { return };
-        let (key, is_idle) = ((entry.spec.file, entry.gpu), entry.clients == 0);
+        let (key, is_idle) = (entry.spec.key(entry.gpu), entry.clients == 0);
         if self.current.get(&key) == Some(&id) {
             self.current.remove(&key);
         }
@@ -271,7 +292,7 @@ impl<M: Clone> AllocationTable<M> {
     /// Removes an allocation immediately, even if it is in use. Existing mappings in clients remain valid.
     pub(super) fn remove(&mut self, id: AllocationId) {
         let Some(entry) = self.allocations.remove(&id) else { return };
-        let key = (entry.spec.file, entry.gpu);
+        let key = entry.spec.key(entry.gpu);
         if self.current.get(&key) == Some(&id) {
             self.current.remove(&key);
         }
@@ -281,7 +302,7 @@ impl<M: Clone> AllocationTable<M> {
 
     /// Removes a file's current allocations from all GPUs.
     pub(super) fn remove_file(&mut self, file: LocalFileId) {
-        let all: Vec<_> = self.current.range((file, 0)..=(file, usize::MAX)).map(|(_, &id)| id).collect();
+        let all: Vec<_> = self.current_of(file).map(|(_, &id)| id).collect();
         all.into_iter().for_each(|id| self.remove(id));
     }
 
@@ -290,7 +311,7 @@ impl<M: Clone> AllocationTable<M> {
         for id in self.clients.remove(&client).unwrap_or_default() {
             let Some(entry) = self.allocations.get_mut(&id) else { continue };
             entry.clients -= 1;
-            let is_newest = self.current.get(&(entry.spec.file, entry.gpu)) == Some(&id);
+            let is_newest = self.current.get(&entry.spec.key(entry.gpu)) == Some(&id);
             if entry.clients == 0 && !is_newest {
                 self.remove(id);
             }
@@ -349,6 +370,7 @@ mod tests {
         let size = units * UNIT_BYTES - 1;
         let version = Some(SealedVersion { size, changed: (1, 2) });
         AllocationSpec {
+            offset: 0,
             file: LocalFileId { device: (0, 9), ino },
             version,
             size,

@@ -40,6 +40,8 @@ pub(crate) struct SimulatedGpu {
     pub(crate) registered: BTreeSet<usize>,
     pub(crate) refused: usize,
     pub(crate) streams: Vec<Vec<StreamOperation>>,
+    /// The context in which each of the `streams` was created.
+    pub(crate) stream_contexts: Vec<usize>,
 }
 
 static DEVICE: Mutex<SimulatedGpu> = Mutex::new(SimulatedGpu {
@@ -49,6 +51,7 @@ static DEVICE: Mutex<SimulatedGpu> = Mutex::new(SimulatedGpu {
     registered: BTreeSet::new(),
     refused: 0,
     streams: Vec::new(),
+    stream_contexts: Vec::new(),
 });
 
 /// The barrier that implements `__syncthreads()` for the block that is currently running.

@@ -71,6 +71,10 @@ fn stream_index(stream: *mut c_void) -> usize {
 
 #[unsafe(no_mangle)]
 extern "C" fn cuInit(_flags: c_uint) -> CUresult {
+    // From version 570 on, NVIDIA's driver fails in this way if it cannot name a thread.
+    if std::fs::File::create("/proc/thread-self/comm").is_err() {
+        return CUDA_ERROR_OPERATING_SYSTEM;
+    }
     infallible_call("cuInit", |_| {
         // SAFETY: the handler remains valid, because this library is not unloaded after initialization.
         unsafe { libc::atexit(device::check) };
@@ -135,9 +139,10 @@ extern "C" fn cuDeviceGetAttribute(value: *mut c_int, which: CUdevice_attribute,
     })
 }
 
+/// Returns a context handle, which is the device's number plus one.
 #[unsafe(no_mangle)]
-extern "C" fn cuDevicePrimaryCtxRetain(context: *mut *mut c_void, _device: c_int) -> CUresult {
-    infallible_call("cuDevicePrimaryCtxRetain", |_| put(context, std::ptr::dangling_mut()))
+extern "C" fn cuDevicePrimaryCtxRetain(context: *mut *mut c_void, device: c_int) -> CUresult {
+    infallible_call("cuDevicePrimaryCtxRetain", |_| put(context, (device as usize + 1) as *mut c_void))
 }
 
 #[unsafe(no_mangle)]
@@ -151,9 +156,23 @@ extern "C" fn cuCtxGetCurrent(context: *mut *mut c_void) -> CUresult {
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn cuCtxGetDevice(device: *mut c_int) -> CUresult {
+    let Some(number) = (CONTEXT.get() as usize).checked_sub(1) else { return CUDA_ERROR_INVALID_CONTEXT };
+    infallible_call("cuCtxGetDevice", |_| put(device, number as c_int))
+}
+
+/// Waits only for the streams of the calling thread's current context.
+#[unsafe(no_mangle)]
 extern "C" fn cuCtxSynchronize() -> CUresult {
+    if CONTEXT.get().is_null() {
+        return CUDA_ERROR_INVALID_CONTEXT;
+    }
     infallible_call("cuCtxSynchronize", |device| {
-        (0..device.streams.len()).for_each(|index| device.wait(index))
+        for index in 0..device.streams.len() {
+            if device.stream_contexts[index] == CONTEXT.get() as usize {
+                device.wait(index);
+            }
+        }
     })
 }
 
@@ -161,6 +180,7 @@ extern "C" fn cuCtxSynchronize() -> CUresult {
 extern "C" fn cuStreamCreate(stream: *mut *mut c_void, _flags: c_uint) -> CUresult {
     infallible_call("cuStreamCreate", |device| {
         device.streams.push(Vec::new());
+        device.stream_contexts.push(CONTEXT.get() as usize);
         put(stream, device.streams.len() as *mut c_void);
     })
 }

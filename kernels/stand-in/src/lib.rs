@@ -14,6 +14,8 @@
 //! - `version=12`: the newest major CUDA version that the driver supports.
 //! - `makes=75`: the architecture that the compiler supports.
 //! - `lost=PATH`: the GPU is unavailable while this file exists.
+//! - `lost_minor=1`: NVML reports that `/dev/nvidia1` has fallen off the bus.
+//! - `creates=PATH`: initializing NVML creates this file, as the real library creates missing device nodes.
 //! - `parts=1`: the GPU is partitioned with MIG.
 #![expect(unsafe_code, reason = "implements a C API")]
 

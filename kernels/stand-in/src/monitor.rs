@@ -8,6 +8,8 @@ use crate::{put, setting};
 
 const SUCCESS: c_int = 0;
 const NOT_FOUND: c_int = 6;
+const DRIVER_NOT_LOADED: c_int = 9;
+const GPU_IS_LOST: c_int = 15;
 
 /// NVML's `nvmlMemory_v2_t`.
 #[repr(C)]
@@ -40,7 +42,10 @@ fn write_string(text: &str, to: *mut c_char, bytes: c_uint) -> c_int {
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlInit_v2() -> c_int {
-    SUCCESS
+    match setting::<String>("creates").map(fs::File::create) {
+        Some(Err(_)) => DRIVER_NOT_LOADED,
+        _ => SUCCESS,
+    }
 }
 
 #[unsafe(no_mangle)]
@@ -63,6 +68,9 @@ extern "C" fn nvmlDeviceGetCount_v2(count: *mut c_uint) -> c_int {
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetHandleByIndex_v2(index: c_uint, device: *mut *mut c_void) -> c_int {
     let Some(minor) = minors().get(index as usize).copied() else { return NOT_FOUND };
+    if setting("lost_minor") == Some(minor) {
+        return GPU_IS_LOST;
+    }
     put(device, (minor as usize + 1) as *mut c_void);
     SUCCESS
 }

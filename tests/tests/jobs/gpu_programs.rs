@@ -91,3 +91,64 @@ PYTHON
         ["-9", r"False b'words\x00\x00'", r"1000 b'words\x00\x00' b'1'", "True 1000 b'words'", "there"];
     assert_eq!(lines, expected);
 }
+
+#[test]
+fn tensors_are_aligned_and_plain_take_stays_unshifted() {
+    let lines = run_script(
+        r#"
+        python3 - <<'PYTHON'
+from begin import *
+header = json.dumps({
+    "c": {"dtype": "C64", "shape": [1], "data_offsets": [0, 8]},
+    "f4": {"dtype": "F4", "shape": [2, 4], "data_offsets": [8, 12]},
+    "f6": {"dtype": "F6_E2M3", "shape": [2, 2], "data_offsets": [12, 15]},
+}).encode().ljust(259)
+def sealed(path, data):
+    with open(path, "wb") as file:
+        file.write(data)
+    os.setxattr(path, "user.kos.seal", b"1")
+    return path
+# The shift moves the end of this file into a second allocation unit.
+data = (struct.pack("<Q", len(header)) + header + b"complex!foursix").ljust(2 << 20)
+path = sealed("kos/mem/model", data)
+found = kosgpu.tensors(path)
+print(found["c"].__cuda_array_interface__["data"][0] % 256, read(found["f6"], 3))
+print([array.__cuda_array_interface__["shape"] for array in found.values()])
+old, new = kosgpu.Memory(path, "take", os.O_RDONLY, 0), kosgpu.take(path)
+print(old.pointer % 256, read(old, old.size) == data, new.pointer % 256, read(new, new.size) == data)
+print(set(read(kosgpu.Array(new.pointer - 245, [245], "|u1"), 245)))
+print(os.path.sameopenfile(new.descriptor, found["c"].of.descriptor))
+try:
+    kosgpu.tensors(sealed("kos/mem/truncated", data[:280]))
+except ValueError as error:
+    print("f6 is outside" in str(error))
+PYTHON
+        "#,
+    );
+    assert_eq!(lines, ["0 b'six'", "[(1,), (2, 2), (3,)]", "0 True 245 True", "{0}", "True", "True"]);
+}
+
+#[test]
+fn seal_and_unmap_wait_for_the_buffers_own_gpu() {
+    let lines = run_script(
+        r#"
+        python3 - <<'PYTHON'
+from begin import *
+from ctypes import byref, c_size_t, c_uint64, c_void_p
+buffer = kosgpu.create("kos/mem/buffer", 5)
+stream, other, current = c_void_p(), c_void_p(), c_void_p()
+kosgpu.cuda("cuStreamCreate", byref(stream), 0)
+kosgpu.cuda("cuDevicePrimaryCtxRetain", byref(other), 1)
+kosgpu.cuda("cuCtxSetCurrent", other)
+source, target = ctypes.create_string_buffer(b"words"), ctypes.create_string_buffer(5)
+kosgpu.cuda("cuMemcpyHtoDAsync_v2", c_uint64(buffer.pointer), source, c_size_t(5), stream)
+buffer.seal()
+kosgpu.cuda("cuMemcpyDtoHAsync_v2", target, c_uint64(buffer.pointer), c_size_t(5), stream)
+del buffer
+kosgpu.cuda("cuCtxGetCurrent", byref(current))
+print(open("kos/mem/buffer", "rb").read(), target.raw, current.value == other.value)
+PYTHON
+        "#,
+    );
+    assert_eq!(lines, ["b'words' b'words' True"]);
+}

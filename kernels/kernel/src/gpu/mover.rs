@@ -36,8 +36,8 @@ pub(crate) fn run() -> Result<(), KernelError> {
 /// A request from the GPU memory service. `size` is the file's size, without rounding to the allocation
 /// granularity.
 enum MoverRequest {
-    /// Allocates GPU memory and uploads the file into it.
-    Load { file: File, size: usize },
+    /// Allocates GPU memory and uploads the file into it at `offset`.
+    Load { file: File, size: usize, offset: u8 },
     /// Allocates zeroed GPU memory.
     Allocate { size: usize },
     /// Writes GPU memory to the file and syncs the file.
@@ -47,12 +47,16 @@ enum MoverRequest {
 impl MoverRequest {
     fn parse(text: &str, fds: Vec<OwnedFd>) -> Result<Self, KernelError> {
         let (name, size) = text.split_once(' ').unwrap_or((text, ""));
+        let (size, offset) =
+            size.split_once(' ').map_or((size, Some(0)), |(size, at)| (size, at.parse().ok()));
         let size = size.parse().ok().filter(|&size: &usize| size > 0);
         let mut fds = fds.into_iter();
-        match (name, size, fds.next(), fds.next()) {
-            ("load", Some(size), Some(file), None) => Ok(Self::Load { file: file.into(), size }),
-            ("make", Some(size), None, None) => Ok(Self::Allocate { size }),
-            ("save", Some(size), Some(file), Some(memory)) => {
+        match (name, size, offset, fds.next(), fds.next()) {
+            ("load", Some(size), Some(offset), Some(file), None) => {
+                Ok(Self::Load { file: file.into(), size, offset })
+            }
+            ("make", Some(size), Some(0), None, None) => Ok(Self::Allocate { size }),
+            ("save", Some(size), Some(0), Some(file), Some(memory)) => {
                 Ok(Self::Save { file: file.into(), memory, size })
             }
             _ => Err(KernelError::new(format!(
@@ -72,12 +76,20 @@ impl MoverRequest {
             rest => stream.clear(memory.address + from as u64, rest),
         };
         match self {
-            Self::Load { file, size } => {
-                let memory = SharedGpuMemory::new(&gpu, size)?;
-                clear(&memory, size)?;
+            Self::Load { file, size, offset } => {
+                let end = size.saturating_add(offset.into());
+                let memory = SharedGpuMemory::new(&gpu, end)?;
+                if offset > 0 {
+                    stream.clear(memory.address, offset.into())?;
+                }
+                clear(&memory, end)?;
                 transfer::upload(
                     &gpu,
-                    &[TransferRange { file: &file, range: 0..size, memory: memory.address }],
+                    &[TransferRange {
+                        file: &file,
+                        range: 0..size,
+                        memory: memory.address + u64::from(offset),
+                    }],
                 )?;
                 Ok(Some((memory.bytes, memory.export()?)))
             }
