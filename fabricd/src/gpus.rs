@@ -21,12 +21,18 @@ const PROC_GPUS: &str = "/proc/driver/nvidia/gpus";
 /// fewer devices than the driver lists. GPUs in MIG mode are excluded, because they cannot be assigned whole.
 #[must_use]
 pub fn find() -> Vec<Gpu> {
+    // Query NVML first, because it creates the device files if nothing has used the GPUs since boot.
+    let queried = query_nvml();
     let minors = names("/dev").into_iter().filter_map(|name| name.strip_prefix("nvidia")?.parse().ok());
-    let minors: Vec<u32> = minors.collect();
+    let mut minors: Vec<u32> = minors.collect();
     if minors.is_empty() {
         return Vec::new();
     }
-    let known = query_nvml().unwrap_or_else(|e| {
+    if let Ok(known) = &queried {
+        // A lost GPU keeps its device file.
+        minors.retain(|&minor| known.iter().any(|(gpu, _)| gpu.minor == minor));
+    }
+    let known = queried.unwrap_or_else(|e| {
         kos_types::log!("fabricd: cannot query the GPUs through NVML: {e}; their memory size is unknown");
         let files =
             names(PROC_GPUS).into_iter().map(|bus| Path::new(PROC_GPUS).join(bus).join("information"));
@@ -35,21 +41,34 @@ pub fn find() -> Vec<Gpu> {
     minors.into_iter().filter_map(|minor| pick(&known, minor)).collect()
 }
 
-/// Queries NVML for all GPUs, each with whether it is in MIG mode.
+/// Queries NVML for all GPUs that respond, each with whether it is in MIG mode.
 fn query_nvml() -> Result<Vec<(Gpu, bool)>, NvmlError> {
     let library = Nvml::init()?;
-    let gpu = |index| {
+    let gpu = |index| -> Result<_, NvmlError> {
         let device = library.device_by_index(index)?;
         let gpu = Gpu {
             minor: device.minor_number()?,
             uuid: device.uuid()?,
             model: device.name()?,
-            mem_bytes: device.memory_info()?.total,
+            mem_bytes: match device.memory_info() {
+                // A GPU that shares the machine's memory reports no size.
+                Err(NvmlError::NotSupported) => 0,
+                memory => memory?.total,
+            },
         };
         // Most models do not support MIG, so an error counts as MIG being off.
         Ok((gpu, device.mig_mode().is_ok_and(|mode| mode.current != 0)))
     };
-    (0..library.device_count()?).map(gpu).collect()
+    let mut all = Vec::new();
+    for index in 0..library.device_count()? {
+        match gpu(index) {
+            Ok(found) => all.push(found),
+            // An old library fails for every GPU, and says nothing about their health.
+            Err(e @ (NvmlError::FailedToLoadSymbol(_) | NvmlError::NotSupported)) => return Err(e),
+            Err(e) => kos_types::log!("fabricd: the GPU with NVML index {index} will not be used: {e}"),
+        }
+    }
+    Ok(all)
 }
 
 /// Parses a GPU's `information` file under `/proc/driver/nvidia/gpus`.

@@ -84,12 +84,9 @@ fn add(all: &mut UsageByGpu, gpu: gpu_memory::GpuMemoryStatus) {
 
 fn query_nvml() -> std::result::Result<UsageByGpu, NvmlError> {
     let library = Nvml::init()?;
-    let mut all = UsageByGpu::new();
-    for index in 0..library.device_count()? {
-        let device = library.device_by_index(index)?;
-        all.insert(device.minor_number()?, device_usage(&device));
-    }
-    Ok(all)
+    // Omit a lost GPU, so that the others are still reported.
+    let devices = (0..library.device_count()?).filter_map(|index| library.device_by_index(index).ok());
+    Ok(devices.filter_map(|device| Some((device.minor_number().ok()?, device_usage(&device)))).collect())
 }
 
 fn device_usage(device: &Device<'_>) -> GpuUsageReport {

@@ -93,6 +93,43 @@ fn kernel_reads_sealed_files_directly_from_gpu_tier() {
     assert!(why.contains("files need 69 MiB"), "{why}");
 }
 
+#[test]
+fn gpu_job_in_image_gets_the_machines_driver() {
+    let lines = run_with_fake_gpu(
+        r#"
+        mkdir /mnt/driver
+        echo 'int driver;' | clang -shared -nostdlib -Wl,-soname,libcuda.so.1 -o /mnt/driver/libcuda.so.1 -xc -
+        /sbin/ldconfig -X -i -C /mnt/cache /mnt/driver
+        # Register the library only in this mount namespace.
+        mount --bind /mnt/cache /etc/ld.so.cache
+        for file in /bin/sh /bin/cat $(ldd /bin/sh /bin/cat | grep -o '/[^ :]*'); do install -D $file kos/mem/image$file; done
+        loaded() {
+            job=$("$KOS" submit --wait --image=/kos/mem/image "$@" -- /bin/sh -c 'LD_PRELOAD=libcuda.so.1 /bin/cat /proc/self/maps')
+            grep -o -m1 '/.*libcuda.*' "kos/jobs/$job/stdout" || echo none
+        }
+        loaded
+        loaded --gpus=1
+        printf '#!/bin/sh\nLD_LIBRARY_PATH=/.singularity.d/libs exec "$@"\n' >starter
+        install -D starter kos/mem/image/.singularity.d/actions/exec
+        loaded --gpus=1
+        "#,
+    );
+    assert_eq!(lines[1..], ["none", "/run/nvidia/lib/libcuda.so.1", "/.singularity.d/libs/libcuda.so.1"]);
+}
+
+#[test]
+fn discovery_skips_lost_gpu_and_finds_gpu_without_device_file() {
+    let lines = run_with_fake_gpu(
+        r#"
+        "$KOS" down --state state >&2
+        STAND_IN='lost_minor=0 creates=/dev/nvidia1' "$KOS" up --state state >&2
+        timeout 60 sh -c 'until cat kos/nodes/*/gpus >seen && grep -q ^model seen && grep -q ^temperature seen; do sleep 0.1; done'
+        grep -E '^(gpu|model)' seen
+        "#,
+    );
+    assert_eq!(lines[1..], ["gpu 1", "model a stand-in for tests, which is no GPU"]);
+}
+
 /// Runs the benchmark of `make gpu-bench` with a small data size.
 #[test]
 fn gpu_benchmark_prints_all_rows() {
