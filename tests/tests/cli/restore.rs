@@ -162,6 +162,38 @@ fn restore_from_snapshot_preserves_contents_and_attributes() {
     env.kos(&["down"], 0);
 }
 
+#[test]
+fn restore_fits_a_quota_and_completes_directories_with_their_hard_links() {
+    let env = TestEnv::new();
+    env.kos(&["up"], 0);
+    let (work, project) = (env.mem("work"), env.mem("work/project"));
+    let sh = |script: &str| {
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).current_dir(&work);
+        expect(command, 0)
+    };
+    let word = |path: &Path| path.to_str().expect("text").to_owned();
+    fs::create_dir(&work).expect("mkdir");
+    setxattr(&work, "trusted.kos.quota", b"bytes=10M", XattrFlags::empty()).expect("a quota");
+    sh("mkdir -p project/env; cd project; for n in 1 2 3 4 5 env/6; do head -c 1M /dev/urandom >$n; done
+        ln 2 env/2; ln 3 ../3; : >env/.lock; echo pinned >env/uv.lock");
+    env.kos_verbatim(&["seal", "-r", &word(&project.join("env"))], 0);
+    sh("true >>project/env/.lock; ! true >>project/env/uv.lock");
+    fs::create_dir(env.mount().join("snap/then")).expect("takes a snapshot");
+    let before = describe_tree(&project);
+    for spoiled in ["1", "4"] {
+        // The size and the mtime stay the same.
+        sh(&format!("f=project/{spoiled}; touch -r $f time; echo spoiled 1<>$f; touch -r time $f"));
+        env.kos_verbatim(&["restore", &word(&project)], 0);
+        sh(&format!("cd project.before-restore; grep -q spoiled {spoiled}; test -s 5; rm -r $PWD"));
+        assert_eq!(describe_tree(&project), before);
+    }
+    sh("rm -r project/env project/3 3; echo newer >project/1");
+    env.kos_verbatim(&["restore", &word(&env.mount().join("mem"))], 0);
+    sh("cd project; test 2 -ef env/2; test 3 -ef ../3; test -s env/6; grep -q newer 1");
+    env.kos(&["down"], 0);
+}
+
 /// Lists everything under `top` with its size, mtime and ctime, to detect modifications. Reads do not affect
 /// the result.
 fn modification_listing(top: &Path) -> Vec<String> {

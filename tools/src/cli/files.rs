@@ -32,7 +32,7 @@ pub(crate) struct History {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Restore {
-    /// Original path under /kos/mem. If PATH is /kos/mem itself, the command restores only the top-level entries that are missing
+    /// Original path under /kos/mem. If PATH is /kos/mem itself, the command restores only the files and directories that are missing
     #[arg(value_name = "PATH")]
     pub(crate) path: PathBuf,
     /// Snapshot to restore from, as listed by `kos history` [default: the newest snapshot that contains PATH]

@@ -1,17 +1,21 @@
 //! `kos restore`: restores a file or directory from a snapshot. The restored files share their data with the
 //! snapshot, and an existing version is kept under another name.
 
+mod reuse;
+
 use crate::cli::progress::{Progress, Unit};
-use crate::cli::{self, Exit, Failure, Outcome, print_line, shell_quote};
+use crate::cli::{self, Exit, Failure, Outcome, print_error, print_line, shell_quote};
 use crate::files::seal;
 use crate::files::snapshot_paths::{VersionedPath, is_missing};
 use crate::files::walk;
+use reuse::Survey;
 use rustix::fs::{CWD, RenameFlags, getxattr, renameat_with};
 use rustix::io::Errno;
 use std::fs;
 use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::UNIX_EPOCH;
 
 /// The suffix added to the name of the version that a restore replaces.
 const REPLACED: &str = "before-restore";
@@ -37,24 +41,31 @@ pub(crate) fn run(args: &cli::Restore) -> Outcome {
     }
     let to = args.to.as_ref().unwrap_or(&past.path);
     let to = std::path::absolute(to).map_err(|error| Failure::io("restore to", to, &error))?;
-    if let Some(before) = restore_path(&from, &to)? {
+    if let Some(before) = restore_path(&from, &to, &Survey::take(&from, &to)?)? {
         print_line(format_args!("renamed the current version to {}", before.display()));
     }
     print_line(format_args!("restored {} from the snapshot {}", to.display(), snapshot.to_string_lossy()));
     Ok(Exit::Done)
 }
 
-/// Restores the top-level entries of `from` that are missing in `to`. Existing entries are not changed.
+/// Restores the entries of `from` that are missing in `to`, at any depth. Existing files are not changed. A
+/// failure is reported, and the remaining entries are still restored.
 fn restore_missing(from: &Path, to: &Path) -> Outcome {
-    let failed = |error| Failure::io("read", from, &error);
-    let (mut restored, mut left) = (0, 0);
-    for entry in fs::read_dir(from).map_err(failed)? {
-        let name = entry.map_err(failed)?.file_name();
-        if fs::symlink_metadata(to.join(&name)).is_ok() {
-            left += 1;
-        } else {
-            restore_path(&from.join(&name), &to.join(&name))?;
-            restored += 1;
+    let mut survey = Survey::take(from, to)?;
+    for dir in &survey.unreadable {
+        print_error(format_args!("skipped {}: permission denied", dir.display()));
+    }
+    let (mut restored, left, mut exit) = (0, survey.existing, Exit::Done);
+    for (from, to) in std::mem::take(&mut survey.missing) {
+        match restore_path(&from, &to, &survey) {
+            Ok(_) => {
+                restored += 1;
+                survey.add_restored(&from, &to).map_err(|error| Failure::io("read", &from, &error))?;
+            }
+            Err(failure) => {
+                print_error(failure.message);
+                exit = Exit::Failed;
+            }
         }
     }
     print_line(format_args!(
@@ -62,36 +73,41 @@ fn restore_missing(from: &Path, to: &Path) -> Outcome {
         to.display(),
         from.display()
     ));
-    Ok(Exit::Done)
+    Ok(exit)
 }
 
 /// Restores one file or directory. Returns the new path of the version that it replaced, if any.
-fn restore_path(from: &Path, to: &Path) -> Outcome<Option<PathBuf>> {
-    let part = to.with_file_name(format!(".kos-restore-{}", std::process::id()));
-    let put = copy(from, &part).and_then(|()| move_into_place(&part, to));
-    put.map_err(|error| {
-        // Remove the partial copy. Ignore a failure to do so, because the original error matters more.
-        let is_dir = fs::symlink_metadata(&part).is_ok_and(|found| found.is_dir());
-        drop(if is_dir { fs::remove_dir_all(&part) } else { fs::remove_file(&part) });
-        match to.parent() {
-            Some(dir) if is_missing(&error) && !dir.exists() => Failure::new(format!(
-                "cannot restore {}: the directory {} does not exist; restore or create it first",
-                to.display(),
-                dir.display()
-            )),
-            _ => Failure::io("restore", to, &error),
-        }
-    })
+fn restore_path(from: &Path, to: &Path, survey: &Survey) -> Outcome<Option<PathBuf>> {
+    // Process IDs repeat, and an earlier restore may have left a user's files under its temporary name.
+    let nanos = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+    let part = to.with_file_name(format!(".kos-restore-{}-{nanos}", std::process::id()));
+    copy(from, &part, survey).map_err(|error| discard(&part, to, &error))?;
+    move_into_place(&part, to, |to, flags| renameat_with(CWD, &part, CWD, to, flags))
+}
+
+/// Removes the copy at `part`, and describes the error that made it useless.
+fn discard(part: &Path, to: &Path, error: &io::Error) -> Failure {
+    // Ignore a failure to remove it, because the original error matters more.
+    let is_dir = fs::symlink_metadata(part).is_ok_and(|found| found.is_dir());
+    drop(if is_dir { fs::remove_dir_all(part) } else { fs::remove_file(part) });
+    match to.parent() {
+        Some(dir) if is_missing(error) && !dir.exists() => Failure::new(format!(
+            "cannot restore {}: the directory {} does not exist; restore or create it first",
+            to.display(),
+            dir.display()
+        )),
+        _ => Failure::io("restore", to, error),
+    }
 }
 
 /// Copies a tree with `cp --archive`, which preserves attributes and shares the data through
-/// copy_file_range(2).
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
+/// copy_file_range(2). `--update` makes it skip the files that were linked beforehand.
+fn copy(from: &Path, to: &Path, survey: &Survey) -> io::Result<()> {
     let dir = to.parent().unwrap_or_else(|| Path::new("/"));
     fs::metadata(dir)?;
-    let total = count(from);
+    let total = count(from).saturating_sub(survey.link_reusable(from, to)?);
     let mut command = Command::new("cp");
-    command.args(["--archive", "--verbose", "--no-target-directory", "--"]).arg(from).arg(to);
+    command.args(["--archive", "--update", "--verbose", "--no-target-directory", "--"]).arg(from).arg(to);
     let mut child = command.stdout(Stdio::piped()).spawn()?;
     // cp prints one line for each file or directory.
     let mut lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).split(b'\n');
@@ -124,42 +140,72 @@ fn count(top: &Path) -> u64 {
 
 /// Seals each file under `to` whose original under `from` is sealed, because copying does not preserve seals.
 fn copy_seals(from: &Path, to: &Path) -> io::Result<()> {
-    let mut left = vec![(from.to_owned(), to.to_owned())];
-    while let Some((from, to)) = left.pop() {
-        let kind = fs::symlink_metadata(&from)?.file_type();
-        if kind.is_dir() {
-            for entry in fs::read_dir(&from)? {
-                let name = entry?.file_name();
-                left.push((from.join(&name), to.join(&name)));
-            }
-        } else if kind.is_file() {
-            let mut value = [0_u8; 16];
-            let len = getxattr(&from, seal::SEAL, &mut value)?;
-            if value[..len] == *b"1" {
-                seal::seal(&to)?;
-            }
-        }
-    }
-    Ok(())
+    let is_sealed = |path: &Path| {
+        let mut value = [0_u8; 16];
+        getxattr(path, seal::SEAL, &mut value).map(|len| value[..len] == *b"1")
+    };
+    reuse::each_file(from, to, |from, _, to| {
+        if is_sealed(from)? && is_sealed(to) != Ok(true) { seal::seal(to) } else { Ok(()) }
+    })
 }
 
-/// Renames `part` to `to`. An existing `to` is swapped out atomically, so that the path always exists, and
-/// its new name is returned.
-fn move_into_place(part: &Path, to: &Path) -> io::Result<Option<PathBuf>> {
-    match renameat_with(CWD, part, CWD, to, RenameFlags::NOREPLACE) {
-        Err(Errno::EXIST) => renameat_with(CWD, part, CWD, to, RenameFlags::EXCHANGE)?,
-        done => return Ok(done.map(|()| None)?),
+/// Moves `part` to `to` with `rename`. An existing `to` is swapped out atomically, so that the path always
+/// exists, and its new name is returned. After the swap `part` is the user's version, and is never removed.
+fn move_into_place(
+    part: &Path,
+    to: &Path,
+    rename: impl Fn(&Path, RenameFlags) -> Result<(), Errno>,
+) -> Outcome<Option<PathBuf>> {
+    match rename(to, RenameFlags::NOREPLACE) {
+        Ok(()) => return Ok(None),
+        Err(Errno::EXIST) => {}
+        Err(error) => return Err(discard(part, to, &error.into())),
     }
+    rename(to, RenameFlags::EXCHANGE).map_err(|error| match error {
+        Errno::ACCESS | Errno::PERM | Errno::INVAL | Errno::XDEV => discard(part, to, &error.into()),
+        // The swap may have happened although its reply was lost.
+        _ => Failure::new(format!(
+            "cannot restore {}: {error}; either the current or the restored version is at {}",
+            to.display(),
+            part.display()
+        )),
+    })?;
     let name = to.file_name().unwrap_or_default().to_string_lossy().into_owned();
     for nth in 1..NAMES_MAX {
         let number = if nth == 1 { String::new() } else { format!("-{nth}") };
         let before = to.with_file_name(format!("{name}.{REPLACED}{number}"));
-        match renameat_with(CWD, part, CWD, &before, RenameFlags::NOREPLACE) {
+        match rename(&before, RenameFlags::NOREPLACE) {
+            Ok(()) => return Ok(Some(before)),
             Err(Errno::EXIST) => {}
-            // The name is too long for a suffix, so the old version keeps the temporary name.
-            Err(Errno::NAMETOOLONG) => return Ok(Some(part.to_owned())),
-            done => return Ok(done.map(|()| Some(before))?),
+            Err(error) => {
+                print_error(format_args!("warning: cannot create {}: {error}", before.display()));
+                break;
+            }
         }
     }
     Ok(Some(part.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[test]
+    fn current_version_survives_a_failure_of_any_rename() {
+        for (failing, takes_effect) in (0..3).flat_map(|nth| [(nth, false), (nth, true)]) {
+            let dir = tempfile::tempdir().expect("a directory");
+            let (part, to) = (dir.path().join("part"), dir.path().join("file"));
+            fs::write(&part, "restored").and_then(|()| fs::write(&to, "current")).expect("write");
+            let calls = Cell::new(0);
+            let moved = move_into_place(&part, &to, |to, flags| {
+                let fails = calls.replace(calls.get() + 1) == failing;
+                let done = (!fails || takes_effect).then(|| renameat_with(CWD, &part, CWD, to, flags));
+                done.filter(|_| !fails).unwrap_or(Err(Errno::IO))
+            });
+            assert_eq!(moved.is_ok(), failing == 2);
+            let mut files = fs::read_dir(dir.path()).expect("lists").flatten();
+            assert!(files.any(|file| fs::read(file.path()).expect("reads") == b"current"), "{failing}");
+        }
+    }
 }

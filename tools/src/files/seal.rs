@@ -58,6 +58,7 @@ impl SealWalker {
     fn entry(&mut self, entry: &DirEntry, dirs: &mut Vec<PathBuf>) {
         match entry.file_type() {
             Ok(kind) if kind.is_dir() => dirs.push(entry.path()),
+            Ok(_) if self.seals && is_lock_file(&entry.path()) => (),
             Ok(kind) if kind.is_file() => self.change(&entry.path()),
             Ok(_) => (),
             Err(e) => self.fail(&entry.path(), &e.to_string()),
@@ -90,6 +91,13 @@ impl SealWalker {
         self.progress.clear();
         print_error(format_args!("{}: {why}", path.display()));
     }
+}
+
+/// Whether `path` is an empty file whose name ends in `.lock`. Programs such as uv open it for writing even if
+/// they change nothing. A list of dependencies, such as `uv.lock`, is not empty.
+pub(crate) fn is_lock_file(path: &Path) -> bool {
+    path.as_os_str().as_encoded_bytes().ends_with(b".lock")
+        && fs::metadata(path).is_ok_and(|file| file.len() == 0)
 }
 
 pub(crate) fn seal(path: &Path) -> io::Result<()> {

@@ -2,7 +2,7 @@
 
 use crate::cli::progress::{Progress, Unit, size};
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line, shell_quote};
-use crate::files::seal::SEAL;
+use crate::files::seal::{SEAL, is_lock_file};
 use crate::files::sealed_cache::CacheLocations;
 use crate::files::{attribute, cluster_status, locate, walk};
 use rustix::fs::{XattrFlags, setxattr};
@@ -80,7 +80,7 @@ pub(crate) fn find_sealed(top: &Path, files: &mut Vec<SealedFile>) -> Outcome<()
             return Ok(());
         }
         if attribute(path, SEAL)?.as_deref() != Some("1") {
-            unsealed += 1;
+            unsealed += u64::from(!is_lock_file(path));
         } else if files.len() < FILES_MAX {
             files.push(SealedFile { path: path.to_owned(), size: metadata.len() });
         } else {

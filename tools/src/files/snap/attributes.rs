@@ -72,6 +72,12 @@ pub(super) fn read(path: &Path, found: &Metadata) -> io::Result<Attributes> {
     })
 }
 
+/// Whether two inodes have the same attributes, apart from their access times.
+pub(crate) fn have_same_attributes(one: (&Path, &Metadata), other: (&Path, &Metadata)) -> io::Result<bool> {
+    let (one, other) = (read(one.0, one.1)?, read(other.0, other.1)?);
+    Ok(Attributes { atime: other.atime, ..one } == other)
+}
+
 /// Returns a path that refers to this open inode even if it is renamed.
 pub(super) fn by_descriptor(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()

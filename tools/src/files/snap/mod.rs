@@ -15,6 +15,8 @@ mod send;
 mod stream;
 mod tree;
 
+pub(crate) use attributes::have_same_attributes;
+
 use crate::cli::{MOUNT_DEFAULT, Outcome};
 use std::ffi::OsString;
 use std::path::PathBuf;

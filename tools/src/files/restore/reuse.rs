@@ -1,0 +1,145 @@
+//! Finds the files that a restore can link instead of copying. A link keeps the file's other hard links, and
+//! does not count against a quota again.
+
+use crate::cli::{Failure, Outcome};
+use crate::files::snap::have_same_attributes;
+use crate::files::snapshot_paths::is_missing;
+use kos_types::Ino;
+use rustix::io::Errno;
+use std::collections::HashMap;
+use std::fs::{self, DirBuilder, File, Metadata};
+use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+/// The number of bytes that are compared at a time.
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// A path in the snapshot, and the corresponding current path.
+type PathPair = (PathBuf, PathBuf);
+
+/// How a tree differs from its version in a snapshot.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    /// Current files that equal a file of the snapshot, by that file's inode number.
+    reusable: HashMap<u64, PathBuf>,
+    /// The topmost entries that only the snapshot has.
+    pub(super) missing: Vec<PathPair>,
+    /// The number of the snapshot's entries that still exist.
+    pub(super) existing: u64,
+    /// The directories that the user may not compare.
+    pub(super) unreadable: Vec<PathBuf>,
+}
+
+impl Survey {
+    /// Compares the snapshot's directory `from` with `to`. The result is empty unless both are directories.
+    pub(super) fn take(from: &Path, to: &Path) -> Outcome<Self> {
+        let is_dir = |path| fs::symlink_metadata(path).is_ok_and(|found| found.is_dir());
+        let (mut survey, mut dirs) = (Self::default(), Vec::new());
+        dirs.extend((is_dir(from) && is_dir(to)).then(|| (from.to_owned(), to.to_owned())));
+        while let Some((from, to)) = dirs.pop() {
+            match survey.compare(&from, &to, &mut dirs) {
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => survey.unreadable.push(to),
+                done => done.map_err(|error| Failure::io("compare the snapshot with", &to, &error))?,
+            }
+        }
+        Ok(survey)
+    }
+
+    fn compare(&mut self, from: &Path, to: &Path, dirs: &mut Vec<PathPair>) -> io::Result<()> {
+        for entry in fs::read_dir(from)? {
+            let entry = entry?;
+            let (from, to, old) = (entry.path(), to.join(entry.file_name()), entry.metadata()?);
+            let new = match fs::symlink_metadata(&to) {
+                Err(error) if is_missing(&error) => {
+                    self.missing.push((from, to));
+                    continue;
+                }
+                new => new?,
+            };
+            self.existing += 1;
+            // A current file that cannot be read, perhaps because it is damaged, counts as changed.
+            if old.is_file() && is_unchanged((&from, &old), (&to, &new)).unwrap_or(false) {
+                self.reusable.insert(old.ino(), to);
+            } else if old.is_dir() && new.is_dir() {
+                dirs.push((from, to));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that `from` was restored to `to`, so that other names of its files become hard links.
+    pub(super) fn add_restored(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+        each_file(from, to, |_, old, to| {
+            self.reusable.extend((old.nlink() > 1).then(|| (old.ino(), to.to_owned())));
+            Ok(())
+        })
+    }
+
+    /// Starts a copy of `from` at `to` by linking the reusable files. Returns their number.
+    pub(super) fn link_reusable(&self, from: &Path, to: &Path) -> io::Result<u64> {
+        let mut linked = 0;
+        each_file(from, to, |_, old, to| {
+            let Some((current, dir)) = self.reusable.get(&old.ino()).zip(to.parent()) else { return Ok(()) };
+            DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+            match rustix::fs::link(current, to) {
+                Ok(()) => linked += 1,
+                // The file is copied instead.
+                Err(Errno::PERM | Errno::XDEV | Errno::MLINK | Errno::NOENT) => {}
+                Err(error) => return Err(error.into()),
+            }
+            Ok(())
+        })?;
+        Ok(linked)
+    }
+}
+
+/// Visits each regular file at or below `from`, with its metadata and the corresponding path under `to`.
+pub(super) fn each_file(
+    from: &Path,
+    to: &Path,
+    mut visit: impl FnMut(&Path, &Metadata, &Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut left = vec![(from.to_owned(), to.to_owned())];
+    while let Some((from, to)) = left.pop() {
+        let found = fs::symlink_metadata(&from)?;
+        if found.is_dir() {
+            for entry in fs::read_dir(&from)? {
+                let name = entry?.file_name();
+                left.push((from.join(&name), to.join(&name)));
+            }
+        } else if found.is_file() {
+            visit(&from, &found, &to)?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether `to` is the inode that `from` is a snapshot of, with the same contents and attributes.
+fn is_unchanged((from, old): (&Path, &Metadata), (to, new): (&Path, &Metadata)) -> io::Result<bool> {
+    let identity =
+        |of: &Metadata| (of.dev(), Ino(of.ino()).in_view(0), of.len(), of.mtime(), of.mtime_nsec());
+    if identity(old) != identity(new) {
+        return Ok(false);
+    }
+    // Every modification changes the ctime, but so does adding or removing a link.
+    Ok((old.ctime(), old.ctime_nsec()) == (new.ctime(), new.ctime_nsec())
+        || have_same_attributes((from, old), (to, new))? && have_same_contents(from, to)?)
+}
+
+fn have_same_contents(one: &Path, other: &Path) -> io::Result<bool> {
+    let (one, other) = (File::open(one)?, File::open(other)?);
+    let next = |file: &File| {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES as usize);
+        file.take(CHUNK_BYTES).read_to_end(&mut chunk).map(|_| chunk)
+    };
+    loop {
+        let chunk = next(&one)?;
+        if chunk != next(&other)? {
+            return Ok(false);
+        }
+        if chunk.is_empty() {
+            return Ok(true);
+        }
+    }
+}
