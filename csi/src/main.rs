@@ -7,6 +7,7 @@
 //! `server` accepts gRPC requests and `calls` implements them. `validate` validates the arguments, `volumes`
 //! manages the directories, and `mounts` manages the bind mounts.
 
+mod bind;
 mod calls;
 mod mounts;
 mod server;

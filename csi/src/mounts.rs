@@ -8,11 +8,12 @@ use std::path::Path;
 use kos_csi::{BYTES, VolumeUsage};
 use rustix::fs::{StatVfsMountFlags, fstatvfs, statfs, statvfs};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, UnmountFlags, mount_bind, mount_remount, unmount};
+use rustix::mount::{UnmountFlags, unmount};
 use tonic::{Result, Status};
 
+use crate::bind::bind;
 use crate::validate::VolumeAccess;
-use crate::volumes::{FUSE_SUPER_MAGIC, io_status, path_of};
+use crate::volumes::{FUSE_SUPER_MAGIC, io_status};
 
 /// The state of a path at which a volume may be mounted.
 #[derive(Debug, PartialEq, Eq)]
@@ -82,13 +83,7 @@ pub(crate) fn publish(volume: &File, target: &Path, requested: VolumeAccess) -> 
             return Err(Status::already_exists(format!("{} {why}", target.display())));
         }
     }
-    let mut flags = MountFlags::BIND | MountFlags::NOSUID | MountFlags::NODEV;
-    flags.set(MountFlags::RDONLY, wanted.read_only);
-    flags.set(MountFlags::NOEXEC, wanted.no_exec);
-    mount_bind(path_of(volume), target).map_err(fail)?;
-    mount_remount(target, flags, "")
-        .or_else(|e| unmount(target, UnmountFlags::DETACH).and(Err(e)))
-        .map_err(fail)
+    bind(volume, target, wanted).map_err(|e| io_status(target.display(), e))
 }
 
 /// Unmounts a volume and removes its mount point. This sends no request to kosfs, so pods can terminate while

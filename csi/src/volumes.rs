@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    Mode, OFlags, RenameFlags, ResolveFlags, XattrFlags, chmodat, fgetxattr, fsetxattr, fstatfs, mkdirat,
-    openat2, renameat_with,
+    IFlags, Mode, OFlags, RenameFlags, ResolveFlags, XattrFlags, chmodat, fgetxattr, fsetxattr, fstatfs,
+    ioctl_getflags, ioctl_setflags, mkdirat, openat2, renameat_with,
 };
 use rustix::io::Errno;
 use tonic::{Code, Result, Status};
@@ -35,7 +35,7 @@ pub(crate) fn io_status(what: impl std::fmt::Display, error: impl Into<io::Error
 }
 
 /// Returns a path that refers to this open directory even if the directory is renamed.
-pub(crate) fn path_of(dir: &File) -> PathBuf {
+fn path_of(dir: &File) -> PathBuf {
     format!("/proc/self/fd/{}", dir.as_raw_fd()).into()
 }
 
@@ -114,12 +114,7 @@ impl Volumes {
             None => provision(&parent, name, size.quota(), attributes)?,
         };
         let (bytes, _) = quota(&volume)?;
-        let has_value = |(name, value): &(String, &str)| {
-            Ok(attribute(&volume, name)?.is_some_and(|has| has == value.as_bytes()))
-        };
-        if !size.contains(bytes)
-            || attributes.iter().map(has_value).collect::<Result<Vec<_>>>()?.contains(&false)
-        {
+        if !size.contains(bytes) || first_mismatch(&volume, attributes)?.is_some() {
             return Err(Status::already_exists(format!(
                 "volume {name} already exists with a different size or different parameters"
             )));
@@ -167,6 +162,11 @@ fn provision(parent: &File, name: &str, bytes: u64, attributes: &[(String, &str)
                 e => io_status(attribute, e),
             })?;
         }
+        if let Some((attribute, value)) = first_mismatch(&volume, attributes)? {
+            return Err(Status::invalid_argument(format!(
+                "{attribute}={value} would have no effect, because it contradicts another parameter or its default"
+            )));
+        }
         if bytes < u64::MAX {
             set_quota(&volume, bytes, u64::MAX)?;
         }
@@ -179,8 +179,47 @@ fn provision(parent: &File, name: &str, bytes: u64, attributes: &[(String, &str)
     finish().or_else(|e| remove(parent, &new).and(Err(e)))
 }
 
+/// Returns the first of `attributes` whose effective value on the volume is different.
+fn first_mismatch<'a>(volume: &File, attributes: &'a [(String, &str)]) -> Result<Option<(&'a str, &'a str)>> {
+    for (name, value) in attributes {
+        if attribute(volume, name)?.as_deref() != Some(value.as_bytes()) {
+            return Ok(Some((name, value)));
+        }
+    }
+    Ok(None)
+}
+
 fn remove(parent: &File, name: &str) -> Result<()> {
-    if_exists(fs::remove_dir_all(path_of(parent).join(name)).map_err(|e| io_status(name, e))).map(drop)
+    let path = path_of(parent).join(name);
+    let mut removed = fs::remove_dir_all(&path);
+    if removed.as_ref().is_err_and(|e| Errno::from_io_error(e) == Some(Errno::PERM)) {
+        clear_flags(parent, name).map_err(|e| io_status(name, e))?;
+        removed = fs::remove_dir_all(&path);
+    }
+    if_exists(removed.map_err(|e| io_status(name, e))).map(drop)
+}
+
+/// Clears the flags of `chattr +i` and `+a` throughout a volume, because they prevent deletion even by root.
+fn clear_flags(parent: &File, name: &str) -> io::Result<()> {
+    let protection = IFlags::IMMUTABLE | IFlags::APPEND;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    let mut left = vec![PathBuf::from(name)];
+    while let Some(path) = left.pop() {
+        let file =
+            File::from(openat2(parent, &path, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty(), resolve)?);
+        let flags = ioctl_getflags(&file)?;
+        if flags.intersects(protection) {
+            ioctl_setflags(&file, flags - protection)?;
+        }
+        if file.metadata()?.is_dir() {
+            for entry in fs::read_dir(path_of(&file))? {
+                let entry = entry?;
+                let kind = entry.file_type()?;
+                left.extend((kind.is_dir() || kind.is_file()).then(|| path.join(entry.file_name())));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn attribute(dir: &File, name: &str) -> Result<Option<Vec<u8>>> {

@@ -15,7 +15,7 @@ use kos_tests::second_mount::SecondMount;
 use kos_tests::{Daemon, Rng, binary, is_mounted, repository, wait_for};
 use prost::Message;
 use rustix::fs::{StatVfsMountFlags, XattrFlags, getxattr, setxattr, statvfs};
-use rustix::mount::{UnmountFlags, unmount};
+use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount};
 use tempfile::TempDir;
 use tonic::Code;
 
@@ -254,6 +254,9 @@ fn volume_lifecycle_follows_spec_and_calls_are_idempotent() {
         assert!(!driver.target(pod).exists());
     }
     assert!(daemon.mem().join("volumes/pvc-1/shared").exists());
+    let mut chattr = Command::new("sh");
+    chattr.args(["-ec", "mkdir d; touch d/f; mkfifo d/pipe; chattr +i d/f shared .; chattr +a d"]);
+    assert!(chattr.current_dir(daemon.mem().join("volumes/pvc-1")).status().expect("sh").success());
     assert_eq!([other.delete("pvc-1"), one.delete("pvc-1")], [Ok(Empty {}), Ok(Empty {})]);
     assert_eq!(fs::read_dir(daemon.mem().join("volumes")).expect("lists").count(), 0);
     assert_eq!(fs::metadata(daemon.mem().join("volumes")).expect("stat").mode() & 0o777, 0o700);
@@ -281,6 +284,7 @@ fn invalid_requests_fail_with_spec_status_codes() {
         claim("new", -1, &[]),
         claim("new", MIB, &[("colour", "red")]),
         claim("new", MIB, &[("durability", "wood")]),
+        claim("new", MIB, &[("pin", "ram"), ("durability", "disk")]),
         CreateVolumeRequest { volume_capabilities: Vec::new(), ..good.clone() },
         CreateVolumeRequest { volume_content_source: Some(Empty {}), ..good.clone() },
         with(VolumeCapability { block: Some(Empty {}), mount: None, ..read_write_many() }),
@@ -353,5 +357,22 @@ fn kosfs_outage_blocks_create_but_allows_unpublish_and_later_remount() {
     driver.publish("kept", "stays", false).expect("remounted");
     assert_eq!(fs::read_to_string(stays.join("file")).expect("read"), "kept");
     assert_eq!(driver.unpublish("kept", "stays"), Ok(Empty {}));
+    daemon.stop();
+}
+
+#[test]
+fn read_only_volume_propagates_as_read_only() {
+    let mut daemon = Daemon::start();
+    let driver = Driver::start(&daemon.mount());
+    driver.create(&claim("data", MIB, &[])).expect("made");
+    let [shared, peer] = ["shared", "peer"].map(|name| driver.target(name));
+    fs::create_dir(&shared).and_then(|()| fs::create_dir(&peer)).expect("mkdir");
+    mount_bind(&shared, &shared)
+        .and_then(|()| mount_change(&shared, MountPropagationFlags::SHARED))
+        .and_then(|()| mount_bind(&shared, &peer))
+        .expect("two mounts that propagate to each other");
+    driver.publish("data", "shared/volume", true).expect("mounted");
+    assert_eq!(write(&peer.join("volume/new"), 0), Err(ErrorKind::ReadOnlyFilesystem));
+    assert_eq!(driver.unpublish("data", "shared/volume"), Ok(Empty {}));
     daemon.stop();
 }
