@@ -22,6 +22,8 @@ pub(crate) enum ConsoleRequest {
     /// Revokes the browser's login key.
     Logout,
     Audit,
+    /// Only verifies the key, before the server parses a request body.
+    Authenticate,
 }
 
 impl ConsoleRequest {
@@ -31,7 +33,12 @@ impl ConsoleRequest {
         match self {
             Self::Page(page) => page.respond(source),
             Self::Query(data) => data.respond(source),
-            Self::ApiAction(_) | Self::ButtonAction(_) | Self::Login | Self::Logout | Self::Audit => {
+            Self::ApiAction(_)
+            | Self::ButtonAction(_)
+            | Self::Login
+            | Self::Logout
+            | Self::Audit
+            | Self::Authenticate => {
                 Err(HttpError::unauthorized("This request requires a login or an API token."))
             }
         }
@@ -53,7 +60,7 @@ impl ConsoleRequest {
     /// Renders an error as JSON for API requests, and as an HTML page for browser requests.
     pub(crate) fn error_response(&self, error: &HttpError) -> HttpResponse {
         match self {
-            Self::Query(_) | Self::ApiAction(_) | Self::Audit => error.json(),
+            Self::Query(_) | Self::ApiAction(_) | Self::Audit | Self::Authenticate => error.json(),
             Self::Page(_) | Self::ButtonAction(_) | Self::Login | Self::Logout => pages::error_page(error),
         }
     }

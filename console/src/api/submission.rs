@@ -3,8 +3,11 @@
 
 use crate::job_action::JobAction;
 use crate::response::{HttpError, HttpResult};
+use axum::http::StatusCode;
+use kos_types::limits::JOB_SPEC_BYTES_MAX;
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use std::io::Write as _;
 use utoipa::ToSchema;
 
 /// A job to submit. It also accepts every key of a job specification, such as `args`, `env`, `array`, `kernel` or `port`.
@@ -55,11 +58,24 @@ impl Submission {
             }
             spec.insert(key, value);
         }
-        let text = format!("{:#}\n", Value::Object(spec)).into_bytes();
+        let text = job_file(&Value::Object(spec))?;
         Ok(JobAction::Submit {
             name: job.name.unwrap_or_else(|| "job".to_owned()),
             text,
             is_private: job.closed,
         })
     }
+}
+
+/// Formats a job file in a buffer of fixed size, because indentation multiplies the size of nested values.
+fn job_file(spec: &Value) -> HttpResult<Vec<u8>> {
+    let mut text = vec![0; JOB_SPEC_BYTES_MAX];
+    let mut free = &mut text[..];
+    writeln!(free, "{spec:#}").map_err(|_full| {
+        let why = "The job is too large or nested too deeply: with indentation, it exceeds 1 MiB.";
+        HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, why)
+    })?;
+    let len = JOB_SPEC_BYTES_MAX - free.len();
+    text.truncate(len);
+    Ok(text)
 }

@@ -120,6 +120,7 @@ impl PrivilegedHelper {
                 self.audit.record(entry("logout", String::new()), |_| None, logout)?;
                 Ok(HttpResponse { cookie_key: Some(String::new()), ..HttpResponse::redirect("/") })
             }
+            ConsoleRequest::Authenticate => Ok(HttpResponse::new("text/plain", "")),
             ConsoleRequest::Audit if key.uid == rustix::process::geteuid().as_raw() => self.audit.newest(),
             ConsoleRequest::Audit => Err(HttpError::new(
                 StatusCode::FORBIDDEN,

@@ -24,7 +24,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 use utoipa::OpenApi;
+use utoipa::openapi::path::Operation;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
+use utoipa::openapi::{Content, Ref, ResponseBuilder};
 
 /// The interval at which an event stream polls for new events.
 const EVENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,8 +93,39 @@ async fn read_body(body: Body) -> HttpResult<Vec<u8>> {
     }
 }
 
+/// Adds the error statuses that all operations share, because they come from authentication or from the mount.
+fn describe_errors(operation: &mut Operation) {
+    let common = [
+        (StatusCode::BAD_REQUEST, "The request is invalid"),
+        (StatusCode::UNAUTHORIZED, "The token is missing, invalid or expired"),
+        (StatusCode::FORBIDDEN, "The caller lacks permission, or the account is locked"),
+        (StatusCode::NOT_FOUND, "The job or path does not exist"),
+        (StatusCode::CONFLICT, "The request conflicts with the current state"),
+        (StatusCode::TOO_MANY_REQUESTS, "A limit on jobs or event streams was reached"),
+        (StatusCode::INTERNAL_SERVER_ERROR, "The console failed"),
+        (StatusCode::SERVICE_UNAVAILABLE, "kosfs is not responding"),
+        (StatusCode::INSUFFICIENT_STORAGE, "There is no space left"),
+    ];
+    let of_body = [
+        (StatusCode::REQUEST_TIMEOUT, "The body did not arrive in time"),
+        (StatusCode::PAYLOAD_TOO_LARGE, "The job exceeds 1 MiB"),
+    ];
+    let of_body = of_body.into_iter().filter(|_| operation.request_body.is_some());
+    for (status, text) in common.into_iter().chain(of_body) {
+        let body = Content::new(Some(Ref::from_schema_name("Error")));
+        let response = ResponseBuilder::new().description(text).content("application/json", body).build();
+        operation.responses.responses.entry(status.as_str().to_owned()).or_insert_with(|| response.into());
+    }
+}
+
 async fn description(caller: HttpCaller) -> Response {
     let mut description = Description::openapi();
+    for path in description.paths.paths.values_mut() {
+        [&mut path.get, &mut path.post, &mut path.put, &mut path.delete]
+            .into_iter()
+            .flatten()
+            .for_each(describe_errors);
+    }
     let token = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
     description.components.get_or_insert_default().add_security_scheme("token", token);
     caller.respond(HttpResponse::json(&description).unwrap_or_else(|why| HttpError::from(why).json()))
@@ -116,11 +149,14 @@ async fn jobs(caller: HttpCaller, wanted: QueryResult<JobFilter>) -> Response {
     (status = BAD_REQUEST, description = "The job is invalid", body = Error),
 ))]
 async fn submit(caller: HttpCaller, body: Body) -> Response {
-    handle_parsed(
-        &caller,
-        read_body(body).await.and_then(|json| Submission::change(&json)).map(ConsoleRequest::ApiAction),
-    )
-    .await
+    // Receive the body first: closing a connection with unread data could lose the response.
+    let json = read_body(body).await;
+    let verdict = caller.dispatch(ConsoleRequest::Authenticate).await;
+    if verdict.status != StatusCode::OK {
+        return caller.respond(verdict);
+    }
+    handle_parsed(&caller, json.and_then(|json| Submission::change(&json)).map(ConsoleRequest::ApiAction))
+        .await
 }
 
 /// Get a job's status, its reason for waiting and its resource usage

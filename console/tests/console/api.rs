@@ -42,6 +42,10 @@ fn jobs_are_submitted_followed_and_removed() {
         submit(job).assert_status(400).assert_contains(why);
     }
     submit(json!({ "command": "true", "name": "running" })).assert_status(409);
+    curl(&["-d", "not JSON"], "/api/jobs").assert_status(401);
+    curl_as("wrong", &["-d", "not JSON"], "/api/jobs").assert_status(401);
+    let nested = (0..100).fold(json!(vec![1; 10_000]), |inner, _| json!([inner]));
+    submit(json!({ "command": "true", "x": nested })).assert_status(413).assert_contains("nested");
     let file = node.path("file");
     let upload = |text: &[u8]| {
         fs::write(&file, text).expect("writes");
@@ -85,6 +89,9 @@ fn every_openapi_route_responds() {
     }
     let paths = described["paths"].as_object().expect("paths");
     assert_eq!(paths.len(), 12);
+    for status in ["201", "400", "401", "403", "409", "413", "503"] {
+        assert!(paths["/api/jobs"]["post"]["responses"][status].is_object(), "{status}");
+    }
     for path in paths.keys().filter(|path| *path != "/api/events") {
         curl_as(&token, &[], &path.replace("{job}", "1").replace("{word}", "stdout")).assert_status(200);
     }
