@@ -4,7 +4,9 @@ use super::args::LISTED_MAX;
 use super::ps;
 use super::tree::{JobHandle, JobsDir};
 use crate::cli::{Failure, Outcome, print_error};
+use rustix::process::geteuid;
 use std::ffi::OsStr;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// A job, and optionally the index of one of its tasks.
@@ -14,8 +16,8 @@ pub(crate) struct JobRef {
     pub(crate) task: Option<u32>,
 }
 
-/// Finds a job by its ID, by the name of its submitted file, or by its `name` key. A name selects the newest
-/// match. Resolve a name only once, because a later job can reuse it.
+/// Finds a job by its ID, by the name of its submitted file, or by its `name` key. A name selects the caller's
+/// newest match, or else anyone's. Resolve a name only once, because a later job can reuse it.
 pub(crate) fn find(tree: &JobsDir, word: &str) -> Outcome<JobHandle> {
     match find_task(tree, word)? {
         JobRef { job, task: None } => Ok(job),
@@ -32,7 +34,9 @@ pub(crate) fn find_task(tree: &JobsDir, word: &str) -> Outcome<JobRef> {
         let job = word.parse().ok().map(|id| tree.job(id)).filter(|job| job.dir.is_dir());
         job.map(whole_job).or_else(|| by_task_id(tree, word.parse().ok()?))
     } else {
-        let named = tree.named(Path::new(word)).map(whole_job);
+        let prefer_own =
+            |job| if is_own(&job) { job } else { by_job_name(tree, word).filter(is_own).unwrap_or(job) };
+        let named = tree.named(Path::new(word)).map(prefer_own).map(whole_job);
         named.or_else(|| by_array_notation(tree, word)).or_else(|| by_job_name(tree, word).map(whole_job))
     };
     found.ok_or_else(|| {
@@ -53,9 +57,13 @@ pub(crate) fn find_live(tree: &JobsDir, word: &str) -> Outcome<JobRef> {
     {
         return found;
     }
-    let (jobs, _) = ps::find(tree, false, LISTED_MAX)?;
-    let own = jobs.iter().filter(|job| job.display("name") == word).map(|job| job.count("id")).max();
-    own.map_or(found, |id| Ok(whole_job(tree.job(id))))
+    let needs_own = found.as_ref().is_ok_and(|found| is_own(&found.job));
+    let live = best_match(tree, word, false)?.filter(|job| !needs_own || is_own(job));
+    live.map_or(found, |job| Ok(whole_job(job)))
+}
+
+fn is_own(job: &JobHandle) -> bool {
+    job.dir.metadata().is_ok_and(|dir| dir.uid() == geteuid().as_raw())
 }
 
 const fn whole_job(job: JobHandle) -> JobRef {
@@ -99,9 +107,13 @@ pub(crate) fn warn_ambiguous_names(tree: &JobsDir, selected: &[(&str, u64)]) {
     }
 }
 
-/// Returns the newest job that `kos ps -a` lists under `name`.
 fn by_job_name(tree: &JobsDir, name: &str) -> Option<JobHandle> {
-    let (jobs, _) = ps::find(tree, true, LISTED_MAX).ok()?;
-    let own = jobs.iter().filter(|job| job.display("name") == name).map(|job| job.count("id"));
-    own.max().map(|id| tree.job(id))
+    best_match(tree, name, true).ok()?
+}
+
+/// Returns the caller's newest job that `kos ps` lists under `name`, or else anyone's.
+fn best_match(tree: &JobsDir, name: &str, includes_finished: bool) -> Outcome<Option<JobHandle>> {
+    let (jobs, _) = ps::find(tree, includes_finished, LISTED_MAX)?;
+    let named = jobs.iter().filter(|job| job.display("name") == name).map(|job| tree.job(job.count("id")));
+    Ok(named.max_by_key(|job| (is_own(job), job.id)))
 }

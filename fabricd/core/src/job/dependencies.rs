@@ -13,6 +13,11 @@ use super::{read, state};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
+/// How many of the newest jobs are searched for the submitter's own job of a name.
+const SEARCHED_MAX: u64 = 10_000;
+/// The maximum number of jobs that a `singleton` job can wait for.
+const NAMESAKES_MAX: usize = 1000;
+
 impl DependencyKind {
     const ALL: [Self; 3] = [Self::End, Self::Done, Self::NotDone];
 
@@ -36,9 +41,13 @@ impl DependencyKind {
 /// Registers a job's dependencies. Fails if a dependency can no longer be satisfied.
 pub(super) fn register<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job, spec: &Spec) -> Result<()> {
     unregister(txn, job);
+    if spec.slurm.as_ref().is_some_and(|slurm| slurm.is_singleton) {
+        follow_namesakes(txn, job)?;
+    }
+    let mut own = None;
     for (how, word) in &spec.after {
         let refused = |why: &str| Err(Error::new(Kind::Invalid, format!("after {word}: {why}")));
-        let Some(id) = find(txn, job, word)? else {
+        let Some(id) = find(txn, job, word, &mut own)? else {
             let of_task =
                 read::id_of(word.as_bytes()).map(|id| read::of_task(&txn.tables, id)).transpose()?;
             return refused(&of_task.flatten().map_or_else(
@@ -63,6 +72,26 @@ pub(super) fn register<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job, spe
     Ok(())
 }
 
+/// Makes a job wait for its owner's earlier unfinished jobs of the same name.
+fn follow_namesakes<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job) -> Result<()> {
+    let mut earlier =
+        read::active(&txn.tables, JobId(0), usize::try_from(limits::JOBS_MAX).unwrap_or(usize::MAX))?;
+    earlier.retain(|other| is_earlier_of_owner(other, job) && other.name == job.name);
+    if earlier.len() > NAMESAKES_MAX {
+        let why = format!("singleton: you have more than {NAMESAKES_MAX} unfinished jobs with this name");
+        return Err(Error::new(Kind::Invalid, why));
+    }
+    for other in earlier {
+        txn.tables.put(keys::job_waiter(other.id, job.id), vec![DependencyKind::End as u8]);
+        job.after.push(other.id);
+    }
+    Ok(())
+}
+
+fn is_earlier_of_owner(other: &Job, job: &Job) -> bool {
+    other.id < job.id && other.submitter.uid == job.submitter.uid
+}
+
 /// Unregisters all of a job's dependencies.
 pub(super) fn unregister<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job) {
     for id in core::mem::take(&mut job.after) {
@@ -70,22 +99,36 @@ pub(super) fn unregister<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job) {
     }
 }
 
-/// Resolves a dependency, which is a job ID or the file name of the newest job submitted under that name. The
-/// job's own file name never matches, because its target changes whenever the file is written.
-fn find<T: MetadataRead>(txn: &Txn<'_, T>, job: &Job, word: &str) -> Result<Option<JobId>> {
-    let id = match read::id_of(word.as_bytes()) {
-        Some(id) => id,
-        None if word.as_bytes() == job.file_name => return Ok(None),
-        None => {
-            let Some(link) = crate::read::dentry(&txn.tables, JOBS_BY_NAME, word.as_bytes())? else {
-                return Ok(None);
-            };
-            let target = txn.inode(link.ino)?.target;
-            let Some(id) = target.strip_prefix(b"../").and_then(read::id_of) else { return Ok(None) };
-            id
+/// Resolves a dependency, which is a job ID or a file name. A name means the submitter's newest job of that
+/// name, or else anyone's. The job's own file name never matches, because its target changes whenever the
+/// file is written. `own` caches the submitter's jobs, so that a submission searches at most once.
+fn find<T: MetadataRead>(
+    txn: &Txn<'_, T>,
+    job: &Job,
+    word: &str,
+    own: &mut Option<Vec<Job>>,
+) -> Result<Option<JobId>> {
+    let if_stored = |id| Ok(txn.tables.get(&keys::job(id))?.map(|_| id));
+    let name = word.as_bytes();
+    if let Some(id) = read::id_of(name) {
+        return if_stored(id);
+    }
+    if name == job.file_name {
+        return Ok(None);
+    }
+    let link = crate::read::dentry(&txn.tables, JOBS_BY_NAME, name)?;
+    let link = link.map(|link| txn.inode(link.ino)).transpose()?;
+    if link.as_ref().is_none_or(|link| link.attr.uid != job.submitter.uid) {
+        if own.is_none() {
+            *own = Some(read::newest_matching(&txn.tables, SEARCHED_MAX, |other| {
+                is_earlier_of_owner(other, job)
+            })?);
         }
-    };
-    Ok(txn.tables.get(&keys::job(id))?.map(|_| id))
+        if let Some(other) = own.iter().flatten().rfind(|other| other.file_name == name) {
+            return Ok(Some(other.id));
+        }
+    }
+    link.and_then(|link| read::id_of(link.target.strip_prefix(b"../")?)).map_or(Ok(None), if_stored)
 }
 
 /// Unblocks or cancels the jobs that depend on job `id`, which has finished or is being removed.

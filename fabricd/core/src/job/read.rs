@@ -108,6 +108,15 @@ pub fn is_public<T: MetadataRead>(tables: &T, dir: Ino) -> bool {
 /// # Errors
 /// `Io` if the metadata cannot be read.
 pub fn newest_public<T: MetadataRead>(tables: &T, max: u64) -> Result<Vec<Job>> {
+    newest_matching(tables, max, |job| is_public(tables, job.dir))
+}
+
+/// Among the newest `max` jobs, returns those that match, oldest first.
+pub(super) fn newest_matching<T: MetadataRead>(
+    tables: &T,
+    max: u64,
+    matches: impl Fn(&Job) -> bool,
+) -> Result<Vec<Job>> {
     let (mut jobs, mut left, mut id) = (Vec::new(), max, counters(tables)?.last);
     while left > 0 && id > 0 {
         let Some(record) = tables.get(&keys::job(JobId(id)))? else {
@@ -118,7 +127,7 @@ pub fn newest_public<T: MetadataRead>(tables: &T, max: u64) -> Result<Vec<Job>> 
             continue;
         };
         let job = record::decode(JobId(id), &record)?;
-        if is_public(tables, job.dir) {
+        if matches(&job) {
             jobs.push(job);
         }
         (left, id) = (left - 1, id - 1);

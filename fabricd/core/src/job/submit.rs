@@ -127,6 +127,8 @@ fn apply_spec<T: MetadataRead>(
     spec: &spec::Spec,
     (text, env): (&[u8], &[u8]),
 ) -> Result<()> {
+    job.name = spec.name.clone().map_or_else(|| printable(&job.file_name), String::into_bytes);
+    job.pause |= spec.slurm.as_ref().is_some_and(|slurm| slurm.is_held);
     dependencies::register(txn, job, spec)?;
     admission::check_type(txn, spec)?;
     image::check(&txn.tables, spec, &job.submitter)?;
@@ -134,9 +136,13 @@ fn apply_spec<T: MetadataRead>(
     accounting::store_task_resources(txn, job.id, spec);
     // Store the normalized text, because scripts are executed from this record.
     txn.tables.put(keys::job_text(job.id), spec::normalize(text)?.into_owned());
-    job.name = spec.name.clone().map_or_else(|| job.file_name.clone(), String::into_bytes);
     job.tasks = TaskCounts { total: spec.array.batches(), ..TaskCounts::default() };
     Ok(())
+}
+
+/// Replaces the control characters in a file name, which would add lines or escape sequences to job listings.
+fn printable(file_name: &[u8]) -> Vec<u8> {
+    String::from_utf8_lossy(file_name).replace(char::is_control, "?").into_bytes()
 }
 
 /// Creates the extra file that some jobs have: `inbox` for an actor, `hosts` for ranks, or `address` for a

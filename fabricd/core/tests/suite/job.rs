@@ -627,3 +627,22 @@ fn an_actor_is_started_again_however_often_it_fails() {
     let refused = queue_job(&mut fs, "two", "--actor=/kos/mem/state --array=2");
     assert_eq!(refused.map_err(|e| e.kind()), Err(Kind::Invalid));
 }
+
+#[test]
+fn dependency_by_name_prefers_the_submitters_own_job() {
+    let mut fs = start();
+    let own = queue_job(&mut fs, "prep", "").expect("accepted").id;
+    let [_, shared] = ["prep", "shared"].map(|name| {
+        let (submitter, text) = (Submitter { uid: 99, ..Submitter::default() }, GOOD.to_vec());
+        let op = JobOp::Submit { file_name: name.into(), submitter, mode: 0o644, text, again: None };
+        run(&mut fs, op).expect("accepted").id
+    });
+    assert_eq!(queue_job(&mut fs, "next", "--afterok=prep,shared").expect("accepted").after, [own, shared]);
+    let singleton = queue_job(&mut fs, "x", "\n#SBATCH -d singleton -J prep").expect("accepted");
+    assert_eq!((singleton.state, singleton.after), (JobState::Waiting, vec![own]));
+}
+
+#[test]
+fn job_name_has_no_control_characters() {
+    assert_eq!(queue_job(&mut start(), "a\n9\t\x1b[2J", "").expect("accepted").name, b"a?9??[2J");
+}

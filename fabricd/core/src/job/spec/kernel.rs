@@ -112,7 +112,7 @@ pub(super) fn parse(table: &[(String, SpecItem)]) -> Result<Option<Kernel>, Spec
     }
     let block = find("block").map_or(Ok(DEFAULT_BLOCK), |item| {
         let block = dimensions(item)?;
-        let threads: u64 = block.iter().map(|&extent| u64::from(extent)).product();
+        let threads = block.into_iter().map(u64::from).fold(1, u64::saturating_mul);
         if threads > BLOCK_MAX {
             Err(item.error("block: a block can have at most 1024 threads"))
         } else {

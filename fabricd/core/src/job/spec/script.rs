@@ -47,6 +47,7 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), SpecError> {
         batch = words.iter().any(|word| word.starts_with("--batch=")).then_some(number).or(batch);
         service_line = service_line.or_else(|| spec.service.as_ref().map(|_| number));
     }
+    slurm_errors.extend(slurm::check_cores(spec).err());
     error::combine(slurm_errors)?;
     slurm::schedule_signal(spec);
     batch.map_or(Ok(()), |line| keys::check_batch(spec, line))?;

@@ -24,6 +24,7 @@ const IGNORED_OPTIONS: &str = " partition p account A qos q mail-type mail-user 
 const IGNORED_FLAGS: &str = " exclusive nice oversubscribe s overcommit O contiguous spread-job use-min-nodes get-user-env parsable \
      verbose v quiet Q ";
 const CPUS_MAX: u32 = 4096;
+const SINGLETON: &str = "singleton";
 
 /// The Slurm options that have no equivalent field in `Spec`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,12 +43,18 @@ pub struct Slurm {
     gpus: Option<u32>,
     /// `--chdir`: the job's working directory. A relative path is resolved against the default one.
     pub chdir: Option<String>,
-    /// True if job steps append to their output files instead of truncating them.
+    /// True if the job and its steps append to their output files instead of truncating them.
     pub appends: bool,
     /// The variables that the job inherits from its submitter's environment.
     pub export: Export,
     /// `--signal`: the signal that warns the job before its time limit.
     pub signal: Option<TimeLimitSignal>,
+    /// `--hold`: the job is suspended from the start.
+    pub is_held: bool,
+    /// `--dependency=singleton`: the job waits for its owner's earlier jobs of the same name.
+    pub is_singleton: bool,
+    /// The last line that set a number of tasks or cores.
+    cores_line: Option<usize>,
     /// The options that were accepted but ignored, so that they can be reported to the user.
     pub ignored: Vec<String>,
 }
@@ -88,6 +95,9 @@ impl Default for Slurm {
             appends: false,
             export: Export::All,
             signal: None,
+            is_held: false,
+            is_singleton: false,
+            cores_line: None,
             ignored: Vec::new(),
         }
     }
@@ -113,6 +123,10 @@ pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<
         let is_in = |list: &str| list.contains(&format!(" {key} "));
         if key == "requeue" || key == "no-requeue" {
             spec.restart = key == "requeue";
+            continue;
+        }
+        if matches!((key, value), ("hold" | "H", None)) {
+            slurm.is_held = true;
             continue;
         }
         if is_in(IGNORED_FLAGS) {
@@ -148,7 +162,7 @@ impl Slurm {
             "mem-per-cpu" => self.mem_per_cpu = Some(bytes(value).map_err(error)?),
             "cpus-per-task" | "c" => self.cpus_per_task = item.as_number(1..=CPUS_MAX)?,
             "ntasks" | "n" => self.ntasks = Some(item.as_number(1..=CPUS_MAX)?),
-            "ntasks-per-node" => self.per_node = Some(item.as_number(1..=CPUS_MAX)?),
+            "ntasks-per-node" | "tasks-per-node" => self.per_node = Some(item.as_number(1..=CPUS_MAX)?),
             // For a range `MIN-MAX`, use the minimum: asking for more nodes would only lengthen the wait.
             "nodes" | "N" => {
                 let least = value.split('-').next().unwrap_or_default();
@@ -166,10 +180,24 @@ impl Slurm {
                 let array = array::parse_list(value).map_err(error)?;
                 spec.array = array::Array { batch: spec.array.batch, ..array };
             }
-            "dependency" | "d" => dependency(spec, line, value)?,
+            "dependency" | "d" => {
+                self.is_singleton |= value.split(',').any(|one| one == SINGLETON);
+                dependency(spec, line, value)?;
+            }
+            "constraint" | "C" => match plain_names(value) {
+                Some(labels) => spec.on.extend(labels.map(str::to_owned)),
+                None => {
+                    return no("expected node labels joined by &; alternatives and counts are not supported");
+                }
+            },
+            "exclude" | "x" => match plain_names(value) {
+                Some(nodes) => {
+                    spec.on.extend(nodes.flat_map(|node| [format!("!node={node}"), format!("!host={node}")]))
+                }
+                None => return no("expected node names separated by commas, not ranges or files"),
+            },
             "output" | "o" => keys::set(spec, "output", &item)?,
             "error" | "e" => keys::set(spec, "error", &item)?,
-            // This affects only job steps. The job's own output files are either new or appended to.
             "open-mode" if matches!(value, "append" | "truncate") => self.appends = value == "append",
             "chdir" | "D" => self.chdir = Some(item.as_text()?.to_owned()),
             "export" => self.export = export(spec, line, value)?,
@@ -184,10 +212,12 @@ impl Slurm {
                 ));
             }
         }
-        if matches!(key, "cpus-per-task" | "c" | "ntasks" | "n" | "ntasks-per-node") {
-            // Go through the `cpus` key, so that its limit on the cores per machine applies.
-            let cpus = self.tasks_per_node().saturating_mul(self.cpus_per_task);
-            keys::set(spec, "cpus", &SpecItem::text(line, &cpus.to_string()))?;
+        let redistributes = matches!(key, "nodes" | "N") && self.cores_line.is_some();
+        if redistributes
+            || matches!(key, "cpus-per-task" | "c" | "ntasks" | "n" | "ntasks-per-node" | "tasks-per-node")
+        {
+            spec.cpus = Some(self.tasks_per_node().saturating_mul(self.cpus_per_task));
+            self.cores_line = Some(line);
         }
         self.set_node_resources(spec);
         Ok(())
@@ -253,6 +283,24 @@ impl Slurm {
     }
 }
 
+/// Checks the limit on the cores per machine. Call this after all lines are parsed, because a later option can
+/// spread the tasks over more machines.
+pub(super) fn check_cores(spec: &Spec) -> Result<(), SpecError> {
+    match spec.slurm.as_ref().and_then(|slurm| slurm.cores_line).zip(spec.cpus) {
+        Some((line, cpus)) if cpus > CPUS_MAX => Err(spec_error(
+            line,
+            format!("the job needs {cpus} cores on each machine, but the limit is {CPUS_MAX}: raise --nodes"),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Splits a list of names at `,` and `&`. Returns `None` if it uses any other of Slurm's operators.
+fn plain_names(list: &str) -> Option<impl Iterator<Item = &str>> {
+    let is_plain = list.chars().all(|c| c.is_alphanumeric() || "-_.=,&".contains(c));
+    is_plain.then(|| list.split([',', '&']).filter(|name| !name.is_empty()))
+}
+
 /// Parses `--signal=[B:]SIGNAL[@SECONDS]`. `B:` targets the batch script, and the default is 60 seconds
 /// before the time limit.
 fn warning(item: &SpecItem, value: &str) -> Result<TimeLimitSignal, SpecError> {
@@ -292,7 +340,7 @@ fn export(spec: &mut Spec, line: usize, value: &str) -> Result<Export, SpecError
 }
 
 fn dependency(spec: &mut Spec, line: usize, value: &str) -> Result<(), SpecError> {
-    value.split(',').try_for_each(|one| {
+    value.split(',').filter(|one| *one != SINGLETON).try_for_each(|one| {
         let mut parts = one.split(':');
         let how = match parts.next() {
             Some("afterany") => "after",
@@ -300,7 +348,7 @@ fn dependency(spec: &mut Spec, line: usize, value: &str) -> Result<(), SpecError
             _ => {
                 return Err(spec_error(
                     line,
-                    format!("{one}: expected afterany, afterok or afternotok, such as afterok:12"),
+                    format!("{one}: expected singleton, afterany, afterok or afternotok, such as afterok:12"),
                 ));
             }
         };
@@ -372,7 +420,8 @@ mod tests {
 
     #[test]
     fn unsupported_options_are_reported_together() {
-        let text = "#!/bin/sh\n#SBATCH --nodelist=a\n#SBATCH --mem=1G\n#SBATCH --begin=now --constraint=x\n";
+        let text =
+            "#!/bin/sh\n#SBATCH --nodelist=a\n#SBATCH --mem=1G\n#SBATCH --begin=now --constraint=x|y\n";
         let error = parse(text.as_bytes()).expect_err("refused").to_string();
         let begins: Vec<_> = error.lines().map(|line| &line[..line.len().min(15)]).collect();
         assert_eq!(begins, ["line 2: nodelis", "line 4: begin: ", "line 4: constra"], "{error}");
@@ -459,5 +508,21 @@ mod tests {
         let names = names.map(|name| fill(&name.expect("a pattern"), &of).expect("known"));
         assert_eq!(names, ["sum-20.out", "12_007", "me/n1-00020-7-100%.txt", "a%j"]);
         assert_eq!(["%", "%q", "a%9"].map(|name| fill(name, &of)), [const { None }; 3]);
+    }
+
+    #[test]
+    fn core_limit_does_not_depend_on_option_order() {
+        for options in ["-N 64 -n 512 -c 16", "-n 512 -c 16|-N 64", "-c 16 --tasks-per-node=8 -N 64"] {
+            assert_eq!(good(options).cpus, Some(128), "{options}");
+        }
+        for options in ["-n 512 -c 32 -N 2", "-N 2 -n 512 -c 32", "-N 64 -n 512 -c 16 -N 1"] {
+            let refused = parse(format!("#!/bin/sh\n#SBATCH {options}\n").as_bytes()).expect_err(options);
+            assert!(refused.to_string().contains("8192 cores"), "{refused}");
+        }
+    }
+
+    #[test]
+    fn constraints_and_exclusions_become_labels() {
+        assert_eq!(good("-C a100&ib -x n1").on, ["a100", "ib", "!node=n1", "!host=n1"]);
     }
 }

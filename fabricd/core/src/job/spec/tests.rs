@@ -268,7 +268,7 @@ fn refusals_name_the_line_and_the_key() {
         ("command = \"x\"\nbatch = 5\n", 2, "batch"),
         ("kernel = \"x\"\nparts = 9\nbatch = 5\n", 3, "batch"),
         ("#!/bin/sh\n#KOS --after=1,,2\n", 2, "empty"),
-        ("#!/bin/sh\n#SBATCH --constraint=x\n", 2, "constraint"),
+        ("#!/bin/sh\n#SBATCH --constraint=x|y\n", 2, "constraint"),
         ("#!/bin/sh\n#SBATCH -o x%y.out\n", 2, "%j"),
         ("#!/bin/sh\n#SBATCH --time=1:2:3:4\n", 2, "90:00"),
         ("#!/bin/sh\n#SBATCH --mem=2gig\n", 2, "16gb"),
@@ -276,7 +276,7 @@ fn refusals_name_the_line_and_the_key() {
         ("#!/bin/sh\n#SBATCH --array=1,99999999-99999999999\n", 2, "array"),
         ("#!/bin/sh\n#SBATCH --array=1-99999,1-99999\n", 2, "tasks"),
         ("#!/bin/sh\n#KOS --batch=2\n#SBATCH --array=1,5\n", 2, "single range"),
-        ("#!/bin/sh\n#SBATCH --dependency=singleton\n", 2, "afterok"),
+        ("#!/bin/sh\n#SBATCH --dependency=aftercorr:1\n", 2, "afterok"),
         ("#!sh\n", 1, "interpreter"),
         ("#!/bin/sh\r", 1, "carriage"),
         ("#!/bin/sh\r\n#KOS --colour=3\r\n", 2, "colour"),
@@ -303,7 +303,9 @@ fn refusals_name_the_line_and_the_key() {
         ("command = \"a\\u0000\"\n", 1, "NUL"),
         ("command: x\ntime: [1]\n", 2, "string"),
         ("command: x\ncommand: y\n", 2, "duplicate"),
-        ("command: &a x\n", 1, "anchors"),
+        ("command: !a x\n", 1, "tags"),
+        ("command: &a [*a]\n", 1, "alias"),
+        ("kernel = \"x\"\nblock = [2147483648, 2147483648, 4]\n", 2, "1024"),
         ("command: x\n---\ncommand: y\n", 2, "second YAML document"),
         ("{\"command\": \"x\",\n \"colour\": 3}", 2, "colour"),
         ("apiVersion: v1\nkind: Pod\n", 1, "batch/v1"),
@@ -317,4 +319,18 @@ fn refusals_name_the_line_and_the_key() {
     assert!(large.contains("command = ["), "{large}");
     let deep = String::from("a: ") + &"[".repeat(100_000);
     assert!(parse(deep.as_bytes()).is_err(), "and no stack is lost");
+}
+
+#[test]
+fn yaml_aliases_are_expanded_within_limits() {
+    assert_eq!(
+        good("name: &n x\ncommand: &c [echo, *n]\nargs: *c\nenv: {A: own, <<: [{A: a, B: b}, {B: c}]}\n"),
+        good("name: x\ncommand: [echo, x]\nargs: [echo, x]\nenv: {A: own, B: b}\n")
+    );
+    for copies in [1, 9] {
+        let level =
+            |n: usize| alloc::format!("a{n}: &a{n} [{}]\n", alloc::format!("*a{}, ", n - 1).repeat(copies));
+        let text = (1..40).fold(String::from("a0: &a0 x\n"), |text, n| text + &level(n));
+        assert!(parse(text.as_bytes()).is_err_and(|e| e.step().contains("the aliases expand")));
+    }
 }

@@ -1,7 +1,8 @@
-//! Parses YAML job files, and JSON as a subset of YAML. Anchors, aliases and tags are rejected, so that every
-//! value is visible where it is used.
+//! Parses YAML job files, and JSON as a subset of YAML. Aliases and merge keys (`<<`) are expanded, and tags
+//! are rejected.
 
 use alloc::borrow::{Cow, ToOwned};
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -12,12 +13,19 @@ use super::tree::{SpecItem, SpecValue};
 
 /// The maximum nesting depth of lists and tables, far above what any job needs.
 const DEPTH_MAX: usize = 32;
+/// The memory that anchors and aliases may copy in total. Aliases of aliases grow exponentially.
+const COPIED_BYTES_MAX: usize = 1 << 20;
 
-struct Events<'a>(Parser<'a, StrInput<'a>>);
+struct Events<'a> {
+    parser: Parser<'a, StrInput<'a>>,
+    /// The anchored values, by the parser's anchor ID.
+    anchors: BTreeMap<usize, SpecValue>,
+    copied_bytes: usize,
+}
 
 impl<'a> Events<'a> {
     fn next(&mut self) -> Result<(Event<'a>, Span), SpecError> {
-        match self.0.next_event() {
+        match self.parser.next_event() {
             Some(Ok(event)) => Ok(event),
             Some(Err(e)) => Err(spec_error(e.marker().line(), e.info())),
             None => Err(spec_error(1, "unexpected end of file")),
@@ -29,18 +37,46 @@ impl<'a> Events<'a> {
         if depth > DEPTH_MAX {
             return Err(spec_error(line, "lists and tables are nested too deeply"));
         }
-        let value = match event {
-            Event::Scalar(text, style, 0, None) => scalar(&text, style),
-            Event::SequenceStart(0, None) => self.list(depth)?,
-            Event::MappingStart(0, None) => self.table(depth)?,
-            _ => {
-                return Err(spec_error(
-                    line,
-                    "YAML anchors, aliases and tags are not supported: write the value in full",
-                ));
+        let (value, anchor) = match event {
+            Event::Scalar(text, style, anchor, None) => (scalar(&text, style), anchor),
+            Event::SequenceStart(anchor, None) => (self.list(depth)?, anchor),
+            Event::MappingStart(anchor, None) => (self.table(depth)?, anchor),
+            Event::Alias(anchor) => {
+                let value = self.anchors.get(&anchor).cloned();
+                let value = value
+                    .ok_or_else(|| spec_error(line, "an alias must refer to a complete, earlier value"))?;
+                self.count_copy(&value, line, depth)?;
+                (value, 0)
             }
+            _ => return Err(spec_error(line, "YAML tags are not supported: remove the tag")),
         };
+        if anchor != 0 {
+            self.count_copy(&value, line, depth)?;
+            self.anchors.insert(anchor, value.clone());
+        }
         Ok(SpecItem { line, value })
+    }
+
+    /// Checks a copy of `value` at `depth` against the limits on memory and nesting.
+    fn count_copy(&mut self, value: &SpecValue, line: usize, depth: usize) -> Result<(), SpecError> {
+        self.copied_bytes += size_of::<SpecItem>();
+        match value {
+            SpecValue::Text(text) | SpecValue::Number(text) => self.copied_bytes += text.len(),
+            SpecValue::Bool(_) | SpecValue::Null => {}
+            SpecValue::List(list) => {
+                list.iter().try_for_each(|item| self.count_copy(&item.value, line, depth + 1))?
+            }
+            SpecValue::Table(table) => {
+                for (key, item) in table {
+                    self.copied_bytes += key.len();
+                    self.count_copy(&item.value, line, depth + 1)?;
+                }
+            }
+        }
+        if self.copied_bytes > COPIED_BYTES_MAX || depth > DEPTH_MAX {
+            return Err(spec_error(line, "the aliases expand to more than 1 MiB, or are nested too deeply"));
+        }
+        Ok(())
     }
 
     fn list(&mut self, depth: usize) -> Result<SpecValue, SpecError> {
@@ -57,7 +93,7 @@ impl<'a> Events<'a> {
         let mut table: Vec<(String, SpecItem)> = Vec::new();
         loop {
             let (key, line) = match self.next()? {
-                (Event::MappingEnd, _) => return Ok(SpecValue::Table(table)),
+                (Event::MappingEnd, _) => return merge(table).map(SpecValue::Table),
                 (Event::Scalar(key, ..), span) => (key.into_owned(), span.start.line()),
                 (_, span) => return Err(spec_error(span.start.line(), "a key must be a string")),
             };
@@ -71,6 +107,20 @@ impl<'a> Events<'a> {
             table.push((key, SpecItem { line, ..item }));
         }
     }
+}
+
+/// Replaces the key `<<` with the entries of the tables that it names. A table's own keys take precedence, and
+/// then those of earlier tables.
+fn merge(mut table: Vec<(String, SpecItem)>) -> Result<Vec<(String, SpecItem)>, SpecError> {
+    let Some(at) = table.iter().position(|(key, _)| key == "<<") else { return Ok(table) };
+    let (_, item) = table.remove(at);
+    let mut keys: BTreeSet<_> = table.iter().map(|(key, _)| key.clone()).collect();
+    let sources =
+        if let SpecValue::List(list) = &item.value { &list[..] } else { core::slice::from_ref(&item) };
+    for source in sources {
+        table.extend(source.as_table()?.iter().filter(|(key, _)| keys.insert(key.clone())).cloned());
+    }
+    Ok(table)
 }
 
 /// Types a scalar by the YAML 1.2 core schema, except that only plain decimal integers are numbers. Other
@@ -115,7 +165,8 @@ fn decode_surrogate_pairs(text: &str) -> Cow<'_, str> {
 
 pub(super) fn parse(text: &str) -> Result<SpecItem, SpecError> {
     let text = decode_surrogate_pairs(text);
-    let mut events = Events(Parser::new_from_str(&text));
+    let mut events =
+        Events { parser: Parser::new_from_str(&text), anchors: BTreeMap::new(), copied_bytes: 0 };
     let found = loop {
         match events.next()? {
             (Event::StreamStart | Event::DocumentStart(_), _) => (),
