@@ -11,20 +11,23 @@ use kos_types::{Job, Time};
 use crate::jobs::agent_protocol::AgentInfo;
 
 /// A bash wrapper that runs a program and also copies its stdout and stderr to files. Its arguments are the
-/// two files, an optional signal for job steps, and the command.
+/// two files, an optional signal for job steps, whether to truncate each file, and the command.
 ///
-/// - A file that cannot be created is reported on stderr.
+/// - A file that cannot be created fails the attempt before the program starts.
 /// - If both files are the same, stderr is merged into stdout, because two pipes would lose the order of
 ///   writes.
 /// - Signals are forwarded to the program, except that the signal for steps goes to the processes that `srun`
 ///   started.
 /// - If leftover child processes keep the output open, the wrapper waits at most five seconds.
 /// - It runs with `bash -p`, so that the submitter's shell settings affect only the program.
-const OUTPUT_WRAPPER: &str = r#"out=$1 err=$2 steps=$3; shift 3
-mkdir -p -- "$(dirname -- "$out")" "$(dirname -- "$err")"
+const OUTPUT_WRAPPER: &str = r#"kos_out=$1 kos_err=$2 kos_steps=$3
+mkdir -p -- "$(dirname -- "$kos_out")" "$(dirname -- "$kos_err")"
+prepare() { [ -p "$1" ] || if [ "$2" = true ]; then : > "$1"; else : >> "$1"; fi; }
+prepare "$kos_out" "$4" && prepare "$kos_err" "$5" || exit 1
+shift 5
 copy() { trap '' HUP INT USR1 USR2 TERM; exec tee -a -- "$1"; }
-exec 3>&1 4>&2 > >(copy "$out" >&3); copies=($!)
-if [ "$out" = "$err" ]; then exec 2>&1; else exec 2> >(copy "$err" >&4); copies+=($!); fi
+exec 3>&1 4>&2 > >(copy "$kos_out" >&3); kos_copies=($!)
+if [ "$kos_out" = "$kos_err" ]; then exec 2>&1; else exec 2> >(copy "$kos_err" >&4); kos_copies+=($!); fi
 set -m
 "$@" 3>&- 4>&- &
 program=$!
@@ -32,18 +35,20 @@ exec > /dev/null 2>&1 3>&- 4>&-
 for signal in HUP INT USR1 USR2 TERM; do trap "kill -$signal $program" $signal; done
 tell() {
     for about in $(grep -lsz "^SLURM_STEP_NUM_TASKS=" $(grep -lsz "^SLURM_JOB_ID=$SLURM_JOB_ID\$" /proc/[0-9]*/environ)); do
-        about=${about#/proc/}; kill -"$steps" "${about%/environ}"
+        about=${about#/proc/}; kill -"$kos_steps" "${about%/environ}"
     done
 }
-[ -z "$steps" ] || trap tell "$steps"
+[ -z "$kos_steps" ] || trap tell "$kos_steps"
 while kill -0 "$program"; do wait "$program"; done
 wait "$program"; status=$?
-for turn in {1..250}; do kill -0 "${copies[@]}" || break; sleep 0.02; done
+for turn in {1..250}; do kill -0 "${kos_copies[@]}" || break; sleep 0.02; done
 exit "$status""#;
 
 /// Exports `srun` as a bash function. The mount's `bin/` is also first in `PATH`, but a login shell resets
 /// `PATH`.
 const SRUN_FUNCTION: (&str, &str) = ("BASH_FUNC_srun%%", r#"() { "$KOS_MOUNT"/bin/srun "$@"; }"#);
+/// The other Slurm commands that a bash script gets as functions, so that they work without `kos slurm`.
+const COMMANDS: [&str; 6] = ["sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol"];
 /// The name reported as both the Slurm cluster and its only partition.
 const CLUSTER: &str = "kos";
 
@@ -116,6 +121,12 @@ impl SlurmAttempt<'_> {
             all(&["SLURM_ARRAY_TASK_STEP"], &array.step);
         }
         all(&[SRUN_FUNCTION.0], &SRUN_FUNCTION.1);
+        for name in COMMANDS {
+            let body = format!(
+                r#"() {{ if type -P {name} >/dev/null; then command {name} "$@"; else kos slurm-call {name} -- "$@"; fi; }}"#
+            );
+            all(&[&format!("BASH_FUNC_{name}%%")], &body);
+        }
     }
 }
 
@@ -149,10 +160,19 @@ pub(super) fn output_wrapper(
     // `fill` cannot fail, because the patterns were validated when the job was submitted.
     let file = |pattern| dir.join("work").join(fill(pattern, &of).unwrap_or_default());
     let files = [output, error].map(|pattern| file(pattern).to_string_lossy().into_owned());
+    // Slurm empties the files. Output of an earlier attempt or of another task of this job is kept.
+    let is_fresh = attempt.number == 1 && spec.slurm.as_ref().is_some_and(|slurm| !slurm.appends);
+    let is_alone = spec.array.batches() == 1 || spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
+    // `%b` repeats every ten tasks, and only array tasks have their own job IDs.
+    let (id, task) = (of.id + u64::from(job.reserved_ids), of.task.map(|task| task.wrapping_add(10)));
+    let other = PatternValues { id, task, ..of };
+    let truncates =
+        [output, error].map(|pattern| is_fresh && (is_alone || fill(pattern, &of) != fill(pattern, &other)));
     ["/bin/bash", "-pc", OUTPUT_WRAPPER, "printer"]
         .map(str::to_owned)
         .into_iter()
         .chain(files)
         .chain([steps])
+        .chain(truncates.map(|flag| flag.to_string()))
         .collect()
 }

@@ -6,6 +6,22 @@
 # N.order, the tasks that begin there; N.took; N.out and N.err, what they print; N.signals for them; and N.status at their end.
 set -u
 
+# This script's variables are in lower case. The caller's of that form are set aside, until `launch` gives them to the program.
+for KOS_VARIABLE in $(compgen -e); do
+    [[ $KOS_VARIABLE =~ ^[[:lower:]][[:lower:]_]*$ ]] || continue
+    export "KOS_SAVED_$KOS_VARIABLE=${!KOS_VARIABLE}"
+    unset "$KOS_VARIABLE"
+done
+
+launch() { # PROGRAM…
+    for KOS_VARIABLE in "${!KOS_SAVED_@}"; do
+        unset -v "${KOS_VARIABLE#KOS_SAVED_}"
+        export "${KOS_VARIABLE#KOS_SAVED_}=${!KOS_VARIABLE}"
+        unset "$KOS_VARIABLE"
+    done
+    exec -- "$@"
+}
+
 fail() {
     echo "srun: error: $*" >&2
     exit 1
@@ -16,7 +32,7 @@ with_value="account accel-bind acctg-freq chdir comment constraint cores-per-soc
     distribution error exclude export gpu-bind gpu-freq gpus gpus-per-node gpus-per-task gres gres-flags hint input job-name jobid
     licenses mem mem-bind mem-per-cpu mem-per-gpu mpi msg-timeout network nodelist nodes ntasks ntasks-per-core ntasks-per-gpu
     ntasks-per-node ntasks-per-socket open-mode output partition priority profile qos relative reservation slurmd-debug
-    sockets-per-node threads threads-per-core time time-min tres-bind tres-per-task wait wckey"
+    sockets-per-node tasks-per-node threads threads-per-core time time-min tres-bind tres-per-task wait wckey"
 without="contiguous disable-status exact exclusive external-launcher immediate kill-on-bad-exit label no-kill overcommit overlap
     oversubscribe preserve-env propagate quiet quit-on-interrupt resv-ports unbuffered use-min-nodes verbose version whole"
 declare -A short=([A]=account [c]=cpus-per-task [C]=constraint [D]=chdir [e]=error [E]=preserve-env [G]=gpus [i]=input [I]=immediate
@@ -109,7 +125,7 @@ count() { # OPTION VALUE
 set_option() { # NAME VALUE
     case $1 in
     ntasks) tasks=$(count "$@") && given=1 || exit ;;
-    ntasks-per-node) per_node=$(count "$@") || exit ;;
+    ntasks-per-node | tasks-per-node) per_node=$(count "$@") || exit ;;
     cpus-per-task) cpus=$(count "$@") || exit ;;
     nodes)
         nodes=${2%%-*}
@@ -121,7 +137,7 @@ set_option() { # NAME VALUE
     exclude) without_nodes=$2 ;;
     relative) relative=$2 ;;
     jobid) [ "$2" = "$job" ] || fail "--jobid=$2: srun can start steps only in the job that calls it (${job:-none})" ;;
-    chdir) cd -- "$2" || exit ;;
+    chdir) [ "${KOS_STEP:-}" ] || cd -- "$2" || exit ;;
     output) output=$2 ;;
     error) error=$2 ;;
     input) input=$2 ;;
@@ -136,9 +152,13 @@ set_option() { # NAME VALUE
         IFS=, read -ra words <<<"$2"
         for word in "${words[@]}"; do
             [[ $word = ALL || $word = ?*=* ]] || fail "--export=$word: expected ALL or NAME=VALUE"
+            [[ $word != [[:lower:]]* ]] || word=KOS_SAVED_$word
             [ "$word" = ALL ] || export "${word?}"
         done
         ;;
+    # Steps always behave as these options ask.
+    disable-status | external-launcher | immediate | overlap | oversubscribe | quiet | quit-on-interrupt | unbuffered | whole) ;;
+    *) [[ ${KOS_STEP:-} || $1=$2 =~ -bind=(q|quiet|no|none)$ ]] || echo "srun: warning: --$1 has no effect on a step" >&2 ;;
     esac
 }
 
@@ -154,7 +174,7 @@ while [ $# -gt 0 ]; do
     if [[ $word = --*=* ]]; then
         name=${name%%=*} value=${word#*=}
     fi
-    name=$(long "$name") || fail "$word: this option is not supported, and ignoring it could change the result"
+    name=$(long "${name//_/-}") || fail "$word: this option is not supported, and ignoring it could change the result"
     if [[ " ${with_value//$'\n'/ } " = *" $name "* ]]; then
         if [[ -z $value && $word != --*=* ]]; then
             [ $# -gt 0 ] || fail "$word needs a value"
@@ -228,7 +248,7 @@ file() { # PATTERN RANK
         %) value=% ;;
         *) fail "${BASH_REMATCH[0]}: unknown % pattern; use %t %j %J %A %a %n %s %N %x %u, or %% for a percent sign" ;;
         esac
-        [[ -z ${BASH_REMATCH[2]} || ! $value =~ ^[0-9]+$ ]] || printf -v value "%0${BASH_REMATCH[2]}d" "$value"
+        [[ -z ${BASH_REMATCH[2]} || -z $value || $value = *[!0-9]* ]] || printf -v value "%0${BASH_REMATCH[2]}d" "$value"
         name+=${BASH_REMATCH[1]}$value rest=${BASH_REMATCH[4]}
     done
     echo "$name$rest"
@@ -277,7 +297,7 @@ own='' begins=0
 done
 if [[ ${mine:-0} = 1 && -z $label && ($count = 1 || ${KOS_STEP:-}) ]]; then
     become "$first"
-    exec -- "$@"
+    launch "$@"
 fi
 
 far() { # NODE FIRST: the tasks of another machine
@@ -316,14 +336,14 @@ run() { # RANK PROGRAM…
     become "$1"
     local rank=$1 status
     shift
-    [ "$label$kills" ] || exec -- "$@"
+    [ "$label$kills" ] || launch "$@"
     # By a signal the program ends alone, if it does.
     trap : HUP INT USR1 USR2 TERM
     if [ "$label" ]; then
-        { trap : HUP INT USR1 USR2 TERM; "$@" 2>&1 >&3 3>&- | mark "$rank" >&2; exit "${PIPESTATUS[0]}"; } 3>&1 | mark "$rank"
+        { trap : HUP INT USR1 USR2 TERM; launch "$@" 2>&1 >&3 3>&- | mark "$rank" >&2; exit "${PIPESTATUS[0]}"; } 3>&1 | mark "$rank"
         status=${PIPESTATUS[0]}
     else
-        "$@"
+        (launch "$@")
         status=$?
     fi
     [[ $status = 0 || -z $kills ]] || kill "$$"

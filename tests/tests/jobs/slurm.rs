@@ -271,3 +271,34 @@ fn cancel_by_name_prefers_unfinished_job() {
     assert_eq!(jobs.listed(), [""; 0]);
     daemon.stop();
 }
+
+#[test]
+fn name_selects_the_callers_own_job_first() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    assert_eq!(run(&jobs, "prep", "echo own"), "0\n");
+    assert!(sh_as(4321, "printf '#!/bin/sh\\nsleep 600\\n' > prep", &jobs.dir).status.success());
+    wait_for("the other user's job", || jobs.status("prep", "state") == "\"running\"");
+    assert_eq!(kos(&jobs, Path::new("/"), &[], &["logs", "prep"]).stdout, b"own\n");
+    let cancelled = combined_output(&kos(&jobs, Path::new("/"), &[], &["cancel", "prep"]));
+    assert!(cancelled.contains("job 1 has already finished"), "{cancelled}");
+    daemon.stop();
+}
+
+#[test]
+fn exported_variables_and_functions_reach_a_step() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    let lines = "#SBATCH --tasks-per-node=2 -o log --export=out=1
+        export rank=2 words=3 name=4; module() { echo $out$rank$words$name$tasks; }; export -f module
+        for option in -n1 --cpu_bind=cores -K -ln1 '-n1 -o step%2t.out'; do
+            srun $option --export=ALL,tasks=5 bash -c module
+        done; cat step00.out";
+    assert_eq!(run(&jobs, "step", lines), "0\n", "{}", jobs.read("step", "stdout"));
+    let warning = "srun: warning: --cpu-bind has no effect on a step";
+    assert_eq!(
+        jobs.read("step", "stdout"),
+        format!("12345\n{warning}\n{}0: 12345\n12345\n", "12345\n".repeat(4))
+    );
+    daemon.stop();
+}

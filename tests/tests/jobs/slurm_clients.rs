@@ -250,3 +250,38 @@ fn scancel_cancels_only_the_jobs_that_all_its_options_select() {
     wait_for("the job to end", || run("squeue -h --name=chosen", "").is_empty());
     daemon.stop();
 }
+
+#[test]
+fn options_and_variables_are_honoured_or_refused() {
+    let mut daemon = Daemon::start();
+    let commands = commands(&daemon);
+    let client = client(&daemon, &commands, "options");
+    for (line, wanted) in [
+        ("sbatch --test-only --wrap true; squeue -h", ""),
+        ("SBATCH_PARTITION=gpu SBATCH_JOB_NAME=lost sbatch -QH -J a -t 5 --gres gpu:2 --wrap true", ""),
+        ("sbatch -Q --hold -J b -A lab -a 2-6 --wrap true; scancel '2_[3-4,6]'", ""),
+        ("SQUEUE_FORMAT='%j %P %L %b %r' squeue -h -p gpu", "a gpu 00:05:00 gres:gpu:2 JobHeldUser\n"),
+        ("squeue -h -S -j,i -o %i; squeue -h -w elsewhere", "2_2\n2_5\n1\n"),
+        ("squeue -hl -A lab | grep -c PENDING", "2\n"),
+        (
+            "scancel --me '' || squeue --start || sacct -T || sinfo -R || squeue -M other || echo refused",
+            "refused\n",
+        ),
+        ("scancel -A lab; sacct -nP -o JobName -S 2999-01-01; sacct -n -E 2001-01-01", "a\n"),
+        ("sinfo -h -t down; sinfo -h -n elsewhere; scontrol show node | grep -c ^NodeName=", "1\n"),
+        ("for word in a b; do sbatch -QW -o log --wrap \"echo $word\"; done; cat log", "b\n"),
+        ("sbatch -QW -o log --open-mode=append --wrap 'echo c'; cat log", "b\nc\n"),
+        ("sbatch -QW -o shared -a 1-2%1 --wrap 'echo x'; cat shared", "x\nx\n"),
+        ("sbatch -QW -o log/below --wrap true || echo failed", "failed\n"),
+        ("id=$(sbatch --parsable -H --wrap true); scontrol release $id; cat $KOS_MOUNT/jobs/$id/wait", "0\n"),
+    ] {
+        let output = client.run(&["/bin/sh", "-ec", line].map(str::to_owned), &Value::Null);
+        assert!(output.status.success() && text(&output.stdout) == wanted, "{line}: {output:?}");
+    }
+    // A script that was not submitted with `sbatch` needs only `kos` on its PATH.
+    let jobs = JobsDir::of(&daemon);
+    let script = "#!/bin/bash\n#SBATCH -n 1\nPATH=$KOS_MOUNT/mem\nscontrol show hostname 'n[1-2]'\n";
+    fs::write(jobs.dir.join("direct"), script).expect("submitted");
+    assert_eq!((jobs.wait("direct"), jobs.read("direct", "stdout")), ("0\n".into(), "n1\nn2\n".into()));
+    daemon.stop();
+}

@@ -19,17 +19,26 @@ const JOBS_MAX: usize = 10_000;
 pub(super) struct SlurmJob {
     pub(super) status: StatusFields,
     spec: OnceCell<Spec>,
+    script: OnceCell<String>,
+}
+
+/// The short and long form of an `#SBATCH` option that labels a job.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Label(&'static str, &'static str);
+
+impl Label {
+    pub(super) const PARTITION: Self = Self("-p", "--partition");
+    pub(super) const ACCOUNT: Self = Self("-A", "--account");
+    pub(super) const QOS: Self = Self("-q", "--qos");
 }
 
 impl SlurmJob {
-    /// Whether the job was submitted to one of these partitions, or none is named. Every job is also in the default partition.
-    pub(super) fn is_in_partition(&self, tree: &JobsDir, partitions: &[&str]) -> bool {
-        if partitions.is_empty() || partitions.contains(&super::PARTITION) {
-            return true;
-        }
-        // A job that was removed meanwhile is in no partition.
-        let script = tree.job(self.status.count("id")).read("spec").unwrap_or_default();
-        partition_of(&script).is_some_and(|own| own.split(',').any(|one| partitions.contains(&one)))
+    /// Returns the value of an option that only labels the job. A job that was removed meanwhile has none.
+    pub(super) fn label(&self, tree: &JobsDir, label: Label) -> Option<&str> {
+        label_of(
+            self.script.get_or_init(|| tree.job(self.status.count("id")).read("spec").unwrap_or_default()),
+            label,
+        )
     }
 
     /// Returns the job's specification. Falls back to the default if it cannot be read, for example because
@@ -39,16 +48,18 @@ impl SlurmJob {
     }
 }
 
-/// The value of the last partition option in a script's head, where `sbatch` also records its own options.
-fn partition_of(script: &str) -> Option<&str> {
+/// The value of the last such option in a script's head, where `sbatch` also records its own options.
+fn label_of(script: &str, Label(short, long): Label) -> Option<&str> {
     let head = script.lines().map(str::trim).take_while(|line| line.is_empty() || line.starts_with('#'));
     let options = head.filter_map(|line| line.strip_prefix("#SBATCH")?.split(" #").next());
     let mut words = options.flat_map(str::split_whitespace).map(|word| word.trim_matches(['"', '\'']));
     let mut found = None;
     while let Some(word) = words.next() {
-        found = match word {
-            "-p" | "--partition" => words.next(),
-            _ => word.strip_prefix("--partition=").or_else(|| word.strip_prefix("-p")).or(found),
+        found = if word == short || word == long {
+            words.next()
+        } else {
+            let attached = word.strip_prefix(long).and_then(|rest| rest.strip_prefix('='));
+            attached.or_else(|| word.strip_prefix(short)).or(found)
         };
     }
     found.map(|value| value.trim_matches(['"', '\'']))
@@ -149,7 +160,7 @@ pub(super) fn find<'a>(tree: &JobsDir, filter: &SlurmFilter<'a>) -> Outcome<(Vec
 /// Returns one entry for a plain job, or one per task for an array job.
 fn job_entries(tree: &JobsDir, status: StatusFields) -> Vec<SlurmEntry> {
     let first = status.count("first_task_id");
-    let job = Rc::new(SlurmJob { status, spec: OnceCell::new() });
+    let job = Rc::new(SlurmJob { status, spec: OnceCell::new(), script: OnceCell::new() });
     if first > 0 {
         return array_entries(tree, &job, first);
     }
@@ -206,6 +217,7 @@ mod tests {
     #[test]
     fn last_partition_in_the_head_counts() {
         let script = "#!/bin/sh\n#SBATCH -p cpu\n#SBATCH \"--partition=gpu\" # -p no\ntrue\n#SBATCH -plate\n";
+        let partition_of = |script| label_of(script, Label::PARTITION);
         assert_eq!((partition_of(script), partition_of("#!/bin/sh\n")), (Some("gpu"), None));
     }
 }

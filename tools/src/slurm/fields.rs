@@ -1,7 +1,7 @@
 //! The names and values of the output columns of `squeue` and `sacct`.
 
 use super::PARTITION;
-use super::entries::SlurmEntry;
+use super::entries::{Label, SlurmEntry};
 use super::state::SlurmState;
 use crate::jobs::ps::users;
 use crate::jobs::status::unix_seconds;
@@ -43,7 +43,11 @@ pub(super) enum Field {
     Ended,
     Exit,
     Dir,
-    /// A Slurm field that kosfs has no equivalent for, such as the account. It is always empty.
+    TimeLeft,
+    Gpus,
+    Account,
+    Qos,
+    /// A Slurm field that kosfs has no equivalent for, such as the comment. It is always empty.
     Unsupported,
 }
 
@@ -79,8 +83,10 @@ const FIELDS: &[(Field, char, &str, &str, &str)] = &[
     (Field::Ended, 'e', "EndTime", "END_TIME", "End"),
     (Field::Exit, ' ', "exit_code", "", "ExitCode"),
     (Field::Dir, 'Z', "WorkDir", "WORK_DIR", "WorkDir"),
-    (Field::Unsupported, 'a', "Account", "ACCOUNT", "Account"),
-    (Field::Unsupported, 'q', "QOS", "QOS", "QOS"),
+    (Field::TimeLeft, 'L', "TimeLeft", "TIME_LEFT", ""),
+    (Field::Gpus, 'b', "tres-per-node", "TRES_PER_NODE", ""),
+    (Field::Account, 'a', "Account", "ACCOUNT", "Account"),
+    (Field::Qos, 'q', "QOS", "QOS", "QOS"),
     (Field::Unsupported, 'k', "Comment", "COMMENT", "Comment"),
     (Field::Unsupported, 'E', "Dependency", "DEPENDENCY", "WCKey"),
     (Field::Unsupported, ' ', "", "", "MaxRSS"),
@@ -126,6 +132,8 @@ impl<'a> FieldFormatter<'a> {
         let job = &entry.job.status;
         let spec = || entry.job.spec(self.tree);
         let text = |key: &str| job.0.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
+        let label = |label| entry.job.label(self.tree, label);
+        let machines = || spec().ranks.as_ref().map_or(1, |ranks| ranks.count);
         match field {
             Field::Id => entry.id(),
             Field::Number => entry.number.to_string(),
@@ -141,16 +149,29 @@ impl<'a> FieldFormatter<'a> {
             Field::State => entry.state.names().0.to_owned(),
             Field::StateCompact => entry.state.names().1.to_owned(),
             Field::Reason if job.display("state") == "waiting" => "Dependency".to_owned(),
+            Field::Reason if job.display("state") == "suspended" && entry.state == SlurmState::Pending => {
+                "JobHeldUser".to_owned()
+            }
             Field::Reason => entry.state.reason().to_owned(),
-            Field::NodeOrReason if entry.state == SlurmState::Running => self.node(entry),
+            Field::NodeOrReason if entry.state == SlurmState::Running => self.value(entry, Field::Nodes),
             Field::NodeOrReason => format!("({})", self.value(entry, Field::Reason)),
-            Field::Nodes | Field::FirstNode => self.node(entry),
-            Field::NodeCount => "1".to_owned(),
-            Field::Cores => spec().cores().unwrap_or(1).to_string(),
+            Field::Nodes => self.hosts_of(entry).join(","),
+            Field::FirstNode => self.hosts_of(entry).into_iter().next().unwrap_or_default(),
+            Field::NodeCount => machines().to_string(),
+            Field::Cores => (spec().cores().unwrap_or(1) * machines()).to_string(),
+            Field::Gpus if spec().gpus == 0 => "N/A".to_owned(),
+            Field::Gpus => format!("gres:gpu:{}", spec().gpus),
+            Field::TimeLeft => {
+                let left = spec().time_secs.map(|limit| limit.saturating_sub(self.seconds(entry)));
+                left.map_or_else(|| "UNLIMITED".to_owned(), format_duration)
+            }
             Field::Memory => {
                 spec().mem_bytes.map_or_else(|| "0".to_owned(), |bytes| format!("{}M", bytes >> 20))
             }
-            Field::Partition | Field::Cluster => PARTITION.to_owned(),
+            Field::Partition => label(Label::PARTITION).unwrap_or(PARTITION).to_owned(),
+            Field::Account => label(Label::ACCOUNT).unwrap_or_default().to_owned(),
+            Field::Qos => label(Label::QOS).unwrap_or_default().to_owned(),
+            Field::Cluster => PARTITION.to_owned(),
             Field::Used => format_duration(self.seconds(entry)),
             Field::UsedSeconds => self.seconds(entry).to_string(),
             Field::Limit => spec().time_secs.map_or_else(|| "UNLIMITED".to_owned(), format_duration),
@@ -167,11 +188,24 @@ impl<'a> FieldFormatter<'a> {
         }
     }
 
-    /// Returns the host name of the entry's node, because clients use this value to connect.
-    fn node(&self, entry: &SlurmEntry) -> String {
-        let node = entry.node.clone().unwrap_or_default();
-        let hosts = self.hosts.get_or_init(|| hosts(self.tree));
-        hosts.get(&node).cloned().unwrap_or(node)
+    /// Returns the host names of the entry's nodes, because clients use them to connect.
+    pub(super) fn hosts_of(&self, entry: &SlurmEntry) -> Vec<String> {
+        let Some(node) = entry.node.as_ref().filter(|_| entry.state != SlurmState::Pending) else {
+            return Vec::new();
+        };
+        let job = &entry.job.status;
+        // Only a job with ranks has this file.
+        if entry.task.is_none()
+            && job.count("tasks") > 1
+            && let Ok(ranks) = self.tree.job(job.count("id")).read("hosts")
+        {
+            return ranks
+                .lines()
+                .filter_map(|line| line.split_whitespace().nth(1))
+                .map(str::to_owned)
+                .collect();
+        }
+        vec![self.hosts.get_or_init(|| hosts(self.tree)).get(node).unwrap_or(node).clone()]
     }
 
     /// Returns how many seconds the entry's job has run.
@@ -187,7 +221,7 @@ pub(super) fn timestamp(entry: &SlurmEntry, key: &str) -> Option<u64> {
 }
 
 /// Reads the host name of each node from the `nodes` directory.
-fn hosts(tree: &JobsDir) -> HashMap<String, String> {
+pub(super) fn hosts(tree: &JobsDir) -> HashMap<String, String> {
     let nodes = fs::read_dir(tree.dir.join("../nodes")).into_iter().flatten().flatten();
     let host = |node: fs::DirEntry| {
         let status = fs::read_to_string(node.path().join("status")).ok()?;

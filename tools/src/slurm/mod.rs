@@ -7,16 +7,19 @@
 mod cells;
 mod entries;
 mod fields;
+mod hostlist;
 mod install;
 mod options;
 mod sacct;
 mod sbatch;
 mod scancel;
 mod scontrol;
+mod selection;
 mod sinfo;
 mod squeue;
 mod srun;
 mod state;
+mod times;
 
 pub(crate) use install::{Install, run as install};
 
@@ -86,6 +89,13 @@ pub(crate) fn run(call: &Call) -> Outcome {
         return Ok(Exit::Done);
     }
     if ["sacctmgr", "sshare"].contains(&&*call.name) {
+        return Ok(Exit::Done);
+    }
+    if words.first().is_some_and(|word| word == "--help") && call.name != "scancel" {
+        print_line(format_args!(
+            "Usage: {} [OPTION...]\nSee docs/guides/slurm.md for the supported options.",
+            call.name
+        ));
         return Ok(Exit::Done);
     }
     let tree = JobsDir::open(&call.place);

@@ -1,6 +1,8 @@
 //! An option parser with the getopt_long(3) behaviour that Slurm's clients rely on. Long options can be
 //! abbreviated, short options can be combined, and options can be mixed with positional arguments.
 
+use super::PARTITION;
+
 /// The definition of an option. Its text form is the long name, a marker and an optional short letter, as in
 /// `jobs=j`. The marker is `,` for no value, `=` for a required value, or `:` for an optional attached value.
 #[derive(Clone, Copy)]
@@ -21,6 +23,36 @@ pub(super) struct ParsedArgs {
 impl ParsedArgs {
     pub(super) fn has(&self, name: &str) -> bool {
         self.options.iter().any(|(own, _)| own == name)
+    }
+
+    /// Fails if one of the space-separated `unsupported` options was given, or if another cluster was named.
+    pub(super) fn refuse(&self, unsupported: &str) -> Result<(), String> {
+        if let Some(name) = unsupported.split_whitespace().find(|name| self.has(name)) {
+            return Err(format!("error: --{name} is not supported"));
+        }
+        let clusters = [self.list("clusters"), self.list("cluster")].concat();
+        if clusters.iter().any(|cluster| !["all", PARTITION].contains(cluster)) {
+            return Err(format!("error: --clusters: the only cluster is {PARTITION}"));
+        }
+        Ok(())
+    }
+
+    /// Takes the options that the command line omits from environment variables. `variables` lists pairs such
+    /// as `TIMELIMIT=time`. A name alone, such as `JOB_NAME`, stands for the option `job-name`.
+    pub(super) fn add_environment(&mut self, known: &str, prefix: &str, variables: &str) {
+        for pair in variables.split_whitespace() {
+            let (variable, name) = pair.split_once('=').unwrap_or((pair, pair));
+            let name = name.to_ascii_lowercase().replace('_', "-");
+            let value = std::env::var(format!("{prefix}_{variable}")).unwrap_or_default();
+            let is_flag = known
+                .split_whitespace()
+                .map(parse_definition)
+                .any(|own| own.name == name && own.value == ',');
+            let is_off = value.is_empty() || (is_flag && ["0", "no"].contains(&value.as_str()));
+            if !is_off && !self.has(&name) {
+                self.options.insert(0, (name, (!is_flag).then_some(value)));
+            }
+        }
     }
 
     /// The last value of an option.

@@ -3,8 +3,10 @@
 
 use super::cells::{Alignment, ColumnFormat};
 use super::entries::{SlurmFilter, find};
-use super::fields::{Field, FieldFormatter, by_sacct_name};
+use super::fields::{Field, FieldFormatter, by_sacct_name, timestamp};
+use super::selection::retain_selected;
 use super::state::SlurmState;
+use super::times::parse_time;
 use super::{SlurmResult, options, resolve_uids};
 use crate::cli::print_line;
 use crate::jobs::tree::JobsDir;
@@ -14,6 +16,8 @@ const OPTIONS: &str = "accounts=A allclusters,L allocations,X allusers,a array, 
     helpformat,e help,h jobs=j local, long,l name= ncpus=I nnodes=i noconvert, nodelist=N noheader,n parsable,p parsable2,P \
     partition=r qos=q reason=R starttime=S state=s timelimit-max=K timelimit-min=k truncate,T uid= user=u units= \
     verbose,v version,V wckeys=W whole-hetjob:";
+const UNSUPPORTED: &str = "associations completion constraints env-vars file flags gid group groups help helpformat long ncpus \
+    nnodes reason timelimit-max timelimit-min truncate units version wckeys";
 const FORMAT: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const BRIEF: &str = "JobID,State,ExitCode";
 const WIDTH: usize = 10;
@@ -22,7 +26,11 @@ const ID_WIDTH: usize = 12;
 const TIME_WIDTH: usize = 20;
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
-    let parsed = options::parse(OPTIONS, words, false)?;
+    let mut parsed = options::parse(OPTIONS, words, false)?;
+    parsed.refuse(UNSUPPORTED)?;
+    if !parsed.has("brief") {
+        parsed.add_environment(OPTIONS, "SACCT", "FORMAT");
+    }
     let usual = if parsed.has("brief") { BRIEF } else { FORMAT };
     let columns = columns(parsed.value("format").unwrap_or(usual))?;
     let mut users = parsed.list("user");
@@ -37,8 +45,17 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         includes_finished: true,
     };
     let (mut entries, _missing) = find(tree, &filter)?;
-    entries.retain(|entry| entry.job.is_in_partition(tree, &parsed.list("partition")));
+    retain_selected(tree, &parsed, &mut entries)?;
     let formatter = FieldFormatter::new(tree);
+    if let Some(start) = parsed.value("starttime") {
+        let start = parse_time(start, formatter.now)?;
+        entries.retain(|entry| timestamp(entry, "ended").is_none_or(|ended| ended >= start));
+    }
+    // `now` includes all jobs, even if the leader's clock is ahead of this machine's.
+    if let Some(end) = parsed.value("endtime").filter(|end| *end != "now") {
+        let end = parse_time(end, formatter.now)?;
+        entries.retain(|entry| timestamp(entry, "submitted").is_none_or(|submitted| submitted <= end));
+    }
     let delimiter = parsed.value("delimiter").unwrap_or("|");
     let parsable = parsed.has("parsable") || parsed.has("parsable2");
     let line = |value: &dyn Fn(Field, &'static str) -> String| {

@@ -2,7 +2,7 @@
 //! as `#SBATCH` lines, so that they override the script's own.
 
 use super::options::{self, ParsedArgs};
-use super::{SlurmError, SlurmResult};
+use super::{SlurmError, SlurmResult, print_slurm_error};
 use crate::cli::{Exit, Failure, print_line};
 use crate::jobs::status::unix_seconds;
 use crate::jobs::tree::JobsDir;
@@ -26,9 +26,13 @@ const OPTIONS: &str = "account=A acctg-freq= array=a batch= begin=b chdir=D clus
     ntasks-per-gpu= ntasks-per-node= ntasks-per-socket= open-mode= output=o overcommit,O oversubscribe,s parsable, partition=p \
     power= prefer= priority= profile= propagate: qos=q quiet,Q reboot, requeue, reservation= signal= sockets-per-node= \
     spread-job, switches= thread-spec= threads-per-core= time=t time-min= tmp= use-min-nodes, verbose,v version,V wait,W \
-    wait-all-nodes= wckey= wrap=";
+    tasks-per-node= test-only, wait-all-nodes= wckey= wrap=";
+/// The `SBATCH_*` variables. They override the script, and the command line overrides them.
+const VARIABLES: &str = "ACCOUNT ARRAY_INX=array CLUSTERS CONSTRAINT CPUS_PER_GPU DISTRIBUTION ERROR EXCLUSIVE EXPORT GPUS \
+    GPUS_PER_NODE GPUS_PER_TASK GPU_BIND GRES GRES_FLAGS HINT INPUT JOB_NAME MEM_PER_CPU MEM_PER_GPU MEM_PER_NODE=mem NO_REQUEUE \
+    OPEN_MODE OUTPUT OVERCOMMIT PARTITION QOS REQUEUE RESERVATION SIGNAL TIMELIMIT=time WAIT WCKEY";
 /// The options that `sbatch` handles itself instead of adding them to the script.
-const LOCAL_OPTIONS: &[&str] = &["parsable", "quiet", "verbose", "wait", "wrap"];
+const LOCAL_OPTIONS: &[&str] = &["parsable", "quiet", "test-only", "verbose", "wait", "wrap"];
 /// The header line added to every script. It grants network access, as Slurm does, and its comment marks the
 /// job for automatic removal.
 const MARK: &str = "#KOS --network=yes # sbatch";
@@ -38,9 +42,14 @@ const RETENTION_SECS: u64 = 7 * 86_400;
 const CLEANUP_EVERY: u64 = 100;
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<Exit> {
-    let parsed = options::parse(OPTIONS, words, true)?;
+    let mut parsed = options::parse(OPTIONS, words, true)?;
+    parsed.add_environment(OPTIONS, "SBATCH", VARIABLES);
     let (name, script, mode) = script(&parsed)?;
     let text = with_options(&script, &name, &parsed, &mount(tree))?;
+    if parsed.has("test-only") {
+        print_slurm_error("sbatch", "the script's options are valid; no job was submitted");
+        return Ok(Exit::Done);
+    }
     let job = submit::submit(tree, Path::new(&job_file_name(&name)), text.as_bytes(), mode)?;
     // Wait until the job is listed, so that an immediate `squeue` finds it.
     submit::await_listed(&job);
@@ -128,7 +137,9 @@ fn with_options(script: &str, name: &str, parsed: &ParsedArgs, mount: &Path) -> 
     let work_dir = chdir.map_or_else(|| current_dir.clone(), |chdir| current_dir.join(chdir));
     // Jobs cannot write outside these directories. A job that starts elsewhere keeps its output in its own
     // job directory.
-    if ["mem", "home"].iter().any(|dir| work_dir.starts_with(mount.join(dir))) {
+    let is_unrestricted = requested.reads.is_empty() && requested.writes.is_empty();
+    let may_write = is_unrestricted || requested.writes.iter().any(|dir| work_dir.starts_with(dir));
+    if may_write && ["mem", "home"].iter().any(|dir| work_dir.starts_with(mount.join(dir))) {
         // Escape `%`, so that the directory's path is not expanded as a filename pattern.
         let dir = work_dir.to_string_lossy().replace('%', "%%");
         for (option, file) in output_files(&requested).into_iter().filter(|(_, file)| !file.starts_with('/'))

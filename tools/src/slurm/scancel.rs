@@ -1,9 +1,11 @@
 //! `scancel`: cancels jobs and array tasks. Cancelling a job that has already finished is not an error.
 
-use super::entries::{SlurmEntry, SlurmFilter, find};
+use super::entries::{SlurmFilter, find};
+use super::hostlist::expand_hostlist;
 use super::options::{self, ParsedArgs};
+use super::selection::retain_selected;
 use super::state::SlurmState;
-use super::{PARTITION, SlurmResult, print_slurm_error, resolve_uids};
+use super::{SlurmResult, print_slurm_error, resolve_uids};
 use crate::cli::print_line;
 use crate::jobs::CANCEL;
 use crate::jobs::tree::JobsDir;
@@ -16,20 +18,13 @@ const USAGE: &str =
 
 /// Refuses every filter that cannot be evaluated, because ignoring it would cancel too many jobs.
 fn refuse_unsupported(parsed: &ParsedArgs) -> SlurmResult {
-    if let Some(name) = ["account", "qos", "reservation", "wckey"].into_iter().find(|name| parsed.has(name)) {
-        return Err(format!("error: --{name} is not supported; no job was cancelled").into());
-    }
-    let filters = ["clusters", "jobname", "name", "nodelist", "partition", "state", "user"];
+    parsed.refuse("reservation version wckey").map_err(|why| format!("{why}; no job was cancelled"))?;
+    let filters = ["account", "qos", "clusters", "jobname", "name", "nodelist", "partition", "state", "user"];
     if let Some(name) = filters.into_iter().find(|name| parsed.has(name) && parsed.list(name).is_empty()) {
         return Err(format!("error: --{name} is empty; no job was cancelled").into());
     }
-    if parsed.list("clusters").iter().any(|cluster| !["all", PARTITION].contains(cluster)) {
-        return Err(
-            format!("error: --clusters: the only cluster is {PARTITION}; no job was cancelled").into()
-        );
-    }
-    if parsed.list("nodelist").iter().any(|node| node.contains(['[', '/'])) {
-        return Err("error: --nodelist takes names separated by commas, not ranges or files".into());
+    if parsed.list("nodelist").iter().any(|node| node.contains('/')) {
+        return Err("error: --nodelist takes a list of names, not a file".into());
     }
     Ok(())
 }
@@ -43,18 +38,23 @@ fn confirms(job: &str) -> SlurmResult<bool> {
 }
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
-    let parsed = options::parse(OPTIONS, words, false)?;
+    let mut parsed = options::parse(OPTIONS, words, false)?;
     if parsed.has("help") {
         print_line(USAGE);
         return Ok(());
     }
+    parsed.add_environment(OPTIONS, "SCANCEL", "ACCOUNT INTERACTIVE NAME PARTITION QOS STATE USER WCKEY");
     refuse_unsupported(&parsed)?;
-    let (partitions, nodes) = (parsed.list("partition"), parsed.list("nodelist"));
-    let mut names = parsed.list("name");
-    names.extend(parsed.list("jobname"));
-    let jobs: Vec<_> = parsed.positional.iter().flat_map(|word| word.split(',')).collect();
+    let (labels, nodes) =
+        (["partition", "account", "qos"].map(|name| parsed.list(name)).concat(), parsed.list("nodelist"));
+    let names = parsed.list(if parsed.has("jobname") { "jobname" } else { "name" });
+    let ids = expand_hostlist(&parsed.positional.join(",")).ok();
+    // An empty argument, as from an unset variable, must not select all jobs.
+    let ids = ids.filter(|ids| ids.is_empty() == parsed.positional.is_empty());
+    let ids = ids.ok_or_else(|| format!("error: Invalid job id {}", parsed.positional.join(" ")))?;
+    let jobs: Vec<_> = ids.iter().map(String::as_str).collect();
     let (users, states) = (parsed.list("user"), parsed.list("state"));
-    let is_nothing = [&jobs, &names, &users, &states, &partitions, &nodes].iter().all(|list| list.is_empty())
+    let is_nothing = [&jobs, &names, &users, &states, &labels, &nodes].iter().all(|list| list.is_empty())
         && !parsed.has("me");
     if is_nothing {
         return Err("error: No job identification provided".into());
@@ -67,12 +67,8 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         includes_finished: false,
     };
     let (mut entries, missing) = find(tree, &filter)?;
-    let runs_there = |entry: &SlurmEntry| {
-        entry.state == SlurmState::Running && entry.node.as_deref().is_some_and(|node| nodes.contains(&node))
-    };
-    entries.retain(|entry| {
-        (nodes.is_empty() || runs_there(entry)) && entry.job.is_in_partition(tree, &partitions)
-    });
+    retain_selected(tree, &parsed, &mut entries)?;
+    entries.retain(|entry| nodes.is_empty() || entry.state == SlurmState::Running);
     let signal = parsed.value("signal").map_or("TERM", |signal| signal.trim_start_matches("SIG"));
     if !["TERM", "KILL", "15", "9"].contains(&signal) {
         return Err(format!(
@@ -117,7 +113,7 @@ mod tests {
             refuse_unsupported(&options::parse(OPTIONS, &[word.to_owned()], false).expect("an option"))
                 .is_err()
         };
-        assert!(["-Alab", "--qos=low", "--name=", "-Mother", "-wn[1-2]"].into_iter().all(is_refused));
+        assert!(["-Rlab", "--qos=", "--name=", "-Mother", "-w./file"].into_iter().all(is_refused));
         assert!(!["--clusters=all", "-pgpu", "-wn1,n2"].into_iter().any(is_refused));
     }
 }

@@ -2,7 +2,8 @@
 
 use super::entries::{SlurmFilter, find};
 use super::fields::{Field, FieldFormatter};
-use super::{PARTITION, SlurmResult, options};
+use super::hostlist::expand_hostlist;
+use super::{PARTITION, SlurmResult, options, sinfo};
 use crate::cli::{Failure, print_line};
 use crate::jobs::tree::JobsDir;
 
@@ -29,18 +30,23 @@ const SHOWN: [(&str, Field); 13] = [
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     let parsed = options::parse(OPTIONS, words, false)?;
+    parsed.refuse("help uid version")?;
+    let separator = if parsed.has("oneliner") { " " } else { "\n   " };
     let words: Vec<&str> = parsed.positional.iter().map(String::as_str).collect();
     match words[..] {
         ["ping"] => print_line("Slurmctld(primary) is UP"),
         ["show", "config"] => print_line(format_args!("{CONFIG}\nClusterName             = {PARTITION}")),
-        ["show", "hostnames"] => {
+        ["show", "hostname" | "hostnames"] => {
             let list = std::env::var("SLURM_JOB_NODELIST").or_else(|_unset| std::env::var("SLURM_NODELIST"));
             let list =
                 list.map_err(|_unset| "error: no host list was given, and SLURM_JOB_NODELIST is not set")?;
             expand_hostlist(&list)?.iter().for_each(print_line);
         }
-        ["show", "hostnames", list] => expand_hostlist(list)?.iter().for_each(print_line),
-        ["show", "job" | "jobs", ref ids @ ..] => show(tree, ids, parsed.has("oneliner"))?,
+        ["show", "hostname" | "hostnames", list] => expand_hostlist(list)?.iter().for_each(print_line),
+        ["show", "job" | "jobs", ref ids @ ..] => show(tree, ids, separator)?,
+        ["show", "node" | "nodes", ref names @ ..] => show_nodes(tree, &names.join(","), separator)?,
+        ["show", "partition" | "partitions"] => show_partition(tree, PARTITION, separator)?,
+        ["show", "partition" | "partitions", name] => show_partition(tree, name, separator)?,
         [command @ ("suspend" | "resume" | "hold" | "release" | "requeue"), ref ids @ ..]
             if !ids.is_empty() =>
         {
@@ -56,7 +62,7 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     Ok(())
 }
 
-fn show(tree: &JobsDir, ids: &[&str], in_a_line: bool) -> SlurmResult {
+fn show(tree: &JobsDir, ids: &[&str], separator: &str) -> SlurmResult {
     let (entries, missing) =
         find(tree, &SlurmFilter { jobs: ids.to_vec(), includes_finished: true, ..SlurmFilter::default() })?;
     if !missing.is_empty() {
@@ -65,8 +71,35 @@ fn show(tree: &JobsDir, ids: &[&str], in_a_line: bool) -> SlurmResult {
     let formatter = FieldFormatter::new(tree);
     for entry in &entries {
         let fields = SHOWN.map(|(name, field)| format!("{name}={}", formatter.value(entry, field)));
-        print_line(fields.join(if in_a_line { " " } else { "\n   " }));
+        print_line(fields.join(separator));
     }
+    Ok(())
+}
+
+fn show_nodes(tree: &JobsDir, list: &str, separator: &str) -> SlurmResult {
+    let (names, workers) = (expand_hostlist(list)?, sinfo::workers(tree)?);
+    if let Some(name) = names.iter().find(|name| !workers.iter().any(|worker| worker.is_named(name))) {
+        return Err(format!("Node {name} not found").into());
+    }
+    for worker in workers.iter().filter(|worker| worker.is_among(&names)) {
+        let sinfo::Worker { name, host, state, cores, busy } = worker;
+        let state = sinfo::long_state(state).to_ascii_uppercase();
+        let fields =
+            format!("NodeName={name} NodeHostName={host} CPUAlloc={busy} CPUTot={cores} State={state}");
+        print_line(fields.replace(' ', separator));
+    }
+    Ok(())
+}
+
+/// A partition is only a label, so every partition has all nodes.
+fn show_partition(tree: &JobsDir, name: &str, separator: &str) -> SlurmResult {
+    let workers = sinfo::workers(tree)?;
+    let nodes = workers.iter().map(|worker| &*worker.name).collect::<Vec<_>>().join(",");
+    let (count, cores) = (workers.len(), workers.iter().map(|worker| worker.cores).sum::<u64>());
+    let fields = format!(
+        "PartitionName={name} MaxTime=UNLIMITED Nodes={nodes} State=UP TotalCPUs={cores} TotalNodes={count}"
+    );
+    print_line(fields.replace(' ', separator));
     Ok(())
 }
 
@@ -87,50 +120,4 @@ fn send_command(tree: &JobsDir, id: &str, command: &str) -> SlurmResult {
         _ => command.to_owned(),
     };
     Ok(tree.job(job.count("id")).write_ctl(&command)?)
-}
-
-/// Expands a Slurm host list such as `a,node[1-3,07]` to individual names.
-fn expand_hostlist(list: &str) -> Result<Vec<String>, String> {
-    const HOSTS_MAX: usize = 100_000;
-    let wrong = || format!("error: Invalid hostlist: {list}");
-    let (mut hosts, mut rest) = (Vec::new(), list);
-    while !rest.is_empty() {
-        let end = rest.find([',', '[']).unwrap_or(rest.len());
-        let (name, mut left) = rest.split_at(end);
-        if let Some(ranges) = left.strip_prefix('[') {
-            let (ranges, behind) = ranges.split_once(']').ok_or_else(wrong)?;
-            for range in ranges.split(',') {
-                let (first, last) = range.split_once('-').unwrap_or((range, range));
-                let ends = first.parse::<usize>().ok().zip(last.parse::<usize>().ok());
-                let (from, to) =
-                    ends.filter(|(from, to)| from <= to && to - from < HOSTS_MAX).ok_or_else(wrong)?;
-                hosts
-                    .extend((from..=to).map(|number| format!("{name}{number:0width$}", width = first.len())));
-            }
-            left = behind;
-        } else if !name.is_empty() {
-            hosts.push(name.to_owned());
-        }
-        rest = match left.strip_prefix(',') {
-            Some(rest) => rest,
-            None if left.is_empty() => left,
-            None => return Err(wrong()),
-        };
-    }
-    Ok(hosts)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hostlists_are_expanded() {
-        let all = |list: &str| expand_hostlist(list).map(|hosts| hosts.join(" "));
-        assert_eq!(all("node[1-3]").as_deref(), Ok("node1 node2 node3"));
-        assert_eq!(all("a,n[08-10,2],b-1").as_deref(), Ok("a n08 n09 n10 n2 b-1"));
-        for wrong in ["n[1-", "n[3-1]", "n[x]", "n[1]x", "n[0-9999999]"] {
-            assert!(expand_hostlist(wrong).is_err(), "{wrong}");
-        }
-    }
 }

@@ -1,16 +1,21 @@
 //! `squeue`: lists unfinished jobs. With `-t`, it can also list recently finished jobs.
 
 use super::cells::{Alignment, ColumnFormat, FormatPart, parse_format, unsupported_field};
-use super::entries::{SlurmFilter, find};
+use super::entries::{SlurmEntry, SlurmFilter, find};
 use super::fields::{Field, FieldFormatter, by_letter, by_name, timestamp};
+use super::selection::retain_selected;
 use super::{SlurmResult, options, resolve_uids};
 use crate::cli::print_line;
 use crate::jobs::tree::JobsDir;
+use std::cmp::Reverse;
 
 const OPTIONS: &str = "account=A all,a array,r array-unique, clusters=M cluster= Format=O format=o federation, help, hide, \
     iterate=i jobs=j licenses=L local, long,l me, name=n noconvert, noheader,h nodelist=w partition=p priority,P qos=q \
     reservation=R sort=S start, state=t states=t steps=s user=u users=u verbose,v version,V";
 const FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
+const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.10l %.6D %R";
+const UNSUPPORTED: &str = "help iterate licenses priority reservation start steps version";
+const VARIABLES: &str = "ACCOUNT LICENSES NAMES=name PARTITION PRIORITY QOS SORT";
 const WIDTH: usize = 20;
 /// How long a finished job remains visible to `squeue -t`.
 const FINISHED_VISIBLE_SECS: u64 = 3600;
@@ -22,10 +27,26 @@ struct Column {
 }
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
-    let parsed = options::parse(OPTIONS, words, false)?;
-    let columns = match parsed.value("Format") {
+    let mut parsed = options::parse(OPTIONS, words, false)?;
+    parsed.add_environment(OPTIONS, "SQUEUE", VARIABLES);
+    for (variable, overrides) in
+        [("STATES", &["state"][..]), ("USERS", &["user", "me"]), ("FORMAT", &["long"])]
+    {
+        if !overrides.iter().any(|option| parsed.has(option)) {
+            parsed.add_environment(OPTIONS, "SQUEUE", variable);
+        }
+    }
+    parsed.refuse(UNSUPPORTED)?;
+    if let Some(word) = parsed.positional.first() {
+        return Err(format!("error: Unrecognized option: {word}").into());
+    }
+    let inherited = std::env::var("SQUEUE_FORMAT2")
+        .ok()
+        .filter(|names| !(names.is_empty() || parsed.has("format") || parsed.has("long")));
+    let usual = if parsed.has("long") { LONG_FORMAT } else { FORMAT };
+    let columns = match parsed.value("Format").or(inherited.as_deref()) {
         Some(names) => parse_long_format(names)?,
-        None => parse_short_format(parsed.value("format").unwrap_or(FORMAT))?,
+        None => parse_short_format(parsed.value("format").unwrap_or(usual))?,
     };
     let mut users = parsed.list("user");
     users.extend(parsed.list("users"));
@@ -47,12 +68,34 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         timestamp(entry, "ended")
             .is_none_or(|ended| formatter.now.saturating_sub(ended) <= FINISHED_VISIBLE_SECS)
     });
-    entries.retain(|entry| entry.job.is_in_partition(tree, &parsed.list("partition")));
+    retain_selected(tree, &parsed, &mut entries)?;
+    sort(&mut entries, &parsed.list("sort"), &formatter)?;
     if !parsed.has("noheader") {
         print_line(line(&columns, |_, heading| heading.to_owned()));
     }
     for entry in &entries {
         print_line(line(&columns, |field, _| formatter.value(entry, field)));
+    }
+    Ok(())
+}
+
+/// Sorts by format letters, each with an optional `+` or `-` for the direction.
+fn sort(entries: &mut [SlurmEntry], keys: &[&str], formatter: &FieldFormatter<'_>) -> Result<(), String> {
+    // The sort is stable, so the first key is applied last.
+    for key in keys.iter().rev() {
+        let letter = key.trim_start_matches(['+', '-']).parse().ok();
+        let (field, _) = letter.and_then(by_letter).ok_or_else(|| format!("error: cannot sort by {key}"))?;
+        let field = if field == Field::Id { Field::Number } else { field };
+        let rank = |entry: &SlurmEntry| {
+            // Of two numbers or durations, the longer text is the larger. Words such as UNLIMITED come last.
+            let value = formatter.value(entry, field);
+            (if value.starts_with(|c: char| c.is_ascii_digit()) { value.len() } else { usize::MAX }, value)
+        };
+        if key.starts_with('-') {
+            entries.sort_by_cached_key(|entry| Reverse(rank(entry)));
+        } else {
+            entries.sort_by_cached_key(rank);
+        }
     }
     Ok(())
 }

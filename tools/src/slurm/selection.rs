@@ -1,0 +1,38 @@
+//! The options that `squeue`, `sacct` and `scancel` share for selecting jobs by label and by node.
+
+use super::PARTITION;
+use super::entries::{Label, SlurmEntry};
+use super::fields::FieldFormatter;
+use super::hostlist::expand_hostlist;
+use super::options::ParsedArgs;
+use crate::jobs::tree::JobsDir;
+
+/// Keeps the entries that match `--partition`, `--account`, `--qos` and `--nodelist`.
+pub(super) fn retain_selected(
+    tree: &JobsDir,
+    parsed: &ParsedArgs,
+    entries: &mut Vec<SlurmEntry>,
+) -> Result<(), String> {
+    for (option, label) in [
+        ("partition", Label::PARTITION),
+        ("account", Label::ACCOUNT),
+        ("accounts", Label::ACCOUNT),
+        ("qos", Label::QOS),
+    ] {
+        let wanted = parsed.list(option);
+        // Every job is also in the default partition.
+        if wanted.is_empty() || (option == "partition" && wanted.contains(&PARTITION)) {
+            continue;
+        }
+        let is_wanted = |own: &str| own.split(',').any(|one| wanted.contains(&one));
+        entries.retain(|entry| entry.job.label(tree, label).is_some_and(is_wanted));
+    }
+    if parsed.has("nodelist") {
+        let (wanted, formatter) =
+            (expand_hostlist(&parsed.list("nodelist").join(","))?, FieldFormatter::new(tree));
+        entries.retain(|entry| {
+            entry.node.iter().chain(&formatter.hosts_of(entry)).any(|name| wanted.contains(name))
+        });
+    }
+    Ok(())
+}
