@@ -170,7 +170,8 @@ fn measure(number: usize, clients: u64, targets: &[MeasuredFs]) {
     let amount = (row.amount / *SCALE / clients * clients) as f64;
     let each = amount * row.bytes.map_or(1.0, |bytes| bytes as f64 / 1e6);
     let rates: Vec<f64> = samples.iter().map(|s| each / median(&s.elapsed)).collect();
-    // Use the mean, because the kernel's 10 ms resolution is too coarse for a single round.
+    // Report the mean CPU time of all rounds instead of the median. The kernel counts CPU time in steps of 10
+    // ms, which is too coarse for a single round.
     let mean = |cpu: &[f64]| cpu.iter().sum::<f64>() / cpu.len() as f64 / amount * 1e6;
     let cpu: Vec<f64> = samples.iter().map(|s| mean(&s.cpu)).collect();
     let cpu =
@@ -224,7 +225,7 @@ pub(crate) fn table() {
         targets.push(target);
     }
     let data = Rng::new(4).bytes(SHARED_BYTES as usize);
-    // bindfs exposes the tmpfs directory, so it needs no file of its own.
+    // Skip bindfs. It exposes the tmpfs directory, so it sees the file that is written there.
     for target in targets.iter().filter(|target| target.name != "bindfs") {
         let mut file = File::create(target.dir.join("shared")).expect("create");
         file.write_all(&data).and_then(|()| file.sync_all()).expect("write");

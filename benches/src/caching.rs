@@ -19,15 +19,15 @@ use crate::cluster::{BenchCluster, Gluster};
 use crate::is_selected;
 use crate::work::SCALE;
 
-/// Consecutive runs of a workload, of which the first ones warm the caches. The series is repeated `SERIES`
-/// times, and the best run is reported.
+/// The number of consecutive runs of a workload in one series. The first runs warm the caches. The benchmark
+/// runs `SERIES` such series and reports the fastest run.
 const ROUNDS: usize = 5;
 const SERIES: usize = 4;
 const FILES: usize = 500;
 const MIB: usize = 1 << 20;
 const PACKAGES: &str = "asyncio email http unittest xml sqlite3 json collections concurrent";
-/// The pause after setup. It exceeds the time for which a mount treats a directory that it has modified as
-/// busy.
+/// The pause between setup and measurement. A mount treats a directory as busy for a while after modifying
+/// it, and this pause is long enough for that state to end.
 const IDLE_TIME: Duration = Duration::from_secs(6);
 
 /// A workload: its name, its target time as a multiple of the standalone mount's time, and the function that
@@ -124,7 +124,8 @@ pub(crate) fn table() {
 const NAMES: u64 = 20;
 /// The interval between two renames, and between two passes of a reader over the directory.
 const PAUSE: Duration = Duration::from_millis(100);
-/// With more mounts than this, each polls less often, because all of them share the same few cores.
+/// The largest number of mounts that poll the directory at the full rate. With more mounts, each one polls
+/// less often, because they all share the same few cores.
 const FULL_RATE_MOUNTS_MAX: u32 = 8;
 
 /// Replaces entries of `dir` while `readers` poll them with `stat`. Returns the sorted rename latencies and

@@ -19,7 +19,7 @@ use crate::{
 pub(crate) struct BenchCluster {
     root: PathBuf,
     pub(crate) pids: Vec<u32>,
-    /// The mount points of the network mounts that simulate other machines.
+    /// The mount points of the client mounts that simulate other machines.
     remote_mount: Vec<PathBuf>,
     /// The tmpfs mounts that simulate a separate disk for each node.
     disks: Vec<PathBuf>,
@@ -69,8 +69,8 @@ impl BenchCluster {
         self.networks.as_ref().map(|(name, _)| format!("{name}{node}"))
     }
 
-    /// Starts a cluster with replicated metadata, as on several machines. Each node gets its own filesystem,
-    /// so that the leader places a replica there.
+    /// Starts a cluster with replicated metadata, as on several machines. Each node's data directory is put
+    /// on a separate filesystem, which makes the leader give that node a metadata replica.
     fn with_replicas(nodes: u32) -> Self {
         let mut cluster = Self::empty("copies").up(1);
         cluster.kos(&["down"]);
@@ -293,7 +293,7 @@ fn with_replicas(created: Option<Sample>) {
     }
 }
 
-/// Measures the throughput of a network mount, and how much of the CPU time is spent by the leader.
+/// Measures the throughput of a remote client mount, and how much of the CPU time is spent by the leader.
 fn remote_mount_table(mut cluster: BenchCluster) {
     let addr = cluster.listen();
     let (mount, pid) = cluster.remote_mount(&addr, 1);

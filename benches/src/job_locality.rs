@@ -1,13 +1,16 @@
-//! Measures data-local scheduling on three machines. Two examples run with and without declaring their input
-//! files, and the benchmark counts the bytes that cross the network, including the traffic that fills the
-//! sealed cache.
+//! Measures how much network traffic the scheduler saves by running jobs on the machines that cache their
+//! input files.
+//!
+//! Two examples run on three machines, with and without declaring their input files. The benchmark counts all
+//! bytes that cross the network, including the bytes that fill the caches.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use crate::is_selected;
 
-/// The memory tier size of each machine, chosen so that its sealed cache holds two of an example's six files.
+/// The RAM that each machine uses for file data. With this size, a machine can cache two of an example's six
+/// input files.
 const TIER: &str = "32M";
 /// How many times each example runs its six jobs.
 const ROUNDS: u32 = 20;

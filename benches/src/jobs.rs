@@ -36,7 +36,8 @@ fn wait(jobs: &Path, name: &str) {
     assert_eq!(exit, "0\n", "{name}");
 }
 
-/// Returns the median time from calling `begin` until the file that it returns has a byte to read.
+/// Returns the median time from starting a program until its first byte of output is readable. `begin` starts
+/// the program and returns its output file.
 fn to_first_byte(mut begin: impl FnMut(u64) -> File) -> Duration {
     let mut took: Vec<_> = (0..JOBS / *SCALE + 1)
         .map(|n| {

@@ -138,8 +138,8 @@ fn row(work: &Workload, ours: Sample, baselines: &[Option<Sample>]) {
     println!("| {} | {} | {} MiB |", work.name, cells.join(" | "), ours.memory >> 20);
 }
 
-/// Returns whether a benchmark is selected. `KOS_BENCH_ONLY=TEXT` selects those whose name contains `TEXT`.
-/// The read workloads need the write workload to be selected too.
+/// Returns whether a benchmark should run. `KOS_BENCH_ONLY=TEXT` selects the benchmarks whose name contains
+/// `TEXT`. A read workload works only if the write workload, which creates its input file, is selected too.
 fn is_selected(name: &str) -> bool {
     std::env::var("KOS_BENCH_ONLY").map_or(true, |only| name.contains(&only))
 }

@@ -1,8 +1,9 @@
-//! Benchmarks of the sealed cache.
+//! Benchmarks of the sealed cache, in which each machine keeps copies of sealed (immutable) files in RAM.
 //!
-//! Three machines, each with its own node and mount, read a sealed file from the nodes that store it, from
-//! each other's caches and from their own caches. The baselines are GlusterFS and a plain TCP transfer. A
-//! second benchmark has five machines with slow links start reading the file at the same time.
+//! In the first benchmark, three machines, each with a node and a mount, read one sealed file. The data comes
+//! from the nodes that store it, from another machine's cache or from the local cache. The baselines are
+//! GlusterFS and a plain TCP transfer. In the second benchmark, five machines with slow links start reading
+//! the file at the same time.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};

@@ -137,7 +137,7 @@ pub(crate) const CLUSTER_WORKLOADS: [Workload; 4] = [
     },
 ];
 
-/// A network baseline that sends the size of the large file over TCP between two threads.
+/// A network baseline, in which one thread sends another as many bytes over TCP as the large file contains.
 pub(crate) const TCP_BASELINE: Workload = Workload {
     name: "the same bytes over TCP",
     kind: ResultKind::Bytes,
@@ -341,8 +341,8 @@ fn read_large(target: &WorkloadTarget<'_>) -> Option<Duration> {
     None
 }
 
-/// On kosfs, seals the large file and waits until it is cached. On a baseline, reading the file is enough to
-/// cache it.
+/// Loads the large file into memory. On a baseline filesystem, reading the file is enough. On kosfs, this
+/// also seals the file (makes it immutable) and waits until the node has cached a copy.
 fn seal_large(target: &WorkloadTarget<'_>) {
     let (large, metrics) = (target.dir.join("large"), root(target.dir).join("sys/metrics"));
     read_large(target);
@@ -351,7 +351,7 @@ fn seal_large(target: &WorkloadTarget<'_>) {
     }
 }
 
-/// Seals a file on kosfs and waits until it is in the sealed cache.
+/// Seals a file on kosfs (makes it immutable), and waits until the node has cached a copy in RAM.
 pub(crate) fn seal(file: &Path, metrics: &Path) {
     let made = || {
         let text = fs::read_to_string(metrics).expect("metrics");
@@ -626,8 +626,8 @@ fn write_small(target: &WorkloadTarget<'_>) -> Option<Duration> {
     for i in 0..small_file_count() {
         fs::write(dir.join("small").join(i.to_string()), &data).expect("write");
     }
-    // Make all files durable. syncfs does that on the baselines, but does not reach kosfs, which uses an
-    // fsync of its root instead.
+    // Make all files durable. On the baseline filesystems, syncfs does that. The kernel does not pass syncfs
+    // on to kosfs, so also fsync the root directory, which makes kosfs sync all files.
     let file = File::open(dir).expect("open");
     rustix::fs::syncfs(file).expect("syncfs");
     File::open(root(dir)).and_then(|root| root.sync_all()).expect("fsync of the root");

@@ -13,7 +13,8 @@ use crate::settings::Drafts;
 
 /// The mount's root directory, which FUSE requires to be inode 1.
 pub(crate) const MOUNT_ROOT: Ino = Ino(1);
-/// The first inode number of control entries. It is in a metadata group that stored inodes never use.
+/// The first inode number of the virtual control files and directories. The high bits select a range that
+/// stored inodes never use.
 pub(crate) const BASE: u64 = 0x3ff << 54;
 /// The directory of snapshots.
 pub(crate) const SNAP: Ino = Ino(BASE + 1);
@@ -40,19 +41,20 @@ pub struct ControlFile {
     pub live: bool,
     /// The handler for writes, which only the mount's owner may make. `None` makes the file read-only.
     pub write: Option<WriteControl>,
-    /// If set, any other name in this file's directory resolves to an unlisted query file, whose contents
-    /// this function generates.
+    /// If set, this file's directory answers queries. Looking up a name that does not exist there yields an
+    /// unlisted file, and this function generates that file's contents from the name.
     pub query: Option<QueryControl>,
 }
 
 /// Generates the contents of a query file from its name.
 pub type QueryControl = Box<dyn Fn(&str) -> Vec<u8> + Send + Sync>;
 
-/// The settings files: their text is edited as that of a regular file.
+/// The control files that hold settings. Users can edit them like regular text files.
 pub const SETTINGS: [&str; 3] = ["sched/policy", "sched/quotas", "sys/snapshots"];
 
-/// Executes commands written to a control file. The arguments are the data of one write(2), which is empty
-/// for a truncation, and a function that makes all writes to the mount durable.
+/// A handler that executes the commands written to a control file. Its first argument is the data of one
+/// write(2), or empty for a truncation. The second is a function that the handler can call to sync the whole
+/// mount.
 type RunCommands = Box<dyn Fn(&[u8], &dyn Fn() -> Result<()>) -> Result<()> + Send + Sync>;
 type EditSettings = Box<dyn Fn(SettingsEdit, &[u8]) -> Result<()> + Send + Sync>;
 
@@ -60,7 +62,8 @@ type EditSettings = Box<dyn Fn(SettingsEdit, &[u8]) -> Result<()> + Send + Sync>
 pub enum WriteControl {
     /// Each write is executed on its own.
     Commands(RunCommands),
-    /// The writes through one descriptor are collected and applied as one text.
+    /// All writes through one descriptor are collected, and then applied together as a single change to the
+    /// settings.
     Settings(EditSettings),
 }
 
@@ -70,20 +73,21 @@ impl fmt::Debug for WriteControl {
     }
 }
 
-/// What to do with a text for a settings file.
+/// How to apply the data that a program wrote to a settings file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SettingsEdit {
-    /// Whether the text is appended to the current settings instead of replacing them.
+    /// Whether the written data is appended to the current settings instead of replacing them.
     pub appends: bool,
-    /// More text may follow: check it for bad lines, and change nothing.
+    /// Whether to only check the written data for invalid lines, without applying it. This is set while the
+    /// program may still write more.
     pub only_checks: bool,
 }
 
 impl SettingsEdit {
     const NAMES: [&str; 4] = ["replace", "append", "check-replace", "check-append"];
 
-    /// Returns the path under which a mount sends this edit to the leader. A leader that runs release 0.1.0
-    /// reports the path as not found.
+    /// Returns the path under which a mount sends this edit to the leader, such as `sched/policy?append`. A
+    /// leader that runs release 0.1.0 does not know these paths, and answers "not found".
     #[must_use]
     pub fn path(self, file: &str) -> String {
         format!("{file}?{}", Self::NAMES[usize::from(self.appends) + 2 * usize::from(self.only_checks)])
@@ -108,7 +112,8 @@ impl fmt::Debug for ControlFile {
 enum ControlNode {
     Dir(Vec<(String, Ino)>),
     File(Arc<ControlFile>, Arc<SizeCache>),
-    /// A query file. It reports a size of 0, so that the query runs only when the file is opened.
+    /// A file whose name is a query and whose contents are the result. It reports a size of 0, because
+    /// finding the real size would run the query before the file is opened.
     Query(Arc<ControlFile>),
 }
 
@@ -244,7 +249,7 @@ impl ControlTree {
         }
     }
 
-    /// The file, if the inode is a settings file.
+    /// Returns the control file for `ino` if it is a settings file, and `None` otherwise.
     pub(crate) fn settings(&self, ino: Ino) -> Option<Arc<ControlFile>> {
         let file = owns(ino).then(|| self.file(ino).ok())??;
         matches!(file.write, Some(WriteControl::Settings(_))).then_some(file)

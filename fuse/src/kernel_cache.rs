@@ -64,8 +64,8 @@ pub(crate) trait KernelCache: Send + Sync {
     /// Fails if the kernel rejects the notification.
     fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()>;
 
-    /// Invalidates a cached name, which waits for the directory's lock. If `expire_only` is set the name only
-    /// expires, and otherwise the kernel treats it as deleted.
+    /// Invalidates a cached name. The call waits for the kernel's lock on the directory. With `expire_only`,
+    /// the kernel revalidates the name at its next use. Otherwise the kernel treats the name as deleted.
     ///
     /// # Errors
     /// Fails if the kernel rejects the notification.

@@ -1,15 +1,16 @@
 //! The kosfs FUSE mount. It implements POSIX file semantics and write buffering on top of `trait Fabric`, the
-//! interface to the node, and must not depend on how that trait is implemented. A mount runs either inside
-//! the daemon or as a *client mount* in its own process.
+//! interface to the node, and must not depend on how that trait is implemented. An *embedded mount* runs
+//! inside a standalone daemon, and a *client mount* runs as a separate `mount.kosfs` process.
 //!
-//! A FUSE backend (`backend`) receives a request from the kernel, acquires the leases that it needs, and
-//! calls the file operations in `fs`. Written data is buffered in `file` until it is flushed as stripes.
-//! `leases` keeps caches coherent between mounts, and `control` and `jobs` provide the virtual files. `mount`
-//! starts and stops all of these.
+//! A FUSE backend (`backend`) receives a request from the kernel and acquires the necessary leases, which are
+//! the leader's permissions to cache or buffer data. It then calls the file operations in `fs`. Written data
+//! is buffered in `file` until it is flushed as stripes. `leases` keeps caches coherent between mounts, and
+//! `control` and `jobs` provide the virtual files. `mount` starts and stops all of these.
 //!
-//! A request that needs a lease, a file lock or the end of a job is parked instead of blocking a serving
-//! thread. State that must survive a crash is in shared memory (`arena`), which the `supervisor` passes to
-//! the next process together with the FUSE connection. See docs/design/mount.md for the design.
+//! A request that waits for a lease, a file lock or the end of a job does not block a serving thread. It is
+//! *parked*: stored and answered later. State that must survive a crash is in shared memory (`arena`), which
+//! the `supervisor` passes to the restarted process together with the FUSE connection. See
+//! docs/design/mount.md for the design.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod arena;

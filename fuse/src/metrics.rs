@@ -16,8 +16,8 @@ struct CallCounters {
     bytes: AtomicU64,
 }
 
-// The counters are global because a process has only one mount, and a reference count in each reply would
-// cost more than the counting.
+// The counters are global, which works because a process has only one mount. Per-mount counters would need an
+// `Arc` clone for each request, which would cost more than the counting itself.
 static COUNTS: [CallCounters; CallKind::NAMES.len()] = [const {
     CallCounters {
         buckets: [const { AtomicU64::new(0) }; BUCKETS],

@@ -1,5 +1,5 @@
-//! Runs cache invalidations in parallel. The kernel may block some of them for as long as a request waits,
-//! and those must not delay the others.
+//! Runs cache invalidations in parallel. An invalidation can block in the kernel until some FUSE request is
+//! answered, and a blocked invalidation must not delay the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

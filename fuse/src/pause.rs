@@ -1,5 +1,5 @@
-//! Pauses modifying requests for a handover. The next process replays all unanswered requests, so none may be
-//! partly executed.
+//! Pauses requests that modify the filesystem while the mount is handed over to a new process. The new
+//! process executes all unanswered requests again, so no such request may be partly executed at that moment.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -41,8 +41,9 @@ impl RequestPause {
         InFlightGuard(Arc::clone(self))
     }
 
-    /// Holds back new requests, waits for the running ones, and calls `act`. Returns `None` if they do not
-    /// finish within `limit`, which is needed because they may depend on a request that is held back.
+    /// Holds back new requests, waits for the running requests to finish, and calls `act`. Gives up and
+    /// returns `None` after `limit`. The limit prevents a deadlock, because a running request may depend on a
+    /// request that is held back.
     pub(crate) fn while_paused<R>(&self, limit: Duration, act: impl FnOnce() -> R) -> Option<R> {
         let mut state = lock(&self.state);
         state.is_paused = true;

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 
-/// The first argument of the probe child. A program that uses probes must call [`answer`] when it is started
-/// with this argument.
+/// The first command-line argument of the child process that performs a probe. A program that uses probes
+/// must call [`outcome`] when it is started with this argument.
 pub const MODE: &str = "probe";
 const FUSE_SUPER_MAGIC: u64 = 0x6573_5546;
 const POLL: Duration = Duration::from_millis(5);

@@ -1,5 +1,5 @@
-//! Assigns inode numbers to query files: control files whose name is a query, and which exist as soon as they
-//! are looked up.
+//! Assigns inode numbers to query files. A query file is a virtual file whose name is a query, such as a job
+//! search, and whose contents are the result. Looking the name up creates the file.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex};
 
 use kos_types::lock;
 
-/// The highest bit of a query file's number, which places it above the control tree's entries and below the
-/// jobs' virtual files.
+/// The bit that is set in the inode number of every query file. It keeps these numbers above the range of
+/// ordinary control files and below the range of the jobs' virtual files.
 const MARK: u64 = 1 << 45;
-/// Number of queries that are remembered. An evicted inode becomes stale, so the kernel looks its name up
-/// again.
+/// Number of queries that are remembered. Forgetting an older query is harmless: its inode is reported as
+/// stale, and the kernel then looks the name up again.
 const QUERIES_MAX: usize = 4096;
 
 /// The directory that a name was looked up in, and the name.
@@ -20,7 +20,8 @@ type QueryName = (usize, Arc<str>);
 /// The most recent queries, by number.
 #[derive(Default)]
 pub(crate) struct QueryFiles {
-    /// Seeded per process, so that numbers that the kernel cached from a previous process match no query.
+    /// Hashes a query to its inode number. Each process uses a different seed. After a restart, an inode
+    /// number that the kernel still caches therefore matches no query.
     hasher: RandomState,
     recent: Mutex<(HashMap<u64, QueryName>, VecDeque<u64>)>,
 }

@@ -1,5 +1,8 @@
-//! Settings files that are open for writing. Each descriptor edits a draft, which is checked at every write and takes effect as a
-//! whole when the process that opened it closes it. A refused write discards the draft.
+//! Handles writes to the control files that hold settings.
+//!
+//! Writes through a descriptor go to a *draft*, a buffer that does not affect the settings yet. The draft is
+//! validated at every write, and discarded if a write is refused. The whole draft takes effect when the
+//! process that opened the descriptor closes it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,7 +15,7 @@ use crate::control::{ControlFile, SettingsEdit, WriteControl};
 /// Size limit of a draft.
 const BYTES_MAX: usize = 1 << 20;
 
-/// The drafts of one mount, by file handle.
+/// The edits to settings files that have been written but not applied yet, by file handle.
 #[derive(Default)]
 pub(crate) struct Drafts(Mutex<BTreeMap<u64, DraftEntry>>);
 
@@ -32,7 +35,8 @@ impl DraftEntry {
 
 struct Draft {
     file: Arc<ControlFile>,
-    /// The whole text or, if `appends` is set, only the part to append to the current settings.
+    /// The complete new contents of the settings file. If `appends` is set, this holds only the part to
+    /// append to the current settings.
     bytes: Vec<u8>,
     appends: bool,
     is_changed: bool,
@@ -72,8 +76,9 @@ impl Draft {
         self.bytes.resize(len.max(end), 0);
         self.bytes[start..end].copy_from_slice(data);
         self.is_changed = true;
-        // Validate only up to the end of this write, and not at all after a hole. The writer may still fill
-        // the hole, or replace the later bytes.
+        // Validate the contents only up to the end of this write, because the writer may still replace the
+        // later bytes. If this write leaves a hole, skip the validation, because the writer may still fill
+        // the hole.
         if start > len { Ok(()) } else { self.send(true, &self.bytes[..end]) }
     }
 
@@ -111,7 +116,7 @@ impl Drafts {
         lock(&self.0).get(&handle).cloned()
     }
 
-    /// Returns the drafts of a file, newest first.
+    /// Returns the unapplied edits of a settings file, newest first.
     fn of_file(&self, ino: Ino) -> Vec<DraftEntry> {
         lock(&self.0).values().rev().filter(|entry| entry.ino == ino).cloned().collect()
     }
@@ -121,7 +126,8 @@ impl Drafts {
             .insert(handle, DraftEntry { ino, opener, draft: Arc::new(Mutex::new(Draft::new(file))) });
     }
 
-    /// The text of the newest draft that replaces the file. Readers see it, as they would in a regular file.
+    /// Returns the contents of the newest unapplied edit that replaces a settings file. Readers get these
+    /// contents, because in a regular file they would also see writes before the writer closes it.
     pub(crate) fn text(&self, ino: Ino) -> Option<Vec<u8>> {
         self.of_file(ino).iter().find_map(|entry| {
             let draft = lock(&entry.draft);
@@ -129,7 +135,8 @@ impl Drafts {
         })
     }
 
-    /// Returns `None` if the handle has no draft. Without an offset the write appends.
+    /// Adds `data` to the unapplied edit that belongs to `handle`, at `offset` or, if that is `None`, at the
+    /// end. Returns `None` if the handle is not editing a settings file.
     pub(crate) fn write(&self, handle: u64, offset: Option<u64>, data: &[u8]) -> Option<Result<()>> {
         let entry = self.entry(handle)?;
         let mut draft = lock(&entry.draft);
@@ -138,7 +145,9 @@ impl Drafts {
         Some(written)
     }
 
-    /// The kernel names no handle for `O_TRUNC`, so this truncates the caller's newest draft, or else the file itself.
+    /// Truncates a settings file. The kernel sends no file handle for `O_TRUNC`, so this truncates the newest
+    /// unapplied edit that the calling process has opened. If there is none, the truncation changes the
+    /// settings immediately.
     pub(crate) fn truncate(&self, ino: Ino, file: Arc<ControlFile>, size: u64, thread: u32) -> Result<()> {
         if let Some(entry) = self.of_file(ino).iter().find(|entry| entry.is_opened_by(thread)) {
             return lock(&entry.draft).truncate(size);
@@ -147,9 +156,12 @@ impl Drafts {
         draft.truncate(size).and_then(|()| draft.apply())
     }
 
-    /// Applies a draft at close(2) by `thread`, or at fsync(2) if `thread` is `None`. A close does not apply
-    /// an empty draft, because a shell closes a duplicate descriptor before it writes. Nor does a close by a
-    /// child process. Such drafts are applied at the release.
+    /// Applies a handle's edit to the settings. `thread` is the caller of close(2), or `None` for fsync(2).
+    ///
+    /// In two cases, a close postpones the edit until the last descriptor is closed:
+    /// - The edit is still empty. That happens because a shell closes a duplicate descriptor before it
+    ///   writes.
+    /// - The closing process did not open the file, as with a child that inherited the descriptor.
     pub(crate) fn flush(&self, handle: u64, thread: Option<u32>) -> Result<()> {
         let Some(entry) = self.entry(handle) else { return Ok(()) };
         let mut draft = lock(&entry.draft);
@@ -157,7 +169,8 @@ impl Drafts {
         if waits { Ok(()) } else { draft.apply() }
     }
 
-    /// Applies and removes a draft when its last descriptor is closed.
+    /// Applies a handle's pending edit to the settings and forgets the handle. Called when its last
+    /// descriptor is closed.
     pub(crate) fn release(&self, handle: u64) {
         let Some(entry) = self.entry(handle) else { return };
         let applied = lock(&entry.draft).apply();

@@ -263,8 +263,8 @@ impl Daemon {
             program,
             env: Vec::new(),
         };
-        // `KOS_REMOTE` runs the same tests over TCP, because remote mounts must give the same guarantees as
-        // local ones.
+        // If `KOS_REMOTE` is set, client mounts connect over TCP instead of the Unix socket. This lets the
+        // same tests check that remote mounts give the same guarantees as colocated mounts.
         if std::env::var_os("KOS_REMOTE").is_some() {
             daemon.enable_network_mounts();
         }
@@ -328,9 +328,10 @@ impl Daemon {
         fs::read_to_string(self.log_file()).unwrap_or_default()
     }
 
-    /// Returns the warnings that the FUSE layer has logged, except for two harmless kinds: missing kernel
-    /// features, and the mount being in use elsewhere at shutdown. The latter happens because concurrent
-    /// tests create mount namespaces, which start with copies of all mounts.
+    /// Returns the warnings that the FUSE layer has logged, except for two harmless kinds:
+    /// - A kernel feature is missing.
+    /// - The mount is in use elsewhere at shutdown. Concurrent tests cause this by creating mount namespaces,
+    ///   which start with copies of all mounts.
     #[must_use]
     pub fn fuse_warnings(&self) -> Vec<String> {
         let log = self.log();
@@ -356,9 +357,9 @@ impl Daemon {
         }
     }
 
-    /// Returns the path of the daemon's log. If the data directory is a separate filesystem, the log is
-    /// stored there, as in production. Otherwise it is stored outside, because some tests delete the data
-    /// directory.
+    /// Returns the path of the daemon's log. The log is normally outside the data directory, because some
+    /// tests delete that directory. If the data directory is a separate filesystem, the log is inside it, as
+    /// in production.
     fn log_file(&self) -> PathBuf {
         let dir = if is_mounted(&self.state()) { self.state() } else { self.root.path().to_path_buf() };
         dir.join("log.txt")
@@ -371,7 +372,7 @@ impl Daemon {
         self.segments().into_iter().filter(|segment| segment.starts_with(&dir)).collect()
     }
 
-    /// Returns the segment files of all shard directories, sorted by path.
+    /// Returns the segment files, which store the shards, of all shard directories. They are sorted by path.
     #[must_use]
     pub fn segments(&self) -> Vec<PathBuf> {
         let mut found = Vec::new();

@@ -62,11 +62,12 @@ impl RegisterHistory {
         }
     }
 
-    /// Checks that the history is linearizable, and returns the number of calls checked.
+    /// Checks that the recorded reads and writes are linearizable, and returns the number of calls checked.
     ///
     /// For each value, take the earliest end and the latest start among the calls that wrote or read it. If
     /// the earliest end comes first, the register must have held the value for that whole interval. Otherwise
-    /// it held the value at some instant between the two times. A register cannot hold two values at once.
+    /// it held the value at some instant between the two times. The check fails if this requires a register
+    /// to hold two values at once.
     ///
     /// # Errors
     ///
@@ -84,7 +85,8 @@ impl RegisterHistory {
                 _ => {}
             }
             let begun = calls.iter().map(|call| call.started).max();
-            // The initial zero precedes every call, which `None` expresses by sorting first.
+            // The initial value 0 was there before every call. Use `None` as its earliest end, because `None`
+            // sorts before all times.
             let ended = calls.iter().map(|call| call.ended).min().filter(|_| value != 0);
             if ended < begun {
                 lasting.push((register, ended, begun, value))

@@ -1,5 +1,5 @@
-//! A TCP proxy that injects network faults between a mount and its server: broken connections, temporary
-//! partitions, and late delivery of stale requests.
+//! A TCP proxy that injects network faults between a client mount and the daemon: broken connections,
+//! temporary partitions, and late delivery of stale requests.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};

@@ -126,8 +126,8 @@ pub fn mount_pid(daemon: &Daemon) -> Pid {
     mount_pid_at(daemon, Path::new(&registered_mounts(daemon)[1]))
 }
 
-/// Returns the PID of the process that serves the mount at `dir`. Use this with more than two mounts, because
-/// the status lists them in no fixed order.
+/// Returns the PID of the process that serves the mount at `dir`. With more than two mounts, use this instead
+/// of `mount_pid`, because `status.json` lists the mounts in no fixed order.
 #[must_use]
 pub fn mount_pid_at(daemon: &Daemon, dir: &Path) -> Pid {
     let dir = dir.to_str().expect("a directory");
@@ -136,7 +136,7 @@ pub fn mount_pid_at(daemon: &Daemon, dir: &Path) -> Pid {
         let text = fs::read(daemon.state().join("status.json")).expect("status");
         let status: serde_json::Value = serde_json::from_slice(&text).expect("json");
         let mount = status["mounts"].as_array().expect("mounts").iter().find(|mount| mount["dir"] == dir);
-        // The status has no PID for a network mount. In that case, search /proc below.
+        // `status.json` has no PID for a remote mount. In that case, the code below searches /proc.
         known = mount.and_then(|mount| i32::try_from(mount["pid"].as_i64()?).ok());
         mount.is_some()
     });

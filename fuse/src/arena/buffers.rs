@@ -1,7 +1,9 @@
-//! Allocates buffers for unflushed writes and unanswered requests in the arena, so that they survive a crash.
+//! Allocates the buffers for unflushed writes and unanswered FUSE requests. The buffers are in the arena, the
+//! shared memory that survives a crash of the mount process.
 //!
-//! Each buffer has a header that names its file, which lets the next process recover the buffer. A header is
-//! updated only after the data. Its sequence number says which of two overlapping ranges is newer.
+//! Each buffer has a header that names its file, which lets a restarted process recover the buffer. A header
+//! is updated only after the data. The header also has a sequence number, which says which of two overlapping
+//! buffers is newer.
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -13,24 +15,29 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::{Arena, ArenaSlot, BUFFERS, HEADERS, PAGE_BYTES, SlotTable, TableLayout, WORD_BYTES};
 
-/// Number of buffer size classes. Each class is four times as large as the previous one, so a range occupies
-/// at most four times its length unless it is tiny. Only pages that are touched use memory.
+/// Number of buffer size classes. Each class is four times as large as the previous one, so a buffer is at
+/// most four times as large as its data, except in the smallest class. The unused part is cheap, because only
+/// pages that are touched use memory.
 pub(super) const CLASSES: usize = 8;
 const SMALLEST: usize = 256;
-/// Limit on the total capacity of allocated buffers. It accommodates `DIRTY_BYTES_MAX` of data unless the
-/// ranges are tiny, in which case writers have to flush earlier.
+/// Limit on the total capacity of allocated buffers. A buffer is normally at least a quarter full, so
+/// `DIRTY_BYTES_MAX` of data fits. Tiny scattered writes waste more space, and their writers have to flush
+/// earlier.
 const ALLOCATED_BYTES_MAX: usize = 4 * DIRTY_BYTES_MAX;
-/// Extra space for FUSE request buffers, which may exceed `ALLOCATED_BYTES_MAX`. Each serving thread of this
-/// process and of the previous process needs one buffer.
+/// Space reserved for FUSE request buffers, in addition to `ALLOCATED_BYTES_MAX`. Each serving thread needs
+/// one such buffer. After a restart, the buffers of the previous process's threads must fit too.
 const REQUEST_BYTES_MAX: usize = 640 << 20;
-/// Address space for one size class. It is large enough that the limit on all buffers is reached first.
+/// Address space for one size class. A class never runs out of address space, because allocations reach
+/// `ALLOCATED_BYTES_MAX` first.
 pub(super) const REGION_BYTES: usize = ALLOCATED_BYTES_MAX + (64 << 20) + REQUEST_BYTES_MAX;
 /// The pseudo-inode that marks a buffer as holding a FUSE request instead of file data.
 const REQUESTS: Ino = Ino(u64::MAX);
-/// Limit on the free buffers that keep their pages for reuse, because faulting a page in costs more than
-/// filling it. The value is what one file buffers while it is written at full speed.
+/// Limit on the memory that free buffers keep for reuse. Keeping it pays off, because a page fault costs more
+/// than copying data into the page. The limit equals the amount that is buffered for one file that is written
+/// at full speed.
 const CACHED_BYTES_MAX: usize = 64 << 20;
-/// A size class smaller than a page releases its memory only if it has grown to this many bytes.
+/// For a size class whose buffers are smaller than a page, the total size that the class must reach before
+/// `trim` releases its memory.
 const SMALL_BYTES_CACHED: usize = 1 << 20;
 
 /// Length of a buffer header in 64-bit words. The following constants are indices into the header.
@@ -112,7 +119,8 @@ pub(crate) struct BufferOwner {
     pub(crate) ino: Ino,
 }
 
-/// A buffer that the previous process left in the arena, with its file and offset.
+/// A buffer that was recovered from the previous process after a restart, with the file and offset that its
+/// data belongs to.
 #[derive(Debug)]
 pub(crate) struct InheritedBuffer {
     pub(crate) ino: Ino,
@@ -146,7 +154,8 @@ impl BufferPool {
         Arc::new(buffers)
     }
 
-    /// Takes the file data that the previous process left, oldest first. Later calls return nothing.
+    /// Takes the buffers of unflushed writes that the previous process left, oldest first. Later calls return
+    /// nothing.
     pub(crate) fn inherited(self: &Arc<Self>) -> Vec<InheritedBuffer> {
         self.take_inherited(|ino| ino != REQUESTS)
     }
@@ -220,14 +229,14 @@ impl BufferPool {
         self.classes[class].remove(slot);
     }
 
-    /// Releases the pages of half of the free buffers. Called every second, so that an idle mount soon holds
-    /// none.
+    /// Releases the memory of half of the free buffers. It is called every second, so an idle mount soon uses
+    /// no memory for free buffers.
     pub(crate) fn trim(&self) {
         for (class, headers) in HEADERS.iter().enumerate() {
             if size_of(class) < PAGE_BYTES {
-                // Small buffers share pages, so their memory is released only when the whole class is free,
-                // typically after a flush. Until then the class stays at its peak size, which the limit on
-                // buffered data bounds.
+                // Small buffers share pages, so their memory is released only when all buffers of the size
+                // class are free, typically after a flush. Until then the class keeps its peak memory usage.
+                // The limit on buffered data bounds that peak.
                 let least = SMALL_BYTES_CACHED / size_of(class);
                 self.classes[class].reset_if_empty(least, |used| {
                     self.punch(headers.offset, used * WORDS * WORD_BYTES);
@@ -300,7 +309,8 @@ impl ArenaBuf {
         Self::with_header(&owner.buffers, [owner.ino.0, off, 0, order, 0, 0, 0, 0], data, capacity)
     }
 
-    /// Allocates a buffer with a copy of `data`, in which a FUSE request starts at offset `begin`.
+    /// Allocates a buffer for a FUSE request and copies `data` into it. `begin` is the offset in `data` at
+    /// which the request starts.
     ///
     /// # Errors
     /// `NoSpace` if no buffer is available.
@@ -368,7 +378,8 @@ impl ArenaBuf {
     /// `NoSpace` if a larger buffer is needed and none is available. The contents are then unchanged.
     pub(crate) fn extend(&mut self, data: &[u8]) -> Result<()> {
         if data.len() > self.spare_capacity() {
-            // Crash-safe: until the old buffer is freed, both buffers exist with the same contents.
+            // Move the contents to a larger buffer. A crash cannot lose them, because the old buffer is freed
+            // only after the new one is complete.
             *self = Self::with_header(&self.buffers, self.header(), self, self.len + data.len())?;
         }
         let (from, to) = (self.len, self.len + data.len());
@@ -387,8 +398,8 @@ impl ArenaBuf {
     pub(crate) fn truncate(&mut self, len: usize) {
         assert!(len <= self.len, "truncate cannot grow a buffer");
         self.set_len(len);
-        // Move to a smaller size class. Otherwise each fragment of a split range would keep the capacity of
-        // the whole range.
+        // Move the remaining data to a smaller buffer. Otherwise, when a buffered range is split, each
+        // fragment would keep a buffer large enough for the whole range.
         if class_of(len) < self.class
             && let Ok(smaller) = Self::with_header(&self.buffers, self.header(), self, len)
         {
@@ -421,7 +432,8 @@ impl Deref for ArenaBuf {
 
     fn deref(&self) -> &[u8] {
         #[expect(unsafe_code, reason = "the buffer is in shared memory")]
-        // SAFETY: As in `room`. The shared borrow of `self` prevents mutable access while the slice lives.
+        // SAFETY: The slice is inside the mapping, which `self.buffers` keeps alive, and only this `ArenaBuf`
+        // owns the slot. The shared borrow of `self` prevents mutable access while the slice lives.
         let all = unsafe { &*self.buffers.bytes(self.class, self.slot) };
         &all[..self.len]
     }

@@ -1,9 +1,11 @@
-//! Makes replayed requests take effect exactly once.
+//! Makes a FUSE request take effect exactly once, even if it is replayed after a crash.
 //!
-//! A process may be killed after it has executed a request but before it has replied, and the next process
-//! then replays the request. For a namespace change, the node stores the result atomically with the change,
-//! under the request ID from this module. For an append, this module records the offset before any data is
-//! written.
+//! The mount process may be killed after it has executed a request but before it has replied. The restarted
+//! process then executes the request again, which is made safe as follows:
+//! - A namespace change carries a request ID from this module. The node stores the result under that ID,
+//!   atomically with the change, and so recognizes a replay.
+//! - For an append, this module records the offset before any data is written. A replay writes to the same
+//!   offset.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -29,8 +31,8 @@ pub(crate) struct RequestTracker {
     warned_full: AtomicBool,
 }
 
-/// A request in progress. Dropping the last clone frees its slot, so a clone must be held until the reply is
-/// sent.
+/// A handle to the crash-recovery record of a FUSE request in progress. Dropping the last clone deletes the
+/// record, so a clone must be held until the reply is sent.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TrackedRequest(Option<Arc<RequestSlot>>);
 
@@ -80,8 +82,9 @@ impl RequestTracker {
     fn take(&self, request: u64) -> Option<ArenaSlot> {
         let words = [request, 0];
         let slot = self.slots.insert(words).or_else(|| {
-            // The table is full, so free the inherited slots. Pending requests have been replayed by now, and
-            // the remaining ones were answered just before their process was killed.
+            // The table is full, so free the slots left by previous processes. They are no longer needed:
+            // unanswered requests have been replayed by now, so the remaining slots belong to requests that
+            // were answered just before a crash.
             self.inherited().drain().for_each(|(_, slot)| self.slots.remove(slot));
             self.slots.insert(words)
         });
@@ -128,8 +131,8 @@ pub(crate) fn request_id() -> Option<IdempotencyKey> {
     })
 }
 
-/// Returns the offset for the current request's append. The first attempt records `end`, and later attempts
-/// reuse that offset.
+/// Returns the offset at which the current request must append. The first attempt uses and records `end`, the
+/// current end of the file. Later attempts reuse the recorded offset, so the data is not appended twice.
 pub(crate) fn append_at(end: u64) -> u64 {
     let decide = |tracked: &RequestSlot| match tracked.tracker.slots.get(tracked.slot)[OFFSET] {
         0 => {
@@ -141,9 +144,11 @@ pub(crate) fn append_at(end: u64) -> u64 {
     with_current(decide).unwrap_or(end)
 }
 
-/// Clears the recorded offset after an append that wrote nothing, because other appends may precede the
-/// retry. A replayed request keeps its offset, because the previous process may already have written the data
-/// there.
+/// Clears the recorded offset after an append that wrote nothing. The retry must choose a new offset, because
+/// other appends may extend the file first.
+///
+/// A request that is replayed after a crash keeps its offset, because the previous process may already have
+/// written the data there.
 pub(crate) fn append_failed() {
     with_current(|tracked| {
         if !tracked.is_replay {

@@ -1,5 +1,7 @@
-//! The inodes in the kernel's cache, with their lookup counts. An unlinked inode lives until the kernel forgets it,
-//! because open files, mappings and working directories hold it. An entry takes about 32 bytes.
+//! Tracks the inodes in the kernel's cache and their lookup counts, using about 32 bytes per inode.
+//!
+//! The mount needs this to know when it can free an unlinked inode. Open files, mappings and working
+//! directories can keep such an inode in use until the kernel sends FORGET for it.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -17,7 +19,8 @@ const SHARDS: usize = 16;
 enum CachedPages {
     /// No pages: the file has not been opened since the kernel cached the inode.
     None,
-    /// Only pages that were read while the file had this seal.
+    /// All cached pages were read while the file was sealed (immutable). The value identifies that sealed
+    /// version of the file.
     Sealed(Seal),
     /// Pages from any version of the file.
     Any,
@@ -27,15 +30,16 @@ enum CachedPages {
 struct KernelInode {
     /// The FUSE lookup count: replies that returned this inode, minus those that the kernel has forgotten.
     lookups: u64,
-    /// The arena slot from which the next process recovers this entry. `None` if the table was full.
+    /// Where this entry is saved in shared memory, from which a restarted process recovers it. `None` if the
+    /// shared table was full.
     slot: Option<ArenaSlot>,
     /// Whether the inode's last link has been removed.
     orphan: bool,
     /// Whether a previous process also answered lookups of this inode, in which case `lookups` may be too
     /// low.
     inherited: bool,
-    /// A lower bound on the file size that the kernel has cached. Set only once the kernel may have ignored
-    /// the size in a reply.
+    /// A lower bound on the file size that the kernel has cached. It is `None` as long as the kernel is known
+    /// to accept the size in every reply, and is set after an invalidation or a restart.
     size_min: Option<u64>,
     pages: CachedPages,
 }
@@ -74,16 +78,18 @@ impl KernelInodes {
         self.shard(ino).entry(ino).or_insert_with(|| self.new_entry(ino)).lookups += 1;
     }
 
-    /// Marks the lookup count of a newly created inode as exact. A previous process may have recorded the
-    /// inode but was killed before it replied, so the kernel has not seen the inode yet.
+    /// Marks the lookup count of a newly created inode as exact. This matters when the create request is
+    /// replayed after a crash. The previous process may have recorded the inode, but it never replied, so the
+    /// kernel has counted no earlier lookups.
     pub(crate) fn mark_created(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.inherited = false;
         }
     }
 
-    /// Records that the kernel is using the inode. This restores an inherited entry that a delayed FORGET
-    /// removed too early.
+    /// Records that the kernel is using the inode, and adds an entry if there is none. The entry can be
+    /// missing after a restart: lookup counts are then inexact, so a delayed FORGET can remove an entry too
+    /// early.
     pub(crate) fn mark_in_use(&self, ino: Ino) {
         self.shard(ino).entry(ino).or_insert_with(|| KernelInode {
             lookups: 1,
@@ -110,8 +116,10 @@ impl KernelInodes {
         let mut shard = self.shard(ino);
         let Entry::Occupied(mut entry) = shard.entry(ino) else { return false };
         let inode = entry.get_mut();
-        // The kernel forgets either all lookups of an inode at once, or a single lookup whose reply it could
-        // not use. Only a count above this process's own therefore means that an inherited inode was evicted.
+        // After a restart, `lookups` omits the previous process's lookups, so reaching zero proves nothing.
+        // However, a FORGET covers either all lookups of an inode, or a single lookup whose reply the kernel
+        // could not use. The kernel has therefore evicted the inode only if `times` exceeds the lookups that
+        // this process counted.
         if inode.inherited && times <= inode.lookups {
             inode.lookups -= times;
             return false;
@@ -153,8 +161,9 @@ impl KernelInodes {
         }
     }
 
-    /// Records an invalidation of the inode's pages or attributes, after which the kernel ignores the
-    /// attributes in replies to earlier requests.
+    /// Records that the inode's pages or attributes were invalidated. The kernel's cached file size is
+    /// uncertain from then on, because the kernel ignores the attributes in replies to requests that it sent
+    /// before the invalidation.
     pub(crate) fn invalidated(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.size_min.get_or_insert(0);
@@ -181,9 +190,11 @@ impl KernelInodes {
         }
     }
 
-    /// Checks at open whether the page cache may hold stale pages of the file, which the caller must then
-    /// invalidate. `seal` is the file's current seal, if it has one and other mounts exist. If no pages are
-    /// stale, records `seal` for the next check.
+    /// Returns whether the page cache may hold stale pages of a file that is being opened. If so, the caller
+    /// must invalidate them. Otherwise `seal` is recorded for the next check.
+    ///
+    /// `seal` identifies the current version of a sealed (immutable) file. It is `None` if the file is not
+    /// sealed or if no other mounts exist.
     pub(crate) fn has_stale_pages(&self, ino: Ino, seal: Option<Seal>) -> bool {
         let mut shard = self.shard(ino);
         let Some(inode) = shard.get_mut(&ino) else { return seal.is_some() };
@@ -198,13 +209,14 @@ impl KernelInodes {
         old
     }
 
-    /// Whether all cached pages of the file were read under one seal. Each open checks that this seal is
-    /// still current.
+    /// Whether all cached pages of the file come from one sealed (immutable) version. Each open checks that
+    /// this version is still current.
     pub(crate) fn is_sealed(&self, ino: Ino) -> bool {
         self.shard(ino).get(&ino).is_some_and(|inode| matches!(inode.pages, CachedPages::Sealed(_)))
     }
 
-    /// Records that the file has no cached pages, and that future pages are read under `seal`.
+    /// Records which version of the file future cached pages will come from. The file must have no cached
+    /// pages now. `seal` identifies a sealed (immutable) version, and `None` stands for any version.
     pub(crate) fn set_pages_seal(&self, ino: Ino, seal: Option<Seal>) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.pages = seal.map_or(CachedPages::Any, CachedPages::Sealed);

@@ -1,19 +1,22 @@
-//! Crash injection for tests. A thread is "killed" between two arena writes: it unwinds, and its destructors
-//! no longer modify the arena.
+//! Crash injection for tests of the arena, the shared memory that survives a crash of the mount process.
+//!
+//! A simulated crash unwinds the thread between two writes to the arena. As in a real crash, the thread's
+//! destructors do not modify the arena.
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
 
 thread_local! {
-    /// Arena writes that remain before the simulated crash, or `None` if no crash is scheduled.
+    /// How many more writes to shared memory succeed before the simulated crash, or `None` if no crash is
+    /// scheduled.
     static REMAINING: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 /// The panic payload of a simulated crash.
 struct Killed;
 
-/// Called before each arena write, and returns whether to perform it. Starts unwinding when the simulated
-/// crash is due.
+/// Returns whether the caller may perform its next write to shared memory. When the simulated crash is due,
+/// this unwinds the thread instead, and it returns false during the unwinding.
 pub(crate) fn is_alive() -> bool {
     match REMAINING.get() {
         None => true,
@@ -26,13 +29,14 @@ pub(crate) fn is_alive() -> bool {
     }
 }
 
-/// Makes the simulated crash happen at the next arena write. Call this only inside [`after`].
+/// Makes the simulated crash happen at the next write to shared memory. Call this only inside [`after`].
 pub(crate) fn now() {
     REMAINING.set(Some(0));
 }
 
-/// Runs `work` and simulates a crash after `changes` arena writes. Values that are dropped after the crash
-/// leave the arena unchanged. Returns true if `work` finished without crashing.
+/// Runs `work` and simulates a crash after it has made `changes` writes to the mount's shared memory. Values
+/// that are dropped after the crash leave that memory unchanged. Returns true if `work` finished without
+/// crashing.
 pub(crate) fn after(changes: usize, work: impl FnOnce()) -> bool {
     REMAINING.set(Some(changes));
     let result = panic::catch_unwind(AssertUnwindSafe(work));

@@ -1,5 +1,5 @@
-//! Records the file locks that programs hold in the arena, so that the next process can reacquire them after
-//! a crash.
+//! Records which file locks programs hold. The records are in shared memory that survives a crash of the
+//! mount process, so the restarted process can reacquire the locks.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -86,8 +86,8 @@ impl LockRecords {
         before.into_iter().flatten().for_each(|slot| self.slots.remove(slot));
     }
 
-    /// Removes the records of locks that were lost. The next process must not reacquire them, because nothing
-    /// would release them.
+    /// Removes the records of locks that the mount has lost. This stops a restarted process from reacquiring
+    /// the locks, which nothing would ever release.
     pub(crate) fn remove_lost(&self, holder: LockRecordKey) {
         lock(&self.held).remove(&holder).into_iter().flatten().for_each(|slot| self.slots.remove(slot));
     }

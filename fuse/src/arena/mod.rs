@@ -31,8 +31,8 @@ pub(crate) use self::kernel_inodes::KernelInodes;
 pub(crate) use self::lock_records::LockRecords;
 pub(crate) use self::slots::{ArenaSlot, SlotTable};
 
-/// The arena's magic number, whose last byte is the layout version. A process takes over only an arena with
-/// the same layout.
+/// The magic number at the start of a mount's shared memory. Its last byte is the layout version. A process
+/// takes over a mount only if it uses the same layout version.
 pub const LAYOUT: [u8; 8] = *b"kosfsar3";
 const MAGIC: u64 = u64::from_le_bytes(LAYOUT);
 const PAGE_BYTES: usize = 4096;
@@ -43,7 +43,8 @@ const MAGIC_AT: usize = 0;
 const NONCE_AT: usize = 1;
 /// Header word that holds the expiry time of the mount's session with the leader.
 const VALID_AT: usize = 2;
-/// Header word that counts how often the arena has been adopted, including by a watchdog.
+/// Header word that counts the calls of `Arena::adopt`. A process makes that call when it takes over the
+/// mount or starts as the mount's watchdog.
 const GENERATION_AT: usize = 3;
 /// Header word with the PID of the serving process in the high half and the FUSE connection number in the low
 /// half. 0 if unknown.
@@ -139,7 +140,7 @@ impl Arena {
         Ok(Arc::new(arena))
     }
 
-    /// Returns a counter that increases each time a process adopts the arena.
+    /// Returns a counter that increases each time another process maps this shared memory with `adopt`.
     pub(crate) fn generation(&self) -> u64 {
         self.word(GENERATION_AT).load(Ordering::Acquire)
     }
@@ -159,8 +160,8 @@ impl Arena {
         self.word(NONCE_AT).load(Ordering::Relaxed)
     }
 
-    /// Returns the parameters negotiated in FUSE INIT, or `None` before the handshake, when the first word is
-    /// still 0.
+    /// Returns the parameters negotiated in FUSE INIT, or `None` before the handshake. A first word of 0
+    /// means that no parameters have been stored.
     pub(crate) fn init_params(&self) -> Option<[u64; INIT_PARAM_WORDS]> {
         let words = std::array::from_fn(|at| self.word(INIT_PARAMS_AT + at).load(Ordering::Acquire));
         (words[0] != 0).then_some(words)
@@ -181,8 +182,8 @@ impl Arena {
         self.word(at).store(word, Ordering::Release);
     }
 
-    /// Returns when the mount's session expires unless it is renewed, in microseconds of CLOCK_BOOTTIME, or 0
-    /// without a session.
+    /// Returns the expiry time of the mount's session with the leader, in microseconds of CLOCK_BOOTTIME.
+    /// Renewing the session postpones this time. Returns 0 if there is no session.
     pub(crate) fn valid_until(&self) -> u64 {
         self.word(VALID_AT).load(Ordering::Acquire)
     }

@@ -1,5 +1,5 @@
-//! A table of fixed-size slots in the arena. Whenever the process is killed, each slot is either completely
-//! filled or free.
+//! A table of fixed-size slots in the arena, the shared memory that survives a crash of the mount process. No
+//! matter when the process is killed, each slot is either completely filled or free.
 
 use std::num::NonZeroU32;
 use std::sync::atomic::Ordering;
@@ -63,8 +63,8 @@ impl<const N: usize> SlotTable<N> {
         Some(slot)
     }
 
-    /// Reserves a slot, which still appears free in the arena until it is filled. Returns `None` if the table
-    /// is full.
+    /// Reserves a slot, or returns `None` if the table is full. The slot stays marked as free in shared
+    /// memory until `fill` is called.
     pub(super) fn reserve(&self) -> Option<ArenaSlot> {
         let mut free = self.free();
         if let Some(slot) = free.list.pop() {
@@ -116,8 +116,9 @@ impl<const N: usize> SlotTable<N> {
         self.free().list.iter().copied().map(ArenaSlot::at).collect()
     }
 
-    /// Resets the high-water mark if all slots are free and at least `least` have been used. `clear` receives
-    /// the number of used slots, to release their memory before any can be allocated again.
+    /// Resets the table to its unused state, if all slots are free and at least `least` slots have been used.
+    /// It then calls `clear` with the number of used slots. No slot can be allocated during that call, so
+    /// `clear` can safely release their memory.
     pub(super) fn reset_if_empty(&self, least: usize, clear: impl FnOnce(usize)) {
         let mut free = self.free();
         let used = free.used as usize;

@@ -34,7 +34,7 @@ use super::{BACKGROUND_MAX, FuseBackend, WRITE_BYTES_MAX};
 use crate::fs::{Fs, is_privileged};
 use crate::kernel_cache::KernelCache;
 
-/// The FUSE features to request. The mount works without those that the kernel lacks.
+/// The FUSE features to request. All are optional: the mount still works if the kernel lacks some of them.
 const WANTED: [InitFlags; 11] = [
     InitFlags::FUSE_EXPORT_SUPPORT,
     InitFlags::FUSE_PARALLEL_DIROPS,
@@ -88,8 +88,8 @@ fn context(request: &Request) -> RequestContext {
 
 impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Request only POSIX locks. fuser cannot distinguish flock(2) locks, so the kernel handles those
-        // locally.
+        // Ask the kernel to forward only POSIX locks. fuser cannot tell flock(2) locks from POSIX locks, so
+        // flock(2) locks are left to the local kernel.
         let locks = self.0.fs.share_locks.then_some(InitFlags::FUSE_POSIX_LOCKS);
         let is_wanted = |flag: &InitFlags| self.0.fs.uses_readdirplus() || !READDIRPLUS_FLAGS.contains(*flag);
         for flag in WANTED.into_iter().filter(is_wanted).chain(locks) {
@@ -106,7 +106,8 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         }
         let expires = config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
         self.0.fs.expires_names.store(expires, Ordering::Relaxed);
-        // Backing files are on a filesystem that is not stacked, so a depth of 1 suffices.
+        // Enable passthrough, in which the kernel reads directly from a backing file. A stacking depth of 1
+        // suffices, because the backing files are not on a stacked filesystem such as overlayfs.
         let passthrough = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
             && config.set_max_stack_depth(1).is_ok();
         if !passthrough {
@@ -434,7 +435,8 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        // The reply's byte count has 32 bits. A multiple of the block size keeps the next call aligned.
+        // Copy at most 1 GiB, because the byte count in the reply has only 32 bits. The limit is a multiple
+        // of the block size, so the program's next call stays aligned.
         let len = len.min(1 << 30);
         let (source, target) = ((ino(ino_in), offset_in), (ino(ino_out), offset_out));
         self.0.copy(source, target, len, context(req), written(reply));

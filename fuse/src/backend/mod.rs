@@ -27,7 +27,7 @@ pub(crate) use self::fuser::FuserBackend;
 pub(crate) use self::native::NativeBackend;
 pub(crate) use self::protocol::notify::inval_inode;
 
-/// The kernel's limit of pages in a request, for all mounts of the machine.
+/// The sysctl that limits the number of pages in a FUSE request. It applies to all mounts on the machine.
 const PAGES_LIMIT: &str = "/proc/sys/fs/fuse/max_pages_limit";
 const PAGE_BYTES: u32 = 4096;
 /// The maximum write size: 1 MiB plus the extra page that an unaligned buffer spans. Without that page, the
@@ -38,8 +38,8 @@ pub(crate) const READ_BYTES_MAX: u32 = 1 << 20;
 /// Requests the kernel may have in flight in the background.
 const BACKGROUND_MAX: u16 = 64;
 
-/// Raise the kernel's limit for requests to `bytes`. It applies to mounts made from then on; where it is refused,
-/// requests stay smaller.
+/// Raises the kernel's limit on the size of a FUSE request to `bytes`. The new limit applies only to mounts
+/// that are created afterwards. If this fails, mounts still work but use smaller requests.
 pub(crate) fn raise_max_pages(bytes: u32) -> io::Result<()> {
     if max_pages_allows(bytes) {
         return Ok(());
@@ -70,11 +70,11 @@ pub(crate) trait FuseBackend<F: Fabric>: Sized + Send + 'static {
     /// Fails if the kernel's protocol version is unsupported or the connection has ended.
     fn init(fs: Arc<Fs<F>>, device: OwnedFd, threads: usize) -> io::Result<Self>;
 
-    /// Takes over a previous process's connection with the parameters that it negotiated. No request is
-    /// served yet.
+    /// Takes over the FUSE connection of a previous process, reusing the parameters that that process
+    /// negotiated. This does not start serving requests.
     ///
     /// # Errors
-    /// Fails if this backend does not support a takeover, or the inherited state is incompatible.
+    /// Fails if this backend does not support a takeover, or the previous process's state is incompatible.
     fn resume(_fs: Arc<Fs<F>>, _devices: Vec<OwnedFd>, _threads: usize) -> io::Result<Self> {
         let what = "this FUSE backend cannot take over a running mount; stop the other process first";
         Err(io::Error::new(io::ErrorKind::Unsupported, what))

@@ -1,15 +1,16 @@
 //! A per-thread buffer for the data of read replies.
 //!
-//! The buffer is reused, because allocating fresh memory costs more than the copy into it. It is
-//! page-aligned, because some CPUs copy four times slower from 16 bytes past a page boundary, where malloc
-//! places large buffers.
+//! The buffer is reused, because allocating fresh memory costs more than the copy into it. It is also aligned
+//! to a page. malloc would place it 16 bytes past a page boundary, and some CPUs copy four times slower from
+//! such an address.
 
 use std::cell::RefCell;
 
 const PAGE_BYTES: usize = 4096;
 
 thread_local! {
-    /// As large as the largest read so far: the kernel asks for 1 MiB at most.
+    /// The buffer grows to fit the largest read so far. It stays bounded, because the kernel reads at most 1
+    /// MiB per request.
     static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 

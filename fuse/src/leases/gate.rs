@@ -1,5 +1,5 @@
-//! Counts the requests that run without leases while there is only one mount, so that a joining mount can
-//! wait for them.
+//! Counts the requests that are running without leases. Requests need no leases while the filesystem has only
+//! one mount, so a second mount must wait for these requests before it can join.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -52,8 +52,9 @@ impl SoleMountGate {
         let slot = &self.slots[slot()];
         slot.0.fetch_add(1, Ordering::SeqCst);
         let guard = SoleMountGuard(slot);
-        // Check after incrementing. A joining mount sets the flag before it reads the counters, so one side
-        // always sees the other.
+        // Check for other mounts only after incrementing the counter. When a mount joins, the `shared` flag
+        // is set before the counters are read. Therefore either this request sees the flag, or the joining
+        // mount waits for this request.
         (!shared()).then_some(guard)
     }
 

@@ -1,6 +1,6 @@
-//! Remembers the attributes of newly created files. Before open(2) returns, the kernel requests them again
-//! for a permission check. The attributes from the creation are valid for that request, which saves a lease
-//! and a call to the leader.
+//! Remembers the attributes of newly created files. Before the creating open(2) returns, the kernel asks for
+//! the attributes again to check permissions. The mount answers with the remembered attributes, which saves a
+//! lease and a call to the leader.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -13,14 +13,15 @@ pub(crate) struct JustCreated(Mutex<HashMap<Ino, (u32, Attr)>>);
 
 impl JustCreated {
     pub(crate) fn add(&self, thread: u32, attr: &Attr) {
-        // Thread ID 0 stands for any thread outside the mount's PID namespace.
+        // Skip thread ID 0, which does not identify a thread. The kernel reports it for all threads outside
+        // the mount's PID namespace.
         if thread != 0 {
             lock(&self.0).insert(attr.ino, (thread, attr.clone()));
         }
     }
 
-    /// Returns the initial attributes if `thread` created the file. The entry is removed in any case, because
-    /// the first requester may then modify the file.
+    /// Returns the file's initial attributes if `thread` created the file. The attributes are forgotten no
+    /// matter which thread asks, because that thread may modify the file next.
     pub(crate) fn take(&self, ino: Ino, thread: u32) -> Option<Attr> {
         lock(&self.0).remove(&ino).filter(|(maker, _)| *maker == thread).map(|(_, attr)| attr)
     }

@@ -1,10 +1,11 @@
-//! Tracks what a mount and its kernel have cached under leases, so that it can be invalidated when a lease is
-//! recalled.
+//! Keeps a mount's caches coherent with other mounts. A *lease* is the leader's permission to cache part of a
+//! file or directory, and the leader *recalls* it when another mount needs conflicting access. This module
+//! tracks what the mount and its kernel have cached, and invalidates it at a recall.
 //!
-//! `name_cache` holds directory entries in this process. `ttls` records which names and attributes the
-//! kernel may cache, and `sweeps` invalidates them. `pages` and `unlocked_pages` invalidate the page cache
-//! without deadlocking against requests that have locked pages. `gate` counts the requests that run without
-//! leases while there is only one mount.
+//! `name_cache` holds directory entries in this process. `ttls` records which names and attributes the kernel
+//! may cache, and `sweeps` invalidates them. `pages` and `unlocked_pages` invalidate the page cache without
+//! deadlocking against requests that have locked pages. `gate` counts the requests that run without leases
+//! while there is only one mount.
 //!
 //! No program may see a cached item that became stale after its lease was returned. The lease protocol itself
 //! is in the kos-lease crate, and the design is in docs/design/leases.md.
@@ -53,13 +54,16 @@ pub(crate) struct LeaseState {
     pub(crate) names: NameCache,
     pub(crate) just_created: JustCreated,
     pub(crate) sweeps: Arc<DentrySweeper>,
-    /// Inodes that are open for writing. Their pages are filled only under an exclusive lease, because a
-    /// mapping modifies pages without a request, and a write keeps pages locked while it waits for its lease.
+    /// Inodes that are open for writing. The mount takes an exclusive lease even to read their data into the
+    /// page cache, because getting that lease later is not safe. A memory mapping modifies cached pages
+    /// without sending a request, and a write keeps its pages locked while it waits for a lease.
     writable: Mutex<HashMap<Ino, WriterCounts>>,
-    /// Leases that the background pass over suspended files is waiting for.
+    /// Number of files that `commit_suspended` is still working on. That function reacquires leases to commit
+    /// the writes that were buffered when the mount lost its session. It starts no new pass until this count
+    /// is 0.
     pub(crate) resolving: AtomicUsize,
-    /// Write-locked while the previous process's state is recovered. Recalls wait meanwhile, but the session
-    /// is still renewed.
+    /// Write-locked while a restarted process recovers the previous process's state. Lease recalls wait for
+    /// this lock, but renewals of the mount's session do not.
     pub(crate) recovery: RwLock<()>,
 }
 
@@ -124,14 +128,16 @@ impl LeaseState {
         lock(&self.writable).contains_key(&ino)
     }
 
-    /// Whether a mapping may have dirtied pages of the file, and the thread that triggers their write-back
-    /// exists.
+    /// Whether the caller should request a write-back, because a memory mapping may have dirtied pages of the
+    /// file. Always false on a mount without a lease client, which lacks the thread that triggers the
+    /// write-back.
     pub(crate) fn may_have_dirty_pages(&self, ino: Ino) -> bool {
         self.client.get().is_some()
             && lock(&self.writable).get(&ino).is_some_and(|counts| counts.mappable > 0)
     }
 
-    /// All files in whose mappings programs may have stored bytes that the kernel has not written back.
+    /// Returns the files that are open with `O_RDWR`. Only these can have dirty pages from a writable memory
+    /// mapping.
     pub(crate) fn mappable_files(&self) -> Vec<Ino> {
         lock(&self.writable).iter().filter(|(_, counts)| counts.mappable > 0).map(|(&ino, _)| ino).collect()
     }

@@ -1,5 +1,7 @@
-//! Caches directory entries while the directory's lease is held. Caching is paused for a directory whose
-//! lease *bounces*: it is repeatedly recalled before it has saved enough requests.
+//! Caches directory entries while the mount holds the directory's lease.
+//!
+//! A lease *bounces* if the leader repeatedly recalls it after only a few cache hits. The recalls then cost
+//! more than the cache saves, so caching is paused for that directory.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
@@ -11,8 +13,9 @@ use kos_types::{Attr, Dirent, FileKind, Ino, Time, lock};
 /// Limit on cached names and directories, which amounts to a few megabytes. The cache is cleared when the
 /// limit is reached.
 const NAMES_MAX: usize = 65_536;
-/// Number of lookups of missing names after which the whole directory is fetched. Programs that create files
-/// or search for modules tend to look up many more.
+/// After this many lookups of nonexistent names in a directory, the mount fetches the complete listing and
+/// answers further lookups from it. This pays off because programs that create files or search for modules
+/// tend to look up many more such names.
 const MISSES_BEFORE_LISTING: u32 = 4;
 /// Number of cache hits that make a lease worth the cost of its recall.
 const USEFUL_HITS: u32 = 16;
@@ -53,8 +56,8 @@ struct CachedDir {
 
 /// The backoff state of a directory whose lease was recalled after too few cache hits.
 struct Bounce {
-    /// When the pause in caching ends. After the first recall there is no pause, and this is the time of the
-    /// recall.
+    /// When the pause in caching ends. A directory's first lease recall causes no pause, and this field then
+    /// holds the time of that recall.
     until: Instant,
     pause: Duration,
     /// Uncached lookups since the directory's ctime was last checked.
@@ -211,8 +214,8 @@ impl NameCache {
         }
     }
 
-    /// Whether caching of a directory is paused, so that other mounts can change it without waiting for a
-    /// recall.
+    /// Whether caching of a directory is paused. The pause lets other mounts change the directory without
+    /// first waiting for this mount to return a lease.
     pub(crate) fn is_paused(&self, now: Instant, dir: Ino) -> bool {
         self.state().bounces.get(&dir).is_some_and(|bounce| now < bounce.until)
     }

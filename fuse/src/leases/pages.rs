@@ -1,8 +1,9 @@
 //! Invalidates cached pages while programs are using them.
 //!
-//! An invalidation waits for pages that a read has locked, but that read may be parked until the recall
-//! finishes. To break the deadlock, the parked requests are *admitted* (run despite the recall) if an
-//! invalidation takes too long. Another round then invalidates the pages that they filled.
+//! Before the mount returns a recalled lease, it must invalidate the file's pages. That can deadlock: the
+//! invalidation waits for pages that a read has locked, while the read waits for the recall to finish. If an
+//! invalidation takes too long, the waiting requests are therefore *admitted*, that is, run despite the
+//! recall. Another round of invalidation then removes the pages that they filled.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,8 +18,11 @@ use crate::kernel_cache::KernelCache;
 /// An invalidation that takes this long is assumed to be blocked by a request. It normally takes microseconds
 /// per page.
 pub(crate) const BLOCKED_AFTER: Duration = Duration::from_millis(5);
-/// Maximum ranges tracked per file before the whole file is invalidated instead. It matches the number of
-/// requests that can be parked, so that each round of invalidation is smaller than the last.
+/// Maximum number of ranges per file that are remembered for invalidation. Beyond it, the whole file is
+/// invalidated instead.
+///
+/// The limit equals the number of requests that can wait for leases, so all their ranges fit. Each round of
+/// invalidation therefore covers less than the previous round.
 const RANGES_MAX: usize = 1024;
 /// The wake-up interval of idle threads.
 const IDLE: Duration = Duration::from_secs(1);
@@ -27,8 +31,10 @@ const IDLE: Duration = Duration::from_secs(1);
 pub(crate) type OffsetLen = (u64, u64);
 const WHOLE: OffsetLen = (0, 0);
 
-/// The chunk size for invalidating pages that were refilled during a recall. While the kernel writes back a
-/// chunk's last page, a program can read the earlier pages again but not that one, so each round shrinks.
+/// The chunk size for invalidating pages that programs read back in during a lease recall.
+///
+/// Chunks ensure that repeated invalidation ends. While the kernel writes back a chunk's last page, a program
+/// can read only the earlier pages again. Each round therefore leaves fewer pages to invalidate.
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Converts an offset and length into a span.
@@ -86,7 +92,8 @@ struct InvalidationRound {
     recalls: Vec<GrantId>,
     /// The start time and range of the kernel call in progress.
     since: Option<(Instant, Span)>,
-    /// Whether parked requests are being started right now, so that `running` does not include them yet.
+    /// Whether the watcher thread is currently starting requests to unblock this invalidation. `running` does
+    /// not count these requests yet.
     admitting: bool,
     /// Number of requests that were started to unblock the invalidation and have not finished. Negative if
     /// some finish before they are counted.
@@ -107,7 +114,8 @@ pub(crate) enum KernelNotification {
 #[derive(Default)]
 struct InvalidatorState {
     rounds: HashMap<Ino, InvalidationRound>,
-    /// Ranges to invalidate because the kernel cached an append at the wrong offset.
+    /// Ranges that must be invalidated because the kernel cached appended data at the wrong offset. That
+    /// happens when the kernel's file size is out of date.
     misplaced: HashMap<Ino, Vec<OffsetLen>>,
     /// Queued notifications, each with the callback that then replies to its request.
     waiting: Vec<(Ino, KernelNotification, AfterNotify)>,
@@ -164,7 +172,8 @@ impl PageInvalidator {
         result
     }
 
-    /// Registers an invalidation of `ino`, after waiting for any other one on the same inode.
+    /// Registers an invalidation of `ino`. If the inode is already being invalidated, this first waits for
+    /// that to finish.
     fn claim(&self, recall: Option<GrantId>, ino: Ino) {
         let mut state = self.state();
         while let Some(round) = state.rounds.get_mut(&ino) {
@@ -187,7 +196,8 @@ impl PageInvalidator {
         if let Some(round) = state.rounds.get_mut(&ino) {
             round.since = Some((Instant::now(), span));
         }
-        // If another invalidation is running, the watcher thread is already polling.
+        // Wake the thread that watches for blocked invalidations. That is unnecessary if another invalidation
+        // is running, because the thread is then already polling.
         if is_first {
             self.begun.notify_all();
         }
@@ -217,14 +227,15 @@ impl PageInvalidator {
         self.changed.notify_all();
     }
 
-    /// Queues the invalidation of a range in which the kernel cached an append at a stale end of the file.
+    /// Queues the invalidation of a range in which the kernel wrongly cached appended data, because its file
+    /// size was out of date.
     pub(crate) fn invalidate_later(&self, ino: Ino, range: OffsetLen) {
         add(self.state().misplaced.entry(ino).or_default(), Some(range));
         self.changed.notify_all();
     }
 
-    /// Queues a notification for the background thread, which may block on the file's pages, and which then
-    /// calls `then`.
+    /// Queues a notification for the kernel. A background thread sends it, because sending may block on the
+    /// file's locked pages. That thread calls `then` afterwards.
     pub(crate) fn notify_then(&self, ino: Ino, notification: KernelNotification, then: AfterNotify) {
         self.state().waiting.push((ino, notification, then));
         self.changed.notify_all();
@@ -281,8 +292,9 @@ impl PageInvalidator {
         waiting.into_iter().for_each(|(.., then)| then());
     }
 
-    /// Watches for blocked invalidations until [`Self::stop`] is called. `admit` starts the parked requests
-    /// that block one, and returns their number.
+    /// Watches for blocked invalidations until [`Self::stop`] is called. For each blocked invalidation it
+    /// calls `admit`, which must start the waiting requests that have locked the pages, and return how many
+    /// it started.
     pub(crate) fn watch(&self, admit: impl Fn(&[GrantId], Ino, Span) -> usize) {
         let mut state = self.state();
         while !state.stopping {

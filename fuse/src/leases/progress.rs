@@ -1,13 +1,16 @@
-//! Uses /proc to detect whether a thread has run since its last reply, if it has sent no further request. The
-//! kernel starts a reply's TTL only when the thread runs.
+//! Uses /proc to detect whether an application thread has run since the mount last replied to it.
+//!
+//! The mount needs to know this because a reply's cache timeout (TTL) starts only when the thread runs.
+//! Usually the thread's next request proves that it has run. This module covers threads that send no further
+//! request.
 
 use std::collections::HashMap;
 use std::fs;
 
 use super::ttls::UnconfirmedReply;
 
-/// The CPU time, in clock ticks, that proves that a thread has processed its reply. Two ticks include one
-/// full tick, which is far more than needed.
+/// A thread that has used this many clock ticks of CPU time has certainly processed its reply. A count of two
+/// guarantees at least one full tick, which is far more time than the processing takes.
 const TICKS: u64 = 2;
 
 /// The CPU time, in clock ticks, of each thread when it was first seen runnable after its reply.

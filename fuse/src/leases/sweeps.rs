@@ -1,9 +1,9 @@
-//! Sends the kernel the invalidations that [`TtlTracker`] calls for.
+//! Invalidates the kernel's cached attributes and names when [`TtlTracker`] finds that they may be stale.
 //!
-//! Invalidating attributes never blocks, so it happens before a recall is acknowledged. Invalidating names,
-//! called a *sweep*, needs the directory's lock, whose holder may be blocked indefinitely. Each directory is
-//! therefore swept by its own thread. Only path walks through that directory wait, until the sweep finishes
-//! or the names expire.
+//! Invalidating attributes never blocks, so it happens before the mount acknowledges a lease recall.
+//! Invalidating names, called a *sweep*, needs the directory's lock, whose holder may be blocked
+//! indefinitely. Each directory is therefore swept by a separate thread. Only path walks through that
+//! directory wait, until the sweep finishes or the names expire.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -17,17 +17,19 @@ use super::progress::ThreadProgress;
 use super::ttls::{TTL_MAX, TtlTracker, UnleasedName};
 use crate::kernel_cache::KernelCache;
 
-/// The name of the threads that invalidate directory entries. The watchdog recognizes them by it.
+/// The name of the threads that invalidate directory entries. The watchdog uses this name to find such
+/// threads in /proc.
 pub(crate) const SWEEPER: &str = "sweep";
 /// Maximum number of directories whose entries are invalidated concurrently.
 const SWEEPS_MAX: usize = 64;
-/// Invalidating a directory's entries costs about as much as this many path walks that each need a GETATTR.
+/// The number of path walks through cached names that have no lease, after which the names are invalidated.
+/// Each such walk costs a GETATTR, and this many cost about as much as the invalidation.
 const WALKS_PER_SWEEP: u32 = 16;
 /// How often to check whether the names that block a path walk have expired.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A path walk that waits for stale names in a directory to be invalidated. Each application thread has at
-/// most one.
+/// A path walk that waits for stale names in a directory to be invalidated. An application thread has at most
+/// one blocked walk.
 struct BlockedWalk {
     dir: Ino,
     thread: Option<u32>,
@@ -102,8 +104,9 @@ impl DentrySweeper {
         }
     }
 
-    /// Schedules the invalidation of a directory's unleased names before a path walk needs it. The next walk
-    /// might hold the directory's lock, which would block the invalidation.
+    /// Schedules the invalidation of the names in `dir` that the kernel caches without a lease. Doing this
+    /// early avoids waiting for the next path walk, which might hold the directory's lock and so block the
+    /// invalidation.
     pub(crate) fn schedule(&self, dir: Ino) {
         let state = &mut *self.state();
         if state.ttls.has_unleased(dir) && !state.sweeping.contains(&dir) {
@@ -116,8 +119,9 @@ impl DentrySweeper {
         }
     }
 
-    /// Records a path walk that found a directory's unleased names still valid. After many such walks the
-    /// names are invalidated anyway, so that the kernel may cache the directory's attributes again.
+    /// Records that a path walk checked the names that the kernel caches in `dir` without a lease, and found
+    /// them valid. While such names exist, the kernel may not cache the directory's attributes, so each walk
+    /// costs a GETATTR. After many walks, the names are therefore invalidated although they are valid.
     pub(crate) fn note_valid_walk(&self, dir: Ino) {
         let mut state = self.state();
         state.valid_walks = (state.valid_walks + 1) % WALKS_PER_SWEEP;
@@ -150,8 +154,8 @@ impl DentrySweeper {
                     && state.sweeping.insert(walk.dir)
                 {
                     let wanted: HashSet<&[u8]> = walk.stale.iter().map(|loose| &loose.name[..]).collect();
-                    // Fetch the current records, because invalidating a name with an outdated serial number
-                    // would not clear its record.
+                    // Fetch the names' current records instead of using the walk's older copies. After the
+                    // invalidation, a record is removed only if its serial number still matches.
                     let mut names = state.ttls.unleased(now, walk.dir);
                     names.retain(|loose| wanted.contains(&loose.name[..]));
                     if !self.spawn_sweep(Arc::clone(&kernel), walk.dir, names) {
@@ -174,8 +178,8 @@ impl DentrySweeper {
     fn prune(&self, progress: &mut ThreadProgress) {
         let unconfirmed = {
             let state = self.state();
-            // Skip threads with a delayed path walk: they are asleep because their reply has not been sent
-            // yet.
+            // Skip threads whose path walk is blocked. A sleeping thread normally counts as having processed
+            // its reply, but these threads are asleep because their reply has not been sent yet.
             let waiting: HashSet<u32> = state.walks.iter().filter_map(|walk| walk.thread).collect();
             let mut unconfirmed = state.ttls.unconfirmed(Instant::now());
             unconfirmed.retain(|reply| !waiting.contains(&reply.thread));

@@ -1,9 +1,12 @@
-//! Decides which replies get a cache timeout (TTL) while other mounts exist, and what to invalidate when a
-//! read lease ends. This module does no I/O and reads no clock. The design is in docs/design/leases.md, which
-//! calls a name that is cached without a read lease *loose*.
+//! Decides which replies the kernel may cache while other mounts exist, by giving them a cache timeout (TTL).
+//! It also decides what to invalidate when a read lease, the permission to cache an inode's metadata, ends.
+//! This module does no I/O and reads no clock.
 //!
 //! The kernel processes a reply, and starts its TTL, only when the requesting thread runs again. The mount
 //! learns of that from the thread's next request, or by inspecting the thread in /proc.
+//!
+//! A name is *unleased* if the kernel may still cache it although its read lease has ended. The design is in
+//! docs/design/leases.md.
 
 #[cfg(test)]
 mod tests;
@@ -21,18 +24,21 @@ use super::OwnedName;
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(1);
 /// A safety margin on TTL expiry, because the kernel measures time in clock ticks.
 const MARGIN: Duration = Duration::from_millis(100);
-/// A thread that sends no further request for this long is inspected in /proc. Its reply has certainly been
-/// sent by then, because a mount that paused for this long would have lost its session.
+/// If a thread sends no request for this long after a reply, the mount checks in /proc whether the thread has
+/// processed the reply. The reply has certainly reached the kernel by then, because a mount that stalled for
+/// this long would have lost its session.
 const INSPECT_AFTER: Duration = Duration::from_secs(5);
-/// How long a directory gets no TTLs after this mount has modified it. A modifying thread holds the
-/// directory's lock, which would block the invalidation of names.
+/// After this mount modifies a directory, the kernel may not cache the directory's names for this long.
+/// Cached names could be hard to invalidate, because that needs the directory's lock, which every modifying
+/// thread holds.
 const QUIET: Duration = Duration::from_secs(5);
 /// Limit on the tracked threads, inodes and names, each counted separately. Untracked items get no TTL.
 const ENTRIES_MAX: usize = 65_536;
 /// Limit on the replies about one name that the kernel may not have processed yet.
 const IN_FLIGHT_MAX: usize = 256;
-/// Maximum number of unleased names that a path walk validates in one directory. If there are more, they are
-/// invalidated instead.
+/// Limits how many names a path walk validates in one directory. This concerns names that the kernel still
+/// caches after their read lease has ended. If a directory has more, they are invalidated without being
+/// checked.
 const COMPARED_MAX: usize = 16;
 
 /// Identifies a version of an inode's attributes: ctime, mode, owner, group and size. An ACL change shows in
@@ -70,11 +76,12 @@ struct SentInode {
     version: AttrVersion,
     /// The sequence number of the first reply that carried this version.
     since: u64,
-    /// A reply to a request that started after this version was first sent.
+    /// A reply that, once processed, proves that the kernel has accepted this version. It answers a request
+    /// that started after the version was first sent.
     ///
-    /// The kernel ignores replies to requests that predate an invalidation, and keeps checking permissions
-    /// against its old attributes. Until it has processed this reply, the inode therefore gets no TTL, so
-    /// that no further invalidation is needed.
+    /// Earlier replies prove nothing. The kernel ignores a reply if an invalidation arrived after the
+    /// request, and keeps checking permissions against its old attributes. To avoid further invalidations,
+    /// the inode gets no TTL until the kernel has processed this reply.
     confirmation: Option<SentReply>,
     has_ttl: bool,
 }
@@ -90,8 +97,8 @@ impl SentInode {
 #[derive(Debug, Clone)]
 struct KernelDentry {
     ino: Ino,
-    /// The sequence number at which this record was created. `serial` is that of its last change, which shows
-    /// whether an invalidation covered the current state.
+    /// The sequence number at which this record was created. `serial` is the sequence number of the record's
+    /// last change, and reveals whether the record changed while the name was being invalidated.
     created: u64,
     serial: u64,
     /// A time by which the kernel had processed all replies except those in `in_flight`.
@@ -120,10 +127,11 @@ impl KernelDentry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UnleasedName {
     pub(crate) name: Vec<u8>,
-    /// The cached inode, for checking whether the name is still valid. `None` if the name must be invalidated
-    /// regardless.
+    /// The inode that the kernel has cached for this name, for checking whether the name is still valid.
+    /// `None` if the name must be invalidated without a check.
     pub(crate) ino: Option<Ino>,
-    /// Whether a reply in flight could renew the TTL, so that merely expiring the name is not enough.
+    /// Whether the kernel may still have to process a reply about this name. Such a reply would renew the
+    /// TTL, so the name must be removed from the cache instead of just being marked as expired.
     pub(crate) has_reply_in_flight: bool,
     created: u64,
     serial: u64,
@@ -145,7 +153,8 @@ pub(crate) struct TtlTracker {
     unleased: HashMap<Ino, HashSet<Vec<u8>>>,
     /// When this mount last modified each directory.
     changed: HashMap<Ino, Instant>,
-    /// Disables TTLs before a handover, because the next process would not know what to invalidate.
+    /// Set while the mount is being handed over to a new process. No TTLs are granted then, because the new
+    /// process would not know what the kernel has cached.
     pub(crate) is_handing_over: bool,
 }
 
@@ -158,8 +167,8 @@ impl TtlTracker {
         Some(*count)
     }
 
-    /// Returns the threads whose last reply has been unconfirmed for so long that they should be inspected in
-    /// /proc.
+    /// Returns the threads that have sent no request for `INSPECT_AFTER` since their last reply. The caller
+    /// should check in /proc whether they have processed that reply.
     pub(super) fn unconfirmed(&self, now: Instant) -> Vec<UnconfirmedReply> {
         let is_due = |reply: &SentReply| reply.processed_by().is_none() && reply.sent + INSPECT_AFTER <= now;
         let due = self.threads.iter().filter(|(_, (reply, _))| is_due(reply));
@@ -177,18 +186,21 @@ impl TtlTracker {
         }
     }
 
-    /// Records a reply that sends `attr` to `thread`. `confirms` says that no notification about the inode
-    /// precedes the reply, so that it can confirm the kernel's version.
+    /// Records a reply that sends `attr` to `thread`. `confirms` says whether the reply can prove that the
+    /// kernel has accepted these attributes. It must be false if a notification about the inode is sent
+    /// before the reply.
     pub(crate) fn note_reply(&mut self, now: Instant, thread: u32, attr: &Attr, confirms: bool) {
         let before = self.note_request(now, thread);
         self.sequence += 1;
         let reply = SentReply { sent: now, processed: Arc::default() };
-        // Thread ID 0 stands for any thread outside the mount's PID namespace.
+        // Do not track thread ID 0, which the kernel reports for all threads outside the mount's PID
+        // namespace.
         if thread != 0 && (before.is_some() || self.threads.len() < ENTRIES_MAX) {
             self.threads.insert(thread, (reply.clone(), self.sequence));
         }
         if self.inodes.len() == ENTRIES_MAX && !self.inodes.contains_key(&attr.ino) {
-            // This always frees entries, because a mount holds fewer read leases than `ENTRIES_MAX`.
+            // Make room by dropping the inodes without a TTL. There always are some, because a TTL needs a
+            // read lease and a mount holds fewer than `ENTRIES_MAX` read leases.
             self.inodes.retain(|_, inode| inode.has_ttl);
         }
         let new =
@@ -214,8 +226,8 @@ impl TtlTracker {
         self.changed.get(&dir).is_some_and(|&at| now < at + QUIET)
     }
 
-    /// Tries to grant a TTL for the attributes just recorded with `answers`. The caller must hold the inode's
-    /// read lease.
+    /// Tries to grant a TTL for the attributes just recorded with `note_reply`. The caller must hold the
+    /// inode's read lease.
     pub(crate) fn grant_attr_ttl(&mut self, attr: &Attr) -> bool {
         let is_open = !self.has_unleased(attr.ino) && !self.is_handing_over;
         let Some(inode) = self.inodes.get_mut(&attr.ino).filter(|_| is_open) else { return false };
@@ -229,8 +241,9 @@ impl TtlTracker {
     pub(crate) fn grant_entry_ttl(&mut self, now: Instant, thread: u32, key: OwnedName, ino: Ino) -> bool {
         let Some((reply, _)) = self.threads.get(&thread).cloned() else { return false };
         let is_loose = self.is_unleased(&key);
-        // Require confirmed attributes. If the size differed from its cached one, the kernel would wait for
-        // pages before it processed the reply.
+        // Grant the TTL only if the kernel is known to have the inode's current attributes. If the reply
+        // changed the cached file size, the kernel would wait for the file's pages before processing the
+        // reply.
         let is_proved = self.inodes.get(&ino).is_some_and(SentInode::is_confirmed);
         let is_full = self.names.len() >= ENTRIES_MAX || self.is_handing_over;
         if is_loose || !is_proved || self.was_recently_changed(now, key.0) || is_full {
@@ -279,15 +292,16 @@ impl TtlTracker {
         std::mem::take(&mut self.inodes.get_mut(&ino)?.has_ttl).then_some(ino)
     }
 
-    /// Marks a name as unleased, so that every path walk through its directory must send GETATTR. Returns the
-    /// directory if its attributes have to be invalidated for that.
+    /// Records that the kernel caches a name without a read lease. From now on, every path walk through the
+    /// directory must send GETATTR, which lets the mount check the name. Returns the directory if the caller
+    /// must invalidate its attributes to force that GETATTR.
     fn mark_unleased(&mut self, now: Instant, (dir, name): OwnedName) -> Option<Ino> {
         self.names.get(&(dir, name.clone())).filter(|known| !known.has_expired(now))?;
         self.unleased.entry(dir).or_default().insert(name);
         self.revoke_ttl(dir)
     }
 
-    /// Returns the inode that the kernel may still have cached for an unleased name.
+    /// Returns the inode that the kernel may still have cached for a name whose read lease has ended.
     pub(crate) fn unleased_target(&self, now: Instant, key: &OwnedName) -> Option<Ino> {
         let name = self.names.get(key).filter(|name| self.is_unleased(key) && !name.has_expired(now))?;
         Some(name.ino)
@@ -313,8 +327,11 @@ impl TtlTracker {
         self.mark_unleased(now, to)
     }
 
-    /// Records a reply that returns a name. If the kernel has the same directory cached under another name,
-    /// it moves that entry as in a rename. Returns the inodes whose attributes must be invalidated.
+    /// Records a reply that resolves `name` in `dir` to `attr`. Returns the inodes whose attributes must be
+    /// invalidated.
+    ///
+    /// If the result is a directory that the kernel has cached under another name, the kernel moves the
+    /// cached entry to the new name. This function records that move as a rename.
     #[must_use]
     pub(crate) fn note_entry(&mut self, now: Instant, (dir, name): (Ino, &[u8]), attr: &Attr) -> Vec<Ino> {
         let known = self.names_of.get(&attr.ino).filter(|_| attr.kind == FileKind::Dir);
@@ -328,8 +345,8 @@ impl TtlTracker {
         self.unleased.contains_key(&dir)
     }
 
-    /// Returns the unleased names in `dir`, which must be validated or invalidated before a path walk may
-    /// continue.
+    /// Returns the names in `dir` that the kernel may still cache without a read lease. They must be
+    /// validated or invalidated before a path walk may continue.
     pub(crate) fn unleased(&mut self, now: Instant, dir: Ino) -> Vec<UnleasedName> {
         let all = self.unleased.get(&dir).cloned().unwrap_or_default();
         let are_many = all.len() > COMPARED_MAX;

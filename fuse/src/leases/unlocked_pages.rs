@@ -1,4 +1,4 @@
-//! Invalidates cached pages when the session may have expired.
+//! Invalidates cached pages when the mount's session with the leader may have expired.
 //!
 //! Pages that pending requests have locked are skipped, because the invalidation would block while those
 //! requests wait for the leader. Skipping them is safe, because a page cannot be read before it is filled.
@@ -52,8 +52,8 @@ pub(crate) fn invalidate_unlocked(
     let mut pieces: Vec<FileSpan> = files.iter().map(|&ino| (ino, Span::ALL)).collect();
     for _ in 0..PASSES_MAX {
         let (mut remaining, free) = split_locked(&pieces, &held);
-        // An invalidation blocks if a request has just locked one of its pages. The next pass covers the rest
-        // of that range.
+        // Retry unfinished ranges in the next pass. An invalidation blocks if a request has just locked one
+        // of its pages, and the next pass then skips that page.
         remaining.extend(run_parallel(free, until, drop.clone()));
         if remaining.is_empty() {
             return;

@@ -69,7 +69,8 @@ fn attach_by_syscall(
     options: &MountOptions,
     read_bytes_max: u32,
 ) -> std::result::Result<OwnedFd, (String, io::Error)> {
-    // The fuser backend cannot handle the SYNCFS requests that a `fuseblk` mount receives.
+    // Prefer the mount type `fuseblk`, to which the kernel forwards sync(2) as a SYNCFS request. The fuser
+    // backend is excluded because it cannot handle SYNCFS.
     if geteuid().is_root() && options.backend != FuseBackendKind::Fuser && loop_device::kernel_forwards_sync()
     {
         match attach_as(options, read_bytes_max, loop_device::mount) {
@@ -107,8 +108,8 @@ fn attach_as(
     Ok(device.into())
 }
 
-/// Whether `e` is a permission error that fusermount3 could overcome. The helper gives root no extra
-/// privileges.
+/// Whether `e` is a permission error that the setuid helper fusermount3 could overcome. Always false for
+/// root, who gains no privileges from the helper.
 fn is_denied(e: &io::Error) -> bool {
     e.kind() == io::ErrorKind::PermissionDenied && !geteuid().is_root()
 }
@@ -231,8 +232,9 @@ fn detach_by_helper(program: &Path, dir: &Path, lazy: bool) -> io::Result<()> {
     })
 }
 
-/// Aborts a FUSE connection through fusectl, wherever it is mounted. Root uses a private, detached fusectl
-/// mount. Other users need fusectl to be mounted already.
+/// Aborts a FUSE connection through the fusectl filesystem. This does not depend on where the connection is
+/// mounted. For root, this creates a private, detached fusectl mount. Other users need fusectl to be mounted
+/// already.
 ///
 /// # Errors
 /// `ENOENT` if the connection has already ended.
@@ -303,7 +305,8 @@ fn run(command: &mut Command, limit: Duration) -> io::Result<()> {
             break status;
         }
         if start.elapsed() > limit {
-            // The helper is setuid root, but can be killed because its real user ID is still this process's.
+            // The helper is setuid root, but this process may still kill it because both have the same real
+            // user ID.
             let killed = child.kill().map_or_else(
                 |e| format!("cannot kill the process: {e}"),
                 |()| "the process was killed".to_owned(),

@@ -21,7 +21,8 @@ use super::options::MountOptions;
 /// The first Linux version that forwards sync(2) and syncfs(2) to `fuseblk` mounts (fs/fuse/inode.c).
 pub(crate) const SINCE: (u32, u32) = (6, 18);
 const BLOCK_BYTES: u64 = 4096;
-/// Attempts to claim a free loop device, because another process may claim it first.
+/// Maximum number of attempts to claim a free loop device. An attempt fails if another process claims the
+/// device first.
 const TRIES: usize = 64;
 
 /// `LOOP_CTL_GET_FREE`, `LOOP_CONFIGURE` and `LO_FLAGS_AUTOCLEAR` of linux/loop.h.
@@ -53,8 +54,8 @@ const ATTRIBUTES: [(MountFlags, MountAttrFlags); 7] = [
     (MountFlags::STRICTATIME, MountAttrFlags::MOUNT_ATTR_STRICTATIME),
 ];
 
-/// Whether this kernel forwards sync(2) to `fuseblk` mounts. On older kernels the type has only a drawback:
-/// unmounting waits for a reply.
+/// Whether this kernel forwards sync(2) to `fuseblk` mounts. On older kernels, `fuseblk` is not worth using:
+/// it has no benefit, and makes unmounting wait for a reply from the mount process.
 pub(crate) fn kernel_forwards_sync() -> bool {
     kos_types::linux_since(SINCE)
 }
@@ -125,9 +126,9 @@ fn device() -> io::Result<File> {
     Err(Errno::BUSY.into())
 }
 
-/// Creates the superblock. The kernel treats `source` as the path of the block device, so this moves the
-/// calling thread into a private root directory with the device at that path. The thread must exit
-/// afterwards.
+/// Creates the superblock. The kernel treats `source` as the path of the block device. To make that path
+/// valid, this chroots the calling thread into an empty tmpfs and creates the device node there. The chroot
+/// is not undone, so the thread must exit afterwards.
 fn create_superblock(context: &OwnedFd, source: &Path, device: u64) -> io::Result<()> {
     let memory = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&memory)?;

@@ -1,9 +1,9 @@
 //! Starts and stops a mount.
 //!
-//! `mount` either attaches a new FUSE connection (`attach`, `loop_device`) or takes over that of a previous
-//! process. It then starts the lease client, the FUSE backend and the background threads. In a takeover, all
-//! inherited state is restored before any request is served. The returned `Mounted` flushes, hands over and
-//! unmounts.
+//! `mount` either attaches a new FUSE connection (`attach`, `loop_device`) or takes over the connection of a
+//! previous process. It then starts the lease client, the FUSE backend and the background threads. In a
+//! takeover, all inherited state is restored before any request is served. The caller uses the returned
+//! `Mounted` to flush the mount, hand it over to a new process, or unmount it.
 
 mod attach;
 mod loop_device;
@@ -87,21 +87,24 @@ fn start_new<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, options: &
     S::before_mount();
     let device = attach(options, READ_BYTES_MAX)?;
     S::init(Arc::clone(fs), device, options.threads).map_err(|e| {
-        // Remove the mount, because without a server every access would fail with ENOTCONN.
+        // The handshake failed, so remove the mount. No process would serve it, and every access would fail
+        // with ENOTCONN.
         let _ = detach(&options.dir, Detach::Forced);
         Error::io("mount: handshake with the kernel", &e)
     })
 }
 
-/// Opens this process's mount namespace. Every process that holds a FUSE connection must keep this file open.
+/// Opens this process's mount namespace. Every process that holds a FUSE connection must keep the returned
+/// file open, to avoid a deadlock when it is killed.
 ///
-/// A killed process leaves its namespace before its descriptors are closed. If that dropped the last
-/// reference, the process would unmount the filesystem and wait forever for its own reply.
+/// A killed process leaves its namespace before its descriptors are closed. Without this file, that could
+/// destroy the namespace and unmount the filesystem. The unmount would wait forever for a FUSE reply from the
+/// dying process.
 pub(crate) fn namespace() -> Result<File> {
     File::open("/proc/self/ns/mnt").map_err(|e| Error::io("cannot open the mount namespace", &e))
 }
 
-/// Sends the arena and the FUSE descriptors to the supervisor or watchdog.
+/// Sends the mount's shared memory (the arena) and its FUSE descriptors to the supervisor or watchdog.
 fn send_to_supervisor<F: Fabric, S: FuseBackend<F>>(
     link: &SupervisorLink,
     arena: &Arena,
@@ -115,7 +118,7 @@ fn send_to_supervisor<F: Fabric, S: FuseBackend<F>>(
             "this FUSE backend cannot be handed over to another process",
         ));
     }
-    // Send the arena first, because the descriptors are useless without it.
+    // Send the shared memory first, because the FUSE descriptors are useless without the state in it.
     link.store_arena(arena.memory())?;
     devices.iter().try_for_each(|device| link.store_device(device.as_fd()))
 }
@@ -185,8 +188,9 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let hand_over = hand_over(&fs, &backend);
     let backend_ended = serve(backend, ended)?;
     let connection = match fs.arena.server() {
-        // This process served the mount before an exec. Reuse the number, because the mount may have been
-        // moved or covered since.
+        // This process already served the mount before an exec, so reuse the saved connection number. Looking
+        // the number up by path could go wrong, because the mount may have been moved or covered by another
+        // mount.
         Some((process, connection)) if process == std::process::id() && options.remote => connection,
         _ => find_connection(&options.dir, was_gone)?,
     };
@@ -266,8 +270,9 @@ fn resume<F: Fabric + 'static, S: FuseBackend<F>>(
     S::resume(Arc::clone(fs), devices, threads).map_err(|e| Error::io("cannot resume the mount", &e))
 }
 
-/// Restores the previous process's state. The lease client starts first to renew the session, which could
-/// otherwise expire while many open files are restored.
+/// Starts the lease client and then restores the previous process's state. The order matters, because the
+/// lease client renews the mount's session with the leader. The session could otherwise expire while many
+/// open files are restored.
 fn recover<F: Fabric, S: FuseBackend<F>, L>(
     fs: &Fs<F>,
     backend: &S,
@@ -306,8 +311,8 @@ fn hand_over<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, backend: &
     })
 }
 
-/// Serves requests on a new thread. The returned channel disconnects once the backend has stopped and
-/// released the fabric.
+/// Serves requests on a new thread. The returned channel disconnects once the backend has stopped and dropped
+/// its reference to the node (the `Fabric`).
 fn serve<F: Fabric, S: FuseBackend<F>>(
     backend: S,
     ended: impl FnOnce() + Send + 'static,
@@ -327,8 +332,9 @@ fn serve<F: Fabric, S: FuseBackend<F>>(
     Ok(backend_ended)
 }
 
-/// Makes the kernel write back dirty mapped pages by invalidating the files, because syncfs(2) does not wait
-/// for them on FUSE. Must not be called on a thread that serves requests.
+/// Makes the kernel write back the dirty memory-mapped pages of `files`. It does so by invalidating their
+/// pages, because on FUSE syncfs(2) does not wait for the write-back. Must not be called on a thread that
+/// serves requests.
 fn write_back(caches: &dyn KernelCache, files: &[Ino]) -> Result<()> {
     let mut files = files.iter();
     files

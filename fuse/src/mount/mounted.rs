@@ -26,11 +26,13 @@ pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Inherited) -> Error) -> Erro
 /// Adds files to the control tree. Existing paths are left unchanged.
 pub type AddControl = dyn Fn(Vec<ControlFile>) + Send + Sync;
 
-/// Extra wait for cache expiry when a second mount joins, because a reply with a TTL may still be in flight.
+/// When a second mount joins, this mount waits for the kernel's cached names and attributes to expire. It
+/// adds this margin to the wait, because a cacheable reply may still be in flight.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 /// How long to wait for the backend to stop after an unmount. Requests in flight need far less.
 const END_DEADLINE: Duration = Duration::from_secs(30);
-/// If the connection is still alive this long after the unmount, the mount must still be in use elsewhere.
+/// How long after an unmount to wait before aborting the FUSE connection. A connection that is still alive by
+/// then means that the mount is in use elsewhere.
 const ABORT_AFTER: Duration = Duration::from_secs(2);
 
 /// A mount in this process.
@@ -38,7 +40,8 @@ pub struct Mounted {
     pub(super) dir: PathBuf,
     /// The FUSE connection number, as listed in fusectl.
     pub(super) connection: u32,
-    /// `None` if fusectl was not available at the start.
+    /// The handle for aborting the FUSE connection. `None` if fusectl was not available when the mount
+    /// started.
     pub(super) abort: Option<AbortHandle>,
     pub(super) flush: Arc<Flush>,
     /// Waits for the requests that started without leases, and then invalidates all cached pages.
@@ -53,7 +56,7 @@ pub struct Mounted {
     /// Whether the filesystem was already unmounted when this process took over.
     pub(super) was_unmounted: bool,
     pub(super) _namespace: File,
-    /// Disconnects once the FUSE backend has stopped and released the fabric.
+    /// A channel that disconnects once the FUSE backend has stopped and dropped its reference to the node.
     pub(super) ended: Receiver<()>,
     pub(super) _flusher: Flusher,
     pub(super) _waiter_threads: (WaiterThread<JobWaiters>, WaiterThread<MountLocks>),
@@ -67,7 +70,8 @@ impl fmt::Debug for Mounted {
     }
 }
 
-/// A handle for flushing and invalidating what a mount has buffered and cached without leases.
+/// A handle for flushing a mount's buffers and emptying its caches when a second mount joins. That is
+/// necessary because the only mount of a filesystem buffers and caches data without leases.
 pub struct MountRecall {
     write_back: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     drop_pages: Arc<dyn Fn() -> Result<()> + Send + Sync>,
@@ -93,7 +97,8 @@ impl MountRecall {
         Ok(())
     }
 
-    /// Commits what is buffered or stored in mappings. Only files that are open for reading and writing lose their cached pages.
+    /// Commits all buffered writes and all changes made through memory mappings. As a side effect, files that
+    /// are open with `O_RDWR` lose their cached pages. Other files keep them.
     ///
     /// # Errors
     /// The first error of a flush.
@@ -122,14 +127,15 @@ impl Mounted {
     }
 
     /// After a takeover, invalidates the pages that the previous process had cached and commits its buffered
-    /// writes. Other mounts must not be granted new leases until this returns. The call may wait for leases
-    /// that they already hold.
+    /// writes. Other mounts must not be granted new leases until this returns. The call may have to wait for
+    /// other mounts to return leases that they already hold.
     pub fn flush_inherited_caches(&self) {
         (self.flush_inherited_caches)();
     }
 
-    /// Calls `exec` to replace this client mount's process at a moment when no modifying request is in
-    /// progress. Retries on `Busy` for up to `timeout`. Returns only on failure, with the reason.
+    /// Replaces this client mount's process by calling `exec`. It picks a moment when no request that
+    /// modifies the filesystem is in progress, and retries on `Busy` for up to `timeout`. This function
+    /// returns only if the handover fails.
     pub fn hand_over(&self, timeout: Duration, exec: &dyn Fn(Inherited) -> Error) -> Error {
         (self.hand_over)(timeout, exec)
     }

@@ -18,23 +18,25 @@ pub struct MountOptions {
     pub source: String,
     /// Number of threads that serve requests.
     pub threads: usize,
-    /// Whether to recover unfinished job files in `jobs/` at startup. Set this only if no other mount can be
-    /// submitting jobs.
+    /// Whether to check at startup for job files in `jobs/` that were still being written when the node
+    /// stopped, and to reject or resume their submission. Set this only if no other mount can be submitting
+    /// jobs.
     pub recovers_submissions: bool,
     /// The flags for mount(2), such as read-only or nodev.
     pub flags: MountFlags,
-    /// Whether this is a client mount, which runs in a different process from the leader. Its calls are
-    /// slower, so it caches directories under leases.
+    /// Whether this is a client mount (a `mount.kosfs` process) rather than an embedded mount. A client
+    /// mount's calls to the leader are slower, so it caches directories under leases.
     pub remote: bool,
-    /// How long the fabric's calls may wait for an unreachable leader. The mount's own time limits are longer by this much.
+    /// How long a call may wait for an unreachable leader. The mount adds this duration to its request
+    /// timeouts.
     pub leader_wait: Duration,
     /// Whether the leader manages file locks across all mounts. Otherwise the kernel manages them for this
     /// mount only.
     pub share_locks: bool,
     /// The FUSE backend to use.
     pub backend: FuseBackendKind,
-    /// Whether to allow ID-mapped mounts, as used for container volumes. Requests then no longer identify the
-    /// caller, only the owner of newly created files.
+    /// Whether to allow ID-mapped mounts, as used for container volumes. The kernel then no longer sends the
+    /// caller's user and group IDs. It sends IDs only to set the owner of a new file.
     pub idmapped: bool,
     /// A queue for files that were sealed on this mount and should be loaded into GPU memory. Files are
     /// skipped if the queue is full.

@@ -237,7 +237,8 @@ impl MountSupervisor {
         events
     }
 
-    /// Creates a watchdog for the mount, if its arena and a FUSE descriptor have been received.
+    /// Creates a watchdog for the mount. Returns `None` until the daemon has sent the mount's shared memory
+    /// and a FUSE descriptor.
     fn create_watchdog(&self) -> Option<Watchdog> {
         let (memory, device) = (self.inherited.memory.as_ref()?, self.inherited.devices.first()?);
         let clones = memory.try_clone().and_then(|memory| Ok((Arena::adopt(memory)?, device.try_clone()?)));
@@ -260,8 +261,8 @@ impl MountSupervisor {
                 }
             }
             (Some(LinkMessageKind::Ready), _) => return Some(SupervisorEvent::Ready),
-            // A newer daemon may send messages that this supervisor does not know, and must work without
-            // them.
+            // Ignore unknown messages, which a newer daemon may send. A daemon must work even if its
+            // supervisor ignores them.
             _ => kos_types::log!(
                 "fabricd (pid {}) sent an unknown message to the supervisor, which ignores it",
                 self.pid

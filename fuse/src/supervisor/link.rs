@@ -32,15 +32,15 @@ pub(super) fn standard_input() -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Whether the supervisor on standard input holds a mount to take over. This only peeks, so [`SupervisorLink::take`]
-/// still receives everything.
+/// Whether the supervisor holds a mount for this process to take over. This only peeks at the supervisor's
+/// socket on standard input, so [`SupervisorLink::take`] still receives all messages.
 #[must_use]
 pub fn holds_mount() -> bool {
     wire::peek(stdin()).is_some_and(|kind| kind != LinkMessageKind::End)
 }
 
 impl Inherited {
-    /// Sends the arena and the FUSE descriptors to a process that is about to start.
+    /// Sends the mount's shared memory and FUSE descriptors to a process that is about to start.
     pub(super) fn send(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.memory
             .iter()
@@ -110,8 +110,8 @@ impl SupervisorLink {
         Ok((Self { socket, supervisor, devices, is_watchdog }, inherited))
     }
 
-    /// Returns a socket to use as standard input across an exec. The new binary receives this link and `inherited`
-    /// from it with [`Self::take`].
+    /// Returns a socket through which this link and `inherited` survive an exec. The caller must make the
+    /// socket its standard input, from which the new binary receives both with [`Self::take`].
     ///
     /// # Errors
     /// Fails if the descriptors cannot be created or sent.
@@ -133,7 +133,8 @@ impl SupervisorLink {
         self.supervisor
     }
 
-    /// Gives the supervisor the arena to hold for the next daemon, replacing any earlier one.
+    /// Gives the supervisor the mount's shared memory (the arena) to hold for the next daemon. It replaces
+    /// any memory that was sent earlier.
     ///
     /// # Errors
     /// `BrokenPipe` if the supervisor has exited.

@@ -1,11 +1,12 @@
 //! The supervisor: a small process that keeps a mount alive while its daemon restarts.
 //!
-//! It holds the mount's FUSE descriptors and arena, and passes them to the next daemon after a crash or an
-//! upgrade, so that programs see only a delay. It never reads FUSE requests. The daemon is its child, and
-//! talks to it over a socket on standard input (`link`, `wire`).
+//! The supervisor holds the mount's FUSE descriptors and the shared memory with the mount's state (the
+//! arena). After a crash or an upgrade it passes both to the next daemon, so programs see only a delay. It
+//! never reads FUSE requests. The daemon is the supervisor's child, and the two talk over a socket on the
+//! daemon's standard input (`link`, `wire`).
 //!
-//! `restart_policy` decides when to restart, roll back or give up, and `event_loop` carries out those decisions. `watchdog`
-//! invalidates the kernel's caches if the mount's process hangs.
+//! `restart_policy` decides when to restart, roll back or give up, and `event_loop` carries out those
+//! decisions. `watchdog` invalidates the kernel's caches if the mount's process hangs.
 
 mod event_loop;
 mod link;
@@ -25,8 +26,9 @@ pub use watchdog::{run_watchdog, spawn_watchdog};
 /// The first argument that tells `mount.kosfs` to take over the mount that a supervisor holds.
 pub const TAKE_OVER: &str = "--take-over";
 
-/// The file in the data directory that names the binary to which mounts upgrade on SIGUSR1. Each mount
-/// reports in `next-mount.PID`, which is empty on success and otherwise holds the error.
+/// The file in the data directory that holds the path of a new mount binary. A client mount upgrades to that
+/// binary when it receives SIGUSR1. It writes the result to the file `next-mount.PID`: nothing on success,
+/// and otherwise the error.
 pub const NEXT_MOUNT: &str = "next-mount";
 
 /// Maximum number of FUSE descriptors that the supervisor holds. A mount has one per serving thread.
@@ -35,7 +37,7 @@ const DEVICES_MAX: usize = 64;
 /// The state that a process inherits from the mount's previous process.
 #[derive(Debug, Default)]
 pub struct Inherited {
-    /// The memfd of the arena.
+    /// The memfd of the arena, the shared memory that holds the mount's state.
     pub memory: Option<OwnedFd>,
     /// The /dev/fuse descriptors of the mount's connection.
     pub devices: Vec<OwnedFd>,

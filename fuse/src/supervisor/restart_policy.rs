@@ -119,10 +119,12 @@ pub(super) struct RestartPolicy {
     failed: u32,
     /// Whether an upgraded binary is starting for the first time, so that a failure causes a rollback.
     on_trial: bool,
-    /// Whether a shutdown was requested. If the supervisor holds a mount, a daemon must first start and
-    /// unmount it, so that no buffered write is lost. The usual limits on starts apply.
+    /// Whether a shutdown was requested. If the daemon is down while the supervisor holds a mount, the
+    /// supervisor still starts a daemon, because only a daemon can flush the buffered writes and unmount.
+    /// That start has the usual limits on time and retries.
     stop: bool,
-    /// An upgrade was asked for while no daemon could hand over.
+    /// Whether an upgrade was requested while no daemon was serving. The upgrade begins once a daemon is
+    /// ready.
     upgrade: bool,
 }
 
@@ -256,8 +258,8 @@ impl RestartPolicy {
     fn stop(&mut self, holds_mount: bool) -> Vec<SupervisorAction> {
         self.stop = true;
         if let DaemonPhase::HandingOver { until } = &mut self.phase {
-            // Cancel the handover timeout. The daemon may see the stop signal first, and a shutdown can take
-            // longer.
+            // Cancel the handover timeout. The daemon may act on the stop signal instead of handing over, and
+            // a shutdown can take longer than that timeout allows.
             *until = None;
         }
         match self.phase {

@@ -1,6 +1,8 @@
-//! The watchdog, which invalidates the kernel's caches if a mount's session expires while its process is
-//! stopped or hung. Other mounts may then change the files, so the cached data would become stale. The
-//! watchdog also aborts the FUSE connection of a killed process that cannot exit.
+//! The watchdog, which monitors a mount from another process.
+//!
+//! If the mount process is stopped or hung, its session with the leader expires and other mounts may change
+//! the files. The watchdog then invalidates the kernel's caches, which would otherwise serve stale data. It
+//! also aborts the FUSE connection of a killed mount process that cannot exit.
 
 use std::fs;
 use std::io;
@@ -26,8 +28,9 @@ use crate::parallel::run_parallel;
 
 /// The longest interval between checks, which applies while no session is about to expire.
 const IDLE: Duration = Duration::from_millis(500);
-/// The grace period after a session expires. A responsive mount invalidates the caches itself in this time,
-/// and can skip the pages that requests have locked.
+/// How long the watchdog waits after the mount's session has expired. This gives a responsive mount time to
+/// invalidate the caches itself. The mount does that better, because it can skip the pages that requests have
+/// locked.
 const GRACE_MICROS: u64 = 100_000;
 /// The time limit for the invalidation, which must finish before the leader grants the leases to another
 /// mount.
@@ -36,8 +39,9 @@ const LIMIT: Duration = Duration::from_millis(300);
 /// A killed process that stays blocked for this long is assumed to be waiting for its own FUSE reply.
 const STUCK: Duration = Duration::from_secs(1);
 
-/// Whether a killed process cannot exit because one of its threads waits in the kernel: for a directory's lock, or for a page that
-/// the process itself would have to write back. No signal ends that wait, and the connection stays open until it ends.
+/// Whether a killed mount process cannot exit because one of its threads is blocked in the kernel. The thread
+/// may be waiting for a directory's lock, or for a page that the killed process would have to write back. No
+/// signal interrupts such a wait, and the FUSE connection stays open as long as the thread exists.
 fn is_stuck(process: u32) -> bool {
     let stat = |dir: PathBuf| fs::read_to_string(dir.join("stat")).unwrap_or_default();
     let dir = PathBuf::from(format!("/proc/{process}"));
@@ -46,11 +50,12 @@ fn is_stuck(process: u32) -> bool {
     fs::read_dir(dir.join("task")).is_ok_and(|all| all.flatten().any(waits))
 }
 
-/// Whether a blocked thread keeps a killed process from exiting, given the /proc `stat` lines of the main
-/// thread and of that thread.
+/// Whether a blocked thread keeps a killed process from exiting. `main` and `thread` are the /proc `stat`
+/// lines of the main thread and of the thread to check.
 ///
-/// In a daemon, only threads that invalidate names count: others may be waiting for a disk, and a successor
-/// will take over the mount. In `mount.kosfs`, which has no successor, any thread counts.
+/// In `mount.kosfs`, any blocked thread counts, because no other process will take over the mount. A daemon
+/// does have a successor, so only its threads that invalidate directory entries count. Its other threads may
+/// just be waiting for a disk.
 fn holds_connection(main: &str, thread: &str) -> bool {
     main.contains("(mount.kosfs) Z ") && thread.contains(") D ")
         || main.contains(") Z ") && thread.contains(&format!("({SWEEPER}) D "))
@@ -126,7 +131,8 @@ impl Watchdog {
             self.arena.kernel_inodes().occupied().into_iter().map(|(_, [ino])| ino).collect();
         let count = inodes.len();
         let device = Arc::clone(&self.device);
-        // An invalidation blocks if the file has dirty pages, or pages that a request has locked.
+        // Invalidate the inodes in parallel, because some calls may block. That happens if a file has dirty
+        // pages, or pages that a request has locked.
         let waiting = run_parallel(inodes, Instant::now() + LIMIT, move |ino| invalidate(&device, ino)).len();
         kos_types::log!(
             "kos-fuse: the mount's process has not renewed its session in time; invalidating the \
@@ -146,8 +152,8 @@ fn invalidate(device: &OwnedFd, ino: u64) {
     }
 }
 
-/// Starts `command`, which must call [`watch`], as the watchdog of this process's mount. The watchdog exits
-/// when this process does.
+/// Starts `command`, which must call [`run_watchdog`], as the watchdog of this process's mount. The watchdog
+/// exits when this process does.
 ///
 /// # Errors
 /// Fails if the command cannot be started.
@@ -160,8 +166,8 @@ pub fn spawn_watchdog(mut command: Command) -> io::Result<SupervisorLink> {
 /// Runs the watchdog for the process at the other end of standard input, until that process exits.
 #[must_use]
 pub fn run_watchdog() -> ExitCode {
-    // Lock the watchdog into RAM, so that it never has to wait for swap. Without that privilege it still
-    // runs, but may be swapped out.
+    // Lock the watchdog into RAM, so that it never has to wait for swap. If the process lacks the privilege
+    // to lock memory, the watchdog runs anyway.
     let _unlocked = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT);
     match link::standard_input().and_then(|socket| watch_socket(&socket)) {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,6 +1,8 @@
-//! The messages between the daemon and its supervisor, each with a type byte and at most one descriptor. An
-//! upgrade does not replace the supervisor, so the two may run different versions. The format may therefore
-//! only be extended.
+//! The messages between the daemon and its supervisor. Each has a type byte and at most one attached
+//! descriptor.
+//!
+//! The format may only be extended, never changed. An upgrade replaces the daemon but not the supervisor, so
+//! the two may run different versions.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -21,19 +23,22 @@ const LEN: usize = 8;
 /// The type of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LinkMessageKind {
-    /// Carries the arena's memfd.
+    /// The attached descriptor is the memfd of the mount's shared memory (the arena).
     Memory = 1,
-    /// Carries a /dev/fuse descriptor of the mount.
+    /// The attached descriptor is one of the mount's /dev/fuse descriptors.
     Device = 2,
     /// Tells a new process that all inherited descriptors have been sent.
     End = 3,
     /// Tells the supervisor that the daemon has finished starting.
     Ready = 4,
-    /// Carries the connection to the supervisor across an exec.
+    /// The attached descriptor is the connection to the supervisor. A process sends this to itself, to keep
+    /// the connection after an exec.
     Supervisor = 5,
-    /// Carries the connection to the watchdog across an exec.
+    /// The attached descriptor is the connection to the watchdog. A process sends this to itself, to keep the
+    /// connection after an exec.
     Watchdog = 6,
-    /// Carries a file with the handover state across an exec.
+    /// The attached descriptor is a file in which a process leaves state for the new binary that it is about
+    /// to exec.
     HandoverState = 7,
 }
 

@@ -35,7 +35,8 @@ fn map_to_read(file: &File) -> io::Result<Mmap> {
     }
 }
 
-/// The kernel writes a mapping's pages back through any descriptor that maps the file for writing.
+/// Write-back of mapped pages must not be treated as an append. The kernel may send it through any descriptor
+/// that maps the file for writing, including one opened with `O_APPEND`.
 #[test]
 fn mmap_writeback_ignores_o_append() {
     let live = LiveMount::new();
@@ -51,7 +52,7 @@ fn mmap_writeback_ignores_o_append() {
     assert_eq!((found.len(), &found[5000..5003], &found[100_000..]), (100_003, &b"new"[..], &b"end"[..]));
 }
 
-/// fcntl(2) can set and clear `O_APPEND` while a file is open.
+/// Writes must honour the current `O_APPEND` flag, which fcntl(2) can set and clear while the file is open.
 #[test]
 fn o_append_follows_fcntl_changes() {
     let live = LiveMount::new();
@@ -103,8 +104,9 @@ fn tail_reader_sees_only_appended_bytes() {
     });
 }
 
-/// Readers follow a file that is written through a write-only descriptor, which bypasses the page cache while
-/// no other descriptor uses it. One reader keeps reopening the file, and the file is also mapped.
+/// Readers repeatedly read the end of a growing file, and must see only bytes that were written. The writer
+/// uses a write-only descriptor, which bypasses the page cache as long as no other descriptor uses that
+/// cache. One reader keeps reopening the file, and the test also checks a mapping.
 #[test]
 fn tail_reader_sees_only_streamed_bytes() {
     let live = LiveMount::new();
@@ -149,8 +151,8 @@ fn tail_reader_sees_only_streamed_bytes() {
 #[test]
 fn streamed_block_is_never_torn() {
     const LEN: usize = 1 << 20;
-    // Older kernels do not support FUSE requests above 1 MiB, so the write would go through the page cache
-    // one page at a time.
+    // Skip older kernels. They do not support FUSE requests above 1 MiB, so the write would go through the
+    // page cache one page at a time.
     if lacks_linux((6, 13)) {
         return;
     }
@@ -265,8 +267,8 @@ fn mapping_sees_streamed_writes() {
     let path = live.path("mapped");
     put(&path, &[0; 2 * BLOCK]);
     for round in 0..50_u8 {
-        // The kernel reports a close asynchronously. Wait for that, or the next descriptor would not bypass
-        // the page cache.
+        // Wait until the mount has learned that the previous round's descriptors are closed, which the kernel
+        // reports asynchronously. Otherwise the new descriptor would not bypass the page cache.
         thread::sleep(Duration::from_millis(10));
         let stream = OpenOptions::new().write(true).open(&path).expect("open");
         let pages = [(); 2].map(|()| File::open(&path).and_then(|file| map_to_read(&file)).expect("mmap"));

@@ -26,7 +26,8 @@ fn send_request(kernel: &mut UnixStream, opcode: u32, body: &[u8]) -> (i32, usiz
     (i32::from_ne_bytes(*reply[4..].first_chunk().expect("a header")), len)
 }
 
-/// The request is simulated, because only Linux 6.18 and later send `SYNCFS`.
+/// A `SYNCFS` request must flush buffered writes. The test sends the request itself, because only Linux 6.18
+/// and later do.
 #[test]
 fn syncfs_flushes() {
     let (model, fs) = unmounted();

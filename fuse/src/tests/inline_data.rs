@@ -22,8 +22,8 @@ fn pinned_file_is_inline_only_while_small() {
     write(MAX - 10, &[2; 10]);
     expected.extend([2; 10]);
     assert_eq!(model.stripes(), 0, "all of it fits");
-    // One more byte exceeds the inline limit and goes to a stripe, because the file is pinned. The earlier
-    // data stays inline.
+    // Grow the file one byte beyond the size that can be stored inline in the metadata. Because the file is
+    // pinned in RAM, the new byte goes to a stripe. The earlier data stays inline.
     write(MAX, &[3]);
     expected.push(3);
     assert_eq!(model.stripes(), 1);

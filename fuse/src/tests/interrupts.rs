@@ -34,7 +34,8 @@ fn a_killed_reader_of_a_slow_file_dies_at_once() {
     assert!(live.shut_down());
 }
 
-/// With io_uring, one thread serves all processes on a CPU, so a slow read could block them all.
+/// After one slow read of a file, further reads of it must not delay other processes. The risk is specific to
+/// io_uring, where one thread serves all processes on a CPU.
 #[test]
 fn cold_reader_blocks_others_at_most_once() {
     let mut live = LiveMount::with_backend("uring");
@@ -59,7 +60,8 @@ fn cold_reader_blocks_others_at_most_once() {
     assert!(live.shut_down());
 }
 
-/// The test blocks more requests on the disk than the FUSE backend initially has threads.
+/// Other requests must still be served while more requests wait for the disk than the FUSE backend initially
+/// has threads.
 #[test]
 fn requests_waiting_for_disk_do_not_block_others() {
     for session in ["dev", "uring"] {
@@ -84,7 +86,8 @@ fn requests_waiting_for_disk_do_not_block_others() {
     }
 }
 
-/// With io_uring, one thread serves all processes on a CPU, so a throttled writer could block them all.
+/// A writer that the mount throttles must not delay other processes. That could happen with io_uring, where
+/// one thread serves all processes on a CPU.
 #[test]
 fn throttled_writer_does_not_block_others() {
     for session in ["dev", "uring"] {

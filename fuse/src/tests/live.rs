@@ -1,7 +1,7 @@
-//! A real FUSE mount of the in-memory model, for one test.
+//! A real FUSE mount for one test, backed by the in-memory `ModelFabric` instead of a node.
 //!
-//! A separate process serves the mount. A process that maps a file from its own mount can deadlock on its
-//! mmap lock, and cannot be killed while it waits for its own reply.
+//! A child process serves the mount, because the test process cannot do so safely. A process that maps a file
+//! from a mount that it serves can deadlock on its mmap lock, and then cannot be killed.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, Lines, Write};
@@ -19,10 +19,11 @@ use tempfile::TempDir;
 use super::model::ModelFabric;
 use crate::{FuseBackendKind, MountFlags, MountOptions, Mounted, mount};
 
-/// The environment variables that pass the mount point and the thread count to the server process.
+/// The environment variables that pass the mount point and the thread count to the child process that serves
+/// the mount.
 const DIR: &str = "KOS_FUSE_TEST_MOUNT";
 const THREADS: &str = "KOS_FUSE_TEST_THREADS";
-/// The time allowed for the server to exit, with a wide margin for a busy machine.
+/// The time allowed for the mount's process to exit, with a wide margin for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// A test mount and its server process. Dropping it unmounts the filesystem.
@@ -78,7 +79,7 @@ impl LiveMount {
         self.command("remount");
     }
 
-    /// Sends a command to the server process and returns its response.
+    /// Sends a command to the process that serves the mount, and returns its response.
     pub(super) fn command(&mut self, command: &str) -> String {
         writeln!(self.server.stdin.as_mut().expect("piped"), "{command}").expect("the server runs");
         self.read_response()
@@ -86,7 +87,8 @@ impl LiveMount {
 
     fn read_response(&mut self) -> String {
         loop {
-            // The server's test harness also prints to stdout, sometimes on the same line as the response.
+            // Search the child's output for the response marker. Rust's test harness also prints there,
+            // sometimes on the same line as the response.
             let line = self.responses.next().expect("the server mounts: is this root, with /dev/fuse?");
             if let Some((_, response)) = line.expect("the server runs").split_once("live: ") {
                 return response.to_owned();
@@ -94,7 +96,8 @@ impl LiveMount {
         }
     }
 
-    /// Makes the server flush, unmount and exit. Returns false if it fails or times out.
+    /// Makes the mount's process flush, unmount and exit. Returns false if that process fails or does not
+    /// exit in time.
     pub(super) fn shut_down(&mut self) -> bool {
         drop(self.server.stdin.take());
         let start = Instant::now();

@@ -35,7 +35,8 @@ fn arena() -> Arc<Arena> {
     Arena::new().expect("arena")
 }
 
-/// Creates a model and a filesystem on it that is called directly, without the kernel.
+/// Creates an in-memory stand-in for the node, and a filesystem on top of it. Tests call this filesystem
+/// directly, without the kernel.
 fn unmounted() -> (Arc<ModelFabric>, Fs<ModelFabric>) {
     let model = Arc::<ModelFabric>::default();
     (Arc::clone(&model), Fs::new(model, Vec::new(), arena()))
@@ -54,7 +55,8 @@ fn create(fs: &Fs<ModelFabric>, name: &str) -> Ino {
     ino
 }
 
-/// Pins a file in RAM, so that small writes to it go to stripes instead of the metadata.
+/// Pins a file in RAM. Tests use this to make small writes go to stripes, instead of being stored inline in
+/// the metadata.
 fn pin_in_ram(fs: &Fs<ModelFabric>, ino: Ino) {
     for (name, value) in [(xattr::DURABILITY, "memory"), (xattr::PIN, "ram")] {
         fs.set_xattr(ino, name, (value.as_bytes(), XattrMode::Any), 0).expect("setxattr");

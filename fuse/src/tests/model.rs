@@ -1,5 +1,6 @@
-//! An in-memory `Fabric` for tests, which runs the real metadata state machine and stores stripes in a map.
-//! Unreferenced stripes are freed immediately, so that readers race with freeing as often as possible.
+//! An in-memory stand-in for the node (a `Fabric`), which runs the real metadata state machine and stores
+//! stripes in a map. It frees unreferenced stripes immediately, to expose races between reading a stripe and
+//! freeing it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -16,7 +17,8 @@ use kos_types::{
 
 use crate::file::now;
 
-/// The value of every byte that is read from the simulated sealed cache.
+/// Every byte of a sealed file's simulated cached copy has this value, so tests can tell whether a read used
+/// the cache.
 pub(super) const CACHED_BYTE: u8 = 0xc0;
 /// The capacity of the simulated pool.
 const POOL_BYTES: u64 = 1 << 40;

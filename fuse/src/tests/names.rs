@@ -15,7 +15,8 @@ use rustix::io::Errno;
 
 use super::{LiveMount, create, put, read, root, unmounted};
 
-/// The kernel can look up and open an inode again while its earlier FORGET is still in flight.
+/// A delayed FORGET must not delete an unlinked file that is in use. The kernel can look up and open an inode
+/// again while its earlier FORGET is still in flight.
 #[test]
 fn a_late_forget_drops_nothing_that_is_open() {
     let (model, fs) = unmounted();
@@ -153,8 +154,8 @@ fn an_unmount_leaves_no_orphans() {
     assert_eq!(live.command("left"), "0 0");
 }
 
-/// A container that was started after the mount has its own copy of the mount, which must not keep the server
-/// running.
+/// The mount's process must exit at shutdown even if another mount namespace still has a copy of the mount.
+/// Any container that was started after the mount has such a copy.
 #[test]
 fn shutdown_succeeds_while_another_namespace_holds_mount() {
     let mut live = LiveMount::new();
@@ -195,7 +196,7 @@ fn renames_with_flags() {
     assert_eq!(fs::read(&dir).expect("file"), b"b");
     assert_eq!(rename(&b, &live.path("none"), RenameFlags::EXCHANGE), Err(Errno::NOENT));
     assert_eq!(rename(&a, &a.join("in"), RenameFlags::EXCHANGE), Err(Errno::INVAL));
-    // overlayfs uses a whiteout to hide a file of a lower layer.
+    // Rename a file and leave a whiteout in its place. overlayfs does this to hide a file of a lower layer.
     rename(&b, &live.path("moved"), RenameFlags::WHITEOUT).expect("leave a whiteout");
     let left = fs::symlink_metadata(&b).expect("stat");
     assert_eq!((left.mode(), left.rdev(), left.nlink()), (libc::S_IFCHR, 0, 1));

@@ -131,7 +131,8 @@ fn modified_executable_loses_setuid_immediately() {
         loop {
             match Command::new(&path).arg("-u").uid(NOBODY).gid(NOBODY).output() {
                 Ok(out) => return String::from_utf8(out.stdout).expect("a number").trim().to_owned(),
-                // A child forked by another test holds this test's write descriptor until it calls exec.
+                // Retry on ETXTBSY. A child that another test has forked holds this test's write descriptor
+                // until the child calls exec.
                 Err(e) if e.kind() == ErrorKind::ExecutableFileBusy => thread::yield_now(),
                 Err(e) => panic!("{e}"),
             }
@@ -148,8 +149,8 @@ fn modified_executable_loses_setuid_immediately() {
     }
 }
 
-/// Root without `CAP_FSETID` clears setuid like any other user. The kernel flags each write and truncation
-/// that must clear it.
+/// A write or truncation by root must clear the setuid bit if root lacks `CAP_FSETID`. The mount learns this
+/// from a flag that the kernel sets in the request.
 #[test]
 fn root_without_cap_fsetid_clears_setuid() {
     let live = LiveMount::with_backend("dev");

@@ -71,7 +71,7 @@ fn o_dsync_write_is_flushed_before_returning() {
 /// copy_file_range(2) clones extents, so the mount does not limit the length of a copy.
 #[test]
 fn one_call_copies_more_than_four_gibibytes() {
-    // Older kernels copy only 1 GiB per request.
+    // Skip older kernels, on which a request copies at most 1 GiB.
     if lacks_linux((6, 18)) {
         return;
     }

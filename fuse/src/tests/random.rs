@@ -397,8 +397,8 @@ impl FileTarget for MountedFiles {
 
     fn seek(&mut self, file: usize, off: usize, data: bool) -> Option<usize> {
         let from = if data { SeekFrom::Data(off as u64) } else { SeekFrom::Hole(off as u64) };
-        // Before Linux 6.16, munmap(2) returns before dirty pages are written back, and lseek(2) does not
-        // wait for them.
+        // On Linux before 6.16, sync the file first so that lseek(2) sees data written through a mapping. On
+        // those kernels, neither munmap(2) nor lseek(2) waits for dirty pages to be written back.
         if !linux_since((6, 16)) {
             self.flush(file);
         }
@@ -432,8 +432,8 @@ fn a_mount_equals_a_byte_array_by_descriptors_of_every_kind() {
     compare(&mut target, &mut rng, 2000, BYTES_MAX);
 }
 
-/// With one server thread, a request that waits for another request, such as the write-back of mapped pages,
-/// would deadlock.
+/// Checks that no request blocks until another request is served, such as the write-back of mapped pages. The
+/// mount has only one thread here, so such a request would deadlock.
 #[test]
 fn one_thread_serves_descriptors_of_every_kind() {
     let mut rng = Rng::seeded(4);

@@ -49,7 +49,7 @@ fn waiting_for_concurrent_flush_times_out() {
     model.delay_millis.store(60_000, Ordering::Relaxed);
     thread::scope(|scope| {
         let slow = scope.spawn(|| fs.files.flush(file));
-        // Wait until the flush is blocked in the model while it holds the file's flush lock.
+        // Wait until the flush is stuck in the injected delay. It holds the file's flush lock at that point.
         while model.waiting.load(Ordering::Relaxed) == 0 {
             assert!(!slow.is_finished(), "it writes a stripe");
             thread::yield_now();
@@ -91,7 +91,8 @@ fn slow_read_is_not_starved_by_flushes() {
     let (model, fs) = with_timeout(60_000);
     let file = create(&fs, "a");
     pin_in_ram(&fs, file);
-    // The read spans two stripes, and reading each takes as long as one flush.
+    // Spread the data over two stripes. Reading a stripe takes as long as one flush, so every read of the
+    // data overlaps a flush.
     for at in [0, 5000] {
         fs.write(file, Some(at), &[1; 5000], false).expect("write");
         fs.files.flush(file).expect("flush");
@@ -138,8 +139,8 @@ fn a_write_that_fails_has_buffered_nothing() {
     assert!(read(&fs, file, written - part.len() as u64, part.len()).expect("read") == part);
 }
 
-/// Files that are flushed together share a stripe, which the first commit registers. The other files must
-/// succeed even if that commit is refused.
+/// Files that are flushed together share a stripe, and the first file's commit adds that stripe to the
+/// metadata. The other files' commits must succeed even if the first commit is refused.
 #[test]
 fn a_refused_commit_fails_its_own_file_only() {
     let (model, fs) = unmounted();

@@ -1,4 +1,5 @@
-//! Detects whether the caller of a parked request has been interrupted by a signal.
+//! Detects whether a program has been interrupted by a signal while its request waits, for example for a file
+//! lock.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -8,11 +9,12 @@ use std::time::{Duration, Instant};
 use kos_types::caller::signal_masks;
 use kos_types::lock;
 
-/// Maximum number of remembered interrupts. An interrupt must be remembered because it can arrive before its
-/// request is parked, or during a recheck.
+/// Maximum number of remembered interrupts. An interrupt must be remembered because its request may not be in
+/// a wait list when it arrives. The request may not have been added yet, or may have been taken out for a
+/// recheck.
 const INTERRUPTS_MAX: usize = 1024;
-/// How long an interrupt is remembered. This exceeds the time to park or recheck a request, even while the
-/// daemon restarts. Most entries belong to requests that were already answered.
+/// How long an interrupt is remembered. This is enough for its request to enter or re-enter a wait list, even
+/// while the daemon restarts. Most interrupts simply expire, because their request was already answered.
 const RETENTION: Duration = Duration::from_secs(60);
 
 /// Identifies a request and its calling thread.

@@ -1,4 +1,5 @@
-//! Reads of jobs' `wait` files, which return when the job ends or when a signal is pending for the reader.
+//! Handles reads of a job's virtual `wait` file. Such a read blocks until the job ends or the reader receives
+//! a signal.
 
 use std::sync::Arc;
 
@@ -6,7 +7,7 @@ use kos_types::{Error, Fabric, Job, JobId, Kind};
 
 use super::{Deliver, InterruptTracker, Requester, WaitList, WaitSource, Waiter};
 
-/// The parked reads of jobs' `wait` files.
+/// The reads of jobs' `wait` files that are blocked until their job ends.
 pub(crate) struct JobWaiters {
     interrupts: Arc<InterruptTracker>,
     waiting: WaitList<JobId, Vec<u8>>,
@@ -26,14 +27,15 @@ impl JobWaiters {
         Self { interrupts: signals, waiting: WaitList::new() }
     }
 
-    /// Fails a parked read with EINTR.
+    /// Fails a waiting read with EINTR.
     pub(crate) fn interrupt(&self, request: u64) {
         if let Some(waiter) = self.waiting.interrupt(request) {
             (waiter.deliver)(Err(interrupted()));
         }
     }
 
-    /// Delivers the job's exit status from offset `off`, immediately or when the job ends.
+    /// Answers a read at offset `off` of a job's `wait` file, which contains the exit status. If the job has
+    /// not ended yet, `deliver` is called when it does.
     pub(crate) fn read<F: Fabric>(
         &self,
         fabric: &F,

@@ -1,4 +1,5 @@
-//! Checks in /proc whether a process has certain kosfs files open. This is needed only after a lock was lost.
+//! Checks in /proc whether a process has certain kosfs files open. After the mount has lost a file lock, it
+//! uses this to find the processes that may still rely on that lock.
 
 use std::fs;
 

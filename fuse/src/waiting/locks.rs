@@ -1,6 +1,6 @@
 //! Forwards file lock requests to the leader, which manages the locks. This covers fcntl(2) locks, and
-//! flock(2) locks if the FUSE backend supports them. A blocking request is parked until it is granted or
-//! interrupted by a signal.
+//! flock(2) locks if the FUSE backend supports them. A blocking request waits in a list, without occupying a
+//! thread, until it is granted or interrupted by a signal.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +32,7 @@ type Waiter = super::Waiter<PendingLock, LockOutcome>;
 /// A possible lock holder: inode, lock owner, file handle, and whether the lock is a flock(2) lock.
 type HandleLockOwner = (Ino, u64, u64, bool);
 
-/// Tracks a mount's lock holders, lost locks and parked lock requests.
+/// Tracks a mount's file locks: who holds them, which have been lost, and which requests are waiting for one.
 pub(crate) struct MountLocks {
     interrupts: Arc<InterruptTracker>,
     records: LockRecords,
@@ -72,8 +72,8 @@ impl MountLocks {
         lock(&self.lost).extend(lost);
     }
 
-    /// Records locks as lost and makes their handles fail, because other mounts may now change the data that
-    /// the locks protected.
+    /// Records that the mount has lost these file locks. Later operations on the file handles that held them
+    /// will fail, because other mounts may now change the data that the locks protected.
     pub(crate) fn mark_lost(&self, lost: &[(Ino, FileLock)]) {
         let lost: HashSet<_> = lost.iter().map(|(ino, lock)| (*ino, lock.owner, lock.flock)).collect();
         lost.iter().for_each(|&holder| self.records.remove_lost(holder));
@@ -91,8 +91,8 @@ impl MountLocks {
         Ok(())
     }
 
-    /// Whether a thread's process may open or change files: not while it has a file open whose lock was lost, because that lock
-    /// may protect any other file.
+    /// Fails if the process of `thread` has a file open whose lock was lost. Such a process must not open or
+    /// change any file, because the lost lock may have protected other files too.
     pub(crate) fn check_process(&self, thread: u32) -> Result<()> {
         if !self.has_lost.load(Ordering::Relaxed) {
             return Ok(());
@@ -131,8 +131,8 @@ impl MountLocks {
         answer
     }
 
-    /// Acquires a lock, and parks the request on a conflict if `waits` is set. `deliver` is called
-    /// immediately or later from another thread.
+    /// Acquires a file lock. If it conflicts with another lock and `waits` is set, the request joins the wait
+    /// list. `deliver` receives the outcome, either immediately or later on another thread.
     pub(crate) fn acquire<F: Fabric>(
         &self,
         fabric: &F,
@@ -142,8 +142,8 @@ impl MountLocks {
         deliver: Deliver<LockOutcome>,
     ) {
         self.add_owner(ino, handle, &wanted);
-        // Use the kernel's request ID, so that the request keeps its queue position if the next process
-        // replays it.
+        // Identify the lock request to the leader by the kernel's request ID. That ID stays the same if the
+        // request is replayed after a restart, so the request keeps its place in the queue.
         let request = requester.request;
         let waiter =
             Waiter { target: PendingLock { request, ino, handle, lock: wanted, waits }, requester, deliver };
@@ -162,8 +162,8 @@ impl MountLocks {
         let PendingLock { ino, handle, lock, .. } = waiter.target;
         self.records.record(fabric, (ino, handle), &lock, &answer);
         if answer == Ok(LockOutcome::Granted) {
-            // Register the owner again. Closing another descriptor during the wait may have removed it, and
-            // the lock would then never be released.
+            // Register the lock's owner again, or the lock might never be released. The earlier registration
+            // is gone if the owner closed another descriptor of the file while waiting.
             self.add_owner(ino, handle, &lock);
         }
         (waiter.deliver)(answer);
@@ -188,7 +188,7 @@ impl MountLocks {
         }
     }
 
-    /// Cancels a parked lock request because its caller received a signal.
+    /// Cancels a waiting lock request because its caller received a signal.
     pub(crate) fn interrupt<F: Fabric>(&self, fabric: &F, request: u64) {
         if let Some(waiter) = self.waiting.interrupt(request) {
             self.cancel_interrupted(fabric, waiter);

@@ -1,9 +1,9 @@
-//! Parks requests that wait for a file lock (`locks`) or for the end of a job (`job_waiters`).
+//! Holds the requests that wait for a file lock (`locks`) or for the end of a job (`job_waiters`).
 //!
-//! These waits are unbounded, so they must not occupy the threads that serve FUSE requests. Their reply
-//! callbacks are stored in a list instead. One thread per list rechecks the requests whenever the node
-//! reports a change, and periodically for signals (`interrupts`). Requests that are still parked when the mount
-//! stops fail with EIO.
+//! These waits are unbounded, so they must not occupy the threads that serve FUSE requests. A waiting request
+//! is *parked* instead: its reply callback is stored in a list. One thread per list rechecks the requests
+//! whenever the node reports a change. It also checks periodically whether their callers have received a
+//! signal (`interrupts`). Requests that are still waiting when the mount stops fail with EIO.
 
 mod interrupts;
 mod job_waiters;
@@ -20,12 +20,12 @@ pub(crate) use self::interrupts::{InterruptTracker, Requester};
 pub(crate) use self::job_waiters::{JobWaiters, exit_status};
 pub(crate) use self::locks::MountLocks;
 
-/// Maximum number of parked requests in one wait list.
+/// Maximum number of requests in one wait list.
 const WAITERS_MAX: usize = 1024;
-/// How often parked requests are checked for signals.
+/// How often to check whether the callers of waiting requests have received a signal.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// A callback that replies to a parked request.
+/// A callback that replies to a waiting request.
 pub(crate) type Deliver<A> = Box<dyn FnOnce(Result<A>) + Send>;
 
 /// A request that waits.
@@ -36,7 +36,7 @@ pub(crate) struct Waiter<T, A> {
     pub(crate) deliver: Deliver<A>,
 }
 
-/// A list of parked requests of one kind.
+/// A list of requests that wait for the same kind of event.
 pub(crate) struct WaitList<T, A> {
     state: Mutex<WaitListState<T, A>>,
     changed: Condvar,
@@ -52,7 +52,7 @@ impl<T, A> WaitList<T, A> {
         Self { state: Mutex::new(WaitListState { list: Vec::new(), stop: false }), changed: Condvar::new() }
     }
 
-    /// Parks a request. Returns it to the caller if the list is full or the mount is stopping.
+    /// Adds a request to the list. Returns the request instead if the list is full or the mount is stopping.
     pub(crate) fn add(&self, waiter: Waiter<T, A>) -> Option<Waiter<T, A>> {
         let mut state = lock(&self.state);
         if state.stop || state.list.len() >= WAITERS_MAX {
@@ -64,15 +64,16 @@ impl<T, A> WaitList<T, A> {
         None
     }
 
-    /// Removes an interrupted request and returns it, so that the caller can reply. A request that is being
-    /// rechecked is not in the list, and notices the signal at a later check.
+    /// Removes an interrupted request and returns it, so that the caller can reply. A request is not found
+    /// while `recheck` has taken it out of the list. In that case, a later recheck detects the interrupt.
     pub(crate) fn interrupt(&self, request: u64) -> Option<Waiter<T, A>> {
         let list = &mut lock(&self.state).list;
         let at = list.iter().position(|waiter| waiter.requester.request == request)?;
         Some(list.remove(at))
     }
 
-    /// Calls `check` on each parked request. The requests that it returns stay parked.
+    /// Passes each waiting request to `check`, which either answers the request or returns it to keep it
+    /// waiting.
     pub(crate) fn recheck(&self, check: impl FnMut(Waiter<T, A>) -> Option<Waiter<T, A>>) {
         let waiting = self.take();
         let mut still = waiting.into_iter().filter_map(check).collect();
@@ -83,14 +84,14 @@ impl<T, A> WaitList<T, A> {
         std::mem::take(&mut lock(&self.state).list)
     }
 
-    /// Blocks until a request is parked. Returns false if the mount is stopping.
+    /// Blocks until the list holds a request. Returns false if the mount is stopping.
     fn await_waiters(&self) -> bool {
         let idle = |state: &mut WaitListState<T, A>| state.list.is_empty() && !state.stop;
         !self.changed.wait_while(lock(&self.state), idle).unwrap_or_else(PoisonError::into_inner).stop
     }
 }
 
-/// A kind of event for which requests can be parked, such as a lock becoming free.
+/// A kind of event that requests can wait for, such as a lock becoming free.
 pub(crate) trait WaitSource: Send + Sync + 'static {
     const NAME: &str;
     type Target: Send;
@@ -102,7 +103,7 @@ pub(crate) trait WaitSource: Send + Sync + 'static {
     fn answer_ready<F: Fabric>(&self, fabric: &F);
 }
 
-/// The thread that replies to parked requests. It stops when this value is dropped.
+/// The thread that replies to waiting requests. It stops when this value is dropped.
 pub(crate) struct WaiterThread<W: WaitSource> {
     awaited: Arc<W>,
     thread: Option<JoinHandle<()>>,

@@ -29,7 +29,8 @@ pub(crate) fn run(data: &[u8]) {
     key(bytes);
 }
 
-/// Stores `bytes` as a session's cached reply, then retries the command so that the reply is decoded.
+/// Fuzzes the decoder of saved replies, with which the metadata answers a retried command. This stores
+/// `bytes` as a command's saved reply, and then retries that command.
 fn answer(bytes: &[u8]) {
     let mut tables = InMemoryMetadata::default();
     tables.write(initialise(Time::default()));

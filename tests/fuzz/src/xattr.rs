@@ -1,5 +1,5 @@
-//! Fuzzes the extended attributes that kosfs interprets, ACLs and storage policies, whose values any user can
-//! set.
+//! Fuzzes the extended attributes that kosfs interprets: ACLs and storage policies. Their values are
+//! untrusted, because any user can set them.
 
 use kos_core::{policy, read};
 use kos_types::{FileKind, Op, ROOT, XattrMode};

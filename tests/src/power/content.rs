@@ -63,8 +63,8 @@ impl Content {
         }
     }
 
-    /// Takes the size, and the blocks that `change` affects, from `now`. Calling this for every pending
-    /// change makes `self` equal to `now` without copying data.
+    /// Updates the size and the blocks that `change` affects to match `now`, the file's current contents.
+    /// Calling this for every unsynced change makes `self` equal to `now`. The blocks are shared, not copied.
     pub(crate) fn adopt(&mut self, now: &Self, change: &ContentChange) {
         let old: Vec<u64> = self.blocks.range(change.blocks()).map(|(&block, _)| block).collect();
         old.into_iter().for_each(|block| drop(self.blocks.remove(&block)));

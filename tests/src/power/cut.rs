@@ -14,8 +14,8 @@ pub enum PowerCut {
     Nothing,
     /// All unsynced changes survive, as if they had been written back just before the power cut.
     Everything,
-    /// Models in-order writeback. A prefix of the directory changes survives, as does a prefix of each file's
-    /// writes, the last of which is torn.
+    /// Models in-order writeback. Directory changes survive up to a random point. Each file's writes also
+    /// survive up to a random point, and the write at that point is torn.
     Prefix,
     /// Models unordered writeback. Arbitrary sectors or pages of each write survive. A directory change can
     /// survive only if the changes on which it depends do.

@@ -218,8 +218,8 @@ impl SimulatedDisk {
             }
         }
         self.unsynced_names.push_back(NameChange { set, inodes });
-        // Unlinked files stay in memory while a power cut could still undo the unlink. Sync if they grow too
-        // large.
+        // Make all directory changes durable if unlinked files use too much memory. Their contents have to be
+        // kept for as long as a power cut could undo the unlink.
         let dead = |inode: &&Inode| inode.links + inode.opens == 0;
         let retained: u64 = self
             .inodes

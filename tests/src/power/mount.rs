@@ -63,8 +63,8 @@ impl PowerFs {
         self.shared.lock().take().expect("has power")
     }
 
-    /// Restores power: applies `cut` to the disk `off` and mounts the result. All processes that used the old
-    /// mount must have exited.
+    /// Restores power and mounts the disk again. `off` is the state that `cut_power` returned, and `cut`
+    /// decides which unsynced changes survive. All processes that used the old mount must have exited.
     pub fn restart(&mut self, off: &SimulatedDisk, cut: PowerCut, rng: &mut Rng) {
         self.unmount();
         self.shared = serve(&self.dir, off.after_power_cut(cut, rng));

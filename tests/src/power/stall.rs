@@ -1,6 +1,6 @@
 //! Simulates a hung disk by queueing FUSE requests until they are released. A process that is blocked in such
-//! a request cannot exit even if killed, so the test holds a [`StallGuard`] guard that releases the requests on
-//! drop.
+//! a request cannot exit even if killed. The test therefore holds a [`StallGuard`], which releases the
+//! requests when it is dropped.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -11,7 +11,7 @@ use crate::backend::extend_size::extend_size;
 use crate::backend::protocol::notify;
 use crate::kernel_cache::KernelCache;
 
-/// The kernel's caches of one mount.
+/// Sends cache invalidations to the kernel for one mount.
 pub(super) struct FuserNotifier {
     notifier: Notifier,
     /// The FUSE descriptor, for notifications that `notifier` does not support.

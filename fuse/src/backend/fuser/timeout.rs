@@ -1,8 +1,8 @@
 //! Replies to a timed-out request on behalf of the blocked thread that is serving it.
 //!
-//! The kernel accepts a reply only on the descriptor that delivered the request, and each fuser thread has
-//! its own. All /dev/fuse descriptors of the process are therefore tried, so the process must serve only one
-//! mount.
+//! The kernel accepts a reply only on the descriptor that delivered the request, and each fuser thread has a
+//! separate descriptor. This module therefore tries every /dev/fuse descriptor of the process. That is safe
+//! only if the process serves a single mount.
 
 use std::fs;
 use std::io;

@@ -28,8 +28,8 @@ struct CallerStreak {
 }
 
 impl CallerStreak {
-    /// Records a request, and returns whether its thread is the only recent caller. Thread 0, the kernel or
-    /// an unidentified caller, does not end a streak.
+    /// Records a request, and returns whether `thread` is the only thread that has sent requests recently.
+    /// Thread ID 0 stands for the kernel or an unidentified caller, and does not count as another thread.
     fn is_only_caller(&self, thread: u32) -> bool {
         let is_other = thread != 0 && self.thread.swap(thread, Ordering::Relaxed) != thread;
         let requests = if is_other { 0 } else { self.requests.load(Ordering::Relaxed) };
@@ -64,8 +64,8 @@ impl PollBackoff {
 #[derive(Debug)]
 pub(super) struct BusyPoll {
     streak: CallerStreak,
-    /// Locked by the thread that is polling. `None` disables polling on a single CPU, which the application
-    /// needs.
+    /// The backoff state, locked by the thread that is polling. It is `None` on a machine with a single CPU,
+    /// where polling is disabled because it would take that CPU from the application.
     backoff: Option<Mutex<PollBackoff>>,
 }
 

@@ -10,7 +10,7 @@ use crate::backend::extend_size::extend_size;
 use crate::backend::protocol::notify;
 use crate::kernel_cache::KernelCache;
 
-/// The kernel's caches of one mount.
+/// Sends cache invalidations to the kernel for one mount.
 pub(super) struct DeviceNotifier(pub(super) Weak<Channels>);
 
 impl DeviceNotifier {

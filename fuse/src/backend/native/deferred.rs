@@ -1,5 +1,6 @@
-//! The queue of io_uring requests that may block. A ring's thread passes them to a thread pool, so that it
-//! can keep serving. The number of ring entries bounds the queue.
+//! The queue of FUSE requests that arrived over io_uring and may block. A thread pool serves this queue, so
+//! the io_uring threads stay free for other requests. Each queued request occupies a ring entry, so the
+//! number of entries bounds the queue.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,7 +14,7 @@ use super::ring::RingReply;
 use super::slow::SlowRequests;
 use crate::backend::protocol::InHeader;
 
-/// A deferred request without an answer.
+/// A request that was passed to the thread pool and has not been answered yet.
 #[derive(Debug, Clone)]
 struct PendingReply {
     reply: SharedReply,
@@ -41,12 +42,12 @@ struct DeferredState {
     ended: bool,
 }
 
-/// The deferred requests of a connection.
+/// The requests that a connection's io_uring threads have passed to the thread pool.
 #[derive(Default)]
 pub(super) struct DeferredQueue {
     state: Mutex<DeferredState>,
     available: Condvar,
-    /// Kinds of requests that were slow in a ring's thread.
+    /// The kinds of request that turned out to be slow when an io_uring thread served them itself.
     pub(super) slow: SlowRequests,
 }
 

@@ -31,8 +31,8 @@ pub(super) struct Channel {
 pub(super) struct Channels {
     primary: Arc<Channel>,
     others: Mutex<Vec<Arc<Channel>>>,
-    /// Cancellable requests whose caller received a non-fatal signal. They are polled, because the kernel
-    /// reports only the first signal and a fatal one may follow.
+    /// Cancellable requests whose caller received a non-fatal signal. The mount checks periodically whether
+    /// these callers are being killed, because the kernel sends an INTERRUPT only for the first signal.
     signalled: Mutex<Vec<(u64, u32)>>,
     /// Requests that the previous process left unanswered, each with the channel that delivered it.
     inherited: Mutex<Vec<(Arc<Channel>, InheritedRequest)>>,
@@ -68,8 +68,9 @@ impl Channels {
         [Arc::clone(&self.primary)].into_iter().chain(others.iter().cloned()).collect()
     }
 
-    /// Queues the previous process's requests for replay if the kernel is still waiting for them. Returns the
-    /// unprocessed FORGET requests, which need no reply.
+    /// Recovers the requests that the previous process left in `buffers`. Each request for which the kernel
+    /// still expects a reply is queued for replay. FORGET requests have no reply, and are returned for the
+    /// caller to apply.
     pub(super) fn inherit(&self, buffers: Vec<InheritedBuffer>) -> Vec<InheritedRequest> {
         let all = self.all();
         // Deduplicate by ID, because a request can be both in a thread's read buffer and in a saved copy.
@@ -184,11 +185,12 @@ impl Channel {
         &self.device
     }
 
-    /// Whether the kernel is still waiting for a reply to `unique` on this channel. If the request was
-    /// interrupted, the kernel resends the INTERRUPT.
+    /// Whether the kernel is still waiting for a reply to request `unique` on this channel. As a side effect,
+    /// this check makes the kernel resend the INTERRUPT of an interrupted request.
     fn is_pending_in_kernel(&self, unique: u64) -> bool {
-        // Probe with an EAGAIN reply to an INTERRUPT, which makes the kernel look the request up without
-        // completing it. EINVAL means that it is pending and was not interrupted.
+        // Pretend to answer an INTERRUPT of the request with EAGAIN. The kernel then looks the request up
+        // without completing it. If the request is pending, the write either succeeds or, if there was no
+        // interrupt, fails with EINVAL.
         let probe = OutHeader::error(unique | INTERRUPT_BIT, libc::EAGAIN).encode();
         matches!(rustix::io::write(&self.device, &probe), Ok(_) | Err(Errno::INVAL))
     }

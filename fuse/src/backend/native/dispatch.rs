@@ -21,14 +21,14 @@ use crate::backend::requests::{
     AttrReply, CreateReply, FuseResult, LockArgs, RequestContext, RequestHandler, WriteArgs, kind_of_mode,
 };
 
-/// The ioctls behind lsattr(1) and chattr(1). Before the kernel sets flags, it also reads the XFS-style
-/// flags.
+/// The ioctls behind lsattr(1) and chattr(1). `GET_XFLAGS` is needed because the kernel reads the XFS-style
+/// flags before it sets any flags.
 const GET_FLAGS: u32 = libc::FS_IOC_GETFLAGS as u32;
 const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
 const GET_XFLAGS: u32 = opcode::read::<[u32; 7]>(b'X', 31) as u32;
 
-/// The length limit of COPY_FILE_RANGE, whose reply has a 32-bit count. A multiple of the block size keeps
-/// the next call aligned.
+/// The most bytes that one COPY_FILE_RANGE copies, because the count in its reply has only 32 bits. The limit
+/// is a multiple of the block size, so the program's next call stays aligned.
 const COPY_MAX: u64 = 1 << 30;
 
 /// Routes the requests of one connection to their handlers.

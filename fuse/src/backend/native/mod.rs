@@ -1,12 +1,12 @@
 //! kosfs's native FUSE backends: `dev`, which reads /dev/fuse, and `uring`, which uses io_uring.
 //!
-//! With `dev`, a thread pool (`threads`, `serve`) reads requests directly into the arena, so that the next
-//! process can replay them after a crash (`unanswered`). With `uring`, one thread per CPU (`ring`) serves
-//! short requests and passes the others to a pool (`deferred`). If io_uring is unavailable, `uring` falls
-//! back to `dev`.
+//! With `dev`, a thread pool (`threads`, `serve`) reads requests directly into shared memory that survives a
+//! crash. A restarted process can therefore replay them (`unanswered`). With `uring`, one thread per CPU
+//! (`ring`) serves short requests and passes the others to a pool (`deferred`). If io_uring is unavailable,
+//! `uring` falls back to `dev`.
 //!
-//! Both decode requests in `dispatch`. Each request gets at most one reply, and a reply that is dropped
-//! unsent becomes EIO (`reply`).
+//! Both backends decode requests in `dispatch`. Each request gets at most one reply. If a handler drops a
+//! request without replying, the request fails with EIO (`reply`).
 
 mod busy_poll;
 mod caches;
@@ -137,8 +137,8 @@ fn prepare<F: Fabric + 'static>(wanted: &InitConfig, router: &Arc<RingRouter<F>>
 /// Reads the kernel's INIT request, replies, and returns the negotiated parameters.
 fn handshake(device: &OwnedFd, wanted: &InitConfig) -> io::Result<Negotiated> {
     let mut buffer = vec![0; HANDSHAKE_BYTES];
-    // A kernel with a newer major version sends INIT a second time after it has learned the supported
-    // version.
+    // Allow two rounds. A kernel with a newer major protocol version learns the supported version from the
+    // first reply, and then sends INIT again.
     for _ in 0..2 {
         let mut polled = [PollFd::new(device, PollFlags::IN)];
         let limit = Timespec { tv_sec: HANDSHAKE_SECONDS, tv_nsec: 0 };
@@ -193,7 +193,8 @@ impl<F: Fabric + 'static, const RING: bool> FuseBackend<F> for NativeBackend<F, 
             max_readahead: MAX_READAHEAD,
             max_pages: WRITE_BYTES_MAX.div_ceil(PAGE_BYTES) as u16,
             max_background: BACKGROUND_MAX,
-            // Backing files are on a filesystem that is not stacked, so a depth of 1 suffices.
+            // A stacking depth of 1 suffices, because passthrough backing files are not on a stacked
+            // filesystem such as overlayfs.
             max_stack_depth: 1,
             ..InitConfig::default()
         };
@@ -268,8 +269,9 @@ impl<F: Fabric + 'static, const RING: bool> FuseBackend<F> for NativeBackend<F, 
         forgets.iter().for_each(|forget| self.dispatch.replay_forget(forget));
     }
 
-    /// Returns no descriptors with io_uring. A takeover is unsafe there, because a request that arrives while
-    /// a ring's thread is being killed can be lost.
+    /// Returns the descriptors that another process needs to take over the connection. With io_uring the list
+    /// is empty, which prevents a takeover. A takeover would be unsafe, because a request can be lost if it
+    /// arrives while an io_uring thread is being killed.
     fn devices(&self) -> Vec<Arc<OwnedFd>> {
         if self.ring.is_some() {
             return Vec::new();
@@ -302,8 +304,8 @@ impl<F: Fabric + 'static, const RING: bool> FuseBackend<F> for NativeBackend<F, 
         let device = thread::Builder::new().name("fuse".into()).spawn(serve)?;
         let ended = ring.join();
         deferred.shut_down();
-        // If one queue failed, return without waiting. The other queues keep serving until the caller ends
-        // the connection.
+        // If an io_uring queue failed, return its error without waiting for the /dev/fuse thread. The other
+        // queues keep serving until the caller ends the connection.
         ended?;
         device.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")))
     }

@@ -1,8 +1,9 @@
-//! Registers cached copies of sealed files with the kernel as passthrough backing files.
+//! Registers cached copies of sealed (immutable) files with the kernel as passthrough backing files, which
+//! the kernel reads without involving the mount process.
 //!
-//! Each backing file has an arena slot from before its registration until after its release. The next process
-//! can therefore find all registrations of a killed one, and a file stays sealed while the kernel holds its
-//! copy.
+//! Each backing file is recorded in shared memory before it is registered, and the record is removed only
+//! after it is unregistered. A restarted process can therefore find all registrations of a crashed process.
+//! This matters because a file stays sealed for as long as the kernel holds its copy.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,8 +20,8 @@ use crate::arena::kill;
 use crate::arena::{Arena, ArenaSlot, SlotTable};
 use crate::kernel_cache::Backing;
 
-/// Marks a slot whose registration is in progress. The low bits then hold an earlier backing ID, as a lower
-/// bound for the new one.
+/// The flag that marks a backing file's record while the kernel has not assigned its ID yet. The low bits of
+/// the record then hold a previously assigned ID, which is a lower bound for the new ID.
 const PENDING: u64 = 1 << 32;
 
 /// The passthrough backing files of one connection.
@@ -46,7 +47,7 @@ impl Drop for BackingRegistration {
         if !kill::is_alive() {
             return;
         }
-        // Closing the connection has already released all backing files.
+        // If the connection is closed, the kernel has already released all backing files.
         let Some(channels) = self.table.channels.upgrade() else { return };
         match ioctl::backing_close(channels.primary().device(), self.id) {
             // ENOENT means that the previous process was killed just after it unregistered the file.
@@ -70,7 +71,7 @@ impl BackingFiles {
     /// Registers `copy` as a passthrough backing file.
     ///
     /// # Errors
-    /// Fails if the kernel refuses or the arena's table is full.
+    /// Fails if the kernel refuses the file or the table of backing files is full.
     pub(super) fn register(self: &Arc<Self>, copy: impl AsFd) -> io::Result<Backing> {
         let channels = self.channels.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let pending = PENDING | u64::from(self.last_id.load(Ordering::Relaxed));
@@ -82,9 +83,10 @@ impl BackingFiles {
         Ok(self.backing(id, slot))
     }
 
-    /// Returns the previous process's backing files by ID, and releases those whose registration was
-    /// interrupted. Must be called before any new registration. `any` is an arbitrary file, which is
-    /// registered briefly to learn the kernel's next ID.
+    /// Returns the backing files that the previous process registered, by ID. Files that it was still
+    /// registering when it crashed are unregistered instead. Call this before any new registration.
+    ///
+    /// `any` is an arbitrary file, which is registered briefly to learn the kernel's next ID.
     pub(super) fn inherited(self: &Arc<Self>, any: impl AsFd) -> HashMap<u32, Backing> {
         let (pending, known): (Vec<_>, Vec<_>) =
             self.slots.occupied().into_iter().partition(|(_, [word])| word & PENDING != 0);

@@ -15,8 +15,8 @@ use crate::backend::requests::FuseResult;
 use crate::file::ReadData;
 use crate::metrics::CallTimer;
 
-/// An io_uring reply that is sent by whichever thread takes it first: the serving thread, or one that cancels
-/// or times out the request.
+/// An io_uring reply that several threads may try to send: the thread that serves the request, and a thread
+/// that cancels it or times it out. Only the first thread to take the reply sends it.
 #[derive(Debug, Clone)]
 pub(super) struct SharedReply(Arc<Mutex<Option<RingReply>>>);
 
@@ -25,7 +25,7 @@ impl SharedReply {
         Self(Arc::new(Mutex::new(Some(reply))))
     }
 
-    /// The reply, unless somebody has taken it.
+    /// Takes the reply for sending. Returns `None` if another thread has already taken it.
     pub(super) fn take(&self) -> Option<RingReply> {
         lock(&self.0).take()
     }
@@ -55,8 +55,9 @@ pub(super) struct NativeReply {
 }
 
 impl NativeReply {
-    /// Creates a reply for /dev/fuse. `cancellable` says whether the channel lists the request as cancellable.
-    /// `unanswered` is dropped after the reply is sent.
+    /// Creates a reply for a request from /dev/fuse. `cancellable` says whether the request was registered
+    /// with `Channel::add_pending`. `unanswered`, the request's crash-recovery state, is kept until the reply
+    /// is sent.
     pub(super) fn to(
         channel: &Arc<Channel>,
         unique: u64,

@@ -1,30 +1,31 @@
-//! The io_uring transport for FUSE, which carries requests and replies without interpreting them.
+//! The io_uring transport for FUSE, which transfers requests and replies without interpreting them.
 //!
 //! The kernel requires one queue for every possible CPU. Each queue (`queue`) has a pinned thread, an
 //! io_uring (`submission`) and *entries*, which are buffers that hold one request and then its reply
-//! (`memory`). Any thread may produce a reply (`reply`), but only the queue's thread *commits* it to the
-//! kernel.
+//! (`memory`). Any thread may produce a reply (`reply`), but only the queue's thread *commits* it, that is,
+//! submits it to the kernel. A request is *parked* if its handler has returned and the reply will come later.
 //!
 //! The kernel (fs/fuse/dev_uring.c, since Linux 6.14) imposes these constraints:
 //!
 //! - FORGET, INTERRUPT, INIT and notifications still use /dev/fuse, so the caller must keep reading it.
 //! - After an INIT reply with `FUSE_OVER_IO_URING`, no request arrives until every queue has an entry or a
-//!   registration fails. [`Ring::prepare`] therefore does everything that needs no connection before that
-//!   reply. If [`PreparedRing::start`] fails, it provokes a failed registration, so that the kernel falls back to
-//!   /dev/fuse. Entries that were already registered stay unused. If even that attempt does not reach the
-//!   kernel, [`RingStartError`] has `usable` set to false.
+//!   registration fails. [`Ring::prepare`] therefore does as much setup as possible before that reply.
+//! - Only a failed registration makes the kernel fall back to /dev/fuse. If [`PreparedRing::start`] fails, it
+//!   therefore submits an invalid registration. Entries that were already registered stay unused. If the
+//!   invalid registration does not reach the kernel, [`RingStartError`] has `usable` set to false.
 //! - A queue counts as ready once it has an entry, even if its thread has exited. If a running queue fails,
 //!   requests from its CPU hang, and the caller must end the connection.
-//! - A request occupies its entry until the reply. Without a free entry, requests queue in the kernel, even
-//!   those that parked requests depend on. Entries are therefore added while requests are parked
-//!   ([`RingReply::may_park`]).
-//! - A new entry does not fetch an already queued request. Only a commit does. If all received requests are
-//!   parked, the queue therefore triggers a dummy request (a zero-length RETRIEVE) and commits that. This
-//!   needs a regular file from an earlier request, and a thread that runs on the queue's CPU. Otherwise
-//!   queued requests wait for the queue's next request or reply.
+//! - A request occupies its entry until the reply. Without a free entry, new requests wait in the kernel,
+//!   which deadlocks if a parked request depends on them. Entries are therefore added while requests are
+//!   parked ([`RingReply::may_park`]).
+//! - The kernel delivers a waiting request only at a commit, and not when an entry is added. If all received
+//!   requests are parked, the queue therefore triggers a dummy request (a zero-length RETRIEVE) and commits
+//!   its reply. The dummy request needs a regular file from an earlier request, and a thread that runs on the
+//!   queue's CPU. If either is missing, the waiting requests are delayed until the queue's next request or
+//!   reply.
 //! - An entry can be withdrawn only by closing the ring or the connection.
 //! - If registering an additional entry fails, the kernel clears the connection's io_uring flag. The queues
-//!   keep working, unless the module parameter `enable_uring` is also set to N, in which case the kernel
+//!   normally keep working. However, if the module parameter `enable_uring` is also set to N, the kernel
 //!   rejects all replies.
 
 mod memory;
@@ -85,7 +86,8 @@ pub(super) struct RingConfig {
     pub(super) payload_bytes: usize,
     /// The initial number of entries per queue, which must be at least 1. Each entry holds one request.
     pub(super) depth: usize,
-    /// The number of entries to which a queue may grow while requests are parked.
+    /// The maximum number of entries per queue. A queue adds entries while requests that wait for a later
+    /// reply occupy the existing entries.
     pub(super) entries_max: usize,
 }
 
@@ -150,8 +152,9 @@ impl Ring {
                 let result = catch_unwind(AssertUnwindSafe(run));
                 let result = result.unwrap_or_else(|_| Err(io::Error::other("a queue's thread panicked")));
                 if result.is_ok() {
-                    // Stop the other queues, because the kernel does not report the disconnect to a queue
-                    // without a free entry.
+                    // The connection has ended, so stop the other queues too. They may not notice by
+                    // themselves, because the kernel reports a disconnect only to a queue that has a free
+                    // entry.
                     all.iter().for_each(|mailbox| mailbox.end());
                 }
                 // The send fails only if the ring was dropped.
@@ -166,12 +169,12 @@ impl Ring {
         Ok(PreparedRing { queues: members, ended })
     }
 
-    /// Waits for the connection to end. Replies to parked requests can still be sent afterwards, and are
-    /// discarded.
+    /// Waits for the connection to end. It is still safe to reply to an unanswered request afterwards, but
+    /// the reply is discarded.
     ///
     /// # Errors
-    /// Returns a queue's error immediately. The other queues keep running, and the caller must end the
-    /// connection.
+    /// If a queue fails, this returns its error immediately. The other queues keep running, and the caller
+    /// must end the connection.
     pub(super) fn join(self) -> io::Result<()> {
         for _ in &self.queues {
             self.ended.recv().map_err(io::Error::other)??;
@@ -183,8 +186,8 @@ impl Ring {
         Ok(())
     }
 
-    /// Returns a function that stops all queues, for when /dev/fuse reports ENODEV. The queues cannot detect
-    /// the disconnect themselves if all their entries hold parked requests.
+    /// Returns a function that stops all queues. Call that function when /dev/fuse reports ENODEV, because a
+    /// queue cannot detect the disconnect while all its entries hold unanswered requests.
     pub(super) fn stopper(&self) -> impl Fn() + Send + Sync + 'static {
         let mailboxes = self.queues.iter().map(|member| Arc::clone(&member.mailbox)).collect::<Vec<_>>();
         move || mailboxes.iter().for_each(|mailbox| mailbox.end())
@@ -266,7 +269,8 @@ fn run<H: RingHandler>(
 ) -> io::Result<()> {
     pin(usize::from(number));
     let made = RingQueue::new(number, config, handler, mailbox);
-    // If a report cannot be sent, the command channel is closed too and the thread exits.
+    // Errors from sending a report are ignored. They mean that the command channel is closed too, so this
+    // thread exits anyway.
     let mut queue = match made {
         Ok(queue) => {
             let _ = prepared.send(Ok(()));

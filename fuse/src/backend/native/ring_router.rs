@@ -58,14 +58,15 @@ impl<F: Fabric + 'static> RingHandler for RingRouter<F> {
             return answer.error(libc::EIO);
         };
         let fs = &dispatch.requests.fs;
-        // With other mounts, almost any request may wait for a lease. On a client mount, it may wait for the
-        // leader.
+        // Decide whether the request may have to wait. If other mounts exist, almost any request may wait for
+        // a lease. On a client mount, any request may wait for the leader.
         let may_wait = fs.is_remote
             || fs.fabric.shared()
             || may_block(header.opcode)
             || header.opcode == opcode::SETLKW
             || header.opcode == opcode::READ && fs.is_wait(Ino(header.node));
-        // A close is never retried, so if the queue is full it runs on this thread instead of failing.
+        // If the queue is full, fail a request that may wait with EAGAIN. A close is the exception: it is
+        // never retried, so it runs on this thread instead.
         let closes = matches!(header.opcode, opcode::FLUSH | opcode::RELEASE);
         if may_wait && !closes && !answer.may_park() {
             return answer.error(libc::EAGAIN);
@@ -78,7 +79,8 @@ impl<F: Fabric + 'static> RingHandler for RingRouter<F> {
         if answer.may_park() && (fs.is_remote || may_block(header.opcode)) || is_slow() {
             let cancellable = is_cancellable(header.opcode);
             self.deferred.push(&header, (args, payload), cancellable, answer);
-            // The INTERRUPT arrives through /dev/fuse and may have overtaken the request.
+            // Handle an INTERRUPT that arrived before this request. That can happen because interrupts come
+            // through /dev/fuse instead of io_uring.
             if cancellable && fs.interrupts.take(header.unique) {
                 dispatch.interrupt(header.unique);
             }

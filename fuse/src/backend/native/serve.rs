@@ -26,16 +26,16 @@ pub(super) fn serve_device<F: Fabric + 'static>(
 ) -> io::Result<()> {
     let (all, dispatch, channels) = (channels.all(), Arc::clone(dispatch), Arc::clone(channels));
     let (threads, busy_poll) = (threads.max(all.len()), Arc::new(BusyPoll::new()));
-    // Additional threads share the existing descriptors, because a takeover needs every descriptor of the
-    // connection.
+    // Threads that the pool adds later share the existing descriptors. They must not open new descriptors,
+    // because a process that takes over the mount needs every descriptor of the connection.
     let serve = move |worker: &mut PoolWorker| {
         serve_channel(&all[worker.number() % all.len()], (&channels, &busy_poll), &dispatch, worker)
     };
     ThreadPool::run("fuse", threads, serve)
 }
 
-/// Starts a pool of `threads` threads for deferred io_uring requests. The pool grows while all of them are
-/// blocked.
+/// Starts a pool of `threads` threads for the io_uring requests that may block. The pool grows while all its
+/// threads are blocked.
 pub(super) fn serve_deferred<F: Fabric + 'static>(
     deferred: &Arc<DeferredQueue>,
     threads: usize,
@@ -98,10 +98,12 @@ fn serve_channel<F: Fabric + 'static>(
     }
 }
 
-/// Whether the next process can safely replay a request, no matter how much of it this process has executed.
+/// Whether a request can safely be executed again by a process that takes over the mount, even if this
+/// process has partly executed it. Other requests are paused before a handover.
 fn is_replay_safe(header: &InHeader, request: &[u8], negotiated: &Negotiated) -> bool {
     match header.opcode {
-        // Write-back of mapped pages must not be paused, because lease recalls wait for it.
+        // Among writes, only the write-back of mapped pages counts as safe. It must not be paused for a
+        // handover, because lease recalls wait for it.
         opcode::WRITE => {
             split(header.opcode, &request[HEADER_BYTES..], negotiated).is_ok_and(|(args, payload)| {
                 matches!(decode(header, args, payload, negotiated), Ok(Operation::Write { cache: true, .. }))
@@ -144,7 +146,8 @@ fn handle_request<F: Fabric + 'static>(
         }
     }
     let is_answered = Arc::strong_count(&unanswered) == 1;
-    // Save a parked request for replay, because this thread's next read overwrites the buffer.
+    // If the request will be answered later, save a copy for replay after a crash. The original does not
+    // last, because this thread reads its next request into the same buffer.
     if !is_answered
         && fs.is_resumable.load(Ordering::Relaxed)
         && let Err(e) = unanswered.save(&fs.files.buffers, request)

@@ -1,5 +1,5 @@
-//! Tracks which requests were recently slow. A ring's thread passes similar requests to the thread pool, so
-//! that they do not delay other programs on its CPU.
+//! Tracks which requests were recently slow, by inode and opcode. An io_uring thread passes further requests
+//! of that kind to the thread pool. Serving them itself would delay all other programs on its CPU.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
@@ -8,7 +8,8 @@ use crate::backend::protocol::InHeader;
 
 /// The threshold for a slow request: above any in-memory operation, and below the latency of most disks.
 const SLOW: Duration = Duration::from_millis(1);
-/// Number of consecutive fast requests after which an operation runs on the ring's thread again.
+/// Number of consecutive fast requests after which a slow operation moves from the thread pool back to the
+/// io_uring thread.
 const FAST_STREAK: u8 = 8;
 /// The size of the hash table. Operations that collide are treated as slow together.
 const SLOTS: usize = 256;
@@ -39,7 +40,8 @@ impl SlowRequests {
         let start = Instant::now();
         run();
         let (slot, took) = (self.slot(header), start.elapsed());
-        // The update is not atomic. A lost update only makes the switch happen slightly early or late.
+        // This update is not atomic. If one is lost, the operation only moves to or from the thread pool
+        // slightly early or late.
         match slot.load(Ordering::Relaxed) {
             _ if took >= SLOW => slot.store(FAST_STREAK, Ordering::Relaxed),
             0 => {}

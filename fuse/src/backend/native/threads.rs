@@ -65,8 +65,8 @@ impl PoolWorker {
         self.slot
     }
 
-    /// Runs a request, and returns false if this thread is no longer needed. A panic is caught, and the
-    /// request's dropped reply sends EIO.
+    /// Runs a request, and returns false if this thread is no longer needed. If the request panics, the
+    /// thread survives and the request fails with EIO.
     pub(super) fn serve(&mut self, request: impl FnOnce()) -> bool {
         let slot = &self.pool.slots[self.slot].0;
         // `SeqCst` ensures that either this thread sees `unwatched`, or the monitor sees the new count before
@@ -144,8 +144,10 @@ impl ThreadPool {
         self.slots.iter().map(|slot| slot.0.load(Ordering::SeqCst)).collect()
     }
 
-    /// Returns a slot for a new thread if all threads have been blocked since the last check. If nothing has
-    /// changed and no thread is to be added, suspends monitoring until the next request.
+    /// Returns a slot for a new thread if all threads have been blocked since the last check.
+    ///
+    /// This also suspends the checks when they are pointless, that is, when no thread has made progress and
+    /// none is to be added. The next request resumes them.
     fn check_blocked(&self, seen: &mut Vec<u64>) -> Option<usize> {
         let now = self.counts();
         let before = std::mem::replace(seen, now);
@@ -153,7 +155,8 @@ impl ThreadPool {
             return None;
         }
         let (permanent, extra) = seen.split_at(self.permanent);
-        // A permanent thread exits only when the connection ends, and no thread should be added then.
+        // A permanent thread that has exited does not count as blocked. It exits only when the connection
+        // ends, and the pool must not grow then.
         let all_blocked =
             permanent.iter().all(|count| count % 2 == 1) && !extra.iter().any(|&count| is_idle(count));
         let slot = extra.iter().position(|&count| count == 0).filter(|_| all_blocked);

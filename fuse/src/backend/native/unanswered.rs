@@ -1,5 +1,5 @@
-//! Stores unanswered requests in the arena, so that the next process can replay them after a crash. The
-//! kernel does not resend them, but can be asked which are still pending.
+//! Keeps unanswered FUSE requests in shared memory that survives a crash, so a restarted process can replay
+//! them. The kernel does not resend these requests. It can only be asked which of them are still pending.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -29,8 +29,10 @@ pub(super) struct RequestBuffer {
 }
 
 impl RequestBuffer {
+    /// Allocates the buffer in shared memory that survives a crash.
+    ///
     /// # Errors
-    /// `NoSpace` if the arena is out of request buffers, which the limit on threads should prevent.
+    /// `NoSpace` if no request buffer is free, which the limit on threads should prevent.
     pub(super) fn new(buffers: &Arc<BufferPool>, negotiated: &Negotiated) -> Result<Self> {
         // Align the data of a WRITE to a page. The kernel copies whole pages, and some CPUs copy four times
         // slower to an unaligned destination.
@@ -46,8 +48,8 @@ impl RequestBuffer {
         &mut self.buf.bytes()[self.offset..]
     }
 
-    /// Marks a FORGET as processed. It has no reply, so the next process could not learn this from the
-    /// kernel.
+    /// Marks a FORGET in this buffer as processed, so that it is not replayed after a crash. Other requests
+    /// need no mark, because the kernel knows whether they were answered. A FORGET has no reply.
     pub(super) fn done(&mut self, opcode: u32) {
         if is_forget(opcode) {
             self.bytes()[OPCODE].fill(0);
@@ -55,8 +57,8 @@ impl RequestBuffer {
     }
 }
 
-/// State that lives until a request is answered. It holds a copy of a parked request, whose read buffer is
-/// reused.
+/// The state that is kept until a request is answered. If the reply is delayed, this holds a copy of the
+/// request for replay after a crash, because the thread that read the request reuses its buffer.
 #[derive(Debug, Default)]
 pub(super) struct Unanswered {
     saved: Mutex<Option<ArenaBuf>>,
@@ -68,10 +70,11 @@ impl Unanswered {
         Self { saved: Mutex::default(), _in_flight: in_flight }
     }
 
-    /// Copies `request` into the arena until this value is dropped.
+    /// Copies `request` into shared memory that survives a crash. The copy is kept until this value is
+    /// dropped.
     ///
     /// # Errors
-    /// `NoSpace` if the arena has no free buffer.
+    /// `NoSpace` if no buffer is free.
     pub(super) fn save(&self, buffers: &Arc<BufferPool>, request: &[u8]) -> Result<()> {
         let saved = ArenaBuf::for_request(buffers, 0, request)?;
         *lock(&self.saved) = Some(saved);
@@ -88,8 +91,8 @@ pub(super) struct InheritedRequest {
 }
 
 impl InheritedRequest {
-    /// Parses an inherited buffer. Returns `None` if the request is incomplete, already processed, or an
-    /// obsolete INTERRUPT.
+    /// Parses a request buffer that the previous process left. Returns `None` if the request must not be
+    /// replayed, because it is incomplete, already processed, or an INTERRUPT.
     pub(super) fn new(inherited: InheritedBuffer) -> Option<Self> {
         let offset = inherited.off as usize;
         let header = InHeader::decode(inherited.buf.get(offset..)?).ok()?;

@@ -1,4 +1,4 @@
-//! Parses the extensions that may follow a request that creates an inode.
+//! Parses the extensions that the kernel may append to a request that creates an inode.
 
 use super::cursor::{Cursor, Fault, Malformed};
 
@@ -6,11 +6,13 @@ use super::cursor::{Cursor, Fault, Malformed};
 const HEAD_BYTES: u32 = 8;
 /// The size of each extension is a multiple of this.
 const ALIGNMENT: u32 = 8;
-/// The extension type for supplementary groups. Lower values denote security contexts, and give their number.
+/// The extension type for supplementary groups. A lower type value means that the extension holds that many
+/// security contexts.
 const GROUPS: u32 = 32;
 
-/// Splits `bytes` of extensions off the end of `payload`. Returns the rest, and the caller's supplementary
-/// group that matches the directory's group, if the kernel sent one.
+/// Parses the extensions in the last `bytes` bytes of `payload`. Returns the payload without them, and the
+/// group ID if they contain one. That ID is the caller's supplementary group that matches the parent
+/// directory's group.
 pub(super) fn split_off(payload: &[u8], bytes: u32) -> Result<(&[u8], Option<u32>), Malformed> {
     let short = Malformed::new("payload with extensions", Fault::Short);
     let at = payload.len().checked_sub(bytes as usize).ok_or(short)?;
@@ -30,8 +32,8 @@ pub(super) fn split_off(payload: &[u8], bytes: u32) -> Result<(&[u8], Option<u32
     Ok((payload, group))
 }
 
-/// Returns the first group in the list. The kernel sends only one, but the whole list is checked against its
-/// count.
+/// Returns the first group in the list. The kernel sends only one group, but this still checks that the list
+/// is as long as its count field says.
 fn first_group(groups: &[u8]) -> Result<Option<u32>, Malformed> {
     let mut from = Cursor::new(groups, "list of groups");
     let count = from.u32()?;

@@ -146,7 +146,8 @@ pub(crate) struct Negotiated {
 }
 
 impl Negotiated {
-    /// Encodes the parameters for storage in the arena. The first word is never 0.
+    /// Encodes the parameters as words, which are saved for a process that takes over the mount. The first
+    /// word is never 0, because 0 means that nothing was saved.
     pub(crate) fn to_words(self) -> [u64; 8] {
         let version = u64::from(MAJOR) << u32::BITS | u64::from(self.minor);
         let sizes = [self.max_write, self.max_readahead, self.max_pages.into()].map(u64::from);

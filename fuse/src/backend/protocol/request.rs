@@ -93,7 +93,8 @@ pub(crate) const fn args_bytes(op: u32, negotiated: &Negotiated) -> usize {
         opcode::GETLK | opcode::SETLK | opcode::SETLKW => 48,
         opcode::COPY_FILE_RANGE | opcode::COPY_FILE_RANGE_64 => 56,
         opcode::SETATTR => 88,
-        // NOTIFY_REPLY has a structure, which the kernel gives as a part of the payload.
+        // This includes NOTIFY_REPLY. It has a fixed structure, but the kernel sends that as part of the
+        // payload.
         _ => 0,
     }
 }

@@ -67,7 +67,8 @@ struct Thread {
     next: WalkStep,
     name: usize,
     renames: bool,
-    /// The index into `truths`, and the step, at which the thread's current call began.
+    /// When the thread's current call began, as an index into `truths` (the history of the directory's
+    /// states) and as a simulation step.
     began: (usize, u32),
     stalled_until: u32,
 }
@@ -260,7 +261,8 @@ impl KernelSim {
         })
     }
 
-    /// Exchanges the two names, or makes the kernel retry if it has a stale one cached.
+    /// Simulates a rename that exchanges the two names. If the kernel's cached entry for either name is
+    /// stale, the call restarts instead.
     fn rename(&mut self, nth: usize) -> WalkStep {
         let (now, mut truth) = (self.now(), self.truth());
         self.times.note_request(now, nth as u32 + 1);

@@ -1,8 +1,8 @@
-//! The memory that a queue entry shares with the kernel.
+//! The buffers of one io_uring queue entry, which are shared with the kernel.
 //!
-//! Ownership alternates. The kernel owns an entry from the SQE that registers it or commits its reply until
-//! the matching CQE, and this process owns it from then until the next commit. The kernel accesses the memory
-//! only while the submitting thread is in `io_uring_enter`, by copying to and from that thread's addresses.
+//! The kernel and this process take turns owning an entry. Submitting an SQE, to register the entry or to
+//! send its reply, gives the entry to the kernel. The matching CQE gives it back. The kernel copies to and
+//! from the buffers only while the submitting thread is in `io_uring_enter`.
 
 use std::io;
 use std::slice;
@@ -26,7 +26,8 @@ const PAGE_BYTES: usize = 4096;
 /// directions.
 const PAYLOAD_AT: usize = PAGE_BYTES + PAGE_BYTES / 2;
 
-/// One entry's memory: headers, and the payload of a request, then of its answer.
+/// The header and payload buffers of one io_uring queue entry. They hold a request first, and are then reused
+/// for its reply.
 #[derive(Debug)]
 pub(super) struct EntryBuffers {
     map: MmapRaw,
@@ -39,7 +40,7 @@ pub(super) struct RingRequest<'a> {
     /// The operation's fixed structure, followed by leftover bytes from earlier requests.
     pub(super) args: &'a [u8],
     pub(super) payload: &'a [u8],
-    /// The ID under which the reply must be committed.
+    /// The ID that must be passed to the kernel with the reply.
     pub(super) commit_id: u64,
 }
 
@@ -90,8 +91,8 @@ impl EntryBuffers {
     /// Returns the request that the entry currently holds.
     ///
     /// # Safety
-    /// This process must own the entry. No reply may be written to it while the result is alive, except into
-    /// the payload buffer if the request has no payload.
+    /// This process must own the entry, and no reply may be written to the entry while the returned value is
+    /// alive. As an exception, the payload buffer may be written if the request has no payload.
     #[expect(unsafe_code, reason = "only the caller knows who owns the entry")]
     pub(super) unsafe fn request(&self) -> RingRequest<'_> {
         // SAFETY: The slice is inside the mapping, which lives as long as `self`, and any byte value is
@@ -99,8 +100,9 @@ impl EntryBuffers {
         let headers = unsafe { slice::from_raw_parts(self.map.as_ptr(), HEADERS_BYTES) };
         let entry = RingEntryHeader::decode(&headers[ENTRY_AT..]).expect("the headers end with an entry");
         let payload_len = (entry.payload_bytes as usize).min(self.payload_bytes);
-        // SAFETY: As above. Without a payload the slice is empty, so a reply may be written to the payload
-        // buffer.
+        // SAFETY: The slice is inside the mapping, and the caller guarantees that it is not written
+        // concurrently. If the request has no payload, the slice is empty, so it cannot overlap a reply in
+        // the payload buffer.
         let payload = unsafe { slice::from_raw_parts(self.map.as_ptr().add(PAYLOAD_AT), payload_len) };
         let (header, _) = headers.split_first_chunk().expect("288 bytes begin with 40");
         RingRequest {

@@ -12,17 +12,20 @@ use super::reply::{Mailbox, ReplySlot};
 use super::submission::{self, QueueUring, RingEvent, RingWait};
 use super::{RingConfig, RingHandler};
 
-/// Free entries to maintain while requests are parked. Without free entries, the requests that parked ones
-/// depend on could not arrive. For example, a lease recall waits for the write-back of pages.
+/// The number of entries to keep free while any request is parked (waiting for a later reply). A parked
+/// request may depend on new requests, which need free entries to arrive. For example, it may wait for a
+/// lease recall, which in turn waits for the kernel's write-back requests.
 const FREE_ENTRIES_MIN: usize = 16;
-/// Entries that parked requests may not occupy, so that a queue at its maximum size can still serve other
-/// requests.
+/// The number of entries reserved for requests that are answered immediately. They let a queue at its maximum
+/// size keep serving while all other entries hold waiting requests.
 const RESERVE: usize = 2;
-/// Number of parked requests whose inodes [`RingQueue::nudge`] tries for its dummy request.
+/// Limits the search in [`RingQueue::nudge`], which needs a cached file to trigger a dummy request. It tries
+/// the inodes of at most this many unanswered requests.
 const TRIES: usize = 8;
-/// A payload buffer is released when idle only if more than this many bytes of it were used.
+/// An idle queue releases the memory of a payload buffer only if more than this many bytes of the buffer were
+/// used.
 const TOUCHED_BYTES: usize = 64 << 10;
-/// The idle time after which the memory of entries beyond the initial ones is released.
+/// How long a queue must be idle before it releases the memory of the entries that it added under load.
 const IDLE: Duration = Duration::from_secs(1);
 
 pub(super) struct RingQueue<H> {
@@ -34,13 +37,15 @@ pub(super) struct RingQueue<H> {
     entries: Vec<QueueEntry>,
     /// Number of entries that the kernel holds for new requests.
     free: usize,
-    /// Number of free entries that prove that no request is queued in the kernel. An entry fetches a queued
-    /// request when it is committed, but not when it is registered.
+    /// Number of free entries for which the kernel has looked for a waiting request and found none. If this
+    /// is nonzero, no request is waiting in the kernel. The kernel looks when an entry's reply is submitted,
+    /// but not when a new entry is registered.
     fetching: usize,
     /// Number of dummy requests triggered by [`Self::nudge`]. `nudged` is set until the next request arrives.
     nudges: u64,
     nudged: bool,
-    /// A regular file that was recently read or written, as a fallback target for dummy requests.
+    /// A regular file that was recently read or written. [`Self::nudge`] needs a cached file to trigger a
+    /// dummy request, and uses this file as a last resort.
     file: Option<u64>,
     /// Number of entries whose request will be answered later.
     parked: usize,
@@ -60,7 +65,8 @@ pub(super) struct RingQueue<H> {
 struct QueueEntry {
     slot: Arc<ReplySlot>,
     owner: EntryOwner,
-    /// The commit ID of the entry's latest request, or 0 before the first.
+    /// The kernel's ID for the entry's latest request, which the reply must repeat. 0 before the first
+    /// request.
     commit_id: u64,
     /// The inode of the entry's latest request.
     node: u64,
@@ -121,13 +127,14 @@ impl<H: RingHandler> RingQueue<H> {
     pub(super) fn register(&mut self, device: Arc<OwnedFd>) -> io::Result<()> {
         self.submission.open(&device, self.mailbox.wake_fd())?;
         self.device = Some(device);
-        // The kernel cannot have queued any request yet.
+        // No request can be waiting in the kernel before the first entry is registered, so this entry counts
+        // as having checked for one.
         self.entries[0].fetching = true;
         self.fetching += 1;
         self.register_entry(0)?;
         self.submission.submit()?;
-        // A rejection completes immediately. A request may also have arrived, if all other queues are
-        // registered.
+        // Look for an error among the completions, because the kernel rejects a registration immediately. A
+        // successful completion is a request, which can arrive already if all other queues are registered.
         self.submission.events(&mut self.events)?;
         let refused = self.events.iter().find_map(|event| match event {
             RingEvent::Entry { result, .. } if *result < 0 => Some(-result),
@@ -167,8 +174,8 @@ impl<H: RingHandler> RingQueue<H> {
         }
     }
 
-    /// Submits all pending replies in one `io_uring_enter`, and waits for events unless the mailbox already
-    /// has work.
+    /// Submits all pending replies in one `io_uring_enter`, and waits for events. The wait is skipped if
+    /// another thread has meanwhile posted a reply or requested a shutdown.
     fn wait(&mut self) -> io::Result<()> {
         if self.mailbox.sleep() {
             let waited = self.submission.wait((self.touched > 0).then_some(IDLE));
@@ -193,8 +200,8 @@ impl<H: RingHandler> RingQueue<H> {
                 self.on_completion(index, result)?;
             }
         }
-        // Completions caused by an early submit of a full submission queue are collected after the next
-        // `io_uring_enter`.
+        // Keep the empty vector for reuse. The loop may have caused new completions by filling the submission
+        // queue, which forces a submit. They are collected after the next `io_uring_enter`.
         self.events = events;
         Ok(())
     }
@@ -302,9 +309,9 @@ impl<H: RingHandler> RingQueue<H> {
         Ok(())
     }
 
-    /// Makes the kernel deliver queued requests when all received requests are parked.
+    /// Makes the kernel deliver the requests that it is holding back, when this queue has no reply to send.
     ///
-    /// The kernel delivers a queued request only when a reply is committed, and not when an entry is
+    /// The kernel delivers such a request only when it receives a reply, and not when a new entry is
     /// registered. This function therefore triggers a dummy request, whose reply restarts the delivery.
     fn nudge(&mut self) -> io::Result<()> {
         let Some(device) =
@@ -316,8 +323,9 @@ impl<H: RingHandler> RingQueue<H> {
         self.submission.submit()?;
         self.nudges += 1;
         self.nudged = true;
-        // The dummy request needs a file that the kernel has cached. Prefer that of a parked request, which
-        // is held open, because this thread must not drop the last reference to an inode.
+        // The dummy request must name a file that the kernel has cached. Prefer the file of an unanswered
+        // request. That request holds the file open, which matters because this thread must not drop the last
+        // reference to an inode.
         let parked =
             self.entries.iter().filter(|entry| entry.owner == EntryOwner::Process).map(|entry| entry.node);
         let mut nodes = parked.take(TRIES).chain(self.file);

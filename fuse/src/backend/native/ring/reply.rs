@@ -1,5 +1,5 @@
-//! Replies to io_uring requests. Any thread can store the reply in the entry's slot, once, and the queue's
-//! thread then commits it to the kernel.
+//! Replies to io_uring requests. Any thread can store a request's single reply in its `ReplySlot`. The thread
+//! that owns the io_uring queue then submits the reply to the kernel.
 
 use std::fmt;
 use std::mem;
@@ -20,8 +20,8 @@ const SMALL_BYTES: usize = 352;
 const HANDLING: u8 = 0;
 /// Slot state: the handler returned without replying, so the thread that replies must notify the queue.
 const PARKED: u8 = 1;
-/// Slot state: the reply is stored. If the handler is still running, the queue finds the reply when it
-/// returns.
+/// Slot state: the reply is stored. If the handler is still running, the queue's thread picks the reply up
+/// after the handler returns.
 const ANSWERED: u8 = 2;
 
 /// One entry of a queue, and its answer.
@@ -64,8 +64,9 @@ impl ReplySlot {
         RingReply { slot: Some(Arc::clone(self)), has_payload, may_park }
     }
 
-    /// Called after the handler returns. Returns true if there is no reply yet, in which case the mailbox
-    /// will announce it.
+    /// Marks the request as waiting for a later reply, after its handler has returned. The thread that
+    /// replies will then notify the queue through the mailbox. Returns false if the request already has a
+    /// reply.
     pub(super) fn park(&self) -> bool {
         self.state.compare_exchange(HANDLING, PARKED, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
@@ -113,9 +114,9 @@ pub(in super::super) struct RingReply {
 }
 
 impl RingReply {
-    /// Whether the request may be parked. If not, the queue is almost out of entries, and
-    /// [`RingHandler::handle`](super::RingHandler::handle) must reply before it returns. Parking another request
-    /// could deadlock the queue.
+    /// Whether the request may be parked, that is, answered after its handler has returned. If not,
+    /// [`RingHandler::handle`](super::RingHandler::handle) must reply before it returns. The queue is then
+    /// almost out of entries, and parking another request could deadlock it.
     pub(in super::super) fn may_park(&self) -> bool {
         self.may_park
     }
@@ -126,8 +127,9 @@ impl RingReply {
         self.complete(|answer| answer.kind = ReplyBody::Errno(errno));
     }
 
-    /// Replies with a copy of `bytes`. The copy is staged in the slot, or in a `Vec` if it is large, because
-    /// the payload buffer may still be borrowed.
+    /// Replies with a copy of `bytes`. They cannot go directly into the payload buffer, which the request
+    /// handler may still be reading. They are therefore held in a small inline buffer, or in a `Vec` if they
+    /// are large.
     pub(in super::super) fn bytes(mut self, bytes: &[u8]) {
         if bytes.len() > SMALL_BYTES {
             return self.owned(bytes.to_vec());
@@ -146,9 +148,10 @@ impl RingReply {
         });
     }
 
-    /// Replies with up to `len` bytes that `fill` writes directly into the payload buffer, which still holds
-    /// data of earlier requests. `fill` returns the length or an errno. A temporary `Vec` is used if the
-    /// request has its own payload.
+    /// Replies with up to `len` bytes that `fill` produces. `fill` returns the length or an errno.
+    ///
+    /// `fill` normally writes directly into the payload buffer, which still holds data of earlier requests.
+    /// If the request's payload occupies that buffer, `fill` gets a temporary `Vec` instead.
     ///
     /// The reply is EIO if `len` exceeds the buffer, or if `fill` panics or returns more than `len`.
     pub(in super::super) fn fill(mut self, len: usize, fill: impl FnOnce(&mut [u8]) -> Result<usize, i32>) {
@@ -199,8 +202,8 @@ impl fmt::Debug for RingReply {
     }
 }
 
-/// Tells a queue's thread which parked requests have been answered. The number of queue entries bounds its
-/// size.
+/// Tells an io_uring queue's thread which requests other threads have answered. It holds at most one item per
+/// queue entry.
 #[derive(Debug)]
 pub(super) struct Mailbox {
     answered: Mutex<Vec<u32>>,
@@ -251,8 +254,8 @@ impl Mailbox {
         }
     }
 
-    /// Announces that the queue's thread is about to sleep. Returns false if it must not, because a reply or
-    /// a shutdown is pending.
+    /// Announces that the queue's thread is about to sleep. Returns false if a reply or a shutdown is
+    /// pending, in which case the thread must stay awake.
     pub(super) fn sleep(&self) -> bool {
         // Store before loading, so that either this thread sees a concurrent post or the poster sees
         // `asleep`.

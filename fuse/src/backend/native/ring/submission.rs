@@ -16,17 +16,18 @@ use crate::backend::protocol::ring::{COMMAND_BYTES, COMMIT_AND_FETCH, REGISTER, 
 const SUBMISSIONS: u32 = 64;
 /// The `user_data` of the poll on the wake-up eventfd. Entries use their index as `user_data`.
 const WAKE: u64 = u64::MAX;
-/// The `user_data` of the deliberately invalid registration.
+/// The `user_data` of the deliberately invalid registration that makes the kernel fall back to /dev/fuse.
 const INVALID_REGISTRATION: u64 = u64::MAX - 1;
 
-/// Marks the IDs of dummy requests. The kernel's own IDs count up in steps of 2 and never reach this bit in
-/// practice.
+/// The bit that marks the ID of a dummy request triggered by [`nudge`]. The IDs of real requests count up in
+/// steps of 2 and never reach this bit in practice.
 const NUDGE: u64 = 1 << 62;
 
 /// A decoded completion (CQE).
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RingEvent {
-    /// The mailbox's eventfd was signalled. Its replies may have been collected already.
+    /// Another thread signalled the wake-up eventfd. The queue may already have collected the replies that
+    /// this signal announces.
     Wake,
     /// The kernel returned an entry, which holds a request if `result` is 0.
     Entry { index: usize, result: i32 },
@@ -92,7 +93,8 @@ impl QueueUring {
         self.push(with_len(sqe.cmd(self.command(0)).build().user_data(index as u64), IOVECS))
     }
 
-    /// Queues the commit of the reply in an entry's memory for the next submit.
+    /// Queues the command that sends the reply stored in entry `index`. The kernel receives it at the next
+    /// submit.
     ///
     /// # Errors
     /// As [`Self::submit`].

@@ -115,7 +115,8 @@ fn an_unanswered_request_is_an_error() {
     mounted.end();
 }
 
-/// Parks more requests on one CPU than its queue initially has entries. Other requests must still be served.
+/// Leaves more requests unanswered on one CPU than its queue initially has entries. Other requests must still
+/// be served.
 #[test]
 fn parked_requests_do_not_block_others() {
     if !uring_available() {
@@ -215,7 +216,8 @@ fn unmount_aborts_parked_requests() {
     files.answer_parked();
 }
 
-/// A full queue tells the handler not to park requests. Shutdown must work even if the handler ignores that.
+/// A full queue tells the handler that it must reply immediately. Shutdown must work even if the handler
+/// ignores that and leaves requests unanswered.
 #[test]
 fn full_queue_refuses_parking_and_shuts_down() {
     if !uring_available() {

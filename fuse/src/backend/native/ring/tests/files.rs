@@ -8,7 +8,8 @@ use std::thread;
 
 use super::super::{RingHandler, RingReply};
 
-/// Number of ordinary files, named f0 to f7 and numbered from inode 2. The special files follow them.
+/// Number of ordinary files, named f0 to f7 and numbered from inode 2. The special files have the next inode
+/// numbers.
 const FILES: u64 = 8;
 const FIRST: u64 = 2;
 /// FOPEN_DIRECT_IO and FOPEN_PARALLEL_DIRECT_WRITES, so that each read and write is a request and writes run
@@ -22,9 +23,9 @@ type Attribute = (u64, Vec<u8>);
 /// How a special file responds to reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Special {
-    /// Parks reads and writes until the test answers them. Fails with EAGAIN if the queue is full.
+    /// Reads and writes wait until the test answers them. They fail with EAGAIN if the queue is full.
     Waits,
-    /// Parks reads even if the queue is full.
+    /// Reads wait until the test answers them, even if the queue is full.
     Hogs,
     /// Answered by another thread, at once.
     Later,
@@ -152,7 +153,7 @@ impl TestFiles {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// How many requests came by the ring.
+    /// Returns the number of requests that arrived through io_uring.
     pub(super) fn by_ring(&self) -> usize {
         self.by_ring.load(Ordering::Relaxed)
     }
