@@ -1,8 +1,7 @@
-//! The committer, through which every metadata change passes, and the state that the server shares with its
-//! background threads.
-//!
-//! Commands are applied one group at a time. `kos_core` computes a group's changes, and they are written to
-//! the metadata store before the next group starts.
+//! The committer, through which every metadata change passes, and the state that the metadata server shares
+//! with its background threads.
+//! The commands of concurrent callers form a group, and one group is applied at a time. `kos_core` computes
+//! the group's changes, and the committer writes them to the metadata store before it starts the next group.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -66,10 +65,11 @@ pub(crate) struct NodeState {
     pub(crate) ids: StripeIdAllocator,
     /// A number that is unique to this start of the metadata server.
     pub(crate) term: u64,
-    /// The number of disk stalls whose effect on the stripes has been fully checked, or `u64::MAX` while a
-    /// disk is stalled.
+    /// How many disk stalls had occurred when the stripes were last fully checked for missing shards. The
+    /// value is `u64::MAX` while a disk is stalled.
     pub(crate) stalls_checked: AtomicU64,
-    /// Set when there may be old versions that no snapshot needs any more.
+    /// Set to request the deletion of old metadata versions that were kept for snapshots and may no longer be
+    /// needed.
     pub(crate) prune: AtomicBool,
     /// Unlinked files whose deletion is incomplete and must be continued.
     pub(crate) partly_deleted: Mutex<Vec<Ino>>,
@@ -89,9 +89,10 @@ pub(crate) struct NodeState {
 pub(crate) struct Proposal {
     origin: Origin,
     op: Op,
-    /// Changes to the shard index that are written atomically with the operation.
+    /// Changes to the shard index, which records where on the disks each shard is stored. They are written
+    /// atomically with the operation.
     index: IndexChanges,
-    /// The placement of each new stripe that the operation refers to.
+    /// For each new stripe that the operation refers to, the nodes that store its shards.
     placed: Vec<(StripeId, Placement)>,
 }
 
@@ -99,13 +100,13 @@ pub(crate) struct Proposal {
 pub(crate) fn now() -> Time {
     match SystemTime::now().duration_since(UNIX_EPOCH) {
         Ok(since) => Time { secs: since.as_secs().cast_signed(), nanos: since.subsec_nanos() },
-        // A clock before 1970 is wrong anyway.
+        // The system clock is set to before 1970. That cannot be the real time, so use the Unix epoch.
         Err(_) => Time::default(),
     }
 }
 
 impl NodeState {
-    /// Commits one operation on behalf of the server itself.
+    /// Commits one operation that the metadata server itself initiates, rather than a mount.
     pub(crate) fn propose(&self, op: Op) -> Result<Reply> {
         self.propose_with(Origin::default(), op, Vec::new())
     }
@@ -117,8 +118,8 @@ impl NodeState {
             .unwrap_or_else(missing_reply)
     }
 
-    /// Applies `group` in order, together with the commands of other waiting callers. Returns the replies
-    /// only after the changes are replicated, so that they survive a failover.
+    /// Applies `group` in order, together with the commands of other waiting callers. Waits for replication
+    /// before it returns the replies, so an acknowledged change survives a failover.
     fn apply(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
         let count = group.len();
         let await_replication = |replies: Vec<Result<Reply>>| match self.db.await_replication() {
@@ -134,11 +135,11 @@ impl NodeState {
         done.unwrap_or_else(|e| vec![Err(e); count])
     }
 
-    /// Applies `group` to the local metadata store with a single write, because a write costs about as much
-    /// as applying a command.
+    /// Applies `group` to the local metadata store. The whole group shares one database write, because each
+    /// write costs about as much time as computing the changes of a command.
     fn apply_locally(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
-        // Refuse commands while a timed-out write is outstanding, because that write could still change the
-        // data that they read.
+        // Refuse the commands if an earlier database write has timed out and is still pending. That write
+        // could yet complete, and change the records that these commands read.
         if let Err(e) = self.db.check() {
             return vec![Err(e); group.len()];
         }
@@ -150,8 +151,8 @@ impl NodeState {
         let mut tables = Overlay::new(&*self.db);
         let mut index = Vec::new();
         let run = |Proposal { origin, op, index: own, placed }| {
-            // The clock is read under the commit lock, so timestamps follow commit order unless the clock is
-            // set back.
+            // The clock is read under the commit lock, so a later commit never has an earlier timestamp
+            // unless the clock is set back.
             let command = Command { now: now(), origin, op, placements: placed };
             let reply = kos_core::apply(&tables, &command).map(|applied| {
                 // A retried command that was already applied returns its stored reply and has no changes.
@@ -199,8 +200,8 @@ impl NodeState {
         own.into_iter().chain(self.remote_sealed_caches.holders(ino)).collect()
     }
 
-    /// Deletes the replies stored for the embedded mount's retries, once that mount can no longer repeat
-    /// those requests.
+    /// Deletes the stored replies to the embedded mount's requests. Replies are stored so that a retried
+    /// request is not applied twice, so call this only when the mount can no longer retry.
     pub(crate) fn forget_replies(&self) -> Result<()> {
         self.propose(Op::ForgetSession { session: SessionId::default() }).map(drop)
     }
@@ -222,7 +223,8 @@ impl NodeState {
                 lock(&self.partly_deleted).push(*ino);
             }
         }
-        // All jobs were evaluated under the old quotas, so they must be evaluated again.
+        // The quotas have changed. Mark every job as changed, so that the scheduler checks it against the new
+        // quotas.
         if touches.jobs == JobChange::Quotas {
             self.update_memory_shares();
             self.changed_jobs.mark_all();
@@ -232,8 +234,9 @@ impl NodeState {
         }
     }
 
-    /// Handles a write that completed after its caller had timed out. Its commands are unknown, so policies,
-    /// memory shares and jobs are all refreshed.
+    /// Handles a database write that completed after its caller had timed out. The commands in that write are
+    /// no longer known, so this refreshes the state that they could have affected: cached storage policies,
+    /// memory tier quotas and jobs.
     pub(crate) fn after_late_commit(&self) {
         self.policies.invalidate_all();
         self.update_memory_shares();
@@ -243,7 +246,8 @@ impl NodeState {
         self.jobs_changed.increase();
     }
 
-    /// Applies the memory-tier share limits that are currently stored in the metadata.
+    /// Reads the limits of the shares from the metadata, and passes them to the memory tier. A share is a
+    /// named part of the memory tier's capacity.
     pub(crate) fn update_memory_shares(&self) {
         let tiers = self.stripes.tiers();
         match tiers.ram_usage().and_then(|(_, total)| kos_core::shares(&*self.db, total)) {
@@ -263,8 +267,9 @@ impl NodeState {
     pub(crate) fn open_batch(&self) -> Result<u64> {
         fault::at(fault::BATCH).map_err(|e| Error::io("open batch", &e))?;
         let batch = self.propose(Op::OpenBatch)?.into_batch()?;
-        // Sync the reservation before using its stripe IDs. Other nodes may store or read shards under these
-        // IDs, so a power cut must not cause them to be reused.
+        // `OpenBatch` has reserved a range of stripe IDs. Sync that reservation before any of the IDs is
+        // used. Otherwise the IDs could be allocated again after a power cut, while other nodes still store
+        // or read shards under them.
         self.sync()?;
         Ok(batch)
     }
@@ -291,12 +296,13 @@ impl NodeState {
         Ok((id, self.stripes.assign(id, policy)?))
     }
 
-    /// Frees `bytes` of the memory tier by evicting data of `share`, or any data if it is `Share::NONE`.
+    /// Frees `bytes` of the memory tier. Evicts only data that counts against the memory quota `share`, or
+    /// any data if `share` is `Share::NONE`.
     pub(crate) fn evict_from_memory(&self, share: Share, bytes: u64) -> Result<()> {
         eviction::make_space(&self.stripes, &self.sealed_cache, self, share, bytes)
     }
 
-    /// The scheduler's view of the jobs.
+    /// Locks and returns the scheduler's in-memory state.
     pub(crate) fn schedule(&self) -> MutexGuard<'_, Schedule> {
         lock(&self.schedule)
     }
@@ -326,12 +332,14 @@ impl NodeState {
         durable.into_iter().map(end).collect()
     }
 
-    /// Moves a commit's inline data into a stripe if the metadata store has no room for more staged writes.
-    /// Small files stay inline.
+    /// Moves a commit's inline data into a new stripe if the metadata store has no room for it. Inline data
+    /// consists of small writes, which are normally kept in the metadata store until a background thread
+    /// moves them into stripes. The data of a file of up to `INLINE_BYTES_MAX` bytes always stays inline.
     fn stripe_inline_data_if_full(&self, mut op: Op) -> Result<Op> {
         let Op::Commit { ino, stripes, extents, inline, size_min, .. } = &mut op else { return Ok(op) };
         let len = inline.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
-        // Oversized inline data is left as it is, because applying the command rejects it.
+        // Do not move inline data that exceeds `INLINE_COMMIT_MAX`. Such a command is invalid, and is
+        // rejected when it is applied.
         if !(1..=INLINE_COMMIT_MAX).contains(&len) || self.staged.has_capacity() {
             return Ok(op);
         }
@@ -354,9 +362,11 @@ impl NodeState {
         Ok(op)
     }
 
-    /// Makes the new stripes of `op` as durable as their class requires, before the metadata refers to them.
+    /// Makes the new stripes of `op` as durable as their durability class (`disk`, `memory` or `scratch`)
+    /// requires. This must happen before the metadata refers to them.
     fn make_durable(&self, origin: Origin, op: &Op) -> Result<DurableStripes> {
-        // This is a retry of a command that was already applied, so its stripes are already durable.
+        // If a reply to this request is stored, the request is a retry of a command that was already applied.
+        // Its stripes are then already durable.
         if origin.seq > 0 && MetadataRead::get(&*self.db, &keys::reply(origin.session, origin.seq))?.is_some()
         {
             return Ok(DurableStripes::default());
@@ -376,8 +386,8 @@ impl NodeState {
     fn finish_stripes(&self, durable: &DurableStripes, reply: &Result<Reply>) {
         match reply {
             Ok(_) => self.stripes.committed(durable),
-            // The command may have been written despite the error, and could reappear after a restart, so
-            // keep its stripes. The next start frees them if they are unreferenced.
+            // Keep the stripes, because the command may have reached the disk despite the error, and would
+            // then take effect after a restart. If it did not, the next startup frees the stripes.
             Err(e) if matches!(e.kind(), Kind::Io | Kind::NoSpace) => {}
             Err(_) => self.stripes.discard(durable),
         }

@@ -23,7 +23,7 @@ pub struct Counters {
     pub shards_repaired: AtomicU64,
     /// Reads that failed because too few shards of the stripe were available.
     pub stripes_lost: AtomicU64,
-    /// Shards moved to spread a stripe evenly.
+    /// Shards moved so that the shards of a stripe are spread evenly over disks or nodes.
     pub shards_moved: AtomicU64,
     /// Bytes of shards that rebuilding has read and written.
     pub rebuild_bytes: AtomicU64,

@@ -1,6 +1,7 @@
-//! The event log, `sys/events`. It is held in memory, so that no caller depends on the disk, and a thread
-//! copies it to a file, so that it survives a restart. A leader also sends its newest events to the metadata
-//! replicas, so that they survive a failover. The submodule `history` limits the log's size and rate.
+//! The event log, `sys/events`.
+//! The log is held in memory, so a stalled disk cannot block callers. A background thread copies the events
+//! to a file, which preserves them across a restart. A leader also sends its newest events to the metadata
+//! replicas, which preserves them across a failover. The submodule `history` limits the log's size and rate.
 
 mod history;
 
@@ -15,14 +16,16 @@ use kos_types::{Error, LogLevel, Result, lock};
 
 use self::history::{EventHistory, EventTime, FileUpdate, PERIOD};
 
-/// Size limit of the events that survive a failover. Replicas receive all of them again whenever one is added.
+/// How many bytes of the newest events the leader sends to the replicas, for use after a failover. The limit
+/// is small because every new event causes all of these bytes to be sent again.
 const REPLICATED_BYTES_MAX: usize = 64 << 10;
-/// How long [`EventLog::add`] waits for its event to be written if the writer has no backlog, so that the event
-/// normally survives an immediate crash.
+/// How long [`EventLog::add`] waits for its event to reach the log file. The wait normally lets the event
+/// survive a crash that comes right after it. `add` does not wait if earlier events are still unwritten.
 const ADD_WAIT: Duration = Duration::from_millis(50);
 /// How long the last events may take to reach the file when the log is closed.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
-/// How often the writer retries a failed write and reports the counts of rate-limited events.
+/// How often the thread that writes the log file retries a failed write, and logs how many events the rate
+/// limit has suppressed.
 const TICK: Duration = Duration::from_secs(5);
 /// Kinds of events that are part of normal operation. All other kinds are logged as warnings.
 const ROUTINE: [&str; 13] = [
@@ -112,7 +115,8 @@ impl EventLog {
         Ok(Self(shared))
     }
 
-    /// Records an event, also in the daemon's log. It takes no lock but its own, and does not wait for a stalled disk.
+    /// Records an event in this log and in the daemon's diagnostic log. The call takes no locks of other
+    /// components, and does not wait for a stalled disk.
     pub fn add(&self, kind: &'static str, text: &str) {
         let level = if ROUTINE.contains(&kind) { LogLevel::Info } else { LogLevel::Warn };
         kos_types::log_at(level, format_args!("fabricd: {kind}: {text}"));

@@ -17,8 +17,9 @@ pub use usage::{drain, metrics, usage_text};
 
 const PROC_GPUS: &str = "/proc/driver/nvidia/gpus";
 
-/// Returns the GPUs that can be assigned to jobs: one for each `/dev/nvidia<N>`, because a container may have
-/// fewer devices than the driver lists. GPUs in MIG mode are excluded, because they cannot be assigned whole.
+/// Returns the GPUs that can be assigned to jobs. Only GPUs with a device file `/dev/nvidia<N>` count,
+/// because a container may have fewer devices than the driver lists. GPUs that are partitioned with NVIDIA's
+/// Multi-Instance GPU (MIG) mode are excluded, because they cannot be assigned whole.
 #[must_use]
 pub fn find() -> Vec<Gpu> {
     // Query NVML first, because it creates the device files if nothing has used the GPUs since boot.
@@ -75,7 +76,8 @@ fn query_nvml() -> Result<Vec<(Gpu, bool)>, NvmlError> {
 fn parse_proc_info(text: &str) -> Option<Gpu> {
     let minor: u32 = machine::field(text, "Device Minor").parse().ok()?;
     let uuid = machine::field(text, "GPU UUID");
-    // The driver shows question marks as the UUID until the GPU is first used.
+    // Use the minor number if there is no valid UUID. The driver shows question marks as the UUID until the
+    // GPU is first used.
     let uuid = if uuid.starts_with("GPU-") && !uuid.contains('?') { uuid.into() } else { minor.to_string() };
     Some(Gpu { minor, uuid, model: machine::field(text, "Model").to_owned(), mem_bytes: 0 })
 }

@@ -1,10 +1,11 @@
-//! The server side of kosfs, as a library. [`MetadataServer`] is the metadata server, which implements `trait Fabric`
-//! for mounts, and [`ShardNode`] stores shards on each machine of a cluster.
-//!
-//! Every metadata change passes through `committer`, which lets `kos_core` compute its effect and writes that
-//! atomically to RocksDB (`metadata`). File data is stored as erasure-coded stripes (`storage`). A stripe is
-//! as durable as its class requires before the metadata refers to it, and is freed only after the commit that
-//! released it is durable.
+//! The server side of kosfs, as a library. [`MetadataServer`] answers the requests of mounts by implementing
+//! `trait Fabric`, and [`ShardNode`] stores shards on each machine of a cluster.
+//! Every metadata change passes through `committer`. It calls `kos_core` to compute the affected records, and
+//! writes them atomically to RocksDB (`metadata`). File data is stored as erasure-coded stripes (`storage`).
+//! Two rules order data and metadata:
+//! - Before the metadata refers to a stripe, the stripe is as durable as the file's durability class
+//!   requires.
+//! - A stripe is freed only after the commit that removed the last reference to it is durable.
 //!
 //! `sessions` tracks each mount's open files, locks and leases, `maintenance` runs the background threads,
 //! `jobs` runs jobs, and `metrics` collects metrics. `rescue` and `restore` recover data offline.

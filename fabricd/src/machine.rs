@@ -84,8 +84,9 @@ fn numa() -> String {
     numbered_entries("/sys/devices/system/node", "node").map(line).collect()
 }
 
-/// Renders the `memory` file: system and daemon memory, the memory tier's used and total bytes (`tier`), and
-/// its shares.
+/// Renders the `memory` control file, which shows the memory use of the system, the daemon and the memory
+/// tier. `tier` holds the tier's used and total bytes, and `shares` holds the usage of each quota within the
+/// tier.
 #[must_use]
 pub fn memory(tier: Result<(u64, u64), Error>, shares: Vec<ShareUsage>) -> String {
     let (info, own) = match (proc("/proc/meminfo"), proc("/proc/self/status")) {
@@ -152,9 +153,9 @@ pub fn disks(shard_dirs: Vec<ShardDirUsage>) -> String {
     text
 }
 
-/// Renders the `gpus` file, with one paragraph for each GPU of the workers that `includes_worker` selects. `usage`
-/// holds the current usage of each GPU, which is merged in. GPUs that belong to none of those workers come
-/// last.
+/// Renders the `gpus` control file, with one paragraph for each GPU of the workers that `includes_worker`
+/// selects. `usage` is the output of `gpus::usage_text`, whose figures are added to each GPU's paragraph.
+/// GPUs that appear only in `usage` are listed last.
 #[must_use]
 pub fn gpus(workers: &Workers, includes_worker: impl Fn(&str) -> bool, usage: &str) -> String {
     let mut text = String::new();

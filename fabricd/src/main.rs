@@ -117,8 +117,8 @@ pub(crate) fn main() -> ExitCode {
     exit_with(run(&args))
 }
 
-/// Replaces the data directories from the command line with the list stored in the first of them, because
-/// disks can be added and removed at run time.
+/// Replaces `given`, the data directories from the command line, with the list that is stored in the first
+/// data directory. The command line can be outdated, because disks can be added and removed at run time.
 fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
     // Canonicalize the paths, so that they match the stored list.
     for dir in given.iter_mut().skip(1) {
@@ -127,15 +127,15 @@ fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
     }
     let disks = Disks::load(given).map_err(|e| Error::io("the list of data directories", &e))?;
     *given = disks.dirs();
-    // Skip a draining disk that is already detached, or that was cleared just before the last daemon was
-    // killed.
+    // Skip a disk that is being removed and no longer has its `PRIMARY_LINK` file. Either the disk is already
+    // detached, or the previous daemon cleared it and was killed before it could update the list.
     given.retain(|dir| disks.find(dir).is_some_and(Disk::is_active) || dir.join(PRIMARY_LINK).exists());
     Ok(())
 }
 
 fn detach() {
-    // `setsid` fails only for a process group leader, which already has its own session or was started from a
-    // shell.
+    // A failure of `setsid` is harmless. It fails only for a process group leader, which either has its own
+    // session already or was started by hand from a shell.
     if let Err(e) = rustix::process::setsid()
         && rustix::process::getsid(None) != Ok(rustix::process::getpid())
     {
@@ -147,12 +147,14 @@ fn detach() {
 fn exit_with(how: Result<()>) -> ExitCode {
     let how = how.inspect_err(|e| kos_types::log_error!("fabricd: {e}"));
     kos_types::flush_log();
-    // A normal exit frees the TLS library's random number generator, which aborts if another thread still uses it.
+    // Exit without running exit handlers. They would free the TLS library's random number generator, and the
+    // process would abort if another thread were still using the generator.
     signal_hook::low_level::exit(how.is_err().into())
 }
 
-/// If this node has become part of a cluster, executes `kos go-on`, which takes over the supervisor's mount
-/// and connects it to the cluster's leader. Otherwise returns `Ok`.
+/// If this formerly standalone node has become part of a cluster, replaces this process with `kos go-on`.
+/// That command takes over the mount that the supervisor has kept alive, and connects the mount to the
+/// cluster's leader. Returns `Ok` if the node is still standalone.
 fn exec_cluster_mount(args: &Args) -> Result<()> {
     let Some(state) = args.state.first() else { return Ok(()) };
     if !state.join(cluster_files::JOINED).exists() && !MemberList::load(state)?.spans_machines() {
@@ -182,8 +184,8 @@ fn supervise(args: &Args, argv: Vec<OsString>) -> ExitCode {
     kos_fuse::supervisor::supervise(&program, &argv, &upgrade)
 }
 
-/// Returns the names of the daemon's colocated agents. An agent that has the whole machine is named after the
-/// host.
+/// Returns the names of the agents that this daemon starts on its machine. An agent that has the whole
+/// machine is named after the host.
 fn agents(args: &Args) -> Vec<String> {
     let host = control_files::host();
     match args.agents {

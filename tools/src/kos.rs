@@ -1,5 +1,5 @@
-//! The `kos` command-line tool. `cli` defines its commands, and most other modules implement one command.
-//!
+//! The `kos` command-line tool. `cli` defines its commands. `node`, `cluster`, `files`, `jobs` and `slurm`
+//! implement them, and `process` finds and controls the local kosfs processes.
 //! `kos` does not link the daemon. It controls the daemon through signals and through files in the data
 //! directory. Commands for files and jobs use ordinary file operations on the mount. To check a mount's
 //! health, `kos` starts a child process (`kos probe`), so that a hung mount cannot hang `kos` itself.
@@ -29,8 +29,9 @@ pub fn main() -> ! {
     });
     // Flush stdout and ignore errors, as a normal exit would.
     drop(std::io::stdout().flush());
-    // Skip the exit handlers. They free the TLS library's random number generator, which aborts the process
-    // if a thread that is looking for the leader still uses it.
+    // Exit without running exit handlers, which would free the TLS library's random number generator. A
+    // background thread may still be using the generator to connect to the leader, and the process would then
+    // abort.
     signal_hook::low_level::exit(u8::from(exit).into())
 }
 

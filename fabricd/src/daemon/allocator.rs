@@ -1,13 +1,14 @@
 //! Returns freed heap memory to the operating system while no file data is being read or written. Under load
 //! the memory is retained, because faulting pages in again costs more than copying data into them.
 
-/// The number of idle polls between two trims. Trims repeat, so that memory freed by metadata-only work is
-/// returned too.
+/// The number of polls without file I/O after which the heap is trimmed. The trim repeats at this interval,
+/// because metadata operations do not count as file I/O but also leave freed memory behind.
 const IDLE_POLLS: u32 = 5;
 
-/// The maximum number of malloc arenas. By default glibc creates eight per core, and `malloc_trim` cannot
-/// release the free space at the top of any but the main arena, which wastes a few megabytes in each. With
-/// fewer arenas, threads reuse each other's freed memory.
+/// The maximum number of arenas, the separate heaps among which glibc's malloc distributes threads. The
+/// default is eight per core. Each additional arena wastes a few megabytes, because `malloc_trim` releases
+/// the free space at the top of the main arena only. With fewer arenas, threads reuse each other's freed
+/// memory.
 const ARENAS_MAX: i32 = 8;
 
 /// Limits the number of malloc arenas. Must be called before any thread is started.

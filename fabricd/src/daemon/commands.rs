@@ -121,8 +121,9 @@ pub(crate) fn run_for_node(
     sync: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     let drain = |drains| {
-        // On the machine that started the cluster, the agent keeps the host name as its name until it is
-        // idle, so drain that name too.
+        // Also drain the agent that is named after the host. Agents are normally named after their node ID.
+        // But on the machine that started the cluster, the agent keeps its standalone name, the host name,
+        // until it is idle.
         let founder = node.storage_nodes().into_iter().find(|other| other.id == id && id == NodeId::FIRST);
         let host = founder
             .map(|founder| founder.host)

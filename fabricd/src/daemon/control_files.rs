@@ -47,8 +47,9 @@ pub(crate) struct DaemonView {
     pub(crate) leader_handle: Option<LeaderHandle>,
 }
 
-/// Returns a warning about stripes that would not survive the loss of one data directory. It appears only
-/// when redundancy is otherwise full, because the erasure code is the file owner's choice.
+/// Returns a warning about stripes whose erasure code would not survive the loss of one data directory. This
+/// is not a health problem, because the file's owner chose the code. The warning appears only while no stripe
+/// needs repair.
 fn exposure_warning(redundancy: Redundancy) -> Option<String> {
     let count = redundancy.exposed;
     (count > 0 && redundancy.is_full()).then(|| {
@@ -97,7 +98,7 @@ fn unresponsive_mount_remark(client: &MountDescription) -> String {
     format!("the mount {}{host} does not answer", client.dir)
 }
 
-/// Builds the status entry for a mount that another process serves.
+/// Builds the status entry for a client mount (a `mount.kosfs` process).
 fn mount_status(client: MountDescription, state: &'static str) -> MountStatus {
     let host = client.addr.map(|addr| addr.ip().to_string());
     MountStatus {
@@ -127,8 +128,8 @@ impl DaemonView {
         others
     }
 
-    /// Returns notices for the administrator: lagging replicas, a pending upgrade, join tokens and set-aside
-    /// data.
+    /// Returns notices for the administrator about lagging replicas, an unfinished upgrade, active join
+    /// tokens, and old data that kosfs has moved to another directory instead of deleting it.
     fn cluster_remarks(&self) -> Vec<String> {
         let Some(cluster_state) = self.cluster_state() else {
             let set_aside = kos_replication::set_aside::describe(&self.state);
@@ -321,14 +322,14 @@ impl DaemonView {
         why
     }
 
-    /// Flushes the buffered writes of the other mounts, then calls `sync` to make those and the calling
-    /// mount's writes durable.
+    /// Makes the writes of all mounts durable. First has the other mounts flush their buffered writes, then
+    /// calls `sync`, which also covers the mount that issued the command.
     fn sync_all(&self, sync: &dyn Fn() -> Result<()>) -> Result<()> {
         self.sessions.flush_all().and_then(|()| sync())
     }
 
-    /// Returns the line that tells local programs where to reach the GPU memory process, or an empty string
-    /// if there is no such process.
+    /// Returns the line that tells local programs how to reach `fabricd gpu-memory`, the process that holds
+    /// files in GPU memory. Returns an empty string if there is no such process.
     fn gpu_memory(&self) -> String {
         gpu_memory::control_file_text(&self.state)
     }
@@ -632,7 +633,8 @@ impl DaemonView {
         files.extend(self.directories().into_iter().flat_map(|(id, dir)| self.storage_node_files(id, &dir)));
         files.extend(self.sched_files());
         files.extend(metrics_files::all(&self.node, &self.workers));
-        // An agent that uses the whole machine needs no directory, because its node's files describe it.
+        // Create a directory under `nodes/` only for agents that share the machine. An agent that has the
+        // whole machine is already described by its node's files.
         let agents = self.workers.expected().iter().filter(|name| **name != host());
         files.extend(agents.flat_map(|name| self.agent_files(name)));
         files.push(file("bin/srun".into(), |_| include_str!("../jobs/srun.sh").to_owned()));

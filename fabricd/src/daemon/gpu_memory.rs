@@ -53,7 +53,8 @@ fn supervise() -> io::Result<()> {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("fabricd").args(std::env::args_os().skip(1)).arg(SUPERVISED_FLAG).stdin(Stdio::null());
         let ended = command.status()?;
-        // An exit code means that the child was asked to stop, or has reported why it cannot start.
+        // Restart the child only if a signal killed it. If it exited by itself, it either was asked to stop
+        // or has logged why it cannot start.
         if ended.code().is_some() {
             return Ok(());
         }

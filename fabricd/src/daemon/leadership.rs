@@ -1,5 +1,8 @@
 //! Starts and stops what a machine runs while it is the cluster's leader: the metadata server, the listener
 //! for mounts, and the job runner. This is the daemon's part of a failover.
+//! Besides the metadata, a leader needs the *cluster files*, such as the TLS keys and the member list. The
+//! leader sends them as one bundle to the machines that hold replicas, so that any of those machines can take
+//! over.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -30,14 +33,15 @@ use super::socket::SocketHost;
 /// The files that hold a node's own TLS certificate and key.
 const IDENTITY_FILES: [&str; 2] = ["cert.pem", "key.pem"];
 const CERTIFICATES: &str = "tls";
-/// With at least this many replicas, every replica is a voter.
+/// In a cluster with at least this many metadata replicas, every replica votes in Raft elections.
 const ALL_VOTE_REPLICAS_MIN: usize = 3;
 /// The timeout for each step that the leader performs before it steps down.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the leader waits for the local mount process to take over the mount of the former standalone
-/// daemon.
+/// When a standalone node becomes a cluster member, a client mount takes over the daemon's embedded mount.
+/// The leader waits this long for that handover.
 const MOUNT_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The interval at which the leader expires sessions, and publishes its status and the cluster files.
+/// The interval at which the leader expires sessions, writes its status file, and sends the cluster files
+/// (keys and member list) to the replicas.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The services that this machine runs as the leader, from its election until it steps down.
@@ -51,13 +55,16 @@ pub(super) struct Leadership {
     needs_restart: Arc<AtomicBool>,
     began: Instant,
     last_published: Instant,
-    /// The modification times of the cluster files when they were last published.
+    /// The modification times that the cluster files (keys and member list) had when they were last sent to
+    /// the replicas.
     cluster_file_mtimes: Vec<Option<SystemTime>>,
-    /// The machines that were assigned a replica when the cluster files were last published.
+    /// The machines that were assigned a metadata replica when the cluster files (keys and member list) were
+    /// last sent. If the set changes, the files are sent again at once.
     replicas: BTreeSet<NodeId>,
     /// The member list with which the metadata server was started.
     cluster: MemberList,
-    /// The previous leader, and the sessions of its local mounts, which may still reconnect.
+    /// The previous leader, and the sessions of the mounts on its machine. Those mounts may still reconnect
+    /// to this leader.
     previous_leader: Option<(NodeId, Vec<SessionId>)>,
 }
 
@@ -107,8 +114,8 @@ fn install_cluster_files(local: LocalNode<'_>, dir: &Path) -> io::Result<MemberL
     cluster.listen = Some(own.addr);
     cluster.has_all = true;
     cluster.write(dir)?;
-    // Delete the received bundle. The unpacked files are now authoritative, until a later leader sends a new
-    // bundle.
+    // Delete the bundle that the previous leader sent. From now on this machine updates the unpacked files,
+    // which stay authoritative until a later leader sends a new bundle.
     ignore_not_found(fs::remove_file(dir.join(cluster_files::CLUSTER_FILES)))?;
     Ok(cluster)
 }
@@ -126,8 +133,8 @@ impl Leadership {
     ) -> Result<Self> {
         let LocalNode { state, mount, member: own, replica, store } = local;
         let (began, dir) = (Instant::now(), state.join(cluster_files::REPLICA_DIR));
-        // Inherit the previous leader's event log. If this machine was that leader, it has no bundle of
-        // cluster files and already has all events.
+        // Read the previous leader's events from the bundle of files that it sent to this replica. There is
+        // no bundle if this machine was itself the previous leader, and then its log already has all events.
         let events = replica
             .read_cluster_files()
             .map_or_else(|_| Ok(String::new()), |bundle| cluster_files::events(&bundle))?;
@@ -192,7 +199,8 @@ impl Leadership {
             unreachable.is_some() || replica.has_rebooted(node)
         });
         let sessions = Arc::clone(&view.sessions);
-        // Every job writes through a separate mount process, even on this machine, so flush all mounts.
+        // To commit a job's output, flush all mounts. A leader has no embedded mount, so even the jobs on
+        // this machine write through a client mount.
         let flush = Box::new(move |_, _| sessions.flush_all());
         let sessions = Arc::clone(&view.sessions);
         let has_lost = Box::new(move |node, time| sessions.was_fenced_within(node, time));
@@ -226,8 +234,10 @@ impl Leadership {
         Ok(leadership)
     }
 
-    /// Logs an event for each replica that has become ready to take over: it is in sync, has the cluster
-    /// files, and is a voter if the cluster is large enough. `known` holds the replicas already announced.
+    /// Logs an event for each replica that has become ready to take over as the leader. `known` holds the
+    /// replicas that were already announced.
+    /// A replica is ready when it is in sync and has received the cluster's keys and member list. In a
+    /// cluster with at least `ALL_VOTE_REPLICAS_MIN` replicas, it must also be a Raft voter.
     pub(super) fn announce_ready_replicas(&self, replica: &Replica, known: &mut BTreeSet<NodeId>) {
         let (Some(cluster_state), voters) = (replica.cluster_state(), replica.voters()) else { return };
         let is_ready = |node: &NodeId| {
@@ -278,8 +288,9 @@ impl Leadership {
         self.needs_restart.load(Ordering::SeqCst)
     }
 
-    /// Resumes granting leases and locks once the local mount has reclaimed those of the former standalone
-    /// daemon, or after `MOUNT_TAKEOVER_TIMEOUT`.
+    /// Checks whether the leader may resume granting leases and locks after a standalone node has become a
+    /// cluster member. Grants are paused until the local client mount has reclaimed the leases and locks of
+    /// the former embedded mount. The pause lasts at most `MOUNT_TAKEOVER_TIMEOUT`.
     fn await_mount(&self) {
         if !self.view.sessions.is_resuming() {
             return;
@@ -295,8 +306,8 @@ impl Leadership {
         }
     }
 
-    /// Writes the status file for `kos`, sends the cluster files to the replicas, and updates the members in
-    /// the cluster state.
+    /// Writes the status file for `kos`, sends the cluster files (keys and member list) to the replicas, and
+    /// updates the list of machines that Raft replicates.
     fn publish_state(&self, replica: &Replica) -> Result<()> {
         let colocated = self.view.sessions.colocated().into_iter().map(|session| format!(" {}", session.0));
         let own = self.view.leader_id.map_or(0, |own| own.0);
@@ -314,13 +325,15 @@ impl Leadership {
         sync_membership(replica, &self.dir, &reported.collect())
     }
 
-    /// Bundles the cluster files and recent events, which the next leader needs in addition to the metadata.
+    /// Bundles what the next leader needs in addition to the metadata: the cluster files (keys and member
+    /// list) and the recent events.
     fn pack_cluster_files(&self) -> io::Result<Vec<u8>> {
         cluster_files::pack_with_events(&self.dir, self.view.node.events().for_replicas())
     }
 
-    /// Prepares for shutdown. Lets departing mounts close their sessions, so that the next leader does not
-    /// wait for them, and sends the latest cluster files to the replicas.
+    /// Prepares this leader for shutdown. First lets mounts that are unmounting close their sessions, because
+    /// the next leader would otherwise wait for them. Then sends the latest cluster files (keys and member
+    /// list) to the replicas.
     pub(super) fn prepare_step_down(&self, replica: &Replica) {
         self.view.sessions.await_leaving(STEP_DOWN_TIMEOUT);
         match self.pack_cluster_files() {
@@ -329,8 +342,8 @@ impl Leadership {
         }
     }
 
-    /// Stops waiting for responses from mounts, which no longer answer this machine because its term has
-    /// ended.
+    /// Stops waiting for mounts to return their leases. This machine is no longer the leader, so the mounts
+    /// will not answer it.
     pub(super) fn abandon_sessions(&self) {
         self.view.sessions.abandon_recalls();
     }
@@ -355,8 +368,9 @@ impl Leadership {
     }
 }
 
-/// Stops waiting for the previous leader's local mounts if its machine is down or has rebooted. Returns the
-/// mounts that are still awaited.
+/// Tells `sessions` not to wait for the mounts on the previous leader's machine if `is_gone` reports that the
+/// machine is down or has rebooted. Returns `None` in that case, and otherwise returns `previous_leader` for
+/// a later check.
 fn fence_previous_mounts(
     previous_leader: Option<(NodeId, Vec<SessionId>)>,
     sessions: &Sessions,

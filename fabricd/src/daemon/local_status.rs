@@ -1,5 +1,5 @@
-//! Publishes a cluster node's local status for `kos`: its disks, and the replicas and voters that it knows.
-//! This status is available even without a leader.
+//! Writes a cluster node's local status to a file for `kos`. The status lists the node's disks, and the
+//! machines that hold metadata replicas or vote in elections. It is available even without a leader.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -21,7 +21,8 @@ const PERIOD: Duration = Duration::from_millis(500);
 struct LocalStatus {
     disks: Vec<DiskStatus>,
     copies: Vec<ReplicaStatusEntry>,
-    /// One line for each set-aside replica or directory of shards.
+    /// One line for each old metadata replica or shard directory that kosfs no longer uses, but has kept
+    /// under another name instead of deleting it.
     set_aside: Vec<String>,
 }
 
@@ -56,8 +57,8 @@ fn status(state: &Path, store: &ShardNode, replica: &Replica) -> LocalStatus {
     }
 }
 
-/// Calls `run`, and keeps `status.json` in `state` up to date until it returns. A separate thread writes the
-/// file, because the disk may hang.
+/// Calls `run`, and keeps `status.json` in the data directory `state` up to date until `run` returns. A
+/// separate thread writes the file, because the disk may hang.
 pub(super) fn publish_while<T>(
     state: &Path,
     store: &ShardNode,

@@ -51,8 +51,8 @@ use self::socket::SocketHost;
 use self::supervised::Supervised;
 use super::{Args, agents};
 
-/// The marker file that `kos up --accept-loss` creates. It allows a start with damaged metadata, without the
-/// lost changes.
+/// The marker file that `kos up --accept-loss` creates. It permits the daemon to start even though damage to
+/// the metadata has destroyed some changes.
 const ACCEPT_LOSS: &str = "accept-loss";
 /// The number of client connections that fit within `FILES_MIN` descriptors, enough for eight busy mounts.
 /// Each further connection needs two more descriptors.
@@ -122,8 +122,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     view.sessions.resumes(resumes);
     let server = listen(&socket, remote, files, socket_host);
     view.sessions.listening();
-    // This step may need leases that other mounts hold, and those mounts can reconnect only now that the
-    // socket is listening.
+    // Flush the caches left from the previous daemon only now that the socket is listening. The flush may
+    // need leases that client mounts hold, and those mounts must reconnect before they can return them.
     mounted.flush_inherited_caches();
     view.sessions.resumes(false);
     let (flush, sessions) = (mounted.flusher(), Arc::clone(&view.sessions));
@@ -136,8 +136,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let runner = node.run_jobs(RunnerOptions { began, workers, mount: dir, flush, was_fenced: has_lost });
     let was_gone = mounted.was_unmounted();
     let served = match &runner {
-        // The inherited mount is already gone, so go straight to shutdown. Otherwise a daemon that fails
-        // during shutdown would be restarted forever.
+        // The mount inherited from the previous daemon has already been unmounted, so shut down without
+        // serving. Serving would tell the supervisor that startup succeeded, and it would then endlessly
+        // restart a daemon that fails during shutdown.
         Ok(_) if was_gone => Ok(StopReason::Unmounted),
         Ok(_) => {
             view.workers.await_expected(AGENT_START_TIMEOUT);
@@ -174,8 +175,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Returns the callback for the first join. The daemon then exits, and its successor makes this machine a cluster
-/// member.
+/// Returns the callback that runs when another machine joins this standalone node. The callback requests a
+/// restart of the daemon, and the restarted daemon makes this machine a cluster member.
 fn on_join(view: &DaemonView, stop_sender: Sender<StopReason>) -> Box<dyn Fn() + Send + Sync> {
     let (events, state) = (Arc::clone(view.node.events()), view.state.clone());
     Box::new(move || {
@@ -204,8 +205,8 @@ fn mount(
         threads: if view.node.storage_nodes().is_empty() {
             std::thread::available_parallelism().map_or(4, |n| n.get().clamp(2, THREADS_MAX))
         } else {
-            // In a cluster the threads mostly wait for replication, which handles a group of changes as fast
-            // as one, so more threads help.
+            // Use the maximum in a cluster, where the threads mostly wait for replication. Replicating a
+            // group of changes takes no longer than replicating one change, so more threads raise throughput.
             THREADS_MAX
         },
         flags: MountFlags::empty(),
@@ -249,8 +250,9 @@ fn bind_port(addr: SocketAddr, events: &EventLog) -> Option<NetworkListener> {
     listener.ok().map(NetworkListener::OwnPort)
 }
 
-/// Starts serving mounts and agents on the Unix socket and, if `remote` is given, over the network. This
-/// process holds the data directory's lock, so an existing socket file must be left over from a dead daemon.
+/// Starts serving mounts and agents on the Unix socket and, if `remote` is given, over the network. An
+/// existing socket file is replaced. It can only belong to a dead daemon, because this process holds the data
+/// directory's lock.
 fn listen(
     socket: &Path,
     remote: Option<(NetworkListener, Remote)>,
@@ -265,8 +267,8 @@ fn listen(
         .ok()
 }
 
-/// Disconnects the other mounts, then ends the embedded mount. Returns the result of serving, and the result
-/// of flushing the embedded mount's writes.
+/// Disconnects the client mounts, then ends the embedded mount. Returns two results: `served` combined with
+/// any error from stopping `server`, and the result of flushing the embedded mount's writes.
 fn unmount(
     view: &DaemonView,
     mounted: Mounted,
@@ -309,7 +311,8 @@ fn open(args: &Args, state: &Path, cluster: MemberList, resumes: bool) -> Result
     };
     let node = MetadataServer::open(&options)?;
     if options.accepts_loss {
-        // The consent covers only this damage, so remove the marker before any later start.
+        // Remove the marker file, because `--accept-loss` applies to this start only. Later damage needs the
+        // administrator's consent again.
         std::fs::remove_file(&accepted).map_err(|e| Error::io(ACCEPT_LOSS, &e))?;
     }
     Ok(node)

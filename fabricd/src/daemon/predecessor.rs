@@ -1,6 +1,8 @@
-//! Shortens a failover by probing the previous leader's machine. If the machine is unreachable or has
-//! rebooted, the new leader need not wait for its mounts. If only its daemon has died, its kernel still
-//! refuses connections, and the mounts may reconnect.
+//! Shortens a failover by probing the previous leader's machine with a TCP connection.
+//! A new leader normally waits for all mounts to reconnect. If the previous leader's machine is unreachable
+//! or has rebooted, the new leader need not wait for the mounts on that machine. A refused connection does
+//! not count as unreachable: the machine's kernel is running, so perhaps only the daemon has died and the
+//! mounts will reconnect.
 
 use std::fs;
 use std::io;
@@ -64,13 +66,15 @@ fn spawn_probe(addr: SocketAddr) -> io::Result<JoinHandle<bool>> {
     thread::Builder::new().name("silent".into()).spawn(move || is_unreachable() && is_unreachable())
 }
 
-/// Reads the previous leader's ID and its local mounts' sessions from the cluster files in `dir`. Those
-/// sessions expired together with that leader's lease.
+/// Reads from `dir` the previous leader's node ID and the sessions of the mounts on its machine. Those
+/// sessions were valid only as long as that node's time-limited right to act as the leader, so they have
+/// already expired.
 pub(super) fn colocated_sessions(dir: &Path, term_start: TermStart) -> Option<(NodeId, Vec<SessionId>)> {
     let text = fs::read_to_string(dir.join(cluster_files::COLOCATED_SESSIONS)).ok()?;
     let numbers = text.split_whitespace().map(|word| word.parse::<u64>().ok()).collect::<Option<Vec<_>>>()?;
     let [term, node, sessions @ ..] = &numbers[..] else { return None };
-    // Ignore the file if another leader has served since the term in which it was written.
+    // Use the list of sessions only if the immediately preceding leader wrote it. `term` is the election term
+    // in which the list was written.
     let is_last = *term + term_start.terms_elapsed == term_start.term;
     let sessions = sessions.iter().copied().map(SessionId).collect();
     is_last.then_some((NodeId(u16::try_from(*node).ok()?), sessions))

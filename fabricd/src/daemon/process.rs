@@ -6,9 +6,9 @@ use kos_types::{Error, Kind, Result};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// The lowest open-file limit with which the daemon starts. The limits on open RocksDB tables and shard
-/// segments add up to less. Running out must be avoided, because a shard that cannot be opened is treated as
-/// damaged.
+/// The lowest open-file limit with which the daemon starts. It exceeds the number of RocksDB table files and
+/// shard files that the daemon keeps open at most. The daemon must not run out of descriptors, because it
+/// treats a shard that it cannot open as damaged.
 pub(super) const FILES_MIN: u64 = 1024;
 
 /// The reason why the daemon stops serving.

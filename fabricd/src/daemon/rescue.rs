@@ -1,4 +1,4 @@
-//! `fabricd --rescue`: copies files out of state directories for `kos rescue`, without a daemon or a mount.
+//! `fabricd --rescue`: copies files out of data directories for `kos rescue`, without a daemon or a mount.
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;

@@ -30,8 +30,8 @@ pub(super) fn serve(
     let (state, mount) = (&*view.state, &*args.mount);
     publish(&state.join("status.json"), &view.status())?;
     let events = view.node.events();
-    // Log the event before publishing `run.json`, because a program that waits for the mount may then expect
-    // the event.
+    // Log the event before writing `run.json`. Programs take `run.json` as the sign that the mount is ready,
+    // and may look for the event immediately.
     events.add("mount", &format!("{} is mounted", mount.display()));
     let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let (pid, outlives) = (std::process::id(), supervised.may_hand_over());
@@ -80,8 +80,8 @@ pub(super) fn serve(
                 if let Err(e) = view.sessions.expire(Instant::now()) {
                     kos_types::log!("fabricd: cannot close expired sessions: {e}; retrying");
                 }
-                // The file is rewritten even if nothing changed, because `kos status` takes a stale file as a
-                // sign of a hang.
+                // Rewrite `status.json` even if nothing has changed, because `kos status` concludes from an
+                // old file that the daemon hangs.
                 let (path, status) = (state.join("status.json"), view.status());
                 let write_status =
                     || disk.writes.submit(move || publish(&path, &status), drop)?.wait_for(STATUS_TIMEOUT)?;
@@ -96,8 +96,8 @@ pub(super) fn serve(
     }
 }
 
-/// Removes `run.json`. If the mount `was_gone` at startup, the previous daemon may already have removed the
-/// file.
+/// Removes `run.json`. `was_gone` means that the mount was already unmounted when this daemon started. A
+/// missing file is then no error, because the previous daemon may have removed it.
 pub(super) fn remove_run_file(state: &Path, was_gone: bool) -> Result<()> {
     match std::fs::remove_file(state.join(RUN)) {
         Err(e) if was_gone && e.kind() == std::io::ErrorKind::NotFound => Ok(()),

@@ -1,4 +1,5 @@
-//! The leader's side of the settings files: it checks, appends to and replaces their texts.
+//! Handles writes to the settings files, such as `/kos/sched/policy`, on the leader. A mount can ask the
+//! leader to validate new contents, to append them, or to replace the stored contents.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,7 +11,7 @@ use kos_types::{Error, Kind, Result, lock, utf8_text};
 pub(super) struct Setting {
     /// The event kind under which rejected writes to this file are logged.
     pub(super) name: &'static str,
-    /// Returns the current text exactly as the user wrote it.
+    /// Returns the stored contents of the settings file, exactly as the user wrote them.
     pub(super) stored: fn(&MetadataServer) -> Result<String>,
     pub(super) check_start: fn(&str) -> Result<()>,
     pub(super) set: fn(&MetadataServer, &str) -> Result<()>,
@@ -18,11 +19,13 @@ pub(super) struct Setting {
 
 impl Setting {
     pub(super) fn writer(self, node: &Arc<MetadataServer>) -> WriteControl {
-        // Appends from several mounts take turns, so that none is lost.
+        // The mutex serializes edits. An append reads and rewrites the whole file, so concurrent appends
+        // could otherwise overwrite each other.
         let (node, turn) = (Arc::clone(node), Mutex::new(()));
         WriteControl::Settings(Box::new(move |edit, bytes| {
             let _turn = lock(&turn);
-            // The writer gets only an errno, so the reason goes into the events.
+            // Record the reason for a failure in the event log, because the writing program receives only an
+            // errno.
             self.edit(&node, edit, bytes).inspect_err(|e| node.events().add(self.name, &e.to_string()))
         }))
     }
@@ -31,7 +34,8 @@ impl Setting {
         if let (true, Err(e)) = (edit.only_checks, str::from_utf8(bytes))
             && e.error_len().is_none()
         {
-            // The text ends in the middle of a UTF-8 character, which the next write will complete.
+            // Validate only the complete characters. `bytes` ends in the middle of a UTF-8 character, which
+            // the next write will complete.
             bytes = &bytes[..e.valid_up_to()];
         }
         let new = utf8_text(bytes)

@@ -81,7 +81,8 @@ impl RpcBackend for SocketHost {
             (WriteControl::Commands(run), None) => run(bytes, &|| self.node.sync()),
             (WriteControl::Commands(_), Some(_)) => Err(refused()),
             (WriteControl::Settings(write), Some(edit)) => write(edit, bytes),
-            // A mount of 0.1.0 sends each write as a whole text, and an empty one for O_TRUNC.
+            // A mount that runs kosfs 0.1.0 specifies no `edit`, and each of its writes replaces the whole
+            // file. It sends `O_TRUNC` as an empty write, which is ignored for the scheduler's settings.
             (WriteControl::Settings(_), None) if bytes.is_empty() && file.starts_with("sched/") => Ok(()),
             (WriteControl::Settings(write), None) => {
                 write(SettingsEdit { appends: false, only_checks: false }, bytes)

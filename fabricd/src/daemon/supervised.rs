@@ -58,13 +58,14 @@ impl Supervised {
 }
 
 /// Flushes all buffered writes and exits without unmounting. Applications block until the next daemon takes
-/// over, which recovers any unflushed writes as it would after a crash.
-///
-/// Other mounts also flush and stop buffering, because the next daemon may be a version that rejects them.
+/// over the mount. That daemon recovers any unflushed writes as it would after a crash.
+/// Client mounts are also told to flush and to stop buffering, because the next daemon may be a version that
+/// refuses their connections.
 pub(crate) fn hand_over(mounted: &Mounted, DaemonView { node, sessions, .. }: &DaemonView) -> ! {
     let ending = ProgressLogger::start("hand-over");
-    // Skip this if the metadata store needs a restart. It would reject the writes, and the mounts would
-    // discard data that the next daemon can accept.
+    // Have the client mounts flush, unless the metadata store has failed and needs a restart. The failed
+    // store would reject their writes, and the mounts would then discard data that the next daemon could
+    // accept.
     if !node.metadata_health().wants_restart() {
         ending.waits_for("other mounts to flush their buffered writes");
         if let Err(e) = sessions.quiesce() {

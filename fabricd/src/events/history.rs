@@ -1,11 +1,13 @@
-//! The text of the event log: its size limit, its rate limit, and the merge with another leader's events. No I/O.
+//! The in-memory contents of the event log, with one line for each event. This module limits the log's size
+//! and rate, and merges in the events of earlier leaders. It performs no I/O.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-/// Size limit of the text. When the text exceeds it, the older half is discarded.
+/// The maximum size of the event log. When the log grows larger, its older half is discarded.
 pub(super) const BYTES_MAX: usize = 512 << 10;
-/// Longer lines are truncated. The daemon's log has the full text.
+/// The maximum length of an event's line. A longer event is truncated in the event log, but appears in full
+/// in the daemon's diagnostic log.
 pub(super) const LINE_BYTES_MAX: usize = 1024;
 /// The maximum number of events of one kind that are listed per [`PERIOD`], so that a failing disk cannot
 /// push all other events out of the log.
@@ -24,7 +26,8 @@ pub(super) struct EventTime {
 #[derive(Debug, Default)]
 pub(super) struct EventHistory {
     text: String,
-    /// How many bytes of the text the file has; `None` if the file must be rewritten.
+    /// How many bytes of `text` have been written to the log file, or `None` if the whole file must be
+    /// rewritten.
     saved: Option<usize>,
     bursts: BTreeMap<&'static str, Burst>,
 }
@@ -43,11 +46,11 @@ pub(super) enum FileUpdate {
 }
 
 impl EventHistory {
-    /// Creates the history from the contents of an existing log file.
+    /// Loads the events from `text`, the contents of an existing log file.
     pub(super) fn from_file(mut text: String) -> Self {
         let saved = Some(text.len());
         if !text.is_empty() && !text.ends_with('\n') {
-            // The last process stopped in the middle of a line.
+            // Terminate the last line, which the previous daemon wrote only partly before it stopped.
             text.push('\n');
         }
         Self { text, saved, bursts: BTreeMap::new() }
@@ -64,7 +67,8 @@ impl EventHistory {
         line_end.map_or("", |at| &self.text[from + at + 1..])
     }
 
-    /// Lists an event, or counts it if its kind is over the rate limit.
+    /// Appends an event to the log. If events of this kind have exceeded the rate limit, only counts the
+    /// event.
     pub(super) fn add(&mut self, now: EventTime, kind: &'static str, text: &str) {
         self.end_bursts(now, PERIOD);
         let burst = self.bursts.entry(kind).or_insert(Burst { since: now.instant, events: 0 });
@@ -76,7 +80,8 @@ impl EventHistory {
         }
     }
 
-    /// Reports how many events were not listed in each burst that is at least `age` old.
+    /// Ends each burst that began at least `age` ago, and logs how many of its events were suppressed. A
+    /// burst is the period over which the rate limit counts the events of one kind.
     pub(super) fn end_bursts(&mut self, now: EventTime, age: Duration) {
         let is_over = |burst: &Burst| now.instant.duration_since(burst.since) >= age;
         let ended: Vec<_> = self.bursts.extract_if(.., |_, burst| is_over(burst)).collect();
@@ -107,10 +112,11 @@ impl EventHistory {
         }
     }
 
-    /// Inserts, by time, the lines of another leader that are missing here.
+    /// Merges `other`, the event log of an earlier leader, into this log. Lines that this log lacks are
+    /// inserted in timestamp order.
     pub(super) fn merge(&mut self, other: &str) {
-        // Identical lines are separate events, so each local line matches only one of the other leader's
-        // lines.
+        // Count how often each line occurs, because identical lines are separate events. If `other` has a
+        // line twice and this log has it once, one more is added.
         let mut known = HashMap::<&str, usize>::new();
         self.text.lines().for_each(|line| *known.entry(line).or_default() += 1);
         let is_new = |line: &&str| {
@@ -135,7 +141,7 @@ impl EventHistory {
         self.saved == Some(self.text.len())
     }
 
-    /// Returns the pending write to the log file, and marks the text as saved.
+    /// Returns the write that brings the log file up to date, and marks all events as saved.
     pub(super) fn take_update(&mut self) -> FileUpdate {
         match self.saved.replace(self.text.len()) {
             Some(saved) => FileUpdate::Append(self.text[saved..].to_owned()),

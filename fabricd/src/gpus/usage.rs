@@ -1,5 +1,6 @@
-//! Reports the current usage of this machine's GPUs, from NVML and from the GPU memory process. No handle
-//! stays open between queries, because that would prevent a GPU reset.
+//! Reports the current usage of this machine's GPUs. The figures come from NVIDIA's management library, NVML,
+//! and from `fabricd gpu-memory`, the process that holds files in GPU memory. NVML is closed after each
+//! query, because an open handle would prevent a GPU reset.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -112,11 +113,11 @@ fn device_usage(device: &Device<'_>) -> GpuUsageReport {
     GpuUsageReport { numbers, lines: divided.into_iter().chain(programs).collect() }
 }
 
-/// Evicts all files from GPU `minor` and stops loading new ones or, if `drains` is false, allows loading
-/// again.
+/// If `drains` is true, evicts all files from the memory of GPU `minor`, and stops loading files into it. If
+/// `drains` is false, allows loading again.
 ///
 /// # Errors
-/// `NotFound` if this machine has no GPU memory process, or the error that the process returns.
+/// `NotFound` if this machine runs no `fabricd gpu-memory` process, or the error that this process returns.
 pub fn drain(state: &Path, minor: u32, drains: bool) -> Result<()> {
     let failed = |e: io::Error| Error::io("GPU memory", &e);
     let socket = socket(state).map_err(failed)?;

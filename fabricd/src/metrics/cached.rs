@@ -9,10 +9,11 @@ use kos_types::{Result, lock};
 
 /// A value that took less than this to compute is recomputed for every reader.
 const QUICK: Duration = Duration::from_millis(10);
-/// Background refreshes of a slow value use at most 1/`REFRESH_DIVISOR` of the time.
+/// After a slow computation, the next background refresh waits this many times as long as the computation
+/// took. This limits the time spent on refreshes.
 const REFRESH_DIVISOR: u32 = 20;
-/// If a cached value's refresh is overdue by this long because nobody has read it, the next reader waits for
-/// a fresh value.
+/// How long a cached value stays usable after its refresh was due. A value that nobody reads is not
+/// refreshed, so it can exceed this limit. The next reader then waits for a new computation.
 const STALE_MAX: Duration = Duration::from_mins(1);
 
 struct CachedValue<T> {

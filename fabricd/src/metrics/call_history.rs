@@ -12,10 +12,10 @@ use super::metric_header;
 use super::table::{OptionalCell, TextCell, TsvTable, seconds};
 use crate::jobs::schedule::CoreUsage;
 
-/// The length of one interval of the history. `STEPS` intervals are retained.
+/// Call statistics are aggregated over intervals of this length. The newest `STEPS` intervals are kept.
 pub(super) const STEP: Duration = Duration::from_secs(10);
 const STEPS: usize = 360;
-/// The age at which a row is dropped from the history.
+/// The age in seconds at which an interval's statistics are discarded.
 const AGE_SECS_MAX: i64 = 3600;
 /// The maximum number of characters stored of a host name.
 const HOST_MAX: usize = 64;
@@ -62,7 +62,7 @@ pub(super) struct CallHistory {
     /// The calls reported during the current interval.
     current: CallMetrics,
     slow: Vec<SlowCallReport>,
-    /// The core usage counters at the end of the previous interval.
+    /// The scheduler's counters of CPU core usage at the end of the previous interval.
     cores: CoreUsage,
     steps: VecDeque<HistoryInterval>,
 }
@@ -92,7 +92,8 @@ impl CallHistory {
         self.expire(now);
     }
 
-    /// Merges an earlier leader's [`Self::history`]. Rows that are expired, in the future or already present are skipped.
+    /// Merges the call statistics of an earlier leader. `table` is the output of [`Self::history`] on that
+    /// leader. Rows that are expired, in the future or already present are skipped.
     pub(super) fn restore(&mut self, now: i64, table: &str) -> Result<()> {
         let rows: Option<Vec<_>> = table.lines().skip(1).take(STEPS).map(HistoryInterval::parse).collect();
         let rows =

@@ -11,7 +11,8 @@ use kos_types::{Ino, Job, JobId, JobState, Kind, Result};
 
 use crate::jobs::changes::ChangedJobs;
 
-/// The batch size for loading job records, and for rechecking the permissions of private jobs.
+/// How many jobs are processed at a time, both when loading job records and when rechecking which jobs are
+/// visible to all users.
 const SCAN: usize = 256;
 const DAY_SECS: i64 = 86_400;
 
@@ -59,7 +60,7 @@ pub(super) struct JobIndex {
     jobs: BTreeMap<JobId, IndexedJob>,
     /// True once all jobs have been loaded from the metadata store.
     is_loaded: bool,
-    /// The job ID after which the next recheck of private jobs continues.
+    /// The last job that `recheck_private` examined. Its next call continues after this job ID.
     recheck_cursor: u64,
 }
 
@@ -109,8 +110,9 @@ impl JobIndex {
             .insert(id, IndexedJob { state, uid, name, ended, dir, is_public: job::is_public(tables, dir) });
     }
 
-    /// Rechecks the permissions of the next batch of private jobs. Polling is needed because a `chmod` of a
-    /// job's directory does not change the job's record.
+    /// Checks whether the next `SCAN` private jobs have become visible to all users. Visibility depends on
+    /// the permissions of the job's directory. It must be polled, because a `chmod` does not change the job's
+    /// record.
     fn recheck_private<T: MetadataRead>(&mut self, tables: &T) {
         let from = JobId(std::mem::take(&mut self.recheck_cursor));
         let private = self.jobs.range_mut((Excluded(from), Unbounded)).filter(|(_, entry)| !entry.is_public);

@@ -1,5 +1,5 @@
-//! Computes `sys/memory`: the memory tier's usage for each share, split into used, pinned, dirty, cached and
-//! spilled bytes.
+//! Computes `sys/memory`, which shows the usage of each *share*, a named part of the memory tier's capacity.
+//! The usage is split into used, pinned, dirty, cached and spilled bytes.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use crate::storage::location::TierId;
 use crate::storage::reservations::coded;
 use crate::storage::shards;
 
-/// Byte counts for one share of the memory tier: its shards, and its cached sealed files (`shared`).
+/// Byte counts for one share, a named part of the memory tier's capacity. `shared` counts the cached copies
+/// of sealed files, and the other fields count shards.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ShareBytes {
     stored: u64,
@@ -28,7 +29,8 @@ pub(super) struct ShareBytes {
 
 pub(super) type BytesByShare = BTreeMap<Share, ShareBytes>;
 
-/// Sums the bytes of each share by scanning all stripes and all cached sealed files.
+/// Sums the bytes of each share (a named part of the memory tier) by scanning all stripes and all cached
+/// sealed files.
 pub(super) fn stored(node: &NodeState) -> Result<BytesByShare> {
     let (mut all, is_standalone) = (BytesByShare::new(), node.stripes.tiers().nodes.is_standalone());
     node.db.each(keys::STRIPES, |key, value| {
@@ -59,16 +61,17 @@ pub(super) fn stored(node: &NodeState) -> Result<BytesByShare> {
     Ok(all)
 }
 
-/// Renders one row for each share, a row `other` for data outside the shares, and a row `all` with the
-/// totals.
+/// Renders `sys/memory`. It has one row for each share (a named part of the memory tier), a row `other` for
+/// data outside the shares, and a row `all` with the totals.
 pub(super) fn table(node: &NodeState, stored: &BytesByShare) -> Result<String> {
     let tiers = node.stripes.tiers();
     let (shares, dirty, is_standalone) =
         (tiers.shares.all(), node.reservations.for_memory(), tiers.nodes.is_standalone());
     let mut table =
         TsvTable::new(["type", "total", "free", "used", "pinned", "dirty", "shared", "spilled", "stored"]);
-    // These values are unknown in a cluster: only a shard's node knows whether the shard is in memory, and
-    // that node does not know its share.
+    // Report the per-share total, used and spilled bytes only on a standalone node. In a cluster, only the
+    // node that stores a shard knows whether it is in memory, and that node does not know which share the
+    // shard belongs to.
     let if_standalone = |bytes| Some(bytes).filter(|_| is_standalone);
     let mut row = |name: &str, total: Option<u64>, used: Option<u64>, includes: &dyn Fn(Share) -> bool| {
         let sum = |of: fn(&ShareBytes) -> u64| -> u64 {

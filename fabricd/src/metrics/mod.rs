@@ -85,7 +85,8 @@ impl ServerMetrics {
         }
     }
 
-    /// Locks the call history, after adding the embedded mount's latest calls.
+    /// Adds the embedded mount's latest filesystem calls to the call statistics, and returns the locked
+    /// statistics.
     fn call_history(&self) -> std::sync::MutexGuard<'_, CallHistory> {
         let mut history = lock(&self.call_history);
         if let Some(take) = self.embedded_calls.get() {

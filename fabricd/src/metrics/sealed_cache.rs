@@ -8,7 +8,8 @@ use kos_types::{Attr, Kind, NodeId, Result};
 use super::table::{TextCell, TsvTable};
 use crate::committer::NodeState;
 
-/// Lists every entry of the sealed caches: the file's attributes, the node, and the number of cached bytes.
+/// Lists every cached copy of a sealed (immutable) file, with the file's attributes, the caching node and the
+/// number of cached bytes.
 pub(super) fn cache_entries(node: &NodeState) -> Result<Vec<(Attr, NodeId, u64)>> {
     let files: BTreeSet<_> =
         node.sealed_cache.files().into_iter().chain(node.remote_sealed_caches.files()).collect();

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kos_types::quoted;
 
-/// The size after which further rows are dropped, because a remote mount receives a control file in a single
-/// response.
+/// Once a table has reached this size, further rows are dropped. The limit exists because a control file must
+/// fit into a single response to a client mount.
 const BYTES_MAX: usize = 3 << 20;
 
 /// A builder for a tab-separated table with `N` columns.

@@ -11,8 +11,8 @@ impl MetadataServer {
         &self.state.stripes.tiers().nodes
     }
 
-    /// Starts moving the data off `node` and places no new data there or, if `drains` is false, ends the
-    /// drain.
+    /// If `drains` is true, starts moving the data off `node`, and places no new data there. If `drains` is
+    /// false, returns the node to normal use.
     ///
     /// # Errors
     /// `TimedOut` if `node` is not a member.
@@ -21,7 +21,8 @@ impl MetadataServer {
         Ok(())
     }
 
-    /// Notes which nodes' metadata replicas are not in sync. Their disks may hang, so a write does not wait long for them.
+    /// Marks the nodes whose metadata replicas are not in sync as lagging. A lagging replica may indicate a
+    /// hung disk, so shard writes wait only briefly for these nodes.
     pub fn note_lagging_replicas(&self) {
         let Some(cluster_state) = self.state.db.cluster_state() else { return };
         for node in self.nodes().all() {

@@ -20,23 +20,25 @@ use crate::storage::reservations::coded;
 const USERS_MAX: usize = 100_000;
 
 impl MetadataServer {
-    /// Resolves an inode that may belong to a snapshot. Returns the metadata as of that snapshot, or the live
-    /// metadata, and the inode number without its snapshot tag.
+    /// Selects the metadata in which to look up `ino`. The inode number of a file in a snapshot includes a
+    /// tag that identifies the snapshot. Returns the metadata as of that snapshot (or the live metadata if
+    /// there is no tag), and the inode number with the tag removed.
     fn resolve_view(&self, ino: Ino) -> Result<(SnapshotView<'_, MetadataStore>, Ino)> {
         Ok((SnapshotView::for_inode(&*self.state.db, ino)?, ino.in_view(0)))
     }
 }
 
 impl MetadataServer {
-    /// One path of a file below the mount point, for messages. A file without a name has none.
+    /// Returns a path of the file relative to the mount point, for use in messages. Returns `None` for an
+    /// unlinked file.
     pub(crate) fn path_below_mount(&self, ino: Ino) -> Option<String> {
         use kos_types::{HOMES, JOBS, KERNELS, ROOT};
         let db = &*self.state.db;
         let tops = [(ROOT, "/mem"), (JOBS, "/jobs"), (HOMES, "/home"), (KERNELS, "/kernels")];
         let (dir, top) = tops.into_iter().find(|(dir, _)| read::is_below(db, ino, *dir) == Ok(true))?;
         let path = read::path(db, ino).ok()?;
-        // Top-level directories other than `/mem` have no name in the metadata, so their paths start with
-        // `/?`.
+        // Top-level directories other than `/mem` have no name in the metadata, and `read::path` writes `/?`
+        // for them. Replace that placeholder with the real name.
         let path = if dir == ROOT { &path } else { path.strip_prefix(b"/?")? };
         Some(format!("{top}{}", String::from_utf8_lossy(path)))
     }
@@ -72,7 +74,8 @@ impl Fabric for MetadataServer {
     fn usage(&self) -> Result<SpaceUsage> {
         let free = self.bytes_free()?;
         let inodes_used = read::state(&*self.state.db)?.inodes;
-        // Space that other software uses on the same disks counts as neither used nor free.
+        // Compute the used space from the users' files rather than from the disks. Space that other software
+        // occupies on the same disks thus counts as neither used nor free.
         let used: u64 = quota::users(&*self.state.db, USERS_MAX)?.iter().map(|(_, usage)| usage.bytes).sum();
         Ok(SpaceUsage { bytes_total: free.saturating_add(used), bytes_free: free, inodes_used })
     }
@@ -262,8 +265,8 @@ impl fabric::Jobs for MetadataServer {
 impl fabric::SealedCacheAccess for MetadataServer {
     fn seal(&self, ino: Ino) -> Option<Seal> {
         let (tables, number) = self.resolve_view(ino).ok()?;
-        // An error is treated as "not sealed", which only means that the file's pages are not kept in the
-        // page cache.
+        // After an error, report the file as not sealed (not immutable). This is safe: the only effect is
+        // that the mount does not keep the file's pages in the page cache.
         read::inode(&tables, number).and_then(|inode| read::seal(&tables, &inode.attr)).ok().flatten()
     }
 

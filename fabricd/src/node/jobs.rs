@@ -16,13 +16,16 @@ use crate::jobs::{Runner, RunnerOptions};
 const LISTED_MAX: u64 = 10_000;
 /// The maximum number of rows in `sched/usage`.
 const ACCOUNTS_MAX: usize = 10_000;
-/// The maximum number of jobs submitted since the last scheduling round that `sched/queue` lists.
+/// `sched/queue` also lists newly submitted jobs that the scheduler has not seen yet. This is the maximum
+/// number of such jobs.
 const NEW_MAX: usize = 1000;
 
 impl MetadataServer {
-    /// Creates the worker registry. The directory `state` holds the list of drained workers and the agents'
-    /// lock files. `expected` names the colocated agents. `resumes` is true if the previous daemon's mount
-    /// was inherited, so that running tasks can continue.
+    /// Creates the registry of workers, the agents that run jobs.
+    /// - `state` is the directory that holds the list of drained workers and the agents' lock files.
+    /// - `expected` names the agents that this daemon starts on its own machine.
+    /// - `resumes` is true if this daemon took over the previous daemon's mount, in which case running tasks
+    ///   can continue.
     ///
     /// # Errors
     /// `Io` if the list of drained workers cannot be read.
@@ -50,7 +53,8 @@ impl MetadataServer {
     /// error if it cannot be read.
     #[must_use]
     pub fn sched_policy(&self) -> String {
-        // Read the stored policy, because the scheduler may not have run since it changed.
+        // Read the policy from the metadata rather than from the scheduler, which picks up a change only when
+        // it next runs.
         job::policy(&*self.state.db).map_or_else(|e| format!("# {e}\n"), |policy| policy.to_string())
     }
 
@@ -70,7 +74,8 @@ impl MetadataServer {
         job::quotas_text(&*self.state.db)
     }
 
-    /// Validates a possibly incomplete text for [`Self::set_quotas`], without storing it.
+    /// Validates `start`, the part of a new `sched/quotas` file that has been written so far. Unlike
+    /// [`Self::set_quotas`], this stores nothing.
     ///
     /// # Errors
     /// `Invalid`, naming the bad line.
@@ -160,8 +165,8 @@ fn hours(ms: u64) -> String {
     format!("{}.{:03}", thousandths / 1000, thousandths % 1000)
 }
 
-/// Resolves a name in the quota table `users` or `groups` through the local `/etc` files. Accounts from a
-/// directory service must be given by number.
+/// Converts a user or group name from the quotas file to its numeric ID. `table` is `users` or `groups`. Only
+/// `/etc/passwd` and `/etc/group` are searched, so accounts from a directory service must be given by number.
 fn resolve_id(table: &str, name: &str) -> Option<u32> {
     let file = match table {
         "users" => "/etc/passwd",

@@ -36,10 +36,11 @@ impl MetadataServer {
         self.metrics.history()
     }
 
-    /// Adds the rows of an earlier leader's history that this node lacks.
+    /// Merges an earlier leader's throughput and latency statistics into those of this node. `table` is the
+    /// output of [`Self::history`] on that leader.
     ///
     /// # Errors
-    /// `Invalid` if the table is malformed. The history is then unchanged.
+    /// `Invalid` if the table is malformed. The statistics are then unchanged.
     pub fn restore_history(&self, table: &str) -> Result<()> {
         self.metrics.restore_history(table)
     }
@@ -50,7 +51,7 @@ impl MetadataServer {
         self.metrics.slow()
     }
 
-    /// Renders the memory tier's usage for each share.
+    /// Renders the usage of each share, a named part of the memory tier's capacity.
     #[must_use]
     pub fn memory_by_type(&self) -> String {
         or_error_comment(self.metrics.memory(&self.state))

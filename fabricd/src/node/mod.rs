@@ -50,16 +50,17 @@ use crate::sync::thread::Worker;
 /// The settings with which a metadata server or a shard store is opened.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
-    /// The data directories. Each holds a metadata mirror and, if there are several, acts as one shard
-    /// directory. A disk list stored in the first can name further directories.
+    /// The data directories, each of which holds the complete metadata. If there are several, each is also
+    /// one target for placing shards. The first directory may contain a list of disks that names further data
+    /// directories.
     pub data_dirs: Vec<PathBuf>,
     /// The size of the memory tier in bytes. If it is 0, files of the classes `memory` and `scratch` are
     /// stored on disk.
     pub ram_bytes: u64,
-    /// True if the previous daemon's mount was inherited. Unlinked inodes are then not deleted at startup,
-    /// because the mount reports when it has closed them.
+    /// True if this daemon took over a live mount from the previous daemon. Startup then keeps unlinked
+    /// files, because programs may still have them open. The mount reports when they are closed.
     pub resumes: bool,
-    /// Allows a start with damaged metadata, without the changes that are lost.
+    /// Permits the server to start even though damage to the metadata has destroyed some changes.
     pub accepts_loss: bool,
     /// The cluster's storage nodes, and the address on which this node listens for other machines.
     pub cluster: MemberList,
@@ -92,7 +93,8 @@ pub struct StorageNodeInfo {
     pub is_drained: bool,
     /// Whether the drain is complete, so that the node can be removed.
     pub is_removable: bool,
-    /// Whether the node was down for so long that its shards were rebuilt on other nodes, as far as possible.
+    /// Whether the leader has stopped waiting for this node after a long outage, and has rebuilt its shards
+    /// on other nodes where possible.
     pub is_out: bool,
     /// The status from the node's last response.
     pub status: ShardStatus,
@@ -116,7 +118,8 @@ pub struct MetadataServer {
     state: Arc<NodeState>,
     metrics: Arc<ServerMetrics>,
     workers: Vec<Worker>,
-    /// The unlinked files found at startup, which mounts in other processes may still have open.
+    /// The unlinked files that startup found but did not delete, because client mounts may still have them
+    /// open.
     pub(crate) unnamed: Vec<Ino>,
     node_id: Option<NodeId>,
 }
@@ -145,8 +148,8 @@ impl MetadataServer {
         &self.state.events
     }
 
-    /// Frees all unreferenced stripes now, including those of deleted snapshots and those delayed by a clock
-    /// that was set back.
+    /// Frees all unreferenced stripes now, including the stripes of deleted snapshots. It also frees stripes
+    /// that the background collector would postpone because the system clock was set back.
     ///
     /// # Errors
     /// `Io`. The background garbage collector then retries.
@@ -165,7 +168,8 @@ impl MetadataServer {
         self.state.backup.store(true, Ordering::Relaxed);
     }
 
-    /// Moves all staged writes from the metadata into stripes. Small files stay inline.
+    /// Moves all small writes that are temporarily held in the metadata store into stripes. Files that are
+    /// small enough to be stored in the metadata permanently are not moved.
     pub(crate) fn destage(&self) {
         destage::destage(&self.state, true);
     }
@@ -181,7 +185,8 @@ impl MetadataServer {
         self.state.stripes.tiers().shard_dirs()
     }
 
-    /// Whether a sync of the metadata's log has failed: fsync fails until a restart.
+    /// Whether a sync of the metadata's write-ahead log has failed. If so, every fsync fails until the daemon
+    /// restarts.
     #[must_use]
     pub fn log_failed(&self) -> bool {
         self.state.sync.has_failed()
@@ -222,7 +227,7 @@ impl MetadataServer {
             && self.state.stalls_checked.load(Ordering::Relaxed) != stalls
     }
 
-    /// Returns the numbers of stripes that lack shards, are unreadable or are badly spread.
+    /// Returns how many stripes lack shards, are unreadable, or have too many shards on one disk or machine.
     #[must_use]
     pub fn redundancy(&self) -> Redundancy {
         self.state.stripes.defects.counts()
@@ -247,7 +252,7 @@ impl MetadataServer {
         self.state.stripes.tiers().nodes.all().iter().map(other).collect()
     }
 
-    /// Whether an inode is this directory or below it.
+    /// Whether `ino` is the directory `dir` or one of its descendants.
     pub(crate) fn is_below(&self, ino: Ino, dir: Ino) -> Result<bool> {
         read::is_below(&*self.state.db, ino, dir)
     }
@@ -260,7 +265,8 @@ impl MetadataServer {
         self.state.stripes.tiers().nodes.describe(node, part)
     }
 
-    /// Tells `node` to evict all files from GPU `minor` or, if `drains` is false, to use that GPU again.
+    /// If `drains` is true, tells `node` to evict all files from the memory of GPU `minor`. If `drains` is
+    /// false, lets it load files into that GPU again.
     ///
     /// # Errors
     /// `TimedOut` if the node does not respond, or the node's error.
@@ -280,8 +286,8 @@ impl MetadataServer {
         self.node_id
     }
 
-    /// Whether this server may answer requests. False once the leader's lease has expired, because another
-    /// machine may then lead.
+    /// Whether this server may answer requests. A leader may do so only during its lease, the period in which
+    /// no other machine can be elected.
     #[must_use]
     pub fn has_lease(&self) -> bool {
         self.state.db.has_lease()
@@ -294,14 +300,15 @@ impl MetadataServer {
         self.state.db.is_elected()
     }
 
-    /// Waits until the current metadata is on all in-sync replicas. Returns whether results based on it may
-    /// be sent to a client.
+    /// Returns whether a result that was just read from the metadata may be sent to a client. First waits
+    /// until all in-sync replicas have the current metadata, so that the client sees nothing that a failover
+    /// could undo.
     #[must_use]
     pub fn may_show(&self, clock: Option<ClientClock>) -> bool {
         self.has_lease() && self.state.db.await_visible(clock).is_ok()
     }
 
-    /// Whether this node still led when a client sent a message.
+    /// Whether this node was still the leader at `clock`, the time at which a client sent its message.
     #[must_use]
     pub fn was_leader_at(&self, clock: ClientClock) -> bool {
         self.state.db.confirm_leadership_at(clock).is_ok()
@@ -325,8 +332,8 @@ impl MetadataServer {
         self.failure_margin().is_some()
     }
 
-    /// Returns how many nodes can fail in addition to the unreachable ones, or `None` if too many may be
-    /// unreachable already.
+    /// Returns how many more nodes can fail without data loss, in addition to the nodes that are unreachable
+    /// now. Returns `None` if too many nodes may be unreachable already.
     fn failure_margin(&self) -> Option<usize> {
         let (stripes, tiers) = (&self.state.stripes, self.state.stripes.tiers());
         if tiers.nodes.has_unreconciled() || stripes.defects.counts().exposed > 0 {
@@ -343,8 +350,8 @@ impl MetadataServer {
         };
         let whole = spare(all);
         let old = stripes.defects.nodes_spare().map_or(whole, |spare| whole.min(spare.into()));
-        // Shards on unreachable nodes are not recorded as missing yet, but cannot be read, so subtract those
-        // nodes.
+        // Subtract the unreachable nodes from the margin. Their shards cannot be read, but `old` does not
+        // count those shards as missing yet.
         Some(old.checked_sub(all.saturating_sub(live.remote_nodes))?.min(spare(live.remote_nodes)))
     }
 
@@ -370,7 +377,7 @@ impl MetadataServer {
         self.state.stripes.tiers().pool_ram_usage()
     }
 
-    /// Returns the usage and the limit of each share of the memory tier.
+    /// Returns the usage and the limit of each share, a named part of the memory tier's capacity.
     #[must_use]
     pub fn shares(&self) -> Vec<ShareUsage> {
         self.state.stripes.tiers().shares.all().into_iter().map(|(_, usage)| usage).collect()
@@ -402,10 +409,10 @@ impl MetadataServer {
         self.state.sealed_cache.unseal(ino, propose)
     }
 
-    /// Commits one operation on behalf of a session.
+    /// Commits one operation on behalf of the mount session named in `origin`.
     ///
     /// # Errors
-    /// The operation's own errors, or `FencedSession` if the session's epoch or lease was revoked.
+    /// The operation's own errors, or `FencedSession` if the leader has revoked the session or its lease.
     pub fn propose_as(&self, origin: Origin, op: Op) -> Result<Reply> {
         self.state.commit(origin, op)
     }
@@ -417,7 +424,9 @@ impl MetadataServer {
         self.state.term
     }
 
-    /// Returns the sessions recorded in the metadata, each with its epoch and whether it has ended.
+    /// Returns the mount sessions recorded in the metadata, each with its epoch and whether it has ended. The
+    /// epoch is a generation number that lets the server reject a session's requests from before it was
+    /// fenced.
     ///
     /// # Errors
     /// `Io`.

@@ -41,7 +41,8 @@ use crate::sync::group_commit::GroupCommit;
 use crate::sync::thread::Worker;
 use crate::sync::timed_lock::TimedLock;
 
-/// The metadata key that names the machine whose local shards the shard index describes.
+/// The metadata key that records which machine the shard index belongs to. The shard index lists where shards
+/// are stored on one machine's disks, so it is meaningless on any other machine.
 const INDEX_OWNER_KEY: &[u8] = b"l";
 
 /// The circumstances under which a machine starts a term as the leader.
@@ -51,7 +52,7 @@ pub struct TermStart {
     pub node_id: NodeId,
     /// The term in which this machine leads.
     pub term: u64,
-    /// The number of terms that have passed since the term of the last metadata change.
+    /// The difference between `term` and the election term in which the metadata was last changed.
     pub terms_elapsed: u64,
     /// True if acknowledged changes that were not synced to disk may have been lost.
     pub is_lossy: bool,
@@ -59,8 +60,8 @@ pub struct TermStart {
     pub unreachable: Option<NodeId>,
 }
 
-/// Determines which recent changes may have been lost, and thus which IDs startup must skip to avoid reusing
-/// them.
+/// Determines which recent metadata changes may have been lost. Lost changes may have allocated IDs, so the
+/// result decides how many IDs startup skips to avoid reusing one.
 fn possible_loss(options: &NodeOptions, db: &MetadataStore) -> MetadataLoss {
     match options {
         NodeOptions { accepts_loss: true, .. } => MetadataLoss::Any,
@@ -97,8 +98,8 @@ impl MetadataServer {
                 health,
             };
             match Self::start(options, data_dir, &events, monitor, None) {
-                // The primary database is damaged. Close its mirrors, and retry with one of them as the
-                // primary.
+                // The primary metadata database is damaged. Close its mirrors in the other data directories,
+                // so that the next iteration can open a mirror as the primary.
                 Err(_) if metadata::abandon_damaged_primary(&db) => db.close_mirrors(),
                 Ok(node) => return Ok(node),
                 Err(e) => return Err(metadata::explain(&db, e)),
@@ -171,8 +172,8 @@ impl MetadataServer {
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
         }
-        // A cached copy from the previous daemon is still valid if its file is sealed, because unsealing
-        // drops the copy first.
+        // Keep a cached copy left by the previous daemon if the file is still sealed (immutable). The copy
+        // cannot be outdated, because a file's cached copy is deleted before the file is unsealed.
         let retained_bytes = |ino, size| {
             let attr = options.resumes.then(|| read::inode(&*db, ino).ok())??.attr;
             (attr.sealed && attr.size == size).then(|| cache_footprint(&attr).0)
@@ -199,7 +200,8 @@ impl MetadataServer {
             ids: StripeIdAllocator::new(0),
             term: 0,
             stalls_checked: AtomicU64::new(0),
-            // The last shutdown may have interrupted pruning.
+            // Start by deleting old metadata versions that no snapshot needs, because the last shutdown may
+            // have interrupted that work.
             prune: AtomicBool::new(true),
             partly_deleted: Mutex::default(),
             rebuilding: Mutex::default(),
@@ -220,7 +222,8 @@ impl MetadataServer {
                 }
             }
         }
-        // If mounts have survived a failover, job files that they are still writing must stay valid.
+        // Mounts that have survived a failover may still be writing job files. Set `resumes` in that case
+        // too, so that those unfinished submissions stay valid.
         let has_mounts =
             elected.is_some() && read::sessions(&*state.db)?.iter().any(|(.., has_ended)| !has_ended);
         state.propose(Op::Job(JobOp::Open { resumes: options.resumes || has_mounts }))?;
@@ -256,8 +259,9 @@ impl MetadataServer {
         starts.into_iter().map(|start| start(Arc::clone(state))).collect()
     }
 
-    /// Prepares the metadata for this start, skipping IDs that lost changes may have used. Returns the
-    /// entries of `index` that describe this machine's shards.
+    /// Prepares the metadata for this start of the server. If recent changes may have been lost, advances the
+    /// ID counters past any IDs that those changes could have allocated. Returns the entries of `index` that
+    /// describe this machine's shards.
     fn resume(
         db: &MetadataStore,
         options: &NodeOptions,
@@ -281,7 +285,8 @@ impl MetadataServer {
             Some(TermStart { is_lossy: true, .. }) => MetadataLoss::Any,
             _ => possible_loss(options, db),
         };
-        // This write becomes durable with the sync in `NodeState::open_batch`, which follows.
+        // This write needs no sync of its own, because startup later calls `NodeState::open_batch`, which
+        // syncs the metadata.
         db.write(id_counters::on_startup(
             db,
             lost,
@@ -290,8 +295,9 @@ impl MetadataServer {
         Ok(index)
     }
 
-    /// Returns the shard index if it describes this machine's disks, because this machine was also the
-    /// previous leader. Otherwise clears the index and claims it for this machine.
+    /// Makes this machine the owner of the shard index, which lists where shards are stored on the leader's
+    /// own disks. If this machine was also the previous leader, returns `index` unchanged. Otherwise the
+    /// entries describe another machine's disks, so they are deleted and the result is empty.
     fn claim_shard_index(
         db: &MetadataStore,
         options: &NodeOptions,
@@ -314,7 +320,8 @@ impl MetadataServer {
         if MetadataRead::get(db, keys::STATE)?.is_none() {
             return Ok(None);
         }
-        // Reading the state record rejects metadata of an unsupported format.
+        // Read the state record only to check the metadata's format. The read fails if the format is
+        // unsupported.
         read::state(db)?;
         shards::all(db).map(Some)
     }
@@ -326,7 +333,8 @@ impl MetadataServer {
         events: &EventLog,
         monitor: &MetadataMonitor,
     ) -> Result<Vec<shards::ShardIndexEntry>> {
-        // Refuse if shards exist, because with an empty index they would all be deleted as garbage.
+        // Refuse to initialize if shards already exist. The new, empty metadata would not refer to them, so
+        // they would all be deleted as garbage.
         let mut shard_dirs = disks.all().iter().flat_map(|disk| disk.shard_dirs());
         if let Some((_, shard_dir)) = shard_dirs.find(|(_, shard_dir)| shard_dir.join("lock").exists()) {
             let what =

@@ -13,8 +13,8 @@ impl MetadataServer {
         self.state.remote_sealed_caches.is_enabled && !self.nodes().is_standalone()
     }
 
-    /// Records that a program has opened the sealed file `ino`, which is now open on the machines of the
-    /// nodes `at`.
+    /// Records that a program has opened the sealed (immutable) file `ino`. `at` lists the nodes on whose
+    /// machines the file is now open.
     pub(crate) fn opened_sealed(&self, ino: Ino, at: &[NodeId]) {
         log_cache_error(self.state.remote_sealed_caches.opened(&*self.state.db, ino, at));
     }
@@ -30,7 +30,8 @@ impl MetadataServer {
         self.state.remote_sealed_caches.begin_unseal(ino, self.nodes())
     }
 
-    /// Handles a newly sealed file: the nodes that its caching attribute names prefetch it.
+    /// Called when a file has been sealed (made immutable). Has the nodes that its `user.kos.near` attribute
+    /// names load it into their caches.
     pub(crate) fn on_sealed(&self, ino: Ino) {
         if self.has_remote_caches() {
             log_cache_error(self.state.remote_sealed_caches.prefetch_file(
@@ -41,8 +42,8 @@ impl MetadataServer {
         }
     }
 
-    /// Schedules an update of the caches after a change to the attribute that says which nodes cache this
-    /// file or directory.
+    /// Called when `user.kos.near` has changed on a file or directory. That attribute says which nodes should
+    /// cache the files, so this schedules an update of their caches.
     pub(crate) fn on_cache_attr_changed(&self, ino: Ino) {
         if self.has_remote_caches() {
             self.state.remote_sealed_caches.queue_prefetch(ino);

@@ -20,16 +20,17 @@ impl MetadataServer {
     /// # Errors
     /// `Unsupported` if no other node stores shards, `Busy` or `Io`.
     pub fn assign_stripe(&self, policy: Policy) -> Result<StripeLocations> {
-        // Refresh the lagging nodes first. The writer may just have waited for a slow replica, and must not
-        // wait for that node again with its shards.
+        // Before choosing nodes, update which nodes have a lagging metadata replica. The writing mount may
+        // just have waited for such a node during a commit, and should not have to wait for it again when it
+        // stores shards.
         self.note_lagging_replicas();
         let (stripe, nodes) = self.state.assign_stripe(policy)?;
         let nodes = nodes.into_iter().map(|node| self.with_address(node)).collect();
         Ok(StripeLocations { stripe, geometry: policy.geometry, len: 0, nodes })
     }
 
-    /// Confirms that a mount has stored all shards of an assigned stripe, which holds `len` bytes of file
-    /// data.
+    /// Confirms that a mount has stored all shards of a stripe that it obtained from [`Self::assign_stripe`].
+    /// The stripe holds `len` bytes of file data.
     ///
     /// # Errors
     /// `Stale` if the stripe was dropped, or `Invalid` if a shard is missing.

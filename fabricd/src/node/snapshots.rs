@@ -12,7 +12,8 @@ use crate::maintenance::snapshots;
 use crate::storage::reservations::coded;
 use crate::storage::snapshots::FlushMounts;
 
-/// How long a reservation waits for other nodes to report the space freed by deleting snapshots.
+/// After snapshots were deleted to make room for a write, how long the write's space reservation waits for
+/// the other nodes to report the freed space.
 const SPACE_REPORT_WAIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -45,8 +46,8 @@ impl MetadataServer {
 
     /// Registers the callback that commits the mounts' buffered writes before each automatic snapshot.
     pub(crate) fn flush_before_snapshots(&self, flush: FlushMounts) {
-        // The result is ignored, because the only caller is the session manager, which is created once per
-        // server.
+        // `set` fails only if a callback is already registered. That cannot happen, because only `Sessions`
+        // registers one, and each server has one `Sessions`.
         drop(self.state.snapshots.flush.set(flush));
     }
 

@@ -12,7 +12,7 @@ use super::timed_lock::{CHECK_INTERVAL, check_wait};
 
 /// The message that wakes a queued caller.
 enum Wakeup<T, R> {
-    /// The caller must run the next batch. The message returns the caller's own items to it.
+    /// Tells the woken caller to run the next batch. Contains the items that this caller had queued.
     RunBatch(Vec<T>),
     Done(Vec<R>),
 }
@@ -47,7 +47,8 @@ impl<T, R> Drop for Turn<'_, T, R> {
         let mut state = lock(&self.0.state);
         state.is_running = false;
         while let Some(next) = state.waiting.pop_front() {
-            // Callers that timed out have already removed themselves from the queue.
+            // Wake the first queued caller to run the next batch. It cannot be a caller that has timed out,
+            // because such callers remove themselves from the queue.
             if next.sender.send(Wakeup::RunBatch(next.items)).is_ok() {
                 state.is_running = true;
                 return;

@@ -18,13 +18,14 @@ pub(crate) const VARIABLE: &str = "KOS_CONFIG";
 const FILE: &str = "/etc/kosfs.toml";
 /// The packaged configuration file, which has a commented-out example of each key.
 const INSTALLED: &str = include_str!("../../debian/kosfs.toml");
-/// The options that select a node. Commands that do not start a node read only one of them from the file: the
-/// option that has a built-in default.
+/// The options that select a node. A command that starts a node takes both from the configuration file. Any
+/// other command takes only the option for which that command has a built-in default.
 const NODE_SELECTORS: [&str; 2] = ["state", "mount"];
 /// The commands that start a node, and therefore accept both `--state` and `--mount`.
 const START_COMMANDS: [&str; 3] = ["up", "init", "join"];
 
-/// Keys, which are long options of `kos up`, and their values.
+/// The entries of the configuration file. Each key is the name of a long option of `kos up`, and has one or
+/// more values.
 type Settings = Vec<(String, Vec<String>)>;
 
 /// Parses the command line, taking defaults from the configuration file. On `--help` or a usage error, the
@@ -55,8 +56,10 @@ pub(crate) fn parse() -> Outcome<Args> {
     Args::from_arg_matches(&command.get_matches_from(words)).map_err(|error| Failure::new(error.to_string()))
 }
 
-/// Normalizes the arguments. The hosts in `kos join a, b TOKEN` are joined into one list. If the program was
-/// invoked under the name of a Slurm command, all arguments are routed to that command.
+/// Rewrites the arguments before clap parses them, in two cases:
+/// - In `kos join a, b TOKEN`, the hosts become the single argument `a,b`.
+/// - If `kos` was invoked through a link such as `sbatch`, the arguments are passed to its emulation of that
+///   Slurm command.
 fn normalize_args(mut typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut words: Vec<OsString> = typed.next().into_iter().collect();
     if let Some(name) = words.first().and_then(|program| slurm::command_name(program)) {
@@ -84,8 +87,8 @@ fn is_on_command_line(name: &str, matches: &ArgMatches, key: &str) -> bool {
     })
 }
 
-/// Returns the options of command `name` that the file may supply and that neither the command line nor the
-/// environment has set.
+/// Returns the options of the subcommand `name` that should be read from the configuration file. Options that
+/// the command line or the environment has set are excluded.
 fn unset_options(name: &str, matches: &ArgMatches) -> Vec<String> {
     let command = Args::command();
     let args = command.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
@@ -181,7 +184,8 @@ fn values(up: &Command, key: &str, value: &DeValue<'_>) -> Result<Vec<String>, S
     up.clone().try_get_matches_from(typed).map_err(|error| {
         let message = error.to_string();
         let message = message.lines().next().unwrap_or_default();
-        // Keep only the reason, which follows the value and the option name in clap's message.
+        // Keep only the reason from clap's message, which has the form `invalid value 'X' for '--key <NAME>':
+        // reason`.
         wrong(message.split_once(">': ").map_or(message, |(_, why)| why))
     })?;
     Ok(words)

@@ -4,13 +4,14 @@ use super::Args;
 use super::examples::{self, GROUPS};
 use clap::{Arg, Command, CommandFactory};
 
-/// The exit codes of a command that does not state its own with `after_help`.
+/// The default help text about exit codes. A command can override it with clap's `after_help`.
 pub(super) const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 not running.";
 /// Line width of a command's description.
 const TEXT_WIDTH: usize = 100;
 /// Line width of an option's description, which the help indents.
 const OPTION_WIDTH: usize = 80;
-/// Separates the groups. It is not empty, because scripts read the list of commands up to the first empty line.
+/// Separates the groups of commands in `kos --help`. The seemingly blank line contains a space, because
+/// scripts read the list of commands only up to the first empty line.
 const GROUP_SEPARATOR: &str = "\n \n";
 
 /// Returns the definition of the command line with its complete help.
@@ -38,7 +39,8 @@ fn command_list(root: &Command) -> String {
     GROUPS.iter().map(group).collect::<Vec<_>>().join(GROUP_SEPARATOR)
 }
 
-/// Completes the help of a command and of its subcommands. `parent` is empty or ends with a space.
+/// Adds examples and exit codes to the help of a command and its subcommands, and wraps the text. `parent` is
+/// the parent command's name plus a space, or empty for a top-level command.
 fn complete(parent: &str, mut command: Command) -> Command {
     if command.is_hide_set() {
         return command;
@@ -64,7 +66,8 @@ fn wrap_description(arg: Arg) -> Arg {
     }
 }
 
-/// Breaks each line at spaces. No new line starts with a hyphen, which would look like the name of an option.
+/// Wraps `text` to `width` columns. Never breaks before a word that starts with a hyphen, because the new
+/// line would look like the definition of an option.
 fn wrap(text: &str, width: usize) -> String {
     let wrap_line = |line: &str| {
         let (mut wrapped, mut column) = (String::new(), 0);

@@ -1,6 +1,8 @@
-//! The command line of `kos`: the list of commands and their descriptions. The submodules define the options.
-//!
-//! The doc comments of commands and options are the help text. A new command also needs an entry in `examples.rs`.
+//! The command line of `kos`, defined with clap. This file lists the commands, and `node`, `files` and
+//! `services` define their options. `config` parses the arguments and adds defaults from `/etc/kosfs.toml`,
+//! `help` lays out the help, and `output` and `progress` print messages.
+//! The doc comments of commands and options are the help text. Every visible command also needs a group and
+//! an example in `examples.rs`, which tests enforce.
 
 pub(crate) mod config;
 mod examples;

@@ -13,7 +13,7 @@ pub(crate) enum Exit {
     Failed,
     NotRunning,
     Degraded,
-    /// A job's exit status, which `kos` passes on as its own.
+    /// `kos` exits with this exit status of a job.
     Job(u8),
 }
 

@@ -6,7 +6,7 @@ use kos_view::status::format_span;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-/// Work that finishes sooner shows no progress.
+/// The progress bar appears only after the work has run for this long.
 const DELAY: Duration = Duration::from_secs(2);
 const REDRAW: Duration = Duration::from_millis(200);
 /// Interval between progress lines when stderr is not a terminal.
@@ -16,7 +16,7 @@ const BAR_WIDTH: u128 = 20;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Unit {
     Bytes,
-    /// Things that are counted, by their plural name.
+    /// A count of items. The string is their plural name, such as `files`.
     Items(&'static str),
 }
 
@@ -91,7 +91,8 @@ pub(crate) fn bar(done: u64, total: u64) -> String {
     format!("[{}]", (0..BAR_WIDTH).map(|at| if at < full { '#' } else { '.' }).collect::<String>())
 }
 
-/// Replaces the terminal's current line. A closed stderr is no reason to stop.
+/// Replaces the terminal's current line. Write errors are ignored, so that a closed stderr does not stop the
+/// command.
 pub(crate) fn draw(line: &str) {
     const CLEAR_REST: &str = "\x1b[K";
     let _unseen = write!(io::stderr(), "\r{line}{CLEAR_REST}");

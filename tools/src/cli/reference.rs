@@ -40,7 +40,7 @@ fn page() -> String {
 fn section(name: &str, command: &Command) -> String {
     let level = if name.contains(' ') { "####" } else { "###" };
     let about = command.get_long_about().or_else(|| command.get_about()).expect("a description").to_string();
-    // The summary in the first line has no full stop.
+    // Add a full stop to the summary in the first line, which has none in the help text.
     let about = about
         .split_once('\n')
         .map_or_else(|| format!("{about}."), |(summary, rest)| format!("{summary}.\n{rest}"));
@@ -81,7 +81,7 @@ fn row(arg: &Arg) -> String {
     if let Some((before, after)) = help.split_once(" [default: ") {
         help = format!("{before}. Default: {}", after.replacen(']', "", 1));
     }
-    // A dollar sign would start a formula on GitHub.
+    // Escape `|`, which would end the table cell, and `$`, which would start a formula on GitHub.
     let help = help.replace('|', "\\|").replace('$', "\\$");
     format!("| `{}` | {help} |\n", format!("{short}{arg}").replace('|', "\\|"))
 }

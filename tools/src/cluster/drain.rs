@@ -124,13 +124,13 @@ impl Node {
         for entry in fs::read_dir(&parent).map_err(failed)? {
             let dir = entry.map_err(failed)?.path();
             let status = read_status(&dir)?;
-            // The directory of an agent has no `id`.
+            // Skip directories whose status has no `id`. They describe job agents, not storage nodes.
             if let Some(id) = field(&status, "id") {
                 let host = field(&status, "host").unwrap_or_default().to_owned();
                 nodes.push(Self { id: id.to_owned(), host, dir });
             }
         }
-        // A node can also have a directory named after its host. The numbered directory is preferred.
+        // A node can appear twice, as `node-N` and under its host name. Keep only the `node-N` directory.
         nodes.sort_by_key(|node| (node.id.len(), node.id.clone(), !node.dir.ends_with(node.name())));
         nodes.dedup_by(|later, earlier| later.id == earlier.id);
         Ok(nodes)
@@ -151,7 +151,8 @@ impl Node {
         })
     }
 
-    /// Counts the tasks on this node's workers. The workers of node 1 can be named after its host.
+    /// Counts the tasks on this node's workers. Workers are normally named after their node, but those of
+    /// node 1 may still use the host name from when it was a standalone node.
     fn running_tasks(&self, cluster: &Value) -> u64 {
         let is_own = |worker: &&Value| {
             let name = worker["name"].as_str().unwrap_or_default();

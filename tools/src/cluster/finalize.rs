@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 const FILE: &str = "sys/upgrade";
 /// The time allowed for the leader to notice that a machine has just been upgraded.
 const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(8);
-/// The time allowed for finalization, which may rewrite the shard index.
+/// The time allowed for finalizing an upgrade. It is long because finalizing may rewrite the index of all
+/// shard locations.
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(200);
 
@@ -67,7 +68,8 @@ pub(crate) fn run(node: &DataDir) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Asks the leader to raise the cluster version, and waits until it has.
+/// Asks the leader to finalize the upgrade by raising the protocol version that the cluster uses, and waits
+/// until that is done.
 fn finalize_step(mount: &Path) -> Outcome<()> {
     let (file, started) = (mount.join(FILE), Instant::now());
     loop {

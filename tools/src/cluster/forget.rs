@@ -31,7 +31,8 @@ pub(crate) fn run(args: &cli::Forget) -> Outcome {
     };
     let status = Value::Object(status::read_local(&leader_dir).unwrap_or_default());
     let leaver = find(&args.machine, &nodes_on(&status, &args.machine), &cluster)?;
-    // Node 1 needs no check: a former leader's data is no longer used, and the current leader is not removed.
+    // Skip the data-loss check for node 1, which started the cluster. If another machine has replaced it as
+    // the leader, its data is no longer used. If it is still the leader, it cannot be removed anyway.
     if leaver != RevocationTarget::Node(NodeId::FIRST) {
         refuse_loss(&status, leaver, args.accept_loss)?;
     }

@@ -50,7 +50,7 @@ use std::time::{Duration, Instant};
 
 /// How long to retry announcing this node to the leader.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The shorter retry period that applies if the leader responds but rejects this machine.
+/// How long to retry announcing this node if the leader responds but rejects this machine.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(200);
 
@@ -75,10 +75,10 @@ pub(crate) struct LocalMembership {
     /// Whether the node listens on all addresses of the machine.
     #[serde(default)]
     everywhere: bool,
-    /// The remembered value of `--agents`.
+    /// The number of job agents to start, as last set with `--agents`.
     #[serde(default)]
     agents: u32,
-    /// The remembered value of `--session`.
+    /// The FUSE backend to use, as last set with `--session`.
     session: Option<String>,
 }
 
@@ -198,7 +198,8 @@ impl LocalMembership {
         toml::from_str(&text).map(Some).map_err(|error| Failure::new(format!("{}: {error}", path.display())))
     }
 
-    /// Remembers `--agents` and `--session`, if they were given. A running machine cannot change them.
+    /// Stores `--agents` and `--session` in the membership file, if they were given. If kosfs is already
+    /// running on this machine, keeps the old values and tells the user to restart.
     pub(crate) fn with_options(
         self,
         data_dir: &DataDir,
@@ -262,7 +263,8 @@ impl LocalMembership {
         text
     }
 
-    /// Returns the nodes of this machine with their data directories: the main node, then those of `--nodes`.
+    /// Returns this machine's storage nodes with their data directories. The main node comes first, then any
+    /// additional nodes created with `kos up --nodes`.
     pub(crate) fn nodes(&self, data_dir: &DataDir) -> Outcome<Vec<(MemberEntry, DataDir)>> {
         let Some((id, addr)) = self.node.zip(self.addr) else { return Ok(Vec::new()) };
         let node = |id, port, dir: DataDir| {
@@ -300,7 +302,7 @@ impl LocalMembership {
         }
         // Without a network, keep the old address. The node then reports that it cannot listen.
         let Some(ip) = address::source_for(&self.host).or_else(address::external) else { return Ok(self) };
-        // The node may still be running on the old, unreachable address.
+        // Stop the node, because it may still be listening on the old, unreachable address.
         nodes::stop(self.nodes(data_dir)?)?;
         let joined = Self { addr: Some(address::find_free(None, ip)?), ..self };
         joined.write(data_dir).map_err(|error| Failure::io("write to", &data_dir.path, &error))?;
@@ -316,7 +318,8 @@ impl LocalMembership {
         for (MemberEntry { id: node, addr, .. }, dir) in self.nodes(data_dir)? {
             let started = Instant::now();
             while let Err(error) = announce(&self.host, &dir.path, NodeId(node), addr) {
-                // Keep retrying, because a leader that has moved sends its new address to this node.
+                // Retry even if the leader is unreachable. If the leader's address has changed, the leader
+                // sends its new address to this node, and a later attempt succeeds.
                 let limit =
                     if error.kind() == Kind::NotPermitted { REFUSED_TIMEOUT } else { ANNOUNCE_TIMEOUT };
                 if started.elapsed() > limit {

@@ -1,6 +1,8 @@
 //! The commands that form and change a cluster: `kos init`, `kos join`, `kos drain`, `kos forget` and `kos
-//! recover`. A machine is a member exactly if its data directory contains `joined.toml`. `join` owns that
-//! file and starts the processes of a member.
+//! recover`. Each has a module of the same name.
+//! A machine is a cluster member if and only if its data directory contains `joined.toml`. The module `join`
+//! reads and writes that file, and starts a member's processes. `take_over` makes a running node a member
+//! without unmounting, and `finalize` completes an upgrade.
 
 pub(crate) mod address;
 pub(crate) mod drain;

@@ -1,7 +1,7 @@
 //! `kos go-on`: turns this machine into a regular cluster member without unmounting.
-//!
-//! The supervisor runs this command when a standalone node becomes part of a cluster, or when another machine
-//! has replaced it as leader. The command joins the cluster and executes `mount.kosfs`, which takes over the
+//! The command runs in place of the daemon, under the supervisor process that keeps the mount alive. This
+//! happens when a standalone node becomes part of a cluster, or when another machine has replaced this
+//! machine as the leader. The command joins the cluster and executes `mount.kosfs`, which takes over the
 //! mount, so programs keep their open files.
 
 use crate::cli::{self, Exit, Failure, Outcome};
@@ -12,7 +12,8 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long to retry joining, to tolerate an unstable network. The supervisor's own timeout is longer.
+/// How long to retry joining the cluster, which tolerates an unstable network. The supervisor process, which
+/// keeps the mount alive meanwhile, waits longer than this.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -22,7 +23,8 @@ pub(crate) fn run(args: &cli::GoOn) -> Outcome {
     if args.prepare {
         return prepare(args, &data_dir);
     }
-    // Join in a subprocess, so that the node and agent that it starts are not children of the mount process.
+    // Join the cluster in a subprocess. Joining starts the node and the agents, and they must not be children
+    // of this process, which becomes `mount.kosfs`.
     let own = std::env::current_exe();
     let own = own.map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
     let mut prepare = Command::new(&own);

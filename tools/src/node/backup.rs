@@ -22,9 +22,10 @@ pub(crate) fn restore(state: &DataDir) -> Outcome<()> {
     crate::node::up::run_offline(state, &[MODE])
 }
 
-/// At a terminal, asks before the changes since the newest backup are given up.
+/// Asks the user to confirm the loss of all changes made since the newest backup. Does not ask if there is no
+/// terminal.
 pub(crate) fn confirm(state: &DataDir) -> Outcome<()> {
-    // Without a usable backup, `restore` fails and explains why.
+    // If there is no usable backup, skip the question. `restore` will then fail and explain why.
     let Some(backup) = describe_fallback(state) else { return Ok(()) };
     if crate::cli::confirms(&format!("give up all changes since the backup {backup}?")) {
         return Ok(());
@@ -32,7 +33,8 @@ pub(crate) fn confirm(state: &DataDir) -> Outcome<()> {
     Err(Failure::new("nothing was changed"))
 }
 
-/// Returns a description of this machine's newest backup, unless newer metadata survives.
+/// Describes this machine's newest metadata backup. Returns `None` if there is no backup, or if the machine
+/// still has metadata that is newer than the backup.
 pub(crate) fn describe_fallback(state: &DataDir) -> Option<String> {
     let has_any = |state: &DataDir| backups::list(&state.path).is_ok_and(|all| !all.is_empty());
     if !has_any(state) && !nodes::local(state).ok()?.iter().any(|(_, other)| has_any(other)) {

@@ -1,10 +1,9 @@
 //! Starts and stops a node's web console, `kos-serve`. A console failure never makes the calling command
 //! fail.
-//!
-//! A running console is found through two discovery sockets, named after its node and its mount. They are
-//! abstract Unix sockets, so they disappear with the process and need no directory permissions. The console
-//! sends its address over them, and the peer credentials identify its process. If a socket name is already
-//! taken, the console appends a suffix.
+//! `kos` finds a running console through the console's two *discovery sockets*, one named after the node and
+//! one after the mount. They are abstract Unix sockets, so they disappear with the process and need no
+//! directory permissions. A client that connects receives the console's web address, and learns its PID from
+//! the peer credentials. If a socket name is already taken, the console appends a suffix.
 
 use crate::cli::{Failure, Outcome, print_error, print_line};
 use crate::cluster::join::LocalMembership;
@@ -42,8 +41,9 @@ fn discovery_name(what: &[&[u8]]) -> String {
     format!("kosfs-console-{}", &blake3::hash(&what.join(&0)).to_hex()[..32])
 }
 
-/// Returns the name of a node's discovery socket. The name depends on the data directory's inode, because the
-/// same path can belong to another node in another mount namespace.
+/// Returns the name of the abstract Unix socket through which a node's console is found. The name is derived
+/// from the data directory's inode as well as its path, because the same path can belong to another node in
+/// another mount namespace.
 fn node_discovery_name(node: &DataDir) -> io::Result<String> {
     let found = fs::metadata(&node.path)?;
     Ok(discovery_name(&[
@@ -57,7 +57,7 @@ fn mount_discovery_name(mount: &Path) -> io::Result<String> {
     Ok(discovery_name(&[mounts::resolve(mount)?.as_os_str().as_bytes()]))
 }
 
-/// A running console, and a connection to its discovery socket.
+/// A running console process, and a connection to the Unix socket on which it reports its web address.
 struct RunningConsole {
     name: String,
     pid: Pid,
@@ -76,10 +76,11 @@ impl RunningConsole {
         })
     }
 
-    /// Connects to the discovery socket `name`. Any user can bind such a name, so only sockets of root and of
-    /// the current user are trusted.
+    /// Connects to a console at the abstract Unix socket `name`. Any user can bind such a name, so this
+    /// returns `None` unless the listener runs as root or as the current user.
     fn connect(name: &str) -> Option<Self> {
-        // Connect without blocking, because the backlog of a suspended console eventually fills up.
+        // Connect without blocking. A suspended console accepts no connections, so a blocking `connect` would
+        // hang once the socket's backlog is full.
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).ok()?;
         connect(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes()).ok()?).ok()?;
@@ -102,8 +103,8 @@ impl RunningConsole {
         daemon::option_value(self.pid.as_raw_pid(), name)
     }
 
-    /// Kills the console. `SIGKILL` is safe because the console has no unsaved state, and its second process
-    /// exits with it.
+    /// Kills the console. `SIGKILL` is safe because the console has no unsaved state. The console consists of
+    /// two processes, and the other process exits when this one does.
     fn kill(self) -> io::Result<()> {
         match pidfd_send_signal(&self.handle, Signal::KILL) {
             Err(Errno::SRCH) => Ok(()),
@@ -147,7 +148,8 @@ pub(crate) fn command(mount: &Path, node: Option<&DataDir>) -> Outcome<Command> 
         command.arg("--state").arg(&node.path).args(["--beacon", &socket_name]);
     }
     let socket_name = mount_discovery_name(&mount).map_err(|error| Failure::io("find", &mount, &error))?;
-    // Pass the socket name that the running console actually uses, because `kos login` must connect to it.
+    // If a console is already running, pass its actual socket name, which may have a suffix. `kos login`
+    // needs that name to connect to the console.
     let found = RunningConsole::find(Ok(socket_name.clone())).filter(|_| node.is_none());
     command.args(["--beacon", &found.map_or(socket_name, |running| running.name)]);
     Ok(command)
@@ -167,8 +169,10 @@ pub(crate) fn start(node: &DataDir, web: Option<&str>) {
 
 /// Starts or replaces the console if necessary. Returns its address only if this call started it.
 fn ensure_running(node: &DataDir, web: Option<&str>) -> Outcome<Option<String>> {
-    // `kos-serve` may not exist yet, because it is built last. Check for the mount before locking, to avoid
-    // leaving a lock file in a data directory that was just wiped.
+    // Do nothing in two cases:
+    // - `--web` was not given and `kos-serve` is missing, which can happen because it is built last.
+    // - The node has no mount. This is checked before locking, because locking would leave a lock file in a
+    //   data directory that was just wiped.
     if (web.is_none() && !program()?.exists()) || mount_of(node)?.is_none() {
         return Ok(None);
     }
@@ -206,8 +210,8 @@ fn spawn(node: &DataDir, mount: &Path, web: Option<&str>) -> Outcome<String> {
     command.args(web.into_iter().flat_map(|web| ["--web", web])).env_remove(notify::SOCKET).current_dir("/");
     let child = command.stdin(Stdio::null()).stdout(OwnedFd::from(writer)).stderr(log).spawn();
     let mut child = child.map_err(|error| Failure::io("start", Path::new(command.get_program()), &error))?;
-    // Close the child's end of the socket, which `command` still holds, so that the read ends if the child
-    // exits.
+    // Drop `command`, which still holds the child's end of the socket. Otherwise the read below would not see
+    // end of file if the child exits.
     drop(command);
     if let Some(address) = first_word(reader, START_TIMEOUT) {
         // Reap the child, because this process may keep running as a systemd service.

@@ -60,8 +60,9 @@ impl DataDir {
         args.states.iter().map(at).collect()
     }
 
-    /// Returns the node's primary data directory: the first one given or, if that is an additional disk, the
-    /// directory that it belongs to.
+    /// Returns the node's primary data directory, which identifies the node and lists its other disks. This
+    /// is normally the first `--state` argument. If that argument is one of the node's additional disks, the
+    /// primary directory is looked up from there.
     pub(crate) fn primary(args: &DataDirArgs) -> Outcome<Self> {
         let states = Self::all(args)?;
         let Some(state) = states.into_iter().next() else { return Err(Failure::new("no --state given")) };
@@ -166,7 +167,8 @@ impl DataDir {
             let file =
                 File::options().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
             match file.try_lock() {
-                // `kos down --wipe` may have deleted the lock file since it was opened.
+                // Check that the locked file is still the file at `path`, and retry if not. `kos down --wipe`
+                // may have deleted it after it was opened.
                 Ok(()) if same_file(&file.metadata().map_err(failed)?, &path) => return Ok(file),
                 Ok(()) => continue,
                 Err(TryLockError::WouldBlock) if start.elapsed() < LOCK_WAIT => {}

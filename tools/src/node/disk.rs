@@ -66,7 +66,8 @@ fn recover_list(given: &[DataDir]) -> Outcome<Option<Disks>> {
     Ok(newest)
 }
 
-/// Returns the data directories to start the node with, keeping the spelling of those in `given`.
+/// Returns the data directories to start the node with. For a directory that is also in `given`, keeps the
+/// path as the user typed it.
 pub(crate) fn active_dirs(disks: &Disks, given: &[DataDir]) -> Outcome<Vec<DataDir>> {
     let further = disks.all().iter().skip(1).filter(|disk| disk.is_active());
     let state = |disk: &Disk| match given.iter().find(|state| state.path == disk.dir) {
@@ -87,7 +88,8 @@ pub(crate) fn write_list_to_all(disks: &Disks, states: &[DataDir], given: &[Data
         ));
     }
     let disks = match disks.version() {
-        // Rebuild the initial list, because the paths were canonicalized when the directories were created.
+        // Version 0 is the initial list, made from the command line. Build it again from `states`, whose
+        // paths could be canonicalized only after the directories had been created.
         0 => Disks::initial(&states.iter().map(|state| state.path.clone()).collect::<Vec<_>>()),
         _ => disks.clone().with_primary(&states[0].path),
     };
@@ -202,7 +204,8 @@ fn add(node: &DataDir, mut disks: Disks, mut dir: DataDir, mount: &Path) -> Outc
     }
 }
 
-/// Returns whether a directory with the kosfs marker holds no data, as after an interrupted `kos disk add`.
+/// Returns whether a directory is marked as a kosfs data directory but holds no data. An interrupted `kos
+/// disk add` leaves such a directory.
 fn is_vacant(dir: &DataDir, node: &DataDir) -> Outcome<bool> {
     let is_its = dir.belongs_to()?.is_none_or(|first| first == node.path);
     Ok(is_its && !dir.has_node() && ["shards", "meta"].iter().all(|name| !dir.path.join(name).exists()))
@@ -330,7 +333,8 @@ fn list(node: &DataDir, disks: &Disks, is_running: bool, as_json: bool) {
     // A drained directory is listed for as long as it exists.
     let visible = disks.all().iter().filter(|disk| !disk.is_removed() || disk.dir.exists());
     let one = |disk: &Disk| {
-        // The daemon may know the first directory by a different path.
+        // Match the primary data directory by its position, first in the daemon's report, because the daemon
+        // may know it by a different path.
         let own = || reported.first().filter(|_| disk.dir == node.path).cloned();
         let mut body = find(&reported, &disk.dir).or_else(own).unwrap_or_else(|| {
             let state = match (disk.is_removed(), is_running) {

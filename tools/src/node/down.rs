@@ -50,7 +50,8 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
     let had_gpu_memory = gpu_memory::stop(&node)?;
     console::stop(&node);
     let did_something = if let Some(joined) = LocalMembership::load(&node)? {
-        // Without a leader there is no status, and nothing left to warn of.
+        // Warn if stopping this machine endangers the cluster. If the status cannot be read, the cluster has
+        // no leader and is already unavailable, so no warning is needed.
         if let Some(cluster) = status::try_read_cluster(joined.mount()) {
             risks::warnings(&cluster, &kos_rpc::local_hostname()).into_iter().for_each(cli::print_error);
         }
@@ -152,9 +153,10 @@ fn stop(node: &DataDir, daemon: &DaemonProcess) -> Outcome<()> {
         _ => {}
     }
     await_exit(node, daemon)?;
-    // The daemon stops its agents, but an agent that was still starting may have missed the request.
+    // Stop any remaining agents. The daemon tells its agents to exit, but an agent that was still starting
+    // may have missed that request.
     daemon::stop_agents(node).map_err(|error| Failure::io("stop the agents of", &node.path, &error))?;
-    // The daemon removes `run.json` on a clean exit.
+    // The daemon removes `run.json` on a clean exit, so a remaining file means that the exit was unclean.
     let unclean = node.run_file().ok().flatten().is_some_and(|run| daemon.wrote(&run));
     clean_leftovers(node, daemon.run.as_ref().map(|run| run.mount.as_path()))?;
     if unclean {
@@ -252,7 +254,8 @@ fn wipe_all(node: &DataDir, given: &[DataDir]) -> Outcome<()> {
         if data_dir.condition()? != DataDirCondition::Initialized {
             continue;
         }
-        // The directory may have been emptied and reused for another node.
+        // Check that the directory still belongs to this node. Someone may have emptied it and started
+        // another node in it.
         let has_own_node = data_dir.path != node.path && !data_dir.disk_paths()?.is_empty();
         if has_own_node && !given.iter().any(|given| given.path == data_dir.path) {
             print_line(format_args!(
@@ -308,8 +311,9 @@ fn refuse_mounts_inside(data_dir: &DataDir) -> Outcome<()> {
     })
 }
 
-/// Deletes the contents of a data directory. The marker file proves that the directory was empty before kosfs
-/// used it. The marker is deleted last, so that an interrupted wipe can be repeated.
+/// Deletes the contents of a data directory. Everything in it belongs to kosfs, because kosfs writes its
+/// `MARKER` file only into an empty directory. That file is deleted last, so that an interrupted wipe can be
+/// repeated.
 fn wipe(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

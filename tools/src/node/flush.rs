@@ -1,8 +1,8 @@
-//! Flushes the mounts of all machines before the daemon is stopped or replaced, because the next daemon's
-//! version may reject them. Reports the mounts that do not respond.
-//!
-//! This uses only features that every release supports: fsync on the mount's root, and the list of mounts in
-//! `sys/status`.
+//! Flushes the mounts of all machines before the daemon is stopped or replaced, and reports the mounts that
+//! do not respond. The next daemon may be a version that refuses connections from these mounts, which would
+//! then lose their buffered writes.
+//! The running daemon may be old, so this module uses only features that every release supports: fsync on the
+//! mount's root, and the list of mounts in `sys/status`.
 
 use crate::cli::{Failure, Outcome, print_error, print_line};
 use crate::node::data_dir::DataDir;
@@ -20,7 +20,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const PROGRESS: Duration = Duration::from_secs(5);
-/// The timeout of the second flush, which has little left to write.
+/// The timeout of `FlushReport::flush_again`. It is short because that flush writes only what was buffered
+/// since the main flush.
 const SECOND_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of the TCP connection that checks whether a machine is reachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -117,7 +118,7 @@ pub(crate) struct FlushReport {
     /// The mounts that did not respond. The daemon evicts such a mount after 10 s, and its buffered writes
     /// are lost.
     pub(crate) unresponsive: Vec<UnresponsiveMount>,
-    /// The daemon's own mount point, or `None` if the flush was skipped.
+    /// The mount point of the daemon's embedded mount, or `None` if the flush was skipped.
     mount: Option<PathBuf>,
 }
 
@@ -129,8 +130,8 @@ impl FlushReport {
         }
     }
 
-    /// Flushes the data written since the first flush. Call this right before stopping the daemon, because
-    /// 0.1.0 lets mounts write until it exits.
+    /// Flushes the data written since the first flush. Call this right before stopping the daemon, because a
+    /// daemon of kosfs 0.1.0 lets mounts keep buffering writes until it exits.
     pub(crate) fn flush_again(&self) -> io::Result<()> {
         // Ignore flush errors, which the first flush has already reported.
         self.mount
@@ -147,7 +148,7 @@ pub(crate) fn all_mounts(node: &DataDir, run: &RunFile, limit: Duration) -> Outc
     let MountLists { mounts: mut before, silent_mounts } = read_mount_lists(&mount)?;
     before.extend(silent_mounts);
     if before.len() < 2 {
-        // The only mount is the daemon's own, which the daemon flushes when it exits.
+        // The only mount is the daemon's embedded mount, which the daemon flushes when it exits.
         return Ok(FlushReport::default());
     }
     let mut last_report = Duration::ZERO;
@@ -171,7 +172,8 @@ pub(crate) fn all_mounts(node: &DataDir, run: &RunFile, limit: Duration) -> Outc
         }
     }
     let members = nodes::cluster(node)?.members;
-    // Only local nodes have a recorded data directory, so this matches remote nodes.
+    // Finds the remote node at an IP address. `state`, the path of the data directory, is set only for nodes
+    // on this machine.
     let node_at =
         |host: IpAddr| members.iter().find(|member| member.state.is_none() && member.addr.ip() == host);
     let mut responsive = read_mount_lists(&mount)?.mounts;

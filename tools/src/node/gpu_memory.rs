@@ -1,5 +1,5 @@
-//! Starts and stops `fabricd gpu-memory`, the process that holds a node's GPU memory. A running process is
-//! never replaced, so its contents survive daemon restarts and upgrades.
+//! Starts and stops `fabricd gpu-memory`, the process that holds files in GPU memory. `kos` never replaces
+//! that process while it runs, so the files stay loaded across daemon restarts and upgrades.
 
 use crate::cli::{Failure, Outcome, print_error, print_line};
 use crate::node::data_dir::DataDir;
@@ -34,7 +34,8 @@ fn has_gpu() -> bool {
         .any(|name| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok()))
 }
 
-/// Starts the GPU memory process with `bytes` of each GPU, unless it is already running.
+/// Starts the process that holds files in GPU memory, unless it is already running. The process may use
+/// `bytes` of memory on each GPU.
 pub(crate) fn start(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
     let failed = |error: io::Error| Failure::io("reserve GPU memory for", &data_dir.path, &error);
     if let Some(&pid) = daemon::gpu_memory(data_dir).map_err(failed)?.first() {
@@ -72,8 +73,8 @@ pub(crate) fn start(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
     Ok(())
 }
 
-/// Stops the GPU memory process, which frees the memory that no other process uses. Returns whether it was
-/// running.
+/// Stops the process that holds files in GPU memory, and returns whether it was running. Its GPU memory is
+/// freed, except for parts that other programs are still using.
 pub(crate) fn stop(data_dir: &DataDir) -> Outcome<bool> {
     let failed = |error: io::Error| Failure::io("release the GPU memory of", &data_dir.path, &error);
     let pids = daemon::gpu_memory(data_dir).map_err(failed)?;

@@ -14,9 +14,10 @@ const REMEMBERED: &str = "tier-ram";
 /// The source that the mount table shows for a memory tier.
 const SOURCE: &str = "kosfs-ram";
 
-/// Returns the size of each node's tier on a machine that runs the node in `data_dir` and the nodes in `others`. A size that is
-/// `given` is remembered, and applied to running nodes. Without one, the size is the remembered one or a quarter of the available
-/// memory.
+/// Returns the memory tier size for each node on this machine. The machine's total is divided equally among
+/// the node in `data_dir` and the nodes in `others`.
+/// If a total is `given`, it is stored for later starts and applied to running nodes. Otherwise the total is
+/// the stored value or, failing that, a quarter of the available memory.
 pub(crate) fn size(data_dir: &DataDir, others: &[DataDir], given: Option<u64>) -> Outcome<u64> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let limit = cgroup_limit().unwrap_or(u64::MAX);
@@ -81,7 +82,8 @@ fn resize(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
     if blocks == tier.f_blocks {
         return Ok(());
     }
-    // To tmpfs, a size of 0 means no limit.
+    // Postpone the resize if the tier holds more data than the new size allows. Also postpone a size of 0,
+    // which tmpfs would treat as unlimited.
     if blocks == 0 || blocks < used {
         later(&format!(
             "the memory tier stays at {} MiB, of which {} MiB are in use",
@@ -97,7 +99,8 @@ fn resize(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
             format!("size={bytes}{more}"),
         )
     };
-    // Some kernels refuse the remount unless it repeats `noswap`.
+    // Retry with `noswap`. If the tmpfs was mounted with that option, some kernels refuse a remount that
+    // omits it.
     remount("")
         .or_else(|_| remount(",noswap"))
         .map_err(|errno| Failure::io("resize", &dir, &errno.into()))?;

@@ -73,7 +73,8 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
 fn not_empty_message(dir: &Path, names: Vec<String>, exists: impl Fn(&Path) -> bool) -> String {
     let more = names.len().saturating_sub(NAMED_MAX);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    // Files that were meant for kosfs are already under `mem`, so copy from there.
+    // Choose the source for the suggested `cp` command, whose destination is `mem` on the mount. If the stray
+    // files are in a directory named `mem`, copy its contents, so that the files keep their intended paths.
     let from = if names.iter().any(|name| name == "mem") { "mem/." } else { "." };
     let named = names.into_iter().take(NAMED_MAX).map(|name| format!("{name:?}")).collect::<Vec<_>>();
     let sibling = |nth: u32| {
@@ -132,8 +133,8 @@ pub(crate) fn prepare(node: &DataDir, dir: &Path) -> Outcome<PreparedMountPoint>
             )));
         }
         MountPointState::Missing => {
-            // Record the directory before creating it, because a record without a directory is harmless after
-            // a crash.
+            // Record that `kos` created the directory before actually creating it. A crash in between then
+            // leaves only a harmless record, rather than a directory that `kos down` would not remove.
             let created = node.record_created_mount_dir(dir).and_then(|()| std::fs::create_dir(dir));
             created.map_err(failed)?;
         }
@@ -175,8 +176,8 @@ fn write_protect(node: &DataDir, dir: &Path, underlying: &File) {
         if managed_dir(node)?.is_none() {
             node.record_protected_mount_dir(dir, underlying.metadata()?.mode() & 0o7777)?;
         }
-        // Fall back to a read-only mode, because many filesystems lack the immutable flag and containers may
-        // not set it.
+        // Set the immutable flag, and fall back to a read-only mode if that fails. Many filesystems lack the
+        // flag, and a container may lack the permission to set it.
         let set = flags.and_then(|flags| ioctl_setflags(underlying, flags | IFlags::IMMUTABLE));
         Ok(set.or_else(|_| fchmod(underlying, PROTECTED_MODE))?)
     };
@@ -189,8 +190,9 @@ fn write_protect(node: &DataDir, dir: &Path, underlying: &File) {
     }
 }
 
-/// Removes the mount point that was created for a stopped node, and returns whether there was one. Does
-/// nothing under systemd, where the directory must stay write-protected until the service starts again.
+/// After the node has stopped, removes its mount point if `kos` created that directory. Returns whether there
+/// was such a directory. Does nothing under systemd, where the directory must stay write-protected until the
+/// service starts again.
 pub(crate) fn remove_created(node: &DataDir) -> io::Result<bool> {
     if notify::socket().is_some() { Ok(false) } else { remove(node) }
 }

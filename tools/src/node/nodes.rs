@@ -48,8 +48,9 @@ pub(crate) fn authority(leader_dir: &DataDir) -> Outcome<CertificateAuthority> {
     made.map_err(|error| Failure::io("read or make the certificates in", &leader_dir.path, &error))
 }
 
-/// Adds local nodes until the cluster has `wanted` nodes, including the leader. New nodes get network
-/// namespaces if the existing local nodes have them, or if there are none yet and `in_namespaces` is set.
+/// Adds nodes on this machine until the cluster has `wanted` nodes, including the leader. `in_namespaces`
+/// requests a network namespace for each added node. Nodes that are added later always use the same setting
+/// as the nodes added first.
 pub(crate) fn grow_to(leader_dir: &DataDir, wanted: u32, in_namespaces: bool) -> Outcome<()> {
     let mut cluster = cluster(leader_dir)?;
     let existing = cluster.members.len() as u32 + 1;
@@ -147,8 +148,8 @@ pub(crate) fn upgrade(nodes: Vec<(MemberEntry, DataDir)>) -> Outcome<usize> {
         let Some(daemon) = DaemonProcess::find_store(&data_dir)? else { continue };
         let tier_ram =
             daemon::option_value(daemon.pid, "--tier-ram").and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
-        // `SIGHUP` preserves the node's memory tier, from which programs may be reading cached files
-        // directly.
+        // Stop the node with `SIGHUP`, which makes it leave its memory tier in place. Programs may be reading
+        // cached files directly from that memory.
         signal_and_wait(&[(member.id, data_dir.clone(), daemon)], Signal::HUP)?;
         start(vec![(member, data_dir)], tier_ram)?;
         count += 1;

@@ -11,8 +11,9 @@ const EXIT_DAMAGED: i32 = 4;
 
 pub(crate) fn run(args: &cli::Rescue) -> Outcome {
     let to = DataDir::resolve(&args.to).map_err(|error| Failure::io("find", &args.to, &error))?;
-    // Nodes may keep running if the source is a replica that was set aside by a recovery. No node modifies
-    // such a replica, and every shard is verified when it is read.
+    // The nodes must normally be stopped. They may keep running if the source is a `meta.before-*` directory,
+    // an old metadata replica that was kept after `kos recover`. This is safe because no node modifies that
+    // replica, and every shard is verified when it is read.
     let is_set_aside = |dir: &std::path::PathBuf| {
         dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with("meta.before-"))
     };

@@ -25,7 +25,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// The daemon updates its status every second, so it is considered hung if the status is older than this.
 const AGE_MAX: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the leader may take to send the cluster's status; longer than a failover.
+/// How long to wait for the leader to send the cluster's status. The timeout is long enough for a failover to
+/// complete.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// The cluster's status file, relative to the mount point.
 const STATUS: &str = "sys/status";
@@ -112,7 +113,8 @@ pub(crate) fn read_cluster(mount: &Path) -> Outcome<Map<String, Value>> {
     mount_report(mount).map(|report| report.body).ok_or_else(unresponsive)
 }
 
-/// The cluster's status, if the mount delivers it without delay.
+/// Reads the cluster's status through the mount. Returns `None` if that fails or takes longer than
+/// `PROBE_TIMEOUT`.
 pub(crate) fn try_read_cluster(mount: &Path) -> Option<Map<String, Value>> {
     parse_with_defaults(&read_within(&mount.join(STATUS), PROBE_TIMEOUT).ok()??)
 }
@@ -240,7 +242,8 @@ fn mark_mount(body: &mut Map<String, Value>, dir: &str, state: &str) {
 fn member_report(state: &DataDir, joined: &LocalMembership) -> Outcome<StatusReport> {
     let MemberHealth { mut health, mut mounted, mut remarks } = joined.status(state)?;
     let mut body = defaults(health);
-    // On a guest machine the status file does not exist, which gives `Ok(None)`.
+    // The result is also `Ok(None)` on a guest machine, which mounts only one directory and so has no status
+    // file.
     let read = if mounted == Some(true) {
         read_within(&joined.mount().join(STATUS), READ_TIMEOUT)
     } else {

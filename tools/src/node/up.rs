@@ -53,7 +53,8 @@ pub(crate) fn run(args: &cli::Up) -> Outcome {
     {
         return joined.supervise(&node);
     }
-    // Only warn, because the node is running. systemd reports the missing notification itself.
+    // If systemd cannot be notified, print a warning but succeed, because the node is running. systemd will
+    // itself report that it received no notification.
     if let Err(error) = notify::ready(&node) {
         cli::print_error(format_args!("cannot notify the service manager that the node is ready: {error}"));
     }
@@ -119,7 +120,8 @@ fn up(args: &cli::Up) -> Outcome {
         backup::restore(node)?;
     }
     if nodes::cluster(node)?.spans_machines() {
-        // The local nodes may be among the voters that the migration asks.
+        // Start the additional local nodes first. Converting the metadata to a Raft cluster consults the
+        // cluster's voting nodes, which may include them.
         nodes::start(local_nodes, tier_ram)?;
         let how = if args.accept_loss || args.from_backup {
             Conversion::AcceptingLoss
@@ -173,8 +175,8 @@ fn check_fuse_access() -> Outcome<()> {
     found.map_err(|error| Failure::new(format!("{error}, or: {}", cli::sudo_command())))
 }
 
-/// Fails if any data directory or the mount point contains another. The mount would hide data, or a wipe
-/// would delete too much.
+/// Fails if any two of the data directories and the mount point are nested. With nested directories, the
+/// mount could hide a node's data, or `kos down --wipe` could delete too much.
 pub(crate) fn refuse_overlaps(data_dirs: &[DataDir], mount: &Path) -> Outcome<()> {
     let data_dirs: Vec<&Path> = data_dirs.iter().map(|data_dir| data_dir.path.as_path()).collect();
     for (nth, one) in data_dirs.iter().enumerate() {
@@ -190,8 +192,9 @@ pub(crate) fn refuse_overlaps(data_dirs: &[DataDir], mount: &Path) -> Outcome<()
     Ok(())
 }
 
-/// Initializes the node's data directories and returns its lock. The list is completed from the disk list in
-/// the first directory. All checks run before any directory is created.
+/// Initializes the node's data directories, and returns the lock on the first directory. Also extends
+/// `data_dirs` with the node's other disks, which are listed in the first directory. All checks run before
+/// any directory is created.
 fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
     let given = data_dirs.clone();
     loop {
@@ -202,8 +205,9 @@ fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
                  --state {first}"
             )));
         }
-        // Check the mount point before the data directories. A concurrent `kos up` initializes them before it
-        // mounts, so this order never sees its mount together with uninitialized directories.
+        // Check the mount point before the data directories, because a concurrent `kos up` initializes the
+        // directories and then mounts. With the opposite order, this command could see uninitialized
+        // directories and then the new mount, and mistake it for another node's mount.
         let mount_dir = mount_point::check_available(mount);
         let known = given[0].disks()?;
         let disks = disk::resolve_list(&given, known.clone())?;
@@ -342,8 +346,8 @@ pub(crate) fn daemon_binary() -> Outcome<PathBuf> {
     )))
 }
 
-/// Starts `fabricd` with its output redirected to `log`. The child gets no process group of its own, because
-/// it calls setsid(2), which fails for a group leader.
+/// Starts `fabricd` with its output redirected to `log`. The child is deliberately not put into a new process
+/// group: it calls setsid(2), which fails for a process group leader.
 pub(crate) fn spawn(args: &[OsString], data_dirs: &[DataDir], log: File) -> Outcome<Child> {
     let program = daemon_binary()?;
     let failed = |error: io::Error| Failure::io("start", &program, &error);
@@ -352,7 +356,7 @@ pub(crate) fn spawn(args: &[OsString], data_dirs: &[DataDir], log: File) -> Outc
     command.stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);
     command.env_remove(notify::SOCKET);
     if data_dirs.iter().all(|data_dir| data_dir.given.is_absolute()) {
-        // Otherwise the daemon would keep the user's working directory busy.
+        // Run the daemon in `/`, so that it does not keep the user's working directory busy.
         command.current_dir("/");
     }
     command.spawn().map_err(failed)
@@ -435,8 +439,8 @@ fn await_mount(
     }
 }
 
-/// Returns the mount point if the daemon is running and its mount responds. The daemon is checked first,
-/// because without it a probe may block until the next daemon starts.
+/// Returns the mount point if the daemon is running and its mount responds. Checks the daemon first, because
+/// an access to a mount that has no daemon may block until the next daemon starts.
 pub(crate) fn responsive_mount(node: &DataDir, run: &RunFile) -> io::Result<Option<PathBuf>> {
     let dir = mounts::resolve(&run.mount)?;
     let is_mounted = run.is_live(node) && mounts::at(&dir)?.is_some_and(|mount| mount.is_kosfs());

@@ -48,8 +48,8 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
     let lock = node.lock()?;
     if let Some(joined) = LocalMembership::load(&node)? {
         match recover::local_leader_dir(&node)? {
-            // No flush is needed: another machine becomes the leader, and the mounts send their buffered
-            // writes there.
+            // This machine is the leader, but the mounts need not be flushed first. Another machine takes
+            // over during the upgrade, and the mounts send their buffered writes to it.
             Some(leader_dir) => refuse_unknown(&leader_dir, &args.without)?,
             None if args.without.is_empty() || recover::uses_raft(&node) => {}
             None => {
@@ -62,7 +62,8 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
         return joined.upgrade(&node).inspect(|_| console::upgrade(&node));
     }
     confirm_job_restarts(&node)?;
-    // The conversion to a cluster member takes the lock itself.
+    // Release the lock if this node has other machines. The new daemon will then convert the node into a
+    // member of a Raft cluster, and that conversion takes the same lock.
     let _lock = (!nodes::cluster(&node)?.spans_machines()).then_some(lock);
     let (old, new, version) = replace(&node, SkipUnresponsive::Listed(&args.without))?;
     print_line(format_args!("upgraded: pid {old} → pid {new}, version {version}"));
@@ -107,12 +108,13 @@ pub(crate) fn not_running(node: &DataDir) -> Failure {
     ))
 }
 
-/// The machines whose unresponsive mounts do not block the replacement of the daemon.
+/// Selects the machines on which an unresponsive mount is ignored. An unresponsive mount on any other machine
+/// prevents the replacement of the daemon.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SkipUnresponsive<'a> {
-    /// Only the listed machines.
+    /// Ignore unresponsive mounts only on the listed machines.
     Listed(&'a [String]),
-    /// All machines, because the replacement is urgent.
+    /// Ignore unresponsive mounts on all machines. Used when the daemon must be replaced urgently.
     All,
 }
 
@@ -246,7 +248,8 @@ fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io
         {
             return Ok(Some(run.pid));
         }
-        // The leader of a legacy cluster continues as a cluster member.
+        // If the old daemon led a cluster that did not use Raft yet, its replacement is a cluster node
+        // (`fabricd --store`) with a client mount. Check for those too.
         if let Ok(Some(joined)) = LocalMembership::load(node)
             && matches!(joined.mount_responds(), Ok(Some(true)))
             && let Ok(Some(member)) = DaemonProcess::find_store(node)

@@ -25,8 +25,9 @@ pub(crate) const STORE: &str = "--store";
 pub(crate) const RESCUE: &str = "--rescue";
 /// The time allowed for agents to exit. An agent normally needs about a second to stop its tasks.
 const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long after `SIGTERM` an agent is sent `SIGINT`. A 0.1.0 agent that the daemon has rejected ignores
-/// `SIGTERM`. Its tasks have already ended, and `SIGINT` stops it.
+/// If an agent is still running this long after `SIGTERM`, it is sent `SIGINT`. This is for agents of kosfs
+/// 0.1.0, which ignore `SIGTERM` after the daemon has rejected them. Such an agent has no tasks left, so
+/// `SIGINT` stops it safely.
 const SIGINT_DELAY: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -109,7 +110,8 @@ impl DaemonProcess {
 
     /// Asks the daemon to flush, unmount and exit.
     pub(crate) fn terminate(&self, data_dir: &DataDir) -> io::Result<()> {
-        // Signal the supervisor first, so that it also stops the replacement if the daemon crashes now.
+        // `processes` yields the supervisor first. If the daemon crashes at this moment, the supervisor then
+        // already knows that it must stop any replacement daemon too.
         let mut result = Ok(());
         for pid in self.processes() {
             let one = signal(pid, data_dir, Signal::TERM);
@@ -205,10 +207,10 @@ enum ProcessRole {
     DaemonProcess,
     /// Starts and restarts the daemon, and serves no requests itself.
     Supervisor,
-    /// Runs jobs for the daemon, and survives its absence for a while.
+    /// Runs jobs for the daemon, and keeps running for a while if the daemon exits.
     Agent,
-    /// Stores shards for a cluster. If the node started as a standalone node, its supervisor may still use
-    /// the same data directory.
+    /// A cluster node, which stores shards. If the node used to be standalone, the supervisor of the former
+    /// standalone daemon may still be running with the same data directory.
     Store,
     /// Holds GPU memory across restarts of the daemon.
     GpuMemory,
@@ -273,8 +275,9 @@ pub(crate) fn is_data_dir(pid: i32, given: &Path, data_dir: &DataDir, source: Pi
         Path::new("/proc").join(pid.to_string()).join(from).join(given.strip_prefix("/").unwrap_or(given));
     match (std::fs::metadata(seen), std::fs::metadata(&data_dir.path)) {
         (Ok(theirs), Ok(ours)) if (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()) => true,
-        // Fall back to comparing names: the process may have changed its working directory, or its `/proc`
-        // entry may be inaccessible.
+        // If the PID came from `run.json`, fall back to comparing the paths as text. The inode comparison can
+        // fail because the process has changed its working directory, or because its `/proc` entry is
+        // inaccessible.
         _ => source == PidSource::Recorded && may_refer_to(given, &data_dir.path),
     }
 }

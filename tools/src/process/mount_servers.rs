@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 /// The data directory of a mount that has no `state=` option.
 const DEFAULT_DATA_DIR: &str = "/var/lib/kosfs";
-/// The time allowed for an upgrade. It covers the mount's own handoff timeout and the startup of the new
-/// binary.
+/// The time allowed for upgrading a mount process. It covers the time that the old process may take to hand
+/// over the mount, plus the startup of the new binary.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 

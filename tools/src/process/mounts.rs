@@ -37,7 +37,8 @@ pub(crate) fn table() -> io::Result<Vec<MountEntry>> {
 fn reachable(mut table: Vec<MountEntry>) -> Vec<MountEntry> {
     let points: HashSet<(u64, &Path)> = table.iter().map(|mount| (mount.parent, &*mount.point)).collect();
     let is_covered = |mount: &&MountEntry| {
-        // A mount on top of `/` hides nothing, because path lookup starts underneath it.
+        // Ignore mounts on `/` itself. They hide nothing, because path lookup starts at the process's root
+        // directory and does not enter a mount stacked on it.
         let mut above = mount.point.ancestors().skip(1).filter(|dir| dir.parent().is_some());
         above.any(|dir| points.contains(&(mount.parent, dir)))
     };
@@ -120,7 +121,8 @@ pub(crate) fn socket_of(source: &str) -> Option<PathBuf> {
     (socket.file_name()? == "kos.sock").then(|| dir.join("kos.sock"))
 }
 
-/// The absolute path of a mount point, symlinks followed, without ever asking the mounted filesystem itself.
+/// Returns the absolute path of a mount point, with symbolic links resolved. Never accesses the mounted
+/// filesystem, which may hang.
 pub(crate) fn resolve(dir: &Path) -> io::Result<PathBuf> {
     let table = table()?;
     let mut path = std::path::absolute(dir)?;
@@ -139,7 +141,7 @@ pub(crate) fn resolve(dir: &Path) -> io::Result<PathBuf> {
 /// returned unchanged.
 fn canonicalize_parent(path: &Path) -> io::Result<PathBuf> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-        // "/" or a path that ends in ".."
+        // The path is `/` or ends in `..`, so it has no last component to preserve.
         return path.canonicalize();
     };
     match parent.canonicalize() {

@@ -38,8 +38,9 @@ ip link del "$1" 2>/dev/null || true
 [ ! -e "/run/netns/$1" ] || ip netns del "$1"
 "#;
 
-/// Returns the host's address on the veth links, if the local nodes already use namespaces or `wanted`
-/// requests them.
+/// Returns the host's address on the virtual Ethernet links to the nodes' network namespaces. Reuses the
+/// address of the existing local nodes, or picks a new address if `wanted` is set. Returns `None` if
+/// namespaces are neither in use nor wanted.
 pub(crate) fn network(members: &[MemberEntry], wanted: bool) -> Outcome<Option<Ipv4Addr>> {
     // Either all local nodes have namespaces or none does, so checking one is enough.
     let local = members.iter().find(|member| member.state.is_some());
@@ -91,7 +92,8 @@ pub(crate) fn run_inside<T: Send>(addr: SocketAddr, act: impl FnOnce() -> Outcom
     let Some((name, own)) = namespace_of(addr) else { return act() };
     run(CREATE, "make", &[&name, &own.to_string(), &addr.ip().to_string()])?;
     let path = Path::new(DIR).join(name);
-    // Use a separate thread, because entering a namespace affects only the calling thread and its children.
+    // Enter the namespace in a temporary thread. That affects only this thread and the processes that it
+    // starts, so the rest of `kos` stays in the original namespace.
     let moved = || {
         let entered = File::open(&path).and_then(|namespace| {
             Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)

@@ -42,9 +42,9 @@ pub(crate) fn send(message: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// A timeout for starting or stopping the daemon. Under systemd it is extended for as long as the daemon does
-/// disk I/O, because systemd would kill the daemon on a timeout. An interactive user can simply repeat the
-/// command.
+/// A timeout for starting or stopping the daemon. Under systemd, the timeout is extended for as long as the
+/// daemon does disk I/O, because systemd would kill the daemon when it expires. Outside systemd it is fixed,
+/// because the user can repeat the command to keep waiting.
 #[derive(Debug)]
 pub(crate) struct ProgressDeadline {
     limit: Duration,

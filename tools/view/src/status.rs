@@ -49,8 +49,8 @@ impl StatusFields {
     pub fn display(&self, key: &str) -> String {
         match self.0.get(key) {
             None | Some(Value::Null) => "-".to_owned(),
-            // Other users control this text, so replace control characters to prevent terminal escape
-            // sequences.
+            // Replace control characters. A field such as the job name comes from another user, who could
+            // otherwise inject terminal escape sequences.
             Some(Value::String(text)) => text.replace(char::is_control, "?"),
             Some(other) => other.to_string(),
         }

@@ -1,8 +1,8 @@
-//! Support for an agent on the same machine as its daemon.
-//!
-//! On a standalone node, no other machine can restart the agent's tasks, so they keep running without a
-//! daemon for as long as the mount exists. In a cluster another machine may become the leader, so the agent
-//! needs a lease like any other agent.
+//! Support for a colocated agent, which reaches the daemon on its own machine through a Unix socket.
+//! On a standalone node, the agent's tasks keep running while the daemon is down, as long as the mount
+//! exists. This is safe because no other machine could start the same tasks again. In a cluster, a new leader
+//! could do that. The agent then needs a lease (the leader's time-limited permission to run tasks), like any
+//! other agent.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -34,19 +34,20 @@ impl ColocatedDaemon {
         &self.state
     }
 
-    /// Whether no other machine could become the leader. The cluster file is a safe test, because it lists a
-    /// machine before that machine receives what it needs to lead.
+    /// Whether this machine is standalone, which means that no other machine could become the leader. The
+    /// stored member list is a reliable source for this, because a joining machine is added to the list
+    /// before it is able to lead.
     pub(super) fn is_standalone(&self) -> bool {
         let cluster = MemberList::load(&self.state);
         cluster.is_ok_and(|cluster| cluster.members.iter().all(|member| member.state.is_some()))
             && !self.state.join(cluster_files::JOINED).exists()
     }
 
-    /// While the daemon is down, checks without blocking that the mount still exists. A mount that is waiting
-    /// for the next daemon leaves the probe unanswered.
+    /// While the daemon is down, checks without blocking that the mount still exists. An unanswered probe is
+    /// not an error, because a mount that is waiting for the next daemon answers no requests.
     ///
     /// # Errors
-    /// `Stale` if the mount is gone, which means that running tasks have lost their files.
+    /// `Stale` if the mount is gone, which means that running tasks have lost access to their files.
     pub(super) fn check_mount(&mut self, is_daemon_down: bool) -> Result<()> {
         let failed = |e| Error::io("agent: cannot check the mount", &e);
         if !is_daemon_down {

@@ -10,7 +10,8 @@ use fabricd::{gpus, machine};
 use kos_types::{Error, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// An equal slice of a machine: slice `number`, counted from 0, out of `total` slices.
+/// An agent's part of a machine whose cores, memory and GPUs are divided equally among `total` agents.
+/// `number` says which part, counting from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MachineSlice {
     number: usize,

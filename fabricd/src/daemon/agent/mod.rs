@@ -1,13 +1,12 @@
 //! `fabricd --agent`: the process that runs jobs on a machine. It connects to the leader, starts the assigned
-//! tasks through a launcher process, and reports their results. One event loop (`Agent::event_loop`) handles all
-//! messages.
-//!
-//! In a cluster, tasks run only while the agent holds a lease from the leader. The launcher enforces the
-//! lease, so that it also holds if the agent itself is suspended. On any error the agent stops all its tasks
-//! and exits, and is then restarted.
-//!
-//! `colocated` and `remote` cover agents with a local and a remote daemon, `mount_probe` and `output` check the
-//! mount that jobs write to, and `services` proxies connections to service instances.
+//! tasks through a launcher process, and reports their results. Each execution of a task is called an
+//! *attempt*. One event loop (`Agent::event_loop`) handles all messages.
+//! In a cluster, tasks run only while the agent holds a *lease*, a time-limited permission from the leader.
+//! The launcher freezes the tasks when the lease expires, which works even if the agent itself is suspended.
+//! On any error the agent stops all its tasks and exits, and is then restarted.
+//! `colocated` supports agents that reach their daemon through a local socket, and `remote` supports agents
+//! that use the network. `mount_probe` and `output` check the mount that jobs write to, and `services`
+//! proxies connections to service instances.
 
 mod colocated;
 mod discover;
@@ -60,8 +59,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the agent waits for the mount to answer a probe, before and after a job.
 const MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long attempts stay frozen after the lease has expired. They are then killed, because they may hold
-/// resources outside kosfs that their reruns need.
+/// How long running tasks stay frozen after the agent's lease has expired. The agent then kills them, because
+/// they may hold resources outside kosfs that are needed when the leader runs the same tasks again.
 const LAPSED_MAX: Duration = Duration::from_secs(20);
 
 /// A worker for the jobs of a node.
@@ -124,14 +123,16 @@ enum AgentEvent {
     Usage(Vec<(u64, LiveUsage)>),
 }
 
-/// The agent's connection to the leader. `asked` is the time of the connection attempt, from which the first
-/// lease is measured.
+/// The agent's connection to the leader. `requested_at` is the time at which the agent began to connect. The
+/// duration of the first lease is counted from that time.
 struct LeaderLink {
     connection: Arc<AgentConnection>,
     requested_at: Duration,
-    /// When the outstanding registration or renewal was sent, if there is one.
+    /// When the agent sent the registration or lease renewal request that the leader has not answered yet.
+    /// `None` if no request is unanswered.
     awaiting_since: Option<Instant>,
-    /// Whether the leader supports services. `serving` is the last service report sent to it.
+    /// Whether the leader supports services (long-running jobs that accept connections). If it does, the next
+    /// field, `serving`, holds the agent's last report to the leader about its service instances.
     has_services: bool,
     serving: Option<Serving>,
     /// Whether the leader has asked for reports of the jobs' resource usage.
@@ -152,7 +153,8 @@ struct Agent {
     renewed: Instant,
     /// When the agent's lease expires. Zero until the first lease is granted.
     lease_expiry: Duration,
-    /// When the lease expired and froze the tasks. Cleared when a leader accepts the agent again.
+    /// When the launcher froze the tasks because the agent's lease had expired. Cleared when a leader accepts
+    /// the agent again.
     lapsed: Option<Instant>,
     /// The running attempts, and the finished attempts whose results the leader has not confirmed yet.
     attempts: BTreeMap<Attempt, AssignedAttempt>,
@@ -177,13 +179,13 @@ struct RemoteDaemon {
     mount: MountMonitor,
 }
 
-/// The agent's state for one attempt that the leader assigned to it.
+/// The agent's state for one attempt (one execution of a task) that the leader assigned to it.
 #[derive(Default)]
 struct AssignedAttempt {
     began: Option<Instant>,
     ended: Option<Ended>,
-    /// The total duration of the attempt's earlier freezes. `still` is the start of the current freeze, if
-    /// any.
+    /// How long the attempt's processes have been frozen in total, not counting a freeze that is still in
+    /// effect. `frozen_since` holds the start of such a freeze.
     frozen_for: Duration,
     frozen_since: Option<Duration>,
 }
@@ -209,7 +211,8 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let (remote, next) = (args.remote_state_dir(), args.next.clone());
     let work = || {
         let ended = work(args);
-        // Switch to the successor command, if there is one. A permanent shutdown deletes that file first.
+        // If `kos` has written a command line for a replacement agent to the `--next` file, execute it now.
+        // When `kos` stops the agent for good, it deletes that file first.
         next.as_deref().inspect(|file| successor::exec_if_present(file));
         ended
     };
@@ -235,9 +238,11 @@ fn work(args: Args) -> Result<()> {
         // Not reached: clap requires either `--socket` or `--cluster`.
         _ => return Err(Error::new(Kind::Invalid, "agent: no node was specified")),
     };
-    // Do this before starting any thread, so that all threads and child processes inherit the CPU affinity.
+    // `claim_resources` may set the CPU affinity. Call it before starting any thread, so that all threads and
+    // child processes inherit the affinity.
     let machine = discover::claim_resources(args.part)?;
-    // The service proxy needs many file descriptors. Jobs get their own limit.
+    // Raise the open-file limit, because the service proxy needs many file descriptors. This does not affect
+    // jobs, whose limit is set separately.
     if let Err(e) = super::process::raise_open_file_limit() {
         kos_types::log!("fabricd: agent: {e}");
     }
@@ -390,8 +395,9 @@ impl Agent {
         }
     }
 
-    /// Checks that a finished attempt's output is committed, in another thread because the mount may have to
-    /// wait for a leader. A colocated agent skips the check, because its daemon flushes the mount.
+    /// Checks that the files written by a finished attempt are committed, then sends `AgentEvent::Verified`.
+    /// The check runs in another thread, because the mount may have to wait for a leader. An agent that uses
+    /// a local daemon's socket skips the check, because that daemon flushes the mount itself.
     fn verify(&self, ended: Ended) -> Result<()> {
         let began = self
             .attempts
@@ -427,8 +433,8 @@ impl Agent {
         matches!(self.daemon, DaemonLocation::Remote(_))
     }
 
-    /// Returns the delay before the next connection attempt, for an agent that has been disconnected from
-    /// `since` on.
+    /// Returns the delay before the next connection attempt. `since` is the time at which the agent lost its
+    /// connection.
     fn reconnect_delay(&self, since: Instant) -> Duration {
         if self.is_remote() {
             RECONNECT_DELAY_MAX
@@ -487,8 +493,9 @@ impl Agent {
         Ok(())
     }
 
-    /// Requests a lease renewal, unless a request is still outstanding, so that messages do not pile up at a
-    /// stalled leader. Closes the connection if a remote leader's response is overdue.
+    /// Asks the leader to renew the agent's lease. Sends nothing while an earlier request is unanswered,
+    /// because requests would pile up at a stalled leader. Closes the connection if a remote leader's answer
+    /// is overdue.
     fn renew(&mut self) -> Result<()> {
         self.renewed = Instant::now();
         let awaiting_since = self.link.as_ref().and_then(|link| link.awaiting_since);
@@ -552,8 +559,8 @@ impl Agent {
                 link.awaiting_since = None;
                 let requested_at = link.requested_at;
                 self.extend_lease(requested_at + lease)?;
-                // The lease counts from the connection attempt, so it may already have run out while the
-                // agent searched for the leader.
+                // Clear `lapsed` only if the new lease is still valid. Its duration counts from when the
+                // agent began to connect, so it may have run out while the agent searched for the leader.
                 self.lapsed = self.lapsed.filter(|_| self.lease_expiry < now() + LEASE_MARGIN);
                 self.disconnected_since = None;
                 if let DaemonLocation::Remote(remote) = &self.daemon {
@@ -565,14 +572,15 @@ impl Agent {
             LeaderMessage::Renewed(at, lease) => {
                 self.link.iter_mut().for_each(|link| link.awaiting_since = None);
                 self.extend_lease(at + lease)?;
-                // Reconnect after an expired lease, because only at registration does the leader say which
-                // frozen attempts may resume.
+                // If the previous lease had expired, close the connection so that the agent registers again.
+                // The expiry froze the tasks, and the leader says which of them may resume only when an agent
+                // registers.
                 if self.lapsed.is_some() && !lease.is_zero() {
                     self.link.iter().for_each(|link| link.connection.close());
                 }
             }
-            // Start nothing after the lease has expired. The next renewal closes the connection, and the
-            // leader then finds the attempt missing.
+            // Start no task after the lease has expired. The agent registers again after the next lease
+            // renewal, and the leader then learns that this attempt is not running.
             LeaderMessage::Start(_) if self.lapsed.is_some() => {}
             LeaderMessage::Start(mut task) => {
                 // If the mount has failed, exit without starting the task, so that the leader assigns it to

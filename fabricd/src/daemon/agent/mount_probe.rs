@@ -17,8 +17,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 /// caused by a failover.
 const ERRORS_MAX: u32 = 2;
 const POLL: Duration = Duration::from_millis(1);
-/// A job can start without a new probe if the last success is this recent. The mount is probed again when the
-/// job ends.
+/// A job starts without a new probe of the mount if a probe has succeeded within this time. This is safe
+/// because the mount is probed again when the job ends.
 const FRESH: Duration = Duration::from_millis(100);
 /// `STATX_MNT_ID_UNIQUE`, which requests a mount ID that is never reused (Linux 6.8 and later).
 const MNT_ID_UNIQUE: StatxFlags = StatxFlags::from_bits_retain(0x4000);
@@ -70,8 +70,8 @@ impl MountMonitor {
         }
     }
 
-    /// Checks the mount before a job starts. `has_running_jobs` is true if other jobs are running; otherwise the
-    /// mount's identity is recorded.
+    /// Checks the mount before a job starts. If no other job is running, also records the mount's identity,
+    /// which lets [`Self::after_job`] detect a remount.
     ///
     /// # Errors
     /// As [`Self::check`].
@@ -92,8 +92,9 @@ impl MountMonitor {
     /// If the mount on which the job started is dead or has been replaced.
     pub(super) fn after_job(&mut self, limit: Duration) -> Result<()> {
         if self.pending.is_some() {
-            // The pending probe may predate the job's end, so collect it and probe again. If it is still
-            // pending, the mount is not dead, because a dead mount fails at once.
+            // The pending probe may have been answered before the job ended, so collect its result here and
+            // start a new probe below. If it has no result yet, no new probe is needed: a dead mount would
+            // have failed it at once.
             self.probe(Duration::ZERO)?;
         }
         if self.pending.is_none() {

@@ -28,8 +28,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The suffix that Linux adds to the target of `/proc/self/exe` once the executable has been replaced.
 const DELETED_SUFFIX: &[u8] = b" (deleted)";
 
-/// Runs `work` in a new process session until SIGTERM. After an error, by which time all tasks have stopped,
-/// the agent re-executes itself. It thus keeps the PID that `kos` uses to stop it.
+/// Calls `setsid`, and runs `work` until SIGTERM arrives. If `work` fails, it has already stopped all tasks,
+/// and the agent restarts itself with `exec`. That keeps the PID unchanged, which `kos` needs in order to
+/// stop the agent.
 pub(super) fn run_with_restart(state: &Path, work: impl FnOnce() -> Result<()>) -> Result<()> {
     // `setsid` fails harmlessly after a re-exec, because the process already leads its session.
     _ = rustix::process::setsid();

@@ -1,5 +1,5 @@
-//! Upgrades an agent without killing jobs: `kos` writes a command line to a file, and the agent executes it
-//! once it is idle.
+//! Upgrades an agent without killing jobs. `kos` writes the new agent's command line to a file, and the old
+//! agent executes that command line once it has no running tasks.
 
 use std::ffi::OsStr;
 use std::fs;

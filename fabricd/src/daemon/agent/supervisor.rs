@@ -14,10 +14,11 @@ use fabricd::agent_lock;
 use kos_rpc::cluster_files;
 use kos_types::{Error, Result};
 
-/// If an agent exits within this time twice in a row, its next restart is delayed by the same time.
+/// An agent that runs for less than this time has exited quickly. After two quick exits in a row, the
+/// supervisor waits this long before it restarts the agent.
 const QUICK_EXIT: Duration = Duration::from_secs(1);
 
-/// A guard for agent supervision. Agents that exit are restarted until it is dropped.
+/// While this guard exists, agents that exit are restarted. Dropping it ends the restarts.
 #[derive(Debug)]
 pub(crate) struct AgentSupervisor(Arc<AtomicBool>);
 

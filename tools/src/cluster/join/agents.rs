@@ -13,9 +13,10 @@ use crate::node::data_dir::DataDir;
 use crate::node::up;
 use crate::process::daemon;
 
-/// The option that names the file from which an idle agent takes its next command line.
+/// The agent option that names its upgrade file. If that file exists, the agent executes the command line in
+/// it once no task is running.
 const NEXT: &str = "--next";
-/// The option that gives an agent its share of the machine.
+/// The agent option that restricts it to one of several equal parts of the machine's cores, memory and GPUs.
 const PART: &str = "--part";
 
 impl LocalMembership {
@@ -65,7 +66,8 @@ impl LocalMembership {
 
     pub(super) fn stop_agents(&self, state: &DataDir) -> Outcome<()> {
         let failed = |error: io::Error| Failure::io("stop the agents of", &state.path, &error);
-        // An exiting agent would otherwise run the command line in its file.
+        // Delete the agents' `--next` files first. An agent that finds such a file executes the command line
+        // in it instead of exiting.
         (1..=self.agent_count())
             .try_for_each(|number| state.remove(&next_agent_file(number)))
             .map_err(failed)?;

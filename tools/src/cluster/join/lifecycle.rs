@@ -12,9 +12,11 @@ impl LocalMembership {
     /// Implements `kos down`: stops this machine's agent, mount and node. Returns whether the mount or the
     /// node was running.
     pub(crate) fn down(&self, data_dir: &DataDir) -> Outcome<bool> {
-        // Stop the agent first, because its jobs keep the mount busy. They restart on other machines.
+        // Stop the agents first, because their jobs keep the mount busy. The leader restarts those jobs on
+        // other machines.
         self.stop_agents(data_dir)?;
-        // Check only the mount table. If the leader is down, a probe would block and keep the mount busy.
+        // Consult the kernel's mount table instead of accessing the mount. If the leader is down, an access
+        // would block and prevent the unmount.
         let was_mounted = self.is_mounted()?;
         if was_mounted {
             self.detach(data_dir)?;

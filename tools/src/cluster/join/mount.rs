@@ -84,8 +84,9 @@ impl LocalMembership {
         let mut servers = MountServer::all(data_dir).map_err(failed)?;
         servers.retain(|server| server.dir == self.mount);
         self.flush_and_unmount(data_dir, &servers)?;
-        // Wait for the mount process to close its session. If a local leader stopped first, the next leader
-        // would wait for this mount and stall all others.
+        // Wait for the mount process to close its session with the leader, which may be the local node that
+        // is stopped next. If the session stayed open, the next leader would wait for this mount to
+        // reconnect, and all other mounts would stall meanwhile.
         for server in &servers {
             if server.await_exit(SESSION_CLOSE_TIMEOUT).map_err(failed)? {
                 continue;
@@ -124,7 +125,8 @@ impl LocalMembership {
             Err(Errno::BUSY) => print_line(format_args!(
                 "{dir} is in use: programs lose access to the files that they have open there"
             )),
-            // A user other than root leaves the unmount to the mount process.
+            // Only root may call umount(2). For any other user, the code below asks the mount process to
+            // unmount.
             Err(Errno::PERM) => {}
             other => return other.map_err(|errno| Failure::io("unmount", &self.mount, &errno.into())),
         }
@@ -171,8 +173,8 @@ impl LocalMembership {
         }
         let mut command = Command::new(mount_program()?);
         command.args(mode).args([
-            // The source must not end in a slash, because it also names the block device through which the
-            // mount receives sync(2).
+            // The mount source must not end in a slash. The source also serves as the name of a block device,
+            // which kosfs uses so that the kernel passes sync(2) on to the mount.
             OsString::from(&self.host),
             self.mount.clone().into(),
             "-o".into(),

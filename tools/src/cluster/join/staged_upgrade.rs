@@ -1,7 +1,8 @@
-//! Postpones `kos upgrade` on a follower of a running legacy cluster until the leader has been upgraded.
-//!
-//! This version does not speak the legacy replication protocol, so upgraded followers would cost the old leader
-//! its quorum. A background process waits instead, and finishes the upgrade when the cluster has switched to Raft.
+//! Postpones `kos upgrade` on a follower of a running *legacy cluster*, which is a cluster of an older
+//! version that does not use Raft. The leader of such a cluster must be upgraded first.
+//! This version does not support the legacy replication protocol, so the old leader would lose its quorum if
+//! its followers were upgraded. A background process therefore waits on each follower, and finishes the
+//! upgrade once the cluster has switched to Raft.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
@@ -18,7 +19,7 @@ use crate::node::data_dir::DataDir;
 use crate::process::daemon::DaemonProcess;
 
 const POLL: Duration = Duration::from_millis(500);
-/// The followers restart this far apart, so that a quorum keeps running.
+/// The delay between the restarts of two followers. Restarting them one at a time keeps a quorum running.
 const STAGGER: Duration = Duration::from_secs(3);
 
 pub(super) fn is_needed(state: &DataDir) -> Outcome<bool> {
@@ -55,7 +56,8 @@ impl LocalMembership {
             if !self.is_mounted()? {
                 return Ok(false);
             }
-            // The old daemon restarts itself to switch to Raft, which fails if its binary has been replaced.
+            // Start the node in case it has exited. The old daemon tries to restart itself when the cluster
+            // switches to Raft, and that fails if its binary has been replaced.
             self.start_node(state)?;
         }
         Ok(true)

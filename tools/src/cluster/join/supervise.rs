@@ -1,5 +1,5 @@
-//! `kos up` on a cluster member. Under systemd, the command keeps running as the service's main process and
-//! restarts any part that exits.
+//! `kos up` on a cluster member. Under systemd, the command keeps running as the service's main process, and
+//! restarts the node, the mount or an agent if it exits.
 
 use super::LocalMembership;
 use crate::cli::{self, Exit, Failure, Outcome};

@@ -49,11 +49,12 @@ pub(super) fn kernel(probe: &Probe) -> Finding {
     Finding::new(level, "kernel", probe.host(), format!("Linux {release}{advice}"))
 }
 
-/// `opened` is the result of opening `/dev/fuse`.
+/// Checks whether FUSE is available on `machine`. `opened` is the result of opening `/dev/fuse` there.
 pub(super) fn fuse(machine: &str, opened: io::Result<()>) -> Finding {
     let Err(error) = opened else { return Finding::new(Level::Ok, "fuse", machine, "FUSE is available") };
     let (level, advice) = match error.kind() {
-        // Only the user who mounts needs access to the device.
+        // A permission error is only a warning, because only the user who mounts kosfs needs access to the
+        // device.
         ErrorKind::PermissionDenied => (
             Level::Warning,
             "start kosfs as root; a container needs `--device /dev/fuse --cap-add SYS_ADMIN`",
@@ -63,7 +64,9 @@ pub(super) fn fuse(machine: &str, opened: io::Result<()>) -> Finding {
     Finding::new(level, "fuse", machine, format!("cannot open /dev/fuse: {error}; {advice}"))
 }
 
-/// Compares a machine's clock with the leader's: one of them showed `time` during `window` on the other.
+/// Checks that a machine's clock agrees with the leader's. `time` is a timestamp taken from one of the two
+/// clocks. `window` is the period, by the other clock, within which the timestamp was taken. The clocks
+/// differ by at least the distance from `time` to `window`.
 pub(super) fn clock(machine: &str, time: Option<u64>, window: Option<RangeInclusive<u64>>) -> Finding {
     let skew = time
         .zip(window)
@@ -79,7 +82,8 @@ pub(super) fn clock(machine: &str, time: Option<u64>, window: Option<RangeInclus
     Finding::new(level, "clock", machine, message)
 }
 
-/// Checks the probe's connections to nodes. Returns nothing if it had no node to connect to.
+/// Reports whether `probe.sh` could connect from its machine to each storage node. Returns no findings if
+/// there were no nodes to connect to.
 pub(super) fn ports(probe: &Probe) -> Vec<Finding> {
     let finding = |line: &str| {
         let (address, exit_status) = line.rsplit_once(' ')?;
@@ -96,11 +100,12 @@ pub(super) fn ports(probe: &Probe) -> Vec<Finding> {
         };
         Some(Finding::new(level, "ports", probe.host(), message))
     };
-    // The connections finish in any order.
+    // Sort the lines for stable output, because the connection attempts finish in any order.
     facts(&probe.0, "connect").collect::<BTreeSet<_>>().into_iter().filter_map(finding).collect()
 }
 
-/// Compares the users and groups of each machine with those of the machines before it.
+/// Checks that user and group IDs are consistent across machines. Each machine is compared with the machines
+/// that precede it in `probes`.
 pub(super) fn accounts(probes: &[Probe]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (kind, tool) in [("user", "usermod -u"), ("group", "groupmod -g")] {
@@ -114,7 +119,8 @@ pub(super) fn accounts(probes: &[Probe]) -> Vec<Finding> {
                     (Some((other_id, other_host)), _) => {
                         (Level::Problem, format!("ID {other_id} on {other_host}"))
                     }
-                    // One person may have different names, such as the default users of two cloud images.
+                    // One ID with two names is only a warning, because both names may belong to the same
+                    // person. An example is the default user of two different cloud images.
                     (None, Some((other_name, other_host))) => {
                         (Level::Warning, format!("that ID is {other_name} on {other_host}"))
                     }

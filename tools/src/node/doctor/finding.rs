@@ -28,8 +28,9 @@ impl Finding {
     }
 }
 
-/// Sorts by machine and removes repetitions, because a machine is checked once for each of its workers and nodes.
-/// A passed check is dropped if the same check also failed on that machine.
+/// Sorts the findings by machine and removes duplicates. Duplicates arise because a machine is checked once
+/// for each of its workers and nodes. If a check both passed and failed on a machine, only the failure is
+/// kept.
 pub(super) fn merge(findings: Vec<Finding>) -> Vec<Finding> {
     let (passed, failed): (Vec<_>, Vec<_>) =
         findings.into_iter().partition(|finding| finding.level == Level::Ok);

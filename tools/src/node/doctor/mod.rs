@@ -80,7 +80,7 @@ pub(crate) fn run(args: &Doctor) -> Outcome {
     Ok(if has_problems { Exit::Degraded } else { Exit::Done })
 }
 
-/// Finds the mount without accessing it, because it may hang.
+/// Finds the mount in the kernel's mount table. The mount itself is not accessed, because it may hang.
 fn find_mount(place: &MountSelector) -> Outcome<PathBuf> {
     let given = place.dir()?;
     let found = mounts::resolve(&given).and_then(|dir| mounts::at(&dir));
@@ -93,7 +93,8 @@ fn find_mount(place: &MountSelector) -> Outcome<PathBuf> {
     }
 }
 
-/// Returns true if the mount responds but has no control files, as on a guest.
+/// Returns true if the mount shows only one directory of the filesystem. Such a mount responds, but has no
+/// control files under `sys/`.
 fn is_subtree(mount: &Path) -> bool {
     probe::statfs(mount, READ_TIMEOUT).is_ok_and(|answer| answer == ProbeOutcome::Fuse)
         && matches!(read_within(&mount.join("sys/version"), READ_TIMEOUT), Ok(None))
@@ -107,7 +108,9 @@ fn node_name(node: &Value) -> String {
     format!("node-{}", node["id"])
 }
 
-/// Runs the probe on each worker. Adds the findings that follow from the jobs themselves: FUSE, clocks and failures.
+/// Runs `probe.sh` as a job on each worker, and returns the scripts' output. Also adds to `findings` what
+/// running the jobs reveals: whether FUSE works, whether the clocks agree, and which workers could not run
+/// the job.
 fn probe_workers(
     mount: &Path,
     status: &Value,
@@ -131,7 +134,8 @@ fn probe_workers(
     for (done, (name, job)) in (0..).zip(jobs) {
         match job.and_then(|job| job.finish(deadline, || progress.update(done, total))) {
             Ok(job) => {
-                // A job runs in a directory of its machine's mount, so FUSE works there.
+                // The job's success proves that FUSE works on its machine, because a job's working directory
+                // is on the kosfs mount.
                 findings.push(checks::fuse(job.probe.host(), Ok(())));
                 findings.push(checks::clock(job.probe.host(), job.probe.time(), job.run));
                 if probes.is_empty() {
@@ -151,7 +155,8 @@ fn probe_workers(
     probes
 }
 
-/// Returns the job label that selects a worker's machine. Workers that share a machine have no `node` label.
+/// Returns the label with which a job can request the machine of `worker`. Prefers the `node` label, and
+/// falls back to the `host` label, because workers that share a machine may have no `node` label.
 fn label(mount: &Path, worker: &str) -> Outcome<String> {
     let path = mount.join("nodes").join(worker).join("status");
     let status = read_within(&path, READ_TIMEOUT).map_err(|error| Failure::io("read", &path, &error))?;
@@ -166,7 +171,7 @@ fn check_disks(mount: &Path, node: &Value) -> Vec<Finding> {
     let name = node_name(node);
     let host = node["host"].as_str().filter(|host| !host.is_empty()).unwrap_or(&name);
     let read = |dir: &str| read_within(&mount.join("nodes").join(dir).join("disks"), READ_TIMEOUT);
-    // The directory of a standalone node is named after its host.
+    // Try `nodes/node-N` first, and then `nodes/HOST`, which is the only name that a standalone node has.
     match read(&name).and_then(|bytes| if bytes.is_some() { Ok(bytes) } else { read(host) }) {
         Ok(bytes) => checks::disks(host, &String::from_utf8_lossy(&bytes.unwrap_or_default())),
         Err(error) => {

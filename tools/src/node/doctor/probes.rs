@@ -20,10 +20,11 @@ const SCRIPT: &str = include_str!("probe.sh");
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(50);
 
-/// Returns the shell's arguments for a probe that connects to these entries of `sys/status`.
+/// Returns the shell arguments that run `probe.sh`. The script tests a connection to each of `nodes`, which
+/// are the node entries from `sys/status`.
 pub(super) fn arguments(nodes: &[Value]) -> Vec<String> {
     let target = |node: &Value| {
-        // A standalone node has no address.
+        // Skip a standalone node, which has no address.
         let address: SocketAddr = node["addr"].as_str()?.parse().ok()?;
         let only_from = if address.ip().is_loopback() { node["host"].as_str()? } else { "" };
         Some(format!("{},{},{only_from}", address.ip(), address.port()))
@@ -37,7 +38,7 @@ pub(super) fn run_locally(arguments: &[String]) -> Outcome<Probe> {
     Ok(Probe(String::from_utf8_lossy(&output.stdout).into_owned()))
 }
 
-/// A probe that was submitted as a job.
+/// A run of `probe.sh` that has been submitted as a job.
 pub(super) struct Submitted {
     job: JobHandle,
     /// When the job was submitted, by this machine's clock.
@@ -55,7 +56,8 @@ pub(super) struct Finished {
 }
 
 impl Submitted {
-    /// `label` selects the machine of `worker`.
+    /// Submits `probe.sh` as a job. `label` is the scheduler label that restricts the job to the machine of
+    /// `worker`.
     pub(super) fn new(tree: &JobsDir, worker: &str, label: &str, arguments: &[String]) -> Outcome<Self> {
         // The lowest priority keeps the probe from preempting other jobs.
         let spec = json!({

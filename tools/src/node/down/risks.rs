@@ -2,7 +2,8 @@
 
 use serde_json::{Map, Value};
 
-/// With fewer metadata replicas there is no majority vote.
+/// The smallest number of metadata replicas with which a cluster elects its leader by majority vote. Smaller
+/// clusters get no warning about losing the quorum.
 const VOTERS_MIN: usize = 3;
 
 /// Returns the warnings about stopping the machine `host`, based on the cluster's status.

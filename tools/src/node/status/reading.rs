@@ -8,7 +8,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-/// The contents, or `None` if the file cannot be read. Fails with `TimedOut` after `limit`.
+/// Returns the contents of the file at `path`, or `None` if it cannot be read. Fails with `TimedOut` after
+/// `limit`.
 pub(crate) fn read_within(path: &Path, limit: Duration) -> io::Result<Option<Vec<u8>>> {
     let mut command = Command::new("cat");
     command.arg("--").arg(path).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -17,7 +18,7 @@ pub(crate) fn read_within(path: &Path, limit: Duration) -> io::Result<Option<Vec
     let (done, read) = mpsc::channel();
     thread::Builder::new().spawn(move || {
         let mut bytes = Vec::new();
-        // The receiver is gone after a timeout.
+        // Ignore a failed send, which means that the caller has timed out.
         drop(done.send(stdout.read_to_end(&mut bytes).map(|_| bytes)));
     })?;
     let Ok(bytes) = read.recv_timeout(limit) else {

@@ -11,8 +11,9 @@ use rustix::net::{
     AddressFamily, Shutdown, SocketFlags, SocketType, bind, listen, shutdown, socket_with, sockopt,
 };
 
-/// The connection limit for all listeners that share a counter; further connections are closed immediately.
-/// Each connection costs a thread, two descriptors and its buffers.
+/// The maximum number of open connections. The limit applies once to all service ports together, and
+/// separately to the port for other agents. Further connections are closed immediately, because each
+/// connection costs a thread, two descriptors and buffers.
 const CONNECTIONS_MAX: usize = 1000;
 const BACKLOG: i32 = 1024;
 /// The delay after a failure to accept a connection.

@@ -35,7 +35,8 @@ pub(super) struct ServiceProxy {
     frontends: BTreeMap<u16, io::Result<ServiceListener>>,
     /// The gateway listener for other agents, and whether it is bound to loopback only.
     gateway: Option<(ServiceListener, bool)>,
-    /// The numbers of open connections on all frontends, and on the gateway.
+    /// The number of open client connections on all service ports together. The next field counts the
+    /// connections from other agents.
     frontend_connections: Arc<AtomicUsize>,
     gateway_connections: Arc<AtomicUsize>,
 }
@@ -62,8 +63,9 @@ impl ServiceProxy {
         }
     }
 
-    /// Registers a service instance that is about to start locally: assigns the socket name through which its
-    /// sandbox is reached, and starts its health checks.
+    /// Registers a service instance that is about to start on this agent, and starts its health checks. Also
+    /// sets `service.door`, the name of the socket through which the proxy connects into the instance's
+    /// sandbox.
     pub(super) fn start(&self, attempt: Attempt, service: &mut ServiceEndpoint) -> Result<()> {
         service.door = format!("kosfs-{}", random_token()?);
         self.table.add(attempt, service.clone(), random_token()?);
@@ -85,7 +87,7 @@ impl ServiceProxy {
     }
 
     /// Opens and closes listeners to match the current routes and local instances. If `is_standalone` returns
-    /// true, there are no other machines and the gateway binds to loopback only.
+    /// true, there are no other machines, so the gateway (the port for other agents) binds to loopback only.
     pub(super) fn update_listeners(&mut self, is_standalone: impl FnOnce() -> bool) {
         let ports = self.table.ports();
         self.frontends.retain(|port, frontend| frontend.is_ok() && ports.contains(port));
@@ -105,7 +107,7 @@ impl ServiceProxy {
             let gateway = if is_standalone {
                 self.open_gateway(Ipv4Addr::LOCALHOST.into())
             } else {
-                // Not every machine has IPv6.
+                // Try IPv6 first, and fall back to IPv4 on a machine without IPv6.
                 self.open_gateway(Ipv6Addr::UNSPECIFIED.into())
                     .or_else(|_| self.open_gateway(Ipv4Addr::UNSPECIFIED.into()))
             };

@@ -1,9 +1,8 @@
-//! Proxies a connection to a service instance, either from a client at the service's address or from another
-//! agent at this agent's gateway port.
-//!
-//! To use a gateway, an agent sends the instance's secret token, which only agents know. It receives one byte
-//! once the instance has accepted the connection. No client data is read before that, so a failed attempt can
-//! be retried with another instance.
+//! Proxies a connection to a service instance. The connection comes either from a client, at the service's
+//! address, or from another agent, at this agent's *gateway* port.
+//! An agent that connects to a gateway first sends the instance's secret token, which only agents know. The
+//! gateway replies with one byte once the instance has accepted the connection. The connecting agent reads no
+//! client data before that reply, so it can try another instance after a failure.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

@@ -10,8 +10,8 @@ use rustix::io::Errno;
 
 /// The buffer size for each direction.
 const BUFFER_BYTES: usize = 64 << 10;
-/// The idle time after which a connection is aborted if its instance no longer exists. Any data that the
-/// instance sent has arrived by then.
+/// A connection to a service instance that no longer exists is aborted after it has been idle for this long.
+/// The delay lets the last data that the instance sent arrive.
 const IDLE_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
 /// One direction of a relayed connection.
@@ -24,8 +24,9 @@ struct Flow<'a> {
     is_closed: bool,
 }
 
-/// Relays data until both directions have ended. `is_alive` returns whether the instance may still be
-/// running, which is needed because a machine that loses power does not close its connections.
+/// Relays data until both directions have ended. When the connection is idle, calls `is_alive` to ask whether
+/// the service instance may still be running. That check is needed because a machine that loses power does
+/// not close its connections.
 ///
 /// # Errors
 /// If either connection breaks, or the instance is gone.
@@ -73,7 +74,8 @@ impl<'a> Flow<'a> {
             match self.from.read(&mut self.buffer) {
                 Ok(0) => {
                     self.is_closed = true;
-                    // If the receiver is gone, the opposite direction detects that.
+                    // Pass the end of the stream on. An error is ignored: if the receiver is gone, the `Flow`
+                    // that reads from it will notice.
                     let _ = self.to.shutdown(Shutdown::Write);
                 }
                 Ok(read) => self.pending = 0..read,
@@ -85,8 +87,8 @@ impl<'a> Flow<'a> {
             match self.to.write(&self.buffer[self.pending.clone()]) {
                 Ok(written) => self.pending.start += written,
                 Err(e) if is_retryable(&e) => {}
-                // The receiver accepts no more data. End only this direction, because data that it has sent
-                // must still be forwarded.
+                // The peer at `self.to` accepts no more data. End only this direction, because the data that
+                // this peer has already sent must still be forwarded the other way.
                 Err(_) => (self.is_closed, self.pending) = (true, 0..0),
             }
         }

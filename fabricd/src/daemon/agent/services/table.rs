@@ -9,8 +9,8 @@ use fabricd::agent_protocol::{InstanceHealth, InstanceRoute, RouteState, Routes}
 use kos_kernels::{Attempt, ServiceEndpoint};
 use kos_types::lock;
 
-/// How long an unreachable instance is used only as a last resort. By then the leader will have updated its
-/// route.
+/// After a failed connection to a service instance, the proxy prefers other instances for this long. This
+/// gives the leader time to send updated routes.
 const UNREACHABLE_PENALTY: Duration = Duration::from_secs(10);
 
 /// The service instances that run on this agent, and the routes to all instances in the cluster.
