@@ -23,7 +23,8 @@ const PERIODS: [(&str, i64); 3] = [("hourly", 3600), ("daily", DAY), ("weekly", 
 const RETAINED_MAX: usize = 500;
 /// Under the default schedule, a filesystem gets its first automatic snapshot at this age.
 const FIRST_SNAPSHOT_AGE_SECS: i64 = 3600;
-/// The number of history records fetched per scan.
+/// The number of records fetched per scan of the history table, which holds the old records that snapshots
+/// need.
 const SCAN_BATCH: usize = 1024;
 /// The maximum number of stripes tracked while measuring the space that snapshots use. Further stripes are
 /// left out of the result.
@@ -92,8 +93,9 @@ pub(crate) fn set_rules<T: MetadataRead>(txn: &mut Txn<'_, T>, text: &str) -> Re
 /// Returns all snapshots as `[automatic, manual]`, each list oldest first.
 pub(crate) fn all<T: MetadataRead>(tables: &T) -> Result<[Vec<SnapshotRecord>; 2]> {
     let marks = tables.get(keys::AUTO_SNAPSHOTS)?.unwrap_or_default();
-    // Automatic snapshots are marked by sequence number rather than by view ID, because view IDs are reused
-    // and older versions delete snapshots without updating the marks.
+    // `marks` lists the automatic snapshots by sequence number, which is never reused. Snapshot IDs (view
+    // IDs) would not work, because they are reused, and older kosfs versions delete a snapshot without
+    // removing it from this list.
     let marks: BTreeSet<u64> = marks.as_chunks::<8>().0.iter().map(|seq| u64::from_le_bytes(*seq)).collect();
     let mut found: Vec<_> = history::records(tables)?.into_iter().map(|(_, record)| record).collect();
     found.sort_unstable_by_key(|record| record.seq);
@@ -119,10 +121,11 @@ pub fn names<T: MetadataRead>(tables: &T) -> Result<Vec<Vec<u8>>> {
     Ok(automatic.into_iter().map(|record| record.name).collect())
 }
 
-/// Returns true if the current hour, day or week has no automatic snapshot yet.
+/// Returns true if the current period has no automatic snapshot yet. The period is the shortest interval in
+/// the schedule: an hour, day or week.
 ///
-/// `since` is the monotonic time since the last snapshot, if known. It must be at least half a period, so
-/// that changes to the wall clock cannot cause a burst of snapshots.
+/// `since` is the monotonic time since the last snapshot, if known. No snapshot is due until `since` reaches
+/// half a period. This keeps changes to the wall clock from causing a burst of snapshots.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -143,8 +146,9 @@ pub fn is_due<T: MetadataRead>(tables: &T, now: Time, since: Option<Duration>) -
     }
 }
 
-/// Returns the snapshots to retain: for each rule, the newest snapshot in each of the last `keep` periods
-/// that have one. `automatic` must be sorted oldest first.
+/// Returns the snapshots to retain. Each rule groups the snapshots by its period (hour, day or week), takes
+/// the `keep` most recent groups, and retains the newest snapshot of each group. `automatic` must be sorted
+/// oldest first.
 fn retained(rules: &[RetentionRule], automatic: &[SnapshotRecord]) -> BTreeSet<Seq> {
     let mut kept = BTreeSet::new();
     for rule in rules {
@@ -178,8 +182,8 @@ pub(crate) fn take_due<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<Reply> {
     Ok(Reply::Snapshot(taken))
 }
 
-/// The data that only automatic snapshots still reference. Each item starts with the number of snapshots that
-/// must be deleted, oldest first, to free it.
+/// The data that only automatic snapshots still reference. In both lists, the first field of a tuple says how
+/// many snapshots must be deleted, oldest first, to free that data.
 #[derive(Debug, Default)]
 pub struct ReclaimableSpace {
     /// The stripes that would be freed.
@@ -188,7 +192,8 @@ pub struct ReclaimableSpace {
     pub inline: Vec<(usize, u64)>,
 }
 
-/// Scans the history for data that only automatic snapshots reference.
+/// Finds the data that only automatic snapshots reference, by scanning the old extent records that are kept
+/// for snapshots.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -199,8 +204,8 @@ pub fn reclaimable_space<T: MetadataRead>(tables: &T) -> Result<ReclaimableSpace
         return Ok(found);
     }
     let mut inline = BTreeMap::<usize, u64>::new();
-    // For each stripe: its references from history records, and how many snapshots must be deleted to remove
-    // them all.
+    // Maps each stripe to two numbers: how many old extent records reference it, and how many snapshots must
+    // be deleted to remove all of those records.
     let mut refs = BTreeMap::<StripeId, (u32, usize)>::new();
     for_each_history_extent(tables, |live_range, location| {
         let shows = |record: &SnapshotRecord| live_range.contains(&record.seq);
@@ -226,8 +231,9 @@ pub fn reclaimable_space<T: MetadataRead>(tables: &T) -> Result<ReclaimableSpace
     Ok(found)
 }
 
-/// Visits each extent in the history table, passing the range of commits during which the extent was live and
-/// the location of its data.
+/// Calls `visit` for each old extent that is kept for snapshots in the history table. `visit` receives the
+/// range of sequence numbers during which the extent was part of its file, and the location of the extent's
+/// data.
 pub(crate) fn for_each_history_extent<T: MetadataRead>(
     tables: &T,
     mut visit: impl FnMut(Range<Seq>, ExtentLocation),

@@ -1,5 +1,6 @@
-//! Operations on a file's extents (commit, hole punching, clone, compaction and destaging), and reference
-//! counting of the stripes that they point to.
+//! Operations on a file's extents: commit, hole punching, clone, compaction and destaging (moving data that
+//! is stored inline in the metadata into a stripe). This module also counts the references from extents to
+//! stripes.
 
 use alloc::vec::Vec;
 
@@ -40,8 +41,9 @@ fn check_kind(inode: &Inode) -> Result<()> {
     }
 }
 
-/// Returns true if stripes with IDs from `batch` may still be committed. The previous batch stays open for
-/// writes that were in flight when it ran out.
+/// Returns true if stripes with IDs from `batch` may still be committed. Stripe IDs are allocated in numbered
+/// ranges called batches. The current batch is open, and so is the previous one, because writes may have been
+/// in flight when its IDs ran out.
 const fn is_batch_open<T>(txn: &Txn<'_, T>, batch: u64) -> bool {
     batch <= txn.state.batch && batch + 1 >= txn.state.batch
 }
@@ -142,7 +144,8 @@ fn put_inline<T: MetadataRead>(
     }
     let (ino, end) = (inode.attr.ino, end_of(off, bytes.len() as u64)?);
     inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
-    // Extents are never empty, so a write of the maximum inline size cannot be merged with its predecessor.
+    // Look for a preceding inline extent to merge with only if this write is below the maximum inline size.
+    // Otherwise the merged extent would be too large, because extents are never empty.
     let may_join = bytes.len() < INLINE_BYTES_MAX;
     let before = if may_join { inline_before(&txn.tables, ino, off)? } else { None };
     let mut put = |off: u64, bytes: Vec<u8>| {
@@ -188,7 +191,8 @@ fn register_stripe<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     (id, policy, len): (StripeId, Policy, u64),
 ) -> Result<()> {
-    // Uncommitted stripes of a closed batch are garbage: their bytes may be gone.
+    // Stripe IDs are allocated in ranges called batches. Reject an ID from a batch that is already closed:
+    // the uncommitted stripes of such a batch count as garbage, and their data may have been deleted.
     if !is_batch_open(txn, id.batch()) {
         return Err(Error::new(Kind::Stale, "commit: the stripe belongs to a closed batch"));
     }
@@ -242,8 +246,9 @@ pub(crate) fn compact<T: MetadataRead>(
     Ok(())
 }
 
-/// Replaces inline extents with references to `stripe`, into which their data was copied. Extents that have
-/// changed since they were read are skipped.
+/// Replaces inline extents, whose data is stored in the metadata, with references to `stripe`. The caller has
+/// already copied the data into that stripe. Extents that have changed since the caller read them are
+/// skipped.
 pub(crate) fn destage<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     stripe: (StripeId, Policy, u64),
@@ -376,8 +381,8 @@ pub(crate) fn unmap_range<T: MetadataRead>(
                 let right = record.slice(txn.seq(), end - start, stop - end);
                 txn.tables.put(keys::extent(ino, end), right.encode());
             }
-            // Each remaining part needs one stripe reference. If a snapshot sees the old extent, that extent
-            // moves to the history and keeps its own reference.
+            // Each remaining part of the extent needs one reference to the stripe. If the old extent is part
+            // of a snapshot, its record is preserved in the history table and needs one reference as well.
             let parts = u8::from(keeps_left) + u8::from(keeps_right);
             match (parts, txn.is_in_snapshot(record.birth)) {
                 (2, false) | (1, true) => add_ref(txn, &record)?,
@@ -465,8 +470,10 @@ pub(crate) fn move_shards<T: MetadataRead>(
     Ok(())
 }
 
-/// Deletes the garbage records of stripes whose shards have been freed, and a bounded number of tombstones of
-/// closed batches.
+/// Deletes the garbage records of stripes whose shards have been freed.
+///
+/// Also deletes a bounded number of obsolete tombstones. A tombstone keeps a freed stripe's ID from being
+/// committed again, and is obsolete once the whole range (batch) of that ID is closed to commits.
 pub(crate) fn forget_collected<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     stripes: &[(u64, StripeId)],

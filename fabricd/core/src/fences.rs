@@ -1,11 +1,14 @@
-//! Records which files changed after a session was fenced, so that any leader can decide whether the fenced mount may still commit
-//! its buffered writes.
+//! Records which files changed after a session was fenced, that is, after the leader began to reject the
+//! writes of an unresponsive mount. If the mount returns, any leader can use these records to decide whether
+//! the mount may still commit its buffered writes.
 //!
-//! A fence starts a *tracking period* of [`RECLAIM_SECS`], or extends the current one. During that period, each command that changes
-//! a file's bytes or size stores its sequence number as the file's *content version*. Outside it, commands store nothing extra.
+//! A fence starts a *tracking period* of [`RECLAIM_SECS`], or extends the current one. During that period,
+//! each command that changes a file's bytes or size stores its sequence number as the file's *content
+//! version*. Outside the period, commands store nothing extra.
 //!
-//! The period is part of the state record. Release 0.1.0 rewrites that record without it, so a leader that does not store content
-//! versions also ends the period, and no later leader trusts an incomplete record.
+//! The period is stored in the `StateRecord`. A leader that runs release 0.1.0 stores no content versions,
+//! but it also drops the period when it rewrites that record. Later leaders therefore never rely on
+//! incomplete content versions.
 
 use kos_types::{Ino, Op, Result, Seq, SessionId};
 
@@ -19,8 +22,9 @@ pub const RECLAIM_SECS: u32 = 3600;
 /// table bounded.
 const REMOVED_MAX: usize = 16;
 
-/// The file whose bytes or size an operation changes. Compaction only moves bytes, and changes of other attributes do not matter
-/// to buffered writes.
+/// Returns the file whose bytes or size `op` changes, if any. Compaction does not count, because it only
+/// moves bytes. Changes to other attributes do not count either, because they cannot conflict with buffered
+/// writes.
 const fn contents_changed_by(op: &Op) -> Option<Ino> {
     match op {
         Op::Commit { ino, .. } | Op::Punch { ino, .. } | Op::Clone { to: ino, .. } => Some(*ino),
@@ -29,8 +33,8 @@ const fn contents_changed_by(op: &Op) -> Option<Ino> {
     }
 }
 
-/// Stores the fence record of a session that is fenced for the first time, and starts or extends the tracking
-/// period.
+/// Records that a session is fenced for the first time. Also starts or extends the tracking period, during
+/// which commands record which files they change.
 pub(crate) fn record_fence<T: MetadataRead>(txn: &mut Txn<'_, T>, session: SessionId) -> Result<()> {
     let (first, end) = (keys::fence(SessionId(0)), keys::fence(SessionId(u64::MAX)));
     for (key, value) in txn.tables.scan(&first, &end, REMOVED_MAX)? {
@@ -45,7 +49,8 @@ pub(crate) fn record_fence<T: MetadataRead>(txn: &mut Txn<'_, T>, session: Sessi
     Ok(())
 }
 
-/// Stores the content version of the file that a successful operation changed, and ends the tracking period when it is over.
+/// Records this command's sequence number for the file whose contents `op` has changed. This happens only
+/// during the tracking period that a fence starts. If that period has expired, ends it instead.
 pub(crate) fn record_change<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) {
     let now = txn.now.secs;
     txn.state.tracking.take_if(|period| period.until <= now);
@@ -64,8 +69,8 @@ pub fn is_unchanged_since<T: MetadataRead>(tables: &T, fenced: SessionId, ino: I
     let fenced_at = TrackingPeriod::read(&mut RecordReader(&fence))?.since;
     let version = tables.get(&keys::content_version(ino))?;
     let version = version.map_or(Ok(0), |bytes| RecordReader(&bytes).u64()).map(Seq)?;
-    // Read the tracking period last: if it ended before the content version was read, that version may be
-    // missing a change.
+    // Check that changes are still being tracked only after reading `version`. If tracking ended before that
+    // read, `version` may be missing a change.
     let is_tracked = read::state(tables)?.tracking.is_some_and(|period| period.since <= fenced_at);
     Ok(is_tracked && version < fenced_at)
 }

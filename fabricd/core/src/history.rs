@@ -12,7 +12,8 @@ use crate::record::{ExtentRecord, SnapshotRecord, birth};
 use crate::txn::Txn;
 use crate::{MetadataRead, extents, keys};
 
-/// Copies the records that this command overwrites or deletes to the history table, if a snapshot sees them.
+/// Preserves the records that this command overwrites or deletes, if they are part of a snapshot. The old
+/// values are copied to the history table.
 pub(crate) fn preserve_old_records<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     let Some(newest) = txn.state.snapshot else { return Ok(()) };
     let mut preserved = Vec::new();
@@ -52,8 +53,8 @@ pub(crate) fn take<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result
     if all.iter().any(|(_, record)| record.name == name) {
         return Err(Error::new(Kind::Exists, "snapshot"));
     }
-    // Allocate view IDs round-robin to delay their reuse: the Linux kernel may still cache inodes of a
-    // deleted snapshot.
+    // Allocate the snapshot's ID (`view`) round-robin, to delay the reuse of IDs. The ID is part of the
+    // snapshot's inode numbers, and the Linux kernel may still cache inodes of a deleted snapshot.
     let free = |view: &u64| all.iter().all(|(taken, _)| taken != view);
     let after = txn.state.view;
     let view = (1..VIEWS).map(|i| (after + i - 1) % (VIEWS - 1) + 1).find(free);
@@ -77,8 +78,8 @@ pub(crate) fn discard<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Res
     Ok(())
 }
 
-/// Examines up to `max` history records from key `from`, and deletes the ones that no snapshot sees. Returns
-/// the key at which to continue, or `None` at the end.
+/// Deletes old record versions that no snapshot needs any more. Examines up to `max` records of the history
+/// table, starting at key `from`. Returns the key at which to continue, or `None` at the end.
 pub(crate) fn prune<T: MetadataRead>(txn: &mut Txn<'_, T>, from: &[u8], max: u32) -> Result<Option<Vec<u8>>> {
     let snapshot_seqs: Vec<Seq> = records(&txn.tables)?.into_iter().map(|(_, record)| record.seq).collect();
     let from = if from.is_empty() { keys::HISTORY } else { from };

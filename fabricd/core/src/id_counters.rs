@@ -13,13 +13,15 @@ use crate::{Changes, MetadataRead, job, keys, read};
 
 /// The approximate limit on the number of records written between two syncs.
 pub const UNSYNCED_MAX: u64 = 1 << 18;
-/// The number of sequence numbers and session IDs skipped. Inode numbers derive from sequence numbers, and
-/// their range allows 16 million such skips.
+/// The number of sequence numbers and session IDs to skip after an unclean shutdown. Inode numbers derive
+/// from sequence numbers, so each skip also uses up inode numbers. There are enough for 16 million skips.
 const SKIPPED: u64 = 4 * UNSYNCED_MAX;
-/// The number of snapshot view IDs skipped. They wrap around, so the skipped IDs are reused after all others.
+/// The number of snapshot IDs (view IDs) to skip after an unclean shutdown. These IDs wrap around, so the
+/// skipped IDs are reused after all others.
 const VIEWS_SKIPPED: u64 = 64;
-/// The number of job IDs skipped. Each job writes more than thirty records, so only large arrays can use more
-/// IDs between syncs.
+/// The number of job IDs to skip if metadata changes may have been lost. Each job writes more than thirty
+/// records, and about `UNSYNCED_MAX` records can be unsynced. Only large array jobs can therefore use more
+/// IDs than this between two syncs.
 const JOBS_SKIPPED: u64 = 10_000;
 
 /// How much metadata may have been lost in an unclean shutdown.
@@ -33,9 +35,12 @@ pub enum MetadataLoss {
     Any,
 }
 
-/// Returns the changes that a starting leader must write and sync before it allocates any ID. `times` is the
-/// number of earlier leaders whose allocations may be missing. Job IDs are skipped only if changes may have
-/// been lost, because users have to type them.
+/// Returns the changes that advance the ID counters past any IDs whose allocation was lost. A starting leader
+/// must write and sync these changes before it allocates any ID. `times` is the number of earlier leaders
+/// whose allocations may be missing.
+///
+/// Job IDs should stay short, because users have to type them. They are therefore skipped only if `lost` says
+/// that changes may have been lost.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -47,7 +52,8 @@ pub fn on_startup<T: MetadataRead>(tables: &T, lost: MetadataLoss, times: u64) -
         state.session += SKIPPED * times;
         state.view += VIEWS_SKIPPED * times;
     }
-    // Damaged metadata may lack a content version, so end the tracking period of `fences`.
+    // Damaged metadata may have lost the record that a file changed after a mount was fenced. End the
+    // tracking period (see `fences`), so that no file is wrongly considered unchanged.
     state.tracking.take_if(|_| lost == MetadataLoss::Any);
     // Older versions do not record whether they shut down cleanly (`None`), so that case skips no job IDs.
     if state.is_clean == Some(false) && lost == MetadataLoss::Tail || lost == MetadataLoss::Any {

@@ -101,8 +101,8 @@ pub fn stripe(id: StripeId) -> Vec<u8> {
     key(b'S', &[id.0], &[])
 }
 
-/// `T|stripe`: marks a stripe that was freed while its ID batch was still open, so that the ID cannot be
-/// committed again.
+/// `T|stripe`: marks a freed stripe, so that its ID cannot be committed again. Stripe IDs are allocated in
+/// ranges called batches, and the mark is needed only while commits still accept IDs from the stripe's batch.
 #[must_use]
 pub fn tombstone(id: StripeId) -> Vec<u8> {
     key(b'T', &[id.0], &[])
@@ -122,7 +122,7 @@ pub fn garbage(secs: u64, id: StripeId) -> Vec<u8> {
     key(b'G', &[secs, id.0], &[])
 }
 
-/// `V|view`: the key of the snapshot with this view ID.
+/// `V|view`: the key of a snapshot's record. `view` is the snapshot's numeric ID.
 #[must_use]
 pub fn snapshot(view: u64) -> Vec<u8> {
     key(b'V', &[view], &[])
@@ -148,8 +148,11 @@ pub fn is_extent(key: &[u8]) -> bool {
     key.first() == Some(&b'E')
 }
 
-/// `H|key|death`: the key of the version of record `of` that commit `death` replaced. History keys sort by
-/// original key and then by commit, because names contain no zero byte and sequence numbers start with one.
+/// `H|key|death`: the key of an old version of the record `of`, which is kept for snapshots. `death` is the
+/// sequence number of the command that replaced that version.
+///
+/// These keys sort by original key and then by `death`, even if one name is a prefix of another. The reason
+/// is that the first byte of a sequence number is zero, and names contain no zero byte.
 #[must_use]
 pub fn history(of: &[u8], death: Seq) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + of.len() + 8);
@@ -159,13 +162,14 @@ pub fn history(of: &[u8], death: Seq) -> Vec<u8> {
     out
 }
 
-/// Extracts the original key from a history key.
+/// Given the key of an old record version (`H|key|death`), returns the record's original key.
 #[must_use]
 pub fn original_key(key: &[u8]) -> &[u8] {
     key.get(1..key.len().saturating_sub(8)).unwrap_or_default()
 }
 
-/// Extracts from a history key the sequence number of the commit that replaced the record.
+/// Given the key of an old record version (`H|key|death`), returns `death`: the sequence number of the
+/// command that replaced the record.
 #[must_use]
 pub fn death(key: &[u8]) -> Seq {
     Seq(field(key, key.len().saturating_sub(8)))
@@ -195,13 +199,15 @@ pub fn tree(dir: Ino) -> Vec<u8> {
     key(b'U', &[dir.0], &[])
 }
 
-/// `F|ino`: the command that last changed a file's contents while a fenced session could still return.
+/// `F|ino`: stores the sequence number of the command that last changed a file's contents. It is updated only
+/// while a fenced mount could still return and try to commit its buffered writes.
 #[must_use]
 pub fn content_version(ino: Ino) -> Vec<u8> {
     key(b'F', &[ino.0], &[])
 }
 
-/// `F|0|session`: the command that first fenced a session, and when the record expires.
+/// `F|0|session`: stores the sequence number of the command that first fenced a session, and the time at
+/// which this record expires.
 #[must_use]
 pub fn fence(session: SessionId) -> Vec<u8> {
     key(b'F', &[0, session.0], &[])
@@ -252,8 +258,8 @@ pub const POLICY: &[u8] = b"Y";
 /// The key of the job quotas, which limit concurrent resource use.
 pub const QUOTAS: &[u8] = b"Yq";
 
-/// The key of the list of all memory share names that were ever defined. A share's position in the list gives
-/// its number.
+/// The key of the list of all memory share names that were ever defined. A memory share is a named portion of
+/// the memory tier, and its number derives from its position in this list.
 pub const SHARES: &[u8] = b"Ys";
 
 /// The key prefix of all job accounting records.

@@ -17,7 +17,8 @@ pub use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, NEAR, PIN, SEA
 /// The maximum number of ancestors searched. A path of `PATH_MAX` bytes cannot have more.
 pub const DEPTH_MAX: usize = 4096;
 
-/// Returns the defaults of the memory type `name`, as defined in `sched/quotas`.
+/// Returns the defaults of the memory type `name`. A memory type is a named set of storage settings, which
+/// `sched/quotas` defines and a file selects with `user.kos.type`.
 ///
 /// # Errors
 /// `Invalid` if there is no such type.
@@ -53,7 +54,8 @@ impl PolicySettings {
     /// `Io` if the metadata cannot be read.
     pub fn of<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Self> {
         let setting = |name| read::own_xattr(tables, ino, name);
-        // A type that was since removed from `sched/quotas` sets no defaults.
+        // `user.kos.type` names a set of defaults in `sched/quotas`. If the administrator has since removed
+        // that type, use no defaults.
         let preset = setting(TYPE)?.and_then(|v| preset(tables, &v).ok()).unwrap_or_default();
         Ok(Self {
             class: setting(DURABILITY)?.map(|v| class(&v)).transpose()?.or(preset.class),
@@ -107,7 +109,8 @@ impl PolicySettings {
             Class::Scratch => Geometry::new(u8::try_from(geometry.k()).unwrap_or(1), 0)?,
             Class::Disk | Class::Memory => geometry,
         };
-        // Data of class `disk` is never in the memory tier, so pinning and shares do not apply.
+        // Data of class `disk` is never in the memory tier, so it can be neither pinned there nor charged to
+        // a share (a named portion) of that tier.
         let (pin, share) = if class == Class::Disk { Default::default() } else { (self.pin, self.share) };
         Ok(Policy {
             class,

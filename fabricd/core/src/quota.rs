@@ -18,11 +18,12 @@ use crate::{MetadataRead, keys, read};
 
 /// The attribute that sets a directory's quota, with a value such as `bytes=10G inodes=1000`.
 pub const QUOTA: &[u8] = b"trusted.kos.quota";
-/// The prefix of the root directory's attributes that set user quotas. The user ID follows it.
+/// The prefix of the root directory's attributes that set user quotas. The full name is this prefix plus the
+/// numeric user ID.
 pub const USER_QUOTA: &[u8] = b"trusted.kos.quota.uid.";
 /// The reserved attribute prefix. Unknown names with this prefix are rejected.
 pub(crate) const PREFIX: &[u8] = b"trusted.kos.";
-/// The maximum number of entries that one command may move between quota trees.
+/// The maximum number of directory entries that one command may move from one directory quota to another.
 const WALK_MAX: usize = 100_000;
 /// Parses `bytes=N inodes=N` into `(bytes, inodes)`. Numbers may end in K, M, G or T. An omitted limit is
 /// `u64::MAX`.
@@ -113,8 +114,8 @@ fn put<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, usage: &QuotaUsa
     }
 }
 
-/// Moves `top` and its descendants from quota tree `from` to quota tree `to`. Nested quota trees stay intact
-/// and become children of `to`.
+/// Reassigns `top` and its descendants from the quota of directory `from` to the quota of directory `to`. A
+/// subdirectory with a quota of its own keeps that quota, which becomes nested in the quota of `to`.
 fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Result<()> {
     let mut left = WALK_MAX;
     let mut found = vec![top];
@@ -164,7 +165,8 @@ fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) ->
     Ok(())
 }
 
-/// Makes the quota tree `dir` a child of quota tree `to`, and transfers its usage.
+/// Nests the quota of directory `dir` in the quota of directory `to`. The usage of `dir` moves from the old
+/// enclosing quotas to the new enclosing quotas.
 fn reparent<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<()> {
     let mut moved = usage(&txn.tables, Account::Tree(dir))?.unwrap_or_default();
     let (mut out, mut into) = (Vec::new(), Vec::new());
@@ -182,7 +184,7 @@ fn reparent<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<
     Ok(())
 }
 
-/// Moves an inode that is being renamed into `parent` to that directory's quota tree.
+/// Reassigns an inode that is being renamed into `parent` to the directory quota that applies to `parent`.
 pub(crate) fn move_into<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> Result<()> {
     let (inode, to) = (txn.inode(ino)?, txn.inode(parent)?.tree);
     let is_tree = inode.tree == ino;
@@ -211,7 +213,8 @@ pub(crate) fn move_into<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, parent:
     })
 }
 
-/// Charges the command's inode changes to their users and quota trees. Fails if that exceeds a quota.
+/// Charges the command's inode changes to the inodes' owners and to the enclosing directory quotas. Fails if
+/// that exceeds a quota.
 pub(crate) fn charge_changes<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     let mut charges: BTreeMap<Account, Charge> = core::mem::take(&mut txn.moved);
     let changed: Vec<(Ino, Option<Inode>)> = txn
@@ -231,8 +234,8 @@ pub(crate) fn charge_changes<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()
             continue;
         }
         if let Some(old) = old {
-            // Refund to the quota trees as they were before this command, which may have created or moved
-            // one.
+            // Subtract the inode's old usage from the directory quotas that enclosed it before this command.
+            // Look those up in the unmodified store, because the command may have created or moved a quota.
             let mut before = vec![Account::User(old.attr.uid)];
             trees(txn.tables.base(), old.tree, &mut before)?;
             for account in before {

@@ -206,7 +206,8 @@ pub fn readlink<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
     Ok(inode.target)
 }
 
-/// Strips the leading sequence number from a versioned record.
+/// Returns a record's value without its first eight bytes, which hold the sequence number of the command that
+/// wrote the record.
 fn payload(value: &[u8]) -> Result<&[u8]> {
     value.get(8..).ok_or_else(|| Error::new(Kind::Io, "a metadata record has no creation version"))
 }
@@ -220,7 +221,8 @@ pub fn own_xattr<T: MetadataRead>(tables: &T, ino: Ino, name: &[u8]) -> Result<O
     found.map(|value| Ok(payload(&value)?.to_vec())).transpose()
 }
 
-/// Returns the identity of a file's current seal, or `None` if the file is not sealed.
+/// Returns a `Seal`, which identifies the current immutable version of a sealed file. Returns `None` if the
+/// file is not sealed.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -296,8 +298,9 @@ pub fn overlapping<T: MetadataRead>(
     };
     loop {
         let found = starting(tables, ino, from.unwrap_or(off), end, max)?;
-        // Retry if a commit between the two reads merged the first extent into an earlier one, or shortened
-        // it.
+        // Check that the scan starts with the extent that covers `off`, and retry otherwise. Between the
+        // lookup of `from` and the scan, a concurrent commit may have shortened that extent or merged it into
+        // an earlier extent.
         if from.is_none() || found.first().is_some_and(covers) {
             return Ok(found);
         }

@@ -1,5 +1,5 @@
-//! The binary encoding of metadata records. A record that snapshots version starts with its *birth*, the
-//! sequence number of the command that wrote it.
+//! The binary encoding of metadata records. Snapshots preserve old versions of some kinds of record. Each
+//! such record starts with its *birth*, the sequence number of the command that wrote it.
 
 use alloc::vec::Vec;
 
@@ -85,8 +85,8 @@ pub(crate) fn put_time(out: &mut Vec<u8>, time: Time) {
 /// The metadata format marker: the bytes "kos" and a version, which increases with each incompatible layout
 /// change.
 const FORMAT: u64 = 0x6b6f_7300_0000_0005;
-/// The format marker used once shards are stored on other nodes. Versions that support only a single node
-/// reject it.
+/// The format marker that replaces `FORMAT` once any shard is stored on a node other than the first. It makes
+/// kosfs versions without cluster support reject the metadata.
 const CLUSTER_FORMAT: u64 = FORMAT + 1;
 
 /// The state machine's global counters, which every command updates.
@@ -94,27 +94,30 @@ const CLUSTER_FORMAT: u64 = FORMAT + 1;
 pub struct StateRecord {
     /// Sequence number of the last commit.
     pub seq: Seq,
-    /// The newest batch from which stripe IDs are allocated.
+    /// The number of the newest batch. A batch is a range of stripe IDs that is opened for allocation as a
+    /// unit.
     pub batch: u64,
     /// The number of existing inodes.
     pub inodes: u64,
-    /// The sequence number of the newest snapshot. Records written up to it move to the history when they are
-    /// overwritten.
+    /// The sequence number of the newest snapshot. A record written at or before this number is part of a
+    /// snapshot, so its old value is preserved when it is overwritten.
     pub snapshot: Option<Seq>,
-    /// The most recently allocated snapshot view ID.
+    /// The most recently allocated snapshot ID (see `Ino::view`).
     pub view: u64,
     /// The most recently allocated session ID.
     pub session: u64,
     /// True if shards have ever been stored on a node other than `NodeId::FIRST`.
     pub is_cluster: bool,
-    /// True after a clean shutdown, when no allocated ID can be missing from the counters. `None` if an older
-    /// version wrote the record.
+    /// True after a clean shutdown, which guarantees that these counters cover every allocated ID. `None` if
+    /// an older kosfs version wrote the record.
     pub is_clean: Option<bool>,
-    /// The period in which content versions are stored: see [`crate::fences`]. It is stored only together with `is_clean`.
+    /// Set for a period after a mount was fenced, during which commands record which files they change (see
+    /// [`crate::fences`]). This field is encoded only if `is_clean` is not `None`.
     pub tracking: Option<TrackingPeriod>,
 }
 
-/// A period during which changes to file contents are tracked for fenced sessions.
+/// A period during which commands record which files they change. The leader uses those records to decide
+/// whether a fenced mount may still commit its buffered writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackingPeriod {
     /// The first command of the period.
@@ -415,7 +418,8 @@ impl Stripe {
             2 => Compress::None,
             _ => return Err(Error::new(Kind::Io, "stripe record: unknown compression")),
         };
-        // The memory share is optional. Records without one, including those of older versions, may end here.
+        // The next byte says which share of the memory tier the stripe is charged to. The byte may be absent
+        // if the stripe has no share, or if an older kosfs version wrote the record.
         let share = r.0.split_off_first().map_or(Share::NONE, |&number| Share(number));
         let mut placement = Placement::FIRST;
         // The placement is omitted if all shards are on `NodeId::FIRST`.

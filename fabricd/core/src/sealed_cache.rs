@@ -16,14 +16,15 @@ use kos_types::{Ino, NodeId, Seal};
 pub const FILES_MAX: usize = 8192;
 /// The maximum number of cache entries on one node.
 pub const ENTRIES_MAX: usize = 1024;
-/// The number of opens, across all machines, from which a file is cached. A file that is read once may never
-/// be read again.
+/// A file is cached once it has been opened this many times, counted across all machines. One open is not
+/// enough, because the file may never be read again.
 const OPENS_MIN: u32 = 2;
 
 /// A sealed file that can be cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CacheableFile {
-    /// Identifies the file and the seal under which its contents are immutable.
+    /// Identifies the file and the immutable version of its contents. The value changes if the file is
+    /// unsealed and sealed again.
     pub seal: Seal,
     /// The file's length in bytes.
     pub size: u64,
@@ -44,18 +45,20 @@ pub struct CacheAssignment {
 pub enum CacheReason {
     /// The file was opened repeatedly.
     Opened,
-    /// Caching was requested explicitly. Files that were merely opened never evict such an entry.
+    /// Caching was requested explicitly. Such an entry is never evicted to make room for a file that was
+    /// merely opened.
     Requested,
 }
 
-/// The eviction priority of a cache entry: its reason, and then the file's opens per cached copy, in
-/// thousandths.
+/// How valuable a cache entry is. The lowest value is evicted first. Entries compare first by the reason for
+/// caching, and then by the file's opens per cached copy, in thousandths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct CachePriority(CacheReason, u64);
 
 impl CachePriority {
-    /// Returns true if an entry with this priority should be evicted for `new`. The required margin prevents
-    /// thrashing when files are read in a cycle and so have nearly equal open counts.
+    /// Returns true if an entry with this priority should be evicted for an entry with priority `new`. If
+    /// both are cached for the same reason, `new` must be higher by a margin. Without the margin, files that
+    /// are read in a cycle would keep evicting each other, because their open counts are nearly equal.
     const fn yields_to(self, new: Self) -> bool {
         match (self.0, new.0) {
             (CacheReason::Opened, CacheReason::Requested) => true,
@@ -79,8 +82,8 @@ struct TrackedFile {
 struct PlannedEntry {
     reason: CacheReason,
     from: Option<NodeId>,
-    /// The bytes fetched at the time of the last [`CacheCoordinator::demote_slow_nodes`]. `gained` is the increase since the call
-    /// before.
+    /// The bytes that the node had fetched at the last call of [`SealedCachePlanner::demote_slow_nodes`].
+    /// `gained` is the number of bytes that it fetched between the last two calls.
     fetched: u64,
     gained: u64,
     slow_checks: u8,
@@ -213,7 +216,7 @@ impl SealedCachePlanner {
         true
     }
 
-    /// Records a new cache entry for `node`, and chooses its source.
+    /// Records a new cache entry for `node`, and chooses where the node fetches the data from.
     fn add_entry(&mut self, file: CacheableFile, node: NodeId, reason: CacheReason) {
         let Some(taker) = self.nodes.get_mut(&node) else { return };
         (taker.entries, taker.bytes) = (taker.entries + 1, taker.bytes + file.bytes);
@@ -246,11 +249,12 @@ impl SealedCachePlanner {
     }
 
     /// Records a node's report of its cache capacity and contents, and evicts entries that no longer fit.
-    /// Returns the reported seals that the leader does not know, for example after a failover.
+    /// Returns the reported files that the leader is not tracking, for example after a failover. Each `Seal`
+    /// identifies one version of a sealed file.
     pub fn on_report(&mut self, node: NodeId, capacity: u64, cached: &[(Seal, u64)]) -> Vec<Seal> {
         let cached: BTreeMap<Seal, u64> = cached.iter().copied().collect();
-        // A returning node still has its old entries, so treat them all as unknown and let the caller adopt
-        // them.
+        // A node that was unreachable still has its cache entries, but this planner has forgotten them.
+        // Return them all as unknown, so that the caller registers them again with `adopt`.
         let is_back = !self.nodes.contains_key(&node);
         let is_known = |seal: &&Seal| !is_back && self.files.contains_key(&seal.ino);
         let unknown = cached.keys().filter(|seal| !is_known(seal)).copied().collect();
@@ -267,8 +271,8 @@ impl SealedCachePlanner {
         unknown
     }
 
-    /// Registers a cache entry that `node` already has. The caller has checked that the seal is still
-    /// current.
+    /// Registers a cache entry that `node` already has. The caller must have checked that the file has not
+    /// been unsealed since it was cached.
     pub fn adopt(&mut self, file: CacheableFile, node: NodeId) {
         let tracked = self.track(file);
         tracked.opens = tracked.opens.max(1);

@@ -15,8 +15,8 @@ use crate::{MetadataRead, fences, job, keys, record};
 /// The maximum number of stored replies that one command deletes, which keeps commands short.
 const DELETE_BATCH: usize = 64;
 
-/// Checks a command's origin before the command runs. Returns the stored reply if it was already applied, and
-/// fails if its session is fenced.
+/// Checks a command's sender before the command runs. If the command is a retry and was already applied,
+/// returns the stored reply. Otherwise, fails if the sender's session is fenced.
 pub(crate) fn admit<T: MetadataRead>(txn: &mut Txn<'_, T>, origin: &Origin) -> Result<Option<Reply>> {
     if origin.session == SessionId::default() {
         return origin.idempotency_key.map_or(Ok(None), |once| stored_reply(txn, once));
@@ -85,8 +85,9 @@ pub fn outcome_of_fenced<T: MetadataRead>(
             tables.get(&keys::session(id))?.map(|bytes| SessionRecord::decode(&bytes)).transpose()?;
         Ok(session.is_some_and(|session| (session.ended || session.epoch != epoch) && session.answered < seq))
     };
-    // Check the session both before and after reading the reply: the command can be applied until the fence,
-    // and its reply is deleted together with the session.
+    // A missing reply proves that the command was not applied only if `is_final` holds both before and after
+    // the read. The first check is needed because the command can still be applied until the session is
+    // fenced. The second is needed because deleting a session also deletes its replies.
     let (was_final, reply) = (is_final()?, tables.get(&keys::reply(id, seq))?);
     match reply {
         Some(bytes) => decode_reply(&bytes).map(Some),
@@ -106,7 +107,8 @@ fn request_tag(once: IdempotencyKey) -> [u8; 16] {
     name
 }
 
-/// Returns the stored reply if this request from the daemon's own mount was already applied.
+/// Returns the stored reply if this request was already applied. Such requests come from the embedded mount,
+/// which runs inside the daemon.
 fn stored_reply<T: MetadataRead>(txn: &Txn<'_, T>, once: IdempotencyKey) -> Result<Option<Reply>> {
     let stored = txn.tables.get(&once_key(once))?;
     let matching = stored.as_deref().and_then(|stored| stored.strip_prefix(&request_tag(once)));
@@ -126,7 +128,8 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Repl
             txn.tables.put(keys::session(id), session.encode());
             Ok(Reply::Done)
         }
-        // The default session ID stands for the daemon's own mount, which has been unmounted.
+        // The default session ID stands for the daemon's embedded mount. That mount has been unmounted, so
+        // delete its stored replies.
         Op::ForgetSession { session: id } if id == SessionId::default() => {
             delete_replies(txn, id, 0, u64::MAX, usize::MAX)?;
             Ok(Reply::Done)
@@ -143,8 +146,8 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Repl
         }
         Op::FenceSession { session: id } => {
             let mut session = known(txn, id)?;
-            // Record only the first fence. A later record would hide changes that other clients have made
-            // since the first.
+            // Record only the first time that the session is fenced. Overwriting the record later would hide
+            // the file changes that other clients have made since that first time.
             if session.epoch == 1 {
                 fences::record_fence(txn, id)?;
             }

@@ -44,7 +44,8 @@ pub fn usage_by_snapshot<T: MetadataRead>(tables: &T) -> Result<(Vec<SnapshotUsa
     auto_snapshots::for_each_history_extent(tables, |live_range, location| {
         let [first, end] =
             [live_range.start, live_range.end].map(|seq| all.partition_point(|(one, _)| one.seq < seq));
-        // An extent that no snapshot sees is about to be pruned, so it has no span.
+        // `span` is the range of snapshots that contain the extent. It is `None` for an extent that is in no
+        // snapshot and is only waiting to be deleted.
         let span = (first < end).then_some((first, end));
         match location {
             ExtentLocation::Inline(bytes) => {

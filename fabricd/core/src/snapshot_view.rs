@@ -12,8 +12,8 @@ use crate::record::{SnapshotRecord, birth};
 /// The number of records fetched per scan.
 const SCAN_BATCH: usize = 256;
 
-/// A view of the metadata as it was after commit `seq`. Records that snapshots do not version show their
-/// current values.
+/// A view of the metadata as it was after commit `seq`. Snapshots preserve only some kinds of record (see
+/// `keys::is_versioned`). For all other kinds, the view returns the current value.
 #[derive(Debug)]
 pub struct SnapshotView<'a, T: ?Sized> {
     tables: &'a T,
@@ -27,8 +27,8 @@ impl<'a, T: MetadataRead + ?Sized> SnapshotView<'a, T> {
         Self { tables, seq: Seq(u64::MAX), taken: None }
     }
 
-    /// Returns the view that `ino` belongs to: the snapshot encoded in the inode number, or the live
-    /// filesystem.
+    /// Returns a view of the snapshot whose ID is encoded in the inode number `ino`. If `ino` is not in a
+    /// snapshot, returns a view of the live filesystem.
     ///
     /// # Errors
     /// `Stale` if the snapshot was deleted.
@@ -51,7 +51,8 @@ impl<'a, T: MetadataRead + ?Sized> SnapshotView<'a, T> {
         self.seq.0 == u64::MAX
     }
 
-    /// Looks up the version of `key` that the snapshot sees in the history table.
+    /// Searches the history table, which holds overwritten and deleted records, for the value that `key` had
+    /// when the snapshot was taken.
     fn get_from_history(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let from = keys::history(key, Seq(self.seq.0 + 1));
         let found = self.tables.scan(&from, &keys::history(key, Seq(limits::SEQ_MAX)), 1)?;
@@ -61,8 +62,8 @@ impl<'a, T: MetadataRead + ?Sized> SnapshotView<'a, T> {
         }
     }
 
-    /// Returns the record with the highest key in `from..=last` that the snapshot sees. Searches the history
-    /// table if `old` is true, and the live records otherwise.
+    /// Returns the snapshot's record with the highest key in `from..=last`. If `old` is true, searches the
+    /// history table, which holds overwritten and deleted records. Otherwise searches the live records.
     fn last_visible(&self, from: &[u8], last: &[u8], old: bool) -> Result<Option<Pair>> {
         let (low, mut high) = if old {
             (keys::history(from, Seq(0)), keys::history(last, Seq(limits::SEQ_MAX)))
@@ -104,7 +105,8 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
         let mut from = from.to_vec();
         while out.len() < max && from.as_slice() < to {
             let page = self.tables.scan(&from, to, SCAN_BATCH)?;
-            // Merge in the history records for the key range that this page of live records covers.
+            // Add the snapshot's records that have since been overwritten or deleted. Read them from the
+            // history table, for the same key range as this page of live records.
             let mut next = to.to_vec();
             if page.len() == SCAN_BATCH
                 && let Some((key, _)) = page.last()
@@ -119,7 +121,8 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
                 }
             }
             found.sort_unstable();
-            // A record that moved to the history between the two scans was returned by both.
+            // Remove duplicates. A record appears twice if it was overwritten after the scan of live records
+            // but before the scan of old versions.
             found.dedup_by(|one, other| one.0 == other.0);
             out.extend(found);
             from = next;
@@ -132,14 +135,14 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
         if self.is_live() || !keys::is_versioned(from) {
             return self.tables.last(from, last);
         }
-        // A snapshot sees only one version of a key, so the live and the historical result have different
-        // keys.
+        // Search both the live records and the preserved old versions, and take the result with the higher
+        // key. There is no tie to resolve, because a snapshot contains only one version of each key.
         Ok(self.last_visible(from, last, false)?.max(self.last_visible(from, last, true)?))
     }
 }
 
 impl<T: MetadataRead + ?Sized> SnapshotView<'_, T> {
-    /// Returns the history records with `from <= key < to` that the snapshot sees.
+    /// Returns the snapshot's records with `from <= key < to` that have since been overwritten or deleted.
     fn scan_history(&self, from: &[u8], to: &[u8]) -> Result<Vec<Pair>> {
         let (mut at, end) = (keys::history(from, Seq(0)), keys::history(to, Seq(0)));
         let mut out = Vec::new();

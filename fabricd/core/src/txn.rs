@@ -24,7 +24,8 @@ pub(crate) struct Txn<'a, T> {
     /// The shard placement of each new stripe in the command.
     pub(crate) placed: &'a [(StripeId, Placement)],
     pub(crate) effects: Vec<CommandEffect>,
-    /// Pending usage changes from moving whole quota trees.
+    /// Usage changes that are not charged yet. They arise when a directory that has a quota moves from one
+    /// enclosing quota to another.
     pub(crate) moved: BTreeMap<Account, Charge>,
     /// True if this command's usage is charged but may exceed quotas.
     pub(crate) ignores_quotas: bool,
@@ -65,8 +66,9 @@ impl<T: MetadataRead> Txn<'_, T> {
 }
 
 impl<T> Txn<'_, T> {
-    /// Returns true if a snapshot sees a live record written at sequence number `birth`. When overwritten,
-    /// such a record moves to the history and keeps its stripe reference.
+    /// Returns true if a live record that was written at sequence number `birth` is also part of a snapshot.
+    /// When such a record is overwritten, its old value is preserved in the history table. A preserved extent
+    /// keeps its stripe reference.
     pub(crate) fn is_in_snapshot(&self, birth: Seq) -> bool {
         self.state.snapshot.is_some_and(|newest| birth <= newest)
     }

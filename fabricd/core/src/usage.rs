@@ -48,9 +48,9 @@ pub fn accounts<T: MetadataRead>(tables: &T, inode: &Inode) -> Result<Vec<Accoun
     Ok(out)
 }
 
-/// Returns `(used, limit)` for bytes and for inodes, each from the enclosing directory quota with the least
-/// remaining. Returns `None` if no directory quota applies. `growth` gives each account's bytes that are not
-/// committed yet.
+/// Returns `(used, limit)` first for bytes and then for inodes, or `None` if no directory quota applies to
+/// `ino`. If several directory quotas apply, each pair comes from the quota with the least room left.
+/// `growth` returns an account's uncommitted bytes, which count as used.
 ///
 /// # Errors
 /// `Io`, or `Stale` if the inode no longer exists.

@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-/// After its first vote a machine starts no election for this long. It is below the shortest election timeout, so a failover on
-/// fast disks is not delayed.
+/// After casting a vote, a machine starts no election for this long. The delay doubles after each failed
+/// election. This initial value is below the shortest election timeout, so a failover on fast disks is not
+/// delayed.
 const INITIAL_ELECTION_DELAY: u64 = 500_000;
 /// The maximum number of times that the election delay doubles, which caps it at 8 s.
 const ELECTION_DOUBLINGS: u32 = 4;
-/// An election counts as successful if no further term starts within this time after the election delay has
-/// expired.
+/// An election counts as successful if no newer term starts for a while after this machine's vote: the
+/// current election delay plus this time.
 const STABLE: u64 = 3_000_000;
-/// The silence of a leader that a machine tolerates for each step of `overload_factor` above 1.
+/// How long an overloaded machine waits for a message from the leader before it may start an election. The
+/// wait is this value times `overload_factor - 1`.
 const OVERLOAD_DELAY: u64 = 1_000_000;
 
 /// Delays this machine's next election, and doubles the delay after each election that failed.
@@ -38,7 +40,8 @@ impl ElectionBackoff {
         self.leader_contact = now;
     }
 
-    /// An overloaded machine waits longer for its leader, whose heartbeats may only be waiting for a CPU here.
+    /// Returns true if this machine may start an election now. An overloaded machine waits longer for the
+    /// leader, because the leader's heartbeats may have arrived and only be waiting for a local CPU.
     pub(crate) const fn allows_election(&self, now: u64, overload_factor: u32) -> bool {
         now >= self.until && now >= self.leader_contact + (overload_factor as u64 - 1) * OVERLOAD_DELAY
     }

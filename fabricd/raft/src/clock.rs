@@ -97,8 +97,9 @@ impl AsyncRuntime for BootClockRuntime {
         TokioRuntime::sleep(moment - BootInstant::now())
     }
 
-    /// openraft uses this timeout to abandon calls to peers, too early for slow machines. It is extended
-    /// here, and [`crate::network`] applies its own timeouts instead.
+    /// Raises every timeout to at least `DISK_TIMEOUT`. openraft uses this function to abandon calls to
+    /// peers, and its values are too short for slow machines. [`crate::network`] sets the effective timeouts
+    /// for those calls.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(time: Duration, future: F) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(time.max(DISK_TIMEOUT), future)
     }

@@ -1,9 +1,11 @@
 //! Stores `raft.json` with the latency of one fsync.
 //!
-//! A write goes to a draft file. The draft and its directory are synced at the same time, and the draft is then renamed. The rename
-//! is not synced: after a power cut, a complete draft is at least as new as `raft.json`, so a reader prefers it.
+//! A write goes to a temporary file, the *draft*. The draft and its directory are synced in parallel, and the
+//! draft is then renamed to `raft.json`. The rename is not synced, so a power cut can undo it. Readers
+//! therefore prefer a complete draft, which is at least as new as `raft.json`.
 //!
-//! Release 0.1.0 reads only `raft.json` and writes it without a checksum. A draft next to such a file is outdated and is ignored.
+//! The exception is a `raft.json` without a checksum. Such a file was written by release 0.1.0, which does
+//! not know about drafts. Any draft next to it is outdated and is ignored.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -25,16 +27,19 @@ fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// The contents of `raft.json` and of its draft, as found on disk.
+/// The contents of `raft.json` and of its draft, as found on disk. The draft is the temporary file that a
+/// write renames to `raft.json`.
 struct StoredFiles {
     current: Option<Vec<u8>>,
-    /// The draft, if it is complete and supersedes `current`.
+    /// The contents of the temporary file `raft.json.next`, if that file is complete and supersedes
+    /// `current`.
     draft: Option<Vec<u8>>,
 }
 
 impl StoredFiles {
     fn in_dir(dir: &Path) -> io::Result<Self> {
-        // The draft is read first, because a writer may rename it between the two reads.
+        // Read the draft (the temporary file) first. A writer may rename it to `raft.json` between the two
+        // reads, and the opposite order would then miss the new contents.
         let (draft, current) =
             (read_if_exists(&dir.join(DRAFT))?, read_if_exists(&dir.join(RAFT_STATE_FILE))?);
         let draft = draft.filter(|draft| is_verified(draft) && current.as_deref().is_some_and(is_verified));
@@ -46,7 +51,7 @@ fn is_verified(file: &[u8]) -> bool {
     checksum::check(file) == Checksum::Matches
 }
 
-/// Returns the newest stored state. Another process may be writing.
+/// Returns the newest stored Raft state. This is safe to call while another process is writing the state.
 pub(crate) fn read(dir: &Path) -> io::Result<Option<Vec<u8>>> {
     StoredFiles::in_dir(dir).map(|found| found.draft.or(found.current))
 }
@@ -54,7 +59,8 @@ pub(crate) fn read(dir: &Path) -> io::Result<Option<Vec<u8>>> {
 /// Writes `raft.json`. There must be only one writer for each directory.
 pub(crate) struct StateFileWriter {
     dir: PathBuf,
-    /// The last write succeeded, so no draft is left and `raft.json` has a checksum.
+    /// True if the last write succeeded. In that case no temporary file is left over, and `raft.json` has a
+    /// checksum.
     is_clean: bool,
 }
 
@@ -84,8 +90,11 @@ impl StateFileWriter {
         Ok(())
     }
 
-    /// Renames a valid leftover draft to `raft.json`, or deletes an invalid one. Returns whether readers
-    /// would accept the next draft, which requires that `raft.json` has a checksum.
+    /// Cleans up a draft (temporary file) that an earlier write left behind: renames it to `raft.json` if it
+    /// is valid, and deletes it otherwise.
+    ///
+    /// Returns true if `raft.json` has a checksum. Only then would readers accept the next draft in place of
+    /// `raft.json`.
     fn resolve_draft(&self, dir: &File) -> io::Result<bool> {
         let (found, path) = (StoredFiles::in_dir(&self.dir)?, self.dir.join(DRAFT));
         if path.exists() {

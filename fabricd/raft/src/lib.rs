@@ -1,11 +1,12 @@
-//! Replicates the cluster state ([`Applied`]) with Raft, using the openraft library, and elects the leader.
+//! Replicates the cluster state ([`ClusterState`]) with Raft, using the openraft library, and elects the
+//! leader.
 //!
-//! `Raft` is one machine's Raft node, with a blocking API. It reaches its peers through `RaftTransport`, and emits
-//! `RaftEvent` when an entry is applied, when the leadership changes, and when a quorum acknowledges the leader.
-//! Other crates decide what to do about these events.
+//! `Raft` is one machine's Raft node, with a blocking API. It reaches its peers through `RaftTransport`, and
+//! emits `RaftEvent` when an entry is applied, when the leadership changes, and when a quorum acknowledges
+//! the leader. Other crates decide what to do about these events.
 //!
 //! The whole Raft state is one small file, `raft.json`. Votes and entries are on disk before they are
-//! acknowledged. Messages are encoded as JSON, because new versions of openraft add fields to them.
+//! acknowledged. Messages are encoded as JSON, which tolerates the fields that new versions of openraft add.
 
 mod backoff;
 mod checksum;
@@ -45,8 +46,9 @@ pub trait RaftTransport: Send + Sync + 'static {
 /// An event that the Raft node reports to its owner, in order of occurrence.
 #[derive(Debug, Clone)]
 pub enum RaftEvent {
-    /// A committed entry was applied or rejected, and this is the resulting cluster state. The entry is
-    /// `None` if the state came whole, from a snapshot or the bootstrap.
+    /// A committed entry was applied or rejected. The fields are the entry and the resulting cluster state.
+    /// The entry is `None` if the whole state was loaded at once, from a Raft snapshot or at the creation of
+    /// the cluster.
     Applied(Option<ClusterEntry>, Arc<ClusterState>),
     /// This machine was elected in the given Raft term. It may not have applied all committed entries yet.
     Elected(u64),

@@ -29,7 +29,8 @@ pub(crate) struct PersistentState {
     vote: Option<Vote>,
     #[serde(default)]
     committed: Option<LogId>,
-    /// The machine starts no election until its log has an entry of this term (see [`crate::replay`]).
+    /// This machine starts no election until its log has reached this term. That keeps a machine that is
+    /// still catching up from electing itself with an old state (see [`crate::replay`]).
     #[serde(skip)]
     awaited_term: u64,
     /// The last entry that was purged from the log.
@@ -49,10 +50,10 @@ impl PersistentState {
 #[derive(Clone)]
 pub(crate) struct RaftLog {
     state: Arc<Mutex<PersistentState>>,
-    /// Counts modifications of `kept`. Incremented only while `kept` is locked.
+    /// Counts modifications of `state`. Incremented only while `state` is locked.
     changes: Arc<AtomicU64>,
     /// The file writer (`None` once the log is closed), and the value of `changes` at the last write. Must be
-    /// locked before `kept`.
+    /// locked before `state`.
     writer: Arc<Mutex<(Option<StateFileWriter>, u64)>>,
     /// The vote and the last entry on disk.
     durable: Arc<Mutex<(Option<Vote>, Option<LogId>)>>,
@@ -86,8 +87,8 @@ impl RaftLog {
             state: Arc::new(Mutex::new(state)),
             changes: Arc::new(AtomicU64::new(1)),
             writer: Arc::new(Mutex::new((Some(StateFileWriter::new(dir)), 0))),
-            // Nothing counts as durable yet, because the state may have been read from a draft that a killed
-            // process never synced.
+            // Nothing counts as durable yet, because the state may have been read from a temporary file that
+            // a killed process never synced.
             durable: Arc::default(),
             backoff: Arc::default(),
         }
@@ -99,7 +100,8 @@ impl RaftLog {
         change(&mut state)
     }
 
-    /// All earlier changes are on disk when this returns. Callers that wait at the same time share one write.
+    /// Writes the state to `raft.json`. All earlier changes are on disk when this returns. Callers that wait
+    /// at the same time share one write.
     fn write(&self) -> io::Result<()> {
         let needed = self.changes.load(Ordering::Relaxed);
         let (writer, written) = &mut *lock(&self.writer);
@@ -137,16 +139,17 @@ impl RaftLog {
         spawn_blocking(move || log.write()).await.map_err(io::Error::other)?
     }
 
-    /// Raises the awaited term to `term`, and calls `act` with whether the log has reached the awaited term. The log does not
-    /// change during the call.
+    /// Raises `awaited_term`, which the log must reach before this machine may start an election, to at least
+    /// `term`. Then calls `act` with true if the log has reached `awaited_term`. The log does not change
+    /// while `act` runs.
     pub(crate) fn check_term(&self, term: u64, act: impl FnOnce(bool)) {
         let mut state = lock(&self.state);
         state.awaited_term = state.awaited_term.max(term);
         act(state.last().map_or(0, |last| last.leader_id.term) >= state.awaited_term);
     }
 
-    /// Saves the state in the background. If the process dies first, the entries are simply applied again at
-    /// the next start.
+    /// Saves the state in the background. Waiting is unnecessary: if the process dies before the write, the
+    /// next start rebuilds the cluster state from the log entries.
     pub(crate) fn save_in_background(&self) {
         let log = self.clone();
         spawn_blocking(move || {

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::BootClockRuntime;
 
-/// The payload of a Raft log entry. The content is opaque text, so an older version can store any entry, and
-/// stops only when it has to apply one that it cannot parse.
+/// The payload of a Raft log entry. The content is opaque text, so an older kosfs version can store any
+/// entry. That version stops only when it has to apply an entry that it cannot parse.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum RaftCommand {

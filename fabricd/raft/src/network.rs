@@ -92,7 +92,8 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        // Every election after a timeout starts with a pre-vote, so withholding it lengthens the timeout.
+        // Postpone this machine's election by not sending the pre-vote request. This works because every
+        // election that a timeout triggers starts with a pre-vote.
         if !lock(&self.network.backoff).allows_election(now(), kos_types::overload_factor()) {
             return Err(RPCError::Unreachable(Unreachable::from_string(
                 "this machine is postponing its election",

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::log::RaftLog;
 
-/// The extent of a stored Raft log, and the voters that it names.
+/// How far a stored Raft log reaches, and which machines it lists as voters.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftPosition {
     /// The index of the last entry, committed or not.

@@ -30,8 +30,8 @@ use crate::state::{ClusterStateMachine, SharedClusterState, read};
 
 /// The minimum election timeout in milliseconds. The maximum is [`ELECTION_HOLDOFF`].
 const ELECTION_TIMEOUT_MIN_MS: u64 = 600;
-/// openraft's quorum-loss probe interval in milliseconds. It lets followers replace a leader whose messages
-/// arrive, but which receives no responses.
+/// openraft's quorum-loss probe interval in milliseconds. The probe handles a one-way network failure, in
+/// which the leader's messages arrive but the responses do not. It lets the followers replace that leader.
 const QUORUM_LOSS_PROBE_MS: u64 = 2000;
 /// The number of log entries retained after a snapshot, so that lagging followers can catch up from the log.
 const ENTRIES_RETAINED: u64 = 1000;
@@ -55,8 +55,9 @@ pub struct Raft {
     cluster_state: SharedClusterState,
     network: Network,
     events: Sender<RaftEvent>,
-    /// The node refuses to vote until this time (microseconds of [`now`]), because it may have renewed a
-    /// leader's lease just before it restarted.
+    /// The node refuses to vote until this time (microseconds of [`now`]). Just before it restarted, it may
+    /// have acknowledged a heartbeat, which promises the leader that it will not elect another leader for a
+    /// while.
     no_vote_until: u64,
     /// True while a membership change is in progress.
     is_changing_membership: Arc<AtomicBool>,
@@ -85,7 +86,8 @@ fn config() -> Result<Config> {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_RETAINED / 2),
         max_in_snapshot_log_to_keep: ENTRIES_RETAINED,
         enable_elect: false,
-        // A follower may be restored from an older disk image.
+        // Allow a follower's log to go backwards, which happens if the follower is restored from an older
+        // disk image.
         allow_log_reversion: Some(true),
         ..Config::default()
     };
@@ -226,8 +228,9 @@ impl Raft {
         let (core, change) = (self.core(), RaftCommand::entry(entry)?);
         let term = self.leader_term();
         self.runtime().spawn(async move {
-            // A new leader rejects proposals until a quorum has acknowledged it, so retry while the term
-            // lasts. A loss of leadership is reported as an event.
+            // A new leader rejects proposals until a quorum has acknowledged it, so retry as long as this
+            // machine leads the same term. Giving up needs no error, because the caller learns of a lost
+            // leadership through a `RaftEvent`.
             while term.is_some() && leader_term(&core.metrics().borrow_watched()) == term {
                 match core.client_write(change.clone()).await {
                     Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
@@ -240,8 +243,9 @@ impl Raft {
         Ok(())
     }
 
-    /// Starts the next membership change towards having `voters` vote and the rest of `all` as learners. Call
-    /// it repeatedly on the leader. It also completes a change that a previous leader left unfinished.
+    /// Starts one step of a membership change. The goal is that `voters` vote, and that the other machines in
+    /// `all` are learners, which receive the log without voting. Call this repeatedly on the leader. It also
+    /// completes a change that a previous leader left unfinished.
     pub fn reconcile_membership(&self, voters: &BTreeSet<NodeId>, all: &BTreeSet<NodeId>) {
         let numbers = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| u64::from(node.0)).collect();
         let (voters, all): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(voters), numbers(all));
@@ -285,7 +289,8 @@ impl Raft {
         voters.any(|voter| voter == u64::from(node.0))
     }
 
-    /// Whether this machine is the only voter, also counting any membership change in progress.
+    /// Whether this machine is the only voter. During a membership change, it must be the only voter in both
+    /// the old and the new membership.
     #[must_use]
     pub fn is_sole_voter(&self) -> bool {
         is_sole_voter(&self.core(), self.node_id)
@@ -423,8 +428,11 @@ fn encode_response<T: Serialize, E: fmt::Display>(response: std::result::Result<
     response.map_err(failed).and_then(|response| encode(&response))
 }
 
-/// Appends a leader's entries. openraft answers only once all earlier entries are on disk. A heartbeat that depends on none of
-/// them is answered as soon as it has reset the election timer, so that a slow disk does not cost the leader its lease.
+/// Handles a leader's append request, which may be just a heartbeat.
+///
+/// openraft answers only once all earlier entries are on disk, so a slow disk could make the leader's lease
+/// expire. To avoid that, this function answers a heartbeat itself if the heartbeat depends on no unwritten
+/// entry. It does so as soon as openraft has reset the election timer.
 async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>) -> Result<Vec<u8>> {
     let vote = request.vote;
     let needs_no_write = request.entries.is_empty() && log.is_durable(vote, request.prev_log_id);
@@ -433,8 +441,9 @@ async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>
         if let Ok(response) = timeout(SHORT_WAIT, &mut response).await {
             return encode_response(response);
         }
-        // openraft handles requests in order, and rejects a heartbeat only for a higher vote. An unchanged
-        // vote therefore proves that the heartbeat was accepted.
+        // Find out whether openraft has accepted the heartbeat, without waiting for its response. It handles
+        // requests in order, so this query runs after the heartbeat. It rejects a heartbeat only if it has a
+        // higher vote, so an unchanged vote proves acceptance.
         if core.with_raft_state(move |state| *state.vote_ref() == vote).await.map_err(failed)? {
             return encode(&AppendEntriesResponse::<Types>::Success);
         }
@@ -475,8 +484,9 @@ fn voter_sets(core: &Core) -> Vec<BTreeSet<u64>> {
     core.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
 }
 
-/// Enables elections once any leader lease that this node renewed before its restart has expired. A sole
-/// voter elects itself immediately.
+/// Enables elections after a startup delay. This node may have acknowledged a heartbeat just before it
+/// restarted, and the delay lets the resulting lease of the leader expire. A sole voter skips the delay and
+/// elects itself immediately.
 async fn enable_elections(core: Core, node_id: NodeId, log: RaftLog) {
     if is_sole_voter(&core, node_id) {
         // If the node has just learned of other voters, they refuse this election, which is harmless.
@@ -516,8 +526,9 @@ async fn report_events(core: Core, events: Sender<RaftEvent>) {
         }
         if metrics.changed().await.is_err() {
             let how = metrics.borrow_watched().running_state.clone();
-            // After a panic `running_state` is still `Ok`, so anything but `Stopped` is a failure. The
-            // receiver may already be gone during shutdown.
+            // openraft has exited. Treat anything but `Stopped` as a failure, because `running_state` is
+            // still `Ok` after a panic. Ignore a failed send, because the event receiver may already be gone
+            // during shutdown.
             _ = events.send(match how {
                 Err(Fatal::Stopped) => RaftEvent::Deposed,
                 other => RaftEvent::Failed(format!("{other:?}")),

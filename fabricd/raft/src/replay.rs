@@ -1,8 +1,10 @@
-//! Keeps a machine from electing itself while it receives old entries again.
+//! Keeps a machine from electing itself while it is catching up on old log entries.
 //!
-//! A machine that was restored from a disk image gets the missing log in parts. A part may end in an old membership in which the
-//! machine is the only voter. openraft elects such a voter at once, and the machine would lead with an old state. So a machine that
-//! receives such a membership starts no election until its log has reached the term of the leader that sent it.
+//! A machine that was restored from a disk image receives the missing entries in several messages. After one
+//! of them, the newest membership in its log may be an outdated one in which this machine is the only voter.
+//! openraft elects a sole voter at once, so the machine would lead with an old state. To prevent that, a
+//! machine that receives such a membership starts no election until its log has reached the sending leader's
+//! term.
 
 use kos_types::NodeId;
 use openraft::EntryPayload;
@@ -12,7 +14,9 @@ use crate::log::RaftLog;
 use crate::messages::RaftMessage;
 use crate::raft::Core;
 
-/// Suspends elections if `message` makes this machine the only voter. Call this before Raft handles the message.
+/// Suspends elections if `message` makes this machine the only voter while its log is behind the sender's
+/// term. That membership may be outdated, and the machine would otherwise elect itself. Call this before Raft
+/// handles the message.
 pub(crate) fn guard(core: &Core, log: &RaftLog, own: NodeId, message: &RaftMessage) {
     let alone = [u64::from(own.0)];
     let (vote, is_only_voter) = match message {
@@ -35,7 +39,8 @@ pub(crate) fn guard(core: &Core, log: &RaftLog, own: NodeId, message: &RaftMessa
     }
 }
 
-/// Allows elections whenever [`guard`] does not suspend them. Returns when Raft stops.
+/// Keeps elections enabled, except while [`guard`] has suspended them to let the log catch up with the
+/// leader's term. Returns when Raft stops.
 pub(crate) async fn allow_elections(core: &Core, log: &RaftLog) {
     let mut metrics = core.metrics();
     loop {

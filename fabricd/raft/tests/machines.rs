@@ -249,15 +249,16 @@ fn interrupted_membership_change_is_completed() {
         machines[first].raft().reconcile_membership(&own, &all);
         machines[first].raft().is_sole_voter()
     });
-    // The leader logs the first step of the joint consensus, and stops before the other machines receive it.
+    // Raft changes its voters in two steps (joint consensus). The leader logs the first step, and stops
+    // before the other machines receive it.
     lock(&switch.cut_off).extend(&own);
     wait("the first step", || {
         machines[first].raft().reconcile_membership(&all, &all);
         !machines[first].raft().is_sole_voter()
     });
     assert_eq!(machines[first].raft().voters(), own, "it is still needed");
-    // Entries are written in order, so waiting for this later proposal to time out lets the first step reach
-    // the disk.
+    // Give the membership entry time to reach the disk: propose another entry, and wait for that proposal to
+    // time out. Entries are written in order, so the membership entry goes first.
     let token = JoinTokenRecord { ends: 1, joins: 1, mounts: false, guest: None };
     let entry = ClusterEntry::Token { hash: "behind".to_owned(), token };
     assert!(machines[first].raft().propose(&entry, RETRY_AFTER).is_err());

@@ -14,14 +14,15 @@ pub const DATA_BYTES_MAX: usize = STRIPE_BYTES_MAX + 2 * BLOCK_BYTES;
 pub const PORT: u16 = 7660;
 /// The newest cluster version whose mount protocol this client supports.
 pub const MOUNT_VERSION: u32 = 2;
-/// The maximum number of client mounts per server, excluding the daemon's own mount.
+/// The maximum number of client mounts per metadata server. The daemon's embedded mount does not count.
 pub const MOUNTS_MAX: usize = 1000;
-/// The maximum number of connections per server: two for every idle mount, plus full request and shard
-/// connection pools for half of the mounts. A low open-file limit reduces it.
+/// The maximum number of connections per metadata server. It allows two connections for every mount, which is
+/// what an idle mount uses. It also allows half of the mounts to fill their pools of request and shard
+/// connections. A low open-file limit lowers the effective maximum.
 pub const CONNECTIONS_MAX: usize =
     2 * MOUNTS_MAX + (CLIENT_CONNECTIONS_MAX + CLIENT_CONNECTIONS_MAX) * MOUNTS_MAX / 2;
-/// How many connections beyond the limit are accepted just to send them an error. Further connections are
-/// closed without a response.
+/// How many extra connections a server at its connection limit accepts, just to send them an error. Further
+/// connections are closed without a response.
 pub const CONNECTIONS_REFUSED_MAX: usize = 32;
 /// Payloads up to this size use the connection's own buffer. Larger payloads wait for a buffer from the
 /// shared pool.
@@ -38,8 +39,8 @@ pub const CLIENT_CONNECTIONS_MAX: usize = 8;
 pub const FRAME_DEADLINE: Duration = Duration::from_secs(10);
 /// The time allowed for a response. It must cover a large sync on a slow disk.
 pub const RESPONSE_DEADLINE: Duration = Duration::from_secs(60);
-/// The capacity of a full-duplex connection's send queue: enough for all lease requests that a client can
-/// have pending, plus recalls.
+/// The capacity of a full-duplex connection's send queue. It holds all lease requests that a client can have
+/// pending, plus the leader's requests to give leases back (recalls).
 pub const SEND_QUEUE_MAX: usize = 4096;
 /// The maximum number of pending read lease requests per client. It covers two pages of a directory listing,
 /// and is far below the capacity of the send queue.
@@ -47,30 +48,33 @@ pub const READ_LEASE_REQUESTS_MAX: usize = 256;
 /// The maximum size of a client's metadata cache. It allows a few kilobytes per inode, enough for a small
 /// inline file.
 pub const METADATA_CACHE_BYTES_MAX: usize = 64 << 20;
-/// Space is reserved in advance only after this many bytes were written to a file since its last flush, so
-/// that small files reserve nothing extra.
+/// A client reserves space for future writes to a file only after this many bytes were written since the
+/// file's last flush. Small files therefore reserve no extra space.
 pub const RESERVE_AHEAD_THRESHOLD: u64 = 64 << 10;
-/// The maximum advance space reservation per file. With it, only every 256th write of 4 KiB needs a request,
-/// while other writers may run out of space this many bytes early.
+/// The most space that a client reserves for future writes to one file. With this value, only one in 256
+/// writes of 4 KiB needs a reservation request. The cost is that other writers may run out of space this many
+/// bytes early.
 pub const RESERVE_AHEAD_MAX: u64 = 1 << 20;
 /// The maximum combined length of the mount point and source name that a client reports.
 pub const MOUNT_INFO_BYTES_MAX: usize = 8192;
-/// The maximum number of sealed files whose cached copies a client can borrow at once. Further files are
-/// opened without a cached copy. The limit exceeds the number of files that a node caches.
+/// The maximum number of sealed files whose cached copies a client can borrow (hold open for direct reads) at
+/// once. Further files are opened without a cached copy. The limit exceeds the number of files that a node
+/// caches.
 pub const LENT_FILES_MAX: usize = 8192;
-/// The maximum number of local sealed cache entries that a client keeps open. At two descriptors each, they
-/// use half of the usual open-file limit of 1,024.
+/// The maximum number of cached copies of sealed files that a client keeps open on its own machine. At two
+/// descriptors each, they use half of the usual open-file limit of 1,024.
 pub const OPEN_CACHE_ENTRIES_MAX: usize = 256;
-/// The maximum number of locks in a client's handshake, which a new server restores before it grants locks to
-/// other clients. Any further locks are restored afterwards.
+/// The maximum number of held file locks that a client lists when it connects. A new leader restores these
+/// locks before it grants locks to other clients. Any further locks are restored afterwards.
 pub const LOCKS_PER_MESSAGE_MAX: usize = 8192;
-/// The maximum number of times that a client can borrow the same cached copy at once. It needs only one, but
-/// concurrent opens each borrow the copy briefly.
+/// The maximum number of simultaneous borrows of one sealed file's cached copy by one client. To borrow a
+/// copy is to hold it open for direct reads. A client needs only one borrow, but concurrent opens of the file
+/// each take another for a moment.
 pub const LENT_TIMES_MAX: u32 = 2 * CLIENT_CONNECTIONS_MAX as u32;
 /// The maximum number of nodes in a cluster. It bounds the leader's work for monitoring and messaging them.
 pub const NODES_MAX: usize = 64;
-/// The maximum number of connections to a shard server: full pools for half of the mounts, plus the
-/// connections reserved for nodes.
+/// The maximum number of connections to a shard server. It allows half of the mounts to fill their connection
+/// pools, in addition to the connections reserved for nodes.
 pub const SHARD_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX * MOUNTS_MAX / 2 + SHARD_CONNECTIONS_RESERVED;
 /// The number of a shard server's connections that are reserved for other nodes, and unavailable to mounts.
 pub const SHARD_CONNECTIONS_RESERVED: usize = 256;

@@ -13,9 +13,10 @@ pub struct Time {
 }
 
 impl Time {
-    /// Returns a file's new timestamp after a write made at time `at`. Mounts commit their writes in any
-    /// order, so an older write does not move the timestamp back, unless the timestamp had been set to a time
-    /// after `now`.
+    /// Returns a file's new timestamp after a write made at time `at`. `self` is the current timestamp.
+    ///
+    /// The result is normally the later of the two, because mounts can commit their writes out of order. The
+    /// exception is a current timestamp in the future (after `now`), which `at` always replaces.
     #[must_use]
     pub fn after_write(self, at: Self, now: Self) -> Self {
         if self > now { at } else { self.max(at) }

@@ -25,7 +25,7 @@ impl<K: Hash + Eq, V: Clone> GenerationalCache<K, V> {
         Self { generation, young: HashMap::new(), old: HashMap::new() }
     }
 
-    /// Returns the cached value, and moves the entry into the young generation.
+    /// Returns the cached value, and marks the entry as recently used by moving it into the `young` map.
     pub fn get<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,

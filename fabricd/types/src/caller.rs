@@ -15,7 +15,8 @@ const SIGKILL: u32 = 9;
 const EXIT_CODE_FIELD: usize = 49;
 /// The position of `flags` among the fields after the name in `/proc/TID/stat`.
 const FLAGS_FIELD: usize = 6;
-/// `PF_EXITING`. Without this flag, `exit_code` holds the signal that last stopped the thread.
+/// The kernel's `PF_EXITING` thread flag. The `exit_code` field in `/proc/TID/stat` is an exit status only if
+/// this flag is set. Otherwise the field holds the signal that last stopped the thread.
 const EXITING: u32 = 4;
 
 thread_local! {
@@ -33,7 +34,8 @@ pub fn current() -> u32 {
     CURRENT.get()
 }
 
-/// Whether a wait that has lasted this long should end, because the current program was killed.
+/// Whether the current thread should stop waiting, because the program whose request it serves was killed.
+/// Always false until `waited` exceeds `KILLED_WAIT`.
 #[must_use]
 pub fn is_abandoned(waited: Duration) -> bool {
     waited > KILLED_WAIT && is_killed(current())
@@ -45,13 +47,15 @@ pub fn is_abandoned(waited: Duration) -> bool {
 pub fn is_killed(thread: u32) -> bool {
     // The kernel turns every fatal signal into a pending SIGKILL for all threads of the process.
     let is_pending = || signal_masks(thread).is_some_and(|mask| mask("SigPnd") & 1 << (SIGKILL - 1) != 0);
-    // The signal is no longer pending when the thread closes its files.
+    // Also check for a thread that is already exiting. By the time a killed thread closes its files, the
+    // signal is no longer pending.
     let is_exiting =
         || fs::read_to_string(format!("/proc/{thread}/stat")).is_ok_and(|stat| exits_by_signal(&stat));
     thread != 0 && (is_pending() || is_exiting())
 }
 
-/// A thread's signal masks, by their names in `/proc/TID/status`.
+/// Reads a thread's signal masks, and returns a function that looks up a mask by its name in
+/// `/proc/TID/status`.
 #[must_use]
 pub fn signal_masks(thread: u32) -> Option<impl Fn(&str) -> u64> {
     let status = fs::read_to_string(format!("/proc/{thread}/status")).ok()?;

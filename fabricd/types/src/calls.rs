@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use crate::Histogram;
 
-/// The path to which a mount writes its [`CallMetrics`], as JSON, to report them to the leader. The path is not
-/// listed as a control file. Older daemons return `NotFound`.
+/// The hidden control file to which a mount writes its [`CallMetrics`], as JSON, to report them to the
+/// leader. Older daemons lack this file and return `NotFound`.
 pub const REPORT: &str = "calls";
 /// The control file with the throughput, latency and busy cores of the last hour.
 pub const HISTORY: &str = "sys/history";
-/// The path to which a mount writes the previous leader's [`HISTORY`], so that the metrics survive a
-/// failover. The path is not listed as a control file. Release 0.1.0 returns `NotFound`.
+/// The hidden control file through which the last hour's metrics survive a failover. A mount writes the
+/// previous leader's [`HISTORY`] to this file on the new leader. Release 0.1.0 lacks this file and returns
+/// `NotFound`.
 pub const RESTORE_HISTORY: &str = "history";
 /// Calls that take at least this long are reported individually.
 pub const SLOW_THRESHOLD: Duration = Duration::from_millis(10);

@@ -29,25 +29,26 @@ pub struct Cred {
 pub struct Origin {
     /// The client's session, or 0 for a command from the leader's own process.
     pub session: SessionId,
-    /// The session epoch that the client knows. A command with an outdated epoch is refused.
+    /// The session's epoch, as the client knows it. The leader raises the epoch when it fences the session,
+    /// and refuses commands with an outdated epoch.
     pub epoch: u64,
     /// The client's sequence number for this command, starting at 1. A retry of an applied command gets the
     /// stored reply and is not applied again. 0 disables duplicate detection.
     pub seq: u64,
     /// The client has received the replies to all of its commands up to this sequence number.
     pub answered: u64,
-    /// Detects duplicates among requests from the daemon's own mount, which may be retried after the daemon
-    /// is killed and restarted.
+    /// Detects duplicate requests from the embedded mount, which runs inside the daemon. Those requests may
+    /// be retried after the daemon is killed and restarted.
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
-/// Identifies a request, so that its command is applied only once even if the process is killed before it can
-/// reply and the request is retried.
+/// Identifies a request, so that its command is applied only once. A request is retried if the daemon is
+/// killed before it can reply, even though the command may already have been applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct IdempotencyKey {
-    /// The slot in which the reply is stored, overwriting the previous reply there. The slot is not reused
-    /// until this request has been answered.
+    /// The number of the metadata record (slot) that stores this request's reply, replacing an earlier
+    /// request's reply. No other request uses the slot until this request has been answered.
     pub slot: u32,
     /// The ID of the requesting mount, which is never reused.
     pub mount: u64,
@@ -248,9 +249,11 @@ pub enum Op {
     EndSession { session: SessionId },
     /// Deletes the records of an ended session, if they still exist. Replies `Done`.
     ForgetSession { session: SessionId },
-    /// Increments a session's epoch, which revokes everything granted to the session. Replies `Session`.
+    /// Fences a session: revokes everything granted to it by incrementing its epoch, the number that each of
+    /// its commands must match. Replies `Session`.
     FenceSession { session: SessionId },
-    /// Retired, and kept only for the wire format. No release has sent it. Replies `Unsupported`.
+    /// Unused. This variant remains because the wire format identifies variants by position. No release has
+    /// sent it. Fails with `Unsupported`.
     Fence { ino: Ino, grant: u64 },
     /// Takes a snapshot of the file tree. Replies `Snapshot`; fails with `Exists` if the name is taken, or
     /// with `Busy` if there are too many snapshots.
@@ -264,8 +267,8 @@ pub enum Op {
         /// The maximum number of records to scan.
         max: u32,
     },
-    /// Opens a new batch of stripe IDs for allocation. The previous batch stays open, and all earlier batches
-    /// are closed. Replies `Batch`.
+    /// Opens a new batch, which is a range of stripe IDs to allocate from. Commits then accept new stripes
+    /// only from this batch and the previous one. Replies `Batch`.
     OpenBatch,
     /// Records that garbage collection has freed the shards of these unreferenced stripes. Replies `Done`.
     Collected {

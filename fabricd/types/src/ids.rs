@@ -1,15 +1,19 @@
 //! Identifiers of inodes, stripes, sessions and commits. Identifiers are never reused.
 
-/// An inode number. The top 10 bits are reserved for a metadata group. The next 10 bits are the *view*: 0 for
-/// the live tree, or the number of a snapshot. The low 44 bits identify the inode; 33 bits would run out in
-/// ten days on a busy machine.
+/// An inode number, which has three parts:
+///
+/// - The top 10 bits are reserved for dividing the metadata into groups.
+/// - The next 10 bits are the *view*: 0 for the live tree, or the ID of a snapshot.
+/// - The low 44 bits identify the inode. Numbers are never reused, so 33 bits, for example, would run out in
+///   ten days on a busy machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Ino(pub u64);
 
-/// Bits of an [`Ino`] that number the inode within its group.
+/// The number of low bits of an [`Ino`] that identify the inode. The snapshot ID is stored above them.
 const INO_BITS: u32 = 44;
-/// The number of views that an inode number can encode: the live tree plus the snapshots.
+/// The number of versions of the file tree (views) that an inode number can refer to: one for the live tree,
+/// and the rest for snapshots.
 pub const VIEWS: u64 = 1 << 10;
 
 impl Ino {
@@ -30,13 +34,14 @@ impl Ino {
 /// The root directory of the users' files. Inode 1 is the FUSE root, which holds the control files.
 pub const ROOT: Ino = Ino(2);
 
-/// A stripe's ID. IDs are allocated in batches: the low 20 bits count within a batch, and the next 28 bits
-/// are the batch number. The top 16 bits are reserved for a metadata group.
+/// A stripe's ID. IDs are allocated in ranges called batches: the low 20 bits count within a batch, and the
+/// next 28 bits are the batch number. The top 16 bits are reserved for dividing the metadata into groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct StripeId(pub u64);
 
-/// Bits of a [`StripeId`] that count within one batch.
+/// The number of low bits of a [`StripeId`] that count within one batch (a range of IDs that is allocated as
+/// a unit).
 const COUNTER_BITS: u32 = 20;
 
 impl StripeId {
@@ -49,7 +54,7 @@ impl StripeId {
         Some(Self(batch << COUNTER_BITS | counter))
     }
 
-    /// The batch this id was handed out from.
+    /// Returns the number of the batch (range of stripe IDs) that contains this ID.
     #[must_use]
     pub const fn batch(self) -> u64 {
         self.0 >> COUNTER_BITS

@@ -186,8 +186,8 @@ pub struct Job {
     pub reason: String,
     /// The node that most recently ran a task of this job.
     pub node: String,
-    /// A human-readable summary of how much of the job's data was on `node` when the task started. Empty if
-    /// the job names no data.
+    /// A human-readable summary of how much of the job's data was on `node` when the most recent task
+    /// started. Empty if the job's specification lists no data.
     pub data: String,
     pub submitted: Time,
     /// When the first attempt began.
@@ -258,7 +258,8 @@ pub enum JobOp {
     /// Runs at node startup. Creates the job directories if they are missing, and resolves the submissions
     /// that were in progress when the node stopped. Replies `Done`.
     Open {
-        /// True if a mount survived the restart, so that job files that were being written may still be open.
+        /// True if a mount survived the node's restart. In that case, programs may still have partly written
+        /// job files open.
         resumes: bool,
     },
     /// Creates a job from a specification. Fails with `Invalid` and the reason if the specification is
@@ -288,8 +289,8 @@ pub enum JobOp {
         task: u32,
         /// The name of the node that runs the attempt.
         node: String,
-        /// A human-readable summary of how much of the job's data is on that node. Empty if the job names no
-        /// data.
+        /// A human-readable summary of how much of the job's data is on the node that runs the attempt. Empty
+        /// if the job's specification lists no data.
         data: String,
     },
     /// An attempt ended.

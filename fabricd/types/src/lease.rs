@@ -18,13 +18,14 @@ pub struct Epoch(pub u64);
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestId(pub u64);
 
-/// Identifies a grant or a recall. IDs increase monotonically, even across failovers.
+/// Identifies the grant of a lease, or a recall (the leader's request to give a lease back). IDs increase
+/// monotonically, even across failovers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct GrantId {
     /// The leader's term.
     pub term: u64,
-    /// Counts within the term.
+    /// A counter that orders the IDs issued in one leader term.
     pub counter: u64,
 }
 
@@ -105,8 +106,8 @@ pub const TREE: Ino = Ino(0);
 /// part of a Python environment.
 pub const READ_LEASES_MAX: usize = 16_384;
 
-/// A pseudo-inode whose read lease covers all quotas and all settings that inodes inherit from their
-/// directories. No stored inode has this number.
+/// A pseudo-inode that stands for all quotas and all settings that inodes inherit from their directories. A
+/// read lease on it lets a mount cache those values. No stored inode has this number.
 pub const POLICIES: Ino = Ino(1);
 
 /// A callback that is invoked when an inode's read lease ends.
@@ -139,9 +140,9 @@ impl LeaseSpec {
     /// A request for a read lease, which lets a mount cache the leader's responses about an inode. It must be
     /// the only lease in its request.
     ///
-    /// The one-byte range detects older leaders. A leader that recalls read leases before each change grants
-    /// the full [`Self::attr`] lease. An older leader grants just the one byte, and the mount must then cache
-    /// nothing.
+    /// The request asks for a one-byte range to find out whether the leader supports read leases, that is,
+    /// recalls them before each change. Such a leader widens the grant to the full [`Self::attr`] lease. A
+    /// leader that runs an older version grants just the one byte, and the mount must then cache nothing.
     #[must_use]
     pub const fn read_lease(ino: Ino) -> Self {
         Self { ino, lane: Lane::Attr, span: Span { start: 0, end: 1 }, mode: Mode::Shared }
@@ -171,7 +172,7 @@ impl LeaseSpec {
     }
 }
 
-/// The session and leases that a mount process hands over to its successor.
+/// The session and leases that a mount process hands over to the process that replaces it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LeaseHandoff {
@@ -181,7 +182,8 @@ pub struct LeaseHandoff {
     pub term: u64,
     /// When the last acknowledged renewal was sent, in microseconds of `CLOCK_BOOTTIME`.
     pub renewed: u64,
-    /// All held leases, including those being recalled. The leader resends the recalls to the new process.
+    /// All held leases, including those that the leader has asked to have back. The leader repeats those
+    /// requests (recalls) to the new mount process.
     pub held: Vec<LeaseSpec>,
 }
 
@@ -220,8 +222,8 @@ pub enum ToLeader {
         /// Always zero. The field remains for compatibility with version 1 of the wire format.
         stamp: GrantId,
     },
-    /// Acknowledges a recall: the client has committed the affected writes and invalidated the affected cache
-    /// entries.
+    /// Acknowledges a recall, the leader's request to give leases back. The client has committed the affected
+    /// writes and invalidated the affected cache entries.
     Ack {
         recall: GrantId,
         /// Always zero. The field remains for compatibility with version 1 of the wire format.
@@ -240,8 +242,9 @@ impl ToLeader {
     }
 }
 
-/// When a client sent a message, by its own clock. A leader whose clock has fallen behind this one was paused, and must confirm its
-/// leadership before it answers.
+/// The time at which a client sent a message, on the client's clock. The leader uses it to detect that the
+/// leader's machine was paused. If the leader's clock has advanced less than the client's, the leader must
+/// confirm its leadership before it answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientClock {
     /// Identifies the client whose clock was read.
@@ -290,19 +293,21 @@ pub enum ToClient {
     },
 }
 
-/// The page-cache pages that the kernel holds for a FUSE request while the request waits for its leases. A
-/// recall cannot invalidate these pages until the request is answered.
+/// The page-cache pages that the kernel holds for a FUSE request while the request waits for its leases. The
+/// mount cannot invalidate these pages until it answers the request, even if the leader recalls the lease
+/// that covers them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldPages {
-    /// The request holds no pages that could block a recall.
+    /// The request holds no pages that could keep the mount from giving a lease back.
     Nothing,
     /// The request holds the pages of this range, which a single lease covers. The kernel cannot evict them
     /// until the request is answered.
     Pages(Span),
-    /// A write request holds the pages of this range. Most of them remain readable while it waits.
+    /// A write request holds the pages of this range. Most of the pages remain readable while the request
+    /// waits.
     Written(Span),
-    /// The request holds pages that span several leases. It fails rather than block a recall, because two
-    /// mounts that each held some of the leases would deadlock.
+    /// The request holds pages that span several leases. If it would keep the mount from giving a lease back,
+    /// the request fails instead. Otherwise two mounts that each held some of the leases would deadlock.
     AcrossLeases(Span),
 }
 
@@ -313,8 +318,8 @@ impl HeldPages {
         matches!(self, Self::Pages(own) | Self::Written(own) | Self::AcrossLeases(own) if own.overlaps(span))
     }
 
-    /// Returns the range whose pages cannot be read until the request is answered. A size change, which uses
-    /// `Span::ALL`, has no such range because it blocks only writes.
+    /// Returns the range whose pages cannot be read until the request is answered. Returns `None` for a
+    /// request that changes the file's size: that request holds `Span::ALL`, but blocks only writes.
     #[must_use]
     pub fn unreadable(self) -> Option<Span> {
         match self {
@@ -329,8 +334,9 @@ pub type LeaseCallback = Box<dyn FnOnce(Result<Box<dyn LeaseGuard>>) + Send>;
 
 /// Keeps a running request's leases in use. Dropping the guard allows them to be recalled.
 pub trait LeaseGuard: Send {
-    /// Returns the inode under recall, if [`Leases::admit`] let this request run during that recall. Anything
-    /// that the request adds to the kernel's caches must be invalidated before the lease is returned.
+    /// If [`Leases::admit`] let this request run while the leader was recalling a lease, returns the inode of
+    /// that lease. The mount must then invalidate anything that the request adds to the kernel's caches,
+    /// before it gives the lease back.
     fn admitted(&self) -> Option<Ino>;
 
     /// Ends the request, after the kernel has received its reply. Returns false if the leases were lost while
@@ -344,10 +350,13 @@ pub trait Leases: Send + Sync {
     /// another thread. `run` must not wait for further leases.
     fn with_leases(&self, wants: &[LeaseSpec], holds: HeldPages, timeout: Duration, run: LeaseCallback);
 
-    /// Unblocks the given recalls by running the waiting requests that hold pages in `span`, before the
-    /// leases are returned. A request runs only if the mount still holds all leases that it needs; otherwise
-    /// a [`HeldPages::AcrossLeases`] request fails. If the session has ended, all these requests fail. Returns the
-    /// number of requests admitted.
+    /// Runs the waiting FUSE requests that hold page-cache pages in `span`, and returns how many were allowed
+    /// to run. Those pages block `recalls`, the leader's requests to give leases back, so the FUSE requests
+    /// must run first.
+    ///
+    /// A request runs only if the mount still holds all leases that the request needs. If a lease is missing,
+    /// a [`HeldPages::AcrossLeases`] request fails. If the session has ended, all requests that hold pages in
+    /// `span` fail.
     fn admit(&self, recalls: &[GrantId], ino: Ino, span: Span) -> usize;
 
     /// Returns the ranges of a file whose pages can be neither read nor evicted until waiting requests are
@@ -359,8 +368,8 @@ pub trait Leases: Send + Sync {
 /// inodes. The methods are never called on a thread that serves requests, so they may wait for running
 /// requests.
 pub trait LeasedCache: Send + Sync {
-    /// Whether the mount cannot use a lease on only part of this file. If so, any recall returns all leases
-    /// on the file's contents.
+    /// Whether the mount can use a lease on this file only if it covers the whole file. If so, the mount
+    /// gives back all leases on the file's contents whenever the leader recalls any part.
     fn needs_whole_file_lease(&self, ino: Ino) -> bool;
 
     /// Commits the buffered writes in the range. Writes that cannot be committed are discarded, and the error
@@ -375,8 +384,8 @@ pub trait LeasedCache: Send + Sync {
     /// may have expired.
     fn freeze(&self);
 
-    /// Empties all caches after the session was lost. Buffered writes must not be committed until they have
-    /// been reclaimed.
+    /// Empties all caches after the mount's session was lost. The mount must not commit its buffered writes
+    /// until `resume` has reclaimed them in a new session.
     fn abandon(&self);
 
     /// Reclaims the locks and buffered writes of a lost session. Called after a new session opens, before any
@@ -394,6 +403,6 @@ pub trait LeasedCache: Send + Sync {
     }
 
     /// Publishes the session's expiry time, in microseconds of CLOCK_BOOTTIME, or 0 if there is no session.
-    /// The watchdog uses this time to empty the kernel's caches even if the mount process is stalled.
+    /// The mount's watchdog uses this time to empty the kernel's caches even if the mount process is stalled.
     fn valid_until(&self, _micros: u64) {}
 }

@@ -22,10 +22,11 @@ pub const INLINE_BYTES_MAX: usize = 4096;
 pub const INLINE_COMMIT_MAX: usize = 128 << 10;
 /// The maximum inline data per `ExtentMap`, so that the response fits in one message.
 pub const INLINE_RESPONSE_MAX: usize = 128 << 10;
-/// The minimum file size for the sealed cache. For smaller files it gains nothing over the page cache.
+/// The minimum size at which a sealed (immutable) file gets a cached copy in the memory tier. For smaller
+/// files, such a copy gains nothing over the page cache.
 pub const SEALED_CACHE_FILE_BYTES_MIN: u64 = 64 << 10;
-/// The maximum number of shard directories per node. It exceeds the disks of a machine, and lets a set of
-/// directories fit in a u32 bitmask.
+/// The maximum number of shard directories per node. The value is higher than the number of disks in a
+/// machine, and low enough that a set of directories fits in a u32 bitmask.
 pub const SHARD_DIRS_MAX: usize = 32;
 /// The size of the block that one checksum covers.
 pub const BLOCK_BYTES: usize = 4096;

@@ -35,7 +35,8 @@ pub enum LogLevel {
     Error,
 }
 
-/// Logs a warning, formatted as by `format!`. `eprintln!` panics when it cannot write, and a full disk must not stop the daemon.
+/// Logs a warning, formatted as by `format!`. Use this instead of `eprintln!`, which panics when it cannot
+/// write and would stop the daemon if the log's disk were full.
 #[macro_export]
 macro_rules! log {
     ($($part:tt)*) => { $crate::log_at($crate::LogLevel::Warn, format_args!($($part)*)) };
@@ -67,7 +68,8 @@ fn now() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// Every line of the message gets the prefix, so that a filter by time or level finds all of the message.
+/// Prefixes every line of `message` with the time and level. Filtering the log by time or level then finds
+/// all lines of the message.
 fn stamped(since_epoch: Duration, level: LogLevel, message: &str) -> String {
     let level = match level {
         LogLevel::Info => "INFO",
@@ -79,10 +81,11 @@ fn stamped(since_epoch: Duration, level: LogLevel, message: &str) -> String {
     message.trim_end_matches('\n').split('\n').flat_map(|line| [&prefix, line, "\n"]).collect()
 }
 
-/// The text goes out in one write, so that the lines of several threads do not mix.
+/// Writes `text` to the log, through the writer thread if that thread is running. A single write is used, so
+/// that the lines of several threads do not mix.
 fn send(text: String) {
     let Some(writer) = WRITER.get() else { return write(&text) };
-    // The queue is full only if the log's disk is stalled.
+    // If the queue is full, drop the line and count it. This happens only if the log's disk is stalled.
     if writer.try_send(LogItem::Line(text)).is_err() {
         DROPPED.fetch_add(1, Ordering::Relaxed);
     }
@@ -110,7 +113,7 @@ pub fn start_log_thread() {
             report_dropped();
             match item {
                 LogItem::Line(line) => write(&line),
-                // The receiver may already have timed out.
+                // Ignore a send error, because `flush_log` may already have stopped waiting.
                 LogItem::Flush(done) => drop(done.send(())),
             }
         }

@@ -1,4 +1,5 @@
-//! The text of the attribute [`LOSSES`](crate::xattr::LOSSES) of a mount's root: the buffered writes that the mount has discarded.
+//! The format of the extended attribute [`LOSSES`](crate::xattr::LOSSES) on a mount's root. The attribute
+//! lists the files whose buffered writes the mount has discarded.
 //!
 //! The first line is `since_sync COUNT`. Each further line is `MILLISECONDS PATH`, oldest first.
 
@@ -20,14 +21,17 @@ pub struct Loss {
 /// The files whose buffered writes one mount has discarded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Losses {
-    /// How many losses the latest sync of the mount has reported, plus those that came after it.
+    /// The number of times that the mount has discarded a file's buffered writes. It counts the cases that
+    /// the mount's latest sync reported, and all cases since that sync.
     pub since_sync: u64,
-    /// The most recent losses, oldest first. The list is bounded, and may include losses that an earlier sync reported.
+    /// The files whose writes were discarded most recently, oldest first. The list is bounded, and may
+    /// include files that an earlier sync reported.
     pub latest: Vec<Loss>,
 }
 
 impl Losses {
-    /// Reads the losses of the mount at `dir`. A mount of 0.1.0 keeps no such record, and reports none.
+    /// Asks the mount at `dir` which buffered writes it has discarded. The result is empty for a mount that
+    /// runs release 0.1.0, which keeps no such record.
     ///
     /// # Errors
     /// `Io` if the mount does not answer.
@@ -41,7 +45,7 @@ impl Losses {
         }
     }
 
-    /// Parses the attribute's text.
+    /// Parses the value of the extended attribute `user.kos.losses`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();

@@ -1,8 +1,9 @@
 //! Detects CPU overload, so that a slow machine is not mistaken for a failed one.
 //!
-//! Linux can divide the CPUs among sessions first, and only then among a session's threads (autogroup). A raised
-//! thread priority then has no effect against other sessions. The monitor therefore also raises the priority of
-//! its session, but only during an overload, because that favours bulk transfers as much as heartbeats.
+//! With autogroup scheduling, Linux divides the CPUs among process sessions (see setsid(2)) first, and only
+//! then among a session's threads. Raising a heartbeat thread's priority then has no effect against other
+//! sessions. The monitor thread therefore also raises the priority of this process's whole session. It does
+//! so only during an overload, because the higher priority favours bulk transfers as much as heartbeats.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -10,11 +11,12 @@ use std::{fs, io, thread};
 
 use crate::priority::{NICENESS, raise_thread_priority};
 
-/// The factor grows by one for this many runnable threads per CPU.
+/// `overload_factor`, which lengthens failure timeouts, grows by one for this many runnable threads per CPU.
 const THREADS_PER_STEP: f64 = 8.0;
 const FACTOR_MAX: u32 = 6;
 const SAMPLE_PERIOD: Duration = Duration::from_millis(250);
-/// The weight of the newest sample. A burst of wakeups does not count, but an overload does within a second.
+/// The weight of the newest sample in the moving average of the load. This value smooths out a short burst of
+/// wakeups, but detects a sustained overload within a second.
 const SMOOTHING: f64 = 0.25;
 
 static FACTOR: AtomicU32 = AtomicU32::new(1);
@@ -26,7 +28,8 @@ pub fn overload_factor() -> u32 {
     FACTOR.load(Ordering::Relaxed)
 }
 
-/// Starts the thread that updates [`overload_factor`]. Jobs must not run in the caller's session.
+/// Starts the thread that updates [`overload_factor`]. During an overload, the thread also raises the
+/// priority of the caller's process session (see setsid(2)), so jobs must not run in that session.
 pub fn start_overload_monitor() {
     let report = |e: io::Error| crate::log!("cannot monitor the load, so timeouts do not adapt to it: {e}");
     let monitor = move || {
@@ -58,7 +61,8 @@ fn runnable_threads(loadavg: &str) -> Option<u32> {
 }
 
 fn set_session_niceness(niceness: i32) {
-    // A daemon that was started by hand shares the session of the user's shell.
+    // Change the priority only if this process leads its session. A daemon that was started by hand shares
+    // the session of the user's shell, whose priority must not change.
     if rustix::process::getsid(None) != Ok(rustix::process::getpid()) {
         return;
     }

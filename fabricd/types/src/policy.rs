@@ -140,7 +140,8 @@ impl fmt::Display for Pin {
 pub struct Share(pub u8);
 
 impl Share {
-    /// No share: only the size of the memory tier limits the data.
+    /// The data is not charged to any named share of the memory tier. Only the size of the whole tier limits
+    /// it.
     pub const NONE: Self = Self(0);
 }
 

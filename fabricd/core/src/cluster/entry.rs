@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::state::{ClusterMachine, JoinTokenRecord, MachineDetails, MachineRole};
 
-/// A change to the [`super::Record`]. Times are Unix seconds on the proposer's clock.
+/// A change to the [`super::ClusterState`]. Times are Unix seconds on the clock of the machine that proposes
+/// the change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClusterEntry {

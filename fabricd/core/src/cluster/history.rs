@@ -4,8 +4,8 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-/// The number of recent terms that a history remembers. A replica that ends in an older term must be
-/// resynced.
+/// The number of recent leader terms that a `TermHistory` remembers. A replica whose last change is from an
+/// older term must be resynced (replaced with a complete copy).
 const TERMS_MAX: usize = 1024;
 
 /// The position of a metadata change in the replicated log. Two leaders may use the same number, but each
@@ -18,8 +18,8 @@ pub struct LogPosition {
     pub number: u64,
 }
 
-/// The position of a replica's last change in each term, oldest first. The leader uses it to detect replicas
-/// that have diverged.
+/// A summary of which changes a metadata replica has: the position of its last change in each leader term,
+/// oldest first. The leader uses this summary to detect replicas that have diverged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TermHistory(Vec<LogPosition>);
 
@@ -29,7 +29,8 @@ impl Default for TermHistory {
     }
 }
 
-/// Builds a history from positions in log order. The last position of each term is sufficient.
+/// Builds a `TermHistory` from the positions of a replica's changes, in log order. It is enough to pass the
+/// last position of each term.
 impl FromIterator<LogPosition> for TermHistory {
     fn from_iter<T: IntoIterator<Item = LogPosition>>(changes: T) -> Self {
         let mut history = Self::default();
@@ -45,7 +46,7 @@ impl TermHistory {
         self.0.last().copied().unwrap_or_default()
     }
 
-    /// Returns true if the change at position `at` is part of this history.
+    /// Returns true if the replica is known to have the change at position `at`.
     #[must_use]
     pub fn contains(&self, at: LogPosition) -> bool {
         let nth = self.0.partition_point(|end| end.term < at.term);
@@ -56,21 +57,23 @@ impl TermHistory {
         })
     }
 
-    /// Returns the last position in the term of the change that follows `after`, or `after` itself if no
-    /// change follows.
+    /// Finds the next change after `after`, and returns the last position in that change's term. Returns
+    /// `after` itself if there is no later change.
     #[must_use]
     pub fn term_end_after(&self, after: LogPosition) -> LogPosition {
         self.0.iter().find(|end| end.number > after.number).copied().unwrap_or(after)
     }
 
-    /// Returns this history extended up to `last`. All added changes must belong to the term of `last`.
+    /// Like `extend_to`, but returns the result: records that the replica now has all changes up to `last`.
+    /// All added changes must belong to the term of `last`.
     #[must_use]
     pub fn extended_to(mut self, last: LogPosition) -> Self {
         self.extend_to(last);
         self
     }
 
-    /// Extends the history up to `last`. All added changes must belong to the term of `last`.
+    /// Records that the replica now has all changes up to `last`. All added changes must belong to the term
+    /// of `last`.
     pub(super) fn extend_to(&mut self, last: LogPosition) {
         match self.0.last_mut() {
             Some(end) if end.term == last.term => *end = last,

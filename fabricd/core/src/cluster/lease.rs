@@ -1,10 +1,10 @@
-//! The leader's lease: no other leader can be elected while a quorum has recently acknowledged a heartbeat,
-//! so the leader can serve without contacting the voters.
+//! The leader's lease: a short period after a quorum has acknowledged a heartbeat, during which no other
+//! leader can be elected. During this period, the leader can serve clients without contacting the voters.
 //!
 //! A virtual machine's clock can stop while the machine is paused, which makes an expired lease look valid.
-//! Each request therefore carries its sender's clock. If that clock has advanced further than the leader's,
-//! the leader confirms its lease with a quorum before it responds. Only requests from the paused machine
-//! itself cannot reveal the pause.
+//! To detect this, each request includes a reading of its sender's clock. If that clock has advanced further
+//! than the leader's, the leader confirms its lease with a quorum before it responds. The check cannot detect
+//! the pause for requests from the leader's own machine, because they use the same clock.
 
 use alloc::collections::BTreeMap;
 
@@ -35,8 +35,11 @@ impl LeaderLease {
         self.quorum_acked = self.quorum_acked.max(Some(sent));
     }
 
-    /// Compares clocks for a request that `machine` sent at time `sent` on its own clock. Returns the time
-    /// since which a quorum must have confirmed the leader before the response may be sent.
+    /// Checks whether the leader may have been paused, by comparing its clock with a client's. `sent` is the
+    /// time on the clock of `machine` at which that machine sent a request.
+    ///
+    /// Returns a time on the leader's clock. The leader may respond only after a quorum has acknowledged a
+    /// heartbeat sent at or after that time.
     pub(super) fn compare_clocks(&mut self, now: u64, machine: u64, sent: u64) -> u64 {
         let is_consistent = |sample: &&ClockSample| {
             now - sample.local < CLOCK_SAMPLE_TTL

@@ -51,14 +51,14 @@ pub const LEASE: u64 = 800 * MS;
 pub const PAUSE_THRESHOLD: u64 = 100 * MS;
 /// A replica's response counts as overdue after this time.
 const OVERDUE_AFTER: u64 = 250 * MS;
-/// A replica leaves the in-sync set once its responses have been overdue for this long in total. Clients then
-/// wait at most three seconds for a dead machine, and five for a slow one.
+/// A replica leaves the in-sync set once its responses have been overdue for this long in total. With this
+/// value, a dead machine delays clients by at most three seconds, and a slow machine by at most five.
 const REPLICA_DELAY_MAX: u64 = 2000 * MS;
-/// How long a new leader waits for the remaining in-sync replicas, which may have newer changes, if an
-/// up-to-date replica has responded.
+/// How long a new leader waits for all in-sync replicas to respond, in case one has newer changes. This short
+/// timeout applies once a replica that has every acknowledged change has responded.
 const TAKEOVER_WAIT: u64 = 300 * MS;
-/// How long a new leader waits for the remaining in-sync replicas if no up-to-date replica has responded. It
-/// is long enough for a machine to boot.
+/// How long a new leader waits for all in-sync replicas to respond, if each replica that has responded so far
+/// may have lost acknowledged changes. The timeout is long enough for a machine to boot.
 const LOSSY_TAKEOVER_WAIT: u64 = 40_000 * MS;
 /// The interval between background syncs of each replica. It bounds the loss in a power failure, and reveals
 /// stalled disks.

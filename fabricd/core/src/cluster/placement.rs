@@ -17,14 +17,15 @@ const fn replica_count(machines: usize) -> usize {
     }
 }
 
-/// Returns the machines that should hold replicas, given the machines that have been unreachable for
-/// [`super::REPLACE_REPLICA_AFTER`]. A reachable machine keeps its replica until the new replicas are in sync.
+/// Returns the machines that should hold metadata replicas. `unreachable` lists the machines that have been
+/// unreachable for [`super::REPLACE_REPLICA_AFTER`]. A reachable machine that is to lose its replica stays in
+/// the result until the new replicas are in sync.
 #[must_use]
 pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let members = one_node_per_machine(cluster, unreachable);
     let reachable = members.iter().filter(|(node, _)| !unreachable.contains(node)).count();
-    // Without spare machines, shrink from five replicas to three. Never shrink to two, which could not
-    // tolerate any failure.
+    // If fewer than five machines are reachable, shrink from five replicas to three. Never shrink to two,
+    // because two replicas lose their quorum after any failure.
     let count = replica_count(members.len()).min(replica_count(reachable).max(3));
     let leads = |node| cluster.leader.is_some_and(|(_, leader)| leader == node);
     let mut candidates = members;
@@ -66,15 +67,17 @@ pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTree
     }
 }
 
-/// Returns the machines that should be Raft voters. Only replica holders vote, because only they can lead.
+/// Returns the machines that should be Raft voters. Only machines with a metadata replica vote, because only
+/// they can lead. The leader must be in `answering`, the set of machines that currently respond.
 ///
-/// With fewer than three candidates the leader is the sole voter, because two machines cannot tell a dead
-/// peer from a partition. It is also the sole voter if only one replica is in sync: no other machine could
-/// take over, and the leader can then outlive the others.
+/// The leader is the sole voter in two cases:
 ///
-/// A machine is added to the `current` voters only while it is `answering`, and the voters never change to a
-/// set without an answering majority: such a change could not be committed or undone. The leader must be in
-/// `answering`.
+/// - There are fewer than three candidates. Two machines cannot tell a dead peer from a network partition.
+/// - Only one replica is in sync. No other machine could take over anyway, and a sole voter keeps working if
+///   the others fail.
+///
+/// A machine is added to the `current` voters only if it responds. The voters also never change to a set
+/// without a responding majority, because Raft could neither commit nor undo that change.
 #[must_use]
 pub fn voters(
     cluster: &ClusterState,
@@ -98,14 +101,16 @@ pub fn successor(cluster: &ClusterState, ready: &BTreeSet<NodeId>) -> Option<Nod
     cluster.in_sync.intersection(ready).copied().find(|node| !is_drained(cluster, *node))
 }
 
-/// Returns true if the machine is to give up its replica and its vote.
+/// Returns true if the machine is drained or being drained, and must therefore give up its metadata replica
+/// and its Raft vote.
 #[must_use]
 pub fn is_drained(cluster: &ClusterState, node: NodeId) -> bool {
     cluster.machines.get(&node).is_some_and(|machine| machine.state == MachineRole::Drained)
 }
 
-/// Returns the members that may hold a replica. Nodes that share an IP address (`kos up --nodes`) fail together,
-/// so only one of them is a candidate. A loopback address does not identify a machine.
+/// Returns the members that may hold a metadata replica. Nodes that share an IP address (`kos up --nodes`)
+/// fail together, so only one of them is returned. Nodes with a loopback address are all returned, because
+/// such an address does not identify a machine.
 fn one_node_per_machine<'a>(
     cluster: &'a ClusterState,
     unreachable: &BTreeSet<NodeId>,

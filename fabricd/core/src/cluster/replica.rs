@@ -1,7 +1,8 @@
 //! The state machine of a metadata replica.
 //!
-//! A replica stores its [`TermHistory`], including the term and number of its last change, inside the metadata
-//! database, so that the two change atomically.
+//! A replica keeps a summary of which changes it has ([`TermHistory`]), including the term and number of its
+//! last change. The summary is stored inside the metadata database, so one atomic write updates both the
+//! metadata and the summary.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,14 +14,15 @@ pub enum ReplicationRequest {
     /// Appends the changes after `after`, up to and including `last`. They all belong to one term. If `after
     /// == last`, the request carries no changes and only asks for the replica's status.
     Append {
-        /// The position at which the replica must end for the append to apply.
+        /// The replica applies the append only if its last change is at this position.
         after: LogPosition,
         /// The position of the last change in this request.
         last: LogPosition,
         /// The number of the last change that may have been acknowledged to a client.
         acknowledged: u64,
     },
-    /// Resyncs the replica: replaces it with a complete database that has the given history.
+    /// Replaces the replica with a complete copy of the sender's database. The value summarizes which changes
+    /// that copy contains.
     Resync(TermHistory),
     /// Makes all of the replica's changes durable on disk.
     Sync,
@@ -51,8 +53,8 @@ pub struct ReplicaProgress {
     pub last: LogPosition,
     /// The number of the last change that is durable on disk.
     pub synced: u64,
-    /// True if the replica still has every change that it ever acknowledged. A reboot can lose unsynced
-    /// changes.
+    /// True if the replica is known to still have every change that it ever acknowledged. This can be false
+    /// after a reboot, which may lose changes that were not synced to disk.
     pub is_up_to_date: bool,
     /// True if the replica's process wants to shut down, and is waiting to be removed from the in-sync set.
     pub is_stopping: bool,
@@ -76,10 +78,11 @@ pub struct ReplicaStateMachine {
 }
 
 impl ReplicaStateMachine {
-    /// Resumes a replica that has `history`. `term` is the highest term that this machine's Raft knows.
+    /// Creates the state machine for an existing replica. `history` summarizes which changes the replica has,
+    /// and `term` is the highest term that this machine's Raft knows.
     ///
-    /// The replica is up to date only if its stored boot ID is the current one or it was shut down cleanly.
-    /// Otherwise a power failure may have lost its unsynced changes.
+    /// Set `is_up_to_date` only if the replica was shut down cleanly, or if its stored boot ID shows that the
+    /// machine has not rebooted. Otherwise a power failure may have lost its unsynced changes.
     #[must_use]
     pub const fn new(history: TermHistory, term: u64, is_up_to_date: bool) -> Self {
         Self { term, history, log_start: 0, synced: 0, is_up_to_date, is_stopping: false }
@@ -120,8 +123,9 @@ impl ReplicaStateMachine {
         self.history.contains(after) && after.number + 1 >= self.log_start
     }
 
-    /// Returns the next request for catching up another replica that ends at `after`: an append if possible,
-    /// or else a resync. See [`ReplicationRequest::Append`] for the last parameter.
+    /// Returns the next request for catching up another replica, whose last change is at `after`. The request
+    /// is an append if possible, or else a resync. `acknowledged` is the number of the last change that may
+    /// have been acknowledged to a client.
     #[must_use]
     pub fn catch_up_request(&self, after: LogPosition, acknowledged: u64) -> ReplicationRequest {
         if self.can_catch_up_from(after) {
@@ -152,7 +156,8 @@ impl ReplicaStateMachine {
                 self.history = history.clone();
                 self.synced = history.last().number;
             }
-            // A resync may have replaced the database while the sync was running.
+            // Count the sync only if the replica still has the synced change. A resync may have replaced the
+            // database while the sync was running.
             (_, Some(ReplicaTask::Sync(at))) if self.history.contains(at) => {
                 self.synced = self.synced.max(at.number)
             }
@@ -177,8 +182,8 @@ impl ReplicaStateMachine {
                 self.is_up_to_date = true;
                 Some(ReplicaTask::RecordBootId)
             }
-            // Stage the new database before the swap, so that a power failure always leaves one complete
-            // replica.
+            // Write the new database next to the old one before swapping them. A power failure then always
+            // leaves one complete database.
             (ReplicationRequest::Resync(_), None) => Some(ReplicaTask::StageResync),
             (ReplicationRequest::Resync(_), Some(ReplicaTask::StageResync)) => {
                 Some(ReplicaTask::InstallResync)

@@ -19,8 +19,9 @@ const MACHINES_MAX: usize = 64;
 const FULL: &str = "the cluster already has the maximum of 64 machines";
 /// The maximum number of stored join tokens. At the limit, the token with the earliest expiry is evicted.
 const TOKENS_MAX: usize = 256;
-/// The number of predecessor cluster IDs to remember, so that returning machines can learn that their cluster
-/// was replaced.
+/// The number of former cluster IDs to remember. Recovering from a lost quorum (`kos recover`) gives the
+/// cluster a new ID. The former IDs let a machine that returns afterwards learn that its cluster was
+/// replaced.
 const PREDECESSORS_MAX: usize = 16;
 /// The cluster version rises automatically this many seconds after all machines support the next one. Until
 /// then, a downgrade is possible.
@@ -30,10 +31,11 @@ const AUTO_RAISE_SECS: u64 = 7 * 24 * 3600;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct ClusterState {
-    /// The cluster ID, which every message carries. Recovering from a lost quorum creates a new ID, so the
-    /// excluded machines must join again.
+    /// The cluster ID, which every message includes. Recovering from a lost quorum (`kos recover`) creates a
+    /// new ID, so machines that still have the old ID must join again.
     pub id: u64,
-    /// The IDs of the clusters that this cluster was recovered from, newest first.
+    /// The IDs that this cluster had before, newest first. Each recovery from a lost quorum (`kos recover`)
+    /// replaces the ID.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub before: Vec<u64>,
     /// The cluster version: the protocol version that all machines use.
@@ -41,8 +43,9 @@ pub struct ClusterState {
     /// The Unix time since which all machines have supported a later cluster version.
     #[serde(default)]
     later_since: Option<u64>,
-    /// The number of terms used by predecessor clusters. It is added to Raft's term, which restarts at 1
-    /// after a recovery.
+    /// An offset that is added to Raft's term, so that leader terms never repeat. Raft's term restarts at 1
+    /// when `kos recover` rebuilds the cluster after a lost quorum. The offset is the number of terms used
+    /// until then.
     terms: u64,
     /// All machines, including removed ones, so that node IDs are never reused.
     pub machines: BTreeMap<NodeId, ClusterMachine>,
@@ -153,9 +156,9 @@ impl ClusterState {
         }
     }
 
-    /// Returns the state of a successor cluster in which only this machine has a replica, for recovery after
-    /// the other voters are lost. If they return, their old cluster ID keeps them from voting or being
-    /// accepted.
+    /// Returns the state with which the cluster continues after the other Raft voters are lost. It has the
+    /// new cluster ID `id`, and only this machine holds a metadata replica. If the lost machines return, they
+    /// can neither vote nor be accepted, because they still have the old ID.
     #[must_use]
     pub fn successor_cluster(&self, id: u64, local_node: NodeId) -> Self {
         let alone = BTreeSet::from([local_node]);
@@ -165,14 +168,15 @@ impl ClusterState {
         Self { id, before, terms, leader: None, copies: alone.clone(), in_sync: alone, ..self.clone() }
     }
 
-    /// Returns this cluster's ID, followed by the IDs of its predecessors.
+    /// Returns this cluster's current ID, and then its former IDs. The ID changes with each recovery from a
+    /// lost quorum (`kos recover`).
     #[must_use]
     pub fn cluster_ids(&self) -> Vec<u64> {
         [self.id].into_iter().chain(self.before.iter().copied()).collect()
     }
 
-    /// Converts a Raft term to the term of metadata changes, which is higher than all terms of predecessor
-    /// clusters.
+    /// Converts a Raft term to the term that is recorded in metadata changes. Raft's term restarts at 1 when
+    /// `kos recover` rebuilds the cluster, but the returned term keeps rising.
     #[must_use]
     pub const fn term(&self, raft: u64) -> u64 {
         self.terms + raft
@@ -370,7 +374,8 @@ impl ClusterState {
         self.later_since = could.then(|| self.later_since.unwrap_or(now));
     }
 
-    /// Returns the seconds until the version rises by itself, or `None` unless all machines support a later version.
+    /// Returns the seconds until the cluster version rises automatically. Returns `None` if some machine does
+    /// not support a later version.
     #[must_use]
     pub fn seconds_until_raise(&self, now: u64) -> Option<u64> {
         self.later_since.map(|since| AUTO_RAISE_SECS.saturating_sub(now.saturating_sub(since)))

@@ -48,8 +48,8 @@ pub(crate) fn create<T: MetadataRead>(
     Ok(txn.put_inode(inode))
 }
 
-/// Creates a file without a name, as for `O_TMPFILE`. Its orphan record stores `parent`, which distinguishes
-/// it from an unlinked file.
+/// Creates a file without a name, as for `O_TMPFILE`. Like an unlinked file, it is recorded as an orphan (an
+/// inode with no name). To tell the two cases apart, this file's orphan record stores `parent`.
 pub(crate) fn create_unnamed<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,

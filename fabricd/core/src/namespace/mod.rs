@@ -86,8 +86,8 @@ pub(crate) fn touch_dir<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, subdirs
     Ok(())
 }
 
-/// Decrements the link count after a name was removed, and marks the inode as an orphan at zero. A directory
-/// has only one name.
+/// Decrements an inode's link count after one of its names was removed. A directory's count drops straight to
+/// zero, because it has only one name. At zero, the inode is marked as an orphan, to be deleted later.
 fn drop_link<T: MetadataRead>(txn: &mut Txn<'_, T>, mut inode: Inode) -> kos_types::Attr {
     let is_dir = inode.attr.kind == kos_types::FileKind::Dir;
     inode.attr.nlink = if is_dir { 0 } else { inode.attr.nlink - 1 };

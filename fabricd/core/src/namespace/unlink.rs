@@ -67,7 +67,8 @@ pub(crate) fn reap<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()
         return Ok(());
     }
     let mut inode = txn.inode(ino)?;
-    // Each extent has at least one byte, so a smaller file cannot exceed the limit.
+    // Count the extents only if the file has more than `EXTENTS_MAX` bytes. Each extent has at least one
+    // byte, so a smaller file cannot have too many.
     if inode.attr.bytes > EXTENTS_MAX as u64 {
         let found = read::starting(&txn.tables, ino, 0, u64::MAX, EXTENTS_MAX + 1)?;
         if let Some(&(next, _)) = found.get(EXTENTS_MAX) {

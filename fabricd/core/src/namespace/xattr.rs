@@ -1,4 +1,5 @@
-//! Sets and removes extended attributes, including ACLs, quotas and seals.
+//! Sets and removes extended attributes, including those that hold ACLs, set quotas, or seal a file (make its
+//! contents immutable).
 
 use kos_types::xattr::FLAGS;
 use kos_types::{Error, Ino, Kind, Result, XattrMode, limits};
@@ -47,8 +48,8 @@ pub(crate) fn set_xattr<T: MetadataRead>(
     if name == policy::SEAL {
         let seals = attributes::seals(inode.attr.kind, value)?;
         if seals && inode.attr.sealed {
-            // The file is already sealed. Keep the existing attribute record, because cached copies are
-            // identified by its sequence number.
+            // The file is already sealed, so do not rewrite the attribute. Rewriting would change the
+            // attribute record's sequence number, which identifies the file's cached copies.
             txn.put_inode(inode);
             return Ok(());
         }

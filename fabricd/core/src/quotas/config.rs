@@ -48,7 +48,7 @@ pub struct MemoryPreset {
     pub class: Option<Class>,
     /// Whether the files are pinned to memory by default.
     pub pin: Option<Pin>,
-    /// The share of the memory tier that the files count against.
+    /// The share (a named portion of the memory tier's capacity) that the files count against.
     pub share: Option<String>,
 }
 
@@ -65,7 +65,8 @@ pub(crate) struct Quota {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum QuotaLimit {
     Count(i64),
-    /// A percentage of all workers' resources or, for a share, of the memory tier.
+    /// A percentage of a total. For a job quota, the total is the resources of all workers. For an entry in
+    /// `[shares]`, it is the size of the memory tier.
     Percent(u32),
 }
 
@@ -78,7 +79,7 @@ impl Quotas {
         let table = DeTable::parse(text)
             .map_err(|e| error_at(text, e.span().map_or(0, |span| span.start), e.message()))?;
         let mut quotas = Self::default();
-        // Parse the shares first, because memory types refer to them.
+        // Parse the `[shares]` table first, because the `[memory.TYPE]` tables refer to its entries.
         if let Some(value) = table.get_ref().get("shares") {
             let keys = value.get_ref().as_table();
             let keys =
@@ -144,18 +145,19 @@ impl Quotas {
         name == DEFAULT_JOB_TYPE || self.types.contains_key(name)
     }
 
-    /// Returns the names of the job types that the file defines.
+    /// Returns the names of the job types that `sched/quotas` defines.
     pub fn types(&self) -> impl Iterator<Item = &str> {
         self.types.keys().map(String::as_str)
     }
 
-    /// Returns the defaults of the memory type `name`, if it exists.
+    /// Returns the defaults for files whose `user.kos.type` is `name`, or `None` if that type is not defined.
     #[must_use]
     pub fn memory(&self, name: &str) -> Option<MemoryPreset> {
         self.memory.get(name).cloned()
     }
 
-    /// Returns the name and size in bytes of each share, for a memory tier of `tier_bytes`.
+    /// Returns the name and size in bytes of each share (a named portion of the memory tier), if the whole
+    /// tier has `tier_bytes`.
     pub fn shares(&self, tier_bytes: u64) -> impl Iterator<Item = (&str, u64)> {
         let total = i64::try_from(tier_bytes).unwrap_or(i64::MAX);
         // The cast is safe because limits are never negative.
@@ -190,10 +192,10 @@ pub fn quotas_text<T: MetadataRead>(tables: &T) -> Result<String> {
     Ok(text.map_or_else(|| DEFAULT_QUOTAS.into(), |text| String::from_utf8_lossy(&text).into_owned()))
 }
 
-/// Returns the current quotas.
+/// Returns the current settings of `sched/quotas`.
 ///
 /// # Errors
-/// `Io`, or `Invalid` if only another kosfs version can parse the stored text.
+/// `Io`, or `Invalid` if another kosfs version has stored settings that this version cannot parse.
 pub fn quotas<T: MetadataRead>(tables: &T) -> Result<Quotas> {
     Quotas::parse(&quotas_text(tables)?)
 }

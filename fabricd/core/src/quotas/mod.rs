@@ -1,9 +1,9 @@
-//! The administrator's configuration in `sched/quotas`: job quotas, job types, memory types, and shares of
-//! the memory tier.
+//! The administrator's configuration in the control file `sched/quotas`. It defines job quotas, job types,
+//! memory types (named sets of storage defaults for files) and shares (named portions of the memory tier).
 //!
-//! The file is validated when it is written, and stored as text in the metadata. The submodules parse the
-//! file, give each share a permanent number, and parse the TOML values that the scheduling policy uses too.
-//! Storage quotas are separate, in `crate::quota`.
+//! The configuration is validated when it is written, and stored as text in the metadata. `config` parses it,
+//! and `shares` gives each share a permanent number. `value` parses individual TOML values, also for the
+//! scheduling policy. Storage quotas are separate, in `crate::quota`.
 
 mod config;
 mod shares;

@@ -1,5 +1,5 @@
-//! Assigns numbers to the shares of the memory tier. Stripes store these numbers, so a number is never
-//! reassigned, even if its share is removed from `sched/quotas`.
+//! Assigns numbers to shares, the named portions of the memory tier. Stripe records store these numbers, so a
+//! number is never reassigned, even if its share is removed from `sched/quotas`.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -9,7 +9,8 @@ use kos_types::{Error, Kind, Result, Share};
 use super::config::{Quotas, quotas};
 use crate::{MetadataRead, Overlay, keys};
 
-/// The shares in the default `sched/quotas`, numbered from 1. New names may only be appended.
+/// The names of the memory tier's shares in the default `sched/quotas`. Shares are numbered from 1 by their
+/// position in this list, so new names may only be appended.
 const DEFAULT_SHARES: &str = "system ai blockchain network cache";
 
 fn names<T: MetadataRead>(tables: &T) -> Result<String> {

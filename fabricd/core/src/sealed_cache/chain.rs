@@ -7,8 +7,9 @@ use kos_types::{Ino, NodeId};
 
 use super::{CacheableFile, SealedCachePlanner, TrackedFile};
 
-/// A node moves to the end of its chain after this many consecutive checks at less than half of its source's
-/// speed.
+/// Nodes that fetch the same file form a chain, in which each node fetches from the one before. A node moves
+/// to the end of the chain after this many consecutive checks find it at less than half the speed of the node
+/// before it.
 const SLOW_MAX: u8 = 2;
 
 impl TrackedFile {
@@ -27,7 +28,8 @@ impl TrackedFile {
 }
 
 impl SealedCachePlanner {
-    /// Removes a node's cache entry, and reconnects the nodes that it fed to its own source.
+    /// Removes the cache entry of `node`. Nodes that were fetching the file from `node` switch to the source
+    /// that `node` was using.
     pub(super) fn unlink(&mut self, ino: Ino, node: NodeId) {
         let Some(tracked) = self.files.get_mut(&ino) else { return };
         let Some(removed) = tracked.entries.remove(&node) else { return };
@@ -36,8 +38,8 @@ impl SealedCachePlanner {
         }
     }
 
-    /// Chooses the source for a node's cache entry: the node with the most cached bytes among the nodes that
-    /// are not feeding another.
+    /// Chooses the peer from which `node` fetches the file. Among the peers that are not already sending the
+    /// file to another node, it picks the peer with the most cached bytes.
     pub(super) fn choose_source(&mut self, ino: Ino, node: NodeId) {
         let Some(tracked) = self.files.get(&ino) else { return };
         let CacheableFile { seal, size, .. } = tracked.file;
@@ -51,15 +53,16 @@ impl SealedCachePlanner {
             .entries
             .keys()
             .filter(|&&other| !busy.contains(&other) && !tracked.is_fed_by(other, node));
-        // On a tie this picks the last node, so that a chain grows at its end.
+        // On a tie, `max_by_key` picks the last node. The chain of nodes that fetch from each other therefore
+        // grows at its end.
         let from = free.max_by_key(|&&other| self.cached_bytes(other, seal)).copied();
         if let Some(entry) = self.files.get_mut(&ino).and_then(|tracked| tracked.entries.get_mut(&node)) {
             entry.from = from;
         }
     }
 
-    /// Moves nodes that slow down their successors to the end of their chains. Call this every few seconds.
-    /// Returns true if any node moved.
+    /// Finds slow nodes that hold up other nodes fetching from them, and moves each slow node to the end of
+    /// its fetch chain. Call this every few seconds. Returns true if any node moved.
     pub fn demote_slow_nodes(&mut self) -> bool {
         let mut slow = Vec::new();
         for (&ino, tracked) in &mut self.files {

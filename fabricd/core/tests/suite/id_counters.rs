@@ -41,7 +41,8 @@ fn ids_lost_in_power_failure_are_not_reused() {
     assert!(first.iter().all(|number| *number < 100), "a new one has small numbers: {first:?}");
     let mut last = first;
     for lost in [MetadataLoss::Tail, MetadataLoss::Tail, MetadataLoss::Any] {
-        // Only the current state is synced. The allocations that follow are lost.
+        // Simulate a power failure: save the metadata as if it were synced now, allocate more IDs, and then
+        // go back to the saved metadata.
         let synced = fs.tables.clone();
         let taken = [(); 5].map(|()| allocate_ids(&mut fs))[4];
         fs.tables = synced;

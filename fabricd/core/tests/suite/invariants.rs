@@ -30,8 +30,8 @@ struct DecodedMetadata {
     usage: BTreeMap<Account, QuotaUsage>,
     tombstones: BTreeSet<StripeId>,
     snapshots: Vec<SnapshotRecord>,
-    /// For each history record: the commits that wrote and replaced it, and the stripe that it references, if
-    /// any.
+    /// One item for each old record version that is kept for snapshots: the commit that wrote it, the commit
+    /// that replaced it, and the stripe that it references, if any.
     history: Vec<(Seq, Seq, Option<StripeId>)>,
 }
 
@@ -166,7 +166,8 @@ impl DecodedMetadata {
         }
         let kept = self.usage.iter().filter(|(_, u)| u.inodes > 0 || !u.is_limited());
         assert!(kept.map(|(&a, u)| (a, (u.bytes, u.inodes))).eq(counted), "usage: {:?}", self.usage);
-        // Each entry belongs to its directory's quota tree, unless it is the root of a nested quota tree.
+        // Each entry must be charged to the same directory quota as its parent. If the entry has a quota of
+        // its own, that quota must instead be nested in the parent's.
         for ((parent, _), dentry) in &self.dentries {
             let (dir, inode) = (&self.inodes[parent], &self.inodes[&dentry.ino]);
             let own = self.usage.get(&Account::Tree(dentry.ino)).filter(|_| inode.tree == dentry.ino);
@@ -226,7 +227,8 @@ impl DecodedMetadata {
     }
 }
 
-/// Panics if the history has a record that no snapshot needs. Call this after a complete prune.
+/// Panics if the metadata keeps an old record version that no snapshot needs. Call this after `Op::Prune` has
+/// scanned all old versions.
 pub(crate) fn check_pruned(tables: &InMemoryMetadata) {
     let all = DecodedMetadata::of(tables);
     for (birth, death, _) in &all.history {

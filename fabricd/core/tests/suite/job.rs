@@ -272,8 +272,8 @@ fn older_job_records_are_decoded() {
     let mut fs = start();
     let now = queue_job(&mut fs, "x", "--cpus=2").expect("accepted");
     let record = fs.tables.get(&keys::job(now.id)).expect("reads").expect("a record");
-    // Successively older formats lack `data`, then `numbers`, and then `failures` and the submitter's
-    // directory.
+    // Truncate the record to imitate three older formats. The first lacks `data`, the second also
+    // `reserved_ids`, and the third also `failures` and the submitter's directory.
     for lacks in [4, 8, 16] {
         let earlier = record[..record.len() - lacks].to_vec();
         fs.tables.write([(keys::job(now.id), Some(earlier))].into());
@@ -502,7 +502,8 @@ fn check(fs: &Fs, seed: u64) {
         let counted = job.tasks;
         assert_eq!(
             (counted.running, counted.started),
-            // Exclude cancelled tasks that have a record although their turn has not come yet.
+            // Count only the records of tasks below `started`. A later task can have a record too, if it was
+            // cancelled before its turn.
             (
                 running,
                 counted.done + records.iter().filter(|task| task.index < counted.started).count() as u32

@@ -46,7 +46,8 @@ pub(crate) struct Ops {
     inos: Vec<Ino>,
     /// The counter from which new stripe IDs are made.
     counter: u64,
-    /// True if the last command dropped a snapshot, so the next must prune the history.
+    /// True if the last command dropped a snapshot. The next command must then be `Op::Prune`, which deletes
+    /// the old records that only that snapshot needed.
     prune: bool,
 }
 
@@ -197,7 +198,7 @@ impl Ops {
         if dirs.is_empty() { self.dir(spec) } else { self.of(&dirs) }
     }
 
-    /// Picks the target of a hard link, which is often an orphan.
+    /// Picks the target of a hard link. It often picks an inode that has no name.
     fn linked(&mut self, spec: &ReferenceFs) -> Ino {
         if self.rng.one_in(3) { self.orphan(spec) } else { self.any(spec) }
     }

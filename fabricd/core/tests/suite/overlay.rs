@@ -4,7 +4,8 @@ use kos_core::{Changes, InMemoryMetadata, MetadataRead, Overlay};
 
 use crate::rng::{self, Rng};
 
-/// The bytes used in keys. There are few so that keys collide, and they include the values around a carry.
+/// The bytes used in keys. The set is small, so that random keys often collide. It includes 0 and 0xff, where
+/// incrementing or decrementing a key also changes the preceding byte.
 const ALPHABET: [u8; 5] = [0, 1, 2, 0xfe, 0xff];
 
 fn key(rng: &mut Rng, len: u64) -> Vec<u8> {
@@ -57,7 +58,8 @@ fn scan_and_get_read_as_after_the_write() {
     });
 }
 
-/// Uses keys of equal length, like extent keys, because `last` supports only those.
+/// All keys in this test have the same length, as extent keys do, because `last` does not support keys of
+/// mixed length.
 #[test]
 fn last_reads_as_after_the_write() {
     rng::for_seeds(5000, |seed| {

@@ -47,7 +47,7 @@ fn remote_shards_are_recorded_and_raise_the_format() {
     assert_eq!(Stripe::decode(&record.encode()), Ok(record));
     let state = read::state(&fs.tables).expect("a state");
     assert!(state.is_cluster && StateRecord::decode(&state.encode()) == Ok(state));
-    // The memory share is encoded before the placement.
+    // The optional `share` field is encoded just before the placement, so also check a record that has both.
     let shared = Stripe { policy: Policy { share: Share(3), ..record.policy }, ..record };
     assert_eq!(Stripe::decode(&shared.encode()), Ok(shared));
     assert!(Stripe::decode(&record.encode()[..30]).is_err(), "cut short");

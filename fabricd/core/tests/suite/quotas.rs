@@ -51,7 +51,8 @@ fn nothing_grows_beyond_its_limit() {
                 kos_types::Reply::Attr(attr) => attr.ino,
                 _ => Ino(0),
             };
-            // The model has no quotas. It is updated only so that the generator picks existing files.
+            // The reference model has no quotas, so its results are not compared here. The test updates the
+            // model only because the command generator uses it to pick existing files.
             let followed = spec.apply(&command, fresh);
             ops.created(fresh);
             fs.tables.write(applied.changes);
@@ -117,7 +118,7 @@ fn limits_are_exact() {
     let aside = fs.create(ROOT, "aside", FileKind::File);
     let into = fs.rename((ROOT, "aside"), (sub, "aside"), RenameMode::Replace);
     assert_eq!(into.map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
-    // An unlinked file counts against the quota until it is reaped.
+    // An unlinked file counts against the quota until `Op::Reap` deletes its inode.
     fs.unlink(dir, "f").expect("unlink");
     assert_eq!(fs.run(create(sub)).map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
     fs.run(Op::Reap { ino: file }).expect("reap");
@@ -163,7 +164,8 @@ fn links_and_renames_between_quotas() {
     let over = fs.rename((a, "deep"), (b, "deep"), RenameMode::Replace);
     assert_eq!(over.map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
     fs.set_xattr(b, QUOTA, b"bytes=10").expect("quota of b");
-    // A nested quota tree moves as a whole, and its usage counts against both quotas.
+    // A directory with its own quota keeps that quota when it moves. Its usage then counts against both its
+    // own quota and the new parent's.
     fs.set_xattr(deep, QUOTA, b"inodes=2").expect("quota of deep");
     fs.rename((a, "deep"), (b, "deep"), RenameMode::Replace).expect("rename");
     let usage = |fs: &Fs, dir| quota::usage(&fs.tables, Account::Tree(dir)).expect("usage").expect("a tree");

@@ -27,7 +27,7 @@ struct Reader {
     every: u64,
     done: u64,
     from: Option<NodeId>,
-    /// The number of steps in which the machine's source had no data for it.
+    /// The number of steps in which this machine received nothing from the peer that it fetches from.
     waits: u64,
     ended: Option<u64>,
 }
@@ -70,7 +70,8 @@ fn read(mut readers: BTreeMap<NodeId, Reader>) -> (Vec<f64>, f64) {
             if reader.ended.is_some() || turn % reader.every != 0 {
                 continue;
             }
-            // Bypass a source that has been stalled for a second.
+            // If the peer that this machine fetches from has sent nothing for a second, read the file's
+            // shards instead.
             let source = reader.from.filter(|_| reader.waits < LINK);
             let has = source.map_or(PIECES, |from| before.get(&from).map_or(0, |source| source.done));
             if has <= reader.done || source.is_some_and(|from| feeds.contains(&from)) {
@@ -125,7 +126,8 @@ fn chain_stays_fast_with_late_and_failing_machines() {
 fn slow_machines_do_not_delay_the_chain() {
     for_seeds(20, |seed| {
         let (mut rng, mut readers) = (Rng::new(seed), readers(20));
-        // Never slow down the head of the chain, which has no source to be compared with.
+        // Never slow down the machine at the head of the fetch chain. The planner detects a slow machine by
+        // comparing it with the peer that it fetches from, and the head has no such peer.
         let slow = [rng.within(3..12), rng.within(12..21)].map(|node| NodeId(node as u16));
         slow.iter().for_each(|node| readers.get_mut(node).expect("one of them").every = 4);
         let nodes: Vec<NodeId> = readers.keys().copied().collect();
@@ -175,7 +177,7 @@ fn scan_does_not_evict_hot_files() {
     assert!(!planner.assign(file(3, 80), NODE, CacheReason::Requested));
     assert!(planner.assign(file(3, 70), NODE, CacheReason::Requested));
     assert_eq!(wanted(&planner), [2, 3]);
-    // The cache shrinks when shards need the memory.
+    // The node reports a lower cache capacity, as it does when shards need the memory. One entry is evicted.
     drop(planner.on_report(NODE, 75, &[]));
     assert_eq!(wanted(&planner).len(), 1);
     // After the open counts have decayed for some hours, another file is read.

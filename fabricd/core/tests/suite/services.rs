@@ -149,7 +149,8 @@ fn old_instances_stay_until_new_ones_are_healthy() {
         plan_rollout(&[version(3, &[Healthy]), version(3, &[Unknown, Healthy])], 0),
         [nothing(), nothing()]
     );
-    // An old instance restarts when a new one is unhealthy, unless it was stopped to free resources.
+    // While the new version is unhealthy, a missing instance of the old version is started again. The
+    // exception is an old instance that was stopped to free resources.
     let half = [version(3, &[Healthy; 2]), version(3, &[Unhealthy])];
     assert_eq!([0, 1].map(|gone| plan_rollout(&half, gone)[0].may_start), [1, 0]);
     // An unhealthy old instance is stopped first.

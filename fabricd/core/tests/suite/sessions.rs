@@ -31,8 +31,8 @@ fn stored_replies(fs: &Fs) -> usize {
     fs.tables.scan(b"K", b"L", usize::MAX).expect("scan").len()
 }
 
-/// Models the daemon's own mount, whose process is killed after it has applied a request but before it
-/// replies.
+/// Models the embedded mount, which runs inside the daemon. The daemon is killed after it has applied a
+/// request but before it replies.
 #[test]
 fn request_retried_after_daemon_restart_applies_once() {
     let mut fs = Fs::new();
@@ -207,7 +207,8 @@ fn a_gap_in_the_content_versions_is_a_conflict() {
     assert!(!is_unchanged(&fs, expired, file) && is_unchanged(&fs, interrupted, file));
     assert_eq!(fs.tables.get(&keys::fence(expired)), Ok(None));
 
-    // A leader of release 0.1.0 writes only the first 57 bytes of the state record.
+    // Imitate a leader of release 0.1.0, which writes only the first 57 bytes of the state record. This drops
+    // the field that says that file changes are being tracked for fenced mounts.
     let mut state = fs.tables.get(keys::STATE).expect("reads").expect("a record");
     state.truncate(57);
     fs.tables.write([(keys::STATE.to_vec(), Some(state))].into());
@@ -265,7 +266,8 @@ fn a_command_costs_the_same_however_many_came_before() {
     };
     let mut most = 0;
     for seq in 1..2000_u64 {
-        // Sometimes the client confirms replies late, and more at once than one command deletes.
+        // At times, the client holds back its confirmations of replies, and then confirms more replies at
+        // once than a single command can delete.
         let answered = if seq % 500 < 100 { (seq / 500 * 500).saturating_sub(1) } else { seq - 1 };
         let origin = Origin { session, epoch, seq, answered, ..Origin::default() };
         let op = if seq % 2 == 1 { create("a") } else { Op::Unlink { parent: ROOT, name: b"a".into() } };

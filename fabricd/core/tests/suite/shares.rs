@@ -1,5 +1,5 @@
-//! Tests of the memory tier's shares: which share a file counts against, and that share numbers are
-//! permanent.
+//! Tests of shares, the named portions of the memory tier: which share a file counts against, and that share
+//! numbers are permanent.
 
 use kos_core::job::sched::{DEFAULT_QUOTAS, Quotas};
 use kos_core::policy::{self, DURABILITY, TYPE};
@@ -76,7 +76,8 @@ fn share_numbers_survive_quota_changes() {
     assert_eq!(all(&fs), []);
     assert_eq!(write(&mut fs, "shares = { a = '1%', d = '0%' }"), Ok(Reply::Done));
     assert_eq!(all(&fs), [is("a", 6, 10), is("d", 9, 0)]);
-    // The number of names is limited, and a rejected file uses up no numbers.
+    // The number of share names is limited. A configuration that exceeds the limit is rejected, and its names
+    // do not count towards the limit.
     let table = |names: std::ops::Range<u32>| {
         let names: String = names.map(|name| format!("n{name} = '1%'\n")).collect();
         format!("[shares]\n{names}")

@@ -37,8 +37,8 @@ fn array_tasks_have_their_own_job_ids() {
     assert!(refused.contains("no such job"), "{refused}");
 }
 
-/// A shell can close a job file after writing only its first lines, so a job can become an array on
-/// resubmission.
+/// A shell can close a job file after writing only its first lines, which submits a plain job. The complete
+/// file is submitted again later, and may turn that job into an array job.
 #[test]
 fn resubmitted_array_gets_task_ids() {
     let mut fs = start();

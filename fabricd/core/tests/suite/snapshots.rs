@@ -15,7 +15,8 @@ fn take(fs: &mut Fs, name: &str) -> u64 {
     }
 }
 
-/// Runs one prune command and advances `from`. Returns true if more history remains to be examined.
+/// Runs one `Op::Prune`, which deletes old records that no snapshot needs, and advances `from`. Returns true
+/// if more old records remain to be examined.
 fn prune(fs: &mut Fs, from: &mut Vec<u8>, max: u32) -> bool {
     match fs.run(Op::Prune { from: from.clone(), max }) {
         Ok(Reply::Pruned(Some(next))) => {
@@ -31,8 +32,8 @@ fn history(fs: &Fs) -> usize {
     fs.tables.iter().filter(|(key, _)| key[0] == b'H').count()
 }
 
-/// Overwrites and unlinks files while snapshots are taken, dropped and partly pruned. The history must be
-/// empty at the end.
+/// Overwrites and unlinks files while snapshots are taken, dropped and partly cleaned up. After all snapshots
+/// are dropped and cleaned up, no old record version may remain.
 #[test]
 fn nothing_is_left_of_dropped_snapshots() {
     rng::for_seeds(100, |seed| {
@@ -78,7 +79,8 @@ fn nothing_is_left_of_dropped_snapshots() {
     });
 }
 
-/// Without a snapshot no history is written, and each snapshot preserves a record at most once.
+/// Without a snapshot, no old record version is kept. Each snapshot preserves at most one version of a
+/// record.
 #[test]
 fn only_what_a_snapshot_shows_is_kept() {
     let mut fs = Fs::new();
@@ -115,7 +117,8 @@ fn names_and_views_are_bounded() {
     assert_eq!(none.map_err(|e| e.kind()), Err(Kind::NotFound));
 }
 
-/// Uses listings and extent maps that are larger than one scan of a snapshot view.
+/// The directory and the file are so large that reading them from a snapshot takes several scans of the
+/// metadata.
 #[test]
 fn large_directories_and_files_are_shown_as_they_were() {
     let mut fs = Fs::new();

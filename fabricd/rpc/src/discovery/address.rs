@@ -69,7 +69,8 @@ impl Address {
         self.connect().is_ok()
     }
 
-    /// Returns the leader locator, or `None` if the server is reached through a Unix socket.
+    /// Returns the object that finds the cluster's leader, or `None` if the metadata server is reached
+    /// through a Unix socket.
     pub(crate) fn locator(&self) -> Option<&LeaderLocator> {
         match self {
             Self::Socket(_) => None,
@@ -114,8 +115,8 @@ fn connect_local(path: &Path) -> std::result::Result<Stream, ConnectError> {
     Ok(Stream::Local(Arc::new(stream)))
 }
 
-/// Connects to the leader over TLS. A refused connection never yields `ConnectError::NoServer`, because the refusal
-/// may come from a router and does not prove that the server is down.
+/// Connects to the leader over TLS. A refused connection never yields `ConnectError::NoServer`, because the
+/// refusal may come from a router and does not prove that the leader is down.
 fn connect_remote(locator: &Arc<LeaderLocator>) -> std::result::Result<Stream, ConnectError> {
     locator.connect().map(Stream::Remote).map_err(|e| ConnectError::from_network_error(&e))
 }

@@ -18,7 +18,8 @@ use crate::auth::allowlist;
 /// The file in the data directory that stores the leader's address.
 const LEADER_FILE: &str = "first-at";
 
-/// Saves the leader's address, and triggers a refresh of the allowlist.
+/// Saves the leader's address. Also triggers a refresh of the allowlist, which says which machines may
+/// connect.
 ///
 /// # Errors
 /// If the address cannot be written.
@@ -26,7 +27,8 @@ pub fn save_leader_addr(state: &Path, leader: SocketAddr) -> io::Result<()> {
     if saved_leader_addr(state) != Some(leader) {
         write(state, LEADER_FILE, format!("{leader}\n"))?;
     }
-    // The leader also announces its address to signal that the allowlist has changed.
+    // Refresh the list of machines that may connect, even if the address is unchanged. The leader signals a
+    // change to that list by announcing its address again.
     allowlist::request_refresh(state);
     Ok(())
 }

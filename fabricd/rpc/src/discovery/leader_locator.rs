@@ -21,15 +21,16 @@ use crate::statedir::cluster_files;
 use crate::transport::frame;
 use crate::transport::tls_stream::TlsStream;
 
-/// The ALPN name of the protocol between mounts and the leader. The connection's preamble identifies the
-/// message format separately.
+/// The TLS application protocol (ALPN) name for connections between mounts and the leader. It does not
+/// identify the message format, which the peers name in their first bytes after the handshake (the preamble).
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-mount/1";
 /// The timeout for a TCP connection to one address.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for one search for the leader. It allows for slow DNS lookups.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// The connect timeout for the last known leader, after which a search starts. It is short because a mount
-/// has only about 3 s to resume its session with a new leader.
+/// The TCP connect timeout for the last known leader. When it expires, the client searches for the leader
+/// elsewhere. The timeout is short because a mount has only about 3 s to resume its session with a new
+/// leader.
 const FAST_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The TLS handshake timeout for the last known leader. It allows for many mounts connecting at once.
 const FAST_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,10 +40,11 @@ const PARALLEL_QUERIES: usize = 4;
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between attempts to reach the last known leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// How long an address is skipped after a failed handshake, which suggests an unrelated or stopping server.
+/// How long the search for the leader skips an address after a failed TLS handshake. Such a failure suggests
+/// that an unrelated program listens there, or that the node is shutting down.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
-/// How long the address of a follower is skipped. The delay is short because the node may just have won an
-/// election.
+/// How long the search for the leader skips a node that has answered that it is not the leader. The delay is
+/// short because that node may just have won an election.
 const FOLLOWER_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Locates the current leader of a cluster, and opens TLS connections to it.
@@ -140,8 +142,8 @@ impl LeaderLocator {
     /// Updates and saves the list of nodes that can be asked for the leader's address.
     pub(crate) fn set_nodes(&self, mut nodes: Vec<(NodeId, SocketAddr)>) {
         let is_remote = self.last_leader_addr().is_some_and(|leader| !is_host_local(leader.ip()));
-        // Skip addresses that are local to a remote leader's machine, because they would not reach the node
-        // from here.
+        // If the leader runs on another machine, drop the addresses that work only within that machine, such
+        // as loopback addresses. They would not reach the intended nodes from here.
         nodes.retain(|(_, addr)| !is_remote || !is_host_local(addr.ip()));
         let mut others = lock(&self.nodes);
         if *others == nodes {
@@ -268,19 +270,20 @@ impl LeaderLocator {
                     return Ok(stream);
                 }
                 LeaderSearchEvent::Probed(addr, Err(e)) => {
-                    // A new leader can be reported before it listens, so allow another attempt if the address
-                    // is reported again.
+                    // Allow another attempt at this address if a node reports it again. Nodes can report a
+                    // new leader before that leader accepts connections.
                     asked.retain(|other| *other != addr);
                     let handshake_failed =
                         matches!(e.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof);
                     if handshake_failed || e.kind() == ErrorKind::NotConnected {
                         let backoff = if handshake_failed { FAILURE_BACKOFF } else { FOLLOWER_BACKOFF };
                         search.backoffs.push((addr, Instant::now() + backoff));
-                        // The address may belong to a follower, which knows the leader's address.
+                        // Ask the node at this address where the leader is, because it may be a follower.
                         pending += self.spawn_step(&sender, move |own| own.query_node(ANY_NODE_ID, addr))?;
                     }
-                    // Prefer to report other errors, because an unrelated server at one address says nothing
-                    // about the rest of the cluster.
+                    // Remember the error to return if the search fails. A handshake error does not replace an
+                    // earlier error, because an unrelated program at one address says nothing about the rest
+                    // of the cluster.
                     if failed.is_none() || !handshake_failed {
                         failed = Some(e);
                     }

@@ -8,8 +8,8 @@ use std::net::{SocketAddr, TcpStream};
 
 use crate::limits::FRAME_DEADLINE;
 
-/// The byte that requests the leader's address. No TLS record starts with it, so both protocols can share a
-/// port.
+/// The byte that requests the leader's address. No TLS record starts with this byte, so the plaintext query
+/// can share a port with TLS.
 const QUERY: [u8; 1] = *b"?";
 /// The maximum length of the reply, which exceeds that of any socket address.
 const REPLY_BYTES_MAX: u64 = 64;

@@ -71,7 +71,7 @@ impl AgentConnection {
         Ok(Self { stream })
     }
 
-    /// Wraps a connection that the server has accepted.
+    /// Wraps a connection that the leader has accepted from an agent.
     pub(crate) const fn new(stream: Stream) -> Self {
         Self { stream }
     }
@@ -148,7 +148,8 @@ impl AgentConnection {
             Err(e) if frame::is_timeout(&e) => {
                 Err(Error::new(Kind::TimedOut, "connection: the peer does not respond"))
             }
-            // A reset only means that the peer closed its socket with unread data.
+            // Treat a connection reset as a normal close. It only means that the peer closed its socket with
+            // unread data.
             Err(e) if e.kind() == io::ErrorKind::ConnectionReset => Ok(()),
             other => other.map_err(failed),
         }

@@ -22,11 +22,13 @@ pub type LeaseOutbox = Box<dyn FnMut(Epoch, ToClient) + Send>;
 
 /// The delay between connection attempts.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
-/// If a remote leader sends nothing for this long, the client reconnects while its session is still valid. A
-/// healthy leader responds to every renewal, so it is never idle for this long.
+/// If a remote leader sends nothing for this long, the client reconnects. The timeout is short enough that
+/// the client's session is still valid by then. A healthy leader is never silent for this long, because it
+/// responds to every session renewal.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The polling interval of the thread that sends deferred closes, and its delay after a failed close.
+/// How often a background thread checks for file closes that the client has put off reporting to the leader.
+/// The thread also waits this long after a failed report.
 const DEFERRED_CLOSE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The client-side handler for events on the lease connection.
@@ -53,7 +55,8 @@ pub(crate) fn serve<S: ClientSession>(
     gate: &ConnectionGate,
     may_answer: &dyn Fn(Option<u64>) -> bool,
 ) -> io::Result<()> {
-    // This thread and its writer thread handle session renewals, so a delay could make the session expire.
+    // Raise the priority of this thread, and thereby of the writer thread that it starts. Both handle session
+    // renewals, so a delay could make the session expire.
     kos_types::raise_thread_priority();
     let (outgoing, waiting) = SendQueue::new(stream);
     let outgoing = Arc::new(outgoing);
@@ -123,8 +126,8 @@ impl LeaseLink {
     }
 
     /// Sets the session's expiry time, until which the metadata cache may be used. The unit is microseconds
-    /// of CLOCK_BOOTTIME, and 0 means no session. For a new session, call this after sending `Hello`, which
-    /// ends all read leases.
+    /// of CLOCK_BOOTTIME, and 0 means no session. For a new session, call this only after sending `Hello`,
+    /// because that message ends all of the client's read leases.
     pub fn valid_until(&self, micros: u64) {
         self.shared.client.metadata_cache.with(|cache, _| cache.set_valid_until(micros));
     }
@@ -180,8 +183,10 @@ impl LeaseLinkShared {
         }
     }
 
-    /// Sends deferred closes. Doing this on the thread that receives recalls could deadlock, because all
-    /// connections may be occupied by changes that wait for a further recall.
+    /// Sends the file closes that the client has put off reporting to the leader.
+    ///
+    /// This needs its own thread. The thread that receives lease recalls could deadlock while waiting for a
+    /// free connection, because every connection may be busy with a change that waits for another recall.
     fn send_deferred_closes(&self) {
         while !self.stopping.load(Ordering::SeqCst) {
             let Some(ino) = self.client.metadata_cache.next_deferred_close(DEFERRED_CLOSE_INTERVAL) else {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ClientId(pub u128);
 
-/// A control file of the server.
+/// Describes a control file: a virtual file through which the leader shows status or accepts a setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlInfo {
     /// The file's path relative to the mount point, without a leading slash.
@@ -53,12 +53,12 @@ pub(crate) struct Hello {
     pub(crate) client: ClientId,
     /// The ID of this connection. A client never reuses connection IDs.
     pub(crate) connection_id: u64,
-    /// The IDs of the client's broken connections. The server must ignore any request that still arrives on
+    /// The IDs of the client's broken connections. The leader must ignore any request that still arrives on
     /// them.
     pub(crate) broken_connections: Vec<u64>,
     /// The session to resume, if any, with the `Welcome::proof` that was issued for it.
     pub(crate) claim: Option<(SessionClaim, u128)>,
-    /// The sealed files whose cached copies the client has borrowed.
+    /// The sealed files whose cached copies the client has borrowed, that is, holds open for direct reads.
     pub(crate) lent: Vec<Ino>,
     /// The file locks that the client holds, up to `LOCKS_PER_MESSAGE_MAX`.
     pub(crate) locks: Vec<(Ino, FileLock)>,
@@ -68,19 +68,23 @@ pub(crate) struct Hello {
     pub(crate) source: String,
 }
 
-/// The server's response to `Hello`.
+/// The leader's response to `Hello`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Welcome {
-    /// True if the server had no connection from this client, so that the client must restore its open files
-    /// and locks.
+    /// True if the leader had no other connection from this client. The client must then register its open
+    /// files and locks again.
     pub(crate) fresh: bool,
-    /// True if the session was resumed from a previous leader, and no file was unsealed before this leader
-    /// learned which cached copies the client has borrowed.
+    /// True if both of these conditions hold:
+    ///
+    /// - The client has resumed a session that it had with a previous leader.
+    /// - No file was unsealed (made writable again) before this leader learned which cached copies of sealed
+    ///   files the client holds open.
     pub(crate) was_resumed: bool,
     /// The leader's term, which no other leader shares.
     pub(crate) term: u64,
     pub(crate) claim: SessionClaim,
-    /// The token with which a guest later proves that it owns the session. Members are trusted, and get 0.
+    /// The token with which a guest (a machine that may mount only one directory) later proves that it owns
+    /// the session. Cluster members are trusted, and get 0.
     pub(crate) proof: u128,
     /// The root directory's creation time, which identifies the filesystem.
     pub(crate) root_btime: Time,
@@ -127,7 +131,8 @@ pub(crate) enum MountRequest {
     },
     /// Allocates a stripe that the client will erasure-code itself, and returns the node for each shard.
     AssignStripe(Policy),
-    /// Reports that all shards of an assigned stripe are written. `len` is the length of its user data.
+    /// Reports that the client has written all shards of a stripe from `AssignStripe`. `len` is the length of
+    /// the stripe's user data.
     ConfirmStripe {
         stripe: StripeId,
         len: u64,
@@ -153,8 +158,8 @@ pub(crate) enum MountRequest {
     Open(Ino, Access, u32),
     Close(Ino, Access),
     PrefetchSealed(Ino),
-    /// Borrows the cached copy of a sealed file. If a copy exists, its file descriptor accompanies the
-    /// response.
+    /// Asks to read a sealed file's cached copy directly, until `ReturnCached`. If a copy exists, the
+    /// response passes its file descriptor.
     BorrowCached(Ino),
     ReturnCached(Ino),
     Snapshots,
@@ -199,11 +204,13 @@ pub(crate) enum MountRequest {
     Version(u32),
     /// Reclaims either all or none of the locks of a fenced session.
     ReclaimLocks(SessionId, Vec<(Ino, FileLock)>),
-    /// Whether a file's contents are unchanged since this session was fenced.
+    /// Asks whether a file's contents are unchanged since the given session was fenced.
     UnchangedSince(SessionId, Ino),
-    /// The mount has discarded buffered writes of a file, for this reason. The answer is the file's path, or empty.
+    /// Reports that the mount has discarded buffered writes of a file, and why. The response is the file's
+    /// path, or empty if the path is unknown.
     ReportLoss(Ino, String),
-    /// The outcome of a fenced session's proposal with this number: its `Reply`, or `Done` if it was not applied.
+    /// Asks whether a fenced session's change with the given sequence number was applied. The response is
+    /// `MountResponse::Reply` if it was, and `MountResponse::Done` if it was not.
     OutcomeOfFenced(SessionClaim, u64),
 }
 
@@ -216,9 +223,9 @@ impl MountRequest {
         }
     }
 
-    /// Whether the request is valid only in the session that holds the mount's leases. This applies to
-    /// changes of file contents or names, whose leases may have passed to another mount, and to acquiring a
-    /// lock.
+    /// Whether the request is valid only in the session that holds the mount's leases. This is true for
+    /// changes to file contents or names, because another mount may get those leases once the session is
+    /// lost. It is also true for acquiring a lock.
     pub(crate) const fn needs_leases(&self) -> bool {
         match self.op() {
             None => matches!(self, Self::SetLock(_, FileLock { kind: Some(_), .. }, _)),
@@ -232,17 +239,20 @@ impl MountRequest {
 
     /// Whether the request is safe to retry when its outcome is unknown.
     pub(crate) const fn is_retryable(&self) -> bool {
-        // Other requests tolerate duplicates: proposals have sequence numbers, uncommitted stripes are
-        // discarded, and a surplus open or borrowed copy is released when the session ends.
+        // All requests except those listed below tolerate duplicates. The leader detects a repeated change by
+        // its sequence number, and discards a duplicate stripe because it is never committed. An extra open
+        // of a file or of a cached copy is released when the session ends.
         !matches!(
             self,
             Self::Close(..) | Self::ReturnCached(_) | Self::Release { .. } | Self::WriteControl(..)
         )
     }
 
-    /// Whether the request changes server state, and so must not run after the client has abandoned its
-    /// connection. Taking a snapshot is exempt: a late duplicate is harmless, and because it waits for mounts
-    /// to flush, it must not block them from reconnecting.
+    /// Whether the request changes the leader's state. Such a request must not run after the client has
+    /// abandoned the connection on which it was sent.
+    ///
+    /// Returns false for taking a snapshot. A late duplicate of that request is harmless. It also waits for
+    /// mounts to flush, so it must not keep those mounts from reconnecting.
     pub(crate) const fn has_side_effects(&self) -> bool {
         matches!(self.op(), Some(op) if !matches!(op, Op::TakeSnapshot { .. }))
             || self.changes_session_state()
@@ -290,9 +300,10 @@ pub(crate) enum MountResponse {
     Data,
     /// True if the file descriptor of a cached copy accompanies the response.
     CachedFile(bool),
-    /// Tells a network client to look for this seal in its own node's sealed cache.
+    /// Tells a remote client to look for a cached copy of the file on its own machine. The `Seal` identifies
+    /// the file and its immutable version.
     LocalCache(Seal),
-    /// The attributes of the opened file, and its seal if it is sealed.
+    /// The attributes of the opened file. If the file is sealed, the `Seal` identifies its immutable version.
     Opened(Attr, Option<Seal>),
     Usage(SpaceUsage),
     Snapshots(Vec<Snapshot>),

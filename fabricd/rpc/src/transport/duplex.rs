@@ -14,8 +14,8 @@ use crate::transport::stream::Stream;
 /// The receiving end of a send queue. `None` tells the writer thread to stop.
 pub(crate) type SendQueueReceiver<M> = Receiver<Option<M>>;
 
-/// The bounded send queue of a connection. If the queue overflows, the connection is closed, and the peers
-/// resync on their next connection.
+/// The bounded send queue of a connection. If the queue overflows, the connection is closed. The peers then
+/// bring each other up to date when they reconnect.
 pub(crate) struct SendQueue<M> {
     queue: SyncSender<Option<M>>,
     stream: Stream,

@@ -62,8 +62,10 @@ pub(crate) fn is_timeout(e: &io::Error) -> bool {
 }
 
 /// Reads the next frame's header and message. The caller must then read the payload. Returns `None` if the
-/// peer closed the connection between frames. The wait for the first byte uses the socket's timeout. The
-/// kernel closes any passed file descriptors.
+/// peer closed the connection between frames.
+///
+/// The socket's read timeout limits the wait for the first byte. This function does not accept file
+/// descriptors, so the kernel closes any that the peer passes.
 pub(crate) fn receive(mut stream: impl Read, message: &mut Vec<u8>) -> io::Result<Option<FrameHeader>> {
     let mut bytes = [0; HEADER_BYTES];
     let first = read_first(&mut bytes, |bytes| stream.read(bytes))?;

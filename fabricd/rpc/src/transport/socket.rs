@@ -44,8 +44,9 @@ pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
     }
 }
 
-/// Listens on `path`, replacing any existing socket, or on the fallback path that [`connect`] also tries. The
-/// socket has mode 0600 before it appears under that name. Returns the listener and the path used.
+/// Listens on `path`, replacing any existing socket. If that filesystem does not support sockets, listens on
+/// a fallback path under `/run`, which [`connect`] also tries. The socket gets mode 0600 before it appears
+/// under its final name. Returns the listener and the path used.
 pub(crate) fn listen(path: &Path) -> io::Result<(UnixListener, PathBuf)> {
     match listen_at(path) {
         // Filesystems that do not support sockets return one of these errors.

@@ -1,6 +1,6 @@
 //! The TLS 1.3 record layer after the handshake, using the keys that rustls negotiated. It encrypts from and
-//! decrypts into the caller's buffers. The record layer of rustls would copy each byte twice more on both
-//! sides.
+//! decrypts into the caller's buffers. It replaces the record layer of rustls, which would copy each byte two
+//! more times on both the sender and the receiver.
 
 use std::io::{self, ErrorKind, IoSlice, Read};
 use std::net::TcpStream;
@@ -35,8 +35,8 @@ pub(crate) fn tls_io_error(e: Error) -> io::Error {
         e,
         Error::AlertReceived(AlertDescription::NoApplicationProtocol) | Error::NoApplicationProtocol
     );
-    // A failed ALPN negotiation means that the node is not the leader. The error must be retryable, because
-    // the node may be elected later.
+    // A node that is not the leader refuses the requested application protocol (ALPN) in the handshake.
+    // Report that as a retryable error, because the node may be elected later.
     if is_not_leader {
         return io::Error::new(ErrorKind::NotConnected, "that machine is not the leader");
     }
@@ -145,7 +145,8 @@ pub(crate) enum DecryptedRecord {
     /// Application data, of which this many bytes were written to the caller's buffer. Data that did not fit
     /// is available from `RecordDecryptor::take`.
     Data(usize),
-    /// The peer has switched to its next key. If `asks` is set, this side must update its key too.
+    /// The peer has switched to its next key. If `update_requested` is set, this side must update its key
+    /// too.
     KeyUpdate { update_requested: bool },
     /// The peer sent close_notify, and will send no more data.
     CloseNotify,
@@ -155,8 +156,9 @@ pub(crate) enum DecryptedRecord {
 pub(crate) struct RecordDecryptor {
     key: TrafficKey,
     bytes: Box<[u8]>,
-    /// The page-aligned offset in `bytes` at which socket reads are placed, because some CPUs copy slowly to
-    /// unaligned addresses. The space before it can hold one partial record.
+    /// The offset in `bytes` at which socket reads are placed. It is page-aligned, because some CPUs copy
+    /// slowly to unaligned addresses. The space before this offset can hold one partial record from the
+    /// previous read.
     page: usize,
     /// The range of `bytes` that holds records not yet decrypted. The last record may be incomplete.
     ciphertext: Range<usize>,

@@ -34,7 +34,8 @@ const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A TLS connection whose handshake is complete.
 pub(crate) struct TlsStream {
-    /// Shared with the allowlist, which shuts the socket down if the peer is revoked.
+    /// The TCP socket. It is shared with the `Allowlist` of permitted machines, which shuts the socket down
+    /// if the peer's access is revoked.
     socket: Arc<TcpStream>,
     peer: Option<Vec<CertificateDer<'static>>>,
     protocol: Vec<u8>,
@@ -96,8 +97,8 @@ impl TlsStream {
         Err(ErrorKind::UnexpectedEof.into())
     }
 
-    /// Checks the peer against the allowlist, which also closes this connection if the peer is revoked later.
-    /// `is_inbound` is true if the peer initiated the connection.
+    /// Returns true if `allowlist` permits the peer to connect. The allowlist also closes this connection if
+    /// the peer's access is revoked later. `is_inbound` is true if the peer initiated the connection.
     pub(crate) fn is_allowed(&self, allowlist: &Arc<Allowlist>, is_inbound: bool) -> bool {
         allowlist.authorize(self.peer.as_deref().unwrap_or_default(), &self.socket, is_inbound)
     }
@@ -173,8 +174,8 @@ impl TlsStream {
         Ok(count)
     }
 
-    /// Writes all of `bytes` within one write timeout. `write_all` would not do, because a write that times
-    /// out after partial progress succeeds, and the next write restarts the timeout.
+    /// Writes all of `bytes` within a single write timeout. `write_all` cannot enforce that limit: a write
+    /// that times out after partial progress counts as a success, and the next write restarts the timeout.
     fn send(&self, mut bytes: &[u8]) -> io::Result<()> {
         let began = Instant::now();
         loop {

@@ -63,7 +63,8 @@ impl OpEffects {
         Self { inodes: [Some(ino), None], ..Self::NOTHING }
     }
 
-    /// Describes a quick change to names, attributes or extents.
+    /// Returns the effects of a quick change to names, attributes or extents. The metadata write of such a
+    /// change may block the proposing thread.
     const fn short(ino: Ino, policies: PolicyChange) -> Self {
         Self { policies, may_block: true, ..Self::inode(ino) }
     }
@@ -73,7 +74,8 @@ impl OpEffects {
         let seal = (name == xattr::SEAL).then_some((ino, seals));
         let policies = match seal {
             _ if !xattr::is_policy(name) => PolicyChange::Unchanged,
-            // Only files can be sealed.
+            // Sealing affects only this inode, because only files can be sealed and a file has no
+            // descendants.
             Some((_, true)) => PolicyChange::Of(ino),
             _ => PolicyChange::All,
         };
@@ -96,7 +98,8 @@ impl OpEffects {
             | JobOp::Policy(_) => (JobChange::Records, true),
             JobOp::Quotas(_) => (JobChange::Quotas, true),
         };
-        // The quota configuration also defines the memory types, which storage policies refer to.
+        // A change to `sched/quotas` can affect any inode's storage policy, because that configuration also
+        // defines the defaults that files select with `user.kos.type`.
         let policies =
             if matches!(jobs, JobChange::Quotas) { PolicyChange::All } else { PolicyChange::Unchanged };
         Self { policies, jobs, is_internal, ..Self::NOTHING }
@@ -139,7 +142,8 @@ impl Op {
             Self::SetXattr { ino, name, value, .. } => OpEffects::xattr(*ino, name, Some(value)),
             Self::RemoveXattr { ino, name } => OpEffects::xattr(*ino, name, None),
             Self::Clone { to, .. } => OpEffects::inode(*to),
-            // An unnamed file inherits its directory's policy until the file is deleted.
+            // Deleting an inode counts as a policy change, because an unnamed (`O_TMPFILE`) file inherits its
+            // directory's policy until it is deleted.
             Self::Reap { ino } => OpEffects { policies: PolicyChange::Of(*ino), ..OpEffects::inode(*ino) },
             Self::Compact { ino, .. } => OpEffects { is_internal: true, ..OpEffects::inode(*ino) },
             Self::OpenBatch

@@ -18,9 +18,9 @@ pub enum Reply {
         /// The inode that previously had the target name, with its updated link count.
         replaced: Option<Attr>,
     },
-    /// The number of the newly opened batch of stripe IDs.
+    /// The number of the batch (range of stripe IDs) that `Op::OpenBatch` has opened for allocation.
     Batch(u64),
-    /// A session and its epoch.
+    /// A session's ID and its epoch, a number that rises each time the session is fenced.
     Session(SessionId, u64),
     /// A new snapshot.
     Snapshot(Snapshot),

@@ -10,7 +10,8 @@ pub trait Files: Send + Sync {
     /// `NotFound`, `NotDir`, `NameTooLong`.
     fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attr>;
 
-    /// Returns the unlinked inodes that the mount's previous process may have had open.
+    /// For a mount whose process has restarted, returns the unlinked inodes that the previous process may
+    /// have had open.
     ///
     /// # Errors
     /// If the metadata cannot be read.
@@ -18,7 +19,7 @@ pub trait Files: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Signals that this process has reopened every file that the mount's previous process had open.
+    /// Signals that a restarted mount process has reopened every file that the previous process had open.
     fn reopened(&self) {}
 
     /// Returns an inode's attributes.
@@ -72,8 +73,9 @@ pub trait Files: Send + Sync {
         Ok(Sharing::default())
     }
 
-    /// Returns the sharing settings that new files in `dir` inherit. The result equals `sharing(dir)`, but a
-    /// client can keep it cached while the directory's entries change.
+    /// Returns the consistency mode and sealing settings that new files in `dir` inherit. The result equals
+    /// `sharing(dir)`. The difference is that a client can keep this result cached while the directory's
+    /// entries change.
     ///
     /// # Errors
     /// `Stale` if the directory no longer exists.

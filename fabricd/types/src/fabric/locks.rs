@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::{Error, FileLock, Ino, Kind, LockOutcome, Result, SessionId};
 
-/// Receives the locks that a mount could not reclaim.
+/// A callback that receives the file locks that a mount could not reacquire after it lost its session with
+/// the leader.
 pub type OnLocksLost<'a> = &'a dyn Fn(&[(Ino, FileLock)]);
 
 /// fcntl(2) and flock(2) locks that apply across all mounts. The default methods implement a backend without
@@ -31,7 +32,7 @@ pub trait Locks: Send + Sync {
         Err(no_locks())
     }
 
-    /// Reacquires a lock that the mount's previous process held.
+    /// Reacquires a lock that the mount held before its process restarted.
     ///
     /// # Errors
     /// As [`Self::set_lock`].
@@ -39,7 +40,8 @@ pub trait Locks: Send + Sync {
         self.set_lock(ino, lock, None)
     }
 
-    /// Returns an owner's locks on a file, so that the caller can save them for the mount's next process.
+    /// Returns an owner's locks on a file. The mount saves them, so that it can restore them if its process
+    /// restarts.
     fn locks_held(&self, _ino: Ino, _owner: u64, _flock: bool) -> Vec<FileLock> {
         Vec::new()
     }
@@ -50,8 +52,9 @@ pub trait Locks: Send + Sync {
         None
     }
 
-    /// Reacquires either all or none of the lost session's locks in the current session. If they cannot be
-    /// reclaimed, `lose` is called with them before any change can be sent.
+    /// Reacquires the locks that the mount held in a lost session, using the current session. Either all
+    /// locks are reacquired or none. In the latter case, the callback receives the lost locks before the
+    /// mount can send any change to the leader.
     ///
     /// # Errors
     /// `Io` or `Fenced` if the outcome is unknown. The caller opens another session and tries again.

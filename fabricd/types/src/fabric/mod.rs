@@ -65,14 +65,16 @@ pub enum Access {
     Write,
 }
 
-/// The reply to a directory operation, with extra results that a remote server includes to save round trips.
+/// The reply to a directory operation. For a client mount, the metadata server includes extra results that
+/// save round trips.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DirOpReply {
     pub reply: Reply,
     /// The directory's attributes after the operation.
     pub dir: Option<Attr>,
-    /// The attributes of the created file, if the server also [opened](Files::open) the file as requested.
+    /// The attributes of the created file, if the metadata server also [opened](Files::open) that file as
+    /// requested.
     pub opened: Option<Attr>,
 }
 
@@ -92,8 +94,8 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// The errors documented for the `Op` variant. A rejected operation changes nothing.
     fn propose(&self, op: Op) -> Result<Reply>;
 
-    /// Like `propose`, but applies the change only once even if the mount's next process retries the request.
-    /// A remote backend detects duplicates itself and ignores the key.
+    /// Like `propose`, but applies the change only once, even if the mount's process restarts and retries the
+    /// request. A remote backend detects duplicates itself and ignores the idempotency key.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -101,9 +103,11 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
         self.propose(op)
     }
 
-    /// Like `propose_once`, for an operation on an entry of `dir`. To save round trips, a remote backend also
-    /// returns the directory's attributes and opens a created file with the mode `opens`, because the kernel
-    /// requests both next.
+    /// Like `propose_once`, for an operation on an entry of `dir`.
+    ///
+    /// A remote backend also returns the directory's attributes. If the operation creates a file, the backend
+    /// also opens that file with the access mode `opens`. This saves round trips, because the kernel requests
+    /// both next.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -149,7 +153,8 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
         None
     }
 
-    /// Whether the leader is certain that no client has changed the file's contents since it fenced a session.
+    /// Whether the leader is certain that no client has changed the file's contents since the given session
+    /// was fenced.
     ///
     /// # Errors
     /// `Io` if the leader does not answer.
@@ -177,13 +182,16 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
         false
     }
 
-    /// Registers a callback that runs when an inode's [read lease](crate::lease::LeaseSpec::read_lease) ends, before the
-    /// inode can be changed. [`TREE`](crate::lease::TREE) means all inodes. The callback must not call this
-    /// backend, or wait for a thread that does.
+    /// Registers a callback that runs when this mount loses its permission to cache an inode's metadata (its
+    /// [read lease](crate::lease::LeaseSpec::read_lease)). The callback runs before the inode can be changed.
+    /// It receives the inode, or [`TREE`](crate::lease::TREE) for all inodes. It must not call this backend,
+    /// or wait for a thread that does.
     fn on_read_lease_end(&self, _callback: Option<crate::lease::OnReadLeaseEnd>) {}
 
-    /// Runs `act` only if a read lease guarantees that `attr` stays current until the `on_read_lease_end` callback
-    /// runs. `act` receives the session's remaining lifetime. It must not call this backend, or wait for a
-    /// thread that does.
+    /// Runs `act` only if this mount holds a read lease that covers `attr`. The lease guarantees that `attr`
+    /// stays current until the `on_read_lease_end` callback runs.
+    ///
+    /// `act` receives the remaining lifetime of the mount's session. `act` must not call this backend, or
+    /// wait for a thread that does.
     fn with_read_lease(&self, _attr: &Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
 }

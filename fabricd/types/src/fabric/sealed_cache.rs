@@ -7,8 +7,9 @@ use crate::{Ino, Seal};
 /// Access to the sealed cache, which holds complete copies of sealed (immutable) files that a mount can read
 /// directly. The default methods implement a backend without a cache.
 pub trait SealedCacheAccess: Send + Sync {
-    /// Returns the seal of a file that this mount has open for reading. The seal cannot change until the file
-    /// is closed. Returns `None` if the file is not sealed or its seal is unknown.
+    /// Returns a `Seal`, which identifies the immutable version of a sealed file. This mount must have the
+    /// file open for reading, and the version cannot change until the file is closed. Returns `None` if the
+    /// file is not sealed or its version is unknown.
     fn seal(&self, _ino: Ino) -> Option<Seal> {
         None
     }

@@ -8,16 +8,18 @@ use super::{LeaderEffect, LeaderStateMachine, ReplicaTracker};
 use crate::cluster::{ClusterEntry, ReplicaStateMachine};
 
 impl LeaderStateMachine {
-    /// Returns the replicas that must have a change before it is acknowledged.
+    /// Returns the replicas that must have a change before the leader acknowledges it to a client:
     ///
-    /// These are the in-sync set, any proposed in-sync set (Raft may already have committed it), and the
-    /// replicas that are about to join, which must be complete when they do.
+    /// - the current in-sync set;
+    /// - any proposed in-sync set, because Raft may already have committed the proposal;
+    /// - the replicas that are about to join the set, because they must have every acknowledged change when
+    ///   they join.
     pub(super) fn awaited(&self) -> BTreeSet<NodeId> {
         let joining = self.peers.iter().filter(|(_, peer)| peer.is_joining).map(|(node, _)| node);
         self.in_sync.iter().chain(self.proposed_in_sync.iter().flatten()).chain(joining).copied().collect()
     }
 
-    /// Advances `replicated_up_to` to the progress of the slowest awaited replica.
+    /// Advances `replicated_up_to` to the progress of the slowest replica that responses must wait for.
     pub(super) fn advance_replicated(&mut self, local: &ReplicaStateMachine) {
         let awaited = self.awaited();
         let reached = |node| self.peers.get(node).map_or([0, 0], |peer| peer.reached(local));
@@ -62,8 +64,9 @@ impl LeaderStateMachine {
             return peer.is_joining && reached[0] >= changes && reached[1] >= synced;
         }
         let leaves = progress.is_stopping || !self.replicas.contains(&node);
-        // The leader leaves the set only once the others have its last changes. Otherwise its replica would
-        // diverge and need a resync.
+        // A leader that wants to leave the in-sync set stays in it until the other in-sync replicas have all
+        // of the leader's changes. Otherwise the leader's replica would diverge from theirs and need a
+        // resync.
         let end = Some(local.progress().last);
         let last = |node| self.peers.get(node).and_then(|peer| peer.progress).map(|progress| progress.last);
         !leaves || node == self.local_node && self.in_sync.iter().any(|other| last(other) != end)

@@ -26,8 +26,8 @@ use peer::ReplicaTracker;
 
 use super::{LeaderLease, LogPosition, OVERDUE_AFTER, ReplicaStateMachine, ReplicationRequest};
 
-/// The most time that one tick can charge to a slow replica. A longer gap may mean that this machine itself
-/// was paused.
+/// The most time that one timer tick can add to a slow replica's accumulated delay. A longer gap between
+/// ticks may mean that the leader's own machine was paused, which is not the replica's fault.
 const TICK_MAX: u64 = 2 * OVERDUE_AFTER;
 
 /// The leader's replication state machine for one term.
@@ -43,13 +43,17 @@ pub struct LeaderStateMachine {
     /// The in-sync set of the pending proposal, which Raft may already have committed.
     proposed_in_sync: Option<BTreeSet<NodeId>>,
     peers: BTreeMap<NodeId, ReplicaTracker>,
-    /// The last change number at takeover. Earlier leaders may have acknowledged any change up to it.
+    /// The number of the newest change when this leader started serving. Earlier leaders may have
+    /// acknowledged any change up to this number.
     base: u64,
-    /// The change numbers that all awaited replicas have reached, as `[in memory, on disk]`.
+    /// How far replication has progressed, as `[in memory, on disk]`. Every replica that responses must wait
+    /// for has reached these change numbers.
     replicated_up_to: [u64; 2],
-    /// Pending responses, as `[awaiting replication, awaiting sync]`. The key is the awaited change number
-    /// and the response's ID. The value is the time since which a quorum must have confirmed this leader. The
-    /// size is bounded by the number of calls in flight.
+    /// The responses to clients that are being held back, as `[awaiting replication, awaiting disk sync]`.
+    /// Their number is bounded by the number of calls in flight.
+    ///
+    /// The key is the number of the change that the response waits for, and the response's ID. The value is a
+    /// time: the response also waits until a quorum has acknowledged a heartbeat sent at or after that time.
     pending_responses: [BTreeMap<(u64, u64), u64>; 2],
     lease: LeaderLease,
     last_tick: u64,
@@ -73,7 +77,8 @@ impl LeaderStateMachine {
             in_sync: BTreeSet::new(),
             proposed_in_sync: None,
             peers: BTreeMap::new(),
-            // Until the takeover is complete, no replica may conclude that it has all acknowledged changes.
+            // Use the highest possible number until the takeover is complete. This keeps any replica from
+            // concluding too early that it has all acknowledged changes.
             base: u64::MAX,
             replicated_up_to: [0; 2],
             pending_responses: Default::default(),
@@ -103,8 +108,8 @@ impl LeaderStateMachine {
         self.is_serving
     }
 
-    /// Returns the microseconds for which this leader may still serve, because no other leader can be
-    /// elected. Returns 0 if it may not serve.
+    /// Returns the microseconds for which this leader may still serve clients, or 0 if it may not serve now.
+    /// No other leader can be elected during that time.
     #[must_use]
     pub fn lease_remaining(&self, now: u64) -> u64 {
         if self.is_serving && self.may_respond() { self.lease.remaining(now) } else { 0 }
@@ -128,8 +133,9 @@ impl LeaderStateMachine {
         Some(ReplicationRequest::Append { after, last, acknowledged: self.acknowledged()[0] })
     }
 
-    /// Returns true if this leader is in sync and has not started a leadership transfer. After a transfer
-    /// starts, the target can take over at any time, regardless of the lease.
+    /// Returns true if this leader's replica is in sync and the leader has not started a leadership transfer.
+    /// A transfer rules out responses because its target can take over at any time, even before this leader's
+    /// lease expires.
     fn may_respond(&self) -> bool {
         self.in_sync.contains(&self.local_node) && self.transfer_started.is_none()
     }
@@ -210,8 +216,9 @@ impl LeaderStateMachine {
             (!self.pending_responses[ReplicationChannel::Syncs as usize].is_empty(), self.acknowledged()[0]);
         let awaited = self.awaited();
         for (&node, peer) in &mut self.peers {
-            // During takeover, only probe replicas whose progress is unknown. Afterwards the local replica
-            // needs a request from here only to learn that it is up to date.
+            // Before this leader starts serving, it contacts only the replicas whose progress is unknown.
+            // Afterwards it contacts all remote replicas. The local replica gets its changes through
+            // `begin_append`, so it needs a request here only to learn that it is up to date.
             let needs_request = match peer.progress {
                 None => true,
                 Some(progress) => self.is_serving && (node != self.local_node || !progress.is_up_to_date),
@@ -229,8 +236,8 @@ impl LeaderStateMachine {
         }
     }
 
-    /// Releases the responses whose changes have reached all awaited replicas, provided that the leader's
-    /// lease is valid.
+    /// Releases each held-back response whose changes have reached all the replicas that it must wait for.
+    /// Releases nothing unless the leader's lease is valid.
     fn release_responses(&mut self, now: u64, effects: &mut Vec<LeaderEffect>) {
         if !self.is_serving || !self.lease.is_valid(now) {
             return;

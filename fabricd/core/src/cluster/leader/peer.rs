@@ -8,8 +8,9 @@ use crate::cluster::{
     ReplicaStateMachine, ReplicationRequest,
 };
 
-/// Once a replica lags by at most this many changes, responses start to wait for it, so that it can catch up
-/// and join the in-sync set.
+/// Once an out-of-sync replica lags by at most this many changes, the leader starts to hold back client
+/// responses until that replica has the changes too. This lets the replica close the gap and join the in-sync
+/// set.
 const JOIN_LAG_MAX: u64 = 1000;
 
 /// The leader's state for one replica, which may be the local one.
@@ -21,12 +22,14 @@ pub(super) struct ReplicaTracker {
     /// The time at which the replica was last asked to sync.
     last_sync_request: u64,
     channels: [ChannelState; 2],
-    /// The accumulated time for which the replica's responses were overdue. It decays at half speed while the
-    /// replica is on time.
+    /// The accumulated time for which the replica's responses were overdue. Each second in which the replica
+    /// is on time subtracts half a second.
     delay: u64,
-    /// True if responses already wait for this replica although it is not in the in-sync set yet.
+    /// True if the replica is about to join the in-sync set. Responses to clients already wait for such a
+    /// replica.
     pub(super) is_joining: bool,
-    /// How often this replica was offered the leadership or passed over. Transfers prefer the lowest count.
+    /// How often this replica was offered the leadership, or was passed over for a better-connected machine.
+    /// A leadership transfer prefers the replica with the lowest count.
     pub(super) transfer_offers: u32,
 }
 
@@ -113,8 +116,9 @@ impl ReplicaTracker {
         progress.map_or([0, 0], |progress| [progress.last.number, progress.synced.min(progress.last.number)])
     }
 
-    /// Returns the next append, resync or status probe for the replica, if one is due. A replica that
-    /// responses wait for is never resynced: it must leave the in-sync set first.
+    /// Returns the next append, resync or status probe for the replica, if one is due. `is_awaited` means
+    /// that responses to clients wait for this replica. Such a replica is never resynced: it must leave the
+    /// in-sync set first.
     pub(super) fn next_request(
         &self,
         now: u64,
@@ -138,8 +142,9 @@ impl ReplicaTracker {
         (has_work || needs_probe && matches!(next, ReplicationRequest::Append { .. })).then_some(next)
     }
 
-    /// Returns true, and records the time, if the replica should sync now: a client is waiting, the replica
-    /// is joining, or the periodic sync is due.
+    /// Returns true if the replica should sync to disk now, and records the time in that case. A sync is due
+    /// if a client is waiting for one, if the replica is about to join the in-sync set, or if the sync
+    /// interval has passed.
     pub(super) fn start_sync_if_due(&mut self, now: u64, is_sync_awaited: bool) -> bool {
         let is_due =
             is_sync_awaited || self.is_joining || now >= self.last_sync_request + REPLICA_SYNC_INTERVAL;

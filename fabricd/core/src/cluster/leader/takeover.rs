@@ -16,11 +16,12 @@ impl LeaderStateMachine {
         self.in_sync.iter().filter_map(|node| Some((*node, self.peers.get(node)?.progress?)))
     }
 
-    /// Fetches missing changes from the most advanced in-sync replica, and then starts serving.
+    /// Fetches missing changes from the most advanced in-sync replica, and then starts serving. Changes can
+    /// be missing because the local replica was rolled back, or lost them in a power failure.
     ///
-    /// The local replica may have been rolled back, or have lost its last changes in a power failure. Any
-    /// up-to-date replica has all acknowledged changes, so the wait for the others is short once such a
-    /// replica has responded, and long otherwise.
+    /// The leader first waits for all in-sync replicas to report their progress. The timeout is short once
+    /// one replica has reported that it is up to date, because that replica has all acknowledged changes.
+    /// Until then, the timeout is long.
     pub(super) fn take_over(&mut self, now: u64, local: &ReplicaStateMachine) -> Option<LeaderEffect> {
         let is_up_to_date = self.responding_replicas().any(|(_, progress)| progress.is_up_to_date);
         let timeout =

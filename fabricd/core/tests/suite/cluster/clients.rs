@@ -10,7 +10,8 @@ pub(super) struct Client {
     /// The machine that the client believes to be the leader.
     leader: usize,
     number: u64,
-    /// The number of attempts sent so far, which identifies outdated timeouts.
+    /// The number of attempts sent so far. Each timeout event records this number, so that timeouts of
+    /// earlier attempts can be ignored.
     tries: u64,
     last_target: usize,
     unresponsive: Option<(usize, u64)>,

@@ -8,8 +8,8 @@ impl ClusterSim {
     pub(super) fn start(&mut self, m: usize) {
         if self.machines[m].process.is_none() {
             let SimMachine { disk, .. } = &self.machines[m];
-            // A machine must never lose its whole replica, because a recovery may need it if all other
-            // machines are lost.
+            // Check that the machine has not lost its whole replica. If all other machines are lost, `kos
+            // recover` needs that replica to rebuild the cluster.
             if disk.had_replica && disk.log.is_empty() {
                 self.check(Err(format!("a power failure left no replica on {}", node(m).name())));
             }
@@ -142,7 +142,8 @@ impl ClusterSim {
         }
     }
 
-    /// Checks a takeover by machine `m` without an up-to-date replica, which may lose only unsynced changes.
+    /// Checks that only unsynced changes were lost when machine `m` became the leader without finding an
+    /// up-to-date replica.
     pub(super) fn check_lossy_takeover(&mut self, m: usize) {
         self.stats.lossy += 1;
         if self.stats.power_cuts == 0 {

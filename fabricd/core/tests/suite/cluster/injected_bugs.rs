@@ -31,7 +31,7 @@ pub(super) enum ReplicationBug {
 
 #[test]
 fn injected_bugs_are_detected() {
-    // The scripted scenarios in `runs` cover the remaining bugs.
+    // The scripted tests in `scenarios` cover the bugs that are not listed here.
     let bugs = [
         ReplicationBug::OutOfSyncLeader,
         ReplicationBug::ReadsDoNotWait,

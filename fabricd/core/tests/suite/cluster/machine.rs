@@ -60,7 +60,8 @@ pub(super) struct Call {
     pub(super) op: Op,
     /// The send time on the client's clock.
     pub(super) sent: u64,
-    /// The true time of the call's first attempt. `floor` is the number of changes acknowledged by then.
+    /// The time of the call's first attempt, on the simulation's global clock. `floor` is the number of
+    /// changes acknowledged by then.
     pub(super) started: u64,
     pub(super) floor: usize,
 }
@@ -70,7 +71,8 @@ pub(super) struct Call {
 pub(super) enum ReplyTo {
     Leader(usize, u64),
     Own(ReplicationChannel),
-    /// The local leader, which fetched the changes from this machine and is given this machine's progress.
+    /// The local leader, which has fetched the changes from another machine. The fields are that machine and
+    /// its progress, which is reported to the leader.
     Source(usize, ReplicaProgress),
     Caller(Call),
 }

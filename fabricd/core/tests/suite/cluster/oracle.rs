@@ -18,7 +18,8 @@ pub(super) struct Oracle {
     inodes: BTreeMap<u64, (usize, u64)>,
     /// For each term, the time of its leader's first response.
     terms: BTreeMap<u64, u64>,
-    /// For each lossy takeover, its time and the number of changes that survived.
+    /// One item for each failover that may have lost unsynced changes: its time, and the number of changes
+    /// that survived.
     losses: Vec<(u64, usize)>,
 }
 

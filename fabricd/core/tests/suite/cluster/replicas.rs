@@ -45,7 +45,8 @@ impl ClusterSim {
                 disk.log = disk.staged.take().expect("it was written");
                 disk.synced = disk.log.len();
             }
-            // If a resync replaced the replica during the sync, the new data is already durable.
+            // Record the sync only if the replica still has the synced change. Otherwise a resync has
+            // replaced the replica in the meantime, and the new data is already durable.
             Some(ReplicaTask::Sync(at)) if process.replica.history().contains(at) => {
                 disk.synced = disk.synced.max(at.number as usize)
             }
@@ -86,7 +87,8 @@ impl ClusterSim {
                 self.step_leader(m, LeaderEvent::Progress(node(m), ReplicationChannel::Changes, progress));
                 self.queue_response(m, call, job.changes.first().copied());
             }
-            // This leader was deposed, and will learn that from the new leader.
+            // The replica knows a newer term, so this leader was deposed. Do nothing: the new leader will
+            // tell it.
             (_, Err(_)) => {}
         }
         if is_next {

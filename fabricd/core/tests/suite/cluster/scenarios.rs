@@ -111,8 +111,8 @@ fn restarted_leader_with_stale_in_sync_set_does_not_serve() {
     assert_eq!(check_convergence(&mut world), Ok(()));
 }
 
-/// Partitions the leader, makes a change on its successor, and then has an unaware client read from the old
-/// leader.
+/// Cuts the leader off from the other machines, and makes a change on the newly elected leader. A client that
+/// does not know of the failover then reads from the old leader.
 fn read_from_deposed_leader(bug: Option<ReplicationBug>, is_paused: bool) -> Result<(), String> {
     let mut world = stable_cluster(3, bug);
     world.machines[0].partition = 1;

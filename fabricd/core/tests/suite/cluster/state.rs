@@ -175,8 +175,8 @@ fn one_of_two_machines_votes_and_three_of_three() {
     assert_eq!(placement::voters(&state, &nodes(&[1]), &state.copies), nodes(&[1, 2, 3]));
 }
 
-/// The encodings of cluster version 1. Later binaries must read them, and write them identically while the
-/// cluster has that version.
+/// Sample Raft entries and a sample cluster state, as encoded at cluster version 1. Later binaries must read
+/// these samples, and must write the same encoding while the cluster has that version.
 const ENTRIES: &str = include_str!("entries-1.txt");
 const RECORD: &str = include_str!("record-1.toml");
 

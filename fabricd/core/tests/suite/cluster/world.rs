@@ -21,7 +21,8 @@ pub(super) const SECOND: u64 = 1000 * MS;
 pub(super) const HEAL: u64 = 12 * SECOND;
 /// The time after which clients start no new requests.
 pub(super) const CLIENTS_STOP: u64 = HEAL + 2 * SECOND;
-/// The deadline for convergence. It is later than a new leader's longest wait for an up-to-date replica.
+/// The time by which all replicas must be identical and all clients answered. It leaves room for a new
+/// leader's longest wait for an up-to-date replica.
 const END: u64 = HEAL + 70 * SECOND;
 /// How long one machine may stay down after all machines have lost power.
 pub(super) const LONG_OUTAGE: u64 = 50 * SECOND;
@@ -127,7 +128,7 @@ pub(super) struct ClusterSim {
     pub(super) misdirect_one_in: u64,
     /// The maximum time that Raft takes to commit an entry.
     pub(super) commit_delay_max: u64,
-    /// One in this many messages is lost. Likewise, one in `late` is delayed.
+    /// One in this many messages is lost. Likewise, one in `delay_one_in` is delayed.
     pub(super) drop_one_in: u64,
     pub(super) delay_one_in: u64,
     /// The latest arrival time for each sender and receiver, which keeps their messages in order.

@@ -115,7 +115,8 @@ fn task_does_not_wait_without_run_time_estimate() {
 
 #[test]
 fn locality_wait_accounts_for_earlier_waiters() {
-    // Each task runs for 4 s and a transfer takes 10 s, so waiting pays off for two tasks after the first.
+    // Each task runs for 4 s, and transferring its input takes 10 s. The second and third tasks therefore
+    // wait for the node that has the input, and the remaining tasks start elsewhere.
     let loads: Vec<_> = (1..6)
         .map(|job| load(SchedRequest { workload: "same".into(), ..request(job, 1, 0) }, 4000))
         .collect();
@@ -197,7 +198,8 @@ fn locality_lookups_are_bounded_for_long_queue() {
         (started, count.get())
     };
     assert_eq!(asked([GB, GB], &mut memory.clone()), (2, 2));
-    // Waiting would pay off for every task, but the number of waiting tasks is limited.
+    // Every task would gain by waiting for the node that has its input, but the scheduler limits how many
+    // tasks may wait.
     assert_eq!(asked([1000 * GB, 0], &mut memory), (2, 258));
 }
 
@@ -208,8 +210,9 @@ struct Copied {
     blind: u64,
 }
 
-/// Runs random single-core jobs. Checks after each round that a job waits while a core is free only for its
-/// data, and no longer than the transfer would take.
+/// Runs random single-core jobs, and checks two rules after each scheduling round. A job may wait while a
+/// core is free only if some node has cached the job's input. That wait must not last longer than
+/// transferring the input would.
 fn run_seed(seed: u64, copied: &mut Copied) {
     let rng = &mut Rng::new(seed);
     let nodes: Vec<_> = ["a", "b", "c", "d"].map(|name| node(name, rng.within(1..5) as u32)).into();

@@ -36,7 +36,7 @@ fn every_task_ends_once_and_no_node_is_overbooked() {
         sum.lost += stats.lost;
     });
     println!("{sum:?}");
-    // Check that the seeds exercised enough preemptions and gangs.
+    // Check that the seeds exercised enough preemptions and gangs (jobs whose tasks must start together).
     if std::env::var_os("KOS_SEED").is_none() {
         assert!(sum.freezes > 1000 && sum.requeues > 100 && sum.gangs > 1000, "{sum:?}");
     }

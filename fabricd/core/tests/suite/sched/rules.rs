@@ -189,7 +189,8 @@ fn gang_reservation_times_out() {
     let times = run("gang_timeout = '10s'", 4, &loads);
     assert!(times[1..5].iter().all(|times| *times == (60_000, 61_000)), "{times:?}");
     assert_eq!(times[5].0, 11_000);
-    // A gang that is too large for the cluster waits forever, without blocking other jobs.
+    // A gang is a job whose tasks must start together. If it is too large for the cluster, it waits forever,
+    // without blocking other jobs.
     let loads = [SimJob { tasks: 5, ..loads[1].clone() }, load(request(3, 4, 2000), 1000)];
     let mut sim = Sim::new(&loads, vec![node("n", 4)]);
     assert!(!sim.run(&SchedulingPolicy::default()));

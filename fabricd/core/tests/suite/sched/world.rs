@@ -26,7 +26,7 @@ const ROUNDS_MAX: u32 = 20;
 pub(super) enum Bug {
     /// The scheduler sees one core too many on each node.
     Overbooks,
-    /// The last task of a gang is not started with the others.
+    /// The scheduler leaves out the last task of a job whose tasks must all start together (a gang).
     HalfGang,
     /// Low priorities go first.
     InvertsPriorities,
@@ -75,7 +75,8 @@ struct Limit {
     most: [u32; 3],
 }
 
-/// Generates quotas for some owners. Each is just large enough for the largest gang, or slightly larger.
+/// Generates quotas for some users, groups and job types. Each quota is at or slightly above the needs of the
+/// largest job whose tasks must start together.
 fn quotas(rng: &mut Rng) -> (Quotas, Vec<Limit>) {
     let all: [(&str, Which); 4] = [
         ("users.1000", |request| request.uid == 1000),
@@ -378,7 +379,8 @@ impl SchedulerSim {
                     && need.gpus <= begun.need.gpus
             });
             let Some((_, passed)) = passed else { continue };
-            // Backfill legitimately lets a task with a time limit overtake.
+            // Overtaking is allowed in one case: with backfill enabled, a task that has a time limit may
+            // start before a task of higher priority.
             if !(self.policy.backfill && begun.limit_ms.is_some()) {
                 return Err(format!("{begun:?} went before {:?}", passed.request));
             }
@@ -386,7 +388,8 @@ impl SchedulerSim {
         Ok(())
     }
 
-    /// Checks after a round that no node or quota is overcommitted, and that no gang runs only in part.
+    /// Checks after a scheduling round that no node or quota is overcommitted. Also checks that no gang (a
+    /// job whose tasks must start together) runs only in part.
     fn check(&self, sim: &Sim<'_>) -> Result<(), String> {
         let mut used = vec![Resources::default(); sim.nodes.len()];
         let mut held = vec![[0; 3]; self.limits.len()];
