@@ -1,9 +1,11 @@
 //! Restores the metadata from a backup, offline, when no newer intact metadata exists.
 //!
-//! `RestoreTarget::inspect` checks that a restore is needed. `RestoreTarget::restore` unpacks the backup, skips the IDs that may
-//! have been issued since, rebuilds the shard index from the disks, and renames the result into place. No
-//! data is deleted: the old metadata is moved aside, and `newer_shards` sets aside the shards that the backup
-//! does not reference.
+//! `RestoreTarget::inspect` checks that a restore is needed. `RestoreTarget::restore` unpacks the backup,
+//! advances the ID counters past any IDs issued after the backup, rebuilds the shard index from the disks,
+//! and renames the result into place.
+//!
+//! No data is deleted. The old metadata directory is renamed, and `newer_shards` keeps the shards that the
+//! backup does not reference for `kos rescue`.
 
 mod newer_shards;
 
@@ -31,12 +33,15 @@ use crate::storage::shards;
 
 /// The directory in which the restored metadata is built before it is renamed into place.
 pub(crate) const DRAFT: &str = "meta.of-backup";
-/// Keys that a restore deletes because they apply only to the original database: its replication history, and
-/// the record of whose shards it indexes.
+/// Keys that a restore deletes, because they describe the database from which the backup was taken. `h` holds
+/// that database's replication history, and `l` records which node's shards it indexes.
 const REPLICA_LOCAL_KEYS: [&[u8]; 2] = [b"h", b"l"];
-/// IDs issued after the backup may still be in use by shards and programs, so a restore skips as many as
-/// could have been issued. It assumes the backup's age plus `SECS_MIN`, capped at `SECS_MAX` (twelve days).
-/// Each second accounts for at most one batch of stripe IDs and 131,072 commits.
+/// A restore advances the ID counters, because shards and programs may still use IDs that were issued after
+/// the backup. How far it advances them depends on the elapsed time, taken as the backup's age plus
+/// `SECS_MIN`, but at most `SECS_MAX` (twelve days).
+///
+/// For each second, the restore skips 131,072 commit numbers and one batch of stripe IDs (the range that a
+/// leader reserves at a time).
 const SECS_MIN: u64 = 1024;
 const SECS_MAX: u64 = 1 << 20;
 const SECS_PER_START: u64 = 8;
@@ -157,7 +162,8 @@ impl RestoreTarget {
     }
 }
 
-/// Returns the changes that skip all IDs which may have been issued in the `age` seconds since the backup.
+/// Returns the metadata changes that advance the ID counters past all IDs which may have been issued in the
+/// `age` seconds since the backup.
 fn skip_numbers(tables: &OfflineMetadata, age: u64) -> Result<Changes> {
     let secs = age.saturating_add(SECS_MIN).min(SECS_MAX);
     let state = read::state(tables)?;
@@ -165,8 +171,9 @@ fn skip_numbers(tables: &OfflineMetadata, age: u64) -> Result<Changes> {
     id_counters::on_startup(tables, MetadataLoss::Any, secs / SECS_PER_START)
 }
 
-/// Rebuilds the shard index from the segments on `disks`. Shards may have moved since the backup, and startup
-/// deletes whatever the index does not list. Shards that remain unreferenced are set aside in `state`.
+/// Rebuilds the shard index by scanning the segment files on `disks`. The backup's own index is unsafe to
+/// use: shards may have moved since then, and startup deletes every shard that the index does not list.
+/// Shards that the backup does not reference are kept under `state` for `kos rescue`.
 fn rebuild_shard_index(
     tables: &OfflineMetadata,
     disks: Option<&Disks>,
@@ -218,8 +225,9 @@ fn rebuild_shard_index(
     newer_shards::set_aside(tables, &found, state, report)
 }
 
-/// Restores the cluster files and the Raft state into the replica directory `dir`, unless it has newer ones.
-/// Older files could readmit a machine that was removed after the backup.
+/// Restores the cluster files (such as the member list) and the Raft state from the backup into the replica
+/// directory `dir`. Newer versions in `dir` are kept, because the backup's versions could readmit a machine
+/// that has since been removed.
 fn restore_cluster_files(dir: &Path, files: &[Pair], backup: Backup) -> io::Result<()> {
     let is_newer = |name: &&str| {
         let changed = fs::metadata(dir.join(name)).and_then(|about| about.modified()).ok();

@@ -19,8 +19,8 @@ impl BufferPool {
         Self { idle: Mutex::new(Vec::new()), count_max, bytes_max }
     }
 
-    /// Returns an empty buffer with capacity for `len` bytes. It reserves exactly, because normal growth
-    /// could make the buffer too large to return to the pool.
+    /// Returns an empty buffer with capacity for `len` bytes. Uses `reserve_exact`, because the usual
+    /// doubling of a `Vec` could make the buffer too large to return to the pool.
     pub(crate) fn take_empty(&self, len: usize) -> Vec<u8> {
         let mut buffer = self.take();
         buffer.clear();

@@ -30,12 +30,12 @@ pub struct DiskQueues {
     pub writes: DiskQueue,
     pub syncs: DiskQueue,
     stall: Arc<StallTracker>,
-    /// When a caller started I/O on its own thread, in `since_start` milliseconds. It is 0 if there is no
-    /// such I/O.
+    /// The start time of the I/O that a caller is running on its own thread instead of through a queue, as
+    /// returned by `since_start`. It is 0 if there is no such I/O.
     inline_io: AtomicU64,
 }
 
-/// Replaces the start time of I/O on a caller's own thread once that I/O has timed out but is still running.
+/// The value of `DiskQueues::inline_io` while the I/O that it tracks has timed out but is still running.
 const TIMED_OUT: u64 = u64::MAX;
 
 /// Marks disk I/O on the caller's own thread as in progress until this guard is dropped.

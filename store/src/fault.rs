@@ -27,7 +27,7 @@ pub const POINTS: [&str; 15] = [
     DISK_EMPTY,
     DISK_CLEARED,
 ];
-/// A batch of stripe ids is about to be opened.
+/// A new range of stripe IDs is about to be reserved.
 pub const BATCH: &str = "batch";
 /// A segment file is about to be made.
 pub const SEGMENT: &str = "segment";

@@ -35,7 +35,7 @@ impl FdCache {
         Self { max, open: Mutex::default() }
     }
 
-    /// The file of a segment, opened by `open` unless it is open already.
+    /// Returns the cached file of a segment. On a miss, calls `open` and caches the result.
     pub(crate) fn get(&self, segment: u64, open: impl FnOnce() -> io::Result<File>) -> io::Result<Arc<File>> {
         if let Some(file) = self.get_if_open(segment) {
             return Ok(file);
@@ -61,7 +61,7 @@ impl FdCache {
         lock(&self.open).touch(segment)
     }
 
-    /// Close a segment that is being deleted.
+    /// Removes a segment that is being deleted from the cache.
     pub(crate) fn forget(&self, segment: u64) {
         lock(&self.open).files.remove(&segment);
     }

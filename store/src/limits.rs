@@ -9,10 +9,11 @@ use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
 /// is negligible, and small enough to rewrite in about a second.
 pub(crate) const SEGMENT_BYTES: u64 = 256 << 20;
 /// Maximum number of segment files open for reading: a quarter of the customary limit of 1024 descriptors.
-/// Each shard directory has its own equal share, so that directories do not contend for a lock.
+/// The number is divided equally among the shard directories. Each directory has a separate cache, which
+/// avoids lock contention between them.
 pub(crate) const READ_FDS_MAX: usize = 256;
-/// Maximum number of unsynced segments per shard directory. Beyond it, an append syncs first, so that a
-/// caller that never syncs cannot exhaust the descriptors.
+/// Maximum number of unsynced segments per shard directory. Each one holds a file descriptor. Above this
+/// limit, an append syncs first, so that a caller that never syncs cannot exhaust the descriptors.
 pub(crate) const UNSYNCED_SEGMENTS_MAX: usize = 8;
 /// Maximum number of buffers in one pwritev(2), which is Linux's `IOV_MAX`.
 pub(crate) const WRITE_PARTS_MAX: usize = 1024;
@@ -34,8 +35,8 @@ pub(crate) const READERS: usize = 4;
 /// Threads per shard directory for appends and frees. Two are enough, because appends only copy into the page
 /// cache.
 pub(crate) const WRITERS: usize = 2;
-/// Sync threads per shard directory: one runs the current round, and one waits to run the next. Those rounds
-/// also cover the other queued requests.
+/// Sync threads per shard directory. Two are enough, because one sync covers all requests made before it
+/// starts: one thread runs the current sync, and the other waits to run the next.
 pub(crate) const SYNCERS: usize = 2;
 /// Maximum number of requests in one disk queue. It exceeds the number of daemon threads that submit
 /// requests.

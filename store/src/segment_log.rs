@@ -311,8 +311,8 @@ impl SegmentLog {
     /// Deletes the file of an empty segment. If that fails, the next open deletes it.
     fn delete(&self, number: u64) {
         self.fds.forget(number);
-        // A newer segment's directory entry must be durable first, or this segment's number could be reused
-        // after a crash.
+        // Sync the directory first, so that a newer segment file is sure to survive a crash. Numbering
+        // resumes after the newest file, so without one this segment's number could be reused.
         if self.flush.sync_dir().is_ok() {
             let _ = fs::remove_file(segment::path(&self.dir, number));
         }
@@ -358,8 +358,8 @@ impl SegmentTable {
         self.take_dead(location.segment)
     }
 
-    /// Removes a segment from the table, and returns its number, if it has no live data and no I/O in
-    /// progress. The newest segment always stays, because the next open derives the next number from it.
+    /// If a segment has no live data and no I/O in progress, removes it from the table and returns its
+    /// number. The newest segment is never removed, because numbering resumes from its file after a restart.
     fn take_dead(&mut self, number: u64) -> Option<u64> {
         let segment = self.segments.get(&number)?;
         let dead = segment.live == 0 && segment.pending == 0 && number + 1 < self.next;

@@ -59,8 +59,8 @@ enum DirLockAttempt {
 }
 
 impl OpeningShardDir {
-    /// Starts opening shard directory `number`. `is_claimed` says that the index has shards in it, so it must
-    /// already exist.
+    /// Starts opening shard directory `number`. `is_claimed` is true if the caller's index lists shards in
+    /// this directory. The directory must then already exist, and is not created.
     pub(crate) fn begin(dir: &Path, number: usize, is_claimed: bool, medium: Medium) -> Self {
         let own = dir.to_path_buf();
         let claim = move || {
@@ -144,7 +144,8 @@ fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
     let step = |e: io::Error| Error::io(&format!("lock {}", path.display()), &e);
     if !path.try_exists().map_err(step)? {
         if claimed {
-            // Do not initialize the directory: the mount point of an unmounted disk also looks empty.
+            // The index lists shards here, but the lock file is missing. Fail instead of initializing the
+            // directory, because it may be the empty mount point of an unmounted disk.
             return Err(Error::new(
                 Kind::Io,
                 format!(
@@ -172,7 +173,8 @@ fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
     if recorded.is_empty() {
         lock.write_all(expected.as_bytes()).and_then(|()| lock.sync_all()).map_err(step)?;
     } else if recorded != expected {
-        // Under a different number, the directory's segments would appear unreferenced and be deleted.
+        // Refuse a directory whose number has changed. The index refers to directories by number, so this
+        // directory's segments would appear unreferenced and be deleted.
         return Err(Error::new(
             Kind::Invalid,
             format!(

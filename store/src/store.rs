@@ -139,8 +139,8 @@ impl Store {
                 format!("{} shard directories were given; expected 1 to {SHARD_DIRS_MAX}", dirs.len()),
             ));
         }
-        // Check for duplicates first. The directories are locked in parallel below, so either number could
-        // win the lock.
+        // Reject a directory that is listed twice before opening any. The directories are locked in parallel
+        // below, so a duplicate could otherwise be opened under either of its two numbers.
         let is_twice = |nth: usize, dir: &PathBuf| dirs[..nth].iter().any(|(_, other)| other == dir);
         if let Some((_, (_, dir))) = dirs.iter().enumerate().find(|(nth, (_, dir))| is_twice(*nth, dir)) {
             return Err(Error::new(Kind::Busy, format!("shard directory {} is listed twice", dir.display())));
@@ -189,7 +189,8 @@ impl Store {
     }
 
     /// Closes a shard directory that the caller's index no longer references. Returns false, and does
-    /// nothing, while another thread is using it or it holds appends that the index may yet reference.
+    /// nothing, if another thread is using the directory. The same applies if the directory holds data that
+    /// has not been freed, because the caller may be about to add that data to its index.
     pub fn remove(&self, number: usize) -> bool {
         let mut shard_dirs = self.shard_dirs.write().unwrap_or_else(PoisonError::into_inner);
         let is_idle = |shard_dir: &Arc<ShardDir>| {
@@ -198,8 +199,8 @@ impl Store {
                     shard_dir.usable_log().is_ok()
                         && log.segments().iter().all(|segment| segment.bytes_live == 0)
                 }
-                // A failed directory can always be removed: it takes no new appends, and its data may never
-                // be freed.
+                // A failed directory can be removed even if it holds data. It takes no new appends, and
+                // waiting for its data to be freed could take forever.
                 _ => true,
             };
             is_free && Arc::strong_count(shard_dir) == 1
@@ -256,7 +257,8 @@ impl Store {
         let submit = |number: usize| {
             let shard_dir = self.shard_dir(number)?;
             let log = shard_dir.usable_log()?;
-            // Take the ticket now, so that the sync does not wait for appends that complete after this call.
+            // Record now which appends this sync must cover, so that it does not wait for appends that
+            // complete after this call.
             let ticket = log.ticket();
             let Some(queues) = &shard_dir.queues else { return log.sync_to(ticket).map(|()| None) };
             let log = Arc::clone(log);
@@ -399,9 +401,9 @@ impl Store {
         Ok(self.log(shard_dir)?.segments())
     }
 
-    /// Returns the space on all disks. A disk whose directories are all poisoned or stalled contributes no
-    /// free space. If every directory of the store is stalled, their space does count, so that a hang is not
-    /// reported as a full pool.
+    /// Returns the space on all disks. A disk contributes no free space if all its directories are stalled or
+    /// have had a sync fail. As an exception, the space counts if every directory of the store is stalled, so
+    /// that a hang is not reported as a full pool.
     ///
     /// # Errors
     /// `Io` if no shard directory can be queried.

@@ -47,8 +47,9 @@ fn backup_root(state: &Path) -> &Path {
         .unwrap_or(state)
 }
 
-/// Refuses to create an empty metadata store if a backup exists. The backup proves that there were files, and
-/// with empty metadata every node would free their shards.
+/// Fails if a metadata backup exists. Called before an empty metadata store is created. A backup proves that
+/// the filesystem had files, and starting with empty metadata would make every node free the shards of those
+/// files.
 pub(crate) fn ensure_no_backup_exists(state: &Path) -> Result<()> {
     let all =
         backups::list(backup_root(state)).map_err(|e| Error::io("cannot list the metadata backups", &e))?;
@@ -84,7 +85,8 @@ pub(crate) fn start(node: &Arc<NodeState>, state: &Path) -> Result<Worker> {
 struct BackupWorker {
     node: Arc<NodeState>,
     state: PathBuf,
-    /// The newest backup that each node has stored or rejected, so that it is not sent again.
+    /// For each node, the newest backup that the node has stored or rejected. That backup is not sent to the
+    /// node again.
     last_sent: BTreeMap<NodeId, Backup>,
 }
 
@@ -217,8 +219,8 @@ fn shutdown_error() -> Error {
     Error::new(Kind::TimedOut, "backup: the node is stopping")
 }
 
-/// Runs disk I/O on a detached thread, so that a hung disk cannot block shutdown. `act` receives a
-/// cancellation token, and should stop once the token can no longer be upgraded.
+/// Runs the disk I/O in `act` on a detached thread, so that a hung disk cannot block shutdown. `act` receives
+/// a weak reference as a cancellation token, and should stop when `Weak::upgrade` fails.
 fn run_detached<T: Send + 'static>(
     stop: &Stop,
     act: impl FnOnce(&Weak<()>) -> Result<T> + Send + 'static,

@@ -37,8 +37,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 /// unbalanced but no shard could be moved.
 fn pass(node: &NodeState, stop: &Stop) -> Result<bool> {
     let (mut moved, mut last) = (0, None);
-    // Rebuilding degraded or badly placed stripes takes priority. With only two disks there is nothing to
-    // balance, because each must hold half of every stripe.
+    // Rebalance only while every stripe is complete and evenly spread, because repairs take priority. Also
+    // require more than two disks: with two, each disk must hold half of every stripe, so no shard can move.
     while node.stripes.defects.counts().is_full() && node.stripes.tiers().placement_view().disk > 2 {
         let Some((from, to)) = node.stripes.tiers().imbalance(moved > 0)? else { return Ok(true) };
         let begun = Instant::now();

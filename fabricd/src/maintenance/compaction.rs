@@ -69,8 +69,9 @@ struct ExtentRun {
 }
 
 impl ExtentRun {
-    /// Considers the file's next extent. It joins a run if it is small or must be rewritten (`due`); any
-    /// other extent only ends the current run. Returns the run that has just ended, if it is worth rewriting.
+    /// Adds the file's next extent to the run if the extent is small or must be rewritten (`due`). Any other
+    /// extent ends the run, as does a gap or reaching the maximum stripe size. If a run has ended and is
+    /// worth rewriting, returns its extents.
     fn add(&mut self, put: ExtentPut, due: bool) -> Option<Vec<ExtentPut>> {
         let joins = self.extents.last().is_none_or(|last| last.off + last.len == put.off)
             && self.bytes + put.len <= STRIPE_BYTES_MAX as u64;
@@ -94,7 +95,9 @@ struct CompactionPass<'a> {
     node: &'a NodeState,
     stop: &'a Stop,
     rate: u64,
-    /// A stripe of this pass had to be written as 2+2, so recoding other stripes would be wasted work.
+    /// True once this pass has had to write a stripe with the fallback erasure code 2+2, because too few
+    /// nodes accepted shards. The pass then stops rewriting stripes just to change their erasure code, which
+    /// would be wasted work.
     is_degraded: Cell<bool>,
 }
 
@@ -113,11 +116,12 @@ impl CompactionPass<'_> {
             }
             Ok(true)
         })?;
-        // Only contiguous extents can be merged, so first move the inline extents between them into stripes.
-        // This includes inline extents from before the last restart, which the scan above has just queued.
+        // Move inline extents (small writes stored in the metadata) into stripes first. Otherwise they would
+        // separate extents that could be merged. The scan above has also queued the inline extents from
+        // before the last restart.
         destage(self.node, true);
-        // Only manual snapshots prevent a rewrite. Automatic snapshots are deleted when their space is
-        // needed.
+        // Data in a manual snapshot is not rewritten, because it would then be stored twice. Automatic
+        // snapshots are ignored here, because they are deleted when their space is needed.
         let newest_snapshot = auto_snapshots::newest_manual(&*self.node.db)?;
         let is_in_snapshot = |birth| newest_snapshot.is_some_and(|newest| birth <= newest);
         let last_shared = self.node.stripes.last_shared_batch()?;
@@ -133,7 +137,9 @@ impl CompactionPass<'_> {
                     file = self.node.policies.of(&*self.node.db, ino).map(|policy| Some((ino, policy)))?;
                 }
                 let Some((_, policy)) = file else { return Ok(should_continue) };
-                // A rewrite frees the old stripe, which would damage the files of abandoned metadata.
+                // After the metadata was rolled back, for example by `kos recover`, the discarded metadata
+                // may still reference this stripe. A rewrite would free the stripe, and `kos rescue` could no
+                // longer read it. So rewrite it only if that is urgent.
                 let is_held = last_shared.is_some_and(|last| put.stripe.batch() <= last)
                     && !is_recoding_urgent(stripe.policy, policy, domains);
                 // Rewriting an extent that a snapshot references would store its data twice.
@@ -150,8 +156,9 @@ impl CompactionPass<'_> {
         Ok(done && self.rewrite_run(file, run.end())?)
     }
 
-    /// Whether a stripe's policy differs from its file's current policy. The fallback erasure code that new
-    /// writes use while a member is down is not a reason to rewrite existing stripes.
+    /// Whether a stripe must be rewritten because its policy (`stored`) differs from its file's current
+    /// policy (`wanted`). While a member is down, new writes use a fallback erasure code. That temporary
+    /// difference does not count.
     fn needs_recoding(&self, stored: Policy, wanted: Policy) -> bool {
         if (Policy { geometry: wanted.geometry, ..stored }) != wanted {
             return true;
@@ -179,8 +186,9 @@ impl CompactionPass<'_> {
                 let record = ExtentRecord::decode(value)?;
                 let (ino, off) = (Ino(keys::field(key, 1)), keys::field(key, 9));
                 let ExtentLocation::Stripe(id, at) = record.location else {
-                    // An inline extent. Small files stay inline. Other inline extents may date from before
-                    // the last restart, so queue them for destaging.
+                    // This extent's data is stored inline in the metadata. Unless the file is small enough to
+                    // stay inline, queue the extent to be moved into a stripe. It may be missing from that
+                    // queue, which a restart empties.
                     if off + record.len > INLINE_BYTES_MAX as u64 {
                         self.node.staged.record(ino, off, record.len);
                     }
@@ -225,7 +233,8 @@ impl CompactionPass<'_> {
     }
 
     fn rewrite(&self, ino: Ino, policy: Policy, extents: Vec<ExtentPut>, bytes: &mut u64) -> Result<()> {
-        // This early check only avoids wasted work. The commit checks the actual placement of the shards.
+        // Give up early if too few nodes or disks are working to store the new stripe safely. This only
+        // avoids wasted work, because the commit checks the actual placement of the shards.
         let live = self.node.stripes.tiers().placement_view();
         if tolerates_a_loss(policy.geometry, live.members) && !tolerates_a_loss(policy.geometry, live.nodes())
             || has_too_few_disks(policy, &live)
@@ -236,7 +245,8 @@ impl CompactionPass<'_> {
             ));
         }
         let len = extents.iter().map(|put| put.len).sum::<u64>();
-        // Unlike a write, compaction has no reservation for pinned memory, so check the share here.
+        // Check that pinned data fits in the file's share of the memory tier. A normal write checks this when
+        // it reserves space, but compaction makes no reservation.
         if policy.pin == Pin::Ram
             && !self.node.stripes.tiers().shares.has_space(policy.share, coded(policy, len))
         {

@@ -16,14 +16,15 @@ use crate::committer::NodeState;
 use crate::storage::safety::has_too_few_disks;
 use crate::sync::thread::Worker;
 
-/// Interval between checks of how much inline data is waiting to be destaged.
+/// Interval between checks of how much inline data is waiting to be moved into stripes.
 const PERIOD: Duration = Duration::from_millis(500);
-/// Inline data that has not been overwritten for this long is destaged, however little there is.
+/// Inline data that has not been overwritten for this long is moved into a stripe, however little of it there
+/// is.
 const IDLE_AGE: Duration = Duration::from_secs(30);
-/// Minimum pause after a failed destaging round.
+/// Minimum pause after a failed attempt to move inline data into stripes.
 const RETRY: Duration = Duration::from_secs(2);
-/// Limits on the size and the extent count of a destaged stripe. They are small because its commit blocks
-/// other metadata changes.
+/// Limits on the size and the extent count of a stripe that is built from inline data. The limits are low
+/// because committing the stripe blocks other metadata changes.
 const STRIPE_BYTES: usize = 1 << 20;
 const EXTENTS_MAX: usize = 256;
 
@@ -44,8 +45,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Moves idle inline data into stripes, or all staged inline data if `all` is set. Returns false if some of
-/// it could not be moved; that data stays queued, and the error is logged.
+/// Moves queued inline data (small writes stored in the metadata) into stripes. Recently written data is
+/// skipped unless `all` is set. Returns false if some data could not be moved; that data stays queued, and
+/// the error is logged.
 pub(crate) fn destage(node: &NodeState, all: bool) -> bool {
     let batch = node.staged.begin_destage(all);
     let (mut stripe, mut result) = (StripeBuilder::default(), Ok(()));
@@ -76,7 +78,8 @@ pub(crate) fn destage(node: &NodeState, all: bool) -> bool {
 /// Returns the end offset of the last extent.
 fn gather(node: &NodeState, (ino, off, end): (Ino, u64, u64), stripe: &mut StripeBuilder) -> Result<u64> {
     let Some(policy) = policy_of(node, ino)? else { return Ok(end) };
-    // This early check only avoids wasted work. The commit checks the actual placement of the shards.
+    // Give up early if too few disks are working to store the new stripe safely. This only avoids wasted
+    // work, because the commit checks the actual placement of the shards.
     if has_too_few_disks(policy, &node.stripes.tiers().placement_view()) {
         return Err(Error::new(Kind::Io, "the new stripe would not survive the loss of a disk"));
     }
@@ -119,7 +122,7 @@ impl StripeBuilder {
     }
 
     fn add(&mut self, policy: Policy, (ino, off): (Ino, u64), record: ExtentRecord) {
-        // An extent that is already in a stripe was replaced after its range was queued.
+        // Skip an extent that is not inline. It has replaced the inline data since the range was queued.
         let ExtentLocation::Inline(bytes) = record.location else { return };
         self.policy = policy;
         self.extents.push(StagedExtent {
@@ -144,8 +147,8 @@ impl StripeBuilder {
         let stripe = (id, policy, data.len() as u64);
         let op = Op::Destage { stripe, extents: extents.clone() };
         match node.commit(Origin::default(), op) {
-            // All the extents were overwritten in the meantime, and those writes have queued their own
-            // ranges.
+            // All the extents were overwritten in the meantime. Nothing needs to be queued again, because the
+            // newer writes have queued their own ranges.
             Err(e) if e.kind() == Kind::Busy => Ok(()),
             moved => moved.map(drop).inspect_err(|_| requeue(&extents)),
         }

@@ -125,8 +125,8 @@ impl<O: DiskOwner> DiskListWatcher<O> {
         if let Some(list) = self.changed_list(&first_dir)? {
             self.apply(list)?;
         }
-        // The list is locked while a mirror is being created. In that case, add the new directories in a
-        // later round.
+        // Add the new directories to the list of metadata mirrors. That list is locked while a mirror is
+        // being created; in that case, try again in a later round.
         if let Ok(mut copied) = self.copied.try_lock() {
             copied.append(&mut self.pending_mirrors);
         }
@@ -211,8 +211,8 @@ impl<O: DiskOwner> DiskListWatcher<O> {
             self.last_index_scan = Some(Instant::now());
             return Ok(());
         }
-        // Editors of the disk list hold the lock file, and mirror creation holds the mutex. If either is
-        // busy, try again in a later round.
+        // Take two locks: the lock file excludes other changes to the disk list, and the mutex excludes the
+        // creation of metadata mirrors. If either is busy, try again in a later round.
         let path = first_dir.join(disks::LOCK);
         let lock = File::options().create(true).truncate(false).write(true).open(&path);
         let lock = lock.map_err(|e| Error::io(disks::LOCK, &e))?;

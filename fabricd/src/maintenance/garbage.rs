@@ -35,8 +35,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             }
             // If the clock is before 1970, nothing is collected until the clock is set.
             let before = u64::try_from(now().secs).unwrap_or(0);
-            // Skip the time range that was already swept, because rescanning it gets slower with every
-            // deleted entry. If the clock was set back, that range may hold new garbage, so start from zero.
+            // Normally, skip the garbage entries dated before `swept`: they are already deleted, and scanning
+            // over deleted entries is slow. If the clock was set back, new entries may have such dates, so
+            // start again from zero.
             swept = if before < swept { 0 } else { swept };
             match collect(&node, (swept, before)) {
                 Ok(()) => swept = before.saturating_sub(COMMIT_SECS_MAX),
@@ -57,8 +58,8 @@ fn reap(node: &NodeState) -> Result<()> {
     }
 }
 
-/// Deletes old record versions that no snapshot references. Does nothing unless the node has started or a
-/// snapshot was deleted since the last run.
+/// Deletes old versions of metadata records that no snapshot references. This work is done only once after
+/// startup, and again after a snapshot is deleted; other calls do nothing.
 pub(crate) fn prune(node: &NodeState) -> Result<()> {
     // Take the lock before checking the flag, so that a concurrent caller waits until pruning has finished.
     let _one_at_a_time = node.gc_lock.acquire(|| node.db.check())?;

@@ -1,4 +1,5 @@
-//! Reports stalled disks. If a disk stays stalled for too long, has its shards rebuilt on the other disks.
+//! Reports stalled disks. If a disk stays stalled for too long, this worker queues its shards for rebuilding
+//! on the other disks.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,8 +14,8 @@ use crate::sync::thread::Worker;
 
 /// Interval between checks for stalled disks.
 const PERIOD: Duration = Duration::from_millis(500);
-/// The shards of a directory that is stalled for longer than this are rebuilt. A controller reset or a path
-/// failover takes less time.
+/// How long a shard directory may be stalled before its shards are rebuilt elsewhere. This is long enough to
+/// ride out a controller reset or a multipath failover.
 const GRACE: Duration = Duration::from_mins(1);
 
 /// The last known state of a shard directory, so that each stall is reported and handled only once.
@@ -33,8 +34,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let mut must_reassess = false;
         while stop.sleep(PERIOD) {
             let what = "Changes and fsync fail until it has answered";
-            // When the metadata disk recovers, a commit that had timed out may complete. Its stripes still
-            // need a redundancy check.
+            // Recheck the redundancy of all stripes when the metadata disk recovers. A commit that had timed
+            // out may complete at that point, and its stripes have not been checked yet.
             let answered = report_changes(&node, &mut metadata, &node.db.status(), what);
             let statuses = node.stripes.tiers().statuses();
             all = carry_over(&dirs, &all, &statuses);
@@ -95,11 +96,11 @@ fn report_changes(node: &NodeState, seen: &mut DirStallState, status: &ShardDirS
     recovered
 }
 
-/// Marks the directories that have been stalled for longer than `GRACE` as out. Returns true if it marked
-/// any.
+/// Sets `is_out` for each directory that has been stalled for longer than `GRACE`, so that its shards are
+/// rebuilt. Returns true if any directory was newly marked.
 ///
-/// Does nothing while most directories are stalled: the cause is then something that they share, and there is
-/// nowhere to rebuild their shards.
+/// Does nothing while most directories are stalled: they then have a common cause, and there is nowhere to
+/// rebuild their shards.
 fn mark_out(all: &mut [DirStallState], statuses: &[ShardDirStatus], now: Instant) -> bool {
     let since =
         |status: &ShardDirStatus| status.stalled_since.map(|since| now.saturating_duration_since(since));

@@ -20,8 +20,8 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// How long a new leader may take to load the list of drained nodes. Until then every node looks undrained.
 const DRAIN_LIST_LOAD_TIME: Duration = Duration::from_secs(3);
 
-/// Interval between routine reconciliations of a node's shards. They free orphans, such as a shard that a
-/// mount delivered after the leader had abandoned the write.
+/// Interval between routine comparisons of a node's shards with the metadata. The comparison frees orphaned
+/// shards, such as a shard that a mount delivered after the leader had abandoned the write.
 const RECONCILE_INTERVAL: Duration = Duration::from_hours(24);
 
 /// Limits the cost of scanning for stripes that reference a draining node: the pause after a scan is this
@@ -65,8 +65,8 @@ struct NodeMonitor<'a> {
     must_reconcile: bool,
     reconciled_at: Instant,
     started: Instant,
-    /// Shards on the node that the metadata does not reference but may still need. They are checked again in
-    /// each round.
+    /// Shards on the node that the metadata does not reference, but that cannot safely be freed yet. They are
+    /// checked again in each round.
     undecided: Vec<ShardName>,
     /// The set of usable nodes has changed, so the redundancy of all stripes must be reassessed.
     must_reassess: bool,
@@ -132,7 +132,7 @@ impl<'a> NodeMonitor<'a> {
     }
 
     /// Whether the node is reachable and this machine is certainly still the leader. A deposed leader must
-    /// send no commands, because its successor's metadata may reference shards that it does not know.
+    /// send no commands: its metadata is out of date, so it could free shards that the new leader references.
     fn may_command(&self) -> bool {
         self.node.is_reachable() && self.state.db.has_lease()
     }
@@ -197,7 +197,8 @@ impl<'a> NodeMonitor<'a> {
 
     /// Tracks the node's drain, and logs an event when it completes.
     fn track_drain(&mut self) {
-        // A drained machine keeps its replica and its vote until its shards have moved.
+        // Tell the replication layer that the node is drained only after all its shards have moved. Until
+        // then, the machine keeps its metadata replica and its Raft vote.
         if let Some(lead) = self.state.db.leadership()
             && (self.node.is_removable()
                 || !self.node.is_drained() && self.started.elapsed() > DRAIN_LIST_LOAD_TIME)

@@ -41,7 +41,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Stops counting lost stripes that only automatic snapshots reference: their files were removed or overwritten.
+/// Excludes a lost stripe from the reported counts if only automatic snapshots reference it. No current file
+/// is affected by such a loss, because the data was already deleted or overwritten.
 fn recount_lost(node: &NodeState) -> Result<()> {
     if node.stripes.defects.has_lost() {
         let held = kos_core::auto_snapshots::reclaimable_space(&*node.db)?;
@@ -56,7 +57,8 @@ fn round(node: &NodeState, stop: &Stop, reported: &mut Redundancy) {
     let mut failure = None;
     let mut before = None;
     loop {
-        // While the metadata rejects writes, every attempt would leak the shards that it writes.
+        // Do not repair while the metadata store rejects writes. The rebuilt shards could not be recorded, so
+        // every attempt would leak them.
         if node.db.check_writable().is_err() {
             return;
         }

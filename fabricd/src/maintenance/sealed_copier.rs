@@ -22,14 +22,15 @@ use crate::sync::thread::{Stop, Worker};
 const PERIOD: Duration = Duration::from_millis(50);
 /// Pause between the steps of a copy. A sleep of zero only checks for shutdown.
 const STEP: Duration = Duration::ZERO;
-/// Maximum time for which this node yields to other machines that are fetching the same file. They need the
-/// same shards over the same links.
+/// How long this node may delay caching a file while other machines are fetching that file. It waits because
+/// both transfers would read the same shards over the same network links.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Size of the part of a cached copy that is mapped at once, a multiple of the huge page size. It is limited
 /// because mapped pages count towards the process's memory.
 const WINDOW: u64 = 32 << 20;
-/// Number of verified stripes that stay in memory while a file is copied. Small writes interleave the extents
-/// of several stripes, and each stripe has to be read in full to verify it.
+/// Number of verified stripes that stay in memory while a file is copied. After small writes, a file's
+/// extents alternate between several stripes. Without this cache, each extent would require reading and
+/// verifying a whole stripe.
 const STRIPES_CACHED: usize = 8;
 /// Maximum number of retries when compaction moves a file's extents during the copy.
 const TRIES_MAX: u32 = 16;
@@ -72,8 +73,8 @@ fn copy(node: &NodeState, stop: &Stop, ino: Ino, may_evict: bool) -> Result<()> 
         node.sealed_cache.finish(ino, bytes)
     });
     if made.is_err() {
-        // Nothing else would free the memory of the partial copy. It does not matter if the file is already
-        // gone.
+        // Delete the partial copy, because nothing else would free its memory. An error is ignored, because
+        // the copy may already be gone.
         drop(fs::remove_file(path));
     }
     made
@@ -150,7 +151,8 @@ fn fill(node: &NodeState, stop: &Stop, (ino, size, dense): (Ino, u64, bool), to:
         let (start, end) = (next, size.min(next + WINDOW));
         let first = read::extents(&*node.db, ino, start, size - start)?.extents.into_iter().next();
         if let Some(hole) = first.filter(|first| first.source == Source::Hole && first.len >= WINDOW) {
-            // Skip the hole in one step. The copy is already sparse, and a hole can span exbibytes.
+            // Skip the whole hole in one step, because it can span exbibytes. Nothing needs to be written:
+            // the cached copy starts out as a sparse file.
             next = (hole.off + hole.len) / WINDOW * WINDOW;
             continue;
         }

@@ -1,6 +1,9 @@
-//! Expires set-aside data: replicas and shards that a recovery abandoned, and that are retained for `kos
-//! rescue`. The leader also copies every machine's list of such data, with its expiry warnings, into the
-//! cluster's event log.
+//! Deletes set-aside data when it expires. Set-aside data consists of the metadata replicas and shards that
+//! were taken out of use, for example by `kos recover`, but are kept for a while so that `kos rescue` can
+//! read them.
+//!
+//! The leader also copies every machine's list of such data, with its expiry warnings, into the cluster's
+//! event log.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,8 +19,8 @@ use crate::committer::NodeState;
 use crate::events::EventLog;
 use crate::sync::thread::Worker;
 
-/// Interval between checks of set-aside data. It must be shorter than the time between an expiry warning and
-/// the deletion.
+/// Interval between expiry checks of the data that is kept for `kos rescue`. The interval must be shorter
+/// than the time between an expiry warning and the deletion.
 const PERIOD: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -37,7 +40,8 @@ pub(crate) fn start(state: Arc<NodeState>) -> Result<Worker> {
                         }
                         *known = lines;
                     }
-                    // Release 0.1.0 rejects the request. A slow node is asked again.
+                    // Neither error is worth logging. Release 0.1.0 rejects the request as `Invalid`, and a
+                    // node that timed out is asked again in the next round.
                     Err(e) if matches!(e.kind(), Kind::Invalid | Kind::TimedOut) => {}
                     Err(e) => {
                         kos_types::log!("fabricd: cannot list the set-aside data of {}: {e}", id.name())
@@ -48,7 +52,7 @@ pub(crate) fn start(state: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// The space that is left on the disk of `dir`.
+/// Classifies how much free space is left on the disk that holds `dir`.
 pub(crate) fn space(dir: &Path) -> io::Result<SpaceLevel> {
     let disk = statvfs(dir)?;
     Ok(SpaceLevel::of(
@@ -57,8 +61,9 @@ pub(crate) fn space(dir: &Path) -> io::Result<SpaceLevel> {
     ))
 }
 
-/// Starts a worker that expires the data which restoring a backup has set aside on a standalone node. In a
-/// cluster, each shard node expires its own data.
+/// On a standalone node, starts a worker that deletes expired set-aside data, which restoring a backup has
+/// kept for `kos rescue`. Returns `None` if there is no such data. Also returns `None` in a cluster, where
+/// each shard node runs this worker itself.
 pub(crate) fn start_expiry(state: &NodeState, dir: &Path) -> Result<Option<Worker>> {
     if state.db.is_elected()
         || set_aside::list(dir).map_err(|e| Error::io("list set-aside data", &e))?.is_empty()
@@ -68,7 +73,8 @@ pub(crate) fn start_expiry(state: &NodeState, dir: &Path) -> Result<Option<Worke
     expire_in(vec![dir.to_owned()], Arc::clone(&state.events)).map(Some)
 }
 
-/// Starts a worker that expires the set-aside data in `dirs`.
+/// Starts a worker that deletes the set-aside data (data kept only for `kos rescue`) in `dirs` when it
+/// expires.
 pub(crate) fn expire_in(dirs: Vec<PathBuf>, events: Arc<EventLog>) -> Result<Worker> {
     Worker::start("set-aside", move |stop| {
         while stop.sleep(PERIOD) {
@@ -81,8 +87,9 @@ pub(crate) fn expire_in(dirs: Vec<PathBuf>, events: Arc<EventLog>) -> Result<Wor
     })
 }
 
-/// Warns about or deletes expiring set-aside items, oldest first. Free space is measured again for each item,
-/// so that no more is deleted than necessary.
+/// Checks each item that `dir` keeps for `kos rescue`, oldest first. Warns if the item will expire soon, and
+/// deletes it if it has expired. A full disk makes items expire early, so free space is measured again for
+/// each item to avoid deleting more than necessary.
 fn expire(dir: &Path, events: &EventLog) -> io::Result<()> {
     for item in set_aside::list(dir)? {
         let (now, space, path) = (set_aside::now(), space(dir)?, item.path.display());

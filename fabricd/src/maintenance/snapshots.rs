@@ -21,12 +21,12 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Interval between checks for whether a snapshot is due.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 const FIRST_CHECK_DELAY: Duration = Duration::from_mins(5);
-/// Minimum interval between measurements of the space that automatic snapshots use. Measuring also takes at
-/// most 1/`MEASURE_DIVISOR` of the time.
+/// Minimum interval between measurements of the space that automatic snapshots use. After a slow measurement,
+/// the interval grows to `MEASURE_DIVISOR` times the measurement's duration.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 const MEASURE_DIVISOR: u32 = 100;
-/// Automatic snapshots are deleted when less than 1/`LOW_SPACE_DIVISOR` of the pool is free, provided that they use at
-/// least 1/`MIN_GAIN_DIVISOR` of it.
+/// Automatic snapshots are deleted when less than 1/`LOW_SPACE_DIVISOR` of the pool is free. They are kept if
+/// deleting all of them would free less than 1/`MIN_GAIN_DIVISOR` of the pool.
 const LOW_SPACE_DIVISOR: u64 = 10;
 const MIN_GAIN_DIVISOR: u64 = 100;
 
@@ -36,8 +36,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let mut measure = Instant::now();
         while stop.sleep(PERIOD) {
             let rules_changed = node.snapshots.rules_changed.swap(false, Ordering::Relaxed);
-            // Delay the next snapshot after the retention rules change. Taking it deletes the snapshots that
-            // the rules do not retain, and the user may still be appending rules with `>>`.
+            // Delay the next snapshot after the retention rules change, because the user may still be
+            // appending rules with `>>`. Taking a snapshot now would delete the older snapshots that the
+            // incomplete rules do not retain.
             if rules_changed && !auto_snapshots::names(&*node.db).is_ok_and(|names| names.is_empty()) {
                 next_check = Instant::now() + FIRST_CHECK_DELAY;
             } else if rules_changed || Instant::now() >= next_check {
@@ -70,7 +71,8 @@ fn take_if_due(node: &NodeState, last: Option<Instant>) -> Result<bool> {
     if !node.db.has_lease() || !auto_snapshots::is_due(&*node.db, now(), since)? {
         return Ok(false);
     }
-    // A snapshot without the buffered writes of an unresponsive mount is better than no snapshot.
+    // Flush the mounts first, but continue if that fails. A snapshot without the buffered writes of an
+    // unresponsive mount is better than no snapshot.
     if let Some(Err(e)) = node.snapshots.flush.get().map(|flush| flush()) {
         kos_types::log!(
             "fabricd: the snapshot omits the buffered writes of a mount that could not flush: {e}"
@@ -99,8 +101,8 @@ fn maintain_free_space(node: &NodeState) -> Result<()> {
     Ok(())
 }
 
-/// Maps each `n` to the additional bytes that become free when the `n`th oldest automatic snapshot is deleted
-/// after all older ones. With `Pin::Ram`, counts only pinned data.
+/// Returns the bytes that each deletion would free if the automatic snapshots were deleted one by one, oldest
+/// first. The key `n` stands for the `n`th deletion. With `Pin::Ram`, counts only pinned data.
 fn reclaimable_bytes(node: &NodeState, pin: Pin) -> Result<BTreeMap<usize, u64>> {
     let held = auto_snapshots::reclaimable_space(&*node.db)?;
     let inline = held.inline.into_iter().filter(|_| pin == Pin::None);

@@ -28,7 +28,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let mut pause = PERIOD;
         let mut size = None;
         while stop.sleep(pause) {
-            // Shares can be percentages of the tier, which `kos up --tier-ram` resizes.
+            // Recompute the limits of the memory shares when the tier's size changes, as with `kos up
+            // --tier-ram`. A limit can be a percentage of that size.
             let now = node.stripes.tiers().ram_usage().ok().map(|(_, total)| total);
             if std::mem::replace(&mut size, now) != now {
                 node.update_memory_shares();
@@ -52,16 +53,17 @@ fn round(node: &NodeState, stop: &Stop, last_event: &mut Option<Instant>) -> Res
     let shares_result = shares.try_for_each(|(share, ShareUsage { name, .. })| {
         shrink(node, stop, last_event, share, &format!("share {name} of memory")).map(drop)
     });
-    // Continue even if spilling a share failed: if the disk is full, promoting stripes to memory frees space
-    // on it.
+    // Continue even if the spilling above failed. The cause may be a full disk, and moving stripes back into
+    // memory frees disk space.
     if !shrink(node, stop, last_event, Share::NONE, "memory")? {
         promote(node, stop)?;
     }
     shares_result
 }
 
-/// Spills a share (the whole tier for `Share::NONE`) down to the low watermark. Returns false, and does
-/// nothing, if its usage is not above the high watermark.
+/// Moves the data of a share (a named portion of the memory tier) to disk until its usage falls to the low
+/// watermark. `Share::NONE` means the whole tier. Returns false, and does nothing, unless usage is above the
+/// high watermark.
 fn shrink(
     node: &NodeState,
     stop: &Stop,

@@ -26,8 +26,8 @@ use super::shards::ScannedShards;
 
 /// The report in the destination directory, which lists each file as whole, damaged or lost.
 const REPORT_FILE: &str = "rescue.txt";
-/// Files of at least this size are synced before they get their final name. A smaller file that a power
-/// failure interrupts is left too short, so the next run copies it again.
+/// Files of at least this size are synced before they get their final name. Smaller files skip the sync: if a
+/// power failure truncates such a file, the next rescue sees the wrong length and copies it again.
 const SYNCED_BYTES: u64 = 1 << 20;
 /// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -82,8 +82,8 @@ fn timespec(time: Time) -> Timespec {
     Timespec { tv_sec: time.secs, tv_nsec: time.nanos.into() }
 }
 
-/// Ignores `EPERM` unless running as root. Other users cannot change ownership, so they own all the files
-/// that they rescue.
+/// Ignores `EPERM` unless running as root. An ordinary user cannot change ownership, so the rescued files
+/// then belong to that user.
 fn unless_denied(done: std::result::Result<(), Errno>) -> io::Result<()> {
     match done {
         Err(Errno::PERM) if !rustix::process::geteuid().is_root() => Ok(()),
@@ -156,7 +156,8 @@ impl<'a> RescueCopier<'a> {
             };
         }
         if attr.kind == FileKind::File {
-            // Each name of a damaged file gets its own copy, so that each is marked and reported.
+            // Do not use a damaged file as a target for hard links. Each of its names gets a separate copy,
+            // so that every name is marked as damaged and reported.
             if !self.copy_file(tables, attr, paths)? {
                 return Ok(());
             }

@@ -24,8 +24,9 @@ const CACHED: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ScannedShard {
     stripe: u64,
-    /// The header follows a damaged region, so it may be user data that only looks like a shard, such as a
-    /// segment file stored in kosfs.
+    /// True if the scan found this header after a damaged region, where shard boundaries are unknown. The
+    /// header may then be user data that only looks like a shard, for example if a user stored a segment file
+    /// in kosfs.
     is_doubtful: bool,
     index: u8,
     file: u32,
@@ -60,8 +61,9 @@ impl ScannedShards {
         Self { files, entries, stripes: Cache::new(CACHED), read_error }
     }
 
-    /// Fails if a read error may have hidden a shard from the scan or from a lookup since. An index must not
-    /// be built from such results, because the store deletes the shards that its index does not list.
+    /// Fails if a read error occurred during the scan or a later lookup, because a shard may then have been
+    /// overlooked. A shard index must not be built from such results: the store deletes every shard that its
+    /// index does not list.
     pub(crate) fn ensure_complete(&self) -> Result<()> {
         let advice = "if the error persists, replace this file with a copy of its readable parts \
                       (see ddrescue), or move it out of its directory to continue without its shards";
@@ -85,13 +87,14 @@ impl ScannedShards {
             .map(|entries| StripeId(entries[0].stripe))
     }
 
-    /// Returns the file, offset and length of a shard. Its payload is verified only if there are several
-    /// candidates, or if the only candidate follows a damaged region.
+    /// Returns the file, offset and length of a shard. The payload's hash is verified only in case of doubt:
+    /// if the scan found several copies, or found the only copy after a damaged region.
     pub(crate) fn locate(&self, id: StripeId, index: u8, record: &Stripe) -> Option<SegmentRange<'_>> {
         self.choose(id, index, |header, entry| header_matches(header, entry, record))
     }
 
-    /// One copy of each shard that was found, chosen as by [`Self::locate`] but without a stripe record.
+    /// Returns the location of one copy of every shard that the scan found. Unlike [`Self::locate`], this
+    /// does not check the shard headers against the stripes' metadata records.
     pub(crate) fn locations(&self) -> impl Iterator<Item = ((StripeId, u8), SegmentRange<'_>)> {
         self.stripes().flat_map(move |id| {
             let indexes: BTreeSet<u8> = self.entries_of(id).map(|entry| entry.index).collect();

@@ -1,4 +1,5 @@
-//! Sets aside the shards that a restored backup does not reference, because the next start deletes them from their segments.
+//! Keeps a copy, for `kos rescue`, of the shards that a restored backup does not reference. The node deletes
+//! the originals from their segment files when it next starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -13,7 +14,8 @@ use crate::rescue::shards::ScannedShards;
 use crate::storage::shards;
 
 /// Preserves every shard of `found` that the restored index does not list, by linking or copying it into a
-/// set-aside directory under `state`. Fails if a read error may have hidden a shard.
+/// directory under `state` where `kos rescue` can find it. Fails if a read error may have hidden a shard from
+/// the scan.
 pub(super) fn set_aside(
     tables: &OfflineMetadata,
     found: &ScannedShards,
@@ -37,8 +39,9 @@ pub(super) fn set_aside(
         let mut names =
             (0_u64..).map(|number| dir.join(format!("seg-{number:016x}.kos"))).filter(|to| !to.exists());
         for ((segment, ranges), to) in unreferenced.iter().zip(&mut names) {
-            // For a segment without referenced shards, a hard link suffices and needs no space, because the
-            // store will only unlink that segment, not modify it.
+            // If none of the segment's shards is still in use, hard-link the file, which takes no space. This
+            // is safe because the store will only unlink such a segment, and never modify it. Otherwise copy
+            // the shards.
             if in_use.contains(segment) || fs::hard_link(segment, &to).is_err() {
                 copy(segment, ranges, &to)
                     .or_else(|e| kos_types::ignore_not_found(fs::remove_file(&to)).and(Err(e)))?;
@@ -65,7 +68,8 @@ fn copy(segment: &Path, ranges: &[(u64, u64)], to: &Path) -> io::Result<()> {
     let mut end = 0;
     for &(offset, len) in ranges {
         from.seek(SeekFrom::Start(offset))?;
-        // A torn shard is shorter than its header says, and must not shift the next one.
+        // Seek to each shard's position explicitly. The previous shard may be truncated, and this shard must
+        // still start where the previous header implies.
         to.seek(SeekFrom::Start(end))?;
         io::copy(&mut (&from).take(len), &mut to)?;
         end += len;

@@ -75,8 +75,8 @@ impl DiskOwner for ShardNodeState {
 type MigrationRoute = (Vec<usize>, Option<Vec<usize>>);
 
 impl ShardNodeState {
-    /// Increments the node's generation when a disk has failed or recovered, which makes the leader reconcile
-    /// the node's shards.
+    /// Signals to the leader that a disk has failed or recovered, by incrementing the `generation` counter in
+    /// the node's status. The leader then compares the node's shards with the metadata.
     fn signal_disk_changes(&self, migration: &mut MigrationState) {
         let is_lost = |stalled_since: Option<Instant>| {
             stalled_since.is_none_or(|since| since.elapsed() > scaled_timeout(GRACE))
@@ -139,8 +139,8 @@ impl ShardNodeState {
             }
         }
         if is_list_changed {
-            // A new generation makes the leader reconcile the node, and rebuild the shards that it no longer
-            // lists.
+            // The set of unreadable shards has changed. Incrementing `generation` makes the leader list this
+            // node's shards again, and rebuild those that are missing from the list.
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
         let left = self.shards.move_to_disks(&batch, is_moved, allowed)?;

@@ -1,10 +1,12 @@
 //! Detects a shard index that is older than the shards, for example because only the system disk was restored
 //! from an image.
 //!
-//! Each shard directory has a generation number, which is recorded both in the index and in the directory. It
-//! is incremented durably in the index first, so a directory is ahead only if the index was rolled back. The
-//! directory stores the number as the length of a sparse file: a length changes atomically, and needs no
-//! space on a full disk.
+//! Each shard directory has a counter, its generation, which is recorded both in the index and in the
+//! directory. Each increment is made durable in the index first. The directory can therefore have the higher
+//! number only if the index was rolled back.
+//!
+//! The directory stores the number as the length of a sparse file, because a length changes atomically and
+//! needs no space on a full disk.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -23,10 +25,11 @@ use crate::storage::tiers::ShardDirUsage;
 use crate::sync::thread::Worker;
 
 const FILE: &str = "generation";
-/// The prefix of the generation keys in the shard index. The number of the shard directory follows it.
+/// The first byte of the keys under which the shard index stores generation numbers. The rest of the key is
+/// the number of the shard directory.
 const TABLE: u8 = b'g';
-/// Interval at which the generation of a modified directory is incremented. A shorter rollback of the index
-/// may not be detected.
+/// Interval at which the generation number of a modified directory is incremented. If the index is rolled
+/// back by less than this time, the rollback may go undetected.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for reading the generations at startup. It is long enough for a sleeping disk to spin up.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
@@ -42,7 +45,7 @@ fn in_index(db: &MetadataStore, place: usize) -> Result<u64> {
     Ok(db.get(&key(place))?.map_or(0, |value| keys::field(&value, 0)))
 }
 
-/// Each disk is accessed by a thread of its own, because it may hang.
+/// Runs a disk access on a new thread, so that a hung disk cannot block the caller.
 fn spawn<T: Send + 'static>(access: impl FnOnce() -> T + Send + 'static) -> Result<JoinHandle<T>> {
     let thread = thread::Builder::new().name("generation".into()).spawn(access);
     thread.map_err(|e| Error::io("start a thread for the shard generation", &e))
@@ -55,7 +58,8 @@ fn wait(limit: Duration, is_done: impl Fn() -> bool) {
     }
 }
 
-/// The generations that the shard directories record. Directories that cannot be read are left out: the store does not use them.
+/// The generation number stored in each shard directory, keyed by directory number. Unreadable directories
+/// are omitted, which is safe because the store does not use them either.
 pub(super) struct DiskGenerations(BTreeMap<usize, u64>);
 
 impl DiskGenerations {
@@ -67,12 +71,13 @@ impl DiskGenerations {
         Ok(Self(finished.filter_map(|(place, read)| Some((place, read.join().ok()?.ok()?.len()))).collect()))
     }
 
-    /// Whether any directory has a later generation than the index knows.
+    /// Whether any directory has a higher generation number than the shard index records for it, which means
+    /// that the index was rolled back.
     pub(super) fn is_ahead_of(&self, db: &MetadataStore) -> Result<bool> {
         self.0.iter().try_fold(false, |found, (&place, &on_disk)| Ok(found || on_disk > in_index(db, place)?))
     }
 
-    /// The records that make a rebuilt index as new as the directories.
+    /// Returns the records that store these generation numbers in the shard index.
     pub(super) fn records(&self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> {
         self.0.iter().map(|(&place, generation)| (key(place), Some(generation.to_be_bytes().to_vec())))
     }

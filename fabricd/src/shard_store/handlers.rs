@@ -24,11 +24,10 @@ use crate::storage::shards::{self, ShardIndexEntry};
 use crate::storage::writing::placement_rotation;
 
 impl ShardNodeState {
-    /// Returns a location of the shard that a sync will make durable, or `None` if the shard is missing or
-    /// damaged.
+    /// Prepares a shard for a sync and returns its location, or `None` if the shard is missing or damaged.
     ///
-    /// A sync covers only this process's writes, and a power failure may have torn earlier ones. A shard from
-    /// an earlier process is therefore verified and written again.
+    /// A shard that was written before this process started is verified and written again. This is necessary
+    /// because a sync covers only this process's writes, and a power failure may have torn the earlier write.
     fn syncable(&self, (id, index): ShardName) -> Result<Option<ShardLocation>> {
         let is_old = |location: &ShardLocation| {
             location.tier == TierId::Disk
@@ -89,7 +88,8 @@ impl ShardIo for ShardNodeState {
         let old = {
             let _index_guard = lock(&self.index_lock);
             let old = self.shards.locate(name.0, name.1)?;
-            // If this write fails, the index may point to either copy, so both stay until the next start.
+            // If this write fails, the index may point to either the old or the new copy of the shard.
+            // Neither is freed then; the next startup frees the unreferenced copy.
             self.db.write_by(WriteThread::Caller, [(shards::key(name.0, name.1), record)])?;
             old
         };
@@ -193,7 +193,8 @@ impl ShardStore for ShardNodeState {
     }
 
     fn check_leader(&self, epoch: RemovalEpoch) -> Result<()> {
-        // A node that is about to switch from the older protocol to Raft has no cluster state to check against.
+        // Accept the request if this node has no Raft replica yet, as during the switch from the older
+        // protocol. There is then no cluster state to check the sender against.
         self.replica_and_peers()
             .map_or(Ok(()), |(member, _)| leader_check::check(epoch, member.cluster_state().as_deref()))
     }
@@ -248,7 +249,9 @@ impl ShardStore for ShardNodeState {
 
     fn exchange_peers(&self, peer: &PeerAnnouncement) -> Result<PeerAnnouncement> {
         self.replica_and_peers().map(|(_, peers)| peers.exchange_announcement(peer)).inspect_err(|_| {
-            // A sender that knows no cluster is only probing whether this version supports the protocol.
+            // This machine has no Raft replica yet. If the sender names a cluster ID, remember that the
+            // cluster now uses Raft. A sender without one is only probing whether this release supports the
+            // protocol.
             self.is_met.fetch_or(!peer.clusters.is_empty(), Ordering::Relaxed);
         })
     }

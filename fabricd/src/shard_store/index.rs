@@ -30,7 +30,7 @@ pub(super) const MARK: &[u8] = b"n";
 pub(super) const FORMAT: &[u8] = b"kosfs shards, format 1";
 use crate::storage::shards::{self, ShardIndexEntry};
 
-/// The directory of the new index until it is complete.
+/// The directory in which a new shard index is built before it is renamed into place.
 const DRAFT: &str = "index.new";
 /// The directory that keeps the most recent damaged index.
 const DAMAGED: &str = "index.damaged";
@@ -155,7 +155,8 @@ fn check_mark(db: &MetadataStore, options: &NodeOptions) -> Result<()> {
         None if db.get(kos_core::keys::STATE)?.is_some() => {
             refused("this data directory holds a filesystem; start it with `kos up`")
         }
-        // Without the index every shard would count as garbage.
+        // Do not start with an empty index if the shard directories have been used before. The store would
+        // delete all their shards as garbage.
         None if options.shard_dirs().iter().any(|place| place.join("lock").exists()) => {
             Err(Error::new(Kind::Io, "open: the data directory has shards but no shard index"))
         }

@@ -4,8 +4,9 @@ use kos_core::cluster::ClusterState;
 use kos_rpc::RemovalEpoch;
 use kos_types::{Error, Kind, Result};
 
-/// Fails if `epoch` belongs to another cluster or to a deposed leader. `record` is the node's view of the
-/// cluster state, which is `None` while the node is joining.
+/// Fails if the fencing token `epoch` comes from another cluster or from a deposed leader. `record` is the
+/// cluster state as this node knows it. While the node is still joining, `record` is `None` and the check
+/// fails too.
 pub(super) fn check(epoch: RemovalEpoch, record: Option<&ClusterState>) -> Result<()> {
     match record {
         None => Err(refusal("this node has not joined the cluster yet")),

@@ -80,7 +80,8 @@ struct ShardNodeState {
     generation: AtomicU64,
     /// This machine's metadata replica and its peer connections, once replication has started.
     member: RwLock<Option<(Arc<Replica>, Arc<PeerConnections>)>>,
-    /// Another machine has reported that the cluster uses Raft, while this machine has no replica yet.
+    /// True if another machine has reported that the cluster uses Raft, while this machine had no Raft
+    /// replica yet.
     is_met: AtomicBool,
     /// The first data directory.
     state: PathBuf,
@@ -93,8 +94,7 @@ pub struct ShardNode {
     inner: Arc<ShardNodeState>,
     workers: Vec<Worker>,
     server: Option<ShardServer>,
-    /// Passes incoming connections that are meant for the leader to the leader in this process, if there is
-    /// one.
+    /// If this process is also the leader, hands it the incoming connections that are meant for the leader.
     listener_dispatch: Arc<ListenerDispatch>,
 }
 
@@ -155,8 +155,8 @@ impl ShardNode {
             state: first.clone(),
             near: cache.transpose()?,
         });
-        // Free truncated or missing shards now. They are left out of listings, so the leader would never free
-        // them.
+        // Free truncated or missing shards now. The leader would never free them, because this node omits
+        // them when it lists its shards.
         let lost = index.iter().filter(|shard| inner.shards.tiers.has_lost(&shard.2));
         let lost: Vec<ShardName> = lost.map(|shard| (shard.0, shard.1)).collect();
         if !lost.is_empty() {
@@ -280,8 +280,8 @@ impl ShardNode {
         let mut inner =
             Arc::into_inner(self.inner).ok_or_else(|| Error::new(Kind::Busy, "close: the node is in use"))?;
         inner.sync_index()?;
-        // Delete the cached copies first. Otherwise one copy that an application still has open would keep
-        // the memory of all of them allocated.
+        // Delete the cached copies before unmounting the memory tier. If an application still has one copy
+        // open, the tmpfs stays alive, and every file left in it would keep using memory.
         inner.near.as_ref().map_or(Ok(()), NodeSealedCache::clear)?;
         inner.shards.evacuate_memory()?;
         inner.db.close();

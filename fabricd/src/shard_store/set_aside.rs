@@ -1,4 +1,5 @@
-//! Sets shards aside for `kos rescue`, and expires set-aside shards and replicas.
+//! Sets shards aside: takes them out of use, but keeps a copy that `kos rescue` can read. Also starts the
+//! worker that deletes set-aside shards and metadata replicas when they expire.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -13,8 +14,9 @@ use crate::maintenance::set_aside::{expire_in, space};
 use crate::sync::thread::Worker;
 
 impl ShardNodeState {
-    /// Copies shards into a segment file of their own, then frees them. Nothing is freed unless the copy is durable.
-    /// A shard that cannot be read stays in place, and is reported after the others have moved.
+    /// Copies shards into a separate segment file for `kos rescue`, and frees the originals once the copy is
+    /// durable. An unreadable shard stays in place; its error is returned after the other shards have been
+    /// moved.
     pub(super) fn move_aside(&self, shards: &[ShardName]) -> Result<()> {
         let failed = |e: io::Error| Error::io("set shards aside", &e);
         if space(&self.state).map_err(failed)? != SpaceLevel::Enough {
@@ -23,7 +25,8 @@ impl ShardNodeState {
         let dir = set_aside::shard_dir(&self.state.join(cluster_files::REPLICA_DIR)).map_err(failed)?;
         let Some(&(first, index)) = shards.first() else { return Ok(()) };
         let path = dir.join(format!("seg-{:014x}{index:02x}.kos", first.0));
-        // A request that is repeated after a timeout must not truncate the earlier copy.
+        // Append instead of truncating. If this request is a retry after a timeout, the file may already hold
+        // shards from the first attempt.
         let mut file = File::options().create(true).append(true).open(&path).map_err(failed)?;
         let end = file.metadata().map_err(failed)?.len();
         file.set_len(end.next_multiple_of(kos_types::limits::BLOCK_BYTES as u64)).map_err(failed)?;

@@ -40,8 +40,9 @@ pub(super) fn run(options: &NodeOptions, mark: Change) -> Result<()> {
             .and_then(|()| sync(state))
             .map_err(failed)?;
     }
-    // The epochs of the old mirrors are no longer needed: this database is complete, and the cluster state
-    // tracks the replicas from now on.
+    // Delete the epoch records, with which a standalone node tracks which of its metadata mirrors are
+    // current. They are no longer needed: this database is complete, and the cluster state tracks the
+    // replicas from now on.
     metadata::forget_epochs(&moved).map_err(failed)?;
     if own.exists() {
         return Ok(());

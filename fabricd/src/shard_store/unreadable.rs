@@ -8,8 +8,8 @@ use kos_rpc::ShardName;
 use kos_rpc::limits::SHARDS_PER_MESSAGE_MAX;
 use kos_types::lock;
 
-/// The set of unreadable shards, limited to [`SHARDS_PER_MESSAGE_MAX`]. Further shards are added once the leader
-/// has dealt with these.
+/// The set of unreadable shards. It holds at most [`SHARDS_PER_MESSAGE_MAX`] entries. Further shards are
+/// added after the leader has made room by replacing or freeing shards in the set.
 #[derive(Default)]
 pub(super) struct UnreadableShards(Mutex<BTreeSet<ShardName>>);
 
@@ -20,7 +20,7 @@ impl UnreadableShards {
         names.len() < SHARDS_PER_MESSAGE_MAX && names.insert(name)
     }
 
-    /// Returns true if the shard was listed.
+    /// Removes a shard from the set, and returns true if it was present.
     pub(super) fn remove(&self, name: ShardName) -> bool {
         lock(&self.0).remove(&name)
     }

@@ -1,6 +1,12 @@
-//! Protects shards after the metadata has gone back in time, through a recovery or a leader restored from a
-//! disk image. The abandoned, newer metadata may reference shards that the current metadata does not. Such
-//! shards are set aside for `kos rescue` instead of being freed.
+//! Protects shards after the metadata has been rolled back, either by `kos recover` or because the leader was
+//! restored from a disk image.
+//!
+//! The newer metadata that the rollback discarded is called *abandoned*. It may reference shards that the
+//! current metadata does not. Such shards are *set aside* instead of being freed: the node stops using them,
+//! but keeps them for `kos rescue`.
+//!
+//! Stripe IDs are allocated in consecutively numbered ranges, called *batches*. A stripe's batch number
+//! therefore shows whether it was written before or after a rollback.
 
 use std::time::Duration;
 
@@ -16,29 +22,38 @@ use super::reconcile::ReconcileOutcome;
 use super::stripes::Stripes;
 use crate::metadata::db::MetadataStore;
 
-/// The key of the recovery record. Its value holds the last batch of stripe ids that the abandoned metadata
-/// may have used, the time of the recovery, and the id of the recovered cluster.
+/// The key of the record that describes the latest `kos recover`. The value has three fields:
+/// - the last batch (range of stripe IDs) that the metadata may have used before it was rolled back;
+/// - the time of the recovery;
+/// - the ID of the recovered cluster.
 const LAST_BATCH: &[u8] = b"r";
-/// The key of the record written at the start of the current [`kos_replication::Lineage`]. Its value holds the
-/// last batch of stripe ids that was opened, the last batch that was skipped, the time, and the lineage's id.
+/// The key of the record that describes the latest possible rollback: a leader started without proof that it
+/// had every acknowledged change. The value has four fields:
+/// - the last batch (range of stripe IDs) that this leader knew to be in use;
+/// - the last batch that it skipped;
+/// - the time;
+/// - the ID of the [`kos_replication::Lineage`] that identifies this event.
 const LINEAGE: &[u8] = b"v";
-/// The number of stripe id batches that a recovery skips, to avoid reusing ids. A leader opens one batch when
-/// it starts, and one per million stripes.
+/// The number of batches (ranges of stripe IDs) that are skipped after `kos recover`, so that no ID is used
+/// twice. For scale: a leader uses one batch when it starts, and one more per million stripes.
 const BATCHES_SKIPPED: u64 = 4096;
-/// For this many seconds after a recovery, surplus shards of known stripes are set aside too. A restored backup does not know
-/// where a rebuild has moved them.
+/// For this many seconds after `kos recover`, a shard that is on a different node than the metadata records
+/// is kept for `kos rescue` instead of being freed. A rebuild may have moved the shard there after the
+/// restored backup was taken.
 const PLACEMENT_DOUBT_SECS: u64 = 7 * 24 * 3600;
-/// For this many seconds after the metadata may have gone back in time, compaction assumes that abandoned
-/// metadata exists on a machine or disk that has not returned yet.
+/// For this many seconds after a possible rollback of the metadata, compaction avoids rewriting older
+/// stripes. A machine or disk that is still offline may hold newer metadata that references them.
 const RETURN_SECS: u64 = 7 * 24 * 3600;
-/// Maximum number of shards in one set-aside request. The node has to copy each of them.
+/// Maximum number of shards that one request asks a node to keep for `kos rescue`. The limit is low because
+/// the node has to copy each shard.
 const SHARDS_MAX: usize = 32;
 
 fn fields<const N: usize>(tables: &impl MetadataRead, key: &[u8]) -> Result<Option<[u64; N]>> {
     Ok(tables.get(key)?.map(|value| std::array::from_fn(|nth| keys::field(&value, 8 * nth))))
 }
 
-/// Returns the metadata changes that skip all stripe id batches up to `batch` and store `note` under `key`.
+/// Returns the metadata changes that mark all batches (ranges of stripe IDs) up to `batch` as used, and that
+/// store the fields `note` under `key`.
 fn skip_to(state: StateRecord, batch: u64, key: &[u8], note: &[u64]) -> Changes {
     let note = note.iter().flat_map(|field| field.to_be_bytes()).collect();
     Changes::from([
@@ -47,19 +62,22 @@ fn skip_to(state: StateRecord, batch: u64, key: &[u8], note: &[u64]) -> Changes 
     ])
 }
 
-/// The changes that record a recovery. They skip stripe ids, so that new shards cannot replace those of the abandoned metadata.
+/// Returns the metadata changes that record a run of `kos recover`. They also skip `skipped` batches (ranges
+/// of stripe IDs), so that new shards cannot overwrite shards which only the discarded metadata references.
 pub(crate) fn recovery(state: StateRecord, skipped: u64, cluster: u64) -> Changes {
     let batch = state.batch + skipped;
     skip_to(state, batch, LAST_BATCH, &[batch, now(), cluster])
 }
 
-/// If this cluster was created by a recovery that no leader has recorded yet, records it and returns true.
+/// If `kos recover` created this cluster and the metadata does not record that yet, writes the record and
+/// returns true.
 pub(crate) fn record_recovery(db: &MetadataStore) -> Result<bool> {
     let Some(record) = db.leadership().and_then(kos_replication::LeaderHandle::cluster_state) else {
         return Ok(false);
     };
-    // Ignore a recovery by release 0.1.0, recognizable because it skipped no terms. It has already deleted
-    // the abandoned shards.
+    // Ignore a `kos recover` that release 0.1.0 ran, because that release has already deleted the shards that
+    // would need protection. It can be recognized by its low term: later releases skip `RECOVERY_TERMS`
+    // terms.
     let is_recovered = !record.before.is_empty() && record.term(0) >= RECOVERY_TERMS;
     if !is_recovered || fields(db, LAST_BATCH)?.is_some_and(|[_, _, cluster]| cluster == record.id) {
         return Ok(false);
@@ -68,10 +86,12 @@ pub(crate) fn record_recovery(db: &MetadataStore) -> Result<bool> {
     Ok(true)
 }
 
-/// Skips stripe ids if a new lineage has begun: the metadata may be older than the shards.
+/// Skips ahead in the stripe IDs if a leader has started without proof that its metadata is the newest (a new
+/// [`kos_replication::Lineage`]). Existing shards may then have IDs that this metadata considers unused.
 ///
-/// The number of skipped batches follows the clock. Two starts from the same disk image therefore use different batches, and a
-/// node that restarts in a loop uses at most one for each second.
+/// The number of batches (ranges of stripe IDs) to skip is derived from the seconds since the previous skip.
+/// Two starts from the same disk image therefore use different batches, and a node that restarts in a loop
+/// skips at most one batch per second.
 pub(crate) fn record_lineage(db: &MetadataStore) -> Result<()> {
     let Some(lead) = db.leadership() else { return Ok(()) };
     let (id, [_, _, time, noted]) =
@@ -84,7 +104,8 @@ pub(crate) fn record_lineage(db: &MetadataStore) -> Result<()> {
     db.write(skip_to(state, batch, LINEAGE, &[opened, batch, now(), id]))
 }
 
-/// Whether abandoned metadata may exist, `age` seconds after the current lineage began.
+/// Whether some machine may hold metadata changes that this leader lacks. `divergence` is what the members
+/// have reported, and `age` is the number of seconds since the possible rollback.
 const fn may_have_diverged(divergence: Divergence, age: u64) -> bool {
     match divergence {
         Divergence::None => false,
@@ -94,7 +115,9 @@ const fn may_have_diverged(divergence: Divergence, age: u64) -> bool {
 }
 
 impl Stripes {
-    /// Returns the last batch of stripe ids whose live stripes abandoned metadata may reference too.
+    /// Returns the last batch (range of stripe IDs) whose stripes may also be referenced by metadata that a
+    /// rollback discarded. `kos rescue` may need those stripes. Returns `None` if no such metadata is
+    /// expected to exist.
     pub(crate) fn last_shared_batch(&self) -> Result<Option<u64>> {
         let db = &*self.db;
         let recovery =
@@ -107,9 +130,11 @@ impl Stripes {
         Ok(recovery.max(may_have_diverged(divergence, now().saturating_sub(time)).then_some(opened)))
     }
 
-    /// Removes unreferenced shards from a node: sets aside those that abandoned metadata may need, and frees
-    /// the others. Shards that cannot be classified until every machine has responded are reported as
-    /// undecided.
+    /// Removes shards that the current metadata does not reference from a node. If metadata that a rollback
+    /// discarded may reference a shard, the node keeps that shard for `kos rescue`. Other shards are freed.
+    ///
+    /// Some shards cannot be classified until every machine has responded. They stay in place, and are added
+    /// to `outcome.undecided`.
     pub(super) fn release(
         &self,
         node: &RemoteNode,
@@ -150,8 +175,8 @@ impl Stripes {
         let mut failure = None;
         for shards in abandoned.chunks(SHARDS_MAX) {
             match node.client.set_aside(shards, limit) {
-                // Reconciliation must finish despite this error, or the node's missing shards would never be
-                // rebuilt. The next reconciliation tries again.
+                // Remember this error but continue. Aborting would stop the check of the node's shards, so
+                // its missing shards would never be rebuilt. The next check retries this request.
                 Err(e) if !matches!(e.kind(), Kind::TimedOut | Kind::Stale) => failure = Some(e),
                 Err(e) => return Err(e),
                 Ok(()) => outcome.freed += shards.len() as u64,

@@ -17,7 +17,8 @@ use super::safety::tolerates_a_loss;
 use super::stripes::Stripes;
 use super::writing::{PendingStripe, placement_rotation};
 
-/// Maximum number of direct writes in progress. Beyond it, mounts send their stripes through the leader.
+/// Maximum number of stripes that mounts may be writing directly to the nodes at once. Further stripes must
+/// be written through the leader.
 const ASSIGNED_MAX: usize = 16 << 10;
 
 /// A stripe whose shards a mount is sending to the nodes.
@@ -47,14 +48,16 @@ impl Stripes {
         self.require_cluster()?;
         let nodes = &self.tiers().nodes;
         let order = nodes.placement_order((id, 0), &[]);
-        // Only a write through the leader can fall back to the 2+2 erasure code.
+        // Refuse the direct write if too few nodes accept shards for the stripe to survive a node failure.
+        // The mount then writes through the leader, which can switch to the 2+2 erasure code.
         if tolerates_a_loss(policy.geometry, nodes.members())
             && !tolerates_a_loss(policy.geometry, order.len())
         {
             return Err(Error::new(Kind::Busy, "too few nodes take shards: stripes go through the leader"));
         }
         let order: Vec<_> = order.into_iter().cycle().take(policy.geometry.n()).collect();
-        // The mount would wait a long time for the slow node, and then fall back to the leader anyway.
+        // Refuse the direct write if a chosen node is slow. The mount would wait a long time for that node,
+        // and then write through the leader anyway.
         if order.iter().flatten().any(|node| nodes.find(*node).is_ok_and(RemoteNode::is_lagging)) {
             return Err(Error::new(
                 Kind::Busy,
@@ -73,7 +76,8 @@ impl Stripes {
         Ok(order.into_iter().map(|node| node.unwrap_or(NodeId::FIRST)).collect())
     }
 
-    /// Stores a shard of a direct write that was assigned to this node.
+    /// Stores a shard that a mount has sent directly to this node. [`Self::assign`] must have chosen this
+    /// node for the shard.
     pub(crate) fn receive_shard(&self, (id, index): ShardName, bytes: &[u8]) -> Result<()> {
         let header = shard::decode_header(bytes)?;
         if (header.stripe, header.index) != (id, index) {
@@ -108,7 +112,8 @@ impl Stripes {
     pub(crate) fn complete_assigned(&self, id: StripeId, len: u64) -> Result<()> {
         let mut pending = self.uncommitted.pending();
         let Some(entry) = lock(&self.uncommitted.assigned.0).remove(&id) else {
-            // This may be a retry of a request whose response was lost.
+            // Succeed if the write is already complete, because the mount may be retrying after a lost
+            // response.
             return if pending.get(&id).is_some_and(|before| before.len == len) {
                 Ok(())
             } else {

@@ -19,8 +19,9 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an unseal waits for all nodes to evict their copies of the file.
 const EVICT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(5);
-/// Limits for applying a changed `user.kos.near` attribute: the number of queued inodes, the entries scanned
-/// below one directory, and the page size of that scan.
+/// The `user.kos.near` attribute selects the nodes that should cache a file. These constants limit the work
+/// of applying a change to it: the number of queued inodes, the entries scanned below one directory, and the
+/// page size of that scan.
 const PREFETCH_QUEUE_MAX: usize = 1024;
 const PREFETCH_SCAN_MAX: usize = 1 << 20;
 const LIST_PAGE: usize = 256;
@@ -34,14 +35,15 @@ struct CacheCoordinatorState {
     acknowledged: BTreeMap<NodeId, u64>,
     /// Files that are being unsealed, and must not be cached.
     unsealing: BTreeSet<Ino>,
-    /// Files and directories whose sealed files have yet to be assigned according to their `user.kos.near`
-    /// attribute.
+    /// Files and directories whose `user.kos.near` attribute has yet to be applied. That attribute selects
+    /// the nodes that should cache the sealed files.
     prefetch_queue: BTreeSet<Ino>,
 }
 
 /// Decides which nodes cache which sealed files, and tracks their progress.
 pub(crate) struct CacheCoordinator {
-    /// Whether the cluster can include other machines. If not, no mount would read the caches of other nodes.
+    /// Whether the cluster can include other machines. If not, coordination is switched off, because no mount
+    /// would read the caches of the other nodes.
     pub(crate) is_enabled: bool,
     state: Mutex<CacheCoordinatorState>,
 }
@@ -72,7 +74,8 @@ impl CacheCoordinator {
         lock(&self.state)
     }
 
-    /// Returns the file's current seal and size, or `None` if it is not sealed or is too small to cache.
+    /// Returns the identity and size of the file's current sealed version, or `None` if the file is not
+    /// sealed or is too small to cache.
     fn cacheable_file<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<CacheableFile>> {
         let attr = read::inode(tables, ino)?.attr;
         if attr.size < BYTES_MIN {
@@ -238,7 +241,8 @@ impl CacheCoordinator {
         let unknown = {
             let mut state = self.state();
             if state.acknowledged.insert(id, version).is_none() {
-                // The node may be new, so check whether the attributes of known files select it.
+                // This is the first report from the node, so the node may be new. Recheck all cached files,
+                // because their `user.kos.near` attribute may ask for a copy on this node.
                 let known = state.table.files();
                 state.prefetch_queue.extend(known);
             }
@@ -250,8 +254,8 @@ impl CacheCoordinator {
         Ok(())
     }
 
-    /// Takes over a cache entry that `node` reports but this leader does not know, because an earlier leader
-    /// assigned it.
+    /// Adds an existing cache entry on `node` to this leader's plan. Called when the node reports an entry
+    /// that an earlier leader assigned.
     fn adopt<T: MetadataRead>(&self, tables: &T, seal: Seal, node: NodeId) -> Result<()> {
         // Ignore the cache entry of a deleted file.
         let found = match Self::cacheable_file(tables, seal.ino) {
@@ -283,8 +287,8 @@ impl CacheCoordinator {
         self.state().table.set_leader_entries(has);
     }
 
-    /// Checks for slow nodes that delay the nodes fetching from them, and reorders those chains. Called every
-    /// few seconds.
+    /// Moves slow nodes within their fetch chains. In a chain, each node copies a file from the previous
+    /// node, so a slow node delays all nodes after it. Called every few seconds.
     pub(crate) fn check_slow_nodes(&self) {
         let mut state = self.state();
         if state.table.demote_slow_nodes() {
@@ -331,8 +335,8 @@ impl CacheCoordinator {
         let until = Instant::now() + EVICT_TIMEOUT;
         loop {
             let state = self.state();
-            // Do not wait for an unreachable node. Its copy belongs to the old seal, so no mount will open it
-            // again.
+            // Do not wait for an unreachable node. Its cached copy is tied to the sealed version of the file
+            // that is now ending, so no mount will open that copy again.
             let has_acknowledged = |node: &RemoteNode| {
                 !node.is_reachable()
                     || state.acknowledged.get(&node.client.node()).is_some_and(|sent| *sent >= version)

@@ -16,7 +16,9 @@ const fn degraded(policy: Policy) -> Policy {
 }
 
 impl Stripes {
-    /// Replaces an uncommitted stripe that would not survive the loss of a node, if possible. Returns the id to commit.
+    /// Rewrites the uncommitted stripe `id` with the 2+2 erasure code if it would not survive the loss of a
+    /// node. Returns the ID to commit: that of the new stripe, or `id` if the rewrite was unnecessary or
+    /// failed.
     pub(crate) fn protect(
         &self,
         id: StripeId,
@@ -25,8 +27,8 @@ impl Stripes {
     ) -> StripeId {
         let Some(policy) = self.exposed_policy(id) else { return id };
         let recode = || {
-            // 2+2 takes more space than was reserved for the write, so it must not use up the reservations of
-            // other writes.
+            // Rewrite only if there is space to spare. A 2+2 stripe is larger than the space that was
+            // reserved for this write, and must not take space that other writes have reserved.
             if !self.has_headroom()? {
                 return Err(Error::new(Kind::NoSpace, "less than 5% of the space is free"));
             }
@@ -86,8 +88,9 @@ impl Stripes {
         }
     }
 
-    /// As [`Self::make_durable`], for a stripe that replaces committed data. Discards the stripe if it would not survive the loss
-    /// of a node or disk, unless there are too few of them for that.
+    /// Like [`Self::make_durable`], for a stripe that replaces committed data. Discards the stripe and fails
+    /// if losing one node or disk would destroy it. That check is skipped if too few nodes or disks are
+    /// configured to tolerate any loss.
     pub(crate) fn make_replacement_durable(&self, stripe: (StripeId, Policy, u64)) -> Result<DurableStripes> {
         let durable = self.make_durable(&[stripe])?;
         if durable.is_needlessly_exposed(&self.tiers().placement_view()) {

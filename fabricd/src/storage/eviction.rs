@@ -16,8 +16,8 @@ use super::reservations::coded;
 use super::stripes::Stripes;
 use super::writing::placement_rotation;
 
-/// The high watermark, in percent of the memory tier or of a share. Above it, cached copies of sealed files
-/// are evicted, and then stripes are spilled to disk.
+/// The high watermark, in percent of the memory tier or of a share (a named portion of the tier). When usage
+/// exceeds it, cached copies of sealed files are evicted first, and then stripes are spilled to disk.
 pub(crate) const HIGH_WATERMARK: u64 = 90;
 /// The low watermark, in percent. Eviction stops when usage has fallen to this level.
 pub(crate) const LOW_WATERMARK: u64 = 80;
@@ -29,8 +29,9 @@ const CONTENTION_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum time that a write waits for space in the memory tier.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Spills about `bytes` of the least recently used stripes of a share (of the whole tier for `Share::NONE`).
-/// Returns the bytes moved, or `None` if there is nothing left to spill.
+/// Moves about `bytes` of the least recently used stripes from memory to disk. `share` restricts this to one
+/// named portion of the memory tier, unless it is `Share::NONE`. Returns the bytes moved, or `None` if there
+/// is nothing left to move.
 pub(crate) fn spill(
     stripes: &Stripes,
     log: &dyn StorageLog,
@@ -47,8 +48,8 @@ pub(crate) fn spill(
     Ok((!ids.is_empty()).then_some(moved))
 }
 
-/// Tries to make `bytes` available in a share (in the whole tier for `Share::NONE`) by spilling unpinned
-/// stripes. Returns `Ok` even if it could not free enough.
+/// Tries to free `bytes` of memory by moving unpinned stripes to disk. `share` is the portion of the memory
+/// tier that needs the space, or `Share::NONE` for the whole tier. Returns `Ok` even if too little was freed.
 pub(crate) fn make_space(
     stripes: &Stripes,
     copies: &LocalSealedCache,
@@ -85,7 +86,8 @@ impl Stripes {
         bytes_max: u64,
         log: &dyn StorageLog,
     ) -> Result<(u64, usize)> {
-        // While the metadata rejects writes, every attempt would leak the shards that it writes.
+        // Do not move shards while the metadata store rejects writes. The new copies could not be recorded,
+        // so every attempt would leak them.
         self.db.check_writable()?;
         let (mut moves, mut locked, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut gathered = Ok(());
@@ -129,8 +131,9 @@ impl Stripes {
         if record.policy.class == Class::Disk || (to == TargetTier::Disk && pin == Pin::Ram) {
             return Ok(());
         }
-        // Promote an unpinned stripe only if its share stays below the low watermark. A pinned stripe was
-        // already admitted when it was written.
+        // Move an unpinned stripe into memory only if its share of the memory tier stays below the low
+        // watermark. A pinned stripe skips this check, because its share's limit was checked when the stripe
+        // was written.
         let (used, max) = self.tiers().shares.usage(share);
         if to == TargetTier::Pinned
             && pin == Pin::None

@@ -11,7 +11,7 @@ use kos_store::Disk;
 const REBALANCE_START: u64 = 100;
 const REBALANCE_STOP: u64 = 30;
 
-/// The failure domains and the draining shard directories that follow from one disk list.
+/// The failure domains and the draining shard directories of a node, derived from its disk list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct DiskTopology {
     /// Maps each shard directory to the first shard directory in the same data directory. Empty if only one

@@ -18,8 +18,9 @@ const ENTRIES_MAX: usize = 4096;
 const QUEUE_MAX: usize = 4096;
 const SEEN_MAX: usize = 4096;
 
-/// Returns the memory that a cached copy of the file needs, and whether the file is dense (at least 7/8
-/// data). A dense file uses huge pages, which are read twice as fast but allocate its holes too.
+/// Returns the memory that a cached copy of the file needs, and whether the file is dense (at least 7/8 data
+/// rather than holes). A dense file is cached in huge pages. That doubles the read speed, but the file's
+/// holes then take memory too.
 pub(crate) const fn cache_footprint(attr: &Attr) -> (u64, bool) {
     let dense = attr.bytes >= attr.size / 8 * 7;
     (if dense { attr.size } else { attr.bytes }, dense)
@@ -44,7 +45,7 @@ struct LocalCacheState {
     filling: Option<Ino>,
     /// Deleted files whose entries could not be evicted yet, because the kernel still had them open.
     deleted: BTreeSet<Ino>,
-    /// Files that are being unsealed, and must not be cached or lent.
+    /// Files that are being unsealed. They must not be cached, and no mount may open a cached copy of them.
     unsealing: BTreeSet<Ino>,
 }
 
@@ -56,11 +57,12 @@ pub(crate) struct LocalSealedCache {
 }
 
 impl LocalSealedCache {
-    /// Opens the cache, and deletes the entries of an earlier process; existing readers of those are
-    /// unaffected.
+    /// Opens the cache, and deletes the entries that an earlier process left. Programs that have such an
+    /// entry open can keep reading it.
     ///
-    /// `keeps` is called with each entry's inode and size, and retains the entry by returning its memory
-    /// usage. That is needed for entries that the kernel still reads for a mount which survived the restart.
+    /// `keeps` is called with each entry's inode and size. If it returns the entry's memory usage, the entry
+    /// is kept. This is needed when a mount has survived the restart and the kernel is still reading the
+    /// entry for that mount.
     pub(crate) fn open(dir: Option<PathBuf>, keeps: impl Fn(Ino, u64) -> Option<u64>) -> Result<Self> {
         let mut state = LocalCacheState::default();
         if let Some(dir) = &dir {
@@ -119,8 +121,8 @@ impl LocalSealedCache {
         }
     }
 
-    /// Evicts a file's cached copy, then calls `change` to unseal the file. No new copy is made or lent in
-    /// the meantime.
+    /// Evicts a file's cached copy, then calls `change` to unseal the file. Until `change` returns, the file
+    /// is not cached again and no mount can open a cached copy of it.
     ///
     /// # Errors
     /// `InUse` if the cached copy is open; any error of `change`.
@@ -159,8 +161,8 @@ impl LocalSealedCache {
     fn evict_if_idle(&self, state: &mut LocalCacheState, ino: Ino) -> bool {
         let Some(path) = self.path(ino) else { return true };
         if state.entries.contains_key(&ino) {
-            // Ask the kernel instead of the mounts: a mapping can outlive its descriptor, and both can
-            // outlive the mount.
+            // Ask the kernel whether the cached copy is in use, because the mounts cannot know. A mapping can
+            // outlive its file descriptor, and both can outlive the mount.
             if mapped_file::is_open_elsewhere(&path) {
                 return false;
             }
@@ -271,8 +273,8 @@ impl LocalCacheState {
         }
     }
 
-    /// Records a cache miss. A file that is opened once may never be read again, so only the second open
-    /// queues it and allows evictions for it.
+    /// Records a cache miss. The first miss is only remembered, because the file may never be read again. The
+    /// second miss queues the file for caching, and allows other entries to be evicted to make room.
     fn record_miss(&mut self, ino: Ino) {
         if let Some(at) = self.seen.iter().position(|seen| *seen == ino) {
             self.seen.remove(at);

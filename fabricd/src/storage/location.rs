@@ -8,12 +8,12 @@ use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, Strip
 
 use super::layout::DiskTopology;
 
-/// Marks a shard in the memory tier in the first byte of an encoded location. The directory number needs only
-/// the low five bits.
+/// The bit in the first byte of an encoded location that marks a shard in the memory tier. The low five bits
+/// of that byte hold the shard directory number.
 const MEMORY_BIT: u8 = 0x80;
 
-/// Marks a shard that is pinned in memory. Only shard nodes need this bit, because they cannot look up the
-/// stripe's policy.
+/// The bit in the first byte of an encoded location that marks a shard as pinned in memory. Only nodes that
+/// just store shards need this bit, because they cannot look up the stripe's policy in the metadata.
 const PINNED_BIT: u8 = 0x40;
 const SHARD_DIR_BITS: u8 = 0x1f;
 
@@ -188,7 +188,7 @@ impl PlacementView {
             TierId::Nodes if self.drained.iter().any(|node| usize::from(node.0) == place) => return 0,
             TierId::Nodes => return self.limit_of_node(geometry),
         };
-        // If no directory accepts shards, there is nowhere to move them, so there is no limit.
+        // If no directory accepts shards, return no limit, because excess shards would have nowhere to go.
         geometry.n().checked_div(places).map_or(usize::MAX, |_| geometry.n().div_ceil(places))
     }
 

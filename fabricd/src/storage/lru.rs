@@ -6,7 +6,8 @@ use std::sync::{Mutex, MutexGuard};
 
 use kos_types::{StripeId, lock};
 
-/// Maximum number of stripes that wait for promotion after being read from disk. Further reads are ignored.
+/// Maximum number of stripes that are queued to move back into memory after being read from disk. While the
+/// queue is full, reads add no more stripes.
 const HOT_MAX: usize = 4096;
 
 #[derive(Default)]
@@ -56,8 +57,8 @@ impl Lru {
         }
     }
 
-    /// Records a read without ever queuing a promotion. Shard nodes use this, because they do not promote
-    /// shards.
+    /// Records a read, but never queues the stripe to move from disk into memory. Nodes that only store
+    /// shards use this, because they never move shards back into memory.
     pub(crate) fn touch_in_memory(&self, id: StripeId) {
         let mut state = self.state();
         let tick = state.tick();

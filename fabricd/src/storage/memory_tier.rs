@@ -10,8 +10,9 @@ const RAM_SHARD_DIRS: usize = 6;
 /// The mount source of the memory tier, by which `kos down --wipe` recognizes it.
 const RAM_SOURCE: &str = "kosfs-ram";
 
-/// Uses huge pages only where an append fills them, so they need no zeroing and are released whole when the
-/// shard is freed. With `huge=always`, an append would zero the rest of its page (docs/design/storage.md).
+/// The mount option that uses a huge page only where an append fills the whole page. Such a page needs no
+/// zeroing, and is released whole when its shard is freed. With `huge=always`, each append would also have to
+/// zero the rest of its page (docs/design/storage.md).
 const HUGE: &str = ",huge=within_size";
 /// Mount options that not every kernel supports, in order of preference. `noswap` keeps the tier's data in
 /// RAM.
@@ -67,8 +68,8 @@ impl RamDir {
 
     pub(super) fn detach(&self) -> Result<()> {
         let unmounted = match unmount(&self.dir, UnmountFlags::empty()) {
-            // Applications still have cached copies open. With a lazy unmount, the memory is released when
-            // they close them.
+            // Applications still have cached copies open, so unmount lazily. The memory is released once
+            // those files are closed.
             Err(rustix::io::Errno::BUSY) => unmount(&self.dir, UnmountFlags::DETACH),
             other => other,
         };

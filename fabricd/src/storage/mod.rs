@@ -56,10 +56,11 @@ pub(crate) trait StorageLog: Sync {
     /// Makes all earlier metadata changes durable.
     fn sync(&self) -> Result<()>;
 
-    /// Confirms that this node is still the leader, so that no newer metadata can reference shards which are
-    /// unreferenced here.
+    /// Confirms that this node is still the leader. Call this before freeing unreferenced shards, because a
+    /// newer leader's metadata could reference them.
     fn confirm_leadership(&self) -> Result<()>;
 
-    /// Commits the new node of each of `shards`, together with the changes to the local shard index.
+    /// Records in the metadata that each of `shards` has moved to the given node. The same commit applies
+    /// `index` to the local shard index.
     fn move_shards(&self, shards: Vec<(StripeId, u8, NodeId)>, index: IndexChanges) -> Result<()>;
 }

@@ -24,19 +24,20 @@ use super::rebuild_delay;
 use super::stragglers::{SYNC_TIMEOUT, Stragglers};
 use crate::status::NodeOutage;
 
-/// Timeout for storing a shard on a node. It leaves time to wait for the node's metadata replica too, within
-/// the 5 s that a write may take.
+/// Timeout for storing a shard on a node. A whole write may take 5 s, and the remainder is left for waiting
+/// on the node's metadata replica.
 const PUT_TIMEOUT: Duration = Duration::from_secs(4);
-/// The shorter timeout for storing a shard on a node whose metadata replica is lagging. Its disk may be
-/// stalled, and applications have already waited for it once.
+/// The shorter timeout for storing a shard on a node whose metadata replica is lagging. The lag suggests a
+/// stalled disk and has already delayed applications, so they should not wait out a full timeout as well.
 const LAGGING_PUT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node whose oldest shard write has taken this long is stalled, and gets no new shards. The leader thus
-/// knows of the stall by the time a mount's direct write times out.
+/// A node counts as stalled, and gets no new shards, once its oldest unfinished shard write has taken this
+/// long. The value is low enough that the leader knows of the stall by the time a mount's own write to that
+/// node times out.
 const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// A stalled node has recovered once none of its shard writes in progress is older than this.
 const STALL_CLEAR_THRESHOLD: Duration = Duration::from_millis(500);
-/// After a sync has given up on a node, later syncs skip waiting for it for this long, provided that the
-/// other nodes hold enough shards.
+/// How long a node counts as slow after a sync has given up on it. During this time, syncs do not wait for
+/// the node if the other nodes hold enough shards.
 const STRAGGLER_PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for small requests, such as status polls.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -65,9 +66,11 @@ pub(crate) struct RemoteNode {
     /// Whether the node runs on the leader's machine.
     pub(crate) is_local: bool,
     is_reachable: AtomicBool,
-    /// The node has returned, and its shards have not yet been reconciled or its stripes reassessed.
+    /// True from the moment the node comes back until its shards have been compared with the metadata and the
+    /// redundancy of the stripes has been rechecked.
     is_unreconciled: AtomicBool,
-    /// The node may store shards that it should have freed, so it must be reconciled.
+    /// Requests a comparison of the node's shards with the metadata, because the node may store shards that
+    /// should have been freed.
     reconcile_requested: AtomicBool,
     /// When a sync last gave up waiting for the node.
     straggled_at: Mutex<Option<Instant>>,
@@ -77,13 +80,14 @@ pub(crate) struct RemoteNode {
     is_disk_stalled: AtomicBool,
     /// The node has been unreachable for longer than the rebuild delay, so its shards count as missing.
     is_out: AtomicBool,
-    /// The node is out and all stripes have been reassessed accordingly, so nothing waits for it any more.
+    /// True once the leader has given up on this unreachable node: `is_out` is set, and every stripe has been
+    /// rechecked with the node's shards counted as missing. Nothing waits for the node any more.
     pub(crate) is_written_off: AtomicBool,
     /// The node is being drained: its shards move to other nodes, and it gets no new ones.
     is_drained: AtomicBool,
     /// The draining node has reported that it stores no shards.
     is_empty: AtomicBool,
-    /// No stripe's placement references the node. Only set while the node accepts no shards.
+    /// True if no stripe record places a shard on this node. Set only while the node accepts no new shards.
     is_unreferenced: AtomicBool,
     /// When the node last responded to a status poll, or when this leader started.
     last_response: Mutex<Instant>,
@@ -193,8 +197,9 @@ impl RemoteNode {
         self.is_drained() && self.seems_empty() && self.is_unreferenced.load(Ordering::Relaxed)
     }
 
-    /// Whether the node lists no shards or is written off. This does not prove that no stripe needs it,
-    /// because a node does not list the shards on a hung or unmounted disk.
+    /// Whether the node reports no shards, or has been unreachable for so long that the leader has given up
+    /// on it. Stripes may still need the node, because it does not report the shards on a hung or unmounted
+    /// disk.
     pub(crate) fn seems_empty(&self) -> bool {
         self.is_empty.load(Ordering::Relaxed) || self.is_written_off.load(Ordering::Relaxed)
     }
@@ -208,7 +213,8 @@ impl RemoteNode {
     pub(crate) fn check_empty(&self) -> Result<()> {
         let is_empty = self.client.list(None, 1, SHORT_TIMEOUT)?.is_empty();
         self.is_empty.store(is_empty, Ordering::Relaxed);
-        // While the node has shards, reconciliation may adopt them and so reference the node again.
+        // Clear `is_unreferenced` if the node still has shards, because the leader may put those shards back
+        // into use.
         self.is_unreferenced.fetch_and(is_empty, Ordering::Relaxed);
         Ok(())
     }
@@ -261,8 +267,8 @@ impl RemoteNode {
     fn poll_disk(&self) -> NodeHealthEvent {
         let hung = self.is_disk_stalled();
         let limit = if hung { STALL_CLEAR_THRESHOLD } else { STALL_THRESHOLD };
-        // An older version does not support this request. Such a node is assumed to have recovered, and gets
-        // shards again.
+        // If this request fails, treat the disk as not stalled, so that the node gets shards again. Older
+        // releases do not support the request.
         if self.client.oldest_write_age(SHORT_TIMEOUT).is_ok_and(|oldest_write| oldest_write >= limit) {
             self.is_disk_stalled.store(true, Ordering::SeqCst);
         } else if hung {
@@ -337,8 +343,8 @@ impl RemoteNode {
         self.is_unreconciled.store(false, Ordering::SeqCst);
     }
 
-    /// Records that all stripes have been reassessed for the node's current state. A node that is out is
-    /// thereby written off.
+    /// Records that the redundancy of all stripes has been rechecked since the node's state changed. If the
+    /// node has been unreachable for longer than the rebuild delay, the leader now stops waiting for it.
     pub(crate) fn mark_reassessed(&self) {
         self.is_written_off.store(self.is_out.load(Ordering::Relaxed), Ordering::Relaxed);
     }
@@ -399,11 +405,11 @@ impl PendingShardWrite<'_> {
 #[derive(Default)]
 pub(crate) struct RemoteNodes {
     all: Vec<RemoteNode>,
-    /// The leader's directory is inside the data directory of a shard node. The leader then stores no shards
-    /// itself, because they would share that node's failure domain.
+    /// True if the leader's directory is inside the data directory of one of these nodes. The leader then
+    /// stores no shards itself, because its shards and that node's shards would fail together.
     is_colocated: bool,
-    /// Whether a shard node has the id `NodeId::FIRST`. Otherwise that id in a placement means the leader's
-    /// own tiers.
+    /// Whether one of these nodes has the ID `NodeId::FIRST`. If none does, a stripe record that names this
+    /// ID refers to the leader's own disks and memory.
     first_id_is_remote: bool,
     /// The rack of this machine.
     rack: Rack,
@@ -423,7 +429,8 @@ impl RemoteNodes {
             .iter()
             .map(|member| RemoteNode::new(member, identity, leadership))
             .collect::<Result<Vec<_>>>()?;
-        // Poll in parallel, because some nodes may be down. The monitors soon poll slow nodes again.
+        // Poll in parallel, so that the timeouts of nodes that are down do not add up. A node that misses
+        // this short timeout is soon polled again by its monitor thread.
         thread::scope(|scope| {
             for node in &nodes {
                 scope.spawn(|| {
@@ -432,7 +439,8 @@ impl RemoteNodes {
                     } else {
                         FIRST_POLL_TIMEOUT
                     });
-                    // Startup assesses all stripes anyway, so the node does not count as newly returned.
+                    // The poll has flagged the node as returning from an outage, which calls for a recheck of
+                    // the stripes. Clear that flag, because startup checks all stripes anyway.
                     node.mark_reconciled();
                 });
             }
@@ -450,8 +458,8 @@ impl RemoteNodes {
         self.all.iter().filter(|node| !node.is_reachable()).map(|node| node.client.node()).collect()
     }
 
-    /// Marks nodes that hold no shards as out immediately, so that nothing waits for them. An example is a
-    /// node that was drained and then switched off.
+    /// Gives up immediately on the nodes in `empty`, which hold no shards, instead of waiting for them to
+    /// come back. An example is a node that was drained and then switched off.
     pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {
         for node in self.all.iter().filter(|node| empty.contains(&node.client.node())) {
             node.is_out.store(true, Ordering::Relaxed);
@@ -489,13 +497,14 @@ impl RemoteNodes {
         self.find_reachable(node)?.client.drain_gpu(minor, drains, SHORT_TIMEOUT)
     }
 
-    /// Whether any node has returned and has not been reconciled yet.
+    /// Whether any node has come back from an outage and its shards have not yet been compared with the
+    /// metadata.
     pub(crate) fn has_unreconciled(&self) -> bool {
         self.all.iter().any(|node| node.is_unreconciled.load(Ordering::SeqCst))
     }
 
-    /// The number of other nodes that are neither written off nor fully drained, whether they are reachable
-    /// or not.
+    /// The number of other nodes that the cluster still relies on. This includes unreachable nodes until the
+    /// leader gives up on them, and excludes fully drained nodes.
     pub(crate) fn counted(&self) -> usize {
         self.all
             .iter()
@@ -508,13 +517,14 @@ impl RemoteNodes {
         self.all.iter().filter(|node| node.accepts_shards()).count()
     }
 
-    /// Interprets a node id from a stripe's placement. Returns `None` if it means the local tiers or a
-    /// missing shard, and the id itself for a remote node.
+    /// Returns `node` if this ID, taken from a stripe record, names a remote node. Returns `None` if the ID
+    /// stands for the leader's own storage or marks a missing shard.
     pub(crate) fn remote_id(&self, node: NodeId) -> Option<NodeId> {
         (node != NodeId::NONE && (node != NodeId::FIRST || self.first_id_is_remote)).then_some(node)
     }
 
-    /// Whether the leader runs inside the data directory of a shard node, which stores this machine's shards.
+    /// Whether the leader's directory is inside the data directory of another node on the same machine. That
+    /// node then stores this machine's shards.
     pub(crate) const fn is_colocated(&self) -> bool {
         self.is_colocated
     }
@@ -598,7 +608,8 @@ impl RemoteNodes {
         }
     }
 
-    /// Whether a remote shard is presumed to exist, which is the case until its node is marked out.
+    /// Whether a remote shard is presumed to exist. That is the case until its node has been unreachable for
+    /// longer than the rebuild delay.
     pub(crate) fn holds(&self, location: &ShardLocation) -> bool {
         let node = location.as_remote().and_then(|(node, _)| self.find(node).ok());
         node.is_some_and(|node| !node.is_out.load(Ordering::Relaxed))
@@ -638,15 +649,17 @@ impl RemoteNodes {
         }
     }
 
-    /// Makes sure that no delayed request removes these shards after this call. A sync then shows whether they are still there.
+    /// Makes the nodes that hold these shards reject any delayed request to remove shards. Such a request may
+    /// already have run, so the caller must then sync the shards to confirm that they still exist.
     pub(super) fn fence(&self, locations: &[ShardLocation]) -> Result<()> {
         let nodes: BTreeSet<_> =
             locations.iter().filter_map(|location| Some(location.as_remote()?.0)).collect();
         nodes.into_iter().try_for_each(|node| self.find_reachable(node)?.client.fence(PUT_TIMEOUT))
     }
 
-    /// Makes remote shards durable, and runs `meanwhile` while the nodes are syncing. Slow nodes are
-    /// abandoned early if `can_lack` says that their shards are dispensable.
+    /// Makes remote shards durable, and runs `meanwhile` while the nodes are syncing. `can_lack` decides
+    /// whether the caller can do without the shards that are not yet confirmed. If so, the sync stops waiting
+    /// for slow nodes early.
     ///
     /// Returns the result of `meanwhile`, the shards that may not be durable, and the error for one of those
     /// shards.

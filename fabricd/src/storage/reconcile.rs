@@ -18,13 +18,14 @@ use super::stripes::Stripes;
 const SHARDS_MAX: usize = 8192;
 /// Timeout for a request that lists or frees shards on a node.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
-/// One batch verifies surplus shards for this long; the rest wait for the next batch.
+/// Time limit, per batch, for checking surplus shards (extra copies that the metadata does not reference).
+/// Shards that are not reached in time wait for the next batch.
 const VERIFY_LIMIT: Duration = Duration::from_secs(1);
 
 /// The outcome of reconciling a node's shards with the metadata.
 #[derive(Debug, Default)]
 pub(crate) struct ReconcileOutcome {
-    /// The number of unreferenced shards that were freed or set aside.
+    /// The number of unreferenced shards that were freed, or taken out of use and kept for `kos rescue`.
     pub(crate) freed: u64,
     /// Unreferenced shards that cannot be freed yet: a commit or repair in progress may reference them, or
     /// their stripe may need them for redundancy.
@@ -115,7 +116,8 @@ impl Stripes {
         }
     }
 
-    /// Frees a node's shards of dead stripes, and its surplus shards that live stripes do not need.
+    /// Frees the shards in `extra`, which `node` stores although the metadata does not place them there. A
+    /// shard is kept if its stripe still exists and may need the extra copy.
     fn free_extra(
         &self,
         node: &RemoteNode,
@@ -132,9 +134,11 @@ impl Stripes {
         settled
     }
 
-    /// Handles each unreferenced shard in `extra`: frees it, adopts it into its stripe's placement, or leaves
-    /// it undecided. The caller must unlock the stripes that this function locks against repairs and adds to
-    /// the set.
+    /// Handles each unreferenced shard in `extra`: frees it, puts it back into use, or postpones the
+    /// decision.
+    ///
+    /// Locks the affected stripes against concurrent repairs, and adds them to `locked`. The caller must
+    /// unlock them.
     fn resolve_extra(
         &self,
         node: &RemoteNode,
@@ -159,8 +163,8 @@ impl Stripes {
             match kos_core::read::stripe(&*self.db, id)? {
                 None => free.push(name),
                 Some(stripe) if stripe.placement.node(index) == holder => {}
-                // Defer the shard if time has run out, or if a pending adoption will change the placement on
-                // which this decision depends.
+                // Postpone this shard if time has run out. Also postpone it if another shard of the same
+                // stripe is about to be put back into use, because that could change the decision.
                 Some(_)
                     if began.elapsed() > VERIFY_LIMIT || adopted.last().is_some_and(|last| last.id == id) =>
                 {
@@ -183,8 +187,9 @@ impl Stripes {
         }
         self.adopt(adopted, log)?;
         if !free.is_empty() {
-            // Sync, so that a power failure cannot restore references to these shards. Then confirm
-            // leadership: the shards were listed before this check, so they cannot belong to a newer leader.
+            // Sync the metadata first, so that a power failure cannot bring back references to these shards.
+            // Then confirm that this node is still the leader. That proves that no newer leader wrote these
+            // shards, because they were listed before the check.
             log.sync().and_then(|()| log.confirm_leadership())?;
             self.release(node, &free, LIST_TIMEOUT, outcome)?;
         }

@@ -16,10 +16,10 @@ use super::safety;
 pub(crate) struct Defect {
     /// The number of shards that are missing or damaged.
     pub(crate) missing: u8,
-    /// The number of additional shards on unreachable nodes. They are not rebuilt until their node is marked
-    /// out.
+    /// The number of shards on unreachable nodes, which `missing` does not include. They are rebuilt only
+    /// after their node has been unreachable for longer than the rebuild delay.
     pub(crate) unreachable: u8,
-    /// The missing shards are not rebuilt, because that would add no fault tolerance.
+    /// True if rebuilding the missing shards is postponed, because it would add no fault tolerance.
     pub(crate) is_postponed: bool,
     /// How many more shards the stripe can lose. A negative value means that the stripe is lost.
     pub(crate) spare: i8,
@@ -149,7 +149,7 @@ fn local_shard_count(good: &[Option<ShardLocation>]) -> usize {
 /// The numbers of stripes with each kind of redundancy problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Redundancy {
-    /// Stripes with fewer good shards on reachable nodes than their geometry says.
+    /// Stripes that have fewer intact shards on reachable nodes than their erasure code calls for.
     pub under_replicated: u64,
     /// The under-replicated stripes that have too few intact shards to be read.
     pub lost: u64,
@@ -188,7 +188,8 @@ struct DefectTable {
     counts: Redundancy,
     /// Element `n` counts the under-replicated stripes that can lose exactly `n` more shards.
     by_spare: Vec<u64>,
-    /// Lost stripes that only automatic snapshots reference. They are not counted.
+    /// Lost stripes that only automatic snapshots reference. They are excluded from `counts`, because no
+    /// current file needs them.
     uncounted: BTreeSet<StripeId>,
 }
 
@@ -417,7 +418,8 @@ mod tests {
         assert_eq!(assess(Geometry::DEFAULT, &good, 0, live), None);
     }
 
-    /// This is the situation of a leader that shares its machine with a shard node.
+    /// A leader stores no shards itself (`remote_only`) when another node on its machine does. Its local
+    /// shards must then all move away.
     #[test]
     fn remote_only_leader_gives_up_all_local_shards() {
         let live = &PlacementView { disk: 1, remote_nodes: 3, remote_only: true, ..PlacementView::default() };

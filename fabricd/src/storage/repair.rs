@@ -96,8 +96,8 @@ fn damaged(shards: &[(u8, Error)]) -> u32 {
     known.fold(0, |bits, (index, _)| bits | 1 << index)
 }
 
-/// A no-op log for repairs during a read. They need neither a commit nor a sync, because the shard stays on
-/// this node and the old copy is damaged anyway.
+/// A `StorageLog` that does nothing, for repairs made during a read. Such a repair needs no commit, because
+/// the shard stays on this node. It needs no metadata sync either, because the old copy was already damaged.
 struct NoLog;
 
 impl StorageLog for NoLog {
@@ -372,8 +372,8 @@ impl Stripes {
             new.into_iter().try_for_each(|location| self.retire(location))?;
             return Err(e);
         }
-        // If this fails, only a restart shows whether the index points to the old or the new shards, so both
-        // stay.
+        // If this fails, neither the old nor the new shards are freed. Only a restart can show which of them
+        // the index points to.
         let dead = self.update_index(&moves, log)?;
         // If the sync fails, the old shards stay until the next start finds them unreferenced.
         log.sync()?;
@@ -395,8 +395,8 @@ impl Stripes {
         replaced.into_iter().try_for_each(|location| self.retire(location))
     }
 
-    /// Points the shard index and the placements to the new locations. Returns the stripes that were skipped
-    /// because they have been deleted.
+    /// Updates the shard index and the stripe records with the shards' new locations. Returns the stripes
+    /// that were skipped because they have been deleted.
     fn update_index(&self, moves: &[ShardMove], log: &dyn StorageLog) -> Result<BTreeSet<StripeId>> {
         let _collecting_waits = self.repairing();
         let mut dead = BTreeSet::new();
@@ -438,8 +438,9 @@ impl Stripes {
         let mut orphans = Vec::new();
         for (id, index, node) in shards {
             self.invalidate(id);
-            // If the stripe was deleted before the move committed, garbage collection knows only the old
-            // node, so free the new remote shard here. It finds local shards through the index.
+            // If the stripe was deleted before the move committed, free the new remote shard here, because
+            // garbage collection knows only the old node. A new local shard needs no such care: garbage
+            // collection finds it through the shard index.
             if self.tiers().nodes.remote_id(node).is_some() && read::stripe(&*self.db, id)?.is_none() {
                 orphans.push(ShardLocation::remote(node, (id, index)));
             }
@@ -449,7 +450,7 @@ impl Stripes {
     }
 
     /// Rebuilds the missing shards of each stripe, or moves one shard if the stripe is only unevenly spread.
-    /// A stripe that cannot be improved is parked for a later retry.
+    /// A stripe that cannot be improved now leaves the repair queue until the next retry.
     pub(crate) fn repair_batch(&self, ids: &[StripeId], log: &dyn StorageLog) -> RepairOutcome {
         let mut outcome = RepairOutcome::default();
         let mut moves = Vec::new();

@@ -38,8 +38,8 @@ struct FileReservation {
 #[derive(Default)]
 struct ReservationTable {
     files: HashMap<Ino, FileReservation>,
-    /// The total reserved bytes after erasure coding, for files on disk and for unpinned files in memory,
-    /// which may overflow to disk.
+    /// The total reserved bytes after erasure coding. `disk` covers files that are stored on disk. `memory`
+    /// covers unpinned files in memory, whose data may overflow to disk.
     disk: u64,
     memory: u64,
     /// The total reserved bytes after erasure coding for pinned files, which must fit in memory.
@@ -85,8 +85,8 @@ impl Reservations {
             .get(&ino)
             .is_some_and(|reservation| reservation.refreshed_at.elapsed() > POLICY_AGE_MAX)
         {
-            // The file's owner, policy or quota may change while a continuous writer keeps the reservation
-            // alive.
+            // Look up the file's owner, policy and quota again. A continuous writer keeps its reservation
+            // alive indefinitely, and they may have changed in that time.
             let new = FileReservation::new(tables, policies, ino)?;
             state.renew(tiers, ino, new);
         }
@@ -137,8 +137,8 @@ impl Reservations {
         all
     }
 
-    /// Called after each applied command. If it changed a quota, an owner or a parent directory, marks the
-    /// affected reservations so that their quota accounts are looked up again.
+    /// Called after each metadata command is applied. If the command changed a quota, an owner or a parent
+    /// directory, the affected reservations are marked so that their quota accounts are looked up again.
     pub(crate) fn applied(&self, op: &Op, reply: &Reply) {
         let one = match (op, reply) {
             (Op::SetXattr { name, .. } | Op::RemoveXattr { name, .. }, _) if xattr::is_quota(name) => None,
@@ -154,8 +154,8 @@ impl Reservations {
 
     /// Releases `bytes` of a file's reservation, because the data has been stored or discarded.
     pub(crate) fn release(&self, tiers: &Tiers, ino: Ino, bytes: u64) {
-        // This is the common case: each write(2) releases the unused part of its reservation, which is
-        // usually zero.
+        // Return before taking the lock if there is nothing to release. This is common: each write(2)
+        // releases the unused part of its reservation, which is usually zero.
         if bytes == 0 {
             return;
         }
@@ -249,8 +249,8 @@ impl ReservationTable {
         Ok(wanted_disk + (wanted_memory + self.pinned).saturating_sub(memory) <= disk)
     }
 
-    /// Subtracts up to `coded` newly stored bytes from the cached free space. Measuring every disk again
-    /// would take longer than the rest of a small write.
+    /// Subtracts up to `coded` newly stored bytes from the cached free space. This avoids measuring every
+    /// disk again, which would take longer than the rest of a small write.
     fn deduct_free_space(&mut self, tier: TargetTier, coded: u64) {
         let Some((_, disk, memory)) = &mut self.free else { return };
         let in_memory = if tier == TargetTier::Disk { 0 } else { coded.min(*memory) };

@@ -10,7 +10,7 @@ use kos_types::{Class, Geometry, NodeId, Pin, Placement, Policy};
 use super::location::{PlacementView, ShardLocation, TierId};
 use super::redundancy::{can_place, excess};
 
-/// What to do with a surplus shard.
+/// What to do with a surplus shard: an extra copy on a node where the stripe's record does not place it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SurplusDecision {
     /// Free the shard: the stripe has full redundancy without it.
@@ -21,7 +21,8 @@ pub(super) enum SurplusDecision {
     Keep,
 }
 
-/// Decides on a surplus copy of shard `index`. `good` lists the placed shards that are not known to be missing or damaged.
+/// Decides whether to free, use or keep `surplus`, an unreferenced extra copy of shard `index`. `good` holds
+/// the locations of the stripe's referenced shards, with `None` for those known to be missing or damaged.
 pub(super) fn decide_surplus(
     geometry: Geometry,
     good: &[Option<ShardLocation>],
@@ -53,7 +54,8 @@ pub(super) fn is_needlessly_exposed(
     tolerates_a_loss(geometry, live.members) && reachable.iter().flatten().count() - most < geometry.k()
 }
 
-/// Whether this is a standalone node with enough disks, working or not, to survive the loss of one.
+/// Whether this is a standalone node with enough disks for a stripe to survive the loss of one disk. Disks
+/// that have already failed are included in the count.
 fn should_survive_disk_loss(geometry: Geometry, live: &PlacementView) -> bool {
     live.members == 1 && !live.remote_only && tolerates_a_loss(geometry, live.layout.dirs())
 }
@@ -70,22 +72,25 @@ pub(super) fn depends_on_one_disk(
     should_survive_disk_loss(geometry, live) && shards.iter().flatten().count() - most < geometry.k()
 }
 
-/// Whether so many disks of a standalone node have failed that any new stripe would depend on one disk.
+/// Whether so many disks of a standalone node have failed that a new stripe could not survive one more disk
+/// failure.
 pub(crate) fn has_too_few_disks(policy: Policy, live: &PlacementView) -> bool {
     policy.class == Class::Disk
         && should_survive_disk_loss(policy.geometry, live)
         && !tolerates_a_loss(policy.geometry, live.disk)
 }
 
-/// Whether rewriting a stripe with the policy `wanted` does more than save space: it applies a user's
-/// setting, or adds fault tolerance on this many nodes or disks.
+/// Whether rewriting a stripe from the policy `stored` to `wanted` would do more than save space. That is the
+/// case if the rewrite applies a user's setting or adds fault tolerance. `domains` is the number of nodes or
+/// disks over which stripes are spread.
 pub(crate) fn is_recoding_urgent(stored: Policy, wanted: Policy, domains: usize) -> bool {
     (Policy { geometry: wanted.geometry, ..stored }) != wanted
         || wanted.geometry.m() > stored.geometry.m()
         || tolerates_a_loss(wanted.geometry, domains) && !tolerates_a_loss(stored.geometry, domains)
 }
 
-/// Whether a new stripe with these locations should be written again as 2+2, which needs only two nodes to survive the loss of one.
+/// Whether a new stripe with these shard locations should be written again with the 2+2 erasure code. Unlike
+/// 4+2, a 2+2 stripe survives a node failure even when it is spread over only two nodes.
 pub(super) fn needs_degraded_code(
     policy: Policy,
     shards: &[Option<ShardLocation>],
@@ -102,8 +107,10 @@ pub(crate) const fn tolerates_a_loss(geometry: Geometry, nodes: usize) -> bool {
     nodes * geometry.m() >= geometry.n()
 }
 
-/// Whether a rebuild should wait: only unreachable members have the missing shards, and rebuilding them on the other nodes
-/// would not let the stripe survive any additional combination of node failures.
+/// Whether a rebuild should be postponed. Both of these conditions must hold:
+/// - All missing shards are on unreachable members that may come back.
+/// - Rebuilding them on the other nodes would not let the stripe survive any additional combination of node
+///   failures.
 pub(super) fn is_rebuild_useless(
     geometry: Geometry,
     placement: &Placement,
@@ -129,8 +136,9 @@ pub(super) fn is_rebuild_useless(
             *after += 1;
         }
     }
-    // A knapsack over sets of failed nodes. Among the sets that will hold at most n shards after the rebuild,
-    // `most[n]` is the largest number of shards that one set holds now.
+    // Look for a set of nodes whose failure the stripe would survive after the rebuild, but not now. This is
+    // a knapsack problem. Consider the sets of nodes that will hold at most `n` shards after the rebuild:
+    // `most[n]` is the largest number of shards that any such set holds now.
     let mut most = vec![0; geometry.m() + 1];
     for (before, after) in targets.into_iter().chain(others) {
         for lost in (after..most.len()).rev() {

@@ -21,15 +21,16 @@ use super::writing::placement_rotation;
 use crate::events::EventLog;
 use crate::metadata::db::MetadataStore;
 
-/// Capacity of the cache of shard headers and checksum tables. It holds up to twice this many entries, of
-/// about 1 KiB for a full-size shard.
+/// Nominal capacity of the cache of shard headers and checksum tables. The cache can hold up to twice this
+/// many entries. An entry for a full-size shard takes about 1 KiB.
 const CACHED: usize = 16 << 10;
-/// The prefix of the shard index's keys, which is followed by the stripe id and the shard's index. It cannot
-/// collide with the keys of `kos_core`, which start with capital letters.
+/// The first byte of the shard index's keys. The rest of a key is the stripe ID and the shard's index within
+/// the stripe. These keys cannot collide with those of `kos_core`, which start with capital letters.
 const TABLE: u8 = b's';
 /// The number of index entries deleted per database write.
 const DELETE_BATCH: usize = 8192;
-/// Page size for a scan of stripe records that often ends after the first few.
+/// Page size for scanning stripe records. It is small because the scan often ends after the first few
+/// records.
 const SCAN_PAGE: usize = 256;
 
 /// Bytes moved to disk between two syncs.
@@ -350,8 +351,8 @@ impl Shards {
         })
     }
 
-    /// Whether the shard at the given location is intact and belongs to `stripe`. This also works for a
-    /// surplus copy that the placement does not reference.
+    /// Whether the shard at the given location is intact and belongs to `stripe`. This also works for an
+    /// extra copy that the stripe's record does not reference.
     pub(crate) fn is_intact_at(
         &self,
         name: ShardName,

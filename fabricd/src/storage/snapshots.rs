@@ -17,7 +17,8 @@ pub(crate) struct AutoSnapshotState {
     pub(crate) rules_changed: AtomicBool,
     /// The bytes that deleting all automatic snapshots would free.
     pub(crate) reclaimable_bytes: AtomicU64,
-    /// Locked while snapshots are deleted to free space, so that other writers wait for that space. Holds the
-    /// last commit at which nothing could be freed, to avoid repeating the scan.
+    /// Held while snapshots are being deleted to free space, which makes other writers wait for that space.
+    /// The value is the commit sequence number at which a scan last found nothing to free. The scan is not
+    /// repeated until there is a newer commit.
     pub(crate) reclaim_lock: Mutex<Option<Seq>>,
 }

@@ -1,9 +1,9 @@
-//! Decides how long a shard sync waits for slow nodes. Their disks may be hung, and a waiting commit delays
-//! all later changes.
+//! Decides how long a shard sync waits for slow nodes. The wait must be limited, because a slow node's disk
+//! may be hung, and the commit that waits for the sync delays all later changes.
 
 use std::time::Duration;
 
-/// Timeout for syncing a reachable node whose shards are indispensable.
+/// How long a sync waits for a reachable node if the sync cannot succeed without that node's shards.
 pub(super) const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much longer a sync waits for slow nodes once enough shards are durable on the other nodes.
 const STRAGGLER_GRACE: Duration = Duration::from_secs(2);
@@ -12,7 +12,8 @@ const STRAGGLER_GRACE: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Stragglers {
     waited: Duration,
-    /// The elapsed time at which the remaining nodes became dispensable, or `None` while they are needed.
+    /// How far into the sync the other nodes had made enough shards durable to do without the remaining
+    /// nodes. `None` while the remaining nodes are still needed.
     dispensable_since: Option<Duration>,
 }
 
@@ -23,8 +24,8 @@ impl Stragglers {
         self.dispensable_since = dispensable.then(|| self.dispensable_since.unwrap_or(waited));
     }
 
-    /// Whether dispensable nodes have delayed this sync for so long that later syncs should not wait for
-    /// them.
+    /// Whether the remaining nodes have used up `STRAGGLER_GRACE` since the sync could have finished without
+    /// them. Later syncs should then not wait for these nodes.
     pub(super) fn have_stalled(&self) -> bool {
         self.dispensable_since.is_some_and(|since| self.waited >= since + STRAGGLER_GRACE)
     }

@@ -27,8 +27,9 @@ use crate::metadata::db::MetadataStore;
 
 /// Capacity of the cache of stripe records. It holds up to twice this many entries of 72 bytes.
 const CACHED: usize = 64 << 10;
-/// The number and maximum size of pooled parity buffers. They cover the concurrent encodes of a typical
-/// machine, and the parity of a full 4+2 stripe. Only rare geometries need larger buffers.
+/// The number and maximum size of pooled parity buffers. There are enough buffers for the concurrent encodes
+/// of a typical machine, and each fits the parity of a full 4+2 stripe. Only rare erasure codes need larger
+/// buffers.
 const BUFFERS: usize = 8;
 const BUFFER_BYTES_MAX: usize = 2 << 20;
 
@@ -43,9 +44,9 @@ pub(crate) struct Stripes {
     /// Reusable buffers for encoding stripes.
     pub(crate) buffers: BufferPool,
     pub(crate) uncommitted: UncommittedStripes,
-    /// The stripes that are being repaired or moved, so that only one thread does so per stripe. Garbage
-    /// collection also holds this mutex, so that a repair cannot index a shard of a stripe that is being
-    /// freed.
+    /// The stripes that are being repaired or moved. A thread locks a stripe by inserting its ID here.
+    /// Garbage collection holds the mutex while it deletes stripes, which prevents a repair from adding an
+    /// index entry for a stripe that is being freed.
     repairing: Mutex<HashSet<StripeId>>,
     pub(crate) defects: Defects,
     /// Which stripes are in memory, and when they were last used.
@@ -141,8 +142,8 @@ impl Stripes {
                     let why = format!("read: stripe {:#x} needs shards of nodes that stay unreachable", id.0);
                     return Err(Error::new(Kind::Io, why));
                 }
-                // Each node gets only a short timeout, on the assumption that the others can replace it. Too
-                // many have timed out at once, so try again.
+                // Too many nodes timed out to decode the stripe, so try again. They may only be slow: each
+                // node gets a short timeout, because parity can normally replace its shard.
                 Err(e) if e.kind() == Kind::TimedOut && self.may_wait(begun) => {
                     thread::sleep(READ_RETRY_PAUSE)
                 }
@@ -153,8 +154,8 @@ impl Stripes {
         Ok(())
     }
 
-    /// Whether waiting is pointless, because neither `shard` nor enough other shards to decode it are on
-    /// nodes that are reachable or expected back.
+    /// Whether a read should stop retrying. That is the case if the node with `shard` is not expected to come
+    /// back, and the nodes that are reachable or expected back hold too few shards to reconstruct it.
     fn is_out_of_reach(&self, id: StripeId, shard: u8) -> Result<bool> {
         let (record::Stripe { policy, placement, .. }, nodes) = (self.load_record(id)?, &self.tiers().nodes);
         let is_awaited = |index: &u8| match placement.node(*index) {
@@ -183,8 +184,8 @@ impl Stripes {
         out: &mut [u8],
     ) -> std::result::Result<(), (u8, Error)> {
         let (geometry, user_len) = (record.policy.geometry, record.len as usize);
-        // Every shard's header has the compression layout. Use the shard that the read needs first if the
-        // stripe is uncompressed.
+        // The compression layout can be read from any shard's header. Choose the shard that holds offset `at`
+        // in an uncompressed stripe, because the read probably needs that shard anyway.
         let mut at_fault =
             stripe::locate(geometry, user_len, at, 1).next().map_or(0, |piece| piece.shard as u8);
         let layout = self.layout(id, geometry, at_fault).map_err(|e| (at_fault, e))?;
@@ -279,8 +280,8 @@ impl Stripes {
             write(records)?;
         }
         for (_, id, record) in dead {
-            // The order matters: `forget` waits for a concurrent assessment, which could otherwise charge the
-            // stripe's memory again after it is cleared.
+            // Call `forget` before clearing the stripe's memory usage. `forget` waits for a concurrent
+            // `reassess` of the stripe, which could otherwise record the usage again after it was cleared.
             self.defects.forget(*id);
             self.account_memory(*id, record.policy, &[]);
             self.lru.remove(*id);

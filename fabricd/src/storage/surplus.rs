@@ -1,4 +1,6 @@
-//! Applies [`safety::decide_surplus`] to shards on other nodes, and verifies the copy that each decision relies on.
+//! Handles *surplus* shards: extra copies on nodes where the stripe's record does not place them.
+//! [`safety::decide_surplus`] chooses whether to free, keep or *adopt* (put back into use) each one. This
+//! module verifies the copy that the decision relies on, and then carries the decision out.
 
 use kos_core::record;
 use kos_rpc::ShardName;
@@ -11,8 +13,8 @@ use super::safety::{self, SurplusDecision};
 use super::stripes::Stripes;
 
 impl Stripes {
-    /// Decides whether to free, adopt or keep a surplus shard. Returns `Free` only after the stripe's nodes
-    /// have confirmed that their shards exist.
+    /// Decides whether to free, use or keep an unreferenced extra copy of a shard on `node`. Returns `Free`
+    /// only after the stripe's nodes have confirmed that the referenced shards exist.
     pub(super) fn decide_surplus(
         &self,
         node: NodeId,
@@ -48,8 +50,8 @@ impl Stripes {
         Ok(true)
     }
 
-    /// Returns the move that points the stripe's placement to a surplus shard, or `None` if that shard is
-    /// damaged or its node is slow.
+    /// Prepares the change that makes the stripe use the extra copy of a shard on `node`. Returns `None` if
+    /// that copy is damaged or the node is slow.
     pub(super) fn adoption(
         &self,
         node: NodeId,
@@ -57,7 +59,8 @@ impl Stripes {
         stripe: &record::Stripe,
     ) -> Result<Option<ShardMove>> {
         let ((id, index), new) = (name, ShardLocation::remote(node, name));
-        // An adoption syncs the shard, and the stripe cannot be rebuilt while that sync waits.
+        // Skip a slow node. Its copy would have to be synced before use, and the stripe could not be rebuilt
+        // while that sync waits.
         if self.tiers().nodes.find(node)?.is_straggler() || !self.shards.is_intact_at(name, new, stripe) {
             return Ok(None);
         }
@@ -75,7 +78,8 @@ impl Stripes {
     }
 
     /// Frees the old copy of a moved shard, or the new copy after a failed move. A remote copy is freed only
-    /// if the stripe has full redundancy without it; otherwise the node's next reconciliation decides.
+    /// if the stripe has full redundancy without it. Otherwise the copy stays, and is reconsidered when its
+    /// node's shards are next compared with the metadata.
     pub(super) fn retire(&self, location: ShardLocation) -> Result<()> {
         if let Some((node, name)) = location.as_remote()
             && let Some(stripe) = kos_core::read::stripe(&*self.db, name.0)?

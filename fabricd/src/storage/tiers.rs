@@ -135,8 +135,8 @@ impl Tiers {
         shard_dirs.iter().all(|&shard_dir| self.disk.remove(shard_dir))
     }
 
-    /// Stops writing shards to the leader's own disk tier. They would become unavailable at a failover, so
-    /// the colocated shard node stores them instead.
+    /// Stops writing shards to the leader's own disk tier, because shards stored there would become
+    /// unavailable at a failover. The shard-storing node on the same machine takes them instead.
     pub(crate) fn disable_disk_writes(&mut self) {
         self.accepts_disk_shards = false;
     }
@@ -323,8 +323,9 @@ impl Tiers {
         if shard_dirs == 2 { Geometry::FOR_TWO_DIRS } else { Geometry::DEFAULT }
     }
 
-    /// Returns the default erasure code for a write now. A larger cluster falls back to 2+2 while at most two
-    /// of its nodes accept shards.
+    /// Returns the default erasure code for a stripe that is written now. This is normally
+    /// [`Self::geometry`]. A cluster of three or more nodes falls back to 2+2 while at most two of them
+    /// accept shards.
     pub(crate) fn geometry_now(&self) -> Geometry {
         let is_reduced = self.nodes.spread_width() > 2 && self.placement_view().nodes() <= 2;
         if is_reduced { Geometry::FOR_TWO_DIRS } else { self.geometry() }

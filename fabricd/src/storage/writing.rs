@@ -37,8 +37,9 @@ pub(crate) struct UncommittedStripes {
     pending: Mutex<HashMap<StripeId, PendingStripe>>,
     /// The stripes that mounts are writing directly to the nodes, until all their shards have arrived.
     pub(super) assigned: AssignedStripes,
-    /// Every stripe from the sending of its first shard until its commit ends. Reconciliation must not free
-    /// these shards, although the metadata does not reference them yet. Unused on a standalone node.
+    /// The stripes that are being written, from when the first shard is sent until the commit ends. The
+    /// metadata does not reference their shards yet, so this set protects the shards from being freed as
+    /// orphans. Unused on a standalone node.
     in_flight: Mutex<HashSet<StripeId>>,
 }
 
@@ -82,13 +83,15 @@ pub(crate) struct DurableStripes {
     /// The stripes that are missing shards or are unevenly spread. They are queued for repair after the
     /// commit.
     defective: Vec<StripeId>,
-    /// Whether placements must mark missing shards explicitly. This is necessary if the default,
-    /// `NodeId::FIRST`, is a remote node, because the local index then cannot show that a shard is missing.
+    /// Whether a stripe's record must mark a missing shard with `NodeId::NONE`. An unmarked shard is assumed
+    /// to be on `NodeId::FIRST`. If that is this node, the local shard index shows that the shard is missing.
+    /// If it is a remote node, only the mark can show that.
     marks_missing: bool,
 }
 
 impl DurableStripes {
-    /// Whether the loss of one node or disk would lose a stripe, although there are enough to prevent that.
+    /// Whether the failure of one node or disk would destroy any of these stripes, although enough nodes or
+    /// disks are configured to avoid that.
     pub(super) fn is_needlessly_exposed(&self, live: &PlacementView) -> bool {
         self.stripes.iter().any(|ClaimedStripe { policy, locations, .. }| {
             safety::is_needlessly_exposed(policy.geometry, locations, live)
@@ -152,14 +155,15 @@ impl Stripes {
     pub(super) fn target(&self, policy: Policy, bytes: u64) -> Result<TargetTier> {
         let tiers = self.tiers();
         let target = policy.into();
-        // A share over its limit is being written faster than the spiller can move data, so write to disk.
-        // There are two exceptions: pinned data has reserved its memory, and a write may have been admitted
-        // although only memory has space for it.
+        // Write to disk if the file's share of the memory tier is over its limit, because data is then
+        // arriving faster than it can be spilled. There are two exceptions. Pinned data goes to memory, where
+        // its space is reserved. Other data also goes to memory if the disks are full, because the write has
+        // already been accepted.
         let is_late = target == TargetTier::Memory && !tiers.shares.has_space(policy.share, 0);
         Ok(if is_late && tiers.usage()?.bytes_free > bytes { TargetTier::Disk } else { target })
     }
 
-    /// Write all shards of a new stripe, or none.
+    /// Writes all shards of a new stripe. If any shard cannot be written, frees the others.
     fn append_all(
         &self,
         id: StripeId,
@@ -284,7 +288,8 @@ impl Stripes {
         let live = &self.tiers().placement_view();
         let mut pending = self.uncommitted.pending();
         for &(id, policy, len) in stripes {
-            // A stripe that does not match stays pending, so that it is freed when it expires.
+            // Take the stripe only if the commit gives the policy and length with which it was written.
+            // Otherwise leave it in `pending`, where it will expire and be freed.
             let matches =
                 pending.get(&id).is_some_and(|written| (written.policy, written.len) == (policy, len));
             let found = if matches { pending.remove(&id) } else { None };
@@ -305,8 +310,9 @@ impl Stripes {
         Ok(())
     }
 
-    /// Syncs the shards of `disk`-class stripes. Shards on unresponsive disks or nodes are left out of the
-    /// placement if the parity covers them. They are adopted or rebuilt later.
+    /// Syncs the shards of the stripes whose class is `disk`. If a disk or node does not respond, its shards
+    /// are dropped from their stripes, provided that parity can make up for them. Dropped shards are later
+    /// rebuilt, or put back into use.
     fn sync_claimed(&self, durable: &mut DurableStripes) -> Result<()> {
         let to_sync = durable.stripes.iter().filter(|claimed| claimed.policy.class == Class::Disk);
         let to_sync: Vec<_> =
@@ -338,8 +344,9 @@ impl Stripes {
                 }
             }
         }
-        // A slow node's shards are probably intact, and the stripe needs them if another node fails before
-        // the rebuild. They stay as surplus shards.
+        // Do not free the shards on a slow node. They are probably intact, and the stripe needs them if
+        // another node fails before the rebuild. Request a check of that node's shards instead, which decides
+        // whether to use or free them.
         for location in out {
             match location.as_remote() {
                 Some((node, _)) => self.tiers().nodes.request_reconcile(node),

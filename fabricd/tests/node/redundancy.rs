@@ -1,4 +1,5 @@
-//! A leader and two real shard nodes: writes, compaction and drains keep the redundancy of stripes.
+//! Tests that writes, compaction and drains preserve the redundancy of stripes, using a leader and two real
+//! shard nodes.
 
 use std::fs;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -221,8 +222,8 @@ fn draining_node_with_unmounted_disk_is_not_removable() {
     wait_for("the missing shard", || trio.leader.redundancy().lost == 1);
     assert_eq!(trio.client(NodeId(3)).list(None, 1, TIMEOUT), Ok(Vec::new()));
 
-    // Node 2 has more shards to move. Once its drain is complete, node 3 has had enough time to be wrongly
-    // reported as drained.
+    // Drain node 2 as well, to serve as a timer. It has more shards to move, so by the time it finishes, a
+    // bug would already have reported node 3 as drained.
     [3, 2].into_iter().for_each(|node| trio.leader.drain(NodeId(node), true).expect("drains"));
     wait_for("the drain of node 2", || trio.is_removable(2));
     assert!(!trio.is_removable(3));

@@ -1,4 +1,5 @@
-//! Tests that a rescue copies the right version of every file, and that compaction leaves it the data.
+//! Tests that `kos rescue` copies the right version of every file, and that compaction does not free data
+//! which a rescue may need.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,7 +44,7 @@ fn damaged_and_temporary_copies_do_not_replace_user_files() {
         }
         write(server, "x", policy)
     });
-    // The second half of the file goes into new segments.
+    // Write the second half of the file after a restart, so that its shards go into new segment files.
     run(&state, |server| {
         let stripe = server.write_stripe(policy, &data()).expect("writes");
         server.propose(commit(file, stripe, policy, data().len() as u64)).expect("commits");
@@ -83,7 +84,7 @@ fn set_aside_replica_is_used_only_if_there_is_no_other_metadata() {
 #[test]
 fn compaction_skips_stripes_from_before_a_recovery() {
     let dir = tempfile::tempdir().expect("a directory");
-    // This is not the default code, so compaction would rewrite both files.
+    // Use a non-default erasure code, so that compaction would normally rewrite both files.
     let (state, policy) = (dir.path(), Policy { geometry: Geometry::FOR_TWO_DIRS, ..Policy::default() });
     let old = run(state, |server| {
         let file = write(server, "old", policy);

@@ -43,7 +43,7 @@ fn join(sessions: &Arc<Sessions>, claim: Option<SessionClaim>) -> Arc<Session> {
     sessions.join(test_mount(), claim, (&[], &[]), None).expect("joins")
 }
 
-/// Completes a mount's return to a new leader.
+/// Reports that the mount holds no leases, which is the last step of reconnecting to a new leader.
 fn report_leases(session: &Session) {
     session.lease_message(Epoch(session.claim().epoch), ToLeader::Hello { sent: 0, held: Vec::new() });
 }
@@ -96,7 +96,8 @@ fn disconnected_session_is_retained_then_deleted() {
     assert_eq!(records(state.path()), 0);
 }
 
-/// After a restart, mounts may still be reading cached copies that the previous daemon lent them.
+/// After the daemon restarts, a mount may still be reading a cached copy that it got from the previous
+/// daemon. Unsealing must therefore fail until the mounts have reported which copies they hold.
 #[test]
 fn unseal_after_restart_fails_until_mounts_report_their_loans() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -236,7 +237,8 @@ fn unnamed_files_of_lost_mount_are_freed_unless_it_returns() {
     session.open(open, Access::Write).expect("open");
     after(Duration::from_secs(600));
     assert_eq!(exists(), [true; 4], "the mount is connected");
-    // A repeated request gets the recorded reply, and the new connection becomes responsible for the file.
+    // Repeating the create request returns the recorded reply. It also ties the unnamed file to the new
+    // connection, so the file is freed after that connection is lost.
     assert_eq!(create_unnamed(&session, 2), made);
     drop(session);
     after(Duration::from_secs(600));
@@ -345,8 +347,8 @@ fn client_with_expired_session_gets_new_session() {
     client.propose(mkdir("b")).expect("made in another session");
     assert_ne!(node.sessions().expect("sessions"), before);
 
-    // A client that uses leases must be fenced instead: it may have buffered writes under leases that other
-    // mounts now hold.
+    // A client that uses leases must not silently continue in a new session; its changes must fail with
+    // `Fenced`. It may have buffered writes under leases that other mounts now hold.
     let create = Op::Create {
         parent: ROOT,
         name: b"log".to_vec(),
@@ -383,8 +385,8 @@ fn client_with_expired_session_gets_new_session() {
     assert_eq!(node.sessions().expect("sessions"), []);
 }
 
-/// A mount that waits for a lock always has a connection in use. That connection must not carry requests into
-/// the old session after the mount has started a new one.
+/// A mount that is waiting for a lock keeps one connection busy, and that connection belongs to the current
+/// session. After the mount has started a new session, it must not reuse that connection for new requests.
 #[test]
 fn lost_or_closed_session_receives_no_requests() {
     let state = tempfile::tempdir().expect("temporary directory");

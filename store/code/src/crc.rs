@@ -29,8 +29,8 @@ pub(crate) fn each_block(bytes: &[u8], mut each: impl FnMut(usize, u32) -> bool)
     all && (rest.is_empty() || each(blocks.len(), crc_fast::crc32_iscsi(rest)))
 }
 
-/// Checksums complete groups of `LANES` blocks with SSE 4.2, if it is available. Returns the number of blocks
-/// processed, or `None` if `each` returned false.
+/// Checksums the blocks in interleaved groups of `LANES`, if the CPU has SSE 4.2. Blocks that do not fill a
+/// group are left to the caller. Returns the number of blocks processed, or `None` if `each` returned false.
 #[cfg(target_arch = "x86_64")]
 fn each_block_interleaved(blocks: &[Block], each: &mut impl FnMut(usize, u32) -> bool) -> Option<usize> {
     if !std::arch::is_x86_feature_detected!("sse4.2") {

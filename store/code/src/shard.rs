@@ -29,7 +29,8 @@ mod field {
     pub(super) const PAYLOAD_LEN: usize = 32;
     pub(super) const PAYLOAD_HASH: usize = 40;
     pub(super) const TABLE_CRC: usize = 72;
-    /// 1 when the user bytes are compressed, with a length for each chunk in `CHUNKS`.
+    /// This byte is 1 if the stripe's data is compressed. `CHUNKS` then holds the stored length of each
+    /// chunk.
     pub(super) const PACKED: usize = 76;
     pub(super) const CHUNKS: usize = 80;
     /// The CRC-32C of all preceding bytes of the header.

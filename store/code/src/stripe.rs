@@ -11,8 +11,8 @@ use reed_solomon_erasure::galois_8::ReedSolomon;
 use crate::compress::{self, Layout};
 use crate::shard::{HEADER_BYTES, PayloadChecksums};
 
-/// The bytes of each shard that are encoded in one step (a *column*). Parity is read and written once per
-/// data shard, so a column is small enough to stay in the CPU cache.
+/// The number of bytes of each shard that are encoded in one step, called a *column*. A column must fit in
+/// the CPU cache, because encoding reads and rewrites the parity once for every data shard.
 const COLUMN_BYTES: usize = 64 << 10;
 
 /// The largest numbers of data and parity shards that a [`Geometry`] allows.
@@ -73,7 +73,7 @@ pub fn pack(policy: Policy, data: &[u8]) -> (Cow<'_, [u8]>, Layout) {
         Compress::None => false,
     };
     let shard_len = |len| shard_len(policy.geometry, len);
-    // Compression cannot shrink a shard below one block.
+    // Skip compression if each shard is only one block long, because a shard cannot be smaller than that.
     let packed =
         (should_compress && shard_len(data.len()) > BLOCK_BYTES).then(|| compress::compress(data)).flatten();
     match packed {
@@ -129,8 +129,9 @@ pub struct FramedShard<'a> {
     pub table: Vec<u8>,
 }
 
-/// Returns the payloads of all shards. Full data shards borrow from `data`, and the others are built in the
-/// scratch buffer. Calls `each` with the shard index and the bytes of every column as soon as it is encoded.
+/// Returns the payloads of all shards. Full data shards borrow from `data`, and the others are built in
+/// `scratch`. The shards are encoded in slices of `COLUMN_BYTES`, and `each` is called with the shard index
+/// and the bytes of every finished slice.
 fn encode_by_columns<'a>(
     geometry: Geometry,
     data: &'a [u8],
@@ -279,7 +280,8 @@ mod tests {
 
     #[test]
     fn every_erasure_pattern_of_4_and_2() {
-        // This size gives each shard more than one column, the last of them partial.
+        // This size makes each shard longer than one encoding step (`COLUMN_BYTES`), with a partial last
+        // step.
         let shards = encode(Geometry::DEFAULT, &noise(5, 300_000)).expect("encodes");
         assert!(shards[0].len() > COLUMN_BYTES && !shards[0].len().is_multiple_of(COLUMN_BYTES));
         for lost in 0_u32..1 << 6 {

@@ -110,7 +110,8 @@ impl ShardClient {
         })
     }
 
-    /// Sets the sending leader's cluster and term, so that requests to remove shards carry a fencing token.
+    /// Marks this client as belonging to the leader of the given cluster and term. Its requests to remove
+    /// shards then carry a fencing token, with which the node recognizes and rejects outdated requests.
     #[must_use]
     pub fn with_leader(self, leadership: Option<ClusterTerm>) -> Self {
         Self { epochs: RemovalEpochs::new(leadership), ..self }
@@ -126,7 +127,8 @@ impl ShardClient {
         self.addr
     }
 
-    /// Converts a transport error to `TimedOut`, because an unreachable node may still have its shards.
+    /// Converts any transport error to `TimedOut`. That kind tells callers that the node is only unreachable,
+    /// and that its shards may still be intact.
     fn transport_error(&self, step: &str, e: &io::Error) -> Error {
         Error::new(Kind::TimedOut, format!("node {}: {step}: {e}", self.node.0))
     }
@@ -136,8 +138,8 @@ impl ShardClient {
         Error::new(kind, format!("node {}: {step}", self.node.0))
     }
 
-    /// Reads a response. `buffer` receives the payload's length and returns the buffer for it. After an error,
-    /// the connection must not be reused.
+    /// Reads a response. The callback `buffer` is given the length of the response's payload, and returns the
+    /// slice to read the payload into. After an error, the connection must not be reused.
     fn receive<'o>(
         &self,
         stream: &TlsStream,
@@ -229,8 +231,8 @@ impl ShardClient {
         self.send_request(&ShardRequest::Sync(shards), &[], timeout)
     }
 
-    /// Requests `len` bytes of a shard. `timeout` limits only how long the node may send nothing. The whole
-    /// transfer may take longer, because many reads share the network.
+    /// Requests `len` bytes of a shard. `timeout` limits how long the node may stay silent, not the duration
+    /// of the whole transfer. A healthy transfer can be slow, because many reads share the network.
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
@@ -271,7 +273,8 @@ impl ShardClient {
         self.epochs.send(|epoch| self.remove(epoch, Removal::SetAside, shards, timeout))
     }
 
-    /// Makes sure that no delayed request removes a shard from the node after this call.
+    /// Makes the node reject any earlier request to remove shards that is still in transit. If such a request
+    /// may exist, this sends an empty removal request with a newer fencing token.
     ///
     /// # Errors
     /// As [`Self::free`].
@@ -281,7 +284,8 @@ impl ShardClient {
 
     fn send_free(&self, shards: &[ShardName], timeout: Duration) -> Result<()> {
         self.epochs.send(|epoch| match self.remove(epoch, Removal::Free, shards, timeout) {
-            // Release 0.1.0 rejects `Remove` requests, so fall back to the unfenced `Free`.
+            // Release 0.1.0 rejects `Remove` requests. Fall back to the older `Free` request, which has no
+            // fencing token.
             Err(e) if e.kind() == Kind::Invalid => {
                 self.send_request(&ShardRequest::Free(shards.to_vec()), &[], timeout)?.done()
             }
@@ -398,10 +402,11 @@ impl ShardClient {
         }
     }
 
-    /// Asks how far the node's pre-Raft metadata replica has come.
+    /// Asks for the state of the node's legacy metadata replica, which uses the replication protocol that
+    /// preceded Raft.
     ///
     /// # Errors
-    /// `NotFound` if the node has no such replica; `Unsupported` if it is a Raft member; `TimedOut`.
+    /// `NotFound` if the node has no such replica; `Unsupported` if the node already uses Raft; `TimedOut`.
     pub fn legacy_replica(&self, timeout: Duration) -> Result<LegacyReplicaState> {
         let request = ShardRequest::LegacyReplica { term: 0, request: LegacyReplicaRequest::Status };
         match self.send_request(&request, &[], timeout)?.response(&mut [])? {
@@ -527,8 +532,8 @@ impl PendingShardResponse<'_> {
         self.response_with(|_| out)
     }
 
-    /// Reads a response whose payload length is not known in advance. `buffer` receives the length and returns
-    /// the buffer.
+    /// Reads a response whose payload length is not known in advance. The callback `buffer` is given that
+    /// length, and returns the slice to read the payload into.
     fn response_with<'o>(self, buffer: impl FnOnce(usize) -> &'o mut [u8]) -> Result<ShardResponse> {
         let client = self.client;
         let outcome = client.receive(&self.stream, self.until, buffer)?;

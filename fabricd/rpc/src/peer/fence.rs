@@ -1,7 +1,9 @@
-//! Fences requests that remove shards.
+//! Prevents a delayed request from removing shards that are needed again.
 //!
-//! A request that timed out may still arrive, at a time when its shards are needed again. Each request therefore carries an epoch.
-//! The epoch advances after a failed request, and a node refuses the epochs before the latest one that it has accepted.
+//! A removal request that timed out may still reach the node later. Each request therefore carries a fencing
+//! token, called an epoch, which consists of the leader's cluster ID, its term and a counter called the
+//! round. The leader increments the round after a failed request. Once a node has accepted an epoch, it
+//! rejects requests with earlier epochs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock};
@@ -18,20 +20,21 @@ pub type ClusterTerm = (u64, u64);
 pub(super) struct RemovalEpochs {
     leadership: Option<ClusterTerm>,
     round: AtomicU64,
-    /// The latest round that the node has accepted.
+    /// The highest value of `round` that was sent in a request which succeeded.
     accepted: AtomicU64,
 }
 
 impl RemovalEpochs {
     pub(super) fn new(leadership: Option<ClusterTerm>) -> Self {
-        // Start the round at the monotonic clock. A leader recreates its clients within a term when the
-        // membership changes, and its rounds must keep increasing.
+        // Initialize the `round` counter from the monotonic clock, so that it never decreases within a term.
+        // It cannot start at zero, because the leader recreates its clients whenever the membership changes.
         let now = clock_gettime(ClockId::Monotonic);
         let round = now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64;
         Self { leadership, round: AtomicU64::new(round), accepted: AtomicU64::new(0) }
     }
 
-    /// Sends a request in the current epoch. A failure ends that epoch.
+    /// Calls `request` with the current fencing token. If the request fails, later requests get a newer
+    /// token, which supersedes the failed request.
     pub(super) fn send(&self, request: impl FnOnce(Option<RemovalEpoch>) -> Result<()>) -> Result<()> {
         let round = self.round.load(Ordering::SeqCst);
         let sent = request(self.leadership.map(|(cluster, term)| RemovalEpoch { cluster, term, round }));
@@ -43,18 +46,22 @@ impl RemovalEpochs {
         sent
     }
 
-    /// Whether the node might still execute a failed request of this leader, or any request of an earlier leader.
+    /// Whether an outdated removal request could still take effect, because the node has not yet accepted the
+    /// current fencing token. Outdated requests are those of earlier leaders, and this leader's failed
+    /// requests.
     pub(super) fn needs_fence(&self) -> bool {
         self.leadership.is_some() && self.accepted.load(Ordering::SeqCst) < self.round.load(Ordering::SeqCst)
     }
 }
 
-/// The latest epoch that the node has accepted. It is not stored, because delayed requests end with the process's connections.
+/// The newest fencing token that this node has accepted. It is kept only in memory: a restart closes all
+/// connections, which discards any delayed requests.
 #[derive(Default)]
 pub(super) struct RemovalFence(RwLock<Option<RemovalEpoch>>);
 
 impl RemovalFence {
-    /// Runs `remove` unless a later epoch was accepted. A new epoch first waits for the removals of earlier epochs.
+    /// Runs `remove`, unless this node has already accepted a newer fencing token than `epoch`. If `epoch` is
+    /// the newest so far, first waits for the removals that are still running with older tokens.
     pub(super) fn run(&self, epoch: RemovalEpoch, remove: impl FnOnce() -> Result<()>) -> Result<()> {
         let is_new = |latest: Option<RemovalEpoch>| {
             latest.is_none_or(|latest| {
@@ -82,7 +89,7 @@ impl RemovalFence {
 mod tests {
     use super::*;
 
-    /// Returns the round of a request that ends with this outcome.
+    /// Simulates a request that ends with `outcome`, and returns the `round` counter of its fencing token.
     fn send(epochs: &RemovalEpochs, outcome: &Result<()>) -> u64 {
         let mut sent = None;
         let result = epochs.send(|epoch| {

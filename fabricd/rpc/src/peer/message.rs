@@ -42,7 +42,7 @@ pub(crate) enum ShardRequest {
     AnnounceLeader(SocketAddr),
     /// Returns the leader's address, as far as the node knows it.
     LeaderAddr,
-    /// Retired. The variant only reserves its number.
+    /// No longer used. The variant remains so that the later variants keep their numbers on the wire.
     Changes(u64),
     /// Sets the sealed files that the node should cache; `None` keeps the current list. Returns the cache's
     /// status.
@@ -62,12 +62,14 @@ pub(crate) enum ShardRequest {
     Backup(BackupChunk),
     /// Returns how long the node's oldest unfinished shard write has been running.
     OldestWriteAge,
-    /// Remove these shards, unless `epoch` is superseded. Release 0.1.0 rejects this request, and the shards stay.
+    /// Removes these shards, unless the node knows that the fencing token `epoch` is outdated. A node of
+    /// release 0.1.0 rejects this request and keeps the shards.
     Remove { epoch: Option<RemovalEpoch>, how: Removal, shards: Vec<ShardName> },
     /// Describes the shards retained for `kos rescue`, with one line for each directory. Release 0.1.0
     /// rejects this request.
     ListSetAside,
-    /// List the unreadable shards on disks that are being drained. `List` omits them. Release 0.1.0 rejects this request.
+    /// Lists the unreadable shards on disks that are being drained, which a `List` request omits. Release
+    /// 0.1.0 rejects this request.
     ListUnreadable,
 }
 
@@ -80,22 +82,24 @@ pub(crate) enum Removal {
     SetAside,
 }
 
-/// The fencing token of a request that removes shards. Only leaders of a Raft cluster have one.
+/// The fencing token of a request that removes shards. A node compares tokens in order to reject delayed
+/// requests. Only a leader that Raft has elected sends tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovalEpoch {
-    /// The id of the leader's cluster. A recovery starts a cluster with a new id.
+    /// The ID of the leader's cluster. `kos recover` gives the cluster a new ID.
     pub cluster: u64,
     /// The leader's term.
     pub term: u64,
-    /// Increases within a term whenever the leader does not know the outcome of a request.
+    /// A counter that orders the tokens within one term. The leader increments it after a failed removal
+    /// request, because that request may still arrive later.
     pub round: u64,
 }
 
 /// The discovery information that machines with metadata replicas exchange.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PeerAnnouncement {
-    /// The ID of the sender's cluster, and the IDs of the clusters from which it was recovered. Empty if no
-    /// cluster exists yet.
+    /// The current ID of the sender's cluster, and the IDs that the cluster had earlier (`kos recover`
+    /// assigns a new ID each time). Empty if no cluster exists yet.
     pub clusters: Vec<u64>,
     /// The sender's own address, followed by the last known addresses of other machines.
     pub machines: Vec<(NodeId, SocketAddr)>,
@@ -122,17 +126,19 @@ pub struct SealedCacheStatus {
     pub capacity: u64,
 }
 
-/// The requests of the replication protocol that preceded Raft. Nodes still answer `Status`, which the migration
-/// uses. The other variants only reserve their numbers, and get `Unsupported`.
+/// The requests of the replication protocol that preceded Raft. Nodes still answer `Status`, because
+/// converting a cluster to Raft needs it. They reject the other variants with `Unsupported`; those remain
+/// only to keep the wire format unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LegacyReplicaRequest {
     /// Returns the replica's current state.
     Status,
-    /// Replaces the replica with an empty one, if it is older than the state described by this note.
+    /// Replaces the replica with an empty one if the replica is out of date. The string describes the state
+    /// to compare the replica with.
     Begin(String),
     /// Applies the metadata changes in the request's payload.
     Write {
-        /// The replica's local sequence number that the changes must directly follow.
+        /// The sequence number that the replica's last change must have for these changes to apply.
         after: u64,
     },
     /// Makes the applied changes durable.

@@ -81,10 +81,10 @@ pub trait ShardStore: ShardIo {
         Err(Error::new(Kind::Unsupported, "this node cannot set shards aside"))
     }
 
-    /// Checks that the sender of an epoch may remove shards.
+    /// Checks that the leader which sent the fencing token `epoch` is allowed to remove shards.
     ///
     /// # Errors
-    /// `Stale` if the sender belongs to another cluster or to an earlier term.
+    /// `Stale` if that leader belongs to another cluster or to an earlier term.
     fn check_leader(&self, epoch: RemovalEpoch) -> Result<()>;
 
     /// Lists the unreadable shards on disks that are being drained.
@@ -121,10 +121,11 @@ pub trait ShardStore: ShardIo {
     /// If the GPU's state cannot be changed.
     fn drain_gpu(&self, minor: u32, drains: bool) -> Result<()>;
 
-    /// Describes the node's pre-Raft metadata replica to a machine that is about to migrate the cluster.
+    /// Returns the state of the node's legacy (pre-Raft) metadata replica. A machine requests this before it
+    /// converts the cluster to Raft.
     ///
     /// # Errors
-    /// `NotFound` if the node has no such replica; `Unsupported` if it is a Raft member; `Io`.
+    /// `NotFound` if the node has no such replica; `Unsupported` if the node already uses Raft; `Io`.
     fn legacy_replica(&self) -> Result<LegacyReplicaState>;
 
     /// Passes a message and payload from another machine to the local metadata replica. Returns the response
@@ -287,8 +288,8 @@ fn admit<H: ShardStore>(
             Ok(ConnectionOutcome::Finished) => {}
             Err(e) => kos_types::log!("kos-rpc: shards: the connection of {peer} ended: {e}"),
         }
-        // Shut down explicitly, because the connection list holds a duplicate of the socket. The peer may
-        // already have closed it.
+        // Shut the socket down explicitly. Dropping it would not close the connection, because the connection
+        // list holds a duplicate. Ignore an error, because the peer may already have disconnected.
         drop(for_end.shutdown(Shutdown::Both));
     };
     connections.push((for_stop, thread::Builder::new().name("shards".into()).spawn(run)?));
@@ -320,8 +321,8 @@ fn serve_connection<H: ShardStore>(
         Err(e) if matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
             return Ok(ConnectionOutcome::Finished);
         }
-        // The client wanted the leader, and the failed protocol negotiation has told it that this node is not
-        // the leader.
+        // The client asked for a protocol that only the leader serves. There is nothing to report: the failed
+        // handshake tells the client that this node is not the leader.
         Err(e) if e.kind() == ErrorKind::NotConnected => return Ok(ConnectionOutcome::Finished),
         other => other?,
     };
@@ -340,8 +341,8 @@ fn serve_established<H: ShardStore>(shared: &ShardServerShared<H>, stream: &TlsS
         ));
     }
     if stream.protocol() == MOUNT_PROTOCOL {
-        // The remaining connections are reserved for nodes. A mount that is turned away does its I/O through
-        // the leader.
+        // Refuse a mount if only the connection slots reserved for nodes are left. The mount then does its
+        // I/O through the leader instead.
         let is_full = lock(&shared.connections).len() > SHARD_CONNECTIONS_MAX - SHARD_CONNECTIONS_RESERVED;
         return if is_full { Ok(()) } else { serve_mount(stream, &*shared.store) };
     }
@@ -363,8 +364,8 @@ pub(crate) fn serve_mount<S: ShardIo + ?Sized>(stream: &TlsStream, shard_io: &S)
         if is_guest && request != ShardRequest::LeaderAddr {
             return Err(Error::new(Kind::NotPermitted, "guests cannot access shards directly"));
         }
-        // A mount may not overwrite a shard, so that a stripe ID that was allocated twice cannot destroy
-        // existing data.
+        // Never let a mount overwrite a shard. This protects existing data in case a stripe ID is ever
+        // allocated twice.
         if let ShardRequest::Put { shard, .. } = request
             && shard_io.read(shard, 0, &mut [0]).map_err(|e| e.kind()) != Err(Kind::NotFound)
         {

@@ -21,8 +21,9 @@ const PARTIAL_PREFIX: &str = "draft-";
 const ABANDONED_PREFIX: &str = "abandoned-";
 /// The interval between backups, in seconds.
 const HOUR: i64 = 3600;
-/// The retention rules, as (period in seconds, count): keep the newest backup from each of the last three
-/// hours and the last three days that have backups.
+/// The retention rules, as (period in seconds, count). They keep one backup per hour for three hours, and one
+/// per day for three days. The newest backup of each period is kept, and periods without a backup do not
+/// count.
 const RETENTION: [(i64, usize); 2] = [(HOUR, 3), (24 * HOUR, 3)];
 /// The disk space that backups must leave free, so that the metadata store does not run out of space.
 const FREE_BYTES_MIN: u64 = 256 << 20;

@@ -18,17 +18,19 @@ use crate::statedir::members::{FILE, MemberEntry, MemberList};
 
 /// The marker file that identifies a kosfs data directory.
 pub const MARKER: &str = "kosfs-state";
-/// A marker file which indicates that another machine has replaced the leader that used this data directory.
+/// A marker file in the data directory of a former leader. It records that another machine has taken over as
+/// leader.
 pub const REPLACED: &str = "over";
 
-/// The prefix of the directories in which a replaced legacy leader keeps its old state for `kos rescue`.
+/// The name prefix of the directories that hold a former leader's old state for `kos rescue`. They date from
+/// leader changes under the legacy (pre-Raft) protocol.
 pub const SUPERSEDED_PREFIX: &str = "before-node-";
 
 /// The file that lists the drained nodes, one per line. Drained nodes get no data and no jobs.
 pub const DRAINED: &str = "drained";
 
-/// The file that lists the sessions of mounts on the leader's machine, which expire with the leader's lease.
-/// It holds the term, the leader's node ID and the session IDs.
+/// The file that lists the sessions of the mounts on the leader's own machine. These sessions expire when the
+/// leader's lease does. The file holds the term, the leader's node ID and the session IDs.
 pub const COLOCATED_SESSIONS: &str = "beside";
 
 /// The file with the settings under which this machine joined its cluster.
@@ -46,11 +48,12 @@ pub fn next_agent_file(number: u32) -> String {
 
 /// Marker files with which release 0.1.0 tracked its switch to Raft.
 const RETIRED_MARKERS: [&str; 2] = ["finished", "alike"];
-/// A marker file next to the metadata store. It exists until this machine's mount process has taken over the
-/// buffered writes and locks of the standalone daemon's mount.
+/// A marker file next to the metadata store, used while a standalone node becomes a cluster member. It exists
+/// until the machine's new client mount has taken over the buffered writes and locks of the daemon's embedded
+/// mount.
 pub const MOUNT_HANDOFF_PENDING: &str = "takes-over";
-/// A marker file which makes a new Raft cluster start from the metadata store next to it. If not empty, it
-/// contains the initial cluster state.
+/// A marker file that tells the node to start a new Raft cluster from the metadata store in the same
+/// directory. The file is either empty or contains the initial cluster state.
 pub const BOOTSTRAP: &str = "begins";
 
 /// The subdirectory of a data directory that holds the node's metadata replica and cluster files.
@@ -60,8 +63,8 @@ pub const REPLICA_DIR: &str = "first";
 /// modifications.
 pub const WATCHED_PATHS: [&str; 5] = [FILE, DRAINED, "tls", "tls/guests", "tls/tokens"];
 
-/// The name of the packed entry that holds the leader's latest events. It is not a real file; release 0.1.0
-/// unpacks it as one but never reads it.
+/// The name under which the leader's latest events are packed together with the cluster files. [`unpack`]
+/// skips this entry. Release 0.1.0 writes the entry to disk as a file, but never reads that file.
 const EVENTS: &str = "inherited-events";
 
 /// A list of files, each as (path relative to the data directory, contents).
@@ -75,8 +78,8 @@ pub fn pack(state: &Path) -> io::Result<Vec<u8>> {
     encode(&files(state)?).map_err(io::Error::other)
 }
 
-/// Like `pack`, but omits this machine's own key and certificate, for replicas that use their own credentials
-/// as leader.
+/// Like `pack`, but omits this machine's TLS key and certificate. The machines that receive the blob do not
+/// need them, because each uses its own credentials when it becomes leader.
 ///
 /// # Errors
 /// If a file cannot be read.
@@ -94,10 +97,11 @@ pub fn pack_with_events(state: &Path, events: String) -> io::Result<Vec<u8>> {
     encode(&files).map_err(io::Error::other)
 }
 
-/// The events that [`pack_with_events`] packed; empty if the bytes have none.
+/// Extracts the events from a blob that [`pack_with_events`] produced. Returns an empty string if the blob
+/// contains no events.
 ///
 /// # Errors
-/// `Invalid` when the bytes are not packed files.
+/// `Invalid` if `bytes` is not a blob of packed files.
 pub fn events(bytes: &[u8]) -> Result<String> {
     let files: PackedFiles = decode(bytes)?;
     Ok(files.into_iter().find(|(name, _)| name == EVENTS).map(|(_, text)| text).unwrap_or_default())

@@ -26,7 +26,8 @@ pub const PRIMARY_LINK: &str = "first-state";
 /// The number of shard directories on a node with a single data directory: one for each shard of the default
 /// erasure code.
 const SINGLE_DISK_SHARD_DIRS: usize = 6;
-/// The keyword that starts a disk list once it has been modified. An unmodified list contains only paths.
+/// The first word of the disk list file once a disk has been added or drained. Until then, the file has a
+/// simpler format that contains only paths.
 const CHANGES: &str = "changes";
 const DRAINING: &str = "leaves";
 const REMOVED: &str = "-";
@@ -81,8 +82,9 @@ impl Disks {
         Self { version: 0, all: dirs.iter().enumerate().map(disk).collect() }
     }
 
-    /// Returns the disks of a daemon that was started with the directories `given`. A stored list takes
-    /// precedence once it has been modified.
+    /// Returns the disks of a daemon that was started with the directories `given`. If disks have been added
+    /// or drained since the node was created, the list stored in the primary data directory overrides
+    /// `given`.
     ///
     /// # Errors
     /// If the stored list cannot be read.
@@ -178,7 +180,7 @@ impl Disks {
     /// # Errors
     /// If the list cannot be written.
     pub fn write_secondary(&self, other: &Path) -> io::Result<()> {
-        // Skip a disk that is not mounted. Its path is then missing, or refers to a different directory.
+        // Skip a disk that is not mounted, which the absence of the marker file reveals.
         if !other.join(MARKER).exists() {
             return Ok(());
         }

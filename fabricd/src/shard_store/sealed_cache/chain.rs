@@ -19,8 +19,8 @@ use crate::sync::thread::Stop;
 const IN_FLIGHT_MAX: usize = 8;
 /// Timeout for any response from the source node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to keep retrying while the source node responds but does not have the next block. It may be at
-/// the end of a long chain that has just started.
+/// How long to keep retrying while the source node responds but does not have the next block yet. The source
+/// may itself be waiting for the block to pass through a long chain of other nodes.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before requesting a block again that the source node did not have yet.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -36,8 +36,8 @@ struct MappedWindow<'a> {
 }
 
 impl MappedWindow<'_> {
-    /// Returns the buffer for the block at offset `at`, and moves the window if necessary. That is rare,
-    /// because blocks arrive almost in order.
+    /// Returns the buffer for the block at offset `at`. If the block is outside the mapped window, maps a new
+    /// window first. Remapping is rare, because blocks arrive almost in order.
     fn block(&mut self, at: u64, len: usize) -> Result<&mut [u8]> {
         let start = at / WINDOW * WINDOW;
         if self.map.is_none() || self.start != start {
@@ -72,7 +72,8 @@ pub(super) fn fetch(
         if stop.is_set() { Err(ends()) } else { Ok(()) }
     };
     let mut window = MappedWindow { partial, start: 0, map: None };
-    // Request one block at a time until the source delivers one, so that retries do not reorder the blocks.
+    // Allow only one request in flight until the source has delivered a block. With several in flight,
+    // retrying a block that the source does not have yet would reorder the blocks.
     let mut max = 1;
     let (mut in_flight, mut last_progress) = (VecDeque::<(u64, usize)>::new(), Instant::now());
     loop {

@@ -74,7 +74,8 @@ impl<'a> FetchSources<'a> {
         from_shards::fetch(cache, partial, self.fabric()?, stop)
     }
 
-    /// Returns a reader for the parts of the file's remaining range that are in this node's own shards.
+    /// Returns a reader that gets file data from this node's own shards where possible. It covers the part of
+    /// the file after the first `filled` bytes.
     fn local_reader(&mut self, partial: &PartialCacheEntry, filled: u64) -> LocalShardReader<'a> {
         let file = partial.file;
         let map = self.fabric().and_then(|fabric| fabric.extents(file.seal.ino, filled, file.size - filled));

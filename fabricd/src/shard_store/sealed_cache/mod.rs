@@ -35,8 +35,8 @@ use crate::storage::mapped_file;
 
 /// Maximum number of files that the leader may assign to the cache.
 const LIST_MAX: usize = 4096;
-/// How long a request waits for a block that is still being fetched, which saves a retry. This is half of the
-/// requester's timeout.
+/// How long another node's request may wait for a block that this node is still fetching. Waiting saves the
+/// requester a retry. The value is half of the requester's timeout.
 const BLOCK_WAIT: Duration = Duration::from_secs(1);
 /// Delay before a failed fetch is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -60,7 +60,7 @@ impl NodeSealedCache {
             let metadata = entry.metadata().map_err(|e| failed(&e))?;
             match entry.file_name().to_str().and_then(sealed_cache_paths::seal_of) {
                 Some(seal) => table.insert_complete(seal, metadata.len(), metadata.blocks() * 512),
-                // The file belongs to an incomplete entry.
+                // Delete the leftovers of an entry that was not fetched completely.
                 None => fs::remove_file(entry.path()).map_err(|e| failed(&e))?,
             }
         }

@@ -36,7 +36,8 @@ pub(super) struct NodeCacheEntry {
 
 impl NodeCacheEntry {
     fn new(size: u64, bytes: u64) -> Self {
-        // A dense file fits in memory, so its block count is bounded. The size of a sparse file is not.
+        // Keep block checksums only for a dense file. A dense file fits in memory, which bounds its block
+        // count, whereas a sparse file can be arbitrarily large.
         let pieces =
             if is_dense(size, bytes) { size.div_ceil(TRANSFER_BLOCK_BYTES as u64) as usize } else { 0 };
         Self { size, checksums: vec![0; pieces], ..Self::default() }
@@ -57,8 +58,8 @@ pub(super) struct NodeCacheTable {
     /// The files that the leader wants cached, highest priority first. `None` until the first list arrives.
     list: Option<Vec<SealedCacheAssignment>>,
     pub(super) entries: BTreeMap<Seal, NodeCacheEntry>,
-    /// Entries to evict, because they were unlisted in two consecutive polls. One poll is not enough: a new
-    /// leader can list an entry only after it has learned of it.
+    /// Entries to evict, because the leader's list omitted them in two consecutive polls. One poll is not
+    /// enough: a new leader learns which entries exist only from the response to its first poll.
     surplus: BTreeSet<Seal>,
     /// The list of files has changed since the fetch worker last checked it.
     pub(super) list_changed: bool,
@@ -106,8 +107,8 @@ impl NodeCacheTable {
         self.surplus.iter().copied().collect()
     }
 
-    /// Replaces the list of files to cache. The current fetch continues only if its file is still next and
-    /// has the same source node.
+    /// Replaces the list of files to cache. Cancels the fetch in progress if the new list puts another file
+    /// first in line, or names another source node for the file.
     fn set_list(&mut self, mut files: Vec<SealedCacheAssignment>, usage: (u64, u64)) {
         let mut known = BTreeSet::new();
         files.retain(|file| known.insert(file.seal));
@@ -124,8 +125,8 @@ impl NodeCacheTable {
         self.entries.iter().map(|(&seal, entry)| (seal, entry.filled)).collect()
     }
 
-    /// Returns the cache's capacity in bytes: the memory that shards leave below the low watermark, but at
-    /// most half of the tier.
+    /// Returns the cache's capacity in bytes. Shards and cache together must stay below the memory tier's low
+    /// watermark, and the cache alone may use at most half of the tier.
     pub(super) fn capacity(&self, (used, total): (u64, u64)) -> u64 {
         let shards = used.saturating_sub(self.memory_bytes(|_| true));
         (total / 2).min((total / 100 * LOW_WATERMARK).saturating_sub(shards))
@@ -135,8 +136,9 @@ impl NodeCacheTable {
         self.entries.iter().filter(|(seal, _)| which(**seal)).map(|(_, entry)| entry.memory_bytes).sum()
     }
 
-    /// Returns the next file to fetch: the first incomplete file on the list that fits together with the
-    /// files before it and is not waiting for a retry.
+    /// Returns the next file to fetch, which is the first incomplete file on the leader's list. A file is
+    /// skipped if it is waiting for a retry, or if it does not fit in the capacity that the files before it
+    /// leave.
     pub(super) fn next(&self, usage: (u64, u64), now: Instant) -> Option<SealedCacheAssignment> {
         let unlisted: BTreeSet<Seal> = self.unlisted().into_iter().collect();
         let mut left =
@@ -184,10 +186,11 @@ impl NodeCacheTable {
         entry.filled
     }
 
-    /// Returns the entry for `seal`, which is being fetched.
+    /// Returns the cache entry that is being fetched. `seal` identifies the sealed file that the caller is
+    /// fetching.
     ///
     /// # Errors
-    /// `Interrupted` if the fetch was cancelled.
+    /// `Interrupted` if that fetch was cancelled.
     pub(super) fn fetching_entry(&mut self, seal: Seal) -> Result<&mut NodeCacheEntry> {
         let is_fetching = self.fetching.is_some_and(|file| file.seal == seal);
         let entry = self.entries.get_mut(&seal).filter(|_| is_fetching);

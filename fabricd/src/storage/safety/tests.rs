@@ -23,7 +23,8 @@ fn cluster(members: usize, unreachable: &[u16]) -> PlacementView {
     }
 }
 
-/// The shards of a placement, without those on `lost` nodes.
+/// Returns the location of each shard, where shard `i` is on `nodes[i]`. Shards on the `lost` nodes are
+/// `None`.
 fn shards(nodes: [u16; 6], lost: &[u16]) -> Vec<Option<ShardLocation>> {
     (0..).zip(nodes).map(|(index, node)| (!lost.contains(&node)).then(|| on(node, index))).collect()
 }

@@ -24,13 +24,13 @@ const SHIPPED: Rules = Rules { surplus: decide_surplus, is_rebuild_useless };
 enum Violation {
     /// `kos rescue` could not read the stripe after the loss of one disk.
     OneFailureLosesStripe,
-    /// A shard was freed, and the reachable nodes do not survive one more failure.
+    /// After a shard was freed, the shards on reachable nodes could not survive one more node failure.
     FreedWithoutRedundancy,
-    /// A rebuild started although the stripe survives no additional set of failures after it.
+    /// A rebuild started although it adds no fault tolerance.
     UselessRebuild,
     /// A rebuild was postponed although it would add fault tolerance.
     UsefulRebuildPostponed,
-    /// A surplus shard remains after all nodes have returned.
+    /// An unreferenced extra copy of a shard remains after all nodes have returned.
     SurplusStays,
 }
 
@@ -57,7 +57,8 @@ impl Simulation {
         })
     }
 
-    /// Whether the placement is readable without the unreachable nodes and those whose bits are set in `failed`.
+    /// Whether the stripe can be read from its referenced shards if the nodes in the bit mask `failed` fail,
+    /// in addition to the nodes that are already down.
     fn is_readable(&self, failed: u32) -> bool {
         let is_left = |node: &&u16| !self.down.contains(node) && failed & (1 << **node) == 0;
         self.placed.iter().filter(is_left).count() >= CODE.k()
@@ -106,7 +107,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Decides on each surplus shard of a node.
+    /// Applies the rule under test to each unreferenced shard on `node`, which frees it, uses it or keeps it.
     fn reconcile(&mut self, node: u16) -> Result<(), Violation> {
         for index in 0..6 {
             let is_surplus = self.stored.contains(&(node, index)) && self.placed[usize::from(index)] != node;
