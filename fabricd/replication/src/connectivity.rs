@@ -73,8 +73,11 @@ impl ReplicaInner {
         spawned.map(drop).map_err(|e| Error::io("metadata: thread", &e))
     }
 
-    /// A machine that returns from an outage becomes reachable for its peers at slightly different times. If the previous search
-    /// found no better leader, the next search must therefore confirm this result.
+    /// Returns the candidate `better`, or `None` if the previous search found no candidate. In that case, the
+    /// candidate counts only when the next search also finds one.
+    ///
+    /// The delay avoids needless transfers. A machine that returns from an outage becomes reachable for its
+    /// peers at slightly different times, so a peer can briefly appear better connected than the leader.
     fn confirmed(&self, better: Option<NodeId>) -> Option<NodeId> {
         let may_be_returning = self.found_no_better.swap(better.is_none(), Ordering::SeqCst);
         better.filter(|_| !may_be_returning)

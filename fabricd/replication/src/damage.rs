@@ -1,4 +1,5 @@
-//! Detection of damaged blocks in a replica. A follower never reads its replica, so a background scrub does.
+//! Detects damaged blocks in a metadata replica. A follower serves no reads and would not notice damage, so a
+//! background scrub reads the whole replica periodically.
 
 use std::fs;
 use std::path::Path;
@@ -40,8 +41,9 @@ impl ReplicaInner {
         self.replica_db().is_ok_and(|tables| tables.is_damaged()) && has_source()
     }
 
-    /// Whether this replica is damaged and an intact one is about to take over. That includes a replica that is still catching up,
-    /// as after a restart of the whole cluster.
+    /// Whether this replica is damaged and a machine with an intact replica is about to take over. For up to
+    /// `CATCH_UP`, a reachable replica counts even if it is not in sync yet, as happens after a restart of
+    /// the whole cluster.
     pub(crate) fn awaits_intact_replica(&self) -> bool {
         let Some(found) = self.replica_db().ok().and_then(|tables| tables.damaged_since()) else {
             return false;

@@ -36,8 +36,11 @@ fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
 }
 
 impl ReplicaInner {
-    /// Loads the replica's history at startup, and determines whether the replica is up to date. A database
-    /// without a history is adopted if `bootstraps` is set, and is otherwise replaced by an empty replica.
+    /// Loads the replica's term history (which changes it has from each term) at startup, and determines
+    /// whether the replica is up to date.
+    ///
+    /// A database that has never been replicated has no term history. If `bootstraps` is set, such a database
+    /// becomes the cluster's first replica. Otherwise it is moved away and replaced by an empty replica.
     pub(crate) fn load_replica(&self, raft: &Raft, bootstraps: bool) -> Result<()> {
         let tables = self.replica_db()?;
         let since = fs::read(self.dir.join(BOOT_ID_FILE)).unwrap_or_default();
@@ -56,8 +59,8 @@ impl ReplicaInner {
         } else if history.last().number > 0 {
             resync::remove_old(&self.dir)?;
         }
-        // An empty replica has lost nothing, unless the cluster state lists it as in sync, in which case its
-        // data has disappeared.
+        // An empty replica normally counts as up to date, because it had nothing to lose. But if the cluster
+        // state lists the replica as in sync, it once held data, and that data has disappeared.
         let was_in_sync =
             raft.cluster_state().is_some_and(|cluster_state| cluster_state.in_sync.contains(&self.node_id));
         let is_up_to_date =
@@ -102,8 +105,9 @@ impl ReplicaInner {
                 ReplicationResponse::Raft(self.raft().handle_message(&message)?)
             }
             ReplicationMessage::Replicate { term, request } => {
-                // `settled` is the last change that the leader may have acknowledged. A leader that is not
-                // serving yet sends `u64::MAX`, so its requests never update `followed_at`.
+                // `followed_at` is updated below only if this replica has reached `settled`, the last change
+                // that the leader may have acknowledged. A leader that is not serving yet sends `u64::MAX`,
+                // which no replica reaches.
                 let settled = if let ReplicationRequest::Append { acknowledged: settled, .. } = request {
                     settled
                 } else {
@@ -173,8 +177,9 @@ impl ReplicaInner {
         let lineage = tables
             .lineage()
             .or_else(|e| if tables.is_damaged() { Ok(Lineage::default()) } else { Err(e) })?;
-        // List the set-aside replicas last. A resync sets the old replica aside before it publishes the new
-        // one, so this order cannot miss both.
+        // List the old replicas that are kept for rescue only after reading the current replica. A resync
+        // moves the old replica to that list before it installs the new replica. With this order, the summary
+        // reports the old replica in at least one of the two places, even during a resync.
         let items = set_aside::list(&self.dir).map_err(|e| Error::io("list set-aside data", &e))?;
         let report = WireSummary {
             lineage,
@@ -202,8 +207,9 @@ impl ReplicaInner {
         lock(&self.state).replica.set_log_start(after + 2);
     }
 
-    /// Executes a request from the leader of `term` on the local replica. A resync downloads from `source`.
-    /// Returns the replica's new status, or `Replaced` if a later term has started.
+    /// Executes a request from the leader of `term` on the local replica. If the request is a resync, the new
+    /// replica is downloaded from `source`. Returns the replica's progress, or `StaleTerm` if a later term
+    /// has started.
     pub(crate) fn execute_request(
         &self,
         term: u64,
@@ -246,14 +252,16 @@ impl ReplicaInner {
         }
     }
 
-    /// Downloads the replica of `source` next to the local replica, and returns the download's history.
+    /// Downloads the replica of `source` into a directory next to the local replica. Returns which changes of
+    /// each term the download contains.
     fn download_from(&self, source: NodeId) -> Result<TermHistory> {
         offline::download(&self.dir, &self.options, |message| {
             self.call(source, message, &[], RELEASE_TIMEOUT)
         })
     }
 
-    /// Closes the local replica and replaces it with the downloaded replica, whose history is `new`.
+    /// Closes the local replica and replaces it with the downloaded replica. `new` says which changes of each
+    /// term the download contains.
     fn swap_in_download(&self, new: &TermHistory) -> Result<()> {
         let last = lock(&self.state).replica.progress().last;
         let (_, lineage) = ReplicaDb::last_change_in(&resync::download_dir(&self.dir), &self.options)?;

@@ -1,5 +1,5 @@
-//! The leader side of replication: writes changes to the local replica, feeds events to the `LeaderStateMachine` state
-//! machine of `kos_core`, and carries out the resulting effects.
+//! The leader side of replication: writes changes to the local replica, feeds events to the
+//! `LeaderStateMachine` of `kos_core`, and carries out the resulting effects.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -58,9 +58,11 @@ impl LeaderHandle {
         })
     }
 
-    /// Proposes to mark `node` as drained, which takes away its replica and its vote, or as a regular member
-    /// again. Does not wait for the commit, so the caller must repeat the call. Does nothing if the cluster
-    /// state already agrees.
+    /// Proposes to mark `node` as drained or, if `is_drained` is false, as a regular member again. A drained
+    /// machine loses its replica and its vote.
+    ///
+    /// This does not wait for the proposal to commit, so the caller must repeat the call until it takes
+    /// effect. The call does nothing once the machine has the requested role.
     pub fn set_drained(&self, node: NodeId, is_drained: bool) {
         use kos_core::cluster::MachineRole::{Drained, Member};
         let (from, state) = if is_drained { (Member, Drained) } else { (Drained, Member) };
@@ -119,8 +121,9 @@ impl LeaderHandle {
         )
     }
 
-    /// Like [`Self::await_replication`] without `on_disk`, before replying to a client. The client's `clock` reveals
-    /// whether the leader's own clock was paused.
+    /// Waits until all in-sync replicas have every change written so far, though not necessarily on disk.
+    /// Called before replying to a client. The leader compares the client's `clock` with its own clock to
+    /// detect a pause, during which the leader's lease may have expired unnoticed.
     ///
     /// # Errors
     /// As [`Self::await_replication`].
@@ -216,8 +219,8 @@ impl ReplicaInner {
         }
     }
 
-    /// Starts serving as the leader: writes the term's first change, which stores the history of earlier
-    /// terms, and announces the new role.
+    /// Starts serving as the leader: writes the term's first change and announces the new role. That first
+    /// change records where each earlier term ended.
     pub(crate) fn start_term(&self, term: u64, terms: u64, is_lossy: bool) {
         let history = lock(&self.state).replica.history().clone();
         // Refuse to lead with a replica that has lost its data. The new term would make the empty replica
@@ -253,8 +256,9 @@ impl ReplicaInner {
     fn begin_change(&self, term: u64, count: u64) -> Result<(MutexGuard<'_, ()>, ReplicationRequest, u64)> {
         let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
-            // Check the term before taking `changing`. A resync for the next leader holds that lock while it
-            // waits for users of the old database, such as this thread.
+            // Check the term before taking `write_lock`, to avoid a deadlock. After a change of leader, a
+            // resync may hold that lock while it waits for threads such as this one to release the old
+            // database.
             lock(&self.state).leader_of(term).ok_or_else(not_leader_error)?;
             let write_guard = lock(&self.write_lock);
             {

@@ -1,10 +1,11 @@
-//! Distinguishes changes that were never acknowledged, which can be dropped, from acknowledged changes that a
-//! rolled-back leader lacks.
+//! Decides whether a replica's extra changes, which the leader lacks, are safe to drop. They are safe to drop
+//! if they were never acknowledged. But a leader whose disk was restored from an old image can also lack
+//! acknowledged changes.
 //!
-//! A leader that was following its predecessor moments ago has every acknowledged change. Any other leader
-//! may have been restored from a disk image, so it starts a new *lineage* with the first change of its term.
-//! If a replica has changes that the cluster lacks, the changes are certain to be unacknowledged only if the
-//! replica and the cluster have the same lineage.
+//! A *lineage* is a run of terms in which each new leader provably had every acknowledged change. A leader
+//! that was an up-to-date follower moments ago has that proof, and continues the lineage. Any other leader
+//! starts a new lineage with the first change of its term. A replica's extra changes are certain to be
+//! unacknowledged only if the replica and the leader have the same lineage.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -18,17 +19,19 @@ use crate::messages::{ReplicationMessage, ReplicationResponse};
 /// The database key under which the lineage is stored. Release 0.1.0 replicates this key but does not read
 /// it.
 pub(crate) const KEY: &[u8] = b"u";
-/// The reason for which a replica of another lineage is set aside.
+/// The reason shown to the user when a replaced replica is kept for rescue because it may hold acknowledged
+/// changes that the cluster lacks.
 pub(crate) const ABANDONED: &str = "a metadata replica with changes that the cluster does not have";
-/// A new leader continues the lineage if it was a follower at most this many microseconds ago. The period is
-/// longer than a failover, but too short for the other machines to have continued, stopped and been restored
-/// from disk images.
+/// A new leader is trusted to have every acknowledged change if it was an up-to-date follower at most this
+/// many microseconds ago. The period is longer than a failover. It is too short for the other machines to
+/// have accepted more changes, stopped, and been restored from older disk images.
 const FOLLOWED_WITHIN: u64 = 30_000_000;
 /// The timeout for requesting a peer's replica summary.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Identifies the latest term whose leader could not prove that it had every acknowledged change. The default
-/// value means that there has been no such term.
+/// Identifies a run of terms in which no leader can have been rolled back to older metadata. A new lineage
+/// starts whenever a leader cannot prove that it has every acknowledged change. The default value means that
+/// this has never happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lineage {
     /// The term that started the lineage.
@@ -39,7 +42,8 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// The lineage that a leader of `term` starts, or `None` if it continues the current one. Times are in microseconds.
+    /// Returns a new lineage for the leader of `term`, or `None` if the leader continues the current lineage
+    /// because it was recently an up-to-date follower (at `followed_at`). Times are in microseconds.
     pub(crate) fn for_leader(term: u64, followed_at: Option<u64>, now: u64) -> Option<Self> {
         let is_verified = followed_at.is_some_and(|at| now <= at + FOLLOWED_WITHIN);
         let id = UNIX_EPOCH.elapsed().map_or(1, |since| since.as_nanos() as u64);
@@ -55,21 +59,24 @@ impl Lineage {
         Self { term: field(0), id: field(8) }
     }
 
-    /// Detects a term number that was used twice: true if a replica of a different lineage (`other`) has its
-    /// `last` change in the term that started this lineage.
+    /// Detects a term number that two leaders used, as can happen after a rollback. `last` and `other` are
+    /// another replica's last change and lineage. Returns true if that change is in the term that started
+    /// this lineage, although the two lineages differ.
     #[must_use]
     pub fn reuses_term_of(self, last: LogPosition, other: Self) -> bool {
         self != Self::default() && self != other && self.term == last.term
     }
 }
 
-/// Whether the replica that ends at `old` may hold acknowledged changes that the history `new` lacks.
+/// Whether a replica whose last change is `old` may hold acknowledged changes that another replica lacks.
+/// `new` lists the changes of that other replica.
 pub(crate) fn was_abandoned(
     (old, old_lineage): (LogPosition, Lineage),
     (new, lineage): (&TermHistory, Lineage),
 ) -> bool {
-    // Leaders of release 0.1.0 do not record lineages. If such a leader has lost its replica, the only sign
-    // is a much shorter history.
+    // Differing lineages show that a leader may have been rolled back, but leaders of release 0.1.0 do not
+    // record lineages. If such a leader has lost its replica, the only sign is that it has far fewer changes,
+    // so check for that too.
     let is_unproven = old_lineage != lineage || new.last().number < old.number / 2;
     old.number > 0 && (!new.contains(old) && is_unproven || lineage.reuses_term_of(old, old_lineage))
 }
@@ -81,13 +88,14 @@ pub enum Divergence {
     None,
     /// A machine has not answered.
     Unknown,
-    /// A machine may hold acknowledged changes that the leader lacks, in its current replica or in a
-    /// set-aside replica.
+    /// A machine may hold acknowledged changes that the leader lacks, either in its current replica or in an
+    /// old replica that it keeps for rescue.
     Found,
 }
 
 impl LeaderHandle {
-    /// Asks every member about its replica, except for those that are known to be unreachable.
+    /// Asks the members whether they hold acknowledged changes that the leader lacks. A member that is known
+    /// to be unreachable is not asked, and counts as `Unknown`.
     ///
     /// # Errors
     /// `Busy` or `Io` if the leader's own replica cannot be read.
@@ -108,9 +116,11 @@ impl LeaderHandle {
                     let is_abandoned = was_abandoned((report.last, report.lineage), (&history, lineage));
                     if is_abandoned || report.has_abandoned { Divergence::Found } else { Divergence::None }
                 }
-                // The machine runs release 0.1.0, which keeps no abandoned replica.
+                // The machine rejected the request, so it runs release 0.1.0. That release does not keep
+                // diverged replicas.
                 Err(e) if e.kind() == Kind::Invalid => Divergence::None,
-                // This includes a machine without a cluster state, which may just have abandoned its replica.
+                // Any other failure leaves the question open. For example, a machine without a cluster state
+                // cannot answer, but may just have moved a diverged replica away.
                 _ => Divergence::Unknown,
             }
         };

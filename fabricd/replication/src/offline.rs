@@ -19,7 +19,7 @@ use crate::{ReplicaDb, ReplicationTransport, SyncMarker, damage, resync, set_asi
 /// The timeout for requesting a peer's replica summary.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A replica that has not started replication yet, and can therefore be inspected, set aside or replaced.
+/// A replica that has not started replication yet, and can therefore be inspected, moved away or replaced.
 pub struct OfflineReplica<'a> {
     /// This machine's node ID.
     pub node_id: NodeId,
@@ -49,11 +49,13 @@ impl OfflineReplica<'_> {
         Ok((decode(&answer)?, data))
     }
 
-    /// Asks all other machines in `cluster_state` about their replicas. A machine that does not answer, runs release 0.1.0, or belongs
-    /// to neither this cluster nor a successor is left out.
+    /// Asks all other machines in `cluster_state` for summaries of their replicas. The result covers the
+    /// machines of this cluster, and of any cluster that `kos recover` has created from it. Machines that do
+    /// not answer or that run release 0.1.0 are left out.
     ///
     /// # Errors
-    /// `Exists` if a machine was recovered separately from this one, so that each would have its own leader.
+    /// `Exists` if `kos recover` was run separately for this machine and for a peer, which would result in
+    /// two leaders.
     pub fn survey(&self, cluster_state: &ClusterState) -> Result<Vec<ReplicaSummary>> {
         let ask = |node: NodeId| {
             let (ReplicationResponse::Summary(report), cluster_files) =
@@ -120,14 +122,16 @@ impl OfflineReplica<'_> {
         self.dir.join(METADATA_DIR).join(damage::DAMAGE_MARKER).exists()
     }
 
-    /// Sets a damaged replica aside if one of `peers` can replace it. Otherwise the replica stays in use, and the
-    /// next scrub finds the damage again.
+    /// If the local replica is damaged and one of `peers` has a replacement, moves the local replica away so
+    /// that it will be resynced. Without a replacement, the damaged replica stays in use: its damage marker
+    /// is removed, and the next scrub finds the damage again.
     ///
     /// # Errors
     /// `Io`.
     pub fn replace_if_damaged(&self, cluster_state: &ClusterState, peers: &[ReplicaSummary]) -> Result<()> {
-        // Joining a successor cluster resets the cluster state, without which no peer can be asked. Damage that
-        // has not been marked yet must therefore be found now.
+        // If this machine is about to join a cluster that `kos recover` created, check the replica even if it
+        // is not marked as damaged. Joining resets the local cluster state, and without that state the
+        // machine cannot ask its peers for a replacement.
         let joins_successor = peers.iter().any(|peer| peer.cluster_state.id != cluster_state.id);
         if !self.is_damaged() && !joins_successor {
             return Ok(());
@@ -142,13 +146,15 @@ impl OfflineReplica<'_> {
         removed.map_err(|e| Error::io(damage::DAMAGE_MARKER, &e))
     }
 
-    /// Sets the machine's replica aside. The machine then starts with an empty one, which the leader resyncs.
+    /// Moves the machine's replica to a directory where it is kept for rescue. The machine then starts with
+    /// an empty replica, which the leader resyncs.
     fn set_aside(&self, reason: &str) -> Result<()> {
         let moved = set_aside::replica(self.dir, &resync::recover_db_dir(self.dir)?, reason);
         moved.map(drop).map_err(|e| Error::io("set the metadata replica aside", &e))
     }
 
-    /// Sets the machine's replica aside because the cluster has continued from an older state.
+    /// Takes the machine's replica out of use, because the cluster has continued from an older state. The
+    /// replica is kept for `kos rescue`.
     ///
     /// # Errors
     /// `Io`.
@@ -156,17 +162,19 @@ impl OfflineReplica<'_> {
         self.set_aside(crate::lineage::ABANDONED)
     }
 
-    /// Replaces the machine's replica, which `own` describes, with that of `source`. The old replica is set aside unless the
-    /// new one has all its changes.
+    /// Replaces the local replica, which `own` describes, with a download of the replica of `source`. If the
+    /// old replica may have changes that the download lacks, it is kept for `kos rescue`.
     ///
     /// # Errors
-    /// `TimedOut` or `Io`; the old replica then stays.
+    /// `TimedOut` or `Io`; the old replica then stays in place.
     pub fn adopt(&self, source: NodeId, own: &ReplicaSummary) -> Result<()> {
         resync::recover_db_dir(self.dir)?;
         let history =
             download(self.dir, self.options, |message| self.call(source, message, RELEASE_TIMEOUT))?;
         let (_, lineage) = ReplicaDb::last_change_in(&resync::download_dir(self.dir), self.options)?;
-        // Positions prove nothing in a term that was used twice, or if damage hides the latest changes.
+        // The download normally has all local changes if it includes the term and number of the last local
+        // change. That test is unreliable in two cases: damage may hide later local changes, or two leaders
+        // may have used the same term number.
         let is_contained =
             own.is_usable() && history.contains(own.last) && !lineage.reuses_term_of(own.last, own.lineage);
         resync::swap_in_download(
@@ -176,7 +184,8 @@ impl OfflineReplica<'_> {
     }
 }
 
-/// Downloads another machine's replica next to the one in `dir`, verifies it, and returns its history.
+/// Downloads another machine's replica into a subdirectory of `dir`, and verifies it. Returns which changes
+/// of each term the download contains.
 pub(crate) fn download(
     dir: &Path,
     options: &Options,
@@ -190,7 +199,7 @@ pub(crate) fn download(
         ask(ReplicationMessage::ReadChunk { name: name.to_owned(), at }).map(|(_, chunk)| chunk)
     };
     let tables = ReplicaDb::open(&resync::download_files(dir, &files, fetch)?, options)?;
-    // Damage must not spread from one replica to the next.
+    // Read every record of the download, so that damage cannot spread from one replica to the next.
     tables.verify(&[], usize::MAX)?;
     tables.sync(tables.last_sequence())?;
     tables.history()?.ok_or_else(|| Error::new(Kind::Io, "the downloaded replica has no history"))

@@ -43,11 +43,12 @@ pub struct ReplicaConfig {
     pub options: Options,
     /// The transport to the other machines.
     pub network: Arc<dyn ReplicationTransport>,
-    /// True if this machine bootstraps the cluster. Its existing database then becomes the first replica,
-    /// even if it has no replication history.
+    /// True if this machine creates the cluster. Its existing database then becomes the first replica, even
+    /// if that database has never been replicated.
     pub bootstraps: bool,
-    /// Packs the cluster files in `dir` for a peer that recovers from this replica. The last leader holds them
-    /// unpacked. Fails with `NotFound` if there are none.
+    /// Packs the cluster files (keys and member list) in the given directory into an archive, for a peer that
+    /// runs `kos recover`. This is needed on the most recent leader, which stores them as separate files.
+    /// Fails with `NotFound` if the files do not exist.
     pub pack_cluster_files: fn(&Path) -> io::Result<Vec<u8>>,
 }
 
@@ -81,7 +82,7 @@ pub(crate) struct ReplicationState {
     /// The term in which Raft elected this machine.
     pub(crate) elected: Option<u64>,
     pub(crate) leader_since: u64,
-    /// When this replica last had everything that another leader had acknowledged.
+    /// The last time at which this machine, as a follower, had every change that its leader had acknowledged.
     pub(crate) followed_at: Option<u64>,
     /// Channels that wake the threads waiting for replication, keyed by wait ID.
     pub(crate) waiters: BTreeMap<u64, SyncSender<()>>,
@@ -138,7 +139,8 @@ pub(crate) fn unexpected(response: &ReplicationResponse) -> Error {
 
 impl Replica {
     /// Opens the replica and its Raft state, and starts replication. Also returns a channel of role changes.
-    /// A database without a replication history is used only if `ReplicaConfig::bootstraps` is set.
+    /// An existing database that has never been replicated is used only if `ReplicaConfig::bootstraps` is
+    /// set.
     ///
     /// # Errors
     /// `Io`, or `Unsupported` if the cluster state was written by a later version.

@@ -1,4 +1,5 @@
-//! The RocksDB database of one replica, with its replication history and access to its recent changes.
+//! The RocksDB database of one replica. It also records which changes belong to which term (the *term
+//! history*), and provides recent changes to replicas that are catching up.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,7 +15,7 @@ use rocksdb::{DB, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions};
 use crate::messages::{PAYLOAD_BYTES_MAX, pack};
 use crate::{Lineage, SyncMarker, damage, lineage};
 
-/// The key that stores the latest term and the history of the terms before it. It cannot collide with the
+/// The key that stores the latest term, and where each earlier term ended. It cannot collide with the
 /// filesystem's keys, which start with capital letters.
 const HISTORY_KEY: &[u8] = b"h";
 /// How many bytes of recent changes are cached in memory for replicas that lag slightly. Reading the log on
@@ -83,8 +84,8 @@ impl ReplicaDb {
         })
     }
 
-    /// Reads the last change and the lineage of the replica in `dir`, which another process may have open. A replica without a
-    /// history has term 0.
+    /// Reads the position of the last change and the [`Lineage`] from the replica in `dir`. Another process
+    /// may have the replica open. A database that has never been replicated reports term 0.
     pub(crate) fn last_change_in(dir: &Path, options: &Options) -> Result<(LogPosition, Lineage)> {
         let mut options = options.clone();
         options.create_if_missing(false);
@@ -95,7 +96,7 @@ impl ReplicaDb {
         Ok((LogPosition { term, number: db.latest_sequence_number() }, Lineage::decode(lineage.as_deref())))
     }
 
-    /// The replica's lineage.
+    /// Reads the replica's [`Lineage`], the marker that is used to detect a rolled-back leader.
     ///
     /// # Errors
     /// `Io`.
@@ -104,7 +105,8 @@ impl ReplicaDb {
         Ok(Lineage::decode(stored.map_err(io("metadata: lineage"))?.as_deref()))
     }
 
-    /// Durably records that all existing changes are of term 0. A replica without a history is discarded at the next start.
+    /// Turns a database that has never been replicated into a replica, by durably assigning all its changes
+    /// to term 0. Without this record, the next start would replace the database with an empty replica.
     pub(crate) fn begin_history(&self) -> Result<TermHistory> {
         self.db
             .write(Self::term_start_batch(&TermHistory::default(), 0, None)?)
@@ -181,7 +183,8 @@ impl ReplicaDb {
         Ok(Some(before.extended_to(LogPosition { term, number: self.last_sequence() })))
     }
 
-    /// Builds the first batch of `term`, which stores the preceding history and any new lineage.
+    /// Builds the first write batch of `term`. The batch records where each earlier term ended (`before`),
+    /// and stores `lineage` if one is given.
     pub(crate) fn term_start_batch(
         before: &TermHistory,
         term: u64,

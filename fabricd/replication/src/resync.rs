@@ -54,8 +54,8 @@ pub(crate) fn download_dir(dir: &Path) -> PathBuf {
     dir.join(NEW)
 }
 
-/// Sets aside a database that has no replication history, so that an empty replica can take its place. Without
-/// a history, nothing proves that the cluster has all its changes.
+/// Moves a database that has never been replicated out of the way, so that an empty replica can take its
+/// place. The database is kept for rescue, because nothing proves that the cluster has all its changes.
 pub(crate) fn retire_db(dir: &Path) -> Result<()> {
     let reason = "metadata from before this machine joined the current cluster";
     crate::set_aside::replica(dir, &dir.join(METADATA_DIR), reason).map(drop).map_err(|e| resync_error(&e))
@@ -145,7 +145,8 @@ pub(crate) fn swap_in_download(dir: &Path, reason: Option<&str>) -> Result<()> {
         if dir.join(METADATA_DIR).exists() {
             clear(&dir.join(OLD))?;
             if let Some(reason) = reason {
-                // After a crash, this directory tells `recover_db_dir` that the new replica is complete.
+                // Create an empty `OLD` directory as a marker. After a crash, `recover_db_dir` finishes the
+                // swap only if `OLD` exists.
                 fs::create_dir(dir.join(OLD))?;
                 crate::set_aside::replica(dir, &dir.join(METADATA_DIR), reason)?;
             } else {

@@ -1,7 +1,8 @@
-//! Replicas and shards that the cluster no longer uses, but that may hold the only copy of some files.
+//! Retains replicas and shards that the cluster no longer uses, but that may hold the only copy of some
+//! files. Such data is *set aside*: it is moved to a directory from which `kos rescue` can still read it.
 //!
-//! Each item is a directory named `KIND.before-SECONDS`, next to the metadata replica. An item expires after a week, or earlier
-//! if the disk is full. Expiry always follows a warning.
+//! Each such directory, or *item*, is named `<kind>.before-<seconds>` and is stored next to the metadata
+//! replica. An item is deleted after a week, or earlier if the disk is full. A warning is always given first.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,11 +12,12 @@ use std::time::UNIX_EPOCH;
 use kos_types::atomic_file;
 use kos_types::state_files::METADATA_DIR;
 
-/// The `KIND` in the name of a directory of set-aside shards. Set-aside replicas use [`METADATA_DIR`].
+/// The name prefix of a directory of shards that are kept for rescue. Directories of replicas use the prefix
+/// [`METADATA_DIR`].
 pub const SHARDS: &str = "shards";
 const INFIX: &str = ".before-";
-/// The file that says why a directory was set aside. A directory without this file is never deleted, because
-/// earlier releases retained such directories permanently.
+/// The file that says why a directory is kept for rescue. A directory without this file comes from an earlier
+/// release, which retained such directories permanently, so it is never deleted.
 const REASON: &str = "KOSFS-SET-ASIDE";
 /// The file that holds the time at which the expiry warning was given.
 const WARNED: &str = "KOSFS-WARNED";
@@ -28,7 +30,8 @@ const LOW_BYTES: u64 = 10 << 30;
 /// refuses new shards.
 const FULL_BYTES: u64 = 256 << 20;
 
-/// One set-aside directory.
+/// A directory with a replica or with shards that the cluster no longer uses, kept for a limited time for
+/// `kos rescue`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetAsideItem {
     /// The path of the set-aside directory.
@@ -40,12 +43,13 @@ pub struct SetAsideItem {
     warned: Option<u64>,
 }
 
-/// How much space is left on the disk that holds the items.
+/// How much space is left on the disk that holds the data kept for rescue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpaceLevel {
     /// At least 5% or at least 10 GiB are free.
     Enough,
-    /// Less than 5% and less than 10 GiB are free. Writes still succeed, so this only causes the warning.
+    /// Less than 5% and less than 10 GiB are free. Writes still succeed, so the user is warned but nothing is
+    /// deleted early.
     Low,
     /// Space is low, and writes fail or are about to.
     Full,
@@ -89,7 +93,7 @@ pub fn is_replica(path: &Path) -> bool {
     name.and_then(|name| name.split_once(INFIX)).is_some_and(|(kind, _)| kind == METADATA_DIR)
 }
 
-/// Lists the items in `dir`, oldest first.
+/// Lists the subdirectories of `dir` that are kept for rescue, oldest first.
 ///
 /// # Errors
 /// If `dir` cannot be read.
@@ -108,14 +112,15 @@ pub fn list(dir: &Path) -> io::Result<Vec<SetAsideItem>> {
     Ok(items)
 }
 
-/// Describes the items of the node whose first state directory is `state` and whose replica is in `replica_dir`. Items in `state`
-/// are from the time when the node was standalone.
+/// Describes all data that a node keeps for rescue, one line per directory. Searches the node's first data
+/// directory, `state`, and its subdirectory `replica_dir`. Anything found directly in `state` dates from when
+/// the node was standalone.
 #[must_use]
 pub fn describe_all(state: &Path, replica_dir: &str) -> Vec<String> {
     [describe(state), describe(&state.join(replica_dir))].concat()
 }
 
-/// Describes the items in `dir` for the user, one line each.
+/// Describes for the user the subdirectories of `dir` that are kept for rescue, one line each.
 #[must_use]
 pub fn describe(dir: &Path) -> Vec<String> {
     let line = |item: &SetAsideItem| {
@@ -145,13 +150,15 @@ fn unused_path(dir: &Path, kind: &str) -> PathBuf {
     }
 }
 
-/// Moves the closed replica at `from` to a new item in `dir`, and returns the item's path.
+/// Moves the closed replica at `from` to a new subdirectory of `dir`, where it is kept for rescue. Returns
+/// the new path.
 ///
 /// # Errors
 /// If the replica cannot be moved.
 pub fn replica(dir: &Path, from: &Path, reason: &str) -> io::Result<PathBuf> {
     let path = unused_path(dir, METADATA_DIR);
-    // The reason comes first: an item without one is not listed, so the leader would free its shards.
+    // Write the reason file before the rename, because `list` ignores a directory without it. If the replica
+    // were not listed, the leader would free the shards that only this replica references.
     atomic_file::write(from, REASON, reason)?;
     fs::rename(from, &path)?;
     File::open(dir)?.sync_all()?;
@@ -159,7 +166,8 @@ pub fn replica(dir: &Path, from: &Path, reason: &str) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Returns a directory for set-aside shards: the newest one if it is less than a day old and not about to expire, or a new one.
+/// Returns a directory in which to keep unreferenced shards for rescue. Reuses the newest such directory if
+/// it is less than a day old and not about to expire, and otherwise creates a directory.
 ///
 /// # Errors
 /// If the directory cannot be created.

@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::Lineage;
 
-/// A recovery skips this many terms. The abandoned machines may have held elections of their own, and a change is identified by
-/// its term and number, so no term may be used twice.
+/// The number of terms that `kos recover` skips, so that no term is used twice. Machines that did not take
+/// part in the recovery may have held further elections. Reusing one of their terms would give two different
+/// changes the same term and sequence number.
 pub const RECOVERY_TERMS: u64 = 1024;
 
 /// The wire form of a [`ReplicaSummary`].
@@ -21,7 +22,7 @@ pub(crate) struct WireSummary {
     pub(crate) changed: Option<u64>,
     pub(crate) is_damaged: bool,
     pub(crate) lineage: Lineage,
-    /// The machine has set aside a replica that may hold acknowledged changes.
+    /// True if the machine keeps an old replica for rescue. That replica may hold acknowledged changes.
     pub(crate) has_abandoned: bool,
 }
 
@@ -36,7 +37,7 @@ pub struct ReplicaSummary {
     pub position: RaftPosition,
     /// The replica's last change.
     pub last: LogPosition,
-    /// The replica's lineage.
+    /// The marker that is compared between replicas to detect a rolled-back leader.
     pub lineage: Lineage,
     /// When the replica last synced a change, in seconds since 1970.
     pub changed: Option<u64>,
@@ -59,28 +60,33 @@ impl ReplicaSummary {
         self.is_usable() && self.cluster_state.in_sync.contains(&self.node)
     }
 
-    /// Orders machines by how recent their cluster state is. A recovery restarts the Raft log at a higher term.
+    /// Returns a sort key that is higher for a more recent cluster state. The key starts with the cluster's
+    /// base term, because `kos recover` raises that term but restarts the Raft log.
     const fn state_version(&self) -> (u64, u64) {
         (self.cluster_state.term(0), self.position.applied)
     }
 
-    /// Whether one of `peers` can replace this replica. A machine that was cut off still believes that it is in
-    /// sync, so the most recent cluster state must agree.
+    /// Whether one of `peers` has an in-sync replica that can replace this replica. The peer's own claim is
+    /// not enough, because a peer that was cut off still believes that it is in sync. The most recent cluster
+    /// state of any machine must also list the peer as in sync.
     pub(crate) fn has_substitute(&self, peers: &[Self]) -> bool {
         let latest = peers.iter().chain([self]).max_by_key(|one| one.state_version()).unwrap_or(self);
         peers.iter().any(|peer| peer.is_in_sync() && latest.cluster_state.in_sync.contains(&peer.node))
     }
 
-    /// Whether this peer's cluster and `own` result from separate recoveries of one cluster.
+    /// Whether this peer's cluster and the local cluster (`own`) were created from the same original cluster
+    /// by independent runs of `kos recover`.
     pub(crate) fn was_recovered_apart_from(&self, own: &ClusterState) -> bool {
         let (ours, theirs) = (own.cluster_ids(), self.cluster_state.cluster_ids());
         let is_related = ours.iter().any(|id| theirs.contains(id));
         is_related && !theirs.contains(&own.id) && !ours.contains(&self.cluster_state.id)
     }
 
-    /// Whether this peer proves that the state of machine `own` was rolled back, and that `own` would lead with that state.
+    /// Whether this peer's summary proves that machine `own` was rolled back, for example to an old disk
+    /// image, and would elect itself leader. `cluster_state` and `position` describe `own`.
     ///
-    /// Nothing is committed without the only voter, so no peer can know a committed entry that the only voter lacks.
+    /// The proof applies if `own` believes that it is the only Raft voter. Nothing commits without the only
+    /// voter, so a peer can be ahead of `own` only if `own` has lost entries.
     #[must_use]
     pub fn proves_rollback(
         &self,
@@ -94,7 +100,9 @@ impl ReplicaSummary {
         self.cluster_state.id == cluster_state.id && position.voters == [own].into() && is_ahead
     }
 
-    /// Whether this peer is the only voter and lacks entries that the machine with `cluster_state` and `position` knows to be committed.
+    /// Whether this peer was rolled back to an older state: it is the only Raft voter, yet it lacks entries
+    /// that the local machine knows to be committed. `cluster_state` and `position` describe the local
+    /// machine.
     #[must_use]
     pub fn was_rolled_back(&self, cluster_state: &ClusterState, position: &RaftPosition) -> bool {
         self.cluster_state.id == cluster_state.id

@@ -1,8 +1,11 @@
 //! Raises the cluster version once every machine and every connected mount supports the next version.
 //!
-//! The leader polls the machines, because a machine that was downgraded to version 1 does not announce the
-//! downgrade. The leader also makes all checks before it proposes the raise. They cannot go into
-//! `ClusterState::apply`, which must behave as in version 1, where it checks only the machines with replicas.
+//! The leader polls the machines for their versions, because a machine that was downgraded to version 1 does
+//! not announce the downgrade.
+//!
+//! The leader checks all machines and mounts before it proposes the new version. These checks cannot be part
+//! of `ClusterState::apply`: that function must behave exactly as in version 1, which checks only the
+//! machines with replicas.
 
 use std::collections::BTreeMap;
 use std::thread;

@@ -70,13 +70,15 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let listener = TcpListener::bind(args.listen)
         .map_err(|e| Error::io(&format!("cannot listen at {}", args.listen), &e))?;
     store.serve(listener, &identity)?;
-    // The node only serves shards until a Raft cluster contacts it, or `kos` prepares one in this data directory.
+    // Serve shards and nothing else for now. Restart as a full cluster node once a Raft cluster contacts this
+    // node, or once `kos` prepares a cluster in this data directory.
     loop {
         match stop_receiver.recv_timeout(PERIOD) {
             Err(RecvTimeoutError::Timeout) if uses_raft(&data_dir) => {
                 return store.close_for_restart().and_then(|()| reexec());
             }
-            // Joining replaces the metadata here, so a former leader waits until `kos` has compared or saved it.
+            // A Raft cluster has contacted this node, so join it. A former leader must not join yet, because
+            // joining replaces its metadata, which `kos` has to compare or save first.
             Err(RecvTimeoutError::Timeout) if store.is_met() && !migrate::was_leader(&data_dir) => {
                 return store
                     .close_for_restart()
@@ -92,18 +94,19 @@ pub(crate) fn run(args: Args) -> Result<()> {
 
 /// How long shutdown waits for the cluster to stop depending on this machine.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long startup waits for a killed predecessor to release its locks and its port.
+/// How long startup waits for a previous, killed daemon process to release its locks and its port.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum uptime before the process restarts to resync a damaged replica. It limits the restart rate
 /// while no peer is reachable.
 const RESYNC_DELAY: Duration = Duration::from_secs(5);
-/// An elected machine that fails this often to start serving lets another machine lead.
+/// After this many failed attempts to start the leader's services, an elected machine passes the leadership
+/// to another machine.
 const TAKEOVER_ATTEMPTS: u64 = 3;
 /// The interval at which the main loop polls for role changes.
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a node of a Raft cluster: the shard store, the metadata replica and, when elected, the leader's
-/// services. `first` is the primary data directory.
+/// services. `data_dir` is the primary data directory.
 fn run_cluster_node(args: Args, data_dir: &Path) -> Result<()> {
     FailureTimeout::load(data_dir)?;
     let identity = Identity::load(data_dir)?;
@@ -150,7 +153,7 @@ fn run_cluster_node(args: Args, data_dir: &Path) -> Result<()> {
     if !restarts {
         return closed.and(stopped);
     }
-    // A damaged replica may fail its last flush.
+    // Restart even if closing the replica failed, because a damaged replica may fail its last flush.
     if let Err(e) = closed {
         kos_types::log!("fabricd: {e}");
     }
@@ -173,7 +176,8 @@ fn wildcard_addr(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(any, addr.port())
 }
 
-/// Retries `open` for up to `FREE_LIMIT`, because a process that was just killed may still hold the resource.
+/// Retries `open` for up to `RELEASE_TIMEOUT`, because a process that was just killed may still hold the
+/// resource.
 fn retry_until_released<T>(open: impl Fn() -> Result<T>) -> Result<T> {
     let began = Instant::now();
     loop {

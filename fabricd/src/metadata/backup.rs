@@ -139,8 +139,9 @@ pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
     Ok((tables, files))
 }
 
-/// Gives a restored database a new random epoch. An old mirror on a disk that reappears is then detected as
-/// diverged, and does not replace the restored metadata.
+/// Gives a restored database a new random epoch, an ID that only up-to-date mirrors share. If a disk with an
+/// old mirror reappears, that mirror is then detected as diverged, and does not replace the restored
+/// metadata.
 pub(crate) fn assign_new_epoch(dir: &Path) -> Result<()> {
     let mut epoch = [0; 8];
     getrandom(&mut epoch, GetRandomFlags::empty()).map_err(|e| Error::io("metadata: epoch", &e.into()))?;

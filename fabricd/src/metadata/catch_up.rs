@@ -8,8 +8,8 @@ use rocksdb::DB;
 use super::epochs::Epochs;
 use super::mirror::MirrorDb;
 
-/// Returns the consecutive batches that follow sequence number `last`, up to `DATA_BYTES_MAX`. Returns nothing if
-/// the write-ahead log no longer reaches back that far.
+/// Returns the consecutive write batches after sequence number `last`, up to `DATA_BYTES_MAX`. Returns
+/// nothing if the write-ahead log no longer reaches back that far.
 fn batches_after(db: &DB, mut last: u64) -> Vec<Vec<u8>> {
     let (mut bytes, mut found) = (0, Vec::new());
     let Ok(changes) = db.get_updates_since(last) else { return found };

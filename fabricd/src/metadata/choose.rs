@@ -55,8 +55,8 @@ pub(crate) fn newest(mirrors: &[Option<MirrorCandidate>], accepts_loss: bool) ->
             ),
         ));
     }
-    // Among the mirrors of the latest epoch, choose the one that has the most changes after a crash or power
-    // cut.
+    // `latest` holds the mirrors that were in sync when the node stopped. A crash or power cut can still
+    // leave them at different positions, so choose the mirror with the most changes.
     let mut best: Option<(u64, usize)> = None;
     for (at, mirror) in &latest {
         if let Ok(position) = mirror.position
@@ -68,8 +68,8 @@ pub(crate) fn newest(mirrors: &[Option<MirrorCandidate>], accepts_loss: bool) ->
     if let Some((_, at)) = best {
         return Ok(Some(at));
     }
-    // All mirrors of the latest epoch are damaged. A mirror of an older epoch is no substitute, because it
-    // lacks synced changes.
+    // All mirrors that were in sync are damaged. Do not fall back to a mirror that was dropped earlier,
+    // because it lacks synced changes.
     match latest.iter().find_map(|(at, mirror)| Some((*at, mirror.position.as_ref().err()?))) {
         Some((at, _)) if accepts_loss => Ok(Some(at)),
         Some((_, e)) => Err(damaged(e.step())),

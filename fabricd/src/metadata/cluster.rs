@@ -50,9 +50,11 @@ pub(crate) struct PeerConnections {
     replica: OnceLock<Weak<Replica>>,
     clients: Mutex<BTreeMap<NodeId, Arc<ShardClient>>>,
     addresses: Mutex<PeerAddresses>,
-    /// The IDs of this cluster and its predecessors, from the cluster state that was on disk at startup.
+    /// The cluster's current ID and then its earlier IDs, as stored on disk at startup. Each `kos recover`
+    /// gives the cluster a new ID.
     clusters: Mutex<Vec<u64>>,
-    /// Set when a peer reports that a recovery has replaced this machine's cluster with a successor.
+    /// Set when a peer reports that `kos recover` has restarted the cluster under a new ID, without this
+    /// machine.
     is_excluded: AtomicBool,
 }
 
@@ -107,8 +109,8 @@ impl PeerConnections {
         PeerAnnouncement { clusters, machines: [self.own].into_iter().chain(candidates.all()).collect() }
     }
 
-    /// Whether a peer has reported that the cluster was recovered without this machine, which must then join
-    /// the successor cluster.
+    /// Whether a peer has reported that `kos recover` restarted the cluster without this machine. This
+    /// machine must then join the cluster again.
     pub(crate) fn is_excluded(&self) -> bool {
         self.is_excluded.load(Ordering::SeqCst)
     }
@@ -137,8 +139,9 @@ impl PeerConnections {
 }
 
 impl PeerConnections {
-    /// Asks the peers whether the cluster was recovered while this machine was off, and if so resets its Raft
-    /// state. A former sole voter would otherwise elect itself again.
+    /// Asks the peers whether `kos recover` restarted the cluster while this machine was off, and if so
+    /// resets this machine's Raft state. With its old state, a machine that used to be the only voter would
+    /// elect itself again.
     fn check_for_successor(&self, dir: &Path) -> Result<()> {
         let Some(cluster_state) = read_cluster_state(dir)? else { return Ok(()) };
         *lock(&self.clusters) = cluster_state.cluster_ids();
@@ -169,11 +172,12 @@ pub fn prepare_to_join(state: &Path) -> Result<()> {
         .map_err(|e| Error::io("cannot reset the saved cluster state", &e))
 }
 
-/// Resets the Raft state if a recovery has prepared a successor cluster.
+/// Discards the old Raft state if this machine is about to restart the cluster under a new ID, as after `kos
+/// recover`.
 fn reset_replaced_state(dir: &Path) -> Result<()> {
     let failed = |e: io::Error| Error::io("recover", &e);
     let begins = dir.join(BOOTSTRAP);
-    // The old Raft state is discarded only once the successor's initial state is on disk.
+    // Discard the old Raft state only if the new cluster's initial state is already on disk.
     let next = fs::read_to_string(&begins).unwrap_or_default();
     if !next.is_empty()
         && read_cluster_state(dir)?
@@ -227,8 +231,8 @@ impl ReplicationTransport for PeerConnections {
     }
 }
 
-/// Starts the metadata replica in the data directory `state`, after the recovery checks, and starts peer
-/// discovery. `addr` is this machine's advertised address.
+/// Starts the metadata replica in the data directory `state`, and starts peer discovery. First checks whether
+/// the replica was cloned, rolled back or damaged. `addr` is this machine's advertised address.
 pub(crate) fn start(
     state: &Path,
     identity: Identity,
@@ -289,7 +293,8 @@ fn machine_details(addr: SocketAddr, max_version: u32) -> MachineDetails {
     }
 }
 
-/// Bootstraps the Raft cluster if the data directory has the marker for that. `own` describes this machine.
+/// Creates a new Raft cluster if the replica's directory contains the `BOOTSTRAP` file. `own` describes this
+/// machine.
 ///
 /// # Errors
 /// `Io`.

@@ -78,7 +78,8 @@ pub(crate) struct MetadataStore {
     /// Serializes writes to the database.
     write_lock: TimedLock,
     queues: DiskQueues,
-    /// The I/O queue for creating new mirrors, whose disks may hang independently of this one.
+    /// The I/O queue for creating new mirrors. It is separate because a mirror's disk may hang while the
+    /// primary database's disk works.
     mirror_queues: DiskQueues,
     /// Read options that fail instead of accessing the disk.
     in_memory: ReadOptions,
@@ -266,14 +267,16 @@ impl MetadataStore {
         &self.inner.extent_cache
     }
 
+    /// Checks that the metadata disk is not stalled.
+    ///
     /// # Errors
     /// `TimedOut` while the disk does not respond.
     pub(crate) fn check(&self) -> Result<()> {
         self.queues.check()
     }
 
-    /// Returns the health of the metadata disk. Must be called periodically, because this call also detects a
-    /// write that is stalled on its caller's thread.
+    /// Returns the health of the metadata disk. Must be called periodically: a write made with
+    /// `WriteThread::Caller` has no timeout, and this call is what detects that such a write has stalled.
     pub(crate) fn status(&self) -> ShardDirStatus {
         self.queues.check_inline_io(DISK_WRITE_TIMEOUT);
         let (silent_since, silences) = (self.queues.stalled_since(), self.queues.stall_count());
@@ -349,9 +352,9 @@ impl MetadataStore {
 
     /// Checks that a sync is safe now, and returns the permit for [`Self::sync`].
     ///
-    /// RocksDB recovers from an append that failed on a full disk by starting a new log. However, syncing the
-    /// failed log is a fatal error for it. If the disk is nearly full, the permit therefore blocks writes for
-    /// the duration of the sync.
+    /// If the disk is nearly full, the permit blocks writes until the sync ends. Otherwise a log append could
+    /// fail for lack of space just before the sync. RocksDB can recover from the failed append by starting a
+    /// new log, but treats a sync of the failed log as fatal.
     ///
     /// # Errors
     /// While the store accepts no writes.
@@ -450,8 +453,9 @@ impl MetadataStore {
             .map_or(Ok(()), |leader| leader.confirm_leadership(clock, detection_time(CONFIRM_TIMEOUT)))
     }
 
-    /// Syncs if too many changes are unsynced. A start after a power cut skips only a fixed range of IDs, so
-    /// losing more changes could cause IDs to be reused.
+    /// Syncs if too many changes are unsynced. After a power cut, the node advances its ID counters by a
+    /// fixed amount, to skip any IDs that the lost changes had allocated. If more changes were lost than that
+    /// amount covers, IDs could be reused.
     pub(crate) fn limit_unsynced(&self) -> Result<()> {
         let unsynced = self.inner.db.latest_sequence_number() - self.inner.durable.load(Ordering::SeqCst);
         if unsynced > UNSYNCED_MAX { self.sync_now() } else { Ok(()) }
@@ -467,7 +471,7 @@ impl MetadataStore {
         self.inner.leader.as_ref().map_or(Duration::MAX, LeaderHandle::lease_remaining)
     }
 
-    /// Returns this machine's leadership of a Raft cluster, or `None` on any other node.
+    /// Returns the replication handle if this machine is the leader of a Raft cluster, and `None` otherwise.
     pub(crate) fn leadership(&self) -> Option<&LeaderHandle> {
         self.inner.leader.as_ref()
     }
@@ -528,7 +532,8 @@ impl MetadataStore {
 
     /// Returns the error with which the store currently rejects writes, if any. Called periodically.
     pub(crate) fn write_error(&self) -> Option<Error> {
-        // After a flush or compaction that failed RocksDB may refuse the next change.
+        // After a failed flush or compaction, RocksDB may refuse further writes. Set `write_failed`, so that
+        // a test write below finds out.
         let errors =
             self.inner.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0);
         if errors != self.inner.errors.swap(errors, Ordering::Relaxed) {
@@ -570,8 +575,8 @@ impl MetadataStore {
         done
     }
 
-    /// Copies all records to a new mirror in batches. The mirror already receives every new write; a key that
-    /// it gets early is simply overwritten with the current value.
+    /// Copies all records to a new mirror in batches. Concurrent writes are already being forwarded to the
+    /// mirror. If such a write reaches a key first, the copy harmlessly writes the key's current value again.
     fn copy_all(&self, mirror: &Arc<Mirror>, should_continue: impl Fn() -> bool) -> Result<bool> {
         let (mut from, end) = (Vec::new(), [u8::MAX]);
         while should_continue() {
@@ -589,8 +594,9 @@ impl MetadataStore {
                 }
                 _ => {
                     let last = mirror.drain(DISK_WRITE_TIMEOUT)?;
-                    // The mirror's log matches the primary's only from this point on, so sync the primary to
-                    // keep a power cut from setting it back further.
+                    // Sync the primary before marking the mirror as complete. The two logs match only from
+                    // this point on, so a primary that lost earlier changes in a power cut could not catch up
+                    // from the mirror's log.
                     self.inner.db.flush_wal(true).map_err(io("metadata: sync"))?;
                     self.inner.mirrors.complete(mirror, self.inner.db.latest_sequence_number(), last)?;
                     return Ok(true);

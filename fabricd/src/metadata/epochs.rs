@@ -1,6 +1,7 @@
-//! Epochs identify which metadata mirrors are up to date. Whenever the set of mirrors changes, the remaining
-//! mirrors record a new random epoch. Comparing epoch lists then shows whether a mirror is merely stale, or
-//! whether two mirrors have diverged.
+//! Tracks which metadata mirrors are up to date. An *epoch* is a period in which the set of in-sync mirrors
+//! stays the same. Whenever that set changes, each mirror in the new set appends the same random epoch ID to
+//! its list. Comparing two lists then shows whether one mirror is merely stale, or whether the mirrors have
+//! diverged.
 
 use std::fs;
 use std::io;
@@ -14,13 +15,15 @@ const NAME: &str = "KOSFS-EPOCHS";
 /// The number of recent epochs retained. A mirror that has missed more is treated as diverged.
 const EPOCHS_MAX: usize = 1024;
 
-/// The epoch file of one metadata mirror. A database without this file counts as complete, and as older than
-/// any database that has the file.
+/// The list of epochs that one metadata mirror took part in, stored in a file. An epoch is a period with an
+/// unchanged set of in-sync mirrors. A database without this file counts as complete, and as older than any
+/// database that has the file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Epochs {
     /// The random IDs of the epochs that this mirror took part in, oldest first.
     pub(crate) all: Vec<u64>,
-    /// Added to this database's RocksDB sequence number, gives a position that is comparable across mirrors.
+    /// The value to add to this database's RocksDB sequence number to get a position that is comparable
+    /// across mirrors.
     pub(crate) offset: i64,
     /// The number of databases in the newest epoch, including the primary.
     pub(crate) copies: u32,
@@ -75,8 +78,8 @@ impl Epochs {
         Self { all, ..self.clone() }
     }
 
-    /// Whether this mirror's history includes the latest epoch of `other`, so that `other` has not diverged
-    /// from it.
+    /// Whether this mirror took part in the latest epoch of `other`. If so, `other` is equally recent or
+    /// stale, but has not diverged.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         other.all.last().is_none_or(|last| self.all.contains(last))
     }

@@ -19,7 +19,8 @@ const WINDOW_BYTES: [u64; 2] = [64 << 20, 4 << 20];
 const EXTENTS_MAX: usize = 256;
 /// The cache's capacity in extents, about 3 MiB. The whole cache is cleared when it is full.
 const CAPACITY: usize = 64 << 10;
-/// The number of lookups that bypass an uncacheable window before it is loaded again.
+/// After a file range is found uncacheable, this many lookups in it bypass the cache before caching is tried
+/// again.
 const BYPASS_COUNT: u32 = 256;
 
 /// A cache of extent maps, keyed by file and by aligned byte range.
@@ -32,10 +33,10 @@ type Window = (u64, u64);
 #[derive(Default)]
 struct ExtentCacheState {
     cached: HashMap<Ino, HashMap<Window, Arc<ExtentMap>>>,
-    /// Windows that were found uncacheable, each with the number of lookups that will still bypass it. File
-    /// changes do not reset the count.
+    /// File ranges that were found uncacheable, each with the number of further lookups that will bypass the
+    /// cache. Changes to the file do not reset the count.
     bypassed: HashMap<(Ino, Window), u32>,
-    /// The total size of `kept` and `bypassed`, measured in extents.
+    /// The total size of `cached` and `bypassed`, measured in extents.
     weight: usize,
     lookups: InFlightLookups,
 }

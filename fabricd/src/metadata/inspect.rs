@@ -47,8 +47,9 @@ fn open(dir: &Path) -> Result<DB> {
     }
     let db = DB::open_for_read_only(&options(), dir, false)
         .map_err(|e| Error::new(Kind::Io, format!("metadata: {at} is damaged: {e}")))?;
-    // RocksDB silently stops at the first damaged log record, because a power cut also leaves such a record.
-    // Only the sync marker reveals real damage.
+    // Compare the last change with the recorded position of the last sync, to detect a damaged log. RocksDB
+    // does not report such damage. It silently stops at the first bad log record, because a power cut also
+    // leaves such a record.
     let (last, synced) = (db.latest_sequence_number(), SyncMarker::read(dir)?.unwrap_or(0));
     if last < synced {
         let missing = synced - last;
@@ -64,7 +65,7 @@ pub(crate) fn mark_damaged(dir: &Path) -> Result<()> {
     std::fs::write(dir.join(DAMAGED), []).map_err(|e| Error::io("metadata: mark as damaged", &e))
 }
 
-/// Removes the damage marker, before a salvage that reads the database itself.
+/// Removes the damage marker from `dir`. Called before the database's readable records are salvaged.
 pub(super) fn unmark(dir: &Path) -> Result<()> {
     ignore_not_found(std::fs::remove_file(dir.join(DAMAGED)))
         .map_err(|e| Error::io("metadata: mark as damaged", &e))

@@ -1,5 +1,5 @@
-//! One mirror of the metadata database. A thread applies each write to it asynchronously, and a sync waits
-//! until it has all writes.
+//! One mirror of the metadata database. A thread applies each write to the mirror asynchronously. A sync
+//! waits until the mirror has all earlier writes on disk.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,6 @@
-//! The set of metadata mirrors of one node. Every change is forwarded to them, and a sync waits for them. A
-//! mirror that fails is dropped by starting a new epoch without it.
+//! The set of metadata mirrors of one node. Every change is forwarded to the mirrors, and a sync waits for
+//! them. When a mirror fails, the remaining databases record a new random ID, called an *epoch*. The failed
+//! mirror lacks that ID, which marks it as stale.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
@@ -21,13 +22,15 @@ pub(crate) struct MirrorSet {
     removal_lock: Mutex<()>,
 }
 
-/// Empties `dir` for a new mirror, provided that any mirror in it is an ancestor of `epochs`.
+/// Empties `dir` for a new mirror. An existing mirror there is deleted only if it has not diverged from the
+/// primary database, which `epochs` describes.
 ///
 /// # Errors
 /// `Io`, also if the existing mirror has diverged, which can happen if its disk has only just reappeared.
 pub(crate) fn prepare_mirror_dir(dir: &Path, epochs: &Epochs) -> Result<()> {
     let there = Epochs::read(dir);
-    // Without its epochs, nothing proves that the active metadata has all the changes of this database.
+    // If an existing database's epoch file is unreadable, keep the database for rescue instead of deleting
+    // it. Without that file, nothing proves that the primary has all its changes.
     if there.is_err()
         && dir.join("CURRENT").exists()
         && let Some(parent) = dir.parent()
@@ -143,14 +146,15 @@ impl MirrorSet {
         Ok(())
     }
 
-    /// Drops the `lost` mirrors by starting a new epoch without them.
+    /// Drops the `lost` mirrors. The remaining databases record a new epoch ID, which marks the lost mirrors
+    /// as stale.
     fn remove(&self, lost: Vec<(Arc<Mirror>, Error)>) -> Result<Vec<(PathBuf, Error)>> {
         if !lost.is_empty() {
             let _one_at_a_time = lock(&self.removal_lock);
             let is_lost = |one: &Arc<Mirror>| lost.iter().any(|(mirror, _)| Arc::ptr_eq(mirror, one));
             if self.all().iter().any(|(mirror, _)| is_lost(mirror)) {
-                // Record the epoch before removing the mirrors. Until the others have it, no write may be
-                // acknowledged without them.
+                // Record the new epoch, which marks the lost mirrors as stale, before removing them from the
+                // list. Until that record exists, a sync must not succeed without the lost mirrors.
                 let begun = self.begin_epoch_without(&is_lost);
                 self.set(|all| all.retain(|(mirror, _)| !is_lost(mirror)));
                 // Wake any other threads that are waiting for these mirrors to sync.
@@ -161,7 +165,8 @@ impl MirrorSet {
         Ok(lost.into_iter().map(|(mirror, e)| (mirror.dir.clone(), e)).collect())
     }
 
-    /// Starts a new epoch that includes the primary and all mirrors that are in sync.
+    /// Writes a new random epoch ID to the primary and to all in-sync mirrors. Any other mirror is then
+    /// recognizably stale.
     pub(crate) fn begin_epoch(&self) -> Result<()> {
         self.begin_epoch_without(&|_| false)
     }
@@ -172,7 +177,8 @@ impl MirrorSet {
         let current: Vec<_> =
             all.iter().filter(|(mirror, _)| mirror.is_in_sync() && !is_lost(mirror)).collect();
         *epochs = Epochs { copies: 1 + current.len() as u32, ..epochs.next(epoch()?) };
-        // The mirrors come first. After a crash in between, any mirror with the new epoch is a valid choice.
+        // Write the new epoch to the mirrors first, and to the primary last. After a crash in between, the
+        // next start can safely choose any mirror that has the new epoch.
         for (mirror, offset) in current {
             if let Err(e) = (Epochs { offset: *offset, ..epochs.clone() }).write(&mirror.dir) {
                 mirror.fail(e);

@@ -19,15 +19,15 @@ const PERIOD: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(10);
 /// How long a problem must persist before a restart is requested. Transient errors clear sooner.
 const RESTART_AFTER: Duration = Duration::from_secs(10);
-/// The minimum uptime before a restart is requested, so that a problem which restarts do not fix causes only
-/// one per minute.
+/// The minimum uptime before a restart is requested. If restarting does not fix a problem, the daemon
+/// therefore restarts at most once a minute.
 const AGE_MIN: Duration = Duration::from_mins(1);
 
 /// The health of a node's metadata store, shared between the monitor thread and the daemon.
 #[derive(Debug, Default)]
 pub struct MetadataHealth {
-    /// Set once the node serves clients. Mirrors are created only then, because a failed start may still fall
-    /// back to an older version.
+    /// Set once the node serves clients. Mirrors are not created earlier, because a failed start may still be
+    /// rolled back to an older version of kosfs.
     serving: AtomicBool,
     restart: AtomicBool,
     problem: Mutex<Option<String>>,

@@ -1,5 +1,5 @@
-//! Opens a node's metadata: the newest mirror becomes the primary, and the other mirrors of its epoch catch
-//! up with it.
+//! Opens a node's metadata. The newest mirror becomes the primary database. The other mirrors that were in
+//! sync then replay any changes that they missed.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -92,8 +92,8 @@ pub(crate) fn open(state: &[PathBuf], accepts_loss: bool, report: impl Fn(&str))
     MetadataStore::open(primary, copies)
 }
 
-/// Inspects all directories in parallel. If there are several, a directory whose disk hangs counts as empty,
-/// unless no other has metadata.
+/// Inspects all directories in parallel. With several directories, a directory whose disk hangs is treated as
+/// empty. But if no other directory has metadata, the timeout is returned as an error.
 fn inspect_all(dirs: &[PathBuf]) -> Result<Vec<Option<InspectedMirror>>> {
     if let [only] = dirs {
         return Ok(vec![inspect(only.clone())]);

@@ -149,7 +149,8 @@ impl OverwriteCache {
         look_up: impl FnOnce(&ExtentRecords) -> T,
         scan: impl FnOnce() -> Result<Vec<Pair>>,
     ) -> Result<Option<T>> {
-        // While the file is being changed, the writer holds its cache entry.
+        // Do not load the extents while the file is being changed. The writer has taken any existing entry
+        // out of the cache, and will put it back.
         let Some(lookup) = self.state().lookups.begin(ino) else { return Ok(None) };
         let scanned = scan().map(|pairs| {
             let mut extents = ExtentRecords::default();

@@ -11,8 +11,8 @@ use kos_types::{
 
 /// The number of cache partitions, each with its own lock.
 const PARTITIONS: usize = 16;
-/// The number of inodes in each of a partition's two generations. The total, about 6 MiB, covers as many
-/// files as a busy mount buffers.
+/// Each cache partition holds up to twice this many inodes (a newer and an older generation). The whole
+/// cache, about 6 MiB, covers as many files as a busy mount buffers.
 const GENERATION: usize = 4096;
 
 /// One independently locked partition of the policy cache.
@@ -71,8 +71,9 @@ impl PolicyCache {
     }
 
     fn effective<T: MetadataRead>(&self, tables: &T, ino: Ino) -> Result<PolicySettings> {
-        // Walk up to the first cached ancestor. For each inode on the way, collect its own attributes and its
-        // partition's invalidation count from before the read.
+        // Walk up to the first cached ancestor, collecting the policy attributes of each inode on the way.
+        // Before each read, note the cache partition's invalidation count, so that a concurrent change can be
+        // detected below.
         let mut path: Vec<(Ino, u64, PolicySettings)> = Vec::new();
         let (mut at, mut above, mut uncached) = (ino, PolicySettings::default(), PolicySettings::default());
         while path.len() < policy::DEPTH_MAX {

@@ -1,5 +1,8 @@
-//! Checks that a cluster member runs before it starts replication: whether it is a clone, whether its state was rolled back,
-//! whether its replica is damaged, and from which replica `kos recover` continues.
+//! The checks that a cluster member runs before it starts replication. They detect a cloned machine, a disk
+//! that was rolled back to an older state, and a damaged replica.
+//!
+//! This module also carries out `kos recover`, which restarts the cluster under a new ID from the newest
+//! reachable replica, with this machine as the only voter.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -67,8 +70,9 @@ fn with_replica<T>(
     .map(Some)
 }
 
-/// Runs the startup checks for a machine that will listen at `addr`, and performs a recovery if one is
-/// requested or needed.
+/// Runs the startup checks for a machine that will listen at `addr`. Prepares to restart the cluster with
+/// this machine as the leader if `kos recover` has requested that, or if a rollback leaves no other way to
+/// elect a leader.
 pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Result<()> {
     let dir = state.join(cluster_files::REPLICA_DIR);
     let prepared = with_replica(state, identity, |replica, cluster_state| {
@@ -92,8 +96,8 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             kos_types::log!(
                 "fabricd: the state of this machine was rolled back; following {name}, which is newer"
             );
-            // If the peers still regard this machine as the only voter, none of them can be elected, so this
-            // machine must perform a recovery.
+            // If the peers still regard this machine as the only voter, none of them can be elected. This
+            // machine must then restart the cluster from the newest replica, as `kos recover` does.
             if peer.position.voters == position.voters {
                 let own = replica.summary(cluster_state.clone())?;
                 let source = newest([&own].into_iter().chain(&peers)).unwrap_or(&own);
@@ -102,8 +106,8 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             }
             return reset_raft_state(replica.dir).map_err(failed);
         }
-        // A rolled-back leader may have accepted new writes, so only the user can choose between its state
-        // and this machine's.
+        // Refuse to start if the leader was rolled back to an older state. The leader may have accepted new
+        // writes since then, so only the user can decide which machine's changes to keep.
         if let Some(leader) = peers.iter().find(|peer| peer.was_rolled_back(cluster_state, &position)) {
             let name = leader.node.name();
             let why = format!(
@@ -113,8 +117,9 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             );
             return Err(Error::new(Kind::Stale, why));
         }
-        // Detect a term that the cluster has reused after a rollback. Changes are identified by term and
-        // sequence number, so the leader would mistake this replica for a prefix of its own.
+        // Take this replica out of use if the cluster was rolled back and has reused the term of the
+        // replica's last change. Changes are identified by term and sequence number, so the leader would not
+        // notice that this replica holds different changes.
         if peers.iter().any(ReplicaSummary::is_in_sync) {
             let own = replica.summary(cluster_state.clone())?;
             let conflicts = |peer: &ReplicaSummary| {
@@ -154,7 +159,8 @@ fn refuse_clone(own: NodeId, addresses: &BTreeSet<SocketAddr>, identity: &Identi
     Ok(())
 }
 
-/// Whether `kos recover` is still waiting for the request in `dir`. Its lock ends even if it is killed.
+/// Whether the `kos recover` command that wrote the request file in `dir` is still running. The command holds
+/// a lock on that file, which the kernel releases even if the command is killed.
 fn is_request_awaited(dir: &Path) -> Result<bool> {
     match File::open(dir.join(FORCE_TAKEOVER_MARKER)).map(|request| request.try_lock_shared()) {
         Ok(Ok(())) => Ok(false),
@@ -164,19 +170,23 @@ fn is_request_awaited(dir: &Path) -> Result<bool> {
     }
 }
 
-/// Performs the recovery that `kos recover` has requested, unless that command has ended.
+/// Carries out the request that `kos recover` has written. The request is normally dropped if that command is
+/// no longer running.
 fn serve_request(replica: &OfflineReplica<'_>, own: &ReplicaSummary, peers: &[ReplicaSummary]) -> Result<()> {
     let name = fs::read_to_string(replica.dir.join(FORCE_TAKEOVER_MARKER)).map_err(failed)?;
     if is_request_awaited(replica.dir)? {
         let source = if name.is_empty() { own } else { announced_source(&name, own, peers)? };
         fetch(replica, own, source)?;
-        // The command may have given up during a long download.
+        // Check again that `kos recover` is still running, because it may have given up during a long
+        // download.
         if is_request_awaited(replica.dir)? {
             return commit(replica, own, source, peers);
         }
         return Err(Error::new(Kind::TimedOut, "`kos recover` was interrupted; run it again"));
     }
-    // A restored backup, which has term 0, has already replaced the replica. Only a recovery can put it to use.
+    // `kos recover` has exited, but it may already have replaced the replica with a backup, recognizable by
+    // term 0. If no peer has a usable replica, carry out the request anyway, because the cluster cannot start
+    // from the backup otherwise.
     if own.is_usable() && own.last.term == 0 && newest(peers).is_none() {
         return commit(replica, own, own, peers);
     }
@@ -184,7 +194,8 @@ fn serve_request(replica: &OfflineReplica<'_>, own: &ReplicaSummary, peers: &[Re
     Ok(())
 }
 
-/// Returns the replica that `kos recover` has announced to the user, provided that it is still the newest.
+/// Returns the replica of node `name`, which `kos recover` told the user that it would use. Fails if that
+/// replica is no longer the newest reachable replica.
 fn announced_source<'a>(
     name: &str,
     own: &'a ReplicaSummary,
@@ -198,7 +209,8 @@ fn announced_source<'a>(
     })
 }
 
-/// Copies the replica and the cluster files of `source` to this machine. Fails first if it could not lead with them.
+/// Copies the replica and the cluster files (keys and member list) from `source` to this machine. Fails
+/// without copying if neither machine has the cluster's keys, which a leader needs.
 fn fetch(replica: &OfflineReplica<'_>, own: &ReplicaSummary, source: &ReplicaSummary) -> Result<()> {
     let has_keys = replica.dir.join(cluster_files::CLUSTER_FILES).exists()
         || CertificateAuthority::exists_in(replica.dir);
@@ -210,7 +222,8 @@ fn fetch(replica: &OfflineReplica<'_>, own: &ReplicaSummary, source: &ReplicaSum
         return Ok(());
     }
     kos_types::log!("fabricd: continuing from the metadata replica of {}", source.node.name());
-    // The files come first: after an interruption, the new metadata must not be used with an old member list.
+    // Store the cluster files before the replica, so that an interruption cannot leave the new metadata with
+    // an old member list.
     if !source.cluster_files.is_empty() {
         atomic_file::write(replica.dir, cluster_files::CLUSTER_FILES, &source.cluster_files)
             .map_err(failed)?;
@@ -218,14 +231,17 @@ fn fetch(replica: &OfflineReplica<'_>, own: &ReplicaSummary, source: &ReplicaSum
     replica.adopt(source.node, own)
 }
 
-/// Makes this machine the only voter of a successor cluster that continues from the replica of `source`.
+/// Writes the initial state with which the cluster restarts under a new ID, from the replica of `source`.
+/// This machine becomes the only voter.
 fn commit(
     replica: &OfflineReplica<'_>,
     own: &ReplicaSummary,
     source: &ReplicaSummary,
     peers: &[ReplicaSummary],
 ) -> Result<()> {
-    // A peer that has been through a later recovery than `source` joins only a successor of its own cluster.
+    // Derive the new cluster state from the machine that has seen the latest `kos recover`, which may not be
+    // `source`. A peer joins the new cluster only if the new state lists the peer's cluster ID among its
+    // earlier IDs.
     let latest = peers.iter().chain([source]).max_by_key(|one| one.cluster_state.term(0)).unwrap_or(source);
     let mut cluster_state = latest.cluster_state.clone();
     let terms = peers
@@ -240,7 +256,7 @@ fn commit(
 /// Describes the replicas of the cluster for `kos recover`, as a JSON array. Changes nothing.
 ///
 /// # Errors
-/// `Invalid` if the state belongs to no node; `Io`.
+/// `Invalid` if the data directory `state` has no node certificate; `Io`.
 pub fn survey(state: &Path) -> Result<Value> {
     let described = with_replica(state, &Identity::load(state)?, |replica, cluster_state| {
         let mut found = vec![replica.summary(cluster_state.clone())?];

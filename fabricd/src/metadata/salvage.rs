@@ -52,7 +52,8 @@ fn install(new: &Path, dir: &Path) -> std::io::Result<PathBuf> {
         number += 1;
         old = dir.with_extension(format!("damaged-{number}"));
     }
-    // An atomic exchange never leaves the node without metadata, but not every filesystem supports it.
+    // Swap the two directories atomically, so that a crash cannot leave the node without metadata. Fall back
+    // to plain renames if the filesystem does not support that.
     fs::rename(new, &old)?;
     match renameat_with(CWD, &old, CWD, dir, RenameFlags::EXCHANGE) {
         Err(Errno::INVAL | Errno::NOSYS) => {

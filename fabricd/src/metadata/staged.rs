@@ -1,7 +1,7 @@
-//! Tracks *staged* data: small writes that commits stored inline in the metadata, and that destaging will
-//! move into stripes.
+//! Tracks *staged* data: small writes that are temporarily stored inline in the metadata. A background task
+//! later moves them into stripes, which is called *destaging*.
 //!
-//! The tracking is in memory only. Data that an earlier process staged is found by compaction, which scans
+//! The tracking is in memory only. Data that was staged before a restart is found by compaction, which scans
 //! every extent.
 
 use std::collections::BTreeMap;
@@ -10,16 +10,19 @@ use std::sync::{Mutex, MutexGuard};
 use kos_types::limits::INLINE_BYTES_MAX;
 use kos_types::{Ino, Op, Reply, lock};
 
-/// The maximum amount of staged data. RocksDB handles that much in a few seconds anyway.
+/// The maximum amount of file data that may wait inline in the metadata to be moved into stripes. RocksDB
+/// handles this much in a few seconds.
 const BYTES_MAX: u64 = 64 << 20;
 /// The estimated overhead of an extent record, in addition to its inline data.
 const RECORD_BYTES: u64 = 64;
 
-/// A staged byte range of a file. Its inode and offset are its key in `StagedState::ranges`.
+/// A byte range of a file that is temporarily stored inline in the metadata. Its inode and offset are its key
+/// in `StagedState::ranges`.
 #[derive(Debug, Clone, Copy)]
 struct StagedRange {
     len: u64,
-    /// The destaging round in which the range was last written.
+    /// The value of `StagedState::round` when the range was last written. That counter advances with each
+    /// pass that moves inline data into stripes.
     round: u64,
 }
 
@@ -31,11 +34,12 @@ impl StagedRange {
 
 #[derive(Debug, Default)]
 struct StagedState {
-    /// The staged ranges, keyed by inode and offset. They never overlap.
+    /// The file ranges that are stored inline, keyed by inode and offset. They never overlap.
     ranges: BTreeMap<(Ino, u64), StagedRange>,
     bytes: u64,
     round: u64,
-    /// True while the pool has no space to destage into, so that nothing more is staged.
+    /// True while the storage pool is too full to move inline data into stripes. No more writes are stored
+    /// inline during that time.
     is_closed: bool,
 }
 
@@ -50,13 +54,13 @@ impl StagedState {
         self.bytes += range.cost();
     }
 
-    /// Returns the start of the staged range that contains `off`, or `off` if there is none.
+    /// Returns the start of the tracked range that contains `off`, or `off` if there is none.
     fn range_start(&self, ino: Ino, off: u64) -> u64 {
         let before = self.ranges.range((ino, 0)..(ino, off)).next_back();
         before.filter(|((_, start), range)| start + range.len > off).map_or(off, |((_, start), _)| *start)
     }
 
-    /// Removes the bytes from `off` to `end` from the staged ranges, splitting ranges where necessary.
+    /// Stops tracking the bytes from `off` to `end`, splitting ranges where necessary.
     fn cut(&mut self, ino: Ino, off: u64, end: u64) {
         let first = self.range_start(ino, off);
         let cut: Vec<_> = self.ranges.extract_if((ino, first)..(ino, end), |_, _| true).collect();
@@ -71,8 +75,8 @@ impl StagedState {
         }
     }
 
-    /// Accounts for a clone of `len` bytes: the staged parts of the source also become staged in the
-    /// destination.
+    /// Accounts for a clone of `len` bytes. The parts that are stored inline in the source are now also
+    /// inline in the destination.
     fn clone_range(&mut self, (from, from_off): (Ino, u64), (to, to_off): (Ino, u64), len: u64) {
         let end = from_off + len;
         let shared = self.ranges.range((from, self.range_start(from, from_off))..(from, end));
@@ -86,14 +90,15 @@ impl StagedState {
     }
 }
 
-/// The ranges being destaged in one round, as sorted (inode, offset, length), and their accounted size.
+/// The inline ranges that one pass moves into stripes, as sorted (inode, offset, length). `bytes` is how much
+/// they count against the limit on inline data.
 #[derive(Debug, Default)]
 pub(crate) struct DestageBatch {
     pub(crate) ranges: Vec<(Ino, u64, u64)>,
     bytes: u64,
 }
 
-/// The file ranges that are stored inline in the metadata and await destaging.
+/// The file ranges that are stored inline in the metadata and are waiting to be moved into stripes.
 #[derive(Debug, Default)]
 pub(crate) struct StagedBytes(Mutex<StagedState>);
 
@@ -102,28 +107,29 @@ impl StagedBytes {
         lock(&self.0)
     }
 
-    /// Whether commits may stage more data in the metadata.
+    /// Whether more small writes may be stored inline in the metadata.
     pub(crate) fn has_capacity(&self) -> bool {
         let state = self.state();
         !state.is_closed && state.bytes < BYTES_MAX
     }
 
-    /// Whether so much data is staged that it should be destaged immediately.
+    /// Whether so much data is stored inline that it should be moved into stripes immediately.
     pub(crate) fn is_under_pressure(&self) -> bool {
         self.state().bytes > BYTES_MAX / 2
     }
 
-    /// Enables or disables staging, according to whether the pool has space to destage into.
+    /// Allows or forbids storing more writes inline. `has_space` says whether the storage pool has room for
+    /// the stripes into which that data must later move.
     pub(crate) fn set_enabled(&self, has_space: bool) {
         self.state().is_closed = !has_space;
     }
 
-    /// Records that a range of `ino` is staged in the metadata.
+    /// Records that a range of `ino` is stored inline in the metadata.
     pub(crate) fn record(&self, ino: Ino, off: u64, len: u64) {
         self.state().record(ino, off, len);
     }
 
-    /// Records the ranges that a committed command has staged.
+    /// Records the file ranges that a committed command has stored inline.
     pub(crate) fn applied(&self, op: &Op, reply: &Reply) {
         match (op, reply) {
             // Small files stay inline permanently, so they are not tracked.
@@ -138,8 +144,9 @@ impl StagedBytes {
         }
     }
 
-    /// Starts a destaging round. Returns the ranges not rewritten since the previous round, or every range if
-    /// `all` is set. They count against the limit until [`Self::end_destage`].
+    /// Starts a pass that moves inline data into stripes, and returns the ranges to move. Ranges written
+    /// since the previous pass are left out, unless `all` is set. The returned ranges count against the limit
+    /// on inline data until [`Self::end_destage`].
     pub(crate) fn begin_destage(&self, all: bool) -> DestageBatch {
         let mut state = self.state();
         let round = state.round;
@@ -155,8 +162,8 @@ impl StagedBytes {
         batch
     }
 
-    /// Ends a destaging round, after each of its ranges has been moved into a stripe or recorded as staged
-    /// again.
+    /// Stops counting `batch` against the limit on inline data. The caller must have moved each of its ranges
+    /// into a stripe, or passed the range to `record` again.
     pub(crate) fn end_destage(&self, batch: &DestageBatch) {
         self.state().bytes -= batch.bytes;
     }

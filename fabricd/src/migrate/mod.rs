@@ -27,21 +27,23 @@ pub use self::verdict::Proof;
 use self::verdict::{LegacyReplica, PeerReport, Verdict};
 use crate::metadata;
 
-/// How long the migration waits for a quorum of machines that may still be starting. The supervisor rolls an
-/// upgrade back after 40 seconds.
+/// How long the migration waits for a quorum of machines, which may still be starting. It is below the 40
+/// seconds after which the supervisor rolls an upgrade back.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the migration waits for the remaining machines, one of which may have run `kos recover`.
+/// How long the migration waits for unreachable machines although enough others have answered. An unreachable
+/// machine may have become the leader through `kos recover`.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(200);
 
-/// Whether this machine joined a legacy cluster and was its leader when it last ran. The machine must not be a
-/// Raft member yet.
+/// Whether this machine joined a pre-Raft cluster and was its leader when it last ran. The result is valid
+/// only if the machine is not a Raft member yet.
 #[must_use]
 pub fn was_leader(state: &Path) -> bool {
     state.join(cluster_files::REPLICA_DIR).join(LEADER_MARKER).exists()
 }
 
-/// Prepares the metadata in these data directories, or marks it as replaced if another machine has taken over.
+/// Prepares the metadata in these data directories to start a Raft cluster. If another machine has become the
+/// leader, records that this machine was replaced instead.
 ///
 /// # Errors
 /// `Busy` if too few machines answer; `Stale` if another machine has newer metadata; `Io`.
@@ -55,7 +57,8 @@ pub fn prepare(dirs: &[PathBuf], proof: Proof, report: &dyn Fn(&str)) -> Result<
         return atomic_file::write(state, cluster_files::REPLACED, b"").map_err(failed);
     }
     ignore_not_found(fs::remove_file(state.join(cluster_files::REPLACED))).map_err(failed)?;
-    // A member keeps its metadata in the primary data directory, which may not hold the newest mirror.
+    // Make sure that the primary data directory has an up-to-date mirror. A cluster member uses only the
+    // metadata in that directory, but the newest mirror may be in another.
     let accepts_loss = proof == Proof::None;
     own_replica(dirs, accepts_loss)?;
     let (db, primary) = (metadata::open(dirs, accepts_loss, report)?, state.join(METADATA_DIR));
@@ -71,10 +74,12 @@ fn failed(e: io::Error) -> Error {
     Error::io("cannot migrate the metadata", &e)
 }
 
-/// Prepares the replica of a machine that joined a legacy cluster. Its daemon then starts the Raft cluster.
+/// Prepares the replica of a machine that joined a pre-Raft cluster. The machine's daemon then starts the
+/// Raft cluster.
 fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
     let (dir, was_leader) = (state.join(cluster_files::REPLICA_DIR), was_leader(state));
-    // A leader has the current cluster files. A follower has the archive that its leader sent last.
+    // Read the member list. A leader stores it as a separate file, whereas a follower has it in the archive
+    // that the leader last sent.
     let cluster = if was_leader { MemberList::load(&dir)? } else { peers::archived_cluster(&dir)? };
     if !is_replaced(state, std::slice::from_ref(&dir), &cluster.members, proof)? {
         ignore_not_found(fs::remove_file(dir.join(FORCE_TAKEOVER_MARKER))).map_err(failed)?;
@@ -89,7 +94,8 @@ fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
         let why = "another machine has continued with newer metadata; run `kos up` or `kos recover` there";
         return Err(Error::new(Kind::Stale, why));
     }
-    // The replica may hold changes that its successor never received, so it stays until the user deletes it.
+    // Save a copy of this former leader's replica, because it may hold changes that the next leader never
+    // received. The copy stays until the user deletes it.
     let saved = state.join(format!("{}{}-metadata", cluster_files::SUPERSEDED_PREFIX, own_node(state)?.0));
     let (tables, draft) = (dir.join(METADATA_DIR), saved.join(METADATA_DIR));
     let save = || {
@@ -117,12 +123,13 @@ fn own_node(state: &Path) -> Result<NodeId> {
 fn own_replica(dirs: &[PathBuf], accepts_loss: bool) -> Result<LegacyReplica> {
     let missing = "this machine has no metadata; run `kos recover` on another machine that stores data";
     let mirror = metadata::newest_mirror(dirs, accepts_loss)?.ok_or_else(|| Error::new(Kind::Io, missing))?;
-    // Only a user who accepts the loss gets here with a damaged database, which has no position.
+    // A damaged database has no known position, so use 0. Such a database is chosen only if the user has
+    // accepted data loss.
     Ok(LegacyReplica { epochs: mirror.epochs, position: mirror.position.unwrap_or(0), promise: 0 })
 }
 
-/// Asks the other machines until there is a verdict. Returns true if another machine has taken over, and false
-/// if the metadata in `dirs` may start the cluster.
+/// Polls the other machines until it is clear which has the newest metadata. Returns true if another machine
+/// has become the leader, and false if the metadata in `dirs` may start the Raft cluster.
 fn is_replaced(state: &Path, dirs: &[PathBuf], members: &[MemberEntry], proof: Proof) -> Result<bool> {
     let (node, own, began) = (own_node(state)?, own_replica(dirs, proof == Proof::None)?, Instant::now());
     loop {

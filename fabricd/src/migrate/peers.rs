@@ -1,4 +1,5 @@
-//! The messages that machines exchange during a migration. Release 0.1.0 understands all of them.
+//! The messages that machines exchange while their cluster migrates to Raft. Release 0.1.0 understands all of
+//! them.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,13 +17,13 @@ use super::verdict::{LegacyReplica, PeerReport};
 use crate::metadata::epochs::Epochs;
 use crate::metadata::inspect;
 
-/// The file in which a legacy follower stored the highest term that it had voted for.
+/// The file in which a pre-Raft follower stored the highest term that it had voted for.
 const PROMISE: &str = "promise";
-/// A peer may have to open its database before it answers.
+/// The timeout for asking a peer about its replica. It allows time for the peer to open its database.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 const ENLIST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Describes this machine's legacy replica without changing it.
+/// Describes this machine's pre-Raft metadata replica without changing it.
 pub(crate) fn describe_replica(state: &Path) -> Result<LegacyReplicaState> {
     let dir = state.join(cluster_files::REPLICA_DIR);
     let missing = || Error::new(Kind::NotFound, "this node has no metadata replica");
@@ -68,7 +69,8 @@ pub(super) fn survey(state: &Path, members: &[MemberEntry]) -> Result<Vec<(NodeI
     })
 }
 
-/// Returns a node on another machine that has a complete legacy replica, which is a better source than a backup.
+/// Returns a node on another machine that has a complete pre-Raft metadata replica. Recovering from that
+/// replica is better than restoring a backup.
 pub(crate) fn node_with_replica(state: &Path, members: &[MemberEntry]) -> Result<Option<NodeId>> {
     if members.iter().all(|member| member.state.is_some()) {
         return Ok(None);
@@ -87,7 +89,7 @@ pub(super) fn archived_cluster(dir: &Path) -> Result<MemberList> {
 }
 
 /// If a Raft cluster is about to start on this machine, tells the other nodes to join it. Followers that run
-/// release 0.1.0 would otherwise elect a legacy leader after ten seconds.
+/// release 0.1.0 would otherwise elect a leader with the pre-Raft protocol after ten seconds.
 ///
 /// # Errors
 /// `Io` or `Invalid` if the cluster files cannot be read.
@@ -96,8 +98,10 @@ pub fn enlist_peers(state: &Path) -> Result<()> {
     if !dir.join(cluster_files::BOOTSTRAP).exists() || kos_replication::has_raft_state(&dir) {
         return Ok(());
     }
-    // No cluster has the ID 0. A node that is not yet a member answers with an error even though it joins, and the
-    // leader keeps contacting unreachable nodes, so the answers do not matter.
+    // Announce the placeholder cluster ID 0, which no real cluster has.
+    //
+    // The responses are ignored. A node that is not yet a member returns an error even though it joins, and
+    // the leader will contact unreachable nodes again later.
     let greeting = PeerAnnouncement { clusters: vec![0], machines: Vec::new() };
     ask_peers(state, &archived_cluster(&dir)?.members, |client| {
         client.exchange_peers(greeting.clone(), ENLIST_TIMEOUT)

@@ -1,7 +1,7 @@
-//! Decides, without I/O, whether a legacy replica is the newest of its cluster.
+//! Decides, without I/O, whether a replica from a pre-Raft cluster is the newest of that cluster.
 //!
-//! A legacy leader needed the votes of more than half of the voters to take over. If at least half of the voters
-//! know of no later term, no other machine can have been elected.
+//! A pre-Raft leader needed the votes of more than half of the voters. So if at least half of the voters know
+//! of no term later than this replica's, no other machine can have been elected.
 
 use kos_types::NodeId;
 
@@ -10,18 +10,19 @@ use crate::metadata::epochs::Epochs;
 /// How much evidence the migration needs that this machine's metadata is the newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
-    /// Half of the voters answer, and no machine that answers is newer.
+    /// At least half of the voters must answer, and no machine that answers may have newer metadata.
     Quorum,
-    /// No machine that answers is newer. `kos recover` uses this.
+    /// No machine that answers may have newer metadata, but no quorum is needed. `kos recover` uses this.
     Reachable,
-    /// The user accepts the loss of newer changes, unless another machine has already taken over.
+    /// No evidence is needed, because the user accepts the loss of newer changes. This machine still gives
+    /// way if another machine has already become the leader.
     None,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LegacyReplica {
     pub(super) epochs: Epochs,
-    /// The number of changes, in the count that all replicas share.
+    /// The position of the replica's last change, comparable across replicas.
     pub(super) position: u64,
     /// The highest term that the node has voted for.
     pub(super) promise: u64,
@@ -40,12 +41,13 @@ pub(super) enum Verdict {
     Newest,
     /// Another machine has become the leader since this replica was written.
     Replaced,
-    /// This node has more changes of the same term, for example after a power cut here.
+    /// The given peer has more changes of the same term, for example because the local machine lost power.
     Behind(NodeId),
     NoQuorum,
 }
 
-/// Returns the node that started a legacy term, which is stored in the term's low 16 bits.
+/// Returns the ID of the node that stood for election in a pre-Raft term. The ID is stored in the term's low
+/// 16 bits.
 fn candidate(term: u64) -> u16 {
     (term as u16).max(NodeId::FIRST.0)
 }
@@ -65,7 +67,8 @@ pub(super) fn decide(
         }
     }
     let term = own.epochs.life;
-    // Metadata that was restored from a backup has no term, and only a complete replica is better.
+    // When the user accepts data loss, ignore incomplete replicas. The local metadata may come from a backup,
+    // which has no term, so even an unusable replica would otherwise appear newer.
     let counts = |replica: &LegacyReplica| proof != Proof::None || !replica.epochs.unfinished;
     if replicas.iter().any(|(_, replica)| replica.epochs.life > term && counts(replica)) {
         return Verdict::Replaced;
@@ -80,7 +83,8 @@ pub(super) fn decide(
     }
     let answers = |id: u16| id == node.0 || replicas.iter().any(|(peer, _)| peer.0 == id);
     let has_half = |voters: &[u16]| 2 * voters.iter().filter(|id| answers(**id)).count() >= voters.len();
-    // A candidate that has collected a vote and does not answer may have won its election.
+    // If a peer has voted in a later term, that term's candidate must answer too. An unreachable candidate
+    // may have won the election.
     let is_settled =
         replicas.iter().all(|(_, replica)| replica.promise <= term || answers(candidate(replica.promise)));
     let has_quorum = has_half(&own.epochs.voters) && has_half(&own.epochs.before) && is_settled;

@@ -40,8 +40,8 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
         .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
     let replicas = if uses_raft(&data_dir) { survey::run(&data_dir) } else { Ok(Vec::new()) };
     let source = if args.from_backup {
-        // Continue if the survey fails, because a backup is also the remedy for an unreadable local cluster
-        // state.
+        // Continue even if the replicas cannot be listed. The cause may be an unreadable local cluster state,
+        // for which restoring a backup is also the remedy.
         let replicas = replicas.inspect_err(|failure| cli::print_error(&failure.message)).unwrap_or_default();
         if let Some(other) = replicas.iter().find(|replica| replica.is_newest && !replica.is_own) {
             let advice = "has a metadata replica; run kos recover without --from-backup";
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
         }
         if uses_raft(&data_dir) { confirm(&replicas)? } else { String::new() }
     };
-    // The leader may have returned while the question was open.
+    // Check the leader again, because it may have come back while the user was being asked to confirm.
     if io::stdin().is_terminal() {
         refuse_if_leader_alive(&data_dir, joined.host())?;
     }
@@ -93,7 +93,8 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Requests a recovery from the replica of node `source`. The request is valid until the returned file is closed.
+/// Writes the file that tells the local node to become the leader, using the replica of node `source`.
+/// Returns the file, locked. The request is valid only until the file is closed.
 fn write_request(replica_dir: &DataDir, source: &str) -> io::Result<File> {
     replica_dir.write(FORCE_TAKEOVER_MARKER, source.as_bytes())?;
     let request = File::options().write(true).open(replica_dir.path.join(FORCE_TAKEOVER_MARKER))?;
@@ -101,8 +102,8 @@ fn write_request(replica_dir: &DataDir, source: &str) -> io::Result<File> {
     Ok(request)
 }
 
-/// Says from which replica the cluster continues, and returns its node. At a terminal, asks before
-/// giving up replicas that do not answer.
+/// Tells the user which replica the cluster will continue from, and returns the name of its node. If some
+/// replicas are unreachable and stdin is a terminal, asks whether to continue without them.
 fn confirm(replicas: &[survey::SurveyedReplica]) -> Outcome<String> {
     replicas.iter().for_each(|replica| print_line(replica.describe()));
     let newest = replicas.iter().find(|replica| replica.is_newest);
@@ -163,7 +164,8 @@ fn refuse_if_leader_alive(data_dir: &DataDir, host: &str) -> Outcome<()> {
 }
 
 fn check_replica_complete(data_dir: &DataDir, replica_dir: &DataDir) -> Outcome<()> {
-    // The last leader holds the cluster files unpacked.
+    // A follower has the cluster's keys in an archive, whereas the most recent leader has them as separate
+    // files.
     let has_keys =
         replica_dir.path.join(CLUSTER_FILES).exists() || CertificateAuthority::exists_in(&replica_dir.path);
     if uses_raft(data_dir) && has_keys {

@@ -73,7 +73,8 @@ pub(crate) fn resume(data_dir: &DataDir) -> Outcome<()> {
     install_staged(data_dir)
 }
 
-/// Moves the old node's data away and installs the staged files of the new node.
+/// Moves the old node's data to a subdirectory, and installs the new node's certificates and membership file
+/// from `STAGING_DIR`.
 fn install_staged(data_dir: &DataDir) -> Outcome<()> {
     let new = data_dir.path.join(STAGING_DIR);
     let Some(joined) = LocalMembership::read(&new)? else { return Ok(()) };
@@ -87,7 +88,8 @@ fn install_staged(data_dir: &DataDir) -> Outcome<()> {
 }
 
 fn replace(data_dir: &Path, new: &Path, old: &Path) -> io::Result<()> {
-    // While the new certificates are still staged, everything in the data directory belongs to the old node.
+    // Move the old files away only if the new certificates are not installed yet. Until then, everything in
+    // the data directory belongs to the old node, so this step is safe to repeat after an interruption.
     let certificates = new.join(CERTIFICATES);
     if certificates.exists() {
         fs::create_dir_all(old)?;

@@ -48,7 +48,9 @@ fn edit_settings(client: &Client, path: &str, edit: SettingsEdit, bytes: &[u8]) 
         Err(e) if e.kind() == Kind::NotFound => {}
         done => return done,
     }
-    // A leader of 0.1.0 can only replace the whole text, so a bad line fails the close. It ignores an empty text.
+    // Fall back for a leader of release 0.1.0, which can only replace a settings file as a whole. It cannot
+    // check lines in advance, so an invalid line is reported only when the file is closed. It also ignores an
+    // empty write, so an empty file is sent as a newline.
     if edit.only_checks {
         return Ok(());
     }

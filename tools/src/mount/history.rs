@@ -1,5 +1,6 @@
-//! Carries `sys/history` across a failover. The leader keeps the history only in memory, so each mount holds the latest
-//! version and sends it to a leader that lacks it.
+//! Preserves `sys/history`, the table of recent metrics samples, across a failover. The leader stores this
+//! table only in memory. Each client mount therefore saves a copy periodically, and sends the copy to a new
+//! leader that lacks those samples.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -9,10 +10,12 @@ use std::time::Duration;
 use kos_rpc::Client;
 use kos_types::{Kind, Result};
 
-/// The interval at which the leader adds a row.
+/// How often the mount fetches `sys/history`. It matches the interval at which the leader adds a metrics
+/// sample.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Starts the thread, which runs until the returned sender is dropped.
+/// Starts the thread that saves and restores `sys/history`. The thread runs until the returned sender is
+/// dropped.
 pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
     let (running, stopped) = mpsc::channel();
     thread::spawn(move || {
@@ -22,7 +25,8 @@ pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
                 Ok(current) => saved = current,
                 // Guests may not read control files.
                 Err(e) if e.kind() == Kind::NotPermitted => return,
-                // The leader is unreachable, or runs release 0.1.0 and cannot restore a history.
+                // Try again later. The leader is unreachable, or runs release 0.1.0, which does not accept
+                // saved samples.
                 Err(_) => {}
             }
         }
@@ -30,7 +34,8 @@ pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
     running
 }
 
-/// Returns the leader's history, after restoring the `saved` history if the leader lacks it.
+/// Returns the metrics samples in the leader's `sys/history`. If the leader lacks the `saved` samples, sends
+/// them to the leader first.
 fn refresh(client: &Client, saved: &[u8]) -> Result<Vec<u8>> {
     let current = client.history()?;
     if continues(&current, saved) {
@@ -40,7 +45,8 @@ fn refresh(client: &Client, saved: &[u8]) -> Result<Vec<u8>> {
     client.history()
 }
 
-/// Whether `current` contains the newest row of `saved`. The first line of a history is its header.
+/// Whether the metrics table `current` contains the newest row of the table `saved`. The first line of each
+/// table is a header.
 fn continues(current: &[u8], saved: &[u8]) -> bool {
     let [current, saved] = [current, saved].map(String::from_utf8_lossy);
     saved.lines().skip(1).last().is_none_or(|newest| current.lines().any(|row| row == newest))

@@ -20,7 +20,8 @@ struct LeaseTransport {
 /// The lease client's current session. Messages for any other session are ignored.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CurrentSession {
-    /// No session is open. The next open adopts the RPC client's session.
+    /// The lease client has no session yet. The next call of `open` uses the session that the RPC client
+    /// already has.
     None,
     /// The RPC client's session must be replaced, because it may hold locks that the mount considers lost.
     Lost,
@@ -95,9 +96,11 @@ impl LeaseHandler for LeaseReceiver {
     }
 }
 
-/// The session that the kernel's caches and the write buffers belong to when the mount process starts.
+/// Says whether the kernel caches and write buffers that a mount process inherits at startup are still
+/// covered by leases.
 pub(crate) enum InitialLeases {
-    /// There is no earlier session, or the leader is still waiting for this mount to be taken over.
+    /// Nothing can be stale. Either the mount is new, or this process is taking over an embedded mount and
+    /// the leader is still waiting for that takeover.
     Fresh,
     /// The caches and buffers belong to a session that was lost.
     AfterLoss,
@@ -105,8 +108,8 @@ pub(crate) enum InitialLeases {
     Resumed(LeaseHandoff),
 }
 
-/// Starts the lease client that manages the leases for `cache`. The duration is how long requests wait for an
-/// unreachable leader.
+/// Starts the lease client that manages the leases for `cache`. `leader_wait` is how long requests wait for
+/// an unreachable leader.
 ///
 /// # Errors
 /// `Io` if a thread cannot be started.

@@ -148,8 +148,9 @@ fn read_startup_output(child: &mut Child, deadline: Duration) -> Option<String> 
     receiver.recv_timeout(deadline).ok()
 }
 
-/// Opens `log/mount.log` in the data directory. Falls back to `/dev/null` if that directory is unwritable,
-/// missing or empty, because a log file would prevent an empty directory from being initialized later.
+/// Opens `log/mount.log` in the data directory, or `/dev/null` if the data directory is unwritable, missing
+/// or empty. An empty data directory must stay empty, because a log file would prevent it from being
+/// initialized later.
 fn open_log(args: &MountArgs) -> io::Result<File> {
     let data_dir = match &args.server {
         MountSource::Socket(socket) => socket.with_file_name("."),

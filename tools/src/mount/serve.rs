@@ -30,9 +30,9 @@ use crate::{control, history, report};
 
 /// How long a mount waits for a daemon of this machine that is just starting.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
-/// The number of requests served concurrently, regardless of the core count. Each thread blocks while the
-/// daemon is down, and the process that is restarting the daemon may need a free thread to close a file on
-/// this mount.
+/// The number of threads that serve FUSE requests. It is not reduced on machines with few cores, because
+/// every request blocks a thread while the daemon is down. The process that restarts the daemon may itself
+/// need a free thread, to close a file on this mount.
 const THREADS: usize = kos_rpc::limits::CLIENT_CONNECTIONS_MAX;
 
 type Outcome<T = ()> = Result<T, String>;
@@ -47,7 +47,7 @@ enum MountEvent {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MountOrigin {
     New,
-    /// The mount was taken over from a daemon, whose supervisor kept it open.
+    /// This process took over a standalone daemon's embedded mount, which the daemon's supervisor kept open.
     TakenOver,
     /// This process already served the mount before it executed a new binary.
     Upgraded,
@@ -73,7 +73,8 @@ pub(crate) const fn connect_wait(args: &MountArgs) -> Duration {
 
 /// Serves the mount until it is unmounted, then closes its session.
 pub(crate) fn run(args: &MountArgs, origin: MountOrigin) -> Outcome {
-    // Fails only for a group leader, which has its own session already.
+    // Detach from the caller's terminal session. Ignore a failure, which happens only if this process is
+    // already a process group leader.
     let _own_session = rustix::process::setsid();
     // Set the process name, which top(1) would otherwise show as `exe`.
     let _named = rustix::thread::set_name(c"mount.kosfs");
@@ -112,8 +113,9 @@ fn options(args: &MountArgs, dir: &Path) -> Outcome<ClientOptions> {
     Ok(ClientOptions { server, dir, source, timeout: args.request_timeout })
 }
 
-/// Returns the marker file that exists while the leader waits for the previous daemon's mount to be taken
-/// over. Without it, other mounts may have made changes in the meantime.
+/// Returns the path of the marker file that exists while the leader waits for this process to take over an
+/// embedded mount. If the marker is gone, the leader has stopped waiting, and other mounts may have changed
+/// files that this mount has cached.
 fn takeover_marker(args: &MountArgs) -> PathBuf {
     args.data_dir.join(cluster_files::REPLICA_DIR).join(cluster_files::MOUNT_HANDOFF_PENDING)
 }

@@ -26,8 +26,8 @@ pub(crate) const RESUME_VARIABLE: &str = "KOS_MOUNT_GOES_ON";
 /// The flag for a compatibility check. `mount.kosfs --takes FORMAT` exits with 0 if it can resume from state
 /// in that format.
 pub(crate) const CHECK_FORMAT_FLAG: &str = "--takes";
-/// How long to wait for the mount to become quiescent. The kernel's cached directory entries expire within 8
-/// s, and a failover takes up to 5 s.
+/// How long an upgrade waits for the mount to become quiescent. It allows for the kernel's cached directory
+/// entries to expire (up to 8 s), and for a failover (up to 5 s).
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);

@@ -108,7 +108,8 @@ impl Cluster {
         self.processes.values().map(|process| &*process.server)
     }
 
-    /// Chooses a running machine. Without a leader, an arbitrary machine stands in for it.
+    /// Returns the running machine that `target` selects. If there is no leader, an arbitrary machine is
+    /// treated as the leader.
     pub(crate) fn choose(&self, target: Target) -> NodeId {
         let leader = self.servers().max_by_key(|server| *lock(&server.term)).expect("a machine runs").node;
         let followers: Vec<NodeId> = self.processes.keys().copied().filter(|node| *node != leader).collect();
@@ -155,7 +156,8 @@ impl Cluster {
         down.into_iter().try_for_each(|node| self.start_machine(node))
     }
 
-    /// Waits for a new synced write and then for a new read, which the oracle checks. Returns false after `limit`.
+    /// Waits until the clients complete a new synced write and then a new read. Returns false if either takes
+    /// longer than `limit`.
     pub(crate) fn serves_within(&self, limit: Duration) -> Outcome<bool> {
         let since = self.oracle().now();
         if !self.poll(limit, |cluster| cluster.oracle().last_synced_write > since)? {
@@ -187,7 +189,8 @@ impl Cluster {
         if self.poll(self.deadline, is_done)? { Ok(()) } else { Err(self.timeout(what)) }
     }
 
-    /// Returns true as soon as `is_done` does, false after `limit`, and an error as soon as the oracle has one.
+    /// Polls until `is_done` returns true, or returns false after `limit`. Fails as soon as an invariant is
+    /// violated.
     pub(crate) fn poll(&self, limit: Duration, is_done: impl Fn(&Self) -> bool) -> Outcome<bool> {
         let until = Instant::now() + limit;
         loop {

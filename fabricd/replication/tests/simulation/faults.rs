@@ -104,8 +104,9 @@ impl Cluster {
         (*node, image.image())
     }
 
-    /// Stops a machine at a moment when all other machines vote and have every acknowledged write. On a busy host a healthy
-    /// cluster can degrade at any time, so only the stopped machine's own Raft log can confirm that.
+    /// Stops a machine at a moment when all other machines are voters and have every acknowledged write. On a
+    /// busy host, the cluster can degrade between the health check and the stop. The condition is therefore
+    /// checked again in the stopped machine's Raft log, and the stop is repeated if necessary.
     pub(crate) fn stop_redundant(&mut self, node: NodeId, stop: Stop) -> Outcome {
         loop {
             self.await_health()?;
@@ -160,7 +161,7 @@ impl Cluster {
         let record = read_cluster_state(&self.disks[&node].path()).expect("reads the Raft log");
         let mut record = record.expect("the machine has joined");
         record.leader = record.leader.map(|(term, _)| (term + RECOVERY_TERMS, node));
-        // Clear every Raft log, as the daemon does on a machine that learns that a recovery has replaced its
+        // Clear every Raft log, as the daemon does when it learns that `kos recover` has replaced its
         // cluster.
         self.disks.values().for_each(|disk| reset_raft_state(&disk.path()).expect("clears the Raft log"));
         self.bootstrap(node, &record.successor_cluster(record.id + 1, node))?;

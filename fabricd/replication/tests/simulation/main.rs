@@ -38,8 +38,9 @@ fn seeded_faults_violate_no_invariant() {
     println!("{:?}", rng::sum_of_seeds(SEEDS, simulate, Stats::add));
 }
 
-/// A restored founder clears its Raft log and receives it again in batches. The first batch names the founder
-/// as the only voter, which must not make it elect itself.
+/// The founder is the machine that created the cluster. After being restored from an old disk image, it
+/// clears its Raft log and receives the log again in batches. The first batch names the founder as the only
+/// voter, but the founder must not elect itself because of that.
 #[test]
 fn restored_founder_does_not_lead_while_it_replays_the_raft_log() {
     let run = || {

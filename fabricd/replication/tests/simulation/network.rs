@@ -51,7 +51,8 @@ impl Switch {
     }
 }
 
-/// The connection of one process. A restarted machine gets a new one, so no message crosses a restart.
+/// One process's connection to the simulated network. A restarted machine gets a new port, so no message
+/// survives a restart.
 pub(crate) struct Port {
     own: NodeId,
     switch: Arc<Switch>,
@@ -86,7 +87,8 @@ impl Port {
         Err(unreachable())
     }
 
-    /// Carries one packet. If it is lost or too slow, the sender waits and then gets an error.
+    /// Simulates the transit time of one packet. If the packet is lost or too slow, waits for a timeout and
+    /// returns an error.
     fn carry(&self, from: NodeId, to: NodeId, limit: Duration) -> Result<()> {
         if let Some(delay) = self.switch.transit(from, to).filter(|delay| *delay <= limit) {
             return self.sleep(delay);

@@ -1,7 +1,9 @@
-//! The invariants, checked against what clients were told. This file does no I/O.
+//! The test oracle, which checks the replication invariants against the responses that clients received. It
+//! does no I/O.
 //!
-//! The oracle orders operations by a counter, not by time. It draws conclusions only about an operation that started after
-//! another was recorded, so a thread that stalls can hide a violation but cannot cause one.
+//! The oracle orders operations by a counter, not by time. It compares two operations only if one started
+//! after the other's result was recorded. A stalled thread can therefore hide a violation, but cannot cause a
+//! false report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,11 +12,12 @@ use kos_types::NodeId;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Invariant {
-    /// Every later leader has each acknowledged write. Only a power cut may lose an unsynced one.
+    /// Every later leader has each acknowledged write. The only exception is that a power cut may lose
+    /// unsynced writes.
     WritesSurvive,
     /// A term has one leader, and no leader answers once a later leader has answered.
     OneLeader,
-    /// Acknowledged writes that a recovery drops are in a replica that was set aside.
+    /// If `kos recover` drops acknowledged writes, they remain in an old replica that is kept for rescue.
     DivergedReplicaIsSetAside,
     /// After the faults end, the cluster serves requests and all replicas become equal and in sync.
     ClusterHeals,
@@ -182,12 +185,14 @@ impl Oracle {
         }
     }
 
-    /// Stops expecting the acknowledged keys on later leaders, and returns them. A recovery may drop any of them.
+    /// Returns the keys acknowledged so far, and stops requiring later leaders to have them. Called when
+    /// simulating `kos recover`, which may drop any of these keys.
     pub(crate) fn abandon(&mut self) -> BTreeSet<u64> {
         std::mem::take(&mut self.acks).into_keys().collect()
     }
 
-    /// Checks that each abandoned key is in the cluster again or in a set-aside replica.
+    /// Checks that each key acknowledged before `kos recover` still exists, either in the new cluster or in
+    /// an old replica that is kept for rescue.
     pub(crate) fn check_set_aside(&mut self, abandoned: &BTreeSet<u64>, set_aside: &BTreeSet<u64>) {
         let dropped = abandoned.iter().filter(|key| !self.acks.contains_key(key));
         let (found, destroyed): (Vec<u64>, Vec<u64>) = dropped.partition(|key| set_aside.contains(key));

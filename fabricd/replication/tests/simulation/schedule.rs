@@ -57,7 +57,8 @@ pub(crate) enum Round {
     RestoreFounder,
     /// Flips this bit near the start of a table file.
     FlipBit(Target, u64),
-    /// Continues from a stale follower without the other machines, as `kos recover` does. The others then return.
+    /// Starts a new cluster from an outdated follower alone, as `kos recover` does. The other machines then
+    /// join the new cluster.
     Recover(usize),
 }
 

@@ -128,14 +128,15 @@ impl Allowlist {
         Ok(allowlist)
     }
 
-    /// Marks this process as the leader, and adds its own keys. If it runs as node 1, the keys of earlier
-    /// leaders that used that name are revoked.
+    /// Marks this process as the leader, and adds this machine's keys to the allowlist. If this leader uses
+    /// the name `node-1`, all other keys listed under that name belong to earlier leaders and are revoked.
     pub(crate) fn become_leader(&self) -> Result<()> {
         self.is_leader.store(true, Ordering::SeqCst);
         let own = self.add_local_nodes()?;
         let mut inner = lock(&self.inner);
         let first = NodeId::FIRST.name();
-        // A leader that runs under its own node ID must not revoke node 1.
+        // Check whether this leader uses the name `node-1`. If not, that name may belong to another member,
+        // whose key must not be revoked.
         let is_first = own.iter().any(|key| inner.list.machine.get(key).is_some_and(|own| own.who == first));
         for (key, entry) in &mut inner.list.machine {
             entry.forgotten |= is_first && entry.who == first && !own.contains(key);
@@ -250,7 +251,8 @@ impl Allowlist {
     /// Persists the new allowlist, then disconnects peers that it no longer admits.
     fn update(&self, change: impl Fn(&mut AllowlistData) -> Result<()>) -> Result<()> {
         let _guard = lock(&self.file);
-        // Every handshake needs the list, so it is not locked during the write: a hung disk would cut the node off.
+        // Write a copy of the list, so that the live list is not locked during disk I/O. Every TLS handshake
+        // needs that lock, so a hung disk would otherwise block all new connections.
         let mut written = lock(&self.inner).list.clone();
         change(&mut written)?;
         self.write(&written.text())?;

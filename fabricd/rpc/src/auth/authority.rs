@@ -18,9 +18,11 @@ use crate::statedir::members::MemberEntry;
 
 /// The file with the CA's private key.
 const ROOT_KEY: &str = "ca.key";
-/// The leader's certificate during a key rotation. It tells for which node the new certificate must be issued.
+/// The file that holds the leader's old certificate during a key rotation. The new certificate takes its node
+/// ID from this file.
 const PREVIOUS_CERTIFICATE: &str = "previous-cert.pem";
-/// The PEM header of a certificate. In the CA's key file, certificates may follow the key.
+/// The PEM header of a certificate. Used to find the certificates that are stored after the private key in
+/// the CA's key file.
 const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 /// The file that stores the most recently allocated node ID.
 const LAST_NODE: &str = "last-node";
@@ -89,11 +91,12 @@ impl CertificateAuthority {
     }
 
     /// Rotates the CA key, because a removed machine knows it, and issues a new key and certificate to the
-    /// leader. The new CA key is cross-signed, so machines that trust only the old key accept both.
+    /// leader. The old CA key cross-signs the new CA key, so machines that trust only the old key also accept
+    /// new certificates.
     ///
     /// # Errors
-    /// If a file cannot be written. Either the old key stays in use, or [`Identity::load`](crate::Identity::load)
-    /// completes the rotation.
+    /// If a file cannot be written. Either the old key stays in use, or
+    /// [`Identity::load`](crate::Identity::load) completes the rotation.
     pub(crate) fn rotate_key(&self, state: &Path) -> io::Result<()> {
         self.begin_rotation(state)?;
         Self::finish_rotation(state)
@@ -113,7 +116,8 @@ impl CertificateAuthority {
     pub(crate) fn finish_rotation(state: &Path) -> io::Result<()> {
         let dir = state.join(DIR);
         let previous = dir.join(PREVIOUS_CERTIFICATE);
-        // A new CA has no previous certificate, and release 0.1.0 did not keep it.
+        // Fall back to node 1 if there is no previous certificate. That happens with a new CA, and after a
+        // rotation begun by release 0.1.0.
         let chain = previous.exists().then(|| tls::certificates(&dir, PREVIOUS_CERTIFICATE));
         let node =
             match chain.transpose().map_err(io::Error::other)?.map(|chain| PeerRole::from_chain(&chain)) {

@@ -267,9 +267,11 @@ pub fn join(
     Ok((node.map(NodeId), own))
 }
 
-/// Rejoins a replaced leader to its cluster as a new node with the data directory `new`. The CA key in its
-/// previous data directory `old` substitutes for a token. Tries the leader addresses in `known`, or asks the
-/// other nodes if that is empty. Returns the leader's address, the new node ID and the local address.
+/// Lets a former leader rejoin its cluster as a new node, with the data directory `new`. No join token is
+/// needed, because the machine has the CA key in its previous data directory, `old`.
+///
+/// `known` lists possible addresses of the current leader. If the list is empty, the other nodes are asked
+/// for the address. Returns the leader's address, the new node ID and the local address.
 ///
 /// # Errors
 /// As [`join`], or `TimedOut` if no node knows the leader.

@@ -232,8 +232,9 @@ impl Identity {
     }
 }
 
-/// The time at which certificates are checked. They are valid from 1975 to 4096 and are revoked by the allowlist, so the machine's
-/// clock adds nothing, and a machine that boots with its clock at 1970 would reject them all.
+/// The clock for checking certificate validity. It never reports a time before the year 2000, because a
+/// machine that boots with its clock at 1970 would otherwise reject every certificate. This costs no
+/// security: certificates are valid from 1975 to 4096, and access is revoked through the allowlist instead.
 #[derive(Debug)]
 pub(crate) struct CertificateClock;
 

@@ -1,7 +1,9 @@
-//! Tracks the cached copies of sealed files that a client has borrowed for direct reads.
+//! Tracks the cached copies of sealed (immutable) files that a client has borrowed. To *borrow* a copy is to
+//! hold a file descriptor for it, through which programs read it directly.
 //!
-//! A borrowed copy can outlive the server that lent it, so the next server must be told not to unseal the
-//! file. Copies from the local node's cache are not reported, because that node can see that they are in use.
+//! The descriptor stays usable after the server that provided it has stopped. The client therefore reports
+//! its borrowed copies to the next server, which then keeps those files sealed. Copies opened from the local
+//! node's cache are not reported, because that node can see that they are in use.
 
 use std::collections::HashMap;
 
@@ -12,21 +14,22 @@ use crate::limits::LENT_FILES_MAX;
 #[derive(Debug)]
 struct BorrowedCopy {
     count: u32,
-    /// The term of the server that lent the copy.
+    /// The term of the leader from which the copy was requested.
     term: u64,
     /// True if the file may have been unsealed and modified since the copy was borrowed.
     stale: bool,
-    /// The file's seal if the copy comes from the local node's cache, or `None` if the server lent it.
+    /// For a copy opened from the local node's cache, identifies the sealed version of the file that it
+    /// contains. `None` if the server passed the copy as a file descriptor.
     local_seal: Option<Seal>,
 }
 
-/// The cached copies that a client has borrowed, keyed by inode.
+/// The cached copies of sealed files that a client holds open for direct reads, keyed by inode.
 #[derive(Debug, Default)]
 pub(crate) struct BorrowedCopies(HashMap<Ino, BorrowedCopy>);
 
 impl BorrowedCopies {
-    /// Records that a cached copy is being borrowed from the server of `term`. Returns false if too many
-    /// files are already borrowed.
+    /// Records that the client is about to request a file's cached copy from the leader of `term`. Returns
+    /// false if the client already holds copies of too many files.
     pub(crate) fn begin(&mut self, ino: Ino, term: u64) -> bool {
         if self.0.len() >= LENT_FILES_MAX && !self.0.contains_key(&ino) {
             return false;
@@ -60,15 +63,17 @@ impl BorrowedCopies {
         self.0.iter().filter(|(_, loan)| loan.local_seal.is_none()).map(|(&ino, _)| ino).collect()
     }
 
-    /// Marks the copies borrowed in other terms as stale, because the server of `term` did not know of them
-    /// for a while and may have unsealed their files. That server tracks the copies that it lent itself.
+    /// Marks the copies obtained from leaders of other terms as stale. The leader of `term` was unaware of
+    /// those copies for a while, so it may have allowed their files to be unsealed and modified. Copies
+    /// obtained in `term` stay valid, because that leader has tracked them throughout.
     pub(crate) fn invalidate_other_terms(&mut self, term: u64) {
         let from_server = self.0.values_mut().filter(|loan| loan.local_seal.is_none());
         from_server.filter(|loan| loan.term != term).for_each(|loan| loan.stale = true);
     }
 
-    /// Checks a file that was reopened in a new session. A copy from the local cache becomes stale if the
-    /// seal has changed. The seal cannot change again while the file is open.
+    /// Revalidates a copy from the local node's cache after its file was reopened in a new session. `seal`
+    /// identifies the file's current sealed version, and the copy is stale if it contains a different
+    /// version. One check is enough, because an open file cannot be unsealed.
     pub(crate) fn reopened(&mut self, ino: Ino, seal: Option<Seal>) {
         if let Some(loan) = self.0.get_mut(&ino) {
             loan.stale |= loan.local_seal.is_some() && loan.local_seal != seal;

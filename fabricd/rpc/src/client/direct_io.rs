@@ -37,8 +37,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The initial backoff after a failure of direct I/O. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_DOUBLINGS_MAX: u32 = 8;
-/// The generation size of the cache of shard locations and checksums. The cache holds up to twice this many
-/// stripes, at up to 8 KiB each.
+/// Sizes the cache of shard locations and checksums. The cache holds up to twice this many stripes (a newer
+/// and an older generation), at up to 8 KiB each.
 const STRIPE_CACHE_GENERATION: usize = 2048;
 
 /// Exponential backoff: the earliest time for the next attempt, and how often the delay has doubled.
@@ -104,7 +104,8 @@ impl DirectIo {
         let unreachable = |what: &str| Error::new(Kind::TimedOut, format!("node {}: {what}", id.0));
         let first = locator.last_leader_addr().ok_or_else(|| unreachable("no address"))?;
         let addr = addr.unwrap_or(first);
-        // The address is local to the leader's machine, so from this machine it would not reach the node.
+        // Reject an address, such as a loopback address, that works only on the leader's machine while this
+        // mount runs elsewhere.
         if is_host_local(addr.ip()) && !is_host_local(first.ip()) {
             return Err(unreachable("its address is reachable only from its own machine"));
         }
@@ -258,8 +259,9 @@ impl LocatedStripe {
     }
 
     fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
-        // The compression layout is in the shard headers. First fetch the headers that an uncompressed stripe
-        // would need, which then suffice in that case.
+        // Which shards hold the range depends on the compression layout, which is stored in every shard
+        // header. Start by assuming that the stripe is uncompressed, and fetch the headers of the shards that
+        // would then hold the range. If the assumption is right, no further headers are needed.
         let pieces: Vec<ShardRange> = stripe::locate(self.geometry, self.len, at, out.len()).collect();
         self.fetch_checksums(&pieces)?;
         let first = pieces.first().ok_or_else(|| Error::new(Kind::Invalid, "read: outside the stripe"))?;

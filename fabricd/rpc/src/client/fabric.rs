@@ -219,8 +219,9 @@ impl Client {
         let leased = *lock(&self.leased_session);
         let ask = || answer!(LockOutcome, self.call(request));
         let answer = match ask() {
-            // The session was fenced. The mount retries a lock in its next session, and replays an unlock
-            // after reclaiming its locks.
+            // The leader has fenced (ended) this session. Report a lock as waiting, so that the mount retries
+            // it in its next session. Report an unlock as done, because it is sent again after the mount has
+            // reclaimed its locks.
             Err(e) if e.kind() == Kind::Fenced && matches!(request, MountRequest::SetLock(..)) => {
                 return Ok(if wanted.kind.is_some() { LockOutcome::Waiting } else { LockOutcome::Granted });
             }
@@ -282,8 +283,8 @@ impl fabric::SealedCacheAccess for Client {
     fn borrow_cached(&self, ino: Ino) -> Option<File> {
         let term = lock(&self.session).map(|session| session.term)?;
         lock(&self.open_files).entry((ino, Access::Read)).and_modify(|open| open.cache_requested = true);
-        // Record the borrowed copy before requesting it, so that a new leader learns of it if a failover
-        // happens meanwhile.
+        // Record the cached copy as in use before requesting it. If a failover happens during the request,
+        // the client then reports the copy to the new leader.
         if !lock(&self.loans).begin(ino, term) {
             return None;
         }
@@ -305,18 +306,18 @@ impl fabric::SealedCacheAccess for Client {
         let asked =
             |open: &mut OpenFileCount| Some((open.seal?, std::mem::replace(&mut open.cache_requested, true)));
         let known = lock(&self.open_files).get_mut(&(ino, Access::Read)).and_then(asked);
-        // Skip files in snapshots. They carry the live file's seal, but having them open does not prevent the
-        // live file from being unsealed.
+        // Do not use the cache for a file in a snapshot. Its `seal` refers to the live file's cache entry,
+        // and the live file can be unsealed even while the snapshot's file is open.
         let known = known.filter(|(seal, _)| seal.ino == ino && self.sealed_cache.is_enabled());
         let Some((seal, asked)) = known else { return false };
         if !asked {
-            // Without FUSE passthrough no cached copy has been requested yet. Request one, so that the leader
-            // knows that this machine reads the file.
+            // Tell the leader that this machine reads the file, by requesting a cached copy. A mount with
+            // FUSE passthrough has already sent this request, but other mounts have not.
             drop(self.call_once(&MountRequest::BorrowCached(ino)));
         }
         let read = self.sealed_cache.read(seal, off, out);
-        // Discard the result if the file was closed during the read, or if its seal changed with a new
-        // session.
+        // Discard the data if, during the read, the file was closed or a new session found that the file had
+        // been unsealed.
         let is_same = self.seal(ino) == Some(seal);
         if !is_same {
             self.sealed_cache.close(seal);
@@ -327,7 +328,8 @@ impl fabric::SealedCacheAccess for Client {
     fn return_cached(&self, ino: Ino) {
         let is_from_server = lock(&self.loans).end(ino);
         if is_from_server {
-            // Ignore a failure: a new server is told only about the copies that are still borrowed.
+            // Ignore a failure. If the server has gone, the client tells the next server only about the
+            // copies that are still in use.
             drop(self.call_once(&MountRequest::ReturnCached(ino)));
         }
     }

@@ -1,5 +1,6 @@
-//! Hands a client's session over to the mount's next process. A remote server sees only the same client
-//! reconnecting, so the session, open files and locks are preserved.
+//! Hands a client's session over to the process that replaces this mount process, as in an upgrade. To a
+//! remote server, this looks like the same client reconnecting, so the session, open files and locks are
+//! preserved.
 
 use kos_types::{Access, FileLock, Ino, Time, lock};
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,6 @@
-//! Tracks the file locks that a client holds, so that it can restore them after a failover or reclaim them
-//! after a fence.
+//! Tracks the file locks that a client holds. After a failover, the client *restores* them on the new leader.
+//! If the leader has fenced (ended) the client's session, the locks are *suspended* until the client has
+//! tried to *reclaim* them in a new session.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +12,11 @@ use crate::limits::LOCKS_PER_MESSAGE_MAX;
 #[derive(Debug, Default)]
 pub(crate) struct LockSet {
     held: BTreeMap<Owner, Vec<FileLock>>,
-    /// For each owner with releases that the leader has not confirmed: its locks before them, and the released ranges. The
-    /// session may have been fenced while the owner still relied on those locks, so a reclaim must check them too.
+    /// The unlocks that the leader has not confirmed yet. Each owner maps to (its locks before those unlocks,
+    /// the unlocked ranges).
+    ///
+    /// The session may have been fenced before the unlock, while the owner still relied on the locks. These
+    /// locks must therefore be included when the client asks the leader to reclaim its locks.
     unconfirmed: BTreeMap<Owner, (Vec<FileLock>, Vec<FileLock>)>,
     suspension: Option<Suspension>,
 }
@@ -26,16 +30,19 @@ type Locks = Vec<(Ino, FileLock)>;
 /// The state of the locks between the loss of a session and the end of the attempt to reclaim them.
 #[derive(Debug, Default)]
 struct Suspension {
-    /// The lost session, or `None` until the mount has learned of the loss.
+    /// The lost session. `None` if a reconnect revealed the loss and the mount has not yet started to handle
+    /// it.
     fenced: Option<SessionId>,
     /// The locks that were held when the session was lost.
     locks: Locks,
-    /// Ranges that programs unlocked during the suspension. The unlocks are replayed after the reclaim.
+    /// Ranges that programs have unlocked since the session was lost. These unlocks are sent to the leader
+    /// after it has granted the locks again.
     released: Locks,
-    /// True once the leader has accepted or refused the reclaim, so that only the unlocks remain to be
-    /// replayed.
+    /// True once the leader has decided whether the client gets its locks back. Only sending the postponed
+    /// unlocks then remains.
     is_decided: bool,
-    /// True if any lock was suspended. Stays set after the leader's decision has emptied `locks`.
+    /// True if the client held any lock when the session was lost. Stays set after the leader's decision has
+    /// emptied `locks`.
     has_locks: bool,
 }
 
@@ -73,8 +80,9 @@ impl LockSet {
         self.held.iter().flat_map(|((ino, ..), locks)| locks.iter().map(|lock| (*ino, *lock))).collect()
     }
 
-    /// Suspends all locks because the session was lost, so other clients may acquire them. Across repeated
-    /// calls, the first `fenced` session is remembered as their holder.
+    /// Marks all locks as suspended: their session was lost, so other clients may have acquired them. If
+    /// several sessions are lost in a row, the first `fenced` session is remembered as the holder of the
+    /// locks.
     pub(crate) fn suspend(&mut self, fenced: Option<SessionId>) {
         let mut released = Vec::new();
         for (owner, (before, ranges)) in std::mem::take(&mut self.unconfirmed) {
@@ -91,7 +99,8 @@ impl LockSet {
         suspension.fenced = suspension.fenced.or(fenced);
     }
 
-    /// Whether a reclaim is pending, during which new lock requests must wait.
+    /// Whether the client has yet to finish reclaiming the locks of a lost session. New lock requests must
+    /// wait until it has.
     pub(crate) const fn is_suspended(&self) -> bool {
         self.suspension.is_some()
     }
@@ -115,7 +124,8 @@ impl LockSet {
         self.suspension.as_ref().map_or(&[], |suspension| &suspension.locks)
     }
 
-    /// Notes that a program released a range. Returns whether the leader is to be told now rather than after the reclaim.
+    /// Records that a program unlocked a range. Returns true if the unlock should be sent to the leader now.
+    /// Returns false if it must wait until the locks of a lost session have been reclaimed.
     pub(crate) fn release(&mut self, ino: Ino, range: FileLock) -> bool {
         let Some(suspension) = self.suspension.as_mut().filter(|suspension| !suspension.is_decided) else {
             let before = self.of_owner(ino, range.owner, range.flock);
@@ -142,8 +152,8 @@ impl LockSet {
         false
     }
 
-    /// Applies the leader's decision on the reclaim. Returns the lost locks, and the unlocks that must be
-    /// replayed on the leader.
+    /// Applies the leader's decision on whether the client gets back the locks of its lost session. Returns
+    /// the locks that are lost, and the postponed unlocks that must now be sent to the leader.
     pub(crate) fn resume(&mut self, is_reclaimed: bool) -> (Locks, Locks) {
         let Some(Suspension { locks, released, .. }) = self.suspension.take() else {
             return Default::default();

@@ -27,8 +27,9 @@ use crate::protocol::message::MountResponse;
 /// The number of cache misses after which an inode's read lease is requested. An inode that is read only once
 /// needs no lease.
 const MISSES_MIN: u32 = 2;
-/// The highest miss threshold, reached by inodes that change constantly. It ensures that few of their changes
-/// have to wait for a recall.
+/// The maximum number of cache misses required before a read lease is requested. Inodes that change
+/// constantly reach this threshold. They are then rarely leased, so few of their changes have to wait for a
+/// lease recall.
 const MISSES_MAX: u32 = 256;
 /// The number of cache hits at which a read lease has repaid the cost of its messages.
 const BREAK_EVEN_HITS: u32 = 16;
@@ -56,7 +57,8 @@ struct LeasedInode {
     hits: u32,
     /// The reference bit for CLOCK eviction: set by a hit, and cleared by the eviction scan.
     is_used: bool,
-    /// True if a close was deferred, so that the leader still counts the file as open.
+    /// True if the client has postponed reporting this file's close, which means that the leader still counts
+    /// the file as open.
     has_deferred_close: bool,
     responses: HashMap<MetadataCacheKey, (GrantCounter, Result<MountResponse>)>,
     bytes: usize,
@@ -128,8 +130,8 @@ impl MetadataCache {
         self.support != ReadLeaseSupport::Unavailable && now < self.valid_until
     }
 
-    /// Returns the current grant counter. Read it before sending a request, and pass it to `note` with the
-    /// response.
+    /// Returns the number of read leases granted so far. Read it before sending a request, and pass it to
+    /// `insert` with the response. `insert` uses it to check that the lease is older than the request.
     pub(crate) const fn grant_counter(&self) -> GrantCounter {
         self.grant_counter
     }
@@ -150,8 +152,9 @@ impl MetadataCache {
         is_unchanged
     }
 
-    /// Counts a miss for both the inode and the inherited settings, so that the read leases needed by
-    /// [`Self::is_unchanged`] are eventually requested.
+    /// Counts a cache miss for the inode, and another for `POLICIES`, the pseudo-inode that stands for all
+    /// inherited settings. Enough misses make the cache request both read leases, which
+    /// [`Self::is_unchanged`] needs.
     pub(crate) fn miss_with_policies(&mut self, now: u64, ino: Ino) {
         if self.is_live(now) && is_cacheable_inode(ino) {
             self.miss(ino);
@@ -256,8 +259,8 @@ impl MetadataCache {
         self.evict(0);
     }
 
-    /// Raises the miss threshold of an inode that this client has just created, because the inode will
-    /// probably change soon.
+    /// Makes the cache wait for more misses before it requests a read lease on an inode that this client has
+    /// just created. A new inode will probably change soon, which would end the lease.
     pub(crate) fn mark_created(&mut self, now: u64, ino: Ino) {
         if self.is_live(now) {
             self.inode(ino).miss_threshold = BREAK_EVEN_HITS;
@@ -275,9 +278,9 @@ impl MetadataCache {
         }
     }
 
-    /// Defers a file's close until its read lease ends, and returns whether that was possible. The file is
-    /// added to [`Self::closable`] when the lease ends. Sealed files are excluded, because an open prevents
-    /// unsealing.
+    /// Postpones reporting a file's close to the leader until the file's read lease ends, when the file is
+    /// added to [`Self::closable`]. Returns false if the close must be reported now. That is always so for a
+    /// sealed file, which cannot be unsealed while the leader counts it as open.
     pub(crate) fn defer_close(&mut self, now: u64, ino: Ino) -> bool {
         let can_defer = self.attr(now, ino).is_some_and(|attr| !attr.sealed);
         if can_defer {

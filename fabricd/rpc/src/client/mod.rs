@@ -99,8 +99,8 @@ pub struct Client {
     registration_done: Condvar,
     /// The locks granted by the server, tracked so that they can be restored after a failover or restart.
     locks: Mutex<LockSet>,
-    /// The cached copies of sealed files that this mount has borrowed, tracked so that they can be reported
-    /// to a new server.
+    /// The cached copies of sealed files that this mount holds open for direct reads. They are tracked so
+    /// that they can be reported to a new server.
     loans: Mutex<BorrowedCopies>,
     /// Reads from the sealed cache of this machine's node.
     sealed_cache: SealedCacheReader,
@@ -222,7 +222,7 @@ impl Client {
         self.call_once(&MountRequest::WriteControl(kos_types::calls::REPORT.to_owned(), json)).map(drop)
     }
 
-    /// Reads `sys/history` without waiting for an unreachable leader.
+    /// Reads the recent metrics samples in `sys/history`, without waiting for an unreachable leader.
     ///
     /// # Errors
     /// `NotPermitted` for guests; `Io`.
@@ -230,10 +230,11 @@ impl Client {
         answer!(Bytes, self.call_once(&MountRequest::Control(kos_types::calls::HISTORY.to_owned())))
     }
 
-    /// Sends an earlier leader's `sys/history` to the current leader, without waiting for an unreachable leader.
+    /// Sends the current leader the metrics samples that were read from an earlier leader's `sys/history`.
+    /// Does not wait for an unreachable leader.
     ///
     /// # Errors
-    /// `NotFound` from release 0.1.0; `NotPermitted` for guests; `Invalid` for a malformed history; `Io`.
+    /// `NotFound` from release 0.1.0; `NotPermitted` for guests; `Invalid` if `table` is malformed; `Io`.
     pub fn restore_history(&self, table: Vec<u8>) -> Result<()> {
         self.call_once(&MountRequest::WriteControl(kos_types::calls::RESTORE_HISTORY.to_owned(), table))
             .map(drop)
@@ -334,13 +335,15 @@ impl Client {
             {
                 continue;
             }
-            // The new session would not recognize the proposal as a duplicate.
+            // Do not resend a metadata change in a different session. The leader detects duplicates per
+            // session, so it could apply the change twice.
             if request.op().is_some() && sent_in.is_some_and(|first| first != *claim) {
                 lent.return_to_pool();
                 return Err(Error::new(Kind::Fenced, "the session ended during the request"));
             }
-            // A reconnect can start a new session before the mount learns that the session holding its leases
-            // has ended.
+            // Hold back a request that relies on leases or locks from another session. This can happen
+            // because a reconnect may start a new session before the mount learns that its old session has
+            // ended.
             let is_other = || lock(&self.leased_session).is_some_and(|leased| leased != claim.session);
             if request.needs_leases() && (is_other() || lock(&self.locks).is_in_doubt()) {
                 lent.return_to_pool();

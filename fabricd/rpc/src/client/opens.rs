@@ -12,9 +12,11 @@ use crate::protocol::message::{MountRequest, MountResponse};
 #[derive(Default)]
 pub(super) struct OpenFileCount {
     pub(super) count: u32,
-    /// True if a close was deferred, so that the server counts one more open than `times`.
+    /// True if the client has postponed reporting one close. The server then counts one more open than
+    /// `count`.
     pub(super) has_deferred_close: bool,
-    /// The file's seal as reported at open, or `None` if the file is not sealed.
+    /// Identifies the sealed (immutable) version of the file, as reported at open. `None` if the file is not
+    /// sealed.
     pub(super) seal: Option<Seal>,
     /// True once a cached copy was requested, which tells the server that caching the file on this machine is
     /// useful.
@@ -30,8 +32,9 @@ impl Client {
             MountResponse::Opened(attr, seal) => (attr, seal),
             other => return Err(unexpected(&other)),
         };
-        // Check only after the response, because the request may have reconnected to a new server and thereby
-        // marked the borrowed copy as stale.
+        // Refuse the open if this mount still uses an outdated cached copy of the file. Check after the
+        // request, because the request may have reconnected to a new server, which can mark the copy as
+        // outdated.
         if lock(&self.loans).is_stale(ino) {
             drop(self.call_once(&MountRequest::Close(ino, access)));
             let what = "open: the file is still open with passthrough from a lost session; close it first";
@@ -40,8 +43,8 @@ impl Client {
         let mut open_files = lock(&self.open_files);
         let open = open_files.entry((ino, access)).or_default();
         open.count += 1;
-        // Responses to concurrent opens can arrive in any order, so keep the newest seal, which compares
-        // highest.
+        // Responses to concurrent opens can arrive in any order. Keep the newest sealed version of the file,
+        // which compares highest.
         open.seal = open.seal.max(seal);
         Ok(attr)
     }
@@ -77,7 +80,8 @@ impl Client {
             }
         }
         drop(open_files);
-        // Ignore a failure: a new server is told only about the files that are still open.
+        // Ignore a failure. If the server has gone, the client tells the next server only about the files
+        // that are still open.
         drop(self.call_once(&MountRequest::Close(ino, access)));
     }
 

@@ -33,8 +33,9 @@ impl Client {
     pub(super) fn leader_unreachable(&self, attempt: Instant) {
         let since = *lock(&self.outage).since.get_or_insert(attempt);
         if since.elapsed() > detection_time(IN_FLIGHT_WAIT) {
-            // A network partition produces no socket error. Close the connections so that their requests
-            // retry, instead of failing at the response timeout, long before the mount's own timeout.
+            // Close the connections in use, so that their requests are retried. A network partition produces
+            // no socket error, so these requests would otherwise fail at the response timeout, which is much
+            // shorter than the mount's timeout.
             lock(&self.pool).end_in_flight(|_| true);
         }
     }

@@ -25,8 +25,8 @@ pub(super) struct ConnectionPool {
     pub(super) last_id: u64,
     /// The IDs of broken connections that have not yet been reported to the server.
     pub(super) broken: Vec<u64>,
-    /// Connections with IDs up to this value are not reused. Only the handshake of a newer connection tells
-    /// the server about a broken connection or a new session.
+    /// Connections with IDs up to this value are closed instead of reused. This forces a new handshake, which
+    /// is the only way to tell the server about a broken connection or a new session.
     retired_up_to: u64,
     /// The ID of the latest lease connection.
     pub(super) lease_connection: u64,

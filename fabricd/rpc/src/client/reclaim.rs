@@ -9,7 +9,8 @@ use crate::limits::LOCKS_PER_MESSAGE_MAX;
 use crate::protocol::message::{MountRequest, MountResponse, SessionClaim};
 
 impl Client {
-    /// Stops everything that needs the lost session's leases or locks. Returns that session, if this process had one.
+    /// Called after the session was lost. Blocks all requests that rely on its leases or locks, and returns
+    /// its ID if this process had a session.
     pub(super) fn suspend(&self) -> Option<SessionId> {
         let mut locks = lock(&self.locks);
         // Session 0 never belongs to a client, so setting it blocks all requests that need leases.
@@ -18,13 +19,14 @@ impl Client {
         let fenced = lost.or_else(|| locks.fenced());
         locks.suspend(lost);
         drop(locks);
-        // A request on a connection from before the outage would otherwise wait for TCP's next retransmission.
+        // Close the connections in use, so that their requests are retried now. After an outage, they would
+        // otherwise wait for TCP's next retransmission.
         lock(&self.pool).end_in_flight(|_| true);
         fenced
     }
 
-    /// Reclaims either all or none of the suspended locks. Calls `lose` with the locks if they cannot be
-    /// reclaimed.
+    /// Asks the leader to grant the locks of the lost session again, either all or none. If they cannot be
+    /// granted, calls `lose` with the lost locks.
     pub(super) fn reclaim(&self, lose: OnLocksLost<'_>) -> Result<()> {
         let (fenced, locks) = {
             let held = lock(&self.locks);
@@ -41,18 +43,20 @@ impl Client {
         if !lost.is_empty() {
             lose(&lost);
         }
-        // New locks wait until these releases are done, because a late release could remove a new lock of the same owner.
+        // Send the unlocks that programs made while the session was lost. New lock requests stay blocked
+        // until this is done, because a late unlock could remove a new lock of the same owner.
         let sent = released.into_iter().try_for_each(|(ino, range)| {
             answer!(LockOutcome, self.call(&MountRequest::SetLock(ino, range, None))).map(drop)
         });
-        // The caller leaves this session after an error, which releases the locks that were just reclaimed.
+        // On an error, mark the locks as suspended again. The caller will abandon this session, and the
+        // leader then releases the locks that it has just granted.
         sent.inspect_err(|_| lock(&self.locks).suspend(None))?;
         lock(&self.locks).end_suspension();
         Ok(())
     }
 
-    /// Determines the outcome of a proposal that got no response before its session was fenced. The error
-    /// `Fenced` means that the caller may retry the operation under new leases.
+    /// Asks the leader whether it applied a metadata change that got no response before its session was
+    /// fenced. The error `Fenced` means that the caller may retry the change under new leases.
     pub(super) fn resolve_fenced_proposal(
         &self,
         request: &MountRequest,
@@ -69,8 +73,9 @@ impl Client {
             }
             Ok(MountResponse::Done) => Err(not_applied()),
             Ok(answer) => Ok(answer),
-            // A commit of data is safe to retry, because the mount first checks that the file is unchanged. A
-            // commit that punches holes has no such check.
+            // The outcome is unknown. A commit of written data may be retried anyway, because the mount first
+            // checks that the file is unchanged. A commit that punches holes has no such check, so it must
+            // fail.
             Err(_) if matches!(request.op(), Some(Op::Commit { holes, .. }) if holes.is_empty()) => {
                 Err(not_applied())
             }
@@ -81,8 +86,8 @@ impl Client {
         }
     }
 
-    /// Sends a yes-or-no reclaim request. A leader of protocol version 1 rejects the request as invalid,
-    /// which counts as no.
+    /// Asks the leader a yes-or-no question about a fenced session. A leader of protocol version 1 rejects
+    /// such requests as invalid, which counts as no.
     pub(super) fn is_allowed(&self, request: &MountRequest) -> Result<bool> {
         let ask = || answer!(Allowed, self.call(request));
         match ask() {

@@ -81,8 +81,8 @@ impl Client {
         Some(if is_due { reservation.used.min(RESERVE_AHEAD_MAX - reservation.ahead) } else { 0 })
     }
 
-    /// Returns the cache's current grant counter, if the client holds the read leases that will reveal any
-    /// later change to the file or to quotas.
+    /// Returns a logical timestamp with which the metadata cache can later tell whether the file or any quota
+    /// has changed. Returns `None` if the client lacks the read leases needed to detect such changes.
     fn unchanged_since(&self, ino: Ino) -> Option<GrantCounter> {
         self.metadata_cache.with(|cache, now| {
             cache.miss_with_policies(now, ino);

@@ -23,8 +23,9 @@ const AHEAD_MAX: u64 = 64 << 20;
 /// progress for `STALL_MAX`.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const STALL_MAX: Duration = Duration::from_secs(2);
-/// After a wait for a loading entry times out, reads fall back to the stripes without waiting for this long.
-/// The period is short because such data is transferred twice.
+/// How long reads stop waiting for a loading cache entry after one such wait has timed out. Meanwhile they
+/// read from the stripes. The period is short because that data is transferred twice: once for the read, and
+/// once for the cache.
 const WAIT_BACKOFF: Duration = Duration::from_secs(1);
 /// How often a waiting read polls the loading progress. Loading one megabyte takes about this long.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -58,8 +59,9 @@ impl OpenCacheEntry {
     fn open(dir: &Path, seal: Seal) -> Option<Self> {
         let new = |bytes, progress| Self { seal, bytes, progress, skip_wait_until: Mutex::default() };
         let growing = || {
-            // Open the progress file first, and then check that it is still linked. The node removes it
-            // before reloading an entry, so both files then belong to the same load.
+            // Make sure that the progress file and the data file belong to the same load. The node deletes
+            // the progress file before it reloads an entry, so open that file first and check afterwards that
+            // it still exists.
             let progress = File::open(sealed_cache_paths::progress_path(dir, seal)).ok()?;
             let bytes = File::open(sealed_cache_paths::loading_path(dir, seal)).ok()?;
             let is_there = progress.metadata().is_ok_and(|metadata| metadata.nlink() > 0);

@@ -41,7 +41,8 @@ pub(super) struct ServerRegistration {
     /// The client ID and leader term for which the open files and locks were last restored.
     pub(super) server: Option<(ClientId, u64)>,
     is_restoring: bool,
-    /// The term of the last server that was told this client's version, and whether it understood that.
+    /// The term of the last server to which the client sent its protocol version, and whether that server
+    /// accepted the message.
     version: Option<(u64, bool)>,
 }
 
@@ -78,8 +79,10 @@ impl ConnectError {
 }
 
 /// Connects, exchanges protocol preambles and sends the first message. `timeout` becomes the read timeout.
-/// The result of the send is returned separately, because an overloaded server rejects a client without
-/// reading, and its rejection should still be read.
+///
+/// The stream is returned even if the send failed, together with the send's result. An overloaded server
+/// rejects a client without reading its message, and the caller should still read the reason for the
+/// rejection.
 pub(crate) fn open<M: Serialize>(
     server: &Address,
     (protocol, first): (ClientProtocol, &M),
@@ -225,8 +228,9 @@ impl Client {
             }
             if before.is_some_and(|before| before.term != term) {
                 lock(&self.pool).end_in_flight(|other| other != term);
-                // Drop the cache now. The lease connection may not have noticed the failover yet, and a
-                // leader of an older version applies changes without waiting for it.
+                // The leader has changed, so disable the metadata cache now. The lease connection may notice
+                // the failover only later, and a new leader of an older version applies changes without
+                // waiting for this client to drop its cache.
                 self.metadata_cache.with(|cache, _| cache.disable());
             }
         }
@@ -252,8 +256,8 @@ impl Client {
         })
     }
 
-    /// Returns whether the server understands this client's version. A leader of version 1 answers that the request is invalid,
-    /// and treats the mount as one of its own version.
+    /// Sends this client's protocol version, and returns whether the server accepted it. A leader of version
+    /// 1 rejects the request as invalid, and treats the client as version 1.
     fn send_version(&self, stream: &Stream, term: u64) -> std::result::Result<bool, String> {
         let request = encode(&MountRequest::Version(MOUNT_VERSION)).map_err(|e| e.to_string())?;
         let answer = round_trip(stream, &request, b"", &mut ResponsePayload::default());
@@ -264,9 +268,9 @@ impl Client {
         Ok(is_understood)
     }
 
-    /// Ensures that the server knows this client's open files and locks. The session's first connection
-    /// restores them, and other connections wait for it. If that fails or never starts, the client picks a
-    /// new ID, so that the next connection starts over.
+    /// Ensures that the server knows this client's open files and locks. The session's first connection sends
+    /// them, while other connections wait. If the sending fails or never starts, the client picks a new ID.
+    /// The server then treats the next connection as a first connection again.
     fn ensure_registered(
         &self,
         stream: &Stream,
@@ -339,7 +343,8 @@ impl Client {
         Ok(())
     }
 
-    /// Registers this client's locks with a server that does not know them. Gives up the session if one is refused.
+    /// Registers this client's locks with a server that does not know them. Abandons the session if the
+    /// server refuses any lock.
     fn restore_locks(&self, stream: &Stream, client_id: ClientId) -> std::result::Result<(), String> {
         // Hold the mutex throughout, so that a lock is not restored after its release.
         let locks = lock(&self.locks);
@@ -359,8 +364,9 @@ impl Client {
         Ok(())
     }
 
-    /// Suspends the locks and makes the next connection open a new session, unless the client's ID has already
-    /// changed. The mount then proceeds as after a fence, which reports the lost locks to their programs.
+    /// Abandons the session: suspends its locks and makes the next connection open a new session. The mount
+    /// then proceeds as if the leader had fenced it, and reports lost locks to the programs that held them.
+    /// Does nothing if `client_id` is no longer the client's ID.
     fn forfeit_session(&self, client_id: ClientId) -> Result<()> {
         let mut id = lock(&self.id);
         if *id == client_id {

@@ -11,7 +11,8 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::client::metadata_cache::MetadataCache;
 use crate::transport::duplex::SendQueue;
 
-/// The send queue of the lease connection, and the session's epoch.
+/// The send queue of the lease connection, and the session's epoch, a number that is sent with every lease
+/// message.
 pub(crate) type LeaseChannel = (Arc<SendQueue<(Epoch, ToLeader)>>, Epoch);
 
 type SharedCacheState = (MetadataCache, Option<LeaseChannel>, Option<OnReadLeaseEnd>);
@@ -79,8 +80,9 @@ impl SharedMetadataCache {
         }
     }
 
-    /// Waits up to `wait` for a file whose deferred close must now be sent. Returns `None` while the leader
-    /// may be unreachable, because a close cannot be retried.
+    /// Waits up to `wait` for a file whose postponed close must now be reported to the leader. While the
+    /// leader may be unreachable, returns `None` and leaves the file queued, because a close request that
+    /// fails cannot be retried.
     pub(crate) fn next_deferred_close(&self, wait: Duration) -> Option<Ino> {
         let is_due = |cache: &MetadataCache| !cache.closable.is_empty() && cache.is_live(now());
         let waited = self.closable.wait_timeout_while(lock(&self.state), wait, |(cache, ..)| !is_due(cache));

@@ -26,8 +26,8 @@ pub struct MountPeer {
     pub dir: String,
     /// The mount's source, as shown by mount(8).
     pub source: String,
-    /// The sealed files whose cached copies the client has borrowed. A new server learns of them only through
-    /// this list.
+    /// The sealed files whose cached copies the client holds open for direct reads. A new server learns only
+    /// from this list that those files must stay sealed.
     pub lent: Vec<Ino>,
     /// The file locks that the client obtained from a previous server.
     pub locks: Vec<(Ino, FileLock)>,
@@ -64,7 +64,8 @@ pub trait ClientSession: Fabric + 'static {
     /// lost.
     fn lease_connected(&self, outbox: LeaseOutbox);
 
-    /// True if the client reclaimed this session after a failover, before any file could be unsealed.
+    /// True if the client resumed this session after a failover, and did so before the new leader allowed any
+    /// file to be unsealed. The client's cached copies of sealed files are then still valid.
     fn was_resumed(&self) -> bool;
 
     /// Whether the client is a guest, which may access only one directory.
@@ -73,8 +74,8 @@ pub trait ClientSession: Fabric + 'static {
     /// Handles a message from the client's lease connection.
     fn lease_message(&self, epoch: Epoch, message: ToLeader);
 
-    /// Allocates a stripe that the client will erasure-code itself, and assigns each shard to a node. Unless
-    /// [`Self::confirm_stripe`] follows, the stripe is discarded like any uncommitted stripe.
+    /// Allocates a stripe that the client will erasure-code itself, and assigns each shard to a node. If the
+    /// client never calls [`Self::confirm_stripe`], the stripe is discarded like any uncommitted stripe.
     ///
     /// # Errors
     /// `Unsupported` if no other node stores shards; `Busy`, `Io`.
@@ -93,8 +94,8 @@ pub trait ClientSession: Fabric + 'static {
     /// `NotFound` if the stripe was freed; `Unsupported` if no other node stores shards.
     fn find_stripe(&self, stripe: StripeId) -> Result<StripeLocations>;
 
-    /// Returns the seal under which a network client can look up an open file in its own node's sealed cache,
-    /// or `None` if it must not use that cache.
+    /// Returns the key with which a network client can look up an open sealed file in the cache on the
+    /// client's machine. Returns `None` if the client must not use that cache.
     fn local_cache_seal(&self, ino: Ino) -> Option<Seal>;
 
     /// Records that a request or a new connection has arrived, which shows that the client is alive.
@@ -103,14 +104,15 @@ pub trait ClientSession: Fabric + 'static {
     /// Records the newest cluster version that the client supports. The default is version 1.
     fn set_client_version(&self, version: u32);
 
-    /// Gives the client the locks that it held in a fenced session, unless another client has held a conflicting one since.
-    /// Returns whether it has them all.
+    /// Grants the client the locks that it held in the session `fenced`, unless another client has held a
+    /// conflicting lock since then. Returns true if all locks were granted.
     ///
     /// # Errors
-    /// `Fenced` when the present session has ended, too.
+    /// `Fenced` if the current session has also ended.
     fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool>;
 
-    /// The reply to a numbered proposal of a fenced session, or `None` if the proposal was not applied and never will be.
+    /// Returns the reply to the metadata change that the session `fenced` sent with sequence number `seq`.
+    /// `None` means that the change was not applied and never will be.
     ///
     /// # Errors
     /// `Io` if the outcome is unknown.
@@ -123,7 +125,8 @@ pub trait ClientSession: Fabric + 'static {
 /// The backend of the RPC server, which provides sessions and control files, and serves job agents.
 pub trait RpcBackend: Send + Sync + 'static {
     /// A client's session, which the server drops when the client's last connection closes. A network client
-    /// may still be running at that point, so the backend must retain its state until it leaves or is fenced.
+    /// may still be running at that point. The backend must therefore retain the session's state until the
+    /// client unmounts or is fenced.
     type Session: ClientSession;
 
     /// Resumes the session in `claim`, or opens a new session if there is none or it has ended.

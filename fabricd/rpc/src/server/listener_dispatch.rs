@@ -1,5 +1,6 @@
 //! Lets the shard server and the leader share one TCP port. The shard server accepts all connections. While
-//! the leader runs in the same process, connections for the mount and join protocols are passed to it.
+//! this process is the leader, the shard server passes connections for the mount and join protocols on to the
+//! leader's RPC server.
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -1,5 +1,9 @@
-//! The leader's RPC server. Each connection has its own thread, and the number of connections, their memory
-//! and their waits are bounded.
+//! The leader's RPC server, which serves mounts, job agents and joining machines over a Unix socket or TLS.
+//! Each connection has its own thread. The number of connections, their memory and their waits are bounded.
+//!
+//! `mounts` runs a mount's handshake and request loop. `dispatch` turns each request into a call to the
+//! metadata server, through the traits in `backend`. `listener_dispatch` lets this server share its TCP port
+//! with the shard server.
 
 pub(crate) mod backend;
 pub(crate) mod dispatch;

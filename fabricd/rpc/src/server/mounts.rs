@@ -244,8 +244,8 @@ fn serve_mount<H: RpcBackend>(
         Ok(registration) => registration,
         Err(e) => return refuse(stream, &e),
     };
-    // Derive a non-zero clock ID from the random client ID. 0 identifies the leader's own clock, which local
-    // mounts share.
+    // The leader tracks each remote client's clock under an ID, derived here from the random client ID. The
+    // ID must not be 0, which stands for the leader's own clock and is used by local mounts.
     let client = hello.client.0 as u64 | 1;
     let clock =
         |sent: Option<u64>| sent.filter(|_| stream.is_remote()).map(|sent| ClientClock { client, sent });
@@ -308,8 +308,9 @@ fn serve_mount<H: RpcBackend>(
             );
             !is_aborted.get()
         };
-        // Recall leases outside the gate to avoid a deadlock: the recall may wait for this same client, whose
-        // reconnect waits for the gate.
+        // Recall leases before locking the connection's gate (`run_if_open`), to avoid a deadlock. The recall
+        // may wait for this same client to reconnect, and a reconnect needs that lock to fence the old
+        // connection.
         let prepared = op.map(|op| session.prepare(op, &should_continue)).transpose();
         if is_aborted.get() {
             // Close the connection without a response, so that the client retries with the next leader.

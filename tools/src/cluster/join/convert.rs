@@ -1,7 +1,7 @@
-//! Turns a standalone node, or the leader of a legacy cluster, into a cluster member.
+//! Turns a standalone node, or the leader of a pre-Raft cluster, into a member of a Raft cluster.
 //!
-//! `fabricd --migrate` first confirms that this machine has the newest metadata. Writing `joined.toml` then commits
-//! the conversion. Every earlier step can be repeated after a crash.
+//! `fabricd --migrate` first confirms that this machine has the newest metadata. Writing `joined.toml` then
+//! commits the conversion. Every earlier step can be repeated after a crash.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,10 +20,11 @@ use crate::node::nodes;
 use crate::node::up;
 use crate::process::daemon::DaemonProcess;
 
-/// The circumstances of a conversion.
+/// The state of a node at the time when it is converted into a cluster member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Conversion {
-    /// A supervisor holds the mount, whose locks and buffered writes must survive.
+    /// The supervisor is keeping the node's embedded mount alive. The mount's locks and buffered writes must
+    /// survive the conversion.
     Mounted,
     Stopped,
     /// The node is stopped, and the user accepts the loss of newer changes.
@@ -35,11 +36,13 @@ pub(crate) fn migrate(state: &DataDir, option: Option<&str>) -> Outcome<()> {
     up::run_offline(state, &["--migrate"].into_iter().chain(option).collect::<Vec<_>>())
 }
 
-/// Starts the migration if this machine joined a legacy cluster and became its leader in a failover.
+/// Starts the migration to Raft if this machine joined a pre-Raft cluster and became its leader in a
+/// failover.
 pub(super) fn migrate_elected_leader(state: &DataDir) -> Outcome<()> {
     let Some(leader) = recover::local_leader_dir(state)? else { return Ok(()) };
     let is_migrated = leader.path.join(cluster_files::BOOTSTRAP).exists() || recover::uses_raft(state);
-    // Release 0.1.0 runs such a leader as a daemon of its own, until the machine is upgraded.
+    // Do not migrate while a separate leader daemon is running. Release 0.1.0 starts such a daemon after a
+    // failover, and it runs until the machine is upgraded.
     if is_migrated || DaemonProcess::find(&leader)?.is_some() { Ok(()) } else { migrate(state, None) }
 }
 
@@ -82,7 +85,8 @@ impl LocalMembership {
             everywhere: listen.ip().is_unspecified(),
             ..Self::default()
         };
-        // The nodes of `--nodes` move to the machine's address, so that a leader on another machine reaches them.
+        // Give the additional local nodes (started with `--nodes`) this machine's external address, so that a
+        // leader on another machine can reach them.
         for member in &mut cluster.members {
             let Some(dir) = &member.state else { continue };
             member.addr.set_ip(ip);

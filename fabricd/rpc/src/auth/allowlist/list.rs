@@ -102,7 +102,8 @@ impl AllowlistData {
         let mut count = 0;
         for entry in self.machine.values_mut().filter(|entry| !entry.forgotten) {
             entry.forgotten = match target {
-                // Skip node 1, because the current leader uses that name until it gets a new key.
+                // Do not revoke keys named `node-1` here, because the current leader may be using that name.
+                // The leader gets a new key in the key rotation that comes next.
                 RevocationTarget::Node(node) => node != NodeId::FIRST && entry.who == node.name(),
                 RevocationTarget::Mounts(at) => entry.at == Some(at) && !entry.who.starts_with("node"),
             };

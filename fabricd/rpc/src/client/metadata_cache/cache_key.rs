@@ -20,7 +20,8 @@ pub(crate) enum MetadataCacheKey {
     JobOf,
     /// The inode's sharing settings, which also depend on its ancestor directories.
     Sharing,
-    /// The sharing settings of this directory, cached under the read lease on [`POLICIES`].
+    /// The sharing settings of this directory. They are cached under the read lease on [`POLICIES`], the
+    /// pseudo-inode that stands for all inherited settings.
     SharingIn(Ino),
     Xattr(Vec<u8>),
     Xattrs,
@@ -54,8 +55,9 @@ impl MetadataCacheKey {
         is_cacheable_inode(ino).then_some((ino, key))
     }
 
-    /// Returns the cache key for a directory's sharing settings. They are cached under `POLICIES`, because
-    /// every file creation recalls the directory's own read lease.
+    /// Returns the cache key for a directory's sharing settings. They are cached under the read lease on
+    /// `POLICIES`, the pseudo-inode that stands for all inherited settings. The directory's own read lease
+    /// would not last, because every file creation recalls it.
     pub(crate) fn sharing_in(dir: Ino) -> Option<(Ino, Self)> {
         is_cacheable_inode(dir).then_some((POLICIES, Self::SharingIn(dir)))
     }
