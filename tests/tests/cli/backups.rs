@@ -41,7 +41,8 @@ fn node_restores_backup_only_on_request() {
     env.kos(&["up"], 0);
     let (files, state) = (env.mem("files"), env.state());
     populate(&files);
-    // A memory-class file, whose shards move to disk only after the backup is taken.
+    // Add a file of the `memory` durability class. Its shards are still in RAM when the backup is taken, and
+    // move to disk only afterwards.
     fs::create_dir(files.join("memory")).expect("mkdir");
     setxattr(files.join("memory"), "user.kos.durability", b"memory", XattrFlags::empty()).expect("a class");
     env.write_synced("files/memory/file", &Rng::new(61).bytes(LEN));
@@ -50,8 +51,8 @@ fn node_restores_backup_only_on_request() {
     fs::remove_file(env.mem("gone")).expect("unlink");
     env.kos(&["down"], 0);
     assert!(env.kos(&["up", "--from-backup"], 1).contains("is intact and newer than the backups"));
-    // Allocate inode numbers in a later run. The backup does not know them, but they must not be reused after
-    // the restore.
+    // Restart the node and create another file. The backup has no record of this file's inode number, but the
+    // node must not reuse the number after it restores the backup.
     env.kos(&["up"], 0);
     wait_for("its bytes to go", || shard_bytes(&state) < 3 * LEN as u64 / 4);
     env.write_synced("later", &Rng::new(63).bytes(LEN));
@@ -108,7 +109,8 @@ fn backups_on_every_node_survive_leader_loss() {
     );
     env.kos(&["down"], 0);
 
-    // Rescue without the data directories of the leader and node 2, and with a corrupted backup on node 6.
+    // Extract the files with `kos rescue`, using only the data directories of nodes 3 to 6. Corrupt the
+    // backup on node 6 first, so that the command has to use another node's backup.
     corrupt(&nodes[4].join(below));
     let (left, to): (Vec<&Path>, _) =
         (nodes[1..].iter().map(PathBuf::as_path).collect(), env.root.path().join("out"));
@@ -117,8 +119,8 @@ fn backups_on_every_node_survive_leader_loss() {
     assert_eq!(describe_tree(&to.join("mem/files")), before);
     assert_eq!(entries(&to).iter().filter(|name| name.starts_with('.')).count(), 0);
 
-    // The leader must refuse to start with empty metadata, which would make the other nodes free all their
-    // shards.
+    // Delete the leader's metadata and shards. The leader must then refuse to start, because starting with
+    // empty metadata would make the other nodes free all their shards.
     for name in ["meta", "shards"] {
         fs::remove_dir_all(state.join(name)).expect("lose it");
     }
@@ -144,7 +146,8 @@ fn returning_mirror_does_not_replace_restored_metadata() {
         ([0, 1].map(|nth| env.data_dirs[nth].join("meta")), env.root.path().join("away"));
     fs::remove_dir_all(one).expect("lose it");
     assert!(env.kos(&["up", "--from-backup"], 1).contains("is intact"), "the other disk has them");
-    // Restore without starting the node, because a start would create a new mirror on the second disk.
+    // Restore the backup while the second disk's metadata mirror is moved away. Run `fabricd` directly
+    // instead of `kos up`, because starting the node would create a new mirror on that disk.
     fs::rename(&two, &away).expect("rename");
     let mut restore = Command::new(binary("fabricd"));
     restore.arg("--from-backup").arg(env.state());
@@ -164,7 +167,8 @@ fn restoring_a_backup_sets_newer_shards_aside() {
     env.kos(&["up"], 0);
     env.write_synced("old", &data[0]);
     back_up(&env);
-    // One newer file shares its segments with the old file, and the other has segments of its own.
+    // Write two files that are newer than the backup. Shards are stored in segment files: `shared` goes into
+    // the same segments as `old`, whereas `own` is written after a restart and goes into new segments.
     for (name, bytes) in [("shared", &data[1]), ("own", &data[2])] {
         env.write_synced(name, bytes);
         env.kos(&["down"], 0);

@@ -88,8 +88,8 @@ impl LocalCluster {
         pause: Duration,
         act: impl FnOnce(),
     ) -> Vec<(String, Vec<u8>)> {
-        // The writers stop when this is dropped. A panic drops it too, so a failing test does not wait for
-        // them forever.
+        // The writer threads stop when `running` is dropped. A panic also drops `running`, so a failing test
+        // does not wait for the writers forever.
         let running = Arc::new(());
         let seen = Arc::downgrade(&running);
         let write = |seed: u64, mount: &Path| {
@@ -254,7 +254,7 @@ fn corruption_disk_loss_and_stalled_node_lose_no_data() {
     cluster.signal(4, Signal::CONT);
     cluster.wait_until_healthy(2);
 
-    // Corrupt all segments of one node.
+    // Corrupt the segments (the files that store shards) of node 2.
     let segment =
         (0..6).map(|env| cluster.data_dir_of(2).join(format!("shards/{env}/seg-0000000000000000.kos")));
     for segment in segment.filter(|path| path.exists()) {
@@ -264,7 +264,8 @@ fn corruption_disk_loss_and_stalled_node_lose_no_data() {
     }
     assert!(cluster.local_mount("third").read("file") == data);
     assert!(cluster.local_mount("fourth").read("other") == data);
-    // The reads did not touch the parity shards, so a scrub is needed to repair them.
+    // The reads above did not touch the corrupted parity shards. Run a scrub, which verifies every shard, to
+    // repair the parity too.
     let nodes = env.mount().join("nodes");
     let control =
         entries(&nodes).into_iter().map(|node| nodes.join(node).join("ctl")).find(|path| path.exists());
@@ -373,7 +374,7 @@ fn shared_disk_is_counted_once_and_keeps_accepted_writes() {
     let state = env.state();
     fs::create_dir(&state).expect("mkdir");
     mount("kos-test", &state, "tmpfs", MountFlags::empty(), Some(c"size=600M")).expect("tmpfs");
-    // Reuse the mount guard to unmount the tmpfs when the test ends.
+    // Wrap the tmpfs in a `ClusterMount` only so that it is unmounted when the test ends.
     let disk = ClusterMount(state);
     let cluster = LocalCluster(env);
     cluster.0.kos(&["up", "--nodes", "6"], 0);
@@ -397,7 +398,8 @@ fn shared_disk_is_counted_once_and_keeps_accepted_writes() {
     drop(disk);
 }
 
-/// Starts the archived cluster of each on-disk format, and compares its files with the recorded listing.
+/// The repository holds an archive of a cluster's data directories for each on-disk format. This test starts
+/// a cluster from each archive and compares its files with the listing that was saved with the archive.
 #[test]
 fn clusters_from_older_versions_open_intact() {
     let states = repository().join("tests/states/clusters");
@@ -436,7 +438,8 @@ fn clusters_from_older_versions_open_intact() {
 #[test]
 fn shards_of_node_that_stays_down_are_rebuilt() {
     let env = TestEnv::new();
-    // Use the failpoint build, in which `KOS_HASTE=6` shortens a one-minute timeout to ten seconds.
+    // Use the daemon that is built for fault injection. In that build, `KOS_HASTE=6` shortens the wait before
+    // an unreachable node's shards are rebuilt from one minute to ten seconds.
     copy_binary("kos", &env.root.path().join("kos"));
     fs::copy(faulty_daemon(), env.root.path().join("fabricd")).expect("copies");
     let kos = |args: &[&str], code| {

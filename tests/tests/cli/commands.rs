@@ -1,4 +1,5 @@
-//! The commands that wrap the files under a mount: snap, drain, set, info, warm, du, quota, doctor, submit and logs.
+//! Tests of the `kos` subcommands that work by reading and writing files on a mount: `snap`, `drain`, `set`,
+//! `info`, `warm`, `du`, `quota`, `doctor`, `submit` and `logs`.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +10,8 @@ use serde_json::{Value, json};
 use crate::cluster::LocalCluster;
 use crate::test_env::{LEN, TestEnv, expect};
 
-/// Runs `kos` in the directory `mem` of the mount, and expects this exit code.
+/// Runs `kos` in the mount's `mem` directory, with the space-separated arguments in `line`. Asserts that it
+/// exits with `code`, and returns its output.
 fn kos(env: &TestEnv, line: &str, code: i32) -> String {
     kos_in(env, &env.mem(""), &line.split(' ').collect::<Vec<_>>(), code)
 }
@@ -149,7 +151,8 @@ fn submit_here_finds_relative_paths_and_logs_label_ranks() {
 #[test]
 fn warm_caches_the_sealed_files_of_a_directory() {
     let cluster = LocalCluster::start(&["3", "--tier-ram", "384M"]);
-    // Other nodes cache files only in a cluster that other machines can reach.
+    // Mount over TCP, which makes the cluster listen for other machines. Until it does, nodes other than the
+    // leader do not cache files.
     let _other = cluster.remote_mount("other");
     let env = &cluster.0;
     fs::create_dir_all(env.mem("model/sub")).expect("mkdir");

@@ -21,7 +21,7 @@ fn kos(test_env: &TestEnv, words: &[&str]) -> Command {
     command
 }
 
-/// Bytes of the memory tier that the daemon was started with.
+/// Returns the size in bytes of the daemon's memory tier, as given by `--tier-ram` on its command line.
 fn ram(test_env: &TestEnv) -> String {
     let words = cmdline(test_env.pid().expect("running"));
     let at = words.iter().position(|word| word == b"--tier-ram").expect("a memory tier");
@@ -38,8 +38,9 @@ fn config_file_supplies_omitted_options() {
     for words in [&["status"][..], &["sync"], &["ps"], &["up"]] {
         expect(kos(&test_env, words), 0);
     }
-    // Set the variable through env(1), because `expect` removes `KOS_STATE` and `KOS_MOUNT` from the
-    // environment.
+    // Build a `kos` command that runs with one extra environment variable. The variable is set through
+    // env(1), because the `expect` helper removes `KOS_STATE` and `KOS_MOUNT` from the command that it is
+    // given.
     let env = |words: &[&str], name: &str, value: &str| {
         let mut command = Command::new("env");
         let kos = kos(&test_env, words);

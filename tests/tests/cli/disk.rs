@@ -13,7 +13,8 @@ use serde_json::Value;
 
 use crate::test_env::{LEN, TestEnv, cmdline, entries, mentions_path, shard_bytes};
 
-/// Mounts a tmpfs to act as a new disk. Returns a path on it for a data directory, which does not exist yet.
+/// Mounts a tmpfs to act as a new disk. Returns the path to use for a data directory on that disk, without
+/// creating the directory.
 fn mount_disk(env: &TestEnv, name: &str, options: &std::ffi::CStr) -> PathBuf {
     let at = env.root.path().join(name);
     fs::create_dir(&at).expect("mkdir");
@@ -74,8 +75,8 @@ fn disk_is_added_and_drained_under_load() {
     wait_for("its end", || disk_state(&env, &new).as_deref() == Some("gone"));
     assert!(env.kos_on(&[&env.data_dirs[0]], &["disk"], 0).contains("can be removed"));
     assert!(entries(&new).is_empty(), "{:?}", entries(&new));
-    // Retry the unmount, because children forked by concurrent tests hold this process's open files until
-    // they exec.
+    // Retry the unmount, because the disk can be busy for a moment. When a concurrent test forks, the child
+    // inherits this process's open files and holds them until it calls exec.
     let at = new.parent().expect("a mount").to_owned();
     wait_for("nothing that is open there", || unmount(&at, UnmountFlags::empty()).is_ok());
     stop.store(true, Ordering::SeqCst);
@@ -101,8 +102,8 @@ fn every_data_dir_remembers_the_others() {
     let output = kos_disk(&env, &["add"], &three, 0);
     assert!(output.contains("on the same disk"), "{output}");
     env.write_synced("later", &data);
-    // The supervisor was started with two data directories, but the restarted daemon must also find the
-    // third.
+    // Kill the daemon so that its supervisor process restarts it. The supervisor's command line names only
+    // two data directories, but the new daemon must also find the third.
     env.signal(rustix::process::Signal::KILL);
     wait_for("the next daemon", || env.health() == Some(0));
     assert!(env.read("later") == data && disk_state(&env, &three).as_deref() == Some("up"));

@@ -30,8 +30,8 @@ struct Guest<'a> {
 }
 
 impl<'a> Guest<'a> {
-    /// Runs `kos init`, then runs the join command that it prints with an empty data directory, as on a new
-    /// machine.
+    /// Adds a guest to the cluster by running `kos init` and then the `kos join` command that it prints. The
+    /// join uses an empty data directory, as it would on a new machine.
     fn join(env: &'a TestEnv, name: &str, init: &[&str]) -> Self {
         let output = env.kos(&[&["init"], init].concat(), 0);
         let line =

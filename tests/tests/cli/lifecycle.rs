@@ -60,7 +60,8 @@ fn agents_start_and_stop_with_the_node() {
     env.kos(&["down"], 0);
     assert_eq!(left(), 0);
     up();
-    // With the supervisor killed too, no daemon will take over the mount, so the agents must exit.
+    // Kill both the daemon and the supervisor that would restart it. No daemon will serve the mount again, so
+    // the job agents must exit.
     env.kill();
     wait_for("the agents' end", || left() == 0);
     env.kos(&["down"], 0);

@@ -12,7 +12,8 @@ use crate::test_env::{LEN, entries, expect, run};
 /// Delay after each file written, which limits the number of files to verify.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A guard that deletes the named network namespaces and their links, which share those names.
+/// A guard that deletes the named network namespaces on drop. It also deletes each namespace's network link,
+/// which has the same name as the namespace.
 struct NamespaceGuard(Vec<String>);
 
 impl Drop for NamespaceGuard {

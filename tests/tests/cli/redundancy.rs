@@ -39,8 +39,8 @@ fn wait_for_rebuild(env: &TestEnv) {
     });
 }
 
-/// Deletes all shards of a data directory. Recreates the lock file, by which an administrator confirms that
-/// the directory is meant to be empty.
+/// Deletes all shards of the data directory at index `state`, and then recreates the shard directory's lock
+/// file. Creating that file is how an administrator confirms that the directory is meant to be empty.
 fn delete_shards(env: &TestEnv, state: usize) {
     let shards = env.data_dirs[state].join("shards");
     fs::remove_dir_all(&shards).expect("remove");
@@ -202,7 +202,8 @@ fn stale_mirror_never_wins_and_diverged_mirrors_are_refused() {
     back(0, "older");
     env.kos(&["up"], 0);
     assert_eq!((env.read("both").len(), env.read("newer").len()), (3000, 3000));
-    // Match the path, because the log already has this event for the second directory from the first start.
+    // Wait for the metadata mirror in `one` to be updated. Include the path in the match, because the first
+    // start already logged the same message for `two`.
     wait_for("a copy", || events_have(&env, "one/meta now has an up-to-date metadata"));
     env.kos(&["down"], 0);
 

@@ -58,7 +58,8 @@ fn foreign_data_dir_is_refused_and_never_wiped() {
     }
     assert!(!env.mount().exists());
 
-    // The foreign directory is also refused as the second of two data directories.
+    // A directory that holds unrelated files must also be refused when it is the second of two data
+    // directories.
     let first = env.root.path().join("first");
     let output = env.kos_on(&[&first, &env.state()], &["up"], 1);
     assert!(mentions_path(&output, &env.state()) && !first.exists(), "{output}");
@@ -222,7 +223,8 @@ fn multiple_data_dirs_form_one_node() {
         assert!(mentions_path(&output, one), "{states:?}: {output}");
     }
     env.assert_stopped();
-    // The first data directory records the others, so they may be omitted or reordered.
+    // The first data directory stores the paths of the other two, so the command line may omit or reorder
+    // those two.
     let known: [&[&Path]; 4] = [&[one], &[one, two], &[one, three, two], &[one, two, three]];
     for states in known {
         env.kos_on(states, &["up"], 0);
@@ -258,12 +260,13 @@ fn lost_data_dir_degrades_node_without_data_loss() {
     assert!(env.read("file") == data && env.read("more") == data);
     env.kos(&["down"], 0);
 
-    // An empty disk is used only after the administrator creates its lock file, as the node's message
-    // instructs.
+    // Bring the lost directory back empty and create its lock file, as the node's message tells the
+    // administrator to do. The node does not use an empty disk until that file exists.
     fs::create_dir_all(lost.join("shards/0")).expect("mkdir");
     File::create(lost.join("shards/0/lock")).expect("touch");
     env.kos(&["up"], 0);
-    // Until rebalancing finishes, the other two directories each hold three shards of every stripe.
+    // Wait for rebalancing to move shards to the empty directory. The node is degraded until then, because
+    // the other two directories each hold three of every stripe's six shards.
     wait_for("an even spread", || env.health() == Some(0));
     assert!(env.read("file") == data && env.read("more") == data);
     env.write_synced("third", &data);

@@ -1,4 +1,5 @@
-//! Tests of `kos near` and the `user.kos.near` policy, which selects the nodes that cache a sealed file.
+//! Tests of `kos near` and the `user.kos.near` attribute, which selects the nodes that cache a sealed
+//! (immutable) file.
 
 use std::fs;
 use std::path::Path;
@@ -26,7 +27,8 @@ fn set_near(path: &Path, nodes: &str) {
 #[test]
 fn nodes_named_in_policy_cache_file_before_first_read() {
     let cluster = LocalCluster::start(&["3", "--tier-ram", "384M"]);
-    // Other nodes cache files only in a cluster that other machines can reach.
+    // Mount over TCP, which makes the cluster listen for other machines. Until it does, nodes other than the
+    // leader do not cache files.
     let _other = cluster.remote_mount("other");
     let [before, after] = ["before", "after"].map(|name| cluster.0.mem(name));
     let write = |dir: &Path| {

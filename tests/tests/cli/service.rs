@@ -60,7 +60,8 @@ fn up_notifies_readiness_with_supervisor_as_main_pid() {
         let environment = fs::read(format!("/proc/{}/environ", pid.as_raw_nonzero())).expect("environment");
         assert!(!String::from_utf8_lossy(&environment).contains(SOCKET), "it would tell the manager, too");
     }
-    // The supervisor handles crashes and upgrades, so the main PID does not change.
+    // The main PID must stay the same across a crash and an upgrade. It belongs to the supervisor process,
+    // which keeps running while it replaces the daemon.
     env.write_synced("file", b"words");
     env.signal(Signal::KILL);
     wait_for("the next daemon", || env.pid().is_some_and(|pid| pid != daemon));
@@ -124,8 +125,8 @@ fn service_stop_extends_timeout_and_protects_mount_point() {
     env.signal(Signal::CONT);
     down.join().expect("down");
     env.assert_stopped();
-    // The mount point stays write-protected, because the machine may be shutting down and will boot without
-    // the mount.
+    // When the service manager stops kosfs, the mount point must stay write-protected. The machine may be
+    // shutting down, and after the next boot programs could write there before kosfs is mounted.
     assert!(fs::write(env.mount().join("file"), "").is_err());
     expect(up(&env, &path.to_string_lossy()), 0);
     assert_eq!(env.read("file"), b"not synced");

@@ -83,7 +83,8 @@ fn killing_last_processes_of_namespace_closes_fuse_connection() {
     rustix::mount::mount("none", &list, "fusectl", MountFlags::empty(), None).expect("fusectl");
     let connection = list.join((major(dev) << 20 | minor(dev)).to_string());
     assert!(connection.exists());
-    // Pause the supervisor so that it starts no new daemon, and is the last process in the namespace.
+    // Pause the supervisor before killing the daemon. The supervisor then cannot start a new daemon, and is
+    // left as the last process in the namespace.
     assert!(env.send(parent, Signal::STOP) && env.send(daemon, Signal::KILL));
     let threads = format!("/proc/{}/task", daemon.as_raw_nonzero());
     wait_for("the end of all but the first", || fs::read_dir(&threads).map_or(0, Iterator::count) <= 1);
@@ -151,8 +152,8 @@ fn an_upgrade_needs_a_node() {
     assert!(output.contains("not running"), "{output}");
 }
 
-/// Copies `kos` into a new directory, and lets `program` create the `fabricd` next to it. Returns the path of
-/// the new `kos`.
+/// Copies `kos` into a new directory and returns the path of the copy. Calls `program` with the path at which
+/// it must create the `fabricd` binary in the same directory.
 fn install_kos_with(env: &TestEnv, name: &str, program: impl FnOnce(&Path)) -> PathBuf {
     let dir = env.root.path().join(name);
     fs::create_dir(&dir).expect("mkdir");
@@ -242,7 +243,8 @@ fn fuser_backend_has_no_supervisor() {
     assert!(env.supervisors().is_empty() && run(&env)["supervisor"].is_null());
     let output = env.kos(&["upgrade"], 1);
     assert!(output.contains("kos down; kos up"), "{output}");
-    // Without a supervisor to take the mount, the daemon ignores the upgrade signal.
+    // SIGHUP requests an upgrade. The daemon must ignore it, because there is no supervisor to keep the mount
+    // alive while the daemon is replaced.
     env.signal(Signal::HUP);
     let log = env.state().join("log/fabricd.log");
     wait_for("the refusal", || fs::read_to_string(&log).expect("log").contains("ignoring SIGHUP"));
@@ -251,9 +253,10 @@ fn fuser_backend_has_no_supervisor() {
     env.assert_stopped();
 }
 
-/// Starts a fake process that `kos` takes for a supervisor whose daemon has just crashed.
+/// Starts a fake supervisor process. To `kos`, it looks like a real supervisor whose daemon has just crashed.
 fn spawn_fake_supervisor(env: &TestEnv) -> Child {
-    // The script signals readiness after installing its trap, because an earlier SIGTERM would kill it.
+    // The script creates the `READY` file once it has installed its SIGTERM handler. Wait for that file,
+    // because an earlier SIGTERM would kill the script instead of letting it exit cleanly.
     let script = "trap 'exit 0' TERM; : > \"$READY\"; while :; do sleep 0.02; done";
     let ready = env.root.path().join("supervisor-is-ready");
     drop(fs::remove_file(&ready));

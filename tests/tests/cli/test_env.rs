@@ -17,11 +17,14 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Timeout for one `kos` command. It exceeds all of `kos`'s own timeouts, except when syncing.
+/// How long a test waits for one `kos` command to exit.
+///
+/// This is longer than most timeouts inside `kos`, so a stuck command normally reports its own error first. A
+/// few timeouts are longer still, such as the five minutes of `kos sync`.
 pub(crate) const KOS_DEADLINE: Duration = Duration::from_secs(200);
 /// Timeout for one file operation through the mount.
 pub(crate) const FILE_DEADLINE: Duration = Duration::from_secs(60);
-/// Standard size of a test file: two full 4+2 stripes and a partial one.
+/// Standard size of a test file. It fills two 4 MiB stripes and part of a third.
 pub(crate) const LEN: usize = (9 << 20) + 12_345;
 /// The environment variable that overrides the path of the configuration file.
 pub(crate) const CONFIG: &str = "KOS_CONFIG";
@@ -202,7 +205,7 @@ impl TestEnv {
         }
     }
 
-    /// Whether every thread of the daemon is stopped.
+    /// Returns true if every thread of the daemon has been paused by SIGSTOP.
     pub(crate) fn is_suspended(&self) -> bool {
         let pid = self.pid().expect("running").as_raw_nonzero();
         let mut tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("tasks");
@@ -221,7 +224,7 @@ impl TestEnv {
         assert!(is_mounted(&self.mount()), "the dead mount is still there");
     }
 
-    /// Type and source of every mount on a directory.
+    /// Returns the filesystem type and the source of every mount whose mount point is `dir`.
     pub(crate) fn mounts(dir: &Path) -> Vec<(String, String)> {
         let table = fs::read_to_string("/proc/self/mountinfo").expect("mountinfo");
         let here = table.lines().filter(|line| line.split(' ').nth(4).is_some_and(|at| Path::new(at) == dir));
@@ -238,8 +241,8 @@ impl TestEnv {
         self.assert_mounted_from(&self.state().to_string_lossy());
     }
 
-    /// Like `answers`, for a node started with `--state <given>`. That spelling must appear in the mount's
-    /// source.
+    /// Like `assert_mounted`, for a node started with `--state <given>`. The source in the mount table must
+    /// contain the path exactly as it is spelled in `given`.
     pub(crate) fn assert_mounted_from(&self, given: &str) {
         let mounts = Self::mounts(&self.mount());
         assert!(
@@ -271,8 +274,8 @@ impl Drop for TestEnv {
         for point in points.filter(|point| point.starts_with(self.root.path())) {
             let _ = unmount(point, UnmountFlags::DETACH);
         }
-        // A killed node leaves its mount point immutable, which would prevent deleting the temporary
-        // directory.
+        // Clear the immutable flag that a killed node leaves on its mount point. Otherwise the temporary
+        // directory could not be deleted.
         let dirs = fs::read_dir(self.root.path()).into_iter().flatten().flatten().map(|entry| entry.path());
         let _ = Command::new("chattr").args(["-f", "-i"]).arg(self.root.path()).args(dirs).status();
     }

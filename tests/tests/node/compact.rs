@@ -1,4 +1,5 @@
-//! Tests that compaction merges extents, applies changed policies to existing data, and loses nothing.
+//! Tests of compaction, the background work that rewrites file data. It must merge small extents, apply
+//! changed storage policies to existing data, and lose nothing.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -20,8 +21,8 @@ fn set(path: &Path, name: &str, value: &str) {
     assert!(set.expect("setfattr, of the package attr").success(), "{name}={value}");
 }
 
-/// Number of 4 KiB blocks per flush, chosen so that the flush is too large to be stored inline in the
-/// metadata.
+/// Number of 4 KiB blocks to write between syncs. It is large enough that the data goes into stripes; a small
+/// amount would be stored in the metadata instead.
 const BLOCKS: usize = 40;
 
 /// Overwrites `count` random blocks in both the file and `data`, syncing after every `synced` blocks.
@@ -37,7 +38,7 @@ fn fragment(path: &Path, data: &mut [u8], rng: &mut Rng, (count, synced): (usize
     }
 }
 
-/// Bytes of all shards on disk.
+/// Returns the disk space, in bytes, that all shards use.
 fn stored(daemon: &Daemon) -> u64 {
     daemon.segments().iter().map(|path| fs::metadata(path).expect("segment").blocks() * 512).sum()
 }

@@ -8,7 +8,7 @@ use std::process::Command;
 use kos_tests::{Daemon, Rng, wait_for};
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 
-/// Size of a test file: two full 4+2 stripes and a partial one.
+/// Size of a test file. It fills two 4 MiB stripes and part of a third.
 const LEN: usize = (9 << 20) + 12_345;
 
 /// Generates data that compresses to about a third of its size, with some incompressible runs.
@@ -35,7 +35,7 @@ fn write(path: &Path, data: &[u8]) {
     File::open(path).and_then(|file| file.sync_all()).expect("fsync");
 }
 
-/// Bytes of all shards on disk.
+/// Returns the disk space, in bytes, that all shards use.
 fn stored(daemon: &Daemon) -> u64 {
     daemon.segments().iter().map(|path| fs::metadata(path).expect("segment").blocks() * 512).sum()
 }

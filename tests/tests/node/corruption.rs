@@ -1,11 +1,11 @@
-//! Shards that are corrupted, truncated, swapped or deleted never reach a reader.
+//! Tests that a read never returns wrong data when shards are corrupted, truncated, swapped or deleted.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 
 use kos_tests::{Daemon, wait_for};
 
-/// Flips one bit per 64 KiB in every segment of a shard directory.
+/// Flips one bit per 64 KiB in every segment (a file that stores shards) of shard directory `number`.
 fn corrupt(daemon: &Daemon, number: usize) {
     for path in daemon.segments_of(number) {
         let file = OpenOptions::new().read(true).write(true).open(&path).expect("segment");
@@ -42,8 +42,8 @@ fn swap(daemon: &Daemon, a: usize, b: usize) {
     fs::rename(aside, b).expect("rename");
 }
 
-/// Asserts that the file reads correctly despite the damage and is repaired, and that after a restart it
-/// needs no further repair.
+/// Starts a daemon whose shards the caller has damaged. Asserts that the test file still reads as `data` and
+/// that the daemon repairs the shards. Then restarts the daemon and asserts that no damage remains.
 fn assert_reads_and_repairs(daemon: &mut Daemon, data: &[u8]) {
     daemon.spawn();
     let path = daemon.mem().join("file");
@@ -53,7 +53,8 @@ fn assert_reads_and_repairs(daemon: &mut Daemon, data: &[u8]) {
     for counter in ["kos_shards_bad_total", "kos_shards_repaired_total"] {
         assert!(daemon.metric(counter) > 0, "{counter}");
     }
-    // The repair is logged on completion, which may be after the counters change.
+    // Poll the log, because the daemon logs a repair only when it is complete, which may be after the
+    // counters change.
     wait_for("the report", || daemon.log().contains("repaired") || daemon.log().contains("rebuilt"));
     daemon.stop();
     daemon.spawn();

@@ -87,8 +87,8 @@ fn node_recovers_after_disk_is_filled_externally() {
         synced.is_ok()
     });
     assert!(in_time, "{refused:?}\n{}", sizes(&daemon));
-    // Expect 4+2 shards for both files, plus at most one set of shards from a failed commit, which stays
-    // until a restart.
+    // Check that the retries did not pile up shards. With parity, each of the two 8 MiB files takes 12 MiB.
+    // Allow another 12 MiB for the shards of one failed commit, which are not freed until a restart.
     let shards: u64 =
         daemon.segments().iter().map(|path| fs::metadata(path).expect("segment").blocks() * 512).sum();
     assert!(shards < 39 << 20, "{refused:?}\n{}", sizes(&daemon));
@@ -106,8 +106,8 @@ fn node_recovers_after_disk_is_filled_externally() {
     daemon.stop();
 }
 
-/// Calls fsync while other changes fail for lack of space. The metadata log must not treat that as a
-/// permanent failure.
+/// Some threads call fsync while the changes of other threads fail for lack of space. The metadata log must
+/// not treat this as a permanent failure: changes must succeed again once space is free.
 #[test]
 fn node_recovers_from_concurrent_fsyncs_on_full_disk() {
     const PROGRAMS: u8 = 6;

@@ -68,7 +68,8 @@ fn crash_during_disk_add_or_drain_loses_nothing() {
         let data = Rng::new(60).bytes((9 << 20) + 12_345);
         fs::write(node.daemon.mem().join("file"), &data).expect("write");
         fs::File::open(node.daemon.mount()).and_then(|root| root.sync_all()).expect("sync");
-        // Waits for a condition, restarting the daemon if the failpoint aborts it.
+        // Waits for a condition. If the injected fault aborts the daemon in the meantime, restarts the daemon
+        // without the fault.
         let wait_with_restart =
             |node: &mut MultiDiskNode, what: &str, done: &dyn Fn(&MultiDiskNode) -> bool| {
                 wait_for(what, || {
@@ -111,8 +112,8 @@ fn added_disk_is_balanced_even_if_placement_is_valid() {
     node.daemon.spawn();
     let data = Rng::new(61).bytes(150 << 20);
     fs::write(node.daemon.mem().join("file"), &data).expect("write");
-    // With four disks, two shards per disk is still a valid placement. Only balancing by usage moves data to
-    // the new disk.
+    // Add a fourth disk. Each stripe has two shards on each of the old disks, which still satisfies the
+    // redundancy rules. Data must move to the new disk anyway, to even out disk usage.
     node.add(&dirs[2]);
     wait_for("its share", || segments(&dirs[2]) > 30 << 20);
     assert!(fs::read(node.daemon.mem().join("file")).expect("read") == data);

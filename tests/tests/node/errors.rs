@@ -6,7 +6,7 @@ use std::os::fd::IntoRawFd;
 
 use kos_tests::{Daemon, faulty_daemon, wait_for};
 
-/// A daemon whose first commit of stripes fails.
+/// Starts a daemon with an injected fault: its first attempt to commit written data fails with an I/O error.
 fn faulty() -> Daemon {
     let mut daemon = Daemon::unstarted(0);
     daemon.program = faulty_daemon();

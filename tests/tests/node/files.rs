@@ -309,8 +309,8 @@ fn reads_succeed_while_stripes_are_replaced_and_freed() {
         }
         stop.store(true, Ordering::Relaxed);
     });
-    // Of the 60 committed versions, all but the last must be freed. The initial contents may never have been
-    // committed separately.
+    // The loop wrote 60 versions of the file, one stripe each, and all but the last must be freed. Do not
+    // count the file's initial contents, which may have been overwritten while they were still buffered.
     let freed = || {
         let metrics = fs::read_to_string(daemon.mount().join("sys/metrics")).expect("metrics");
         let count = metrics.lines().find_map(|line| line.strip_prefix("kos_stripes_freed_total "));

@@ -20,7 +20,8 @@ const PER_INODE: u64 = 100;
 /// Interval between samples of the daemon's memory use.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns the workload multiplier `KOS_SCALE`, which the soak run raises.
+/// Returns the factor by which to scale the workloads, from `KOS_SCALE`. The default is 1; the long-running
+/// soak tests set it higher.
 fn scale() -> u64 {
     std::env::var("KOS_SCALE").map_or(1, |n| n.parse().expect("KOS_SCALE: a number"))
 }
@@ -146,7 +147,7 @@ fn memory_stays_within_documented_limits() {
     daemon.stop();
 }
 
-/// Creating and deleting many files must not make the daemon grow.
+/// Creating and deleting many files must not increase the daemon's memory use.
 #[test]
 fn deleted_files_leak_no_memory() {
     // Allow for RocksDB's two 32 MiB memtables, which fill and flush during the test.

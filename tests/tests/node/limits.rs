@@ -1,4 +1,4 @@
-//! Limits of names, paths, directories and open files.
+//! Tests of the limits on names, path lengths, directory sizes and open files.
 
 use std::collections::HashSet;
 use std::fs::{self, File};

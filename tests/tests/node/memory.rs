@@ -1,4 +1,5 @@
-//! Tests of the memory tier: its size limit, and which data survives a crash, a shutdown or a reboot.
+//! Tests of the memory tier (the RAM that a node uses for file data): its size limit, and which data survives
+//! a crash, a shutdown or a reboot.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -89,7 +90,8 @@ fn reboot_loses_only_memory_class_data() {
     assert!(fs::read(daemon.mem().join("kept")).expect("read") == data);
     let error = fs::read(dir.join("lost")).expect_err("an error, never zeros");
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
-    // New data reuses the lost segments' numbers. Freeing the lost file must not affect the new data.
+    // Shards are stored in numbered segment files, and the new file reuses the numbers of the segments that
+    // were lost. Deleting the lost file must not free the new file's data.
     write(&dir.join("new"), &data);
     fs::remove_file(dir.join("lost")).expect("remove");
     assert!(fs::read(dir.join("new")).expect("read") == data);

@@ -14,7 +14,8 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
 
 const FILES: u64 = 200;
-/// Size of a test file, too large to stay inline in the metadata.
+/// Size of a test file. It is too large for the contents to stay in the metadata store, as those of small
+/// files do.
 const LEN: usize = 64 << 10;
 
 fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
@@ -73,8 +74,8 @@ fn shards(daemon: &Daemon) -> BTreeMap<PathBuf, Vec<u8>> {
     daemon.segments().into_iter().map(|path| (path.clone(), fs::read(path).expect("segment"))).collect()
 }
 
-/// Asserts that startup fails, suggests `--accept-loss`, and leaves the shards untouched. Then accepts the
-/// loss and starts the daemon.
+/// Asserts that the daemon refuses to start, suggests `--accept-loss`, and leaves the shards untouched. Then
+/// creates the marker file that accepts the loss of metadata, and starts the daemon.
 fn refused_until_the_loss_is_accepted(daemon: &mut Daemon) {
     let before = shards(daemon);
     let output = daemon.try_spawn().expect_err("damaged");
@@ -112,7 +113,8 @@ fn corrupted_log_with_synced_changes_blocks_startup() {
     flip(&log, [middle]);
     daemon.spawn();
     assert_eq!(count_intact(&daemon), FILES, "as it was");
-    // Fill the log again, because the replayed entries have been moved to SST files.
+    // Write the files again to refill RocksDB's write-ahead log. The restart moved the log's earlier entries
+    // to SST files.
     put_all(&daemon);
     daemon.kill();
     let log = rocksdb_files(&daemon, "log").swap_remove(0);
@@ -131,7 +133,8 @@ fn corrupted_sst_blocks_startup_until_loss_is_accepted() {
     put_all(&daemon);
     daemon.stop();
     let table = rocksdb_files(&daemon, "sst").swap_remove(0);
-    // Aim at the shard index, whose keys sort last and so precede the SST file's own index and footer.
+    // Corrupt the third quarter of the SST file, to hit the records that list the stored shards. Their keys
+    // sort last, so they come just before the SST file's own index and footer.
     let len = fs::metadata(&table).expect("table").len();
     flip(&table, (len / 2..len * 3 / 4).step_by(512));
     refused_until_the_loss_is_accepted(&mut daemon);
@@ -145,8 +148,9 @@ fn corrupted_sst_blocks_startup_until_loss_is_accepted() {
 /// An extended attribute whose value is not read during startup.
 const ATTRIBUTE: &str = "user.large";
 
-/// Starts a populated node with two data directories, after applying `damage` to the largest SST file of the
-/// first metadata mirror.
+/// Creates a node with two data directories, each of which mirrors the metadata, and writes the test files.
+/// Then stops the node, calls `damage` on the largest SST file in the first directory, and starts the node
+/// again.
 fn start_with_damaged_mirror(damage: impl FnOnce(&Path)) -> (Daemon, tempfile::TempDir) {
     let mut daemon = Daemon::unstarted(0);
     let second = tempfile::tempdir().expect("directory");
@@ -230,8 +234,8 @@ fn metadata_write_failure_is_reported_and_recovers() {
     }
 }
 
-/// Opens the archived data directory of each on-disk format, and compares its files with the recorded
-/// listing.
+/// The repository holds an archived data directory for each on-disk format. This test starts a daemon on each
+/// archive and compares its files with the listing that was saved with the archive.
 #[test]
 fn data_dirs_from_older_versions_open_intact() {
     let states = repository().join("tests/states");
@@ -271,8 +275,8 @@ fn metadata_of_another_format_is_refused_before_anything_is_deleted() {
         let mut state = db.get(b"M").expect("read").expect("a state");
         state[0] = 99;
         db.put(b"M", state).expect("write");
-        // Simulate a format that stores its shard index differently, so that all shards would look
-        // unreferenced.
+        // Delete the records that list the stored shards, as if the other format kept them under different
+        // keys. A daemon that ignored the format number would then consider every shard unused.
         let shards: Vec<_> = db.prefix_iterator(b"s").map(|pair| pair.expect("pair").0).collect();
         shards.iter().filter(|key| key[0] == b's').for_each(|key| db.delete(key).expect("delete"));
     }

@@ -1,4 +1,5 @@
-//! Tests that scrub detects and repairs corruption that reads do not detect.
+//! Tests of scrub, the background pass that verifies the hash of every shard. It must find and repair
+//! corruption that reads have not detected.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;

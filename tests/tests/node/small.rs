@@ -1,4 +1,5 @@
-//! Tests of small files and small writes, whose data is stored inline in the metadata.
+//! Tests of small files and small writes. Their data is stored inline, which means in the metadata store
+//! instead of in stripes.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -22,7 +23,7 @@ fn small_files_write_no_stripe_and_survive_a_kill() {
     for (path, data) in &files {
         fs::write(path, data).expect("write");
     }
-    // The files have class `disk`, so the sync makes all of them durable.
+    // The files have the default durability class, `disk`, so the sync makes all of them durable.
     sync(&daemon);
     assert_eq!(daemon.metric(STRIPES), 0);
     daemon.kill();
@@ -100,8 +101,8 @@ fn small_changes_of_a_large_file_go_into_stripes_later() {
     assert_eq!(daemon.metric(STRIPES), stripes, "one sync each, of the metadata");
     let blocks = file.metadata().expect("stat").blocks();
     assert_eq!(blocks, expected.len() as u64 / 512, "they count as the others");
-    // Taking a snapshot moves the inline writes into a stripe, so that the snapshot does not hold them in the
-    // metadata.
+    // So far, the small writes are stored in the metadata. Taking a snapshot must first move them into a
+    // stripe, because the snapshot would otherwise keep them in the metadata.
     fs::create_dir(daemon.mount().join("snap/then")).expect("snapshot");
     assert_eq!(daemon.metric(STRIPES), stripes + 1);
     let then = expected.clone();
@@ -110,7 +111,8 @@ fn small_changes_of_a_large_file_go_into_stripes_later() {
     daemon.kill();
     daemon.spawn();
     assert!(fs::read(&path).expect("read") == expected, "after a kill");
-    // The restarted daemon must find the remaining inline writes and move them into stripes.
+    // The restarted daemon must find the small writes that are still stored in the metadata, and move them
+    // into stripes.
     for _ in 0..2 {
         let passes = daemon.metric("kos_compact_passes_total");
         daemon.ctl("compact");

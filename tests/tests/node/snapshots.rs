@@ -1,4 +1,4 @@
-//! Snapshots through a real mount.
+//! Tests of taking, reading and deleting snapshots through a real mount.
 
 use std::fs;
 use std::io::Write as _;
@@ -51,7 +51,7 @@ fn a_snapshot_shows_the_tree_as_it_was() {
     assert_eq!(tree(&one), before);
     assert_eq!(errno(fs::create_dir(snap.join("one"))), libc::EEXIST);
 
-    // No kind of change to the live tree may affect the snapshot.
+    // Change the original files in several ways. None of the changes may affect the snapshot.
     let big = fs::OpenOptions::new().write(true).open(mem.join("dir/deep/big")).expect("open");
     big.write_all_at(&[9; 100_000], 5_000_000).expect("overwrite");
     big.set_len(6_000_000).expect("truncate");
@@ -154,7 +154,8 @@ fn automatic_snapshot_is_taken_and_preserves_permissions() {
     let top = daemon.mount().join("snap").join(&name);
     assert_eq!(fs::read(top.join("open")).expect("reads"), b"not flushed");
     assert!(reads_as_user(&top.join("open")) && !reads_as_user(&top.join("closed")));
-    // Emptying the schedule disables automatic snapshots but keeps the existing ones, even after a restart.
+    // Emptying the schedule file disables automatic snapshots, but must not delete the existing snapshots.
+    // Check both after a restart.
     drop(fs::File::create(&rules).expect("cuts"));
     assert_eq!(fs::read(&rules).expect("rules"), b"");
     drop(file);

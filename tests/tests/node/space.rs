@@ -1,5 +1,5 @@
-//! Tests of full pools and quotas: the right call must return `ENOSPC` or `EDQUOT`, and accepted data must
-//! not be lost.
+//! Tests of full disks and exhausted quotas. The call that needs the space must fail with `ENOSPC` or
+//! `EDQUOT`, and data from earlier successful writes must not be lost.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -97,7 +97,8 @@ fn a_quota_refuses_the_write_that_grows() {
     assert!(usage.lines().any(|found| found == line), "{line:?} is not in {usage}");
     fs::remove_file(dir.join("f")).expect("unlink");
     drop(file);
-    // Retry, because the inode is freed only when the kernel forgets it.
+    // Retry, because the deleted file counts against the quota until the kernel drops its inode and tells the
+    // daemon.
     wait_for("free space", || fs::write(dir.join("i"), &block).is_ok());
     // The quota does not apply outside the directory.
     fs::write(daemon.mem().join("free"), vec![7; 20 * MIB]).expect("write");
@@ -193,7 +194,8 @@ fn fallocate_refuses_more_than_is_free_and_reserves_nothing() {
     allocate(50 * MIB).expect("it fits");
     let found = file.metadata().expect("stat");
     assert_eq!((found.len(), found.blocks()), (50 * MIB as u64, 0));
-    // The unit is 4 KiB blocks. Allow for growth of the metadata log.
+    // fallocate must not have reserved any space. Allow up to 1000 blocks of 4 KiB for growth of the metadata
+    // log.
     assert!(before - free() < 1000, "{before} blocks free, then {}", free());
     drop(file);
     daemon.stop();

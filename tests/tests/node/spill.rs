@@ -1,5 +1,5 @@
-//! Tests of spilling: when the memory tier fills, the least recently used data moves to disk and pinned files
-//! stay.
+//! Tests of spilling, which moves data from RAM (the memory tier) to disk when the tier fills. The least
+//! recently used data must move first, and pinned files must stay in RAM.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{Read as _, Write as _};
@@ -108,7 +108,8 @@ fn pinned_and_read_files_return_to_memory_after_restart() {
     daemon.stop();
 }
 
-/// Returns the used and total bytes of a named share of the memory tier.
+/// Returns the used and total bytes of the share `name`. A share is a portion of the memory tier that limits
+/// how much RAM certain types of files may use.
 fn share(daemon: &Daemon, name: &str) -> (u64, u64) {
     let node = fs::read_dir(daemon.mount().join("nodes")).expect("nodes").next().expect("a node");
     let memory = fs::read_to_string(node.expect("entry").path().join("memory")).expect("memory");
@@ -117,7 +118,7 @@ fn share(daemon: &Daemon, name: &str) -> (u64, u64) {
     (used.parse().expect("a number"), total.parse().expect("a number"))
 }
 
-/// Waits until the named share of the memory tier is at most 90% full.
+/// Waits until the share `name`, a configured portion of the memory tier, is at most 90% full.
 fn wait_for_share_spill(daemon: &Daemon, name: &str) {
     wait_for("space in the share", || {
         let (used, total) = share(daemon, name);
@@ -150,7 +151,8 @@ fn memory_type_pins_as_configured() {
     assert!(found == weights && from_disk == 0, "{from_disk} bytes of the model from disk");
     let (found, from_disk) = read(&daemon, &data.join("first"));
     assert!(found == first && from_disk >= 8 * MIB as u64, "{from_disk} bytes: it was not used for longest");
-    // Redefining the type in `sched/quotas` changes the class of the existing directory.
+    // Redefine the type `AI_MODEL` in `sched/quotas`. The existing directory of that type must get the new
+    // durability class.
     fs::write(daemon.mount().join("sched/quotas"), "[memory.AI_MODEL]\ndurability = 'disk'\n")
         .expect("written");
     let mut value = [0; 16];
@@ -159,8 +161,11 @@ fn memory_type_pins_as_configured() {
     daemon.stop();
 }
 
-/// Defines memory types in `sched/quotas`, each given as (name, TOML keys). All use one share, `s`, of size
-/// `share`.
+/// Defines memory types in `sched/quotas`. A memory type is a named set of storage settings, and each entry
+/// of `types` gives a name and the settings as TOML.
+///
+/// All the types use the same portion of the memory tier, the share named `s`. The argument `share` is its
+/// size.
 fn define_types(daemon: &Daemon, share: &str, types: &[(&str, &str)]) {
     let types: String =
         types.iter().map(|(name, keys)| format!("{name} = {{ share = 's', {keys} }}\n")).collect();
@@ -175,7 +180,7 @@ fn type_over_its_share_spills_despite_free_memory() {
     define_types(&daemon, "25%", DATA);
     let (plain, data) = (dir(&daemon, "plain", "none"), typed_dir(&daemon, "DATA"));
     let mut rng = Rng::new(5);
-    // Each file is one stripe, and the share holds three of them.
+    // Each file is one stripe. Three such files fit in the 25% of the memory tier that this type may use.
     let all: Vec<_> = (0..8).map(|_| rng.bytes(3 * MIB)).collect();
     write(&plain.join("file"), &all[0]);
     let plain_stays = |daemon: &Daemon| {
@@ -196,7 +201,8 @@ fn type_over_its_share_spills_despite_free_memory() {
     let (found, from_disk) = read(&daemon, &data.join("5"));
     assert!(found == all[5] && from_disk == 0, "{from_disk} bytes from disk, and the share has room for it");
 
-    // After a crash, the daemon must compute the same usage and keep enforcing the share.
+    // After a crash, the daemon must report the same usage for this share of the memory tier, and must keep
+    // enforcing its limit.
     let before = share(&daemon, "s");
     assert!(before.0 >= 9 * MIB as u64 && before.1 == BUDGET / 4, "{before:?}");
     daemon.kill();
@@ -205,8 +211,8 @@ fn type_over_its_share_spills_despite_free_memory() {
     fill(&daemon, 6..8);
     plain_stays(&daemon);
 
-    // Data that is read returns to memory when the share grows, and all data spills when the share shrinks to
-    // zero.
+    // Enlarge this type's share of the memory tier: data that is read must move back from disk to RAM. Then
+    // shrink the share to zero: all of the type's data must move to disk.
     define_types(&daemon, "80%", DATA);
     wait_for("what was read", || read(&daemon, &data.join("0")).1 == 0);
     define_types(&daemon, "0%", DATA);
@@ -253,8 +259,8 @@ fn pinned_beyond_its_share_is_refused_by_the_write() {
     let pinned = dir(&daemon, "pinned", "ram").join("file");
     write(&pinned, &other);
 
-    // The limit must still apply after a crash, which preserves the tier, and after a clean stop, which
-    // empties it.
+    // The limit on pinned data must still apply after a restart. Test both a crash, which leaves the data in
+    // RAM, and a clean stop, which moves the data to disk.
     let full = share(&daemon, "s");
     let refuses = |daemon: &Daemon| {
         let error = fs::write(model.join("more"), rng.clone().bytes(4 * MIB)).expect_err("the share is full");
@@ -272,7 +278,7 @@ fn pinned_beyond_its_share_is_refused_by_the_write() {
     define_types(&daemon, "48M", BOTH);
     write(&model.join("more"), &other);
 
-    // When the share shrinks again, only unpinned data spills.
+    // Shrink the share of the memory tier again. Only unpinned data may move to disk.
     write(&data.join("next"), &other[..3 * MIB]);
     assert_eq!(read(&daemon, &data.join("next")).1, 0, "the share has room for it");
     define_types(&daemon, "1M", BOTH);

@@ -46,7 +46,7 @@ impl StallableNode {
         Self { daemon, power }
     }
 
-    /// Write a file and fsync it.
+    /// Writes a test file with contents derived from `seed`, and fsyncs it.
     fn put(&self, name: &str, seed: u64) -> io::Result<()> {
         let path = self.daemon.mem().join(name);
         with_timeout("write and fsync", move || {
@@ -65,10 +65,12 @@ impl StallableNode {
         })
     }
 
-    /// Stalls a subdirectory of the data directory, after dropping its segments from the page cache.
+    /// Makes I/O hang in `dir`, a subdirectory of the data directory, until the returned guard is dropped.
+    /// First drops the shard files in `dir` from the page cache, so that reads reach the disk.
     fn stall(&self, dir: &str) -> StallGuard {
         let below = self.daemon.state().join(dir);
-        // Open only this directory's segments, because another directory may already be stalled.
+        // Open only the segment files under `dir`. Another directory may already be stalled, and opening its
+        // files would hang.
         let segments = self.daemon.segments().into_iter().filter(|segment| segment.starts_with(&below));
         segments.for_each(|segment| drop_page_cache(&segment).expect("forget"));
         self.power.stall_dir(dir)
@@ -99,7 +101,7 @@ impl StallableNode {
         (status.code(), String::from_utf8([stdout, stderr].concat()).expect("text"))
     }
 
-    /// The exit code of `kos status`: 0 is ok, 4 degraded.
+    /// Returns the exit code of `kos status`: 0 if healthy, 4 if degraded.
     fn status(&self) -> Option<i32> {
         self.kos("status", &[]).0
     }
@@ -174,7 +176,8 @@ fn write_bypasses_newly_stalled_shard_dir() {
 #[test]
 fn fsync_with_stalled_shard_dir_survives_power_cut() {
     let mut machine = StallableNode::start();
-    // Create the segment files first, because the stall applies only to existing files.
+    // Write a file first, so that the daemon creates the files in which it stores shards. The stall applies
+    // only to files that already exist.
     machine.put("before", 1).expect("write");
     let stall = machine.power.stall_syncs("shards/1");
     machine.put("first", 2).expect("the others are enough");
@@ -252,7 +255,8 @@ fn stalled_metadata_sync_fails_changes_then_recovers() {
     machine.daemon.stop();
 }
 
-/// The first change blocks while appending to the metadata log, on the thread that serves the request.
+/// Stalls writes to the metadata log, not just syncs. The first metadata change therefore blocks the very
+/// thread that is serving its FUSE request.
 #[test]
 fn stalled_metadata_write_fails_changes_then_recovers() {
     let mut machine = StallableNode::start();
@@ -264,8 +268,8 @@ fn stalled_metadata_write_fails_changes_then_recovers() {
         let errno = result.expect_err("the metadata is stalled").raw_os_error();
         assert!(matches!(errno, Some(libc::EIO | libc::ETIMEDOUT)), "{errno:?}");
     };
-    // Issue more requests than there are FUSE threads, both in the blocked request's directory and in another
-    // one.
+    // Issue more mkdir calls than there are FUSE threads. Spread them over two parent directories, so that
+    // only some share a parent with the call that blocks first.
     let others: Vec<_> = (0..12)
         .map(|number| {
             let parent = if number % 2 == 0 { mem.clone() } else { mem.join("here") };
@@ -360,13 +364,15 @@ fn stalled_shard_dir_is_rebuilt_after_a_minute() {
         assert!(begun.elapsed() < DEADLINE, "{}", machine.control("events"));
         thread::sleep(Duration::from_millis(500));
     }
-    // After the rebuild another directory may stall, even though it now holds two shards of some stripes.
+    // After the rebuild, the file must stay readable when a second directory stalls, even though that
+    // directory now holds two shards of some stripes.
     let more = machine.stall("shards/0");
     machine.assert_contents("file", 1);
     drop((more, stall));
     machine.wait_until_healthy();
     machine.assert_contents("file", 1);
-    // Each shard is in a separate directory again, so any two directories may stall.
+    // Each shard of a stripe is in a separate directory again, so the file must stay readable when any two
+    // directories stall.
     let stall = [machine.stall("shards/1"), machine.stall("shards/2")];
     machine.assert_contents("file", 1);
     drop(stall);

@@ -12,7 +12,7 @@ use kos_tests::Daemon;
 use kos_tests::second_mount::SecondMount;
 use memmap2::MmapOptions;
 
-/// Slightly longer than the kernel caches attributes.
+/// How long to wait for the kernel's cached file attributes to expire.
 const CACHED: Duration = Duration::from_millis(1100);
 
 /// Returns a file's mtime and ctime, each as seconds and nanoseconds.

@@ -1,5 +1,6 @@
-//! An offline consistency check of a stopped node. It verifies that no reference dangles, all counters are
-//! correct, and the segments occupy exactly the space of the live shards.
+//! An offline consistency check of a stopped node. It verifies that the metadata has no dangling references
+//! and that all counters are correct. It also verifies that the segments (the files that store shards) occupy
+//! exactly as much space as the shards that are in use.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,7 +22,8 @@ const SHARDS: u8 = b's';
 pub(crate) struct Audit {
     /// Number of records in each metadata table, by key prefix.
     pub(crate) records: BTreeMap<char, usize>,
-    /// Total size of the live shards, which equals the space allocated to the segments.
+    /// Total size of the shards in use. The check has verified that this equals the disk space allocated to
+    /// the files that store them.
     pub(crate) bytes: u64,
 }
 
@@ -35,7 +37,8 @@ impl Audit {
         for pair in db.iterator(rocksdb::IteratorMode::Start) {
             let (key, value) = pair.expect("metadata");
             if key[0].is_ascii_lowercase() && key[0] != SHARDS {
-                // Other lowercase prefixes hold the node's private bookkeeping, which is not checked.
+                // Skip keys with a lowercase prefix, except for the shard index. They hold the node's private
+                // bookkeeping, which this check does not cover.
                 continue;
             }
             *records.entry(char::from(key[0])).or_default() += 1;

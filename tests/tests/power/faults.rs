@@ -1,5 +1,8 @@
-//! Tests with failpoints at every step of the commit path. An injected error must lose nothing and reach the
-//! affected caller. An injected abort must be recoverable like any other crash.
+//! Tests that inject a fault at each step of committing written data. A failpoint is a named place in the
+//! daemon's code where a test can inject an error or abort the process.
+//!
+//! An injected error must lose no data, and must be reported to the affected program. After an abort, the
+//! node must recover as it does from any other crash.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,17 +21,18 @@ use crate::{DISK_BYTES, PowerCutNode, walk, workers};
 
 const KINDS: [AccessPattern; 4] =
     [AccessPattern::Overwrite, AccessPattern::Append, AccessPattern::Replace, AccessPattern::Names];
-/// Longer than the kernel caches a directory entry.
+/// How long to wait for the kernel's cached directory entries to expire.
 const DENTRY_EXPIRY: Duration = Duration::from_millis(1500);
 /// Number of failpoints that are tested in parallel, each with its own daemon.
 const AT_ONCE: usize = 3;
-/// The failpoints that the workloads reach, each with the earliest hit at which the fault may fire.
+/// The failpoints (places where a fault can be injected) that the workloads reach. A number N means that the
+/// fault must not fire before the daemon reaches that failpoint for the Nth time.
 const UNDER_LOAD: [(&str, u64); 8] = [
     (fault::APPEND, 1),
     (fault::SHARD_DIR_SYNC, 1),
     (fault::SHARDS_DURABLE, 1),
-    // Skip the first hits of these three failpoints, which occur while the workloads' directories are
-    // created.
+    // Do not inject faults the first few times that these three failpoints are reached, because the test is
+    // then still creating the workloads' directories.
     (fault::METADATA_WRITE, 30),
     (fault::METADATA_WRITTEN, 30),
     (fault::LOG_SYNC, 30),
@@ -65,7 +69,9 @@ fn run(machine: &mut PowerCutNode, workers: &mut [FileWorkload]) -> Vec<Option<i
     })
 }
 
-/// Calls `check` for every failpoint with a random hit number, running `AT_ONCE` checks in parallel.
+/// Calls `check` for every failpoint in `UNDER_LOAD`, running `AT_ONCE` calls in parallel. The second
+/// argument of `check` is a random number N: the fault is to fire the Nth time that the daemon reaches the
+/// failpoint.
 fn each_point(check: impl Fn(&'static str, u64, Rng) + Sync) {
     let mut rng = Rng::new(seed());
     let mut points = Vec::new();
@@ -112,13 +118,13 @@ fn error_at_any_failpoint_is_reported_and_loses_nothing() {
         assert!(errors.iter().flatten().all(|e| e.raw_os_error() == Some(libc::EIO)), "{point}: {errors:?}");
         let errors = errors.iter().flatten().count();
         if point == fault::METADATA_WRITTEN {
-            // The change was applied despite the error, but the kernel shows the old entry until its cache
-            // expires.
+            // Wait for the kernel's cached directory entries to expire. At this failpoint the daemon applies
+            // the change but reports an error, so the kernel keeps the old entry.
             std::thread::sleep(DENTRY_EXPIRY);
         }
         match point {
-            // No caller sees these errors: a failed append uses another shard directory, and the other two
-            // affect only garbage.
+            // No program sees these errors. After a failed append, the daemon writes the shard to another
+            // directory. The other two failpoints affect only garbage collection.
             fault::APPEND | fault::COLLECTED | fault::FREE => assert_eq!(errors, 0, "{point}"),
             fault::SHARD_DIR_SYNC | fault::SHARDS_DURABLE | fault::LOG_SYNC => assert!(errors > 0, "{point}"),
             // The error may have hit the garbage collector instead of a workload.
@@ -194,7 +200,8 @@ fn memory_that_did_not_move_to_disk_is_still_there() {
     }
 }
 
-/// Overwrites all segments in shard directory 0 of a stopped node.
+/// Corrupts all shards in shard directory 0 by overwriting the files that store them. The node must be
+/// stopped.
 fn corrupt(machine: &PowerCutNode) {
     for entry in fs::read_dir(machine.daemon.state().join("shards/0")).expect("shard directory") {
         let path = entry.expect("entry").path();
@@ -214,7 +221,8 @@ fn repair_with_unknown_outcome_loses_no_shard() {
     machine.daemon.stop();
     corrupt(&machine);
     machine.daemon.program = faulty_daemon();
-    // Make every metadata write after startup report an error. Find the number of startup writes by trial.
+    // Make every metadata write after startup report an error. The number of writes during startup is
+    // unknown, so let more and more writes succeed until the daemon starts.
     let starts = (1..30).any(|pass| {
         let faults = format!("{}=io@{pass}x1000000", fault::METADATA_WRITTEN);
         machine.daemon.env = vec![("KOS_FAULTS".into(), faults)];
@@ -239,7 +247,8 @@ fn repair_with_unknown_outcome_loses_no_shard() {
 
 #[test]
 fn full_disk_is_reported_and_flush_is_retried() {
-    // A stripe write tries all six shard directories, so twelve failures make two fsyncs fail.
+    // Fail the first twelve shard writes with `ENOSPC`. This makes two fsync calls fail, because each call
+    // tries all six shard directories.
     let mut machine = faulty("append=nospace@1x12", 0);
     machine.daemon.spawn();
     let path = machine.daemon.mem().join("file");

@@ -27,7 +27,8 @@ fn submit_job(jobs: &Path, name: &str) -> u64 {
 fn ids_lost_in_power_cut_are_not_reused() {
     let mut machine = PowerCutNode::start(0);
     let (mem, jobs) = (machine.daemon.mem(), machine.daemon.mount().join("jobs"));
-    // Starting a job forces a sync. Later jobs wait for this long-running one, so that they stay unsynced.
+    // Start a long-running job for the later jobs to wait on. Those jobs must not start, because starting a
+    // job syncs the metadata, and the test needs the power cut to lose them.
     fs::write(jobs.join("first"), "#!/bin/sh\necho > \"$KOS_MOUNT\"/mem/begun\nsleep 1000\n").expect("drop");
     wait_for("its start", || mem.join("begun").exists());
     let (before, job) = (create_unsynced(&mem, "lost"), submit_job(&jobs, "lost"));

@@ -1,5 +1,7 @@
-//! Runs the power-cut workloads while killing the daemon instead. SIGKILL loses less data than a power cut,
-//! but the mount and the job launcher briefly outlive the daemon.
+//! Runs the workloads of the power-cut tests, but kills the daemon instead of cutting the power.
+//!
+//! SIGKILL loses less data than a power cut. It still needs its own test, because the mount and the process
+//! that launches jobs briefly outlive a killed daemon.
 
 use std::thread;
 use std::time::Duration;
@@ -10,7 +12,8 @@ use crate::load::{AccessPattern, FileWorkload};
 use crate::maintenance::{JobWorkload, SnapshotWorkload};
 use crate::{NEVER_STOP, walk};
 
-/// Returns the number of kills per run. The soak run raises it with `KOS_KILLS`.
+/// Returns how many times the test kills the daemon. The long-running soak tests raise the number with
+/// `KOS_KILLS`.
 fn kills() -> u64 {
     std::env::var("KOS_KILLS").map_or(5, |n| n.parse().expect("KOS_KILLS: a number"))
 }

@@ -1,5 +1,6 @@
-//! Tests for space leaks. After crashes, power cuts and garbage collection, the data directory must hold only
-//! the data of live files. After those are deleted, it must match an empty node.
+//! Tests for space leaks after crashes and power cuts. Once garbage collection has run, the data directory
+//! must hold only the data of existing files. After those files are deleted, it must hold no more than that
+//! of an empty node.
 
 use std::fs::{self, File};
 use std::panic::catch_unwind;
@@ -66,7 +67,8 @@ fn nothing_leaks_over_kills_and_cuts() {
         remove_files(worker.dir());
     }
     machine.daemon.stop();
-    // Restart, because startup frees the unlinked inodes that the kernel had not yet forgotten.
+    // Restart before checking for leaks. A deleted file's inode is not freed while the kernel still caches
+    // it, and the daemon frees such leftover inodes at startup.
     machine.daemon.spawn();
     let after = machine.audit();
     assert_eq!((after.bytes, &after.records), (0, &empty.records));

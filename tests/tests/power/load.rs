@@ -14,12 +14,15 @@ use crate::track::{ATTRIBUTE_BYTES_MAX, VersionTracker};
 
 /// Size beyond which the append workload truncates its file. Also bounds the offsets of overwrites.
 const LEN_MAX: usize = 1 << 20;
-/// Number of unsynced states after which a workload must sync. One write can add two states.
+/// A workload must sync once it has recorded this many unsynced versions of a file. One write can add two
+/// versions, because the kernel may split the write.
 const UNACKED_MAX: usize = 16;
 const PAGE_BYTES: usize = 4096;
-/// Size of the large file. It spans several stripes, which one fsync must still commit atomically.
+/// Size of the file that the `Large` workload writes. The file spans several stripes, and one fsync must
+/// commit all of them atomically.
 const LARGE: usize = 9 << 20;
-/// A duration shorter than the delay before dirty data is flushed in the background.
+/// How long a workload may assume that its writes stay buffered. The daemon's background flush starts only
+/// after a longer delay.
 const BEFORE_BACKGROUND_FLUSH: Duration = Duration::from_secs(4);
 
 /// The access pattern of a workload.
@@ -69,10 +72,11 @@ fn open_or_create(file: &mut VersionTracker, flags: i32) -> io::Result<File> {
     open(&file.path, flags)
 }
 
-/// Records the states that an upcoming write(2) can produce.
+/// Records the contents that the file may have if a crash occurs after an upcoming write(2).
 ///
-/// Linux splits a write that starts inside an uncached page, and first sends the part up to the page boundary
-/// (`fuse_fill_write_pages` in fs/fuse/file.c). A snapshot can force a flush between the two parts.
+/// The file may contain the whole write, or only the part up to the first page boundary. This is because
+/// Linux splits a write that starts inside an uncached page (`fuse_fill_write_pages` in fs/fuse/file.c), and
+/// a snapshot can force a flush between the two parts.
 fn write(file: &mut VersionTracker, at: usize, data: &[u8]) {
     let old = file.latest().clone().unwrap_or_default();
     let first = (at.next_multiple_of(PAGE_BYTES) - at).min(data.len());
@@ -113,7 +117,8 @@ impl FileWorkload {
         None
     }
 
-    /// Checks that every file is in a legal state, without treating that state as durable.
+    /// Checks that every file matches its last synced version or a later version. Unlike `check`, this does
+    /// not record the version that it finds as durable.
     pub(crate) fn check_now(&self) -> Result<(), String> {
         self.files.iter().try_for_each(|file| file.clone().check())
     }
@@ -234,8 +239,8 @@ impl FileWorkload {
         let mut handle = File::create(&new.path)?;
         new.push_version(Some(data.clone()));
         handle.write_all(&data)?;
-        // When an existing file is replaced, a crash must leave the old or the new contents even without this
-        // fsync.
+        // Sometimes skip the fsync if the rename will replace an existing file. Even without the fsync, a
+        // crash must leave that file with either its old or its new contents.
         if file.latest().is_none() || self.rng.below(3) > 0 {
             handle.sync_all()?;
             new.mark_durable();
@@ -285,7 +290,8 @@ impl FileWorkload {
         let begun = Instant::now();
         for (at, part) in (0..).step_by(LARGE / 9).zip(data.chunks(LARGE / 9)) {
             if begun.elapsed() > BEFORE_BACKGROUND_FLUSH {
-                // The writes are slow enough that a background flush may commit a partly written file.
+                // The writes have taken so long that a background flush may commit the partly written file.
+                // Record those contents as valid too.
                 let mut mixed = data[..at].to_vec();
                 mixed.extend_from_slice(old.get(at..).unwrap_or_default());
                 file.push_version(Some(mixed));

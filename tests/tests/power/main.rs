@@ -1,11 +1,13 @@
 //! Crash-consistency tests that cut a node's power under load.
 //!
-//! The data directory is on `PowerFs`, which loses, tears and reorders unsynced writes. After a cut, the node
-//! must start without help, all acknowledged data must be intact, and every file must match a state that it
-//! actually had. As a control, the same checks must fail if the disk or the daemon skips fsync.
+//! The data directory is on `PowerFs`, a simulated filesystem that loses, tears and reorders unsynced writes.
+//! After a power cut, the node must start without manual repair, all synced data must be intact, and every
+//! file must have contents that it really had at some point. To prove that these checks can detect a loss,
+//! other tests make the disk or the daemon skip fsync and expect the checks to fail.
 //!
-//! `load` and `maintenance` provide the workloads, `track` models the legal states of a file, and `audit` checks a
-//! stopped node for inconsistencies and leaks. `faults` adds failpoints, and `nodes` covers clusters.
+//! `load` and `maintenance` provide the workloads, and `track` models the contents that a file may have after
+//! a cut. `audit` checks a stopped node for inconsistencies and leaks. `faults` injects errors and aborts
+//! into the daemon, and `nodes` covers clusters.
 
 mod audit;
 mod faults;
@@ -35,12 +37,13 @@ use rustix::fs::XattrFlags;
 use rustix::mount::{UnmountFlags, unmount};
 
 const DISK_BYTES: u64 = 2 << 30;
-/// Maximum number of extra power cuts, used until every workload has completed at least one sync.
+/// Maximum number of extra rounds, each ending in a power cut. The test adds rounds only while some workload
+/// has not yet completed a sync.
 const MORE_CUTS: u64 = 30;
 /// A stop flag that is never set, for workloads that run until the power is cut.
 static NEVER_STOP: AtomicBool = AtomicBool::new(false);
 
-/// Returns the number of power cuts per run. The soak run raises it with `KOS_CUTS`.
+/// Returns the number of power cuts per test. The long-running soak tests raise it with `KOS_CUTS`.
 fn cuts() -> u64 {
     std::env::var("KOS_CUTS").map_or(5, |n| n.parse().expect("KOS_CUTS: a number"))
 }
@@ -191,7 +194,8 @@ fn fill(dir: &Path) {
         if write().is_err() {
             return;
         }
-        // Throttle the writes, so that garbage collection keeps the memory tier from spilling to disk.
+        // Throttle the writes, so that garbage collection can free the overwritten data in time. Otherwise
+        // the memory tier would fill up and move data to disk.
         std::thread::sleep(Duration::from_millis(5));
     }
 }

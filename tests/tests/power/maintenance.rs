@@ -25,7 +25,7 @@ fn sync(mount: &Path) -> io::Result<()> {
     File::open(mount.join("mem"))?.sync_all()
 }
 
-/// Names in a directory.
+/// Returns the names of the entries in `dir`.
 fn names(dir: &Path) -> Result<BTreeSet<String>, String> {
     let entries = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let entries = entries.map_err(|e| format!("{}: {e}", dir.display()))?;
@@ -154,7 +154,8 @@ impl JobWorkload {
         for (number, acked) in std::mem::take(&mut self.submitted) {
             let name = format!("job{number}");
             if !there.contains(&name) {
-                // An unacknowledged submission may leave a partial file, a rejected file, or nothing.
+                // The job does not exist, which is an error only if its submission was synced. An unsynced
+                // submission may leave a partial job file, a rejected job file, or nothing.
                 if acked {
                     return Err(format!("{name} is lost"));
                 }
@@ -163,7 +164,7 @@ impl JobWorkload {
             let dir = self.mount.join("jobs/by-name").join(&name);
             let status =
                 |what: &str| fs::read_to_string(dir.join(what)).map_err(|e| format!("{name}/{what}: {e}"));
-            // Jobs that had not started before the cut run now.
+            // Wait for the job to finish. If it had not started before the power cut, it runs now.
             wait_for("the job's end", || {
                 status("status")
                     .is_ok_and(|text| !text.contains("\"ready\"") && !text.contains("\"running\""))
@@ -198,7 +199,8 @@ fn run_maintenance(ctl: &Path) {
     }
 }
 
-/// Scattered small writes, so that there is something to compact.
+/// Makes small synced writes at random offsets until a call fails. This fragments the file, which gives
+/// compaction work to do.
 fn scatter(path: &Path, rng: &mut Rng) -> io::Result<()> {
     let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
     loop {

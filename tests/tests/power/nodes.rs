@@ -39,8 +39,8 @@ struct StorageNode {
 impl StorageNode {
     fn new(id: u16) -> Self {
         let root = tempfile::Builder::new().prefix("kos-store").tempdir().expect("temporary directory");
-        // Listen on 127.0.0.2. Outgoing connections use 127.0.0.1, so none can take the port while the node
-        // is down.
+        // Listen on 127.0.0.2, so that the port stays free while the node is down. On 127.0.0.1, an outgoing
+        // connection could take it as its source port.
         let port = TcpListener::bind("127.0.0.2:0").expect("a port");
         let state = root.path().join("state");
         fs::create_dir(&state).expect("state directory");
@@ -70,7 +70,8 @@ impl StorageNode {
         });
     }
 
-    /// Returns the sum of `of` over the node's segment files.
+    /// Applies `of` to the stat result of each segment (a file that stores shards) on this node, and returns
+    /// the sum.
     fn segments(&self, of: fn(&Metadata) -> u64) -> u64 {
         let shard_dirs = fs::read_dir(self.state().join("shards")).expect("shard directories");
         let files = shard_dirs.flat_map(|shard_dir| {
@@ -78,7 +79,7 @@ impl StorageNode {
         });
         let segments = files.map(|file| file.expect("file").path());
         let segments = segments.filter(|path| path.extension().is_some_and(|e| e == "kos"));
-        // An empty segment may be deleted concurrently.
+        // Skip files whose stat fails, because the node may delete an empty segment file at any time.
         segments.filter_map(|path| path.metadata().ok()).map(|file| of(&file)).sum()
     }
 
@@ -124,12 +125,14 @@ impl Drop for StorageNode {
 enum CutPoint {
     /// After an fsync has returned.
     Acked,
-    /// After an fsync during which the node was killed and restarted, between receiving a shard and syncing
-    /// it.
+    /// After an fsync that was disturbed by a restart: the node received a shard, and was killed and
+    /// restarted before it could sync that shard.
     Restarted,
-    /// After an fsync during which the node lost power, between receiving a shard and syncing it.
+    /// After an fsync that was disturbed by an earlier power cut: the node received a shard, and lost power
+    /// before it could sync that shard.
     PowerCycled,
-    /// At the named failpoint, on the given hit or up to three hits later.
+    /// When the node reaches the named failpoint for the Nth time. N is the given number plus a random number
+    /// from 0 to 3.
     At(&'static str, u64),
 }
 
@@ -138,13 +141,13 @@ const STEPS: [CutPoint; 10] = [
     CutPoint::Restarted,
     CutPoint::PowerCycled,
     CutPoint::At(fault::APPEND, 1),
-    // The shard is appended to a segment but not yet indexed.
+    // The shard's data is written, but its location is not yet recorded in the node's shard index.
     CutPoint::At(fault::METADATA_WRITE, 1),
-    // The shard is indexed but not yet synced.
+    // The shard's location is recorded in the node's shard index, but nothing is synced yet.
     CutPoint::At(fault::METADATA_WRITTEN, 1),
-    // Skip six hits, because startup may sync each of the six shard directories.
+    // Let the first six syncs succeed, because startup may sync each of the six shard directories.
     CutPoint::At(fault::SHARD_DIR_SYNC, 7),
-    // The shard directory is synced, but the shard index is not.
+    // The shard's data is synced, but the index that records its location is not.
     CutPoint::At(fault::LOG_SYNC, 1),
     CutPoint::At(fault::NODE_SYNCED, 1),
     CutPoint::At(fault::FREE, 1),
@@ -223,7 +226,8 @@ impl PowerCutCluster {
         self.node.kill();
         self.wait_until_unreachable("2");
         self.node.start(faults);
-        // The injected fault can fire before the cluster is healthy: a returning node frees its surplus shards.
+        // Also stop waiting if the injected fault has already aborted the node. That can happen before the
+        // cluster is healthy, because a node that reconnects frees the shards that it no longer needs.
         wait_for("good health", || !faults.is_empty() && self.node.has_exited() || self.health() == "ok\n");
     }
 
@@ -269,8 +273,8 @@ impl PowerCutCluster {
         Ok(())
     }
 
-    /// Writes a file while node 3's stalled disk holds up the fsync, and calls `disturb` once node 2 has
-    /// received its shards.
+    /// Writes and fsyncs a file, and calls `disturb` in the middle of the fsync, once node 2 has received its
+    /// shards. Stalls node 3's disk to keep the fsync from finishing before then.
     fn write_slowly(&mut self, disturb: impl FnOnce(&mut Self)) {
         let number = self.next;
         let (path, before) = (self.path(number), self.node.appended());
@@ -302,8 +306,8 @@ impl PowerCutCluster {
                 let pass = first + self.rng.below(4);
                 self.restart(&format!("{point}=abort@{pass}"));
                 if point == fault::FREE {
-                    // Node 2 has two shards of each file, so deleting two files hits the failpoint four
-                    // times.
+                    // Delete two files. Node 2 has two shards of each, so it reaches the failpoint for
+                    // freeing a shard four times.
                     let some: Vec<u64> = self.acked.drain(..2).collect();
                     some.iter().for_each(|&number| fs::remove_file(self.path(number)).expect("unlink"));
                 }
@@ -329,8 +333,10 @@ impl PowerCutCluster {
         self.lose_power(cut, &fully_stored)
     }
 
-    /// Cuts and restores the power of node 2 now. The files in `fully_stored` had all their shards, so they must then
-    /// be readable without node 3.
+    /// Cuts and restores the power of node 2, and checks that no synced file is lost.
+    ///
+    /// `fully_stored` lists the files that had all their shards before the cut. These files must be readable
+    /// afterwards even while node 3 is down, which proves that node 2 kept its shards.
     fn lose_power(&mut self, cut: PowerCut, fully_stored: &[u64]) -> Result<(), String> {
         let off = self.node.power_off();
         self.check(&self.acked).map_err(|e| format!("while it is away: {e}"))?;
@@ -423,7 +429,8 @@ fn nothing_acked_is_lost_when_all_nodes_lose_their_power() {
 fn stripe_lost_in_leader_power_cut_does_not_reappear() {
     let mut nodes = PowerCutCluster::start(seed());
     let (path, before) = (nodes.path(0), nodes.node.appended());
-    // A create can wait behind a stalled sync, and no shard would ever be written.
+    // Create the file before stalling the leader's metadata syncs. Otherwise the create could block behind a
+    // stalled sync, and no shard would ever be written.
     let mut file = File::create(path).expect("creates");
     let hang = nodes.leader.power.stall_syncs("meta");
     let off = thread::scope(|scope| {
@@ -448,7 +455,9 @@ fn stripe_lost_in_leader_power_cut_does_not_reappear() {
 #[test]
 fn shards_rebuilt_elsewhere_are_freed_on_returning_node() {
     let mut nodes = PowerCutCluster::start(seed());
-    // With the default code, the stripe would be written again as 2+2 and lack nothing.
+    // Set an explicit erasure code, so that the stripe is left with a missing shard when node 2 fails. With
+    // the default code, the leader would write the stripe again as 2+2, and there would be nothing to
+    // rebuild.
     rustix::fs::setxattr(nodes.leader.daemon.mem(), "user.kos.ec", b"2+1", rustix::fs::XattrFlags::empty())
         .expect("a code");
     nodes.write_slowly(|nodes| {

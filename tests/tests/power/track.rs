@@ -10,8 +10,8 @@ pub(crate) type FileVersion = Option<Vec<u8>>;
 /// Maximum size of the extended attribute values that the workloads set.
 pub(crate) const ATTRIBUTE_BYTES_MAX: usize = 4096;
 
-/// The legal post-crash states of one file or extended attribute, maintained by the only thread that modifies
-/// it.
+/// Tracks the contents that one file or extended attribute may have after a crash. Only one thread modifies
+/// the file, and that thread records each change here.
 #[derive(Debug, Clone)]
 pub(crate) struct VersionTracker {
     pub(crate) path: PathBuf,
@@ -42,7 +42,8 @@ impl VersionTracker {
         self.states.push(state);
     }
 
-    /// Marks the latest state as durable, which makes all earlier states illegal.
+    /// Records that the latest state has been synced. From now on, a crash must not bring back an earlier
+    /// state.
     pub(crate) fn mark_durable(&mut self) {
         self.states.drain(..self.states.len() - 1);
         self.acks += 1;
@@ -60,7 +61,8 @@ impl VersionTracker {
         self.states.len() - 1
     }
 
-    /// Checks after a crash that the file is in a legal state, and makes that state the new durable baseline.
+    /// Checks after a crash that the file is in its last synced state or a later one. Later checks treat the
+    /// state that was found as the last synced state.
     pub(crate) fn check(&mut self) -> Result<(), String> {
         self.observe().map_err(|e| format!("{}: {e}", self.path.display()))?;
         let found = self.states.pop().expect("just seen");

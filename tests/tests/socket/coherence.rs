@@ -179,8 +179,11 @@ fn mapping_sees_writes_from_other_mount() {
     daemon.stop();
 }
 
-/// Checks for a self-deadlock with separate read-only and write-only descriptors. A write holds page locks
-/// while it waits to upgrade the shared lease under which those pages were read.
+/// Checks that a mount does not deadlock with itself when a file is read through one descriptor and written
+/// through another.
+///
+/// The reads cache pages under a shared lease (the daemon's permission to cache data). A write needs an
+/// exclusive lease, and the kernel keeps those pages locked while the write waits for it.
 #[test]
 fn lease_upgrade_does_not_self_deadlock() {
     const LEN: usize = 64 << 10;
@@ -193,7 +196,8 @@ fn lease_upgrade_does_not_self_deadlock() {
         reader.read_exact_at(&mut vec![0; 2 * LEN], 0).expect("read");
         (reader, OpenOptions::new().write(true).open(path).expect("open"))
     };
-    // These descriptors use the page cache, because there is no other mount yet and the reader opens first.
+    // Open the file before the second mount exists, and open it for reading first. Under these conditions,
+    // both descriptors use the page cache.
     let here = open(&path);
     let second = SecondMount::mount(&daemon);
     let there = open(&second.mem().join("file"));
@@ -220,8 +224,8 @@ fn lease_upgrade_does_not_self_deadlock() {
     daemon.stop();
 }
 
-/// With the page cache, the kernel caches an append at the file size that it last saw, which may be stale.
-/// The data must not remain visible at that offset.
+/// The kernel puts appended data into the page cache at what it believes is the end of the file. That offset
+/// is wrong if another mount has appended in the meantime, and the data must then not stay visible there.
 #[test]
 fn append_is_not_cached_at_stale_offset() {
     const PART: usize = 8192;

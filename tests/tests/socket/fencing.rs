@@ -22,8 +22,8 @@ fn fenced_mount_reports_lost_writes_and_recovers() {
     let process = mount_pid(&daemon);
     let file = old_and_dirty(&daemon, &second);
     kill_process(process, Signal::STOP).expect("stop");
-    // The daemon soon fences the paused mount, so the read returns the data without that mount's buffered
-    // write.
+    // The paused mount cannot flush its buffered write. The daemon soon gives up waiting and rejects that
+    // mount's writes (fences it), so this read returns the old data.
     assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"old");
     fs::write(daemon.mem().join("file"), b"newer").expect("write");
     kill_process(process, Signal::CONT).expect("continue");

@@ -96,8 +96,8 @@ fn containers_have_their_own_users_in_a_volume() {
     assert!(!succeeds_as(SHIFT, &job(&shown, "theirs")), "it would run as the machine's root");
     assert!(succeeds_as(0, &job(&second, "ours")));
 
-    // Only a change by root preserves the setuid bit. This must hold even though the kernel omits the
-    // caller's ID on this kind of mount.
+    // Modifying a file must clear its setuid bit unless the caller is root. This must work even though the
+    // kernel omits the caller's user ID from requests on a mount that allows ID mapping.
     let file = mem.join("setuid");
     fs::write(&file, "text").and_then(|()| chown(&file, Some(1000), Some(1000))).expect("a file");
     for (uid, kept) in [(0, 0o4000), (1000, 0)] {

@@ -77,8 +77,8 @@ const CHANGES: [Change; 9] = [
 ];
 const PATHS: [&str; 6] = ["a", "a/sub", "a/sub/file", "a/file", "a/other", "a/empty"];
 
-/// Creates the test tree through the daemon's mount, and loads it into the second mount's kernel cache.
-/// Returns its path on both mounts.
+/// Creates the test tree through the daemon's embedded mount, and loads it into the kernel's cache for the
+/// second mount. Returns the tree's path on each of the two mounts.
 fn create_cached_tree((daemon, second, process): &(Daemon, SecondMount, Pid), name: &str) -> [PathBuf; 2] {
     let dirs = [daemon.mem(), second.mem()].map(|mem| mem.join(name));
     ["a/sub", "a/empty"].iter().for_each(|path| fs::create_dir_all(dirs[0].join(path)).expect("mkdir"));
@@ -125,7 +125,9 @@ fn kernel_cache_reflects_buffered_writes_and_renames() {
     }
     drop(file);
 
-    // On a rename, the kernel carries the dentry's cache timeout over to the new name.
+    // Rename a cached entry on the second mount, and then rename it again on the other mount. After the first
+    // rename, the kernel keeps the entry cached under its new name, so the second rename must invalidate that
+    // name.
     let dirs = create_cached_tree(&all, "renamed");
     rename(&dirs[1], "a/file", "a/new");
     rename(&dirs[0], "a/new", "a/other");
@@ -140,8 +142,9 @@ fn invalidation_preserves_submounts() {
     let point = dirs[1].join("a/empty");
     mount("none", &point, "tmpfs", MountFlags::empty(), None).expect("mount");
     fs::write(point.join("above"), b"").expect("write");
-    // End the second mount's read lease on the mount point, and invalidate what it has cached about the
-    // parent's entries.
+    // Through the other mount, create files in the directory that the tmpfs covers and in its parent. The
+    // second mount then invalidates what it has cached about both directories, which must not detach the
+    // tmpfs.
     fs::write(dirs[0].join("a/empty/below"), b"").expect("write");
     fs::write(dirs[0].join("a/new"), b"").expect("write");
     let is_there = point.join("above").exists();
@@ -171,8 +174,11 @@ fn kernel_cache_is_not_stale_after_daemon_restart_or_mount_pause() {
     shut_down(all);
 }
 
-/// Invalidating a dentry needs the kernel's directory lock, whose holder here waits for a paused mount. Other
-/// lookups must still proceed, and the mount must still exit when killed.
+/// A blocked dentry invalidation must not block other lookups, or keep the mount process from exiting when it
+/// is killed.
+///
+/// Invalidating a dentry needs the kernel's lock on the parent directory. The test blocks the invalidation
+/// with a call that holds this lock while it waits for another mount, which is paused.
 #[test]
 fn blocked_invalidation_blocks_neither_stat_nor_exit() {
     let all = mounted("dev");
@@ -191,11 +197,13 @@ fn blocked_invalidation_blocks_neither_stat_nor_exit() {
         let [dir, same] = [(); 2].map(|()| File::open(dirs[1].join("a")).expect("open"));
         fs::remove_file(third.mem().join(format!("{tries}/a/file"))).expect("unlink");
         let stopped = SuspendedProcess::new(other);
-        // This call holds the directory lock while it waits for the directory's lease. A `trusted.` attribute
-        // avoids an earlier permission check.
+        // This call holds the kernel's directory lock while it waits for the paused mount to give up its
+        // lease on the directory. Use a `trusted.` attribute, because for other attributes the kernel would
+        // run a permission check first.
         let holder = thread::spawn(move || fsetxattr(dir, "trusted.note", b"", XattrFlags::empty()));
         thread::sleep(Duration::from_millis(100));
-        // Stat only the directory itself, because looking up an entry in it would wait for the same lease.
+        // Stat only the directory itself. Looking up an entry in it would wait for the paused mount, as the
+        // `fsetxattr` call above does.
         same.metadata().expect("stat");
         let waits = sweeps();
         if waits {
@@ -213,8 +221,11 @@ fn blocked_invalidation_blocks_neither_stat_nor_exit() {
     shut_down(all);
 }
 
-/// Two mounts concurrently replace cached entries with ever longer files, and no stat may see an older,
-/// shorter file. Each rename holds the directory lock that dentry invalidation also needs.
+/// Two mounts repeatedly rename a longer file over a shorter one, while threads on both mounts stat the
+/// files. No stat may return a file that has already been replaced.
+///
+/// This also exercises lock contention: each rename holds the kernel's directory lock, which the mount needs
+/// in order to invalidate a dentry.
 #[test]
 fn polling_never_sees_replaced_entry() {
     const DIRS: usize = 12;
@@ -241,7 +252,7 @@ fn polling_never_sees_replaced_entry() {
         };
         let change = |side: usize| {
             wait_for("polls", || polls.iter().all(|polls| polls.load(Ordering::SeqCst) > 2000));
-            // In every other directory, one of the two mounts only reads.
+            // In odd-numbered directories, only one mount renames files and the other mount just reads.
             for len in (1..=CHANGES).filter(|_| side == 0 || nth % 2 == 0) {
                 let new = format!("new {side}");
                 File::create(dirs[side].join(&new)).and_then(|file| file.set_len(len)).expect("create");

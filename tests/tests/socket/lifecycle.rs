@@ -1,4 +1,5 @@
-//! Tests of a second mount's lifecycle: mounting, unmounting, and surviving daemon restarts.
+//! Tests of the lifecycle of a client mount (a `mount.kosfs` process): mounting, unmounting, and surviving
+//! daemon restarts.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -15,7 +16,7 @@ use crate::second_mount::*;
 fn a_second_mount_shows_the_same_tree() {
     let mut daemon = Daemon::start();
     let data = Rng::new(1).bytes(9 << 20);
-    // This data is still in the first mount's write buffer when the second mount starts.
+    // This data is still buffered in the daemon's embedded mount when the second mount starts.
     fs::write(daemon.mem().join("before"), &data).expect("write");
     let second = SecondMount::mount(&daemon);
     assert!(fs::read(second.mem().join("before")).expect("read") == data);
@@ -42,7 +43,8 @@ fn unmount_removes_session_records() {
             rocksdb::DB::open_for_read_only(&rocksdb::Options::default(), daemon.state().join("meta"), false);
         let db = db.expect("metadata");
         let keys = db.iterator(rocksdb::IteratorMode::Start).map(|pair| pair.expect("metadata").0);
-        // Count the session records and cached replies.
+        // Count the records that the daemon keeps for mounts: their sessions, and the replies saved in case a
+        // request is retried.
         keys.filter(|key| b"CK".contains(&key[0])).count()
     };
     let second = SecondMount::mount(&daemon);
@@ -51,8 +53,8 @@ fn unmount_removes_session_records() {
     assert!(records(&daemon) > 1, "its client may come back");
     daemon.spawn();
     fs::write(second.mem().join("more"), b"x").expect("write");
-    // The status can be a second out of date. Wait until it shows the reconnected mount, so that the next
-    // wait does not pass early.
+    // Before unmounting, wait until the status lists the reconnected mount. The status can be a second out of
+    // date, so it could otherwise show a single mount before the daemon has handled the unmount.
     wait_for_mounts(&daemon, 2);
     second.umount(false);
     wait_for_mounts(&daemon, 1);
@@ -102,7 +104,8 @@ fn a_subtree_is_a_mount_of_its_own() {
     daemon.stop();
 }
 
-/// Installs the helper as /sbin/mount.kosfs in a private mount namespace, so that mount(8) finds it.
+/// Checks that mount(8) and fstab entries can mount kosfs. The test installs the mount helper as
+/// /sbin/mount.kosfs inside a private mount namespace.
 #[test]
 fn mount_and_fstab_find_the_helper() {
     let mut daemon = Daemon::start();

@@ -1,4 +1,4 @@
-//! Locks of fcntl(2) and flock(2) between two mounts.
+//! Tests of fcntl(2) and flock(2) locks across two mounts.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -76,8 +76,9 @@ fn two_mounts_exclude_each_other() {
     daemon.stop();
 }
 
-/// Closing any descriptor of a file releases the process's POSIX locks on it. A lock that is granted after
-/// such a close must be released by the next close.
+/// Closing any descriptor of a file releases the process's POSIX locks on that file. Here, the process closes
+/// one descriptor while it is still waiting for a lock. Once the lock is granted, the next close must release
+/// it.
 #[test]
 fn lock_granted_after_close_is_released_by_next_close() {
     let mut daemon = Daemon::with_ram(0);
@@ -99,8 +100,8 @@ fn lock_granted_after_close_is_released_by_next_close() {
     daemon.stop();
 }
 
-/// With `release` consistency there are no leases. Acquiring a lock must then reveal everything written
-/// before the previous holder released it.
+/// With `release` consistency, a mount does not see another mount's writes immediately. A program that
+/// acquires a file lock must still see everything that the previous holder wrote before unlocking.
 #[test]
 fn lock_acquisition_reveals_previous_holders_writes() {
     const ROUNDS: u64 = 100;
@@ -234,7 +235,8 @@ fn locks_outlive_the_daemon() {
     take(&there, libc::F_WRLCK, (5, 5)).expect("lock");
     daemon.kill();
     daemon.spawn();
-    // The mount reclaims its lock from the new daemon before it answers this stat.
+    // Use a stat to wait for the mount to reconnect. The mount registers its lock with the new daemon before
+    // it answers.
     assert!(there.metadata().is_ok());
     let here = open(&daemon.mem(), "file");
     assert!(!is_free(&here, libc::F_RDLCK, (7, 1)) && is_free(&here, libc::F_WRLCK, (0, 5)));
@@ -250,7 +252,8 @@ fn sqlite_from_both_mounts_keeps_its_integrity() {
     let mut daemon = Daemon::with_ram(256 << 20);
     use_memory_class(&daemon);
     let second = SecondMount::mount(&daemon);
-    // SQLite uses its default rollback journal. Each insert depends on reading the current maximum.
+    // Run SQLite with its default rollback journal. Each transaction inserts the current maximum key plus
+    // one, so a stale read would produce a duplicate key.
     let sql = |dir: &Path, statements: &str| {
         run(Command::new("sqlite3")
             .args(["-bail", "-cmd", ".timeout 100000"])

@@ -1,9 +1,14 @@
 //! Tests of coherence between several mounts of one node.
 //!
-//! Most tests compare the daemon's own mount with a `mount.kosfs` process that connects through
-//! `STATE/kos.sock`. With `KOS_REMOTE` set, that mount connects over TCP instead. Under the default
-//! consistency, a change on one mount must be visible on the others immediately. The modules cover data,
-//! names, mappings, locks, caches, seals, and failures of the daemon, a mount or the network.
+//! Most tests use two mounts. The first is embedded in the daemon. The second is a client mount: a
+//! `mount.kosfs` process that connects through `STATE/kos.sock`, or over TCP if `KOS_REMOTE` is set.
+//!
+//! Under the default consistency setting, a change on one mount must be visible on the others immediately. To
+//! ensure this, a mount may cache or buffer data only while it holds a lease, a permission that the daemon
+//! takes back when another mount needs the data.
+//!
+//! The modules cover file data, names, mappings, locks, caches and sealed (immutable) files, as well as
+//! failures of the daemon, a mount or the network.
 
 mod coherence;
 mod fencing;

@@ -1,5 +1,5 @@
-//! Tests of shared mappings of one file on two mounts. Each mount must see the other's stores, and no store
-//! may be lost.
+//! Tests of shared mappings of one file on two mounts. Each mount must see what is written through the other
+//! mount's mapping, and no write may be lost.
 #![expect(unsafe_code, reason = "mmap")]
 
 use std::fs::{self, File, OpenOptions};
@@ -18,12 +18,16 @@ use crate::second_mount::*;
 
 const PAGE: usize = 4096;
 const PAGES: usize = 3;
-/// Number of 64-bit words per page that each of the two processes writes. Their words alternate.
+/// Number of 64-bit words per page that each of the two processes writes. One process writes the
+/// even-numbered words, and the other writes the odd-numbered words.
 const OWN: usize = PAGE / 8 / 2;
 /// Timeout for a test, far longer than a busy machine needs.
 const DEADLINE: Duration = Duration::from_secs(180);
-/// Environment variables for the [`maps`] child process: the file, which words it owns, the number of rounds,
-/// and whether it waits for the other process after each round.
+/// These environment variables configure the [`maps`] child process:
+/// - `FILE`: the file to map.
+/// - `OWNER`: 0 to write the even-numbered words, or 1 to write the odd-numbered words.
+/// - `ROUNDS`: the number of rounds.
+/// - `TURNS`: whether to wait for the other process after each round.
 const FILE: &str = "KOS_MAPS_FILE";
 const OWNER: &str = "KOS_MAPS_OWNER";
 const ROUNDS: &str = "KOS_MAPS_ROUNDS";
@@ -149,7 +153,7 @@ fn mapping_created_before_second_mount_stays_coherent() {
     }
     drop(other);
     second.umount(false);
-    // The first mapping must stay valid after its mount becomes the only one again.
+    // The first mapping must stay valid after the second mount is unmounted.
     assert_eq!((word(&first, 28), word(&first, 29)), (28, 29));
     set_word(&mut first, 1, 77);
     drop(first);
@@ -157,8 +161,10 @@ fn mapping_created_before_second_mount_stays_coherent() {
     daemon.stop();
 }
 
-/// The kernel ignores a new file size that arrives while it invalidates pages. A program that saw that size
-/// in stat could then get SIGBUS from its mapping, which the mount must prevent.
+/// While another mount extends a file, a mapping must be readable up to the size that stat reports.
+///
+/// The risk is that the kernel passes a new size on to stat, but does not store it if it arrives during a
+/// page invalidation. Accessing the new part of the file through a mapping would then raise SIGBUS.
 #[test]
 fn mapping_covers_reported_size_while_other_mount_extends_file() {
     const ADDED: u64 = 300;

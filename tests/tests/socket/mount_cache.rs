@@ -1,5 +1,5 @@
-//! Tests of a mount's own caches. Cache hits must not contact the daemon, and must never return stale
-//! results.
+//! Tests of the caches inside a client mount's process, as opposed to the kernel's caches. Cache hits must
+//! not contact the daemon, and must never return stale results.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::Write;
@@ -43,10 +43,10 @@ fn until_cached(daemon: &Daemon, act: impl Fn() + Sync) {
         wait_for("the daemon to pause", || state().contains("State:\tT"));
         let (sender, receiver) = mpsc::channel();
         thread::scope(|scope| {
-            // Run it twice, so that the second open also covers the preceding close.
+            // Run `act` twice, to check that closing a file and opening it again needs no daemon either.
             scope.spawn(|| sender.send([act(), act()]));
-            // Wait for less than a lease's lifetime. If a busy machine misses this timeout, the outer loop
-            // retries.
+            // Keep the pause short, because the mount may use its cache only until its lease from the daemon
+            // expires. If a busy machine misses this timeout, the outer loop retries.
             let is_done = receiver.recv_timeout(Duration::from_secs(1)).is_ok();
             drop(stopped);
             is_done
@@ -126,7 +126,7 @@ fn cache_hits_need_no_daemon_and_are_never_stale() {
         for (what, change) in CHANGES {
             until_cached(&daemon, || drop(describe(&second.mem(), name)));
             change(&dir);
-            // The daemon's own mount has no such cache, so it serves as the reference.
+            // Compare with the daemon's embedded mount, which does not have the client mount's cache.
             assert_eq!(
                 describe(&second.mem(), name),
                 describe(&daemon.mem(), name),
@@ -139,8 +139,10 @@ fn cache_hits_need_no_daemon_and_are_never_stale() {
     daemon.stop();
 }
 
-/// link(2) takes no lease on the file, so only the daemon's recall of read leases prevents a stale link
-/// count.
+/// A mount that polls a file's link count must never see a stale value.
+///
+/// Creating a hard link is a special case, because the mount that does it takes no lease on the file. The
+/// daemon itself must therefore revoke the read leases that let other mounts cache the file's attributes.
 #[test]
 fn polled_link_count_is_never_stale() {
     const LINKS: u64 = 80;
@@ -308,8 +310,9 @@ fn writes_in_a_row_need_no_daemon_and_quotas_stay_exact() {
     (0..100).for_each(|_| file.write_all(&BLOCK).expect("write"));
     until_cached(&daemon, || (&file).write_all(&BLOCK).expect("write"));
 
-    // Space that the mount reserved in advance must not bypass a new quota. Under a quota, nothing is
-    // reserved in advance.
+    // The mount has reserved space in advance, which lets it accept writes without asking the daemon. Set a
+    // quota now. The earlier reservation must not let writes exceed the quota, and the mount must stop
+    // reserving in advance.
     let written = fs::metadata(dirs[1].join("file")).expect("stat").len();
     let limit = written + 300 * BLOCK.len() as u64;
     set(&dirs[0], "trusted.kos.quota", &format!("bytes={limit}"));
@@ -345,8 +348,8 @@ fn negative_lookups_need_no_daemon_and_see_new_files() {
     let long = fs::metadata(there.join("n".repeat(256))).map_err(|e| e.raw_os_error());
     assert_eq!(long.map(drop), Err(Some(libc::ENAMETOOLONG)));
 
-    // Submitting a job by rename makes the mount remove the source name itself, while another link keeps the
-    // inode alive.
+    // Submit a job by renaming its file into `jobs`. The mount removes the old name itself in this case, and
+    // must not keep that name cached. A second hard link keeps the inode alive.
     fs::write(there.join("job"), "#!/bin/sh\ntrue\n").expect("write");
     fs::hard_link(there.join("job"), there.join("other")).expect("link");
     assert!(there.join("job").exists());
@@ -356,8 +359,10 @@ fn negative_lookups_need_no_daemon_and_see_new_files() {
     daemon.stop();
 }
 
-/// After a create, the mount answers the kernel's own attribute request from memory. A program's first fstat
-/// must not get that stale reply.
+/// The first fstat of a newly created file must see a write by another mount.
+///
+/// Right after a create, the kernel requests the file's attributes, and the mount answers from memory. The
+/// mount must not give that possibly stale answer to a program's fstat.
 #[test]
 fn first_stat_after_create_sees_other_mounts_write() {
     let (mut daemon, second) = mounted(true);

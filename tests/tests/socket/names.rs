@@ -120,7 +120,8 @@ fn cached_directory_needs_no_daemon() {
     let dir = second.mem().join("one/two");
     fs::create_dir_all(&dir).expect("mkdir");
     let pid = Pid::from_raw(daemon.pid().cast_signed()).expect("a pid");
-    // Pause the daemon for less than a lease's lifetime. Retry, because a busy machine may miss that window.
+    // Pause the daemon only briefly, because the mount may use its cache only until its lease from the daemon
+    // expires. Retry, because on a busy machine the lookups may not finish in that time.
     let known = (0..10).any(|_| {
         fs::metadata(&dir).expect("stat");
         assert_eq!(stat_fields(&dir.join("none")), Err(Some(libc::ENOENT)));

@@ -66,7 +66,8 @@ fn long_leader_outage_loses_neither_locks_nor_writes() {
     let (data, bytes) = (open(&second.mem(), "data"), vec![7; 3 << 20]);
     data.write_all_at(&bytes, 0).expect("write");
     daemon.kill();
-    // Stay down for longer than both the session timeout and the daemon's startup grace period.
+    // Keep the daemon down for longer than two timeouts: the time after which a mount's session expires, and
+    // the time that a restarted daemon waits for mounts to reconnect.
     thread::sleep(Duration::from_secs(6));
     thread::scope(|scope| {
         let written = scope.spawn(|| data.write_all_at(b"later", 0));
@@ -133,7 +134,8 @@ fn partitioned_mount_loses_locks_and_serves_no_stale_data() {
     let is_refused = |done: std::io::Result<()>| done.is_err_and(|e| e.raw_os_error() == Some(libc::EIO));
     assert!(is_refused(there.write_all_at(b"x", 0)) && is_refused(there.read_exact_at(&mut [0], 0)));
     assert!(is_refused(there.sync_all()) && !try_lock(&there));
-    // Its I/O on other files fails too, because the lock may have protected any of them.
+    // The program that lost the lock must also get errors on other files, because the lock may have protected
+    // any of them.
     assert!(
         is_refused(file.write_all_at(b"late", 0))
             && is_refused(fs::read(second.mem().join("file")).map(drop))

@@ -1,4 +1,5 @@
-//! Tests of passthrough reads of sealed files on a mount that connects over the Unix socket.
+//! Tests of FUSE passthrough on a client mount that connects over the Unix socket. With passthrough, the
+//! kernel reads a sealed (immutable) file straight from its cached copy.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -31,8 +32,8 @@ fn read_all(daemon: &Daemon, path: &Path, data: &[u8]) -> (File, Mmap, bool) {
     (file, mapping, daemon.metric("kos_bytes_read_total") == before)
 }
 
-/// Repeats `read_all` until it uses passthrough. A recently closed descriptor that is not yet released can
-/// prevent passthrough for the next open.
+/// Repeats `read_all` until the reads use FUSE passthrough. An open cannot use passthrough while the file is
+/// also open without it, and the kernel releases a closed descriptor only after a delay.
 fn read_passthrough(daemon: &Daemon, path: &Path, data: &[u8]) -> (File, Mmap) {
     let mut found = None;
     wait_for("a passthrough read", || {
@@ -99,11 +100,12 @@ fn killed_mount_releases_cache_entries_at_unmount() {
     let (file, mapping) = read_passthrough(&daemon, &second.mem().join("file"), &data);
     kill_process(process, Signal::KILL).expect("kill");
     wait_for_mounts(&daemon, 1);
-    // Programs can still read the files that they opened on the dead mount, so the seal must stay.
+    // Unsealing must fail, because programs can still read the file through descriptors that they opened on
+    // the dead mount.
     assert_eq!(unseal(&here), Err(Errno::BUSY));
     assert!(mapping[..] == data);
     drop((file, mapping));
-    // The kernel holds the passthrough backing file until the dead mount is unmounted.
+    // Unmount the dead mount. Until then, the kernel keeps the file's cached copy open for passthrough.
     second.umount(true);
     wait_for("the release", || unseal(&here).is_ok());
     assert_eq!(daemon.metric("kos_copies_bytes"), 0);
@@ -149,9 +151,10 @@ fn passthrough_reads_outlive_daemon() {
     daemon.stop();
 }
 
-/// Starts a process that opens `path` and reads it after receiving a line on stdin. The test cannot hold the
-/// file itself, because each child that it spawns would close an inherited descriptor and block on the paused
-/// mount.
+/// Starts a process that opens `path`, and reads the file after it receives a line on stdin.
+///
+/// The test process cannot keep the file open itself. Every child that it spawns would inherit the descriptor
+/// and close it, and that close would block while the mount is paused.
 fn reader(path: &Path) -> Child {
     let script = "exec 9<\"$1\"; echo; read go; cat <&9";
     let mut reader = Command::new("sh")
@@ -165,8 +168,9 @@ fn reader(path: &Path) -> Child {
     reader
 }
 
-/// A mount that reconnects after the daemon has stopped waiting for it may hold an outdated cache entry. New
-/// opens must not use that entry.
+/// A restarted daemon waits only a limited time for mounts to reconnect, and then allows sealed files to be
+/// unsealed and rewritten. A mount that reconnects later may still hold a cached copy of the old contents.
+/// New opens must not read that copy.
 #[test]
 fn stale_cache_entry_is_not_used_for_new_opens() {
     let Some(mut daemon) = start_if_passthrough(|| Daemon::with_ram(256 << 20)) else { return };
@@ -186,8 +190,8 @@ fn stale_cache_entry_is_not_used_for_new_opens() {
     write_sealed(&daemon, here.clone(), &other);
     drop(stopped);
     wait_for_mounts(&daemon, 2);
-    // The kernel uses one backing file for all opens of an inode. That file is now stale, so new opens must
-    // fail.
+    // New opens must fail while the reader still has the outdated cached copy open. They cannot use the new
+    // copy, because the kernel allows only one passthrough backing file per inode.
     wait_for("the refusal", || File::open(&there).is_err_and(|e| e.raw_os_error() == Some(libc::ESTALE)));
     assert!(OpenOptions::new().write(true).open(&there).is_err());
     writeln!(reader.stdin.as_ref().expect("stdin")).expect("write");

@@ -12,7 +12,8 @@ use rustix::fs::{FallocateFlags, copy_file_range, fallocate};
 
 use crate::second_mount::*;
 
-/// Maximum size of the test file. It spans several stripes, each of which can be leased separately.
+/// Maximum size of the test file. It spans several stripes, so that the two mounts can hold leases
+/// (permissions to cache data) on different parts of it.
 const BYTES_MAX: usize = 10 << 20;
 const STRIPE: usize = 4 << 20;
 const PAGE: usize = 4096;
@@ -20,7 +21,8 @@ const PAGE: usize = 4096;
 /// A byte range, as (offset, length).
 type Range = (usize, usize);
 
-/// One mount's view of the test file, with descriptors and a mapping that stay open across steps.
+/// The test file as accessed through one mount. The descriptors and the mapping stay open from one test step
+/// to the next.
 struct MountView {
     path: PathBuf,
     plain: Option<File>,
@@ -107,7 +109,7 @@ impl MountView {
         out
     }
 
-    /// Writes through the mapping, then publishes the change with msync.
+    /// Writes through the mapping, then calls msync so that the other mount can see the change.
     fn store(&mut self, off: usize, data: &[u8]) {
         let map = self.map(off + data.len());
         map[off..off + data.len()].copy_from_slice(data);
@@ -215,8 +217,8 @@ fn change(side: &mut MountView, rng: &mut Rng, align: usize, bytes: &mut Vec<u8>
 /// Checks a random range, and sometimes the file size, against the model on every mount.
 fn compare(sides: &mut [MountView], rng: &mut Rng, align: usize, bytes: &[u8], step: &str) {
     for (nth, side) in sides.iter_mut().enumerate() {
-        // Stat only occasionally, because it needs a lease on the whole file and the test should mostly use
-        // range leases.
+        // Check the size only occasionally. A stat makes the mount take a lease on the whole file, whereas
+        // this test is mainly meant to exercise leases on byte ranges.
         if rng.below(4) == 0 {
             let size = fs::metadata(&side.path).expect("stat").len();
             assert_eq!(size, bytes.len() as u64, "{step}: size at {nth}");
@@ -263,7 +265,7 @@ fn alternate(align: usize, steps: usize) {
     daemon.stop();
 }
 
-/// Returns the number of steps per run. The soak run raises it with `KOS_STEPS`.
+/// Returns the number of random operations per test. The long-running soak tests raise it with `KOS_STEPS`.
 fn steps() -> usize {
     std::env::var("KOS_STEPS").map_or(500, |n| n.parse().expect("KOS_STEPS: a number"))
 }

@@ -1,4 +1,5 @@
-//! Tests of range leases, which let two mounts use different parts of one file.
+//! Tests of range leases. A range lease is the daemon's permission for a mount to cache and buffer one byte
+//! range of a file. Two mounts can thus use different parts of a file without waiting for each other.
 #![expect(unsafe_code, reason = "mmap")]
 
 use std::fs::{self, File, OpenOptions};
@@ -41,14 +42,15 @@ fn disjoint_ranges_do_not_block_each_other() {
     let mut model = Rng::new(5).bytes(3 * STRIPE as usize);
     fs::write(dirs[0].join("file"), &model).expect("write");
     let [first, other] = dirs.clone().map(|dir| open(&dir.join("file")));
-    // The first mount leases stripe 0 and the end of the file. The second leases stripe 1 and has an
-    // unflushed write there.
+    // These writes give the first mount leases on stripe 0 and on the end of the file. The second mount gets
+    // a lease on stripe 1, and keeps an unflushed write there.
     write(&first, 10, b"one");
     write(&first, 3 * STRIPE, b"long");
     write(&other, STRIPE + 10, b"two");
     write(&first, 20, b"three");
     kill_process(process, Signal::STOP).expect("stop");
-    // The following calls must not recall a lease from the paused mount, which would end its session.
+    // These calls stay within the first mount's ranges, so the daemon must not ask the paused mount to give
+    // up its lease. If it did, the paused mount would fail to answer and would lose its session.
     write(&first, 30, b"four");
     assert_eq!(read(&first, 10, 3), b"one");
     write(&first, 3 * STRIPE, b"longer");
@@ -138,8 +140,9 @@ fn load(map: *const u8, off: u64) -> u64 {
     unsafe { std::ptr::read_volatile(map.add(off as usize).cast()) }
 }
 
-/// Both mounts access pages around a stripe boundary through mmap, write and read. Page locks and leases must
-/// not deadlock, no store may be lost, and no value may go backwards.
+/// Both mounts access the pages around a stripe boundary through mmap, write and read. The kernel's page
+/// locks must not deadlock with the mounts' range leases. No write may be lost, and no reader may see an
+/// older value after a newer one.
 #[test]
 fn contention_at_stripe_boundary_does_not_deadlock() {
     const ROUNDS: u64 = 150;
@@ -169,7 +172,8 @@ fn contention_at_stripe_boundary_does_not_deadlock() {
                     }
                 }
             }));
-            // Also use write(2) on both sides of the boundary. Each writer has its own words.
+            // Also use write(2) on both sides of the stripe boundary. Each writer thread uses different bytes
+            // of a page.
             writers.push(scope.spawn(move || {
                 let file = OpenOptions::new().write(true).open(path).expect("open");
                 for round in 1..=ROUNDS {
@@ -211,8 +215,9 @@ fn contention_at_stripe_boundary_does_not_deadlock() {
     daemon.stop();
 }
 
-/// Checks for a deadlock: the kernel suspends writeback during a truncate, while a lease recall waits for
-/// writeback.
+/// Truncating a file that has dirty mapped pages must not deadlock. The risk is that a mount must write back
+/// dirty pages before it gives up its lease to the other mount, but the kernel suspends writeback during a
+/// truncate.
 #[test]
 fn truncate_with_dirty_mappings_does_not_deadlock() {
     const ROUNDS: u64 = 60;

@@ -20,7 +20,8 @@ fn a_snapshot_has_what_every_mount_has_buffered() {
     let (dirs, tops) = ([daemon.mem(), second.mem()], [daemon.mount(), second.dir().to_path_buf()]);
     for (round, taker) in [0, 1, 1, 0].into_iter().enumerate() {
         let name = format!("s{round}");
-        // Use one size that spans several stripes and one that is stored inline.
+        // Use two file sizes: one that spans several stripes, and one that is small enough to be stored in
+        // the metadata.
         let written = [9_000_000, 700].map(|len| rng.bytes(len));
         let file_of = |nth: usize| dirs[nth % 2].join(format!("file{nth}"));
         for nth in 0..4 {
@@ -63,7 +64,8 @@ fn a_snapshot_right_after_a_start_has_what_was_buffered_before() {
         .expect("sh");
     let mut output = [0; 8];
     writer.stdout.as_mut().expect("piped").read_exact(&mut output).expect("it says so");
-    // Pause the mount, so that it reclaims its leases only some time after the new daemon starts.
+    // Pause the mount to delay its reconnection. When the snapshot is requested, the new daemon then does not
+    // yet know that this mount has buffered writes.
     kill_process(process, Signal::STOP).expect("stop");
     daemon.kill();
     daemon.spawn();
@@ -78,7 +80,8 @@ fn a_snapshot_right_after_a_start_has_what_was_buffered_before() {
     let found = fs::read(snapshot.join("file")).expect("read");
     drop(writer.stdin.take());
     let kept = writer.wait().expect("sh").success();
-    // The snapshot must have the new data, unless the machine was so busy that the mount's session expired.
+    // The snapshot must contain the buffered write. The exception is a machine so busy that the paused
+    // mount's session expired, in which case the write is lost and the writer's sync fails.
     assert_eq!(found, if kept { b"new" } else { b"old" });
     second.umount(false);
     daemon.stop();
@@ -108,7 +111,8 @@ fn clean_shutdown_flushes_all_mounts() {
 
 #[test]
 fn sync_makes_other_mounts_buffers_durable() {
-    // Sync both through the `ctl` file and by fsync on the root, as `kos sync` does.
+    // Test both ways to sync all mounts: the `sync` command of the node's `ctl` file, and fsync on the
+    // mount's root directory. `kos sync` uses the latter.
     let by_ctl = |daemon: &Daemon| daemon.ctl("sync");
     let by_root =
         |daemon: &Daemon| File::open(daemon.mount()).and_then(|root| root.sync_all()).expect("fsync");

@@ -16,7 +16,8 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg}
 
 use crate::second_mount::*;
 
-/// Length of the greeting, which consists of the protocol name and a message format number.
+/// Length of the greeting that each side sends at the start of a connection. The greeting consists of the
+/// protocol name and a message format number.
 const GREETING_BYTES: usize = 25;
 /// The open-file limit given to the daemon, from which its connection limit is derived.
 const FILES: usize = 1064;
@@ -43,7 +44,7 @@ fn helper_errors_name_the_cause() {
     let helper = || Command::new(binary("mount-kosfs"));
     let (code, output) = run(helper().arg(&good).arg("/no/such/directory"));
     assert_eq!((code, output.contains("/no/such/directory")), (Some(32), true), "{output}");
-    // Copy the helper to a directory from which the user `nobody` can run it.
+    // Copy `mount.kosfs` to a directory from which the user `nobody` can run it.
     let open = tempfile::tempdir().expect("temporary directory");
     fs::set_permissions(open.path(), Permissions::from_mode(0o755)).expect("chmod");
     let copy = open.path().join("mount.kosfs");
@@ -87,11 +88,11 @@ fn become_nobody() {
     assert_eq!(done, 0, "setresuid");
 }
 
-/// Sends the start of a client greeting, and returns everything received until the server closes or the read
-/// times out.
+/// Sends the first bytes of the protocol handshake. Returns everything that the daemon sends until it closes
+/// the connection or the read times out.
 fn say_hello(mut stream: &UnixStream) -> String {
     stream.set_read_timeout(Some(Duration::from_secs(5))).expect("timeout");
-    // A server that refuses may have closed already.
+    // Ignore errors, because a daemon that refuses the connection may already have closed it.
     let _refused = stream.write_all(b"kosfs/");
     let mut output = vec![0; 512];
     let mut have = 0;
@@ -101,7 +102,8 @@ fn say_hello(mut stream: &UnixStream) -> String {
     String::from_utf8_lossy(&output[..have]).into_owned()
 }
 
-/// Returns the daemon's greeting, which it sends in reply to a client that uses another protocol.
+/// Returns the daemon's greeting, the first bytes that it sends on a connection. The test obtains them by
+/// sending an HTTP request, because the daemon answers an unknown protocol with its greeting.
 fn greeting_of(daemon: &Daemon) -> [u8; GREETING_BYTES] {
     let mut other = UnixStream::connect(daemon.state().join("kos.sock")).expect("connect");
     other.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("write");
@@ -115,7 +117,8 @@ fn greeting_of(daemon: &Daemon) -> [u8; GREETING_BYTES] {
 fn another_build_is_refused_by_both_ends() {
     let mut daemon = Daemon::start();
     let own = greeting_of(&daemon);
-    // The daemon logs a mismatch only once per client process, so this must be the test's first connection.
+    // The daemon must have logged the HTTP request that `greeting_of` sent. That has to be the test's first
+    // connection, because the daemon logs a protocol mismatch only once per client process.
     wait_for("the daemon's line", || daemon.log().contains("uses protocol \"GET / HT\""));
     let mut other = own;
     other[GREETING_BYTES - 2] ^= 1;
@@ -132,7 +135,7 @@ fn another_build_is_refused_by_both_ends() {
         daemon.log()
     );
 
-    // Now simulate a daemon of another build, which the helper must refuse.
+    // Now simulate a daemon from a different build of kosfs. `mount.kosfs` must refuse to use it.
     let mount_point = SecondMount::unmounted();
     let elsewhere = tempfile::tempdir().expect("temporary directory");
     let socket = elsewhere.path().join("kos.sock");
@@ -143,8 +146,8 @@ fn another_build_is_refused_by_both_ends() {
             scope.spawn(|| {
                 while !ended.load(Ordering::SeqCst) {
                     let (mut stream, _) = listener.accept().expect("accept");
-                    // Keep the connection until the helper closes it. Ignore errors, because a probe
-                    // connection closes immediately.
+                    // Keep the connection open until `mount.kosfs` closes it. Ignore errors, because a client
+                    // that only checks whether the socket is listening disconnects immediately.
                     let _gone = stream.write_all(greeting);
                     let _closed = stream.read_to_end(&mut Vec::new());
                 }
@@ -180,7 +183,7 @@ fn garbage_input_does_not_affect_other_clients() {
             let header = [(len as u32).to_le_bytes(), 0_u32.to_le_bytes()].concat();
             frame.splice(0..0, header);
         }
-        // The daemon may close the connection at the first invalid byte.
+        // Ignore errors, because the daemon may close the connection at the first invalid byte.
         let _refused = stream.write_all(&frame);
         drop(stream);
         if round % 50 == 0 {
@@ -192,8 +195,9 @@ fn garbage_input_does_not_affect_other_clients() {
     daemon.stop();
 }
 
-/// Counts the daemon's descriptors for the test's file. Other descriptors are ignored, because connections
-/// close with a delay.
+/// Counts the daemon's open descriptors for the `kosfs-garbage` file, whose descriptors the test sends over
+/// the socket. Counting all descriptors would be unreliable, because the daemon closes connections with a
+/// delay.
 fn open_files(daemon: &Daemon) -> usize {
     let entries = fs::read_dir(format!("/proc/{}/fd", daemon.pid())).expect("descriptors");
     let targets = entries.filter_map(|entry| fs::read_link(entry.expect("a descriptor").path()).ok());

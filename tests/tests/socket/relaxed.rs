@@ -1,5 +1,6 @@
-//! Tests of the `release` and `eventual` values of `user.kos.consistency`, under which mounts share files
-//! without leases.
+//! Tests of the `release` and `eventual` values of `user.kos.consistency`. With these weaker settings, mounts
+//! cache a file without taking leases from the daemon, so one mount's writes become visible to the others
+//! only later.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -47,8 +48,8 @@ fn open_after_close_or_fsync_sees_earlier_writes() {
         file.write_all_at(&data, off as u64).expect("write");
         let before = model.clone();
         model[off..off + data.len()].copy_from_slice(&data);
-        // Unreleased writes are not recalled, so the other mount may see old data, or new data if a flush has
-        // happened.
+        // The writer has not closed or synced the file yet, and a read on the other mount does not force a
+        // flush. That read may therefore return the old data, or the new data if a flush happened anyway.
         let found = read(&open(other));
         assert!(found == before || found == model, "step {step}: neither old nor new");
         unseen += usize::from(found == before);
@@ -62,7 +63,7 @@ fn open_after_close_or_fsync_sees_earlier_writes() {
     }
     assert!(unseen > 0, "each write was seen at once: leases are at work");
     second.umount(false);
-    // Pages cached while there were two mounts must not stay stale once only one remains.
+    // After the second mount is gone, the remaining mount must not serve stale pages that it cached earlier.
     assert!(fs::read(&paths[0]).expect("read") == model);
     daemon.stop();
 }

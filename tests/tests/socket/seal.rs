@@ -1,4 +1,4 @@
-//! Tests of sealed files that are accessed through two mounts.
+//! Tests of sealed (immutable) files that are accessed through two mounts.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::Write;
@@ -58,8 +58,8 @@ fn the_last_close_of_both_mounts_seals() {
     a.write_all(b"a").expect("write");
     b.write_all(b"b").expect("write");
     drop(a);
-    // Write another file through the same mount, so that the FUSE release of `a` has arrived before
-    // continuing.
+    // Write another file through the same mount. This gives the daemon time to receive the FUSE release
+    // request for `a`, which the kernel sends asynchronously after the close.
     fs::write(daemon.mem().join("after"), b"x").expect("write");
     b.write_all(b"c").expect("the other mount can still write");
     assert!(!is_sealed());
@@ -70,8 +70,8 @@ fn the_last_close_of_both_mounts_seals() {
     daemon.stop();
 }
 
-/// Starts a daemon and a second mount, which connects over TCP if `remote` is true. There is no memory tier, and
-/// so no passthrough.
+/// Starts a daemon and a second mount, which connects over TCP if `remote` is true. The daemon gets no RAM
+/// for caching sealed files, so reads never use FUSE passthrough.
 fn mounted(remote: bool) -> (Daemon, SecondMount) {
     let mut daemon = Daemon::unstarted(0);
     if remote {
@@ -82,12 +82,14 @@ fn mounted(remote: bool) -> (Daemon, SecondMount) {
     (daemon, second)
 }
 
-/// Seals a recently closed file, retrying until its FUSE release has arrived.
+/// Seals a recently closed file. Retries, because sealing fails until the kernel has reported the close to
+/// the mount.
 fn seal_closed(path: &Path) {
     wait_for("the seal", || setxattr(path, SEAL, b"1", XattrFlags::empty()).is_ok());
 }
 
-/// Asks the leader over RPC for a file's seal, as a mount does.
+/// Returns the `Seal` value that identifies the contents of a sealed file. Asks the daemon over RPC, as a
+/// mount does.
 fn seal_of(daemon: &Daemon, path: &Path) -> Seal {
     let options = ClientOptions {
         server: Address::Socket(daemon.state().join("kos.sock")),
@@ -130,7 +132,8 @@ fn pages_stay_in_each_mount_as_long_as_the_seal() {
             });
             fs::set_permissions(writer, Permissions::from_mode(0o640)).expect("chmod");
             if seed == 1 {
-                // Try to evict the pinned pages, as concurrent tests or memory pressure can do at any time.
+                // Try to evict the file's pages, as concurrent tests or memory pressure could at any time.
+                // `pin_pages` above must keep them in the page cache.
                 caches::drop_unused_inodes();
                 fadvise(File::open(&there).expect("open"), 0, None, Advice::DontNeed).expect("fadvise");
             }
@@ -176,8 +179,8 @@ fn file_extended_on_other_mount_before_seal_reads_in_full() {
     }
 }
 
-/// A mount reads from its node's cache entry while that entry is still being filled. The test fills the entry
-/// in place of the node.
+/// A mount must be able to read from the local cached copy of a sealed file while that copy is still being
+/// filled. Normally the node writes the copy; here the test writes it instead.
 #[test]
 fn page_cache_misses_are_served_from_partial_cache_entry() {
     const HALF: usize = 2 << 20;
@@ -185,7 +188,8 @@ fn page_cache_misses_are_served_from_partial_cache_entry() {
     let there = second.mem().join("file");
     fs::write(&there, Rng::new(5).bytes(2 * HALF)).expect("write");
     seal_closed(&there);
-    // Give the cache entry different contents from the file, to reveal where reads are served from.
+    // Give the cached copy different contents from the real file, so that the test can tell which of the two
+    // a read used.
     let copied = Rng::new(6).bytes(2 * HALF);
     let (dir, seal) = (sealed_cache_paths::dir(&daemon.state()), seal_of(&daemon, &there));
     fs::create_dir_all(&dir).expect("folder");

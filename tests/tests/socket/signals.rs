@@ -57,8 +57,8 @@ fn a_killed_reader_does_not_wait_for_the_daemon() {
     fs::write(daemon.mem().join("file"), Rng::new(1).bytes(1 << 20)).expect("write");
     let second = SecondMount::mount_with(&daemon, "", &long_timeout_options());
     let file = File::open(second.mem().join("file")).expect("open");
-    // The kernel sends a FUSE interrupt only for the first signal, so also test a kill that follows a handled
-    // signal.
+    // Also test SIGKILL after a signal that the program handles. This case differs because the kernel sends a
+    // FUSE interrupt only for the first signal.
     for before in [None, Some(Signal::USR1)] {
         let stopped = stop(&daemon);
         let reader = reader(&file);
@@ -76,8 +76,8 @@ fn a_killed_reader_does_not_wait_for_the_daemon() {
     daemon.stop();
 }
 
-/// More readers block than the mount initially has threads, so the FUSE interrupts are queued behind their
-/// requests.
+/// Blocked readers must be killable even if they outnumber the mount's initial threads. In that case, the
+/// FUSE interrupts are queued behind the read requests.
 #[test]
 fn many_blocked_readers_are_all_killable() {
     let mut daemon = Daemon::start();
@@ -85,7 +85,8 @@ fn many_blocked_readers_are_all_killable() {
     let second = SecondMount::mount_with(&daemon, "", &long_timeout_options());
     let file = second.mem().join("file");
     let files: Vec<_> = (0..30).map(|_| File::open(&file).expect("open")).collect();
-    // Acquire the lease first, so that the readers wait only for the daemon's reply.
+    // Read the file once, so that the mount already holds its lease (the permission to read and cache the
+    // file). The readers then block only while waiting for the daemon's reply to their reads.
     fs::read(&file).expect("read");
     let stopped = stop(&daemon);
     let readers: Vec<_> = files.iter().map(reader).collect();

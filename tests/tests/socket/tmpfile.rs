@@ -38,8 +38,8 @@ fn linked_tmpfile_is_visible_on_other_mount() {
         assert_eq!(fs::read_dir(&other).expect("list").count(), nth);
         link(&file, &maker.join(&name)).expect("link");
         assert!(fs::read(other.join(&name)).expect("read") == bytes);
-        // Let the other mount change the directory, then check that it still sees writes through the original
-        // descriptor.
+        // Change the directory through the other mount. That mount must still see later writes to the
+        // `O_TMPFILE` descriptor.
         fs::write(other.join("more"), b"x")
             .and_then(|()| fs::remove_file(other.join("more")))
             .expect("names");
@@ -59,7 +59,8 @@ fn linked_tmpfile_is_visible_on_other_mount() {
     daemon.stop();
 }
 
-/// A killed mount's unnamed files are freed, including unlinked files that only this mount had open.
+/// When a mount process is killed, the daemon must free the nameless files that only this mount had open.
+/// That covers both `O_TMPFILE` files and unlinked files.
 #[test]
 fn killed_mounts_unnamed_files_are_freed() {
     let (mut daemon, second) = mounts();
@@ -118,8 +119,9 @@ fn open_tmpfiles_survive_daemon_restart() {
     daemon.stop();
 }
 
-/// After a hot restart, the inherited mount state does not include files open on other mounts. Such files
-/// must survive even if they are unlinked.
+/// An unlinked file that is open on a client mount must survive when the supervisor restarts a crashed
+/// daemon. The new daemon inherits only the open files of its embedded mount, so it must not assume that
+/// other unlinked files are unused.
 #[test]
 fn unlinked_files_open_on_other_mount_survive_hot_restart() {
     let mut daemon = Daemon::unstarted(0);

@@ -1,5 +1,6 @@
-//! Tests of the watchdog, which invalidates the kernel's caches when a mount process is paused for longer
-//! than its session lasts.
+//! Tests of the watchdog, a child process of each client mount. If the mount process is paused until its
+//! session with the daemon expires, the watchdog invalidates the kernel's caches so that programs cannot read
+//! stale data.
 #![expect(unsafe_code, reason = "mmap")]
 
 use std::fs::{self, File, OpenOptions};
@@ -76,7 +77,7 @@ impl MappingReader {
 
 impl Drop for MappingReader {
     fn drop(&mut self) {
-        // The reader may already have died of SIGBUS.
+        // Ignore errors, because the reader may already have died of SIGBUS.
         let _ended = self.process.kill();
         self.process.wait().expect("its end");
     }
@@ -107,12 +108,14 @@ fn mappings_of_paused_mount_show_no_stale_data() {
         file.write_all_at(&[2; PAGE], 0).expect("write");
     }
     readers.iter_mut().for_each(MappingReader::read);
-    // A stale page would be read immediately, whereas an invalidated page blocks until the mount resumes.
+    // Keep the mount paused while the readers access their pages. A reader with a stale page would print the
+    // old byte now, whereas a reader whose page was invalidated blocks until the mount resumes.
     thread::sleep(Duration::from_millis(500));
     drop(stopped);
     for (reader, name) in readers.iter_mut().zip(&names) {
         let output = reader.next_line();
-        // A page fault may fail while the session is lost, which kills the reader with SIGBUS.
+        // Also accept a reader that died without output. A page fault may fail until the mount has a new
+        // session with the daemon, and that kills the reader with SIGBUS.
         assert!(output == "byte 2\n" || output.is_empty(), "{name}: {output}");
     }
     drop((readers, stored, changed));
@@ -130,7 +133,8 @@ fn mappings_of_paused_mount_show_no_stale_data() {
 fn watchdog_exits_with_its_mount() {
     let mut daemon = Daemon::with_ram(0);
     for killed in [false, true] {
-        // The status may still name the process of the last round.
+        // Wait until the previous round's mount has left the status, or `mount_pid` could return that mount's
+        // PID.
         wait_for_mounts(&daemon, 1);
         let second = SecondMount::mount(&daemon);
         let process = mount_pid(&daemon);

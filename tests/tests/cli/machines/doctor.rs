@@ -1,14 +1,15 @@
-//! `kos doctor` on a cluster of several machines.
+//! Tests of `kos doctor` on a cluster of several machines.
 
 use kos_tests::wait_for;
 use serde_json::Value;
 
 use super::{Machine, cluster};
 
-/// A `date` command that is an hour ahead. Machines in namespaces share the real clock.
+/// A script that replaces the `date` command with a wrapper that is an hour ahead. The test cannot change the
+/// clock itself, because all simulated machines share the host's clock.
 const FAST_CLOCK: &str = r#"mv /usr/bin/date /usr/bin/real-date
 printf '#!/bin/sh\nexec real-date -d "1 hour" "$@"\n' >/usr/bin/date; chmod 755 /usr/bin/date"#;
-/// An NVIDIA display controller without a driver.
+/// A script that creates fake sysfs entries for an NVIDIA GPU that has no driver.
 const DRIVERLESS_GPU: &str = "cd /sys/bus/pci; mount -t tmpfs none devices; mkdir devices/gpu
 echo 0x10de >devices/gpu/vendor; echo 0x030200 >devices/gpu/class";
 
@@ -46,7 +47,7 @@ fn doctor_finds_problems_on_other_machines() {
         for check in ["fuse", "ports", "clock", "users"] {
             assert_found(&findings, machine, check, "ok", "");
         }
-        // The results of these checks depend on the host that runs the test.
+        // Assert only that these checks ran, because their results depend on the host that runs the test.
         for check in ["kernel", "disks", "gpus"] {
             let matches = |finding: &Value| finding["machine"] == machine.name() && finding["check"] == check;
             assert!(findings.iter().any(matches), "{check}: {findings:#?}");
@@ -65,7 +66,8 @@ fn doctor_finds_problems_on_other_machines() {
     assert_found(&findings, second, "clock", "ok", "");
     assert_found(&findings, third, "users", "ok", "");
 
-    // Each remaining machine reports the closed port itself.
+    // Stop one follower. Each of the two remaining machines must report that it cannot connect to that
+    // follower's port.
     let stopped = (0..3).rev().find(|&nth| !machines[nth].is_leader()).expect("a follower");
     machines[stopped].kos(&["down"]);
     wait_for("the worker to stop", || {

@@ -67,7 +67,7 @@ fn leader_crash_fails_over_without_errors() {
     };
     let node = leading.processes().into_iter().find(is_node).expect("its node");
     kill_process(node, Signal::KILL).expect("kills");
-    // Wait for the process to exit, or `kos up` would consider it still running.
+    // Wait for the killed process to exit. Otherwise `kos up` would think that the node is still running.
     wait_for("its end", || !leading.processes().contains(&node));
     leading.kos(&["up"]);
     third.write("new", &data[11..]);
@@ -180,7 +180,8 @@ fn cluster_restarts_at_new_addresses_after_power_loss() {
         assert!(machines[1].read("new") == data[5..]);
     };
     restart(&machines, 78, 0);
-    // Force a failover, then repeat the restart with a leader that did not create the cluster.
+    // Force a failover, so that the leader is no longer the machine that created the cluster. Then restart
+    // all machines at new addresses once more.
     machines[0].write("value", b"old");
     machines[0].expect(&["bash", "-c", "python3 -c \"$1\" > /var/lib/values &", "bash", READ]);
     let values = machines[0].root().join("var/lib/values");
@@ -230,7 +231,8 @@ fn programs_on_partitioned_leader_resume_after_failover() {
     let output =
         |file: &str| fs::read_to_string(machines[0].root().join("var/lib").join(file)).unwrap_or_default();
     wait_for("the first output", || output("values").contains("old\n") && output("synced").contains("9\n"));
-    // Leave the leader with the only mount, so that nothing recalls its leases.
+    // Unmount on both followers. With no other mount to compete with, the mount on the leader's machine keeps
+    // its leases (its permissions to cache data and buffer writes).
     machines[1..].iter().for_each(|other| drop(other.expect(&["umount", "/kos"])));
     thread::sleep(Duration::from_secs(3));
     switch.expect(&["ip", "link", "set", "port1", "down"]);
@@ -334,7 +336,8 @@ fn each_machine_can_lead_fail_and_rejoin() {
             assert!(opened.join().expect("no error").ends_with("words\n"));
             exercised.join().expect("no error");
         });
-        // The old leader does not know this file, and must not free its shards when it returns.
+        // Write a file while the old leader is away. Its metadata has no record of the file, but it must not
+        // free the file's shards when it returns.
         let later = format!("later-{round}");
         machines[others[1]].write(&later, &data[round + 9..]);
         let next = *others.iter().find(|other| machines[**other].is_leader()).expect("a new leader");
@@ -351,7 +354,7 @@ fn each_machine_can_lead_fail_and_rejoin() {
         };
         wait_for("its end", is_over);
         machines[leader].kos(&["up", "--tier-ram", "64M"]);
-        // Ignore the result, because the writer may have exited already.
+        // Stop the `SYNC` script on the old leader, unless it has already exited.
         machines[leader].kill_by_argument(&acked);
         let (synced, there) = (synced(), machines[next].read(&acked));
         assert!(!synced.is_empty());

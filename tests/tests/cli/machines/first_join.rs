@@ -1,4 +1,5 @@
-//! The first join turns a standalone node into a Raft member, whichever options the node was started with.
+//! Tests of what happens to a standalone node when another machine joins it for the first time. The node must
+//! become a member of a Raft cluster, whichever options it was started with.
 
 use std::fs;
 use std::thread;
@@ -8,7 +9,8 @@ use kos_tests::{Rng, copy_binary, wait_for};
 use super::{Machine, form_cluster, join_args, lan};
 use crate::test_env::LEN;
 
-/// Holds a lock and appends numbers without fsync until a stop file appears. Prints how many it wrote.
+/// A script that holds a file lock and appends numbers, without fsync, until `/var/lib/stop` exists. It then
+/// syncs the file and prints how many numbers it wrote.
 const HOLD: &str = "
 import fcntl, os, time
 file = os.open('/kos/mem/numbers', os.O_CREAT | os.O_WRONLY | os.O_APPEND)
@@ -67,7 +69,8 @@ fn locks_buffered_writes_jobs_and_socket_mounts_survive_the_first_join() {
         numbers.lines().map(str::parse).eq((1..=count.trim().parse().expect("a number")).map(Ok::<u32, _>))
     );
 
-    // The busy agent still has the name of the host.
+    // While its job is running, the agent stays registered under the host name instead of `node-1`. Draining
+    // `node-1` must still apply to that agent.
     for (command, state) in [("drain", "draining"), ("undrain", "up")] {
         first.expect(&["sh", "-c", &format!("echo {command} > /kos/nodes/node-1/ctl")]);
         wait_for(command, || worker_state(first, &first.name()).as_deref() == Some(state));
@@ -78,7 +81,7 @@ fn locks_buffered_writes_jobs_and_socket_mounts_survive_the_first_join() {
         worker_state(first, "node-1").is_some() && worker_state(first, &first.name()).is_none()
     });
 
-    // The socket's old path works for the existing mount and for a new one.
+    // The socket path from before the join must still work, both for the existing mount and for a new mount.
     for _ in 0..2 {
         first.expect(&["cmp", "/mnt/mem/numbers", "/kos/mem/numbers"]);
         first.expect(&["sh", "-c", "umount /mnt && mount -t kosfs /var/lib/kosfs/kos.sock /mnt"]);

@@ -13,8 +13,8 @@ use super::{Machine, cluster};
 /// Time within which a failed machine's job must restart elsewhere: the documented 10 seconds, plus slack for
 /// a busy host.
 const RESCHEDULE_MAX: Duration = Duration::from_secs(10 + 3);
-/// If a failover completes within this time, agents find the new leader soon enough that their jobs must not
-/// restart.
+/// The longest failover after which the test still requires that jobs were not restarted. Within this time,
+/// the agents that run the jobs find the new leader soon enough to keep them.
 const SEAMLESS_FAILOVER_MAX: Duration = Duration::from_secs(5);
 
 fn now() -> Duration {
@@ -44,8 +44,11 @@ impl Machine {
         self.run(&["cat", &format!("/kos/jobs/by-name/{name}/{file}")]).1
     }
 
-    /// Starts a `submit_ticker` job on a chosen machine without pinning it there, by temporarily occupying the
-    /// nodes and cores listed in `busy`.
+    /// Starts a `submit_ticker` job that runs on none of the nodes in `busy`, but may be rescheduled to them
+    /// later.
+    ///
+    /// Each entry of `busy` is a node name and a number of cores. Filler jobs occupy those cores until the
+    /// ticker job has started elsewhere.
     fn submit_ticker_avoiding(&self, name: &str, busy: &[(&str, usize)]) {
         for (number, (node, cores)) in busy.iter().enumerate() {
             self.submit_job(
@@ -115,8 +118,8 @@ fn machine_failure_reschedules_only_its_jobs_within_seconds() {
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
 }
 
-/// Length of the leader's outage in seconds. It exceeds both an agent's lease and the time that the leader
-/// waits for an agent.
+/// Length of the leader's outage in seconds. It exceeds two timeouts: the lease that lets an agent run jobs
+/// without hearing from the leader, and the time that the leader waits for a silent agent.
 const OUTAGE_SECS: u64 = 12;
 
 #[test]
@@ -200,7 +203,8 @@ fn partitioned_job_pauses_before_rescheduling_and_suspension_persists() {
     assert!(second.spinner_is_paused());
     let (_, paused_ticks) = second.spinner().expect("its process");
     cable("up");
-    // The old attempt must be killed without running again. Exiting may itself use a tick or two of CPU time.
+    // The job now runs on the other machine, so its paused process on this machine must be killed without
+    // being resumed. Allow two clock ticks of CPU time for the exit itself.
     wait_for("its end", || {
         second.spinner().inspect(|(_, ticks)| assert!(*ticks <= paused_ticks + 2)).is_none()
     });

@@ -62,16 +62,16 @@ fn machines_join_and_one_may_be_cut_off() {
     first.kos(&["upgrade"]);
     first.expect(&["touch", &stays("work/go")]);
     assert_eq!(first.expect(&["cat", &stays("wait"), &stays("stdout")]), "0\n1\n");
-    // During the upgrade another machine may have led. The other two machines cannot reach each other, so
-    // wait until the original leader is back and the replicas are in sync.
+    // Wait until node 1 is the leader again and the metadata replicas are in sync. Another machine may have
+    // become leader during the upgrade, but only node 1 has a link to both other machines.
     wait_for("node 1 to lead", || first.is_leader() && first.status()["leader_may_fail"] == true);
     let moves = |file: &str| format!("/kos/jobs/by-name/moves/{file}");
     let options = format!("--on=!node={}", first.expect(&["uname", "-n"]).trim());
     first.submit_job("moves", &options, "until [ -e go ]; do sleep 0.1; done; echo $KOS_ATTEMPT");
     let runs_on = |node| first.run(&["cat", &moves("why")]).1 == format!("it runs on node-{node}\n");
     wait_for("the job", || runs_on(2) || runs_on(3));
-    // Disconnect the job's machine. The other two continue and restart the job, and the machine catches up
-    // when it returns.
+    // Disconnect the machine that runs the job. The other two machines must keep working and restart the job.
+    // The disconnected machine must catch up once it is reconnected.
     let (cut_off, other, cable, goes_to) =
         if runs_on(2) { (second, third, "to1", 3) } else { (third, second, "to2", 2) };
     first.expect(&["ip", "link", "set", cable, "down"]);

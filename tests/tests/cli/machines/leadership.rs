@@ -49,7 +49,8 @@ fn max_failover_latency(machines: &[Machine], action: impl FnOnce(&Machine)) -> 
     wait_for("a new leader", || {
         machines.iter().enumerate().any(|(nth, one)| nth != old_leader && one.is_leader())
     });
-    // Wait for a new file, which shows that the blocked operation has finished and its latency was printed.
+    // Wait until the probe script writes another file. By then, the operation that the failover blocked has
+    // finished and the script has printed its latency.
     let more = "touch /var/lib/now; until [ /kos/mem/made-8 -nt /var/lib/now ]; do sleep 0.1; done";
     other.expect(&["timeout", "60", "sh", "-c", more]);
     let last = output().lines().last().map(|line| line.parse().unwrap_or_else(|_| panic!("{line}")));
@@ -65,8 +66,8 @@ fn leader_can_crash_or_stop_and_rejoin() {
     machines[0].write("other", &data[7..]);
     assert!(machines[0].is_leader() && machines.iter().all(|machine| machine.status()["nodes_up"] == 3));
 
-    // Let the leader run for a while first, so that its successor does not have to wait for the old leader's
-    // mount.
+    // Let the leader run for a while before killing it. If a leader fails soon after it starts, the next
+    // leader has to wait for the mount on the failed machine, which would add to the measured latency.
     thread::sleep(Duration::from_secs(6));
     // Take the link down too, because a machine without power does not even reset its connections.
     let cable = format!("port{}", leader(&machines) + 1);
@@ -171,7 +172,8 @@ fn soak_history_survives_a_failover() {
     let old_leader = leader(&machines);
     let survivor = &machines[(old_leader + 1) % 3];
     let history = || survivor.run(&["cat", "/kos/sys/history"]).1;
-    // Mounts fetch the history as often as it grows, so they have the first row long before the third row exists.
+    // `/kos/sys/history` is a table to which the leader periodically adds a row. Mounts fetch the table at
+    // the same interval, so by the time it has three rows they have long had the first row.
     wait_for("three rows", || history().lines().count() > 3);
     let first_row = history().lines().nth(1).expect("a row").to_owned();
 

@@ -20,7 +20,8 @@ fn job_runs_where_its_input_is_cached() {
     let leader = &machines[0];
     leader.write("file", &Rng::new(3).bytes(12_000_000));
     leader.expect(&["setfattr", "-n", "user.kos.seal", "-v", "1", "/kos/mem/file"]);
-    // The first of these jobs makes node 3 cache the file.
+    // Run the job on node 3 repeatedly until it reports that all its data is local. The first run makes node
+    // 3 cache the file.
     wait_for("a copy on the third machine", || run(leader, "node=node-3").1 == "\"all of its data, 12 MB\"");
     let host = leader.expect(&["uname", "-n"]);
     for _ in 0..4 {
@@ -29,8 +30,9 @@ fn job_runs_where_its_input_is_cached() {
     }
 }
 
-/// The leader's mount still holds a lease on the whole tree from when it was the only mount. Its writes must
-/// nevertheless be visible to a job on another machine.
+/// A job on another machine must see what the leader's mount has just written. This is a special case because
+/// that mount was once the only mount, and still holds a lease that lets it buffer writes anywhere in the
+/// tree.
 #[test]
 fn the_first_job_on_another_machine_finds_what_was_just_written() {
     let (machines, _switch) = cluster(3);

@@ -146,7 +146,8 @@ fn forgotten_machine_stays_excluded_after_failover() {
         assert!(code == Some(1) && output.contains("not in the same cluster"), "{output}");
     };
     is_outside();
-    // After the key change, the remaining machines keep their access and a new machine can join.
+    // Forgetting a member replaced the cluster's signing key. The remaining machines must keep their access,
+    // and a new machine must be able to join.
     let new = join(&machines[0], 7, &["--tier-ram", "64M"]);
     machines.push(new);
     for machine in machines.iter().chain([&mount_only[1]]) {

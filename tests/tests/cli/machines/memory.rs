@@ -1,4 +1,5 @@
-//! The memory tier of a cluster: its size, and files that are pinned in it.
+//! Tests of a cluster's memory tier (the RAM that nodes use for file data): resizing it, and pinning files so
+//! that they stay in it.
 
 use kos_tests::{Rng, wait_for};
 
@@ -22,7 +23,8 @@ fn pinned_files_stay_in_memory_until_it_is_full() {
     writer.write("pinned/file", &data);
     wait_for("its shards", || usage(leader, "ram_bytes_used") >= 12 * MIB);
 
-    // Files that are not pinned move to disk to make room for each other.
+    // Write an unpinned file that is larger than the memory tier. Only unpinned data may move to disk to make
+    // room, so the pinned file must stay in RAM.
     writer.expect(&["sh", "-ec", "head -c 200M /dev/urandom >/kos/mem/other/large; rm /kos/mem/other/large"]);
     let is_on_disk = |machine: &Machine| {
         machine

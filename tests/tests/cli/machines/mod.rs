@@ -232,9 +232,11 @@ impl Machine {
 }
 
 impl Machine {
-    /// Kills the processes that have this argument. `pkill` would also reach the host, whose PIDs all machines share.
+    /// Kills this machine's processes that have `argument` on their command line. Use this instead of
+    /// `pkill`, which would also match processes outside this machine because all machines share the host's
+    /// PID namespace.
     fn kill_by_argument(&self, argument: &str) {
-        // A process may exit in the meantime.
+        // Ignore errors, because a process may have exited since it was listed.
         self.processes_with_option(&[argument])
             .into_iter()
             .for_each(|pid| _ = kill_process(pid, Signal::KILL));

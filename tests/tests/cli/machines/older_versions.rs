@@ -1,7 +1,11 @@
-//! Stored clusters that used the replication protocol before Raft migrate when they start.
+//! Tests that a cluster created by an older version, whose replication protocol predates Raft, migrates to
+//! Raft when it starts.
 //!
-//! In `legacy-crashed`, all three machines of release 0.1.0 were killed after the file `before` was synced. In
-//! `legacy-failover`, machine 1 was killed first, machine 2 took over, and the file `after` was synced as well.
+//! The tests start from archived data directories of three machines:
+//! - `legacy-crashed`: all three machines ran release 0.1.0 and were killed after the file `before` was
+//!   synced.
+//! - `legacy-failover`: the same, except that machine 1 was killed first. Machine 2 took over, and the file
+//!   `after` was synced as well.
 
 use std::fs;
 use std::thread;
@@ -12,7 +16,8 @@ use super::{Machine, lan};
 
 const UP: [&str; 3] = ["up", "--tier-ram", "64M"];
 
-/// Returns three stopped machines with a stored state, and their switch.
+/// Boots three machines and unpacks the data directories of the archived cluster `name` on them, without
+/// starting kosfs. Returns the machines and their network switch.
 fn restore(name: &str) -> ([Machine; 3], Machine) {
     let machines = [(); 3].map(|()| Machine::boot());
     let switch = lan(&machines);
@@ -28,7 +33,8 @@ fn start_together(machines: &[Machine]) {
     thread::scope(|scope| machines.iter().for_each(|machine| drop(scope.spawn(|| machine.kos(&UP)))));
 }
 
-/// Each stored file repeats its own name.
+/// Asserts that a file from an archived cluster has its original contents, which are the file's name repeated
+/// on every line.
 fn assert_intact(machine: &Machine, name: &str) {
     let expected: Vec<u8> = format!("{name}\n").bytes().cycle().take(700_000).collect();
     assert!(machine.read(name) == expected, "{name} has changed");

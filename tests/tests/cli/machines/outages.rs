@@ -1,5 +1,8 @@
-//! Tests of network outages that outlast a mount's session. The fenced mount must lose only the writes and
-//! locks that conflict with another client's, and must report those losses.
+//! Tests of network outages so long that the leader fences a mount, which means that it ends the mount's
+//! session and rejects its writes.
+//!
+//! When the mount reconnects, it must lose only the writes and locks that conflict with what another client
+//! did in the meantime. It must also report those losses.
 
 use std::fs;
 use std::thread;
@@ -8,8 +11,11 @@ use kos_tests::wait_for;
 
 use super::{Machine, cluster};
 
-/// Locks `argv[1].lock` unless the name ends in `-unlocked`, writes to `argv[1]` without fsync, and continues after the outage.
-/// Prints what each later step returned.
+/// A script that has a buffered write pending during a network outage.
+///
+/// It locks the file `<argv[1]>.lock`, unless `argv[1]` ends in `-unlocked`, and writes to `argv[1]` without
+/// fsync. Once `/var/lib/continue` exists, it writes again, calls fsync and creates a new file. It prints
+/// `ok` or the errno for each of these three steps.
 const WRITER: &str = "
 import errno, fcntl, os, sys, time
 path = sys.argv[1]
@@ -31,12 +37,16 @@ steps = [lambda: os.write(file, b'after'), lambda: os.fsync(file), lambda: os.cl
 print(*map(outcome, steps), flush=True)
 ";
 
-/// Runs [`WRITER`] on `writer` across an outage, during which `meanwhile` runs on `other`. Returns the outcomes that it printed.
+/// Starts [`WRITER`] on one machine and disconnects that machine while another machine runs the shell command
+/// `meanwhile`. Returns what `WRITER` prints after the outage.
+///
+/// `machines` holds, in order, the machine that runs `meanwhile`, the machine that runs `WRITER`, and the
+/// network switch.
 fn across_outage(machines: [&Machine; 3], name: &str, meanwhile: &str) -> String {
     across_outage_and(machines, name, meanwhile, || ())
 }
 
-/// Like [`across_outage`], and calls `before_return` at the end of the outage.
+/// Like [`across_outage`], but also calls `before_return` just before it reconnects `writer`.
 fn across_outage_and(
     [other, writer, switch]: [&Machine; 3],
     name: &str,
@@ -72,7 +82,8 @@ fn fenced_mount_loses_only_what_another_client_took_and_reports_it() {
     assert_eq!(other.read("moved"), b"before,after");
     writer.kos(&["sync"]);
 
-    // Another client writes the file, so the buffered write is lost. The lock is still held.
+    // Another client writes the file during the outage, so the script's buffered write is lost. The script
+    // keeps its lock.
     assert_eq!(across_outage(all, "taken", "printf theirs, >taken"), "ok EIO ok\n");
     assert_eq!(other.read("taken"), b"theirs,after");
     let (code, said) = writer.try_kos(&["sync"]);
@@ -81,8 +92,8 @@ fn fenced_mount_loses_only_what_another_client_took_and_reports_it() {
     let events = other.expect(&["cat", "/kos/sys/events"]);
     assert!(events.contains("lost /mem/taken: /kos on node-2"), "{events}");
 
-    // Another client takes the lock. A lock can protect any file, so all further changes by its former holder
-    // must fail.
+    // Another client takes the script's lock during the outage. All later changes by the script must fail,
+    // even changes to other files, because a lock can be used to protect any file.
     assert_eq!(across_outage(all, "locked", "flock -w 20 locked.lock true"), "EIO EIO EIO\n");
     assert_eq!(other.read("locked"), b"");
 }
@@ -110,8 +121,8 @@ fn buffered_writes_of_a_fenced_mount_survive_a_change_of_leader() {
     assert_eq!((taken.as_str(), other.read("taken-unlocked")), ("ok EIO ok\n", b"theirs,after".to_vec()));
 }
 
-/// Four threads change names and attributes until `/var/lib/stop` exists. Every step fails if the one before it was skipped or
-/// applied twice.
+/// A script in which four threads create, modify, rename and delete files until `/var/lib/stop` exists. The
+/// operations depend on each other, so the script fails if an operation is skipped or applied twice.
 const CHANGES: &str = "
 import os, threading
 def fail(failure):
@@ -168,8 +179,8 @@ fn closed_files_survive_the_loss_of_the_writers_machine() {
     }
 }
 
-/// A job that always has buffered writes until the file `end` exists. An attempt that starts after that only
-/// appends `again`.
+/// A job that appends to a file without fsync, so that it always has buffered writes. It stops once the file
+/// `end` exists. If the job is restarted after that, it appends the word `again` and exits.
 const JOB: &str = "exec python3 -c \"
 import os, time
 file = os.open('/kos/mem/output', os.O_WRONLY | os.O_APPEND)
@@ -187,7 +198,8 @@ fn job_whose_output_was_discarded_runs_again() {
     other.expect(&["sh", "-c", "install -m 666 /dev/null /kos/mem/output"]);
     other.submit_job("writes", "--on=node=node-2 --writes=/kos/mem", JOB);
     wait_for("the job's write", || worker.expect(&["cat", "/kos/mem/output"]).starts_with('x'));
-    // Only the mount is stopped, so the job keeps its worker.
+    // Pause only the mount process. The machine's agent keeps running, so the scheduler leaves the job where
+    // it is.
     let mounts = worker.processes_with_option(&["mount.kosfs"]);
     let signal =
         |signal| mounts.iter().for_each(|pid| rustix::process::kill_process(*pid, signal).expect("a signal"));

@@ -127,22 +127,23 @@ fn write_past_a_hung_disk(count: usize) {
     machines[count - 1].expect(&["sh", "-ec", disk]);
     let (machines, _switch) = form_cluster(machines);
     let (writer, hung) = (&machines[1], &machines[count - 1]);
-    // A node restarts when it first receives the cluster state. The restart needs the disk, so wait for it
-    // before freezing.
+    // Before freezing the disk, wait until the node has restarted. A node restarts once, when it first
+    // receives the cluster state, and it cannot do so on a frozen disk.
     wait_for("the node's status file", || hung.root().join("var/lib/kosfs/status.json").exists());
     wait_for("all nodes", || writer.status()["nodes_up"] == count);
     let data = Rng::new(11).bytes(3 << 20);
-    // Alternate large files, whose shards the mount sends directly, with small files, which go through the
-    // leader.
+    // Alternate large and small files to cover both write paths. The mount sends a large file's shards
+    // directly to the nodes, but sends a small file through the leader.
     let files = || (0..10).map(|nth| (format!("file-{nth}"), &data[..[data.len(), 70_000][nth % 2]]));
     let (frozen, began) = (FrozenDisk::new(hung), Instant::now());
     for (name, bytes) in files() {
         let began = Instant::now();
         writer.write(&name, bytes);
-        // Each timeout takes 4 s, and a stripe has two shards on the frozen disk.
+        // Allow for two timeouts of 4 s each, because a stripe has two shards on the frozen disk.
         assert!(began.elapsed() < Duration::from_secs(14), "{name}: {:?}", began.elapsed());
     }
-    // If each of the ten files hit the 4 s timeout, the total would be 40 s.
+    // Later writes must skip the frozen disk. If all ten files waited for the 4 s timeout, the total would be
+    // 40 s.
     assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
     let events = || writer.expect(&["cat", "/kos/sys/events"]);
     wait_for("the event", || events().contains("receives no new shards: its disk does not answer"));

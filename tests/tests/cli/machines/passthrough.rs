@@ -1,4 +1,5 @@
-//! Tests of passthrough reads from a sealed file that is cached on the reader's machine.
+//! Tests of FUSE passthrough in a cluster. With passthrough, the kernel reads a sealed (immutable) file
+//! straight from the copy that is cached on the reader's machine.
 
 use std::fs;
 use std::thread;
@@ -38,8 +39,8 @@ fn passthrough_read_on_follower_needs_no_network() {
         assert_eq!(seal("0"), Some(1), "it reads on");
         fs::remove_file(second.root().join(&STAGING_FILE[1..])).expect("an earlier copy");
         switch.expect(&["ip", "link", "set", "port2", "down"]);
-        // Wait until the session may have expired, at which point the mount drops the cached pages of open
-        // files.
+        // Stay disconnected until the mount must assume that its session with the leader has expired. At that
+        // point the mount drops the cached pages of open files.
         thread::sleep(Duration::from_secs(6));
         fs::write(second.root().join("tmp/go"), "").expect("go");
         wait_for("all bytes", || {

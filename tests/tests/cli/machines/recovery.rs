@@ -22,8 +22,8 @@ pub(super) fn documented_commands() -> BTreeMap<String, Vec<String>> {
 }
 
 impl Machine {
-    /// Puts `kos` on the PATH and mounts tmpfs disks at /disk1 to /disk4, because RocksDB must not run on the
-    /// overlay root.
+    /// Prepares the machine for the documented recovery commands: puts `kos` on the PATH and creates /disk1
+    /// to /disk4. Each disk is a tmpfs, because RocksDB must not run on the machine's overlayfs root.
     pub(super) fn prepare_for_recovery(&self) {
         let program = binary("kos");
         self.expect(&["ln", "-sf", program.to_str().expect("a path"), "/usr/local/bin/kos"]);
@@ -91,8 +91,8 @@ fn documented_standalone_recovery_works() {
     assert!(code == Some(1) && output.contains("--accept-loss"), "{output}");
     machine.run_documented(&page["The metadata is damaged"], first);
     is_there();
-    // Wait for a mirror sync since the latest start, because the next step keeps only the first data
-    // directory.
+    // Wait until the event log shows that a metadata mirror has been brought up to date since the node last
+    // started. The next step keeps only the first data directory, so the metadata there must be current.
     let last = "grep -e start: -e 'up-to-date metadata' /kos/sys/events | tail -n 1 | grep -q up-to-date";
     wait_for("a metadata mirror on each disk", || machine.run(&["sh", "-c", last]).0 == Some(0));
 
@@ -148,8 +148,8 @@ fn cluster_restores_backup_after_losing_all_replicas() {
         machine.prepare_for_recovery();
     }
 
-    // Rescue from the followers' data directories only: first with their metadata replicas, then with just
-    // their backups.
+    // Run `kos rescue` on copies of the two followers' data directories. The first run can use their metadata
+    // replicas. The replicas are then deleted, so the second run has only the metadata backups.
     let root = tempfile::tempdir().expect("a directory");
     let rescue = |to: &str| {
         let mut command = Command::new(binary("kos"));
@@ -170,7 +170,8 @@ fn cluster_restores_backup_after_losing_all_replicas() {
     ["1/first", "2/first"].iter().for_each(|dir| fs::remove_dir_all(root.path().join(dir)).expect("lose it"));
     assert_eq!(rescue("by-backups"), [true, false]);
 
-    // Destroy every replica. The machine that will restore the backup is left as if it never had a replica.
+    // Destroy the metadata replica on every machine. On the machine that will restore the backup, remove the
+    // replica's whole directory (named `first`), as if that machine had never held a replica.
     let losses = ["echo damaged > first/meta/CURRENT", "rm -r first", "rm -r first/meta"];
     for (machine, loss) in machines.iter().zip(losses) {
         machine.expect(&["sh", "-ec", &format!("cd /var/lib/kosfs; {loss}")]);

@@ -1,11 +1,12 @@
-//! Stripes stay readable through long outages and second faults.
+//! Tests that file data stays readable when a machine is down for a long time, even if a second fault occurs.
 
 use kos_tests::{Rng, binary, wait_for};
 
 use super::{Machine, cluster};
 use crate::test_env::LEN;
 
-/// Starts a machine's node with a short rebuild delay.
+/// Starts a machine's node, and shortens the time that it waits before rebuilding the shards of an
+/// unreachable node.
 fn start(machine: &Machine) {
     let kos = binary("kos");
     let kos = kos.to_str().expect("a path");
@@ -67,8 +68,8 @@ fn a_cut_off_leader_frees_nothing_on_a_recovered_machine() {
     let data = Rng::new(22).bytes(LEN);
     recovered.write("new", &data);
 
-    // Block one direction, so that the old leader connects to the recovered machine before it can learn of
-    // the recovery.
+    // Reconnect the old leader, but block connections to it from the recovered machine. The old leader then
+    // contacts the recovered machine before it can learn that `kos recover` was run there.
     let rule = |verb| recovered.expect(&["ip", "rule", verb, "to", "10.77.0.1", "dport", "7660", "prohibit"]);
     rule("add");
     switch.expect(&["ip", "link", "set", "port1", "up"]);
@@ -78,7 +79,7 @@ fn a_cut_off_leader_frees_nothing_on_a_recovered_machine() {
         old.run(&[&["grep", "-rq"], &ends[..], &logs].concat()).0 == Some(0)
     });
     rule("del");
-    // The restart empties the caches.
+    // Restart to empty the caches, so that the read below has to use the stored shards.
     recovered.kos(&["down"]);
     recovered.kos(&["up", "--tier-ram", "64M"]);
     assert!(recovered.read("new") == data);

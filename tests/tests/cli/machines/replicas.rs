@@ -16,8 +16,9 @@ impl Machine {
         self.expect(&["sh", "-ec", script])
     }
 
-    /// Returns the `<kind>.before-*` directories that `kos status` lists. They hold data that was set aside
-    /// instead of deleted.
+    /// Returns the `<kind>.before-*` directories that `kos status` lists. Instead of deleting metadata or
+    /// shards that it has stopped using, a node moves them into such a directory so that files can still be
+    /// rescued.
     fn listed_aside(&self, kind: &str) -> Vec<String> {
         let (_, status) = self.try_kos(&["status"]);
         let prefix = format!("/var/lib/kosfs/first/{kind}.before-");
@@ -82,7 +83,8 @@ fn newer_data_is_set_aside_when_a_restored_machine_and_a_stale_one_elect_a_leade
     restored.kos(&UP);
     await_health(&machines, 3);
     stale.kos(&["down"]);
-    // Once the leader knows that a machine is down, the shards on either other machine are enough to read a new file.
+    // Wait until the leader knows that `stale` is down. From then on, new files are stored so that each of
+    // the two remaining machines has enough shards to read them alone.
     wait_for("the leader to notice", || newer.status()["nodes_up"] == 2);
     newer.write("new", &data[0]);
     restored.kos(&["down"]);
@@ -134,7 +136,8 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     let output = stale.kos(&["recover"]);
     assert!(output.contains("no answer") && output.contains("ago; was out of sync"), "{output}");
     stale.kos(&UP);
-    // The new stripes must not reuse the IDs of the stripes that the recovery abandoned.
+    // `kos recover` continued from metadata that has no record of the file `new`. The file written here must
+    // not reuse the stripe IDs of `new`, whose shards still exist on the other machine.
     stale.write("other", &Rng::new(53).bytes(LEN));
     newer.kos(&UP);
     wait_for("set-aside data", || ["meta", "shards"].iter().all(|kind| !newer.listed_aside(kind).is_empty()));
@@ -144,8 +147,8 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     newer.run_documented(&super::recovery::documented_commands()["Data was set aside"], "/var/lib/kosfs");
     assert!(fs::read(newer.root().join("mnt/files/mem/new")).expect("the file") == data);
 
-    // Backdate the set-aside replica by more than a week. The event log must warn a day before the replica is
-    // deleted.
+    // The replaced metadata replica is kept for a week in `meta.before-<time>`. Rename that directory to make
+    // it look older. The event log must then warn of the deletion a day in advance.
     newer.shell("cd /var/lib/kosfs/first; mv meta.before-* meta.before-1000");
     let warns = |line: &str| line.contains("meta.before-1000") && line.contains("about to be deleted");
     wait_for("the warning", || stale.shell("cat /kos/sys/events").lines().any(warns));
@@ -160,7 +163,8 @@ fn failed_recover_has_no_effect_on_a_later_start() {
     stale.kos(&["down"]);
     newer.write("new", b"only on the leader");
     newer.kos(&["down"]);
-    // The node cannot start without its log.
+    // Make `kos recover` fail by putting a directory in place of the node's log file. The node cannot start
+    // if it cannot open its log.
     stale.shell("cd /var/lib/kosfs/log; rm fabricd.log; mkdir fabricd.log");
     let (code, output) = stale.try_kos(&["recover"]);
     assert!(code == Some(1) && output.contains("fabricd.log"), "{output}");
@@ -198,7 +202,8 @@ fn recovery_is_recorded_although_the_first_leader_stops_before_it_serves() {
     let (machines, _switch) = cluster(2);
     let survivor = &machines[1];
     machines[0].reboot();
-    // The leader begins its term, and then cannot open its event log.
+    // Put a directory in place of the event log. The node then fails when it opens that log, which is just
+    // after it has become the leader.
     survivor.shell("cd /var/lib/kosfs/first; rm -f log/events; mkdir -p log/events");
     survivor.shell(&format!("{} recover >/dev/null 2>&1 &", binary("kos").display()));
     wait_for("the failure", || {
@@ -242,12 +247,15 @@ fn file_whose_shards_moved_after_the_backup_can_be_rescued_after_restoring_it() 
     assert!(code == Some(1) && output.contains("give up all changes since the backup"), "{output}");
     first.kos(&["recover", "--from-backup"]);
     start_all(&machines);
-    // The moved shards are either set aside or adopted back into the stripe.
+    // The restored metadata does not know where the drain moved the file's shards. Wait for either valid
+    // outcome: the shards are kept in a `shards.before-*` directory, or they are added back to their stripes,
+    // which makes the file readable.
     wait_for("the comparison", || {
         !first.listed_aside("shards").is_empty()
             || first.run(&["cp", "/kos/mem/untouched", "/dev/null"]).0 == Some(0)
     });
-    // Adopted shards may already have been spread over all machines again.
+    // Give `kos rescue` the data directories of all three machines. If the shards were added back to their
+    // stripes, they may already have been rebalanced onto any machine.
     for (number, machine) in machines.iter().enumerate().rev() {
         machine.kos(&["down"]);
         first.shell(&format!("cp -a {}/var/lib/kosfs /var/lib/disk{number}", machine.root().display()));
@@ -266,7 +274,7 @@ at = file.seek(0, 2) // 2; file.seek(at); byte = file.read(1)[0]; file.seek(at);
     machines[0]
         .shell("for n in $(seq 100); do head -c 3000 /dev/urandom > /kos/mem/$n; done; sync /kos/mem/*");
     let sums = machines[0].shell("cksum /kos/mem/*");
-    // The machine that stops last leads next.
+    // Stop machine 0 last, which makes it the leader after the restart.
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
     for damaged in [0, 2] {
         machines[damaged].expect(&["python3", "-c", FLIP]);
@@ -334,7 +342,8 @@ fn elected_machine_without_the_clusters_keys_lets_another_one_lead() {
     keyless.shell(&format!("until mkdir {site}; do rm {site}; done; rm -rf /var/lib/kosfs/first/tls"));
     let own = || fs::read(keyless.root().join("var/lib/kosfs/tls/ca.pem")).expect("the authority");
     let trusted = own();
-    // The leader transfers its leadership to the only other replica that is in sync.
+    // Make `keyless` the leader. Once `other` has stopped, `keyless` is the only follower that is in sync, so
+    // the leader hands over to it when stopping.
     other.kos(&["down"]);
     machines[first].kos(&["down"]);
     let log = || fs::read_to_string(keyless.root().join("var/lib/kosfs/log/fabricd.log")).expect("its log");

@@ -1,5 +1,5 @@
-//! Tests of several machines reading a sealed file at once over a slow network. Each machine caches the file,
-//! fetching it from another machine's cache where possible.
+//! Tests of several machines reading a sealed (immutable) file at once over a slow network. Each machine
+//! caches the file, fetching it from another machine's cache where possible.
 
 use std::thread;
 use std::time::Duration;
@@ -33,8 +33,8 @@ fn cache_fill_survives_source_failure_and_upgrade() {
         let limit = ["tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", RATE, "burst", "256kb"];
         machine.expect(&[&limit[..], &["latency", "50ms"]].concat());
     }
-    // The second machine reads first, so the others fetch from it and from each other. It is killed
-    // mid-transfer.
+    // Let `machines[1]` start reading first, so that the other readers fetch the file from its cache and from
+    // each other. Then kill `machines[1]` in the middle of the transfer.
     thread::scope(|scope| {
         let read = |machine| scope.spawn(move || Machine::expect(machine, &["cksum", "/kos/mem/model"]));
         let begun = scope.spawn(|| machines[1].run(&["cksum", "/kos/mem/model"]));

@@ -1,4 +1,4 @@
-//! Slow disks, slow networks and a missing leader make programs wait. They do not make them fail.
+//! Tests that slow disks, slow networks and a missing leader only delay programs, and never make them fail.
 
 use std::fs;
 use std::thread;
@@ -50,7 +50,8 @@ fn a_longer_failure_timeout_rides_out_a_silent_leader() {
         fs::write(machine.root().join("etc/kosfs.toml"), "failure-timeout = 30\n").expect("the setting");
     }
     let switch = lan(&machines);
-    // Tests otherwise run without a configuration file.
+    // Name the configuration file in `KOS_CONFIG`, because tests run `kos` without a configuration file by
+    // default.
     let configured = |machine: &Machine, words: &[&str]| {
         let kos = binary("kos");
         let start = ["env", "KOS_CONFIG=/etc/kosfs.toml", kos.to_str().expect("a path")];
@@ -69,8 +70,8 @@ fn a_longer_failure_timeout_rides_out_a_silent_leader() {
     };
     let (before, port) = (failovers(), format!("port{}", first + 1));
     assert!(before > 0, "the first leader's event is counted");
-    // With the default timeout, another machine would take over after two seconds and fence the old leader's
-    // mount.
+    // Disconnect the leader for five seconds, which must not cause a failover. With the default timeout,
+    // another machine would take over after two seconds and reject the writes of the old leader's mount.
     switch.expect(&["ip", "link", "set", &port, "down"]);
     thread::sleep(Duration::from_secs(5));
     switch.expect(&["ip", "link", "set", &port, "up"]);
@@ -125,7 +126,8 @@ fn programs_wait_for_a_leader_until_they_are_killed() {
             || fs::read_to_string(format!("/proc/{pid}/stat")).map_or(true, |stat| stat.contains(") Z "));
         wait_for(&format!("the end of the killed {name}"), has_ended);
     }
-    // Keep the outage well above 30 s, after which release 0.1.0 fails blocked calls.
+    // Extend the outage to well over 30 s, to check that blocked calls do not time out. (Release 0.1.0 fails
+    // them after 30 s.)
     thread::sleep(Duration::from_secs(42).saturating_sub(cut.elapsed()));
     assert_eq!(printed("patient").lines().count(), 1, "it still waits: {}", printed("patient"));
     switch.expect(&["ip", "link", "set", "port2", "up"]);

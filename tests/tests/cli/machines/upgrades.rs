@@ -20,8 +20,9 @@ impl Machine {
         fs::create_dir_all(&dir).expect("mkdir");
         for name in ["kos", "fabricd", "mount-kosfs"] {
             fs::copy(binary(name), dir.join("new")).expect("a copy");
-            // Let install(1) write the final file. If a concurrent test's child inherited a writable
-            // descriptor for it, executing it would fail with `ETXTBSY`.
+            // Let install(1) write the final binary, so that this process never opens it for writing. A child
+            // forked by a concurrent test could inherit such a descriptor, and executing the binary would
+            // then fail with `ETXTBSY`.
             self.expect(&[
                 "install",
                 "-m",
@@ -175,7 +176,8 @@ fn mount_upgrade_preserves_open_files_locks_and_mappings() {
     assert!([&mut holds, &mut waits].map(|child| child.wait().expect("its end").success()) == [true; 2]);
     assert_eq!(first.expect(&["cat", "/kos/mem/page", "/kos/mem/waited"]), "firstlastgot\n");
     first.expect(&["bash", "-c", "cmp /kos/mem/log <(seq $(wc -l </kos/mem/log))"]);
-    // No open file or lock may be left over from the mount's previous binary.
+    // The scripts have exited. All their open files and locks must now be released, including those acquired
+    // before the mount was upgraded.
     assert!(is_free(5) && first.run(&["flock", "-n", "/kos/mem/whole", "true"]).0 == Some(0));
     wait_for("a seal", || first.try_kos(&["seal", "/kos/mem/log", "/kos/mem/data/7"]).0 == Some(0));
     wait_for("unlinked inodes to be freed", || inodes() == before);
@@ -191,8 +193,8 @@ fn job_file_open_during_failover_still_runs() {
     let (machines, _switch) = cluster(3);
     let (leader, other) =
         if machines[0].is_leader() { (&machines[0], &machines[1]) } else { (&machines[1], &machines[0]) };
-    // The job is accepted when the shell closes a duplicate of descriptor 3, while the file itself stays
-    // open.
+    // Submit a job but keep its file open on descriptor 3. The redirection `>&3` duplicates that descriptor,
+    // and closing the duplicate is enough to submit the job.
     let mut drops = other.spawn_script(
         "exec 3>/kos/jobs/open; printf '#!/bin/sh\\necho ran\\n' >&3; until [ -e /tmp/stop ]; do sleep 0.1; done",
     );
@@ -233,7 +235,8 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
     for number in 0..5 {
         first.submit_job(&format!("job-{number}"), "--on=node=node-2", "echo runs");
     }
-    // The agent leaves the cluster, so tasks already assigned to it can be rescheduled immediately.
+    // Without a working mount, the machine's agent must deregister from the scheduler. Tasks that were
+    // already assigned to the agent can then be rescheduled immediately.
     wait_for("the agent's departure", || {
         first.expect(&["cat", "/kos/sys/events"]).contains("node-2 is gone; running attempts lost: ")
     });

@@ -33,7 +33,8 @@ pub(crate) const ALL: [(&str, Workload); 8] = [
 
 const FILE_BYTES: usize = 1 << 20;
 
-/// Writes, resizes, punches holes in and copies ranges between two files, and compares them with a model.
+/// Applies random operations to two files: writes, size changes, hole punches, and range copies from one file
+/// to the other. Checks both files against an in-memory model.
 fn sizes(dir: &Path, mut rng: Rng, run: &WorkloadControl) -> u64 {
     let files = [open(&dir.join("a")), open(&dir.join("b"))];
     let mut models = [vec![0_u8; 0], vec![0_u8; 0]];

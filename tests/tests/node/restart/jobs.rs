@@ -40,8 +40,9 @@ fn a_file_half_written_at_the_crash_is_submitted_once_by_its_close() {
     half.write_all(format!("echo ran >> {}\n", log(&daemon).display()).as_bytes()).expect("write");
     daemon.upgrade();
     half.write_all(b"echo done\n").expect("write");
-    // A concurrent test's child may close an inherited descriptor, which creates the job early. The job still
-    // must not start.
+    // The job must not start while its file is open, so the file must still exist. The job's record may exist
+    // already: any close creates it, and a child forked by a concurrent test may have closed an inherited
+    // descriptor.
     assert!(jobs.join("half").exists());
     drop(half);
     wait_for("the job to start", || !jobs.join("half").exists());
@@ -61,7 +62,8 @@ fn empty_job_file_stays_pending_across_crash() {
     for (name, is_open) in [("open", true), ("closed", false)] {
         let empty = File::create(jobs.join(name)).expect("create");
         let empty = is_open.then_some(empty);
-        // Give the FUSE release of the closed file time to arrive.
+        // Give the daemon time to receive the FUSE release request, which the kernel sends asynchronously
+        // after a close.
         wait_for("the stat", || jobs.join(name).exists());
         daemon.crash();
         assert!(jobs.join(name).exists(), "{name}: an empty file is no job yet");
@@ -75,8 +77,8 @@ fn empty_job_file_stays_pending_across_crash() {
     daemon.stop();
 }
 
-/// Closing one of two descriptors creates the job. After a crash, the final close must update that job
-/// instead of creating another.
+/// A job file is open through two descriptors, and closing the first creates the job. If the daemon then
+/// crashes, closing the second descriptor must update that job instead of creating another.
 #[test]
 fn accepted_job_keeps_its_id_across_crash() {
     let mut daemon = Daemon::supervised(0);
@@ -122,8 +124,8 @@ fn submissions_during_crashes_create_one_job_each() {
             }
             thread::sleep(std::time::Duration::from_millis(60));
             daemon.crash();
-            // Periodically let the jobs finish. On a busy machine, repeated crashes could otherwise exhaust a
-            // job's attempts.
+            // Every few crashes, wait for the submitted jobs to finish. A crash can force a job to be
+            // retried, so on a busy machine a job could otherwise reach its retry limit.
             if crash % (limits::JOB_ATTEMPTS_MAX - 1) == 0 {
                 let names = fs::read_dir(jobs.join("by-name")).expect("by-name");
                 let names = names.map(|entry| entry.expect("entry").file_name());

@@ -1,9 +1,9 @@
-//! Tests of hot restarts. When a supervised daemon crashes or is upgraded, programs that use the mount must
-//! see only a delay, never an error.
+//! Tests of hot restarts, in which a supervisor process keeps the mount alive while the daemon is replaced
+//! after a crash or for an upgrade. Programs that use the mount must see only a delay, never an error.
 //!
-//! This file runs the self-checking workloads of `workloads` and `extra_workloads` while restarting the daemon
-//! repeatedly. The other modules each cover one aspect: shutdown, job submission, space reservations,
-//! passthrough, a second mount, and blocked calls.
+//! This file runs the self-checking workloads of `workloads` and `extra_workloads` while restarting the
+//! daemon repeatedly. The other modules each cover one aspect: shutdown, job submission, space reservations,
+//! FUSE passthrough, a second mount, and blocked calls.
 
 mod extra_workloads;
 mod jobs;
@@ -25,12 +25,12 @@ use kos_tests::{Daemon, Rng, seed, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use workloads::{Workload, WorkloadControl};
 
-/// Number of times that each test disturbs the daemon.
+/// Number of times that each test crashes or upgrades the daemon.
 const RESTARTS: u64 = 20;
 const RAM_BYTES: u64 = 256 << 20;
 
-/// Runs the given workloads concurrently while calling `disturb` `RESTARTS` times. Asserts that every workload
-/// makes progress without errors.
+/// Runs the given workloads concurrently. Meanwhile, restarts the daemon `RESTARTS` times by calling
+/// `disturb`. Asserts that every workload makes progress without errors.
 fn run_workloads_during(daemon: &Daemon, all: &[(&str, Workload)], disturb: impl Fn(u64)) {
     let seed = seed();
     let run = WorkloadControl::default();
@@ -96,11 +96,12 @@ fn further_programs_see_no_error_while_the_daemon_is_replaced() {
 }
 
 fn kill(pid: u32) {
-    // The process may already have exited.
+    // Ignore errors, because the process may already have exited.
     let _ = kill_process(Pid::from_raw(pid.cast_signed()).expect("a process"), Signal::KILL);
 }
 
-/// Kills the daemon, waits for `pause`, and kills its replacement while that is taking over.
+/// Kills the daemon, waits for `pause`, and then kills the replacement daemon while it is taking over the
+/// mount. Returns once another daemon is serving.
 fn crash_twice(daemon: &Daemon, pause: Duration) {
     let first = daemon.serving_pid().expect("a daemon");
     kill(first);

@@ -1,5 +1,5 @@
-//! Tests of space and quota reservations across crashes. Unflushed data must keep its reservation, and
-//! deleted data must release it.
+//! Tests of the disk space and quota that the daemon reserves for buffered writes. A reservation must survive
+//! a crash while its data is unflushed, and must be released when the data is deleted.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -30,8 +30,8 @@ fn quotas_are_exact_across_crashes() {
         setxattr(&dir, "trusted.kos.quota", b"bytes=10M inodes=9", XattrFlags::empty()).expect("quota");
         for round in 0..5 {
             let file = File::create(dir.join("file")).expect("create");
-            // Retry, because children forked by concurrent tests may hold the deleted file open until they
-            // exec.
+            // Retry, because the previous round's deleted file may still count against the quota. A child
+            // forked by a concurrent test can hold that file open until it calls exec.
             wait_for("free space", || file.write_all_at(&[0; 8 * MIB], 0).is_ok());
             file.set_len(0).expect("set_len");
             for part in 0..8 {
@@ -92,7 +92,7 @@ fn files_unlinked_during_crash_are_freed() {
     daemon.stop();
 }
 
-/// Returns the pool's free space in MiB.
+/// Returns the filesystem's free space in MiB.
 fn free(daemon: &Daemon) -> u64 {
     let space = rustix::fs::statvfs(daemon.mem()).expect("statfs");
     space.f_bfree * space.f_frsize / MIB as u64
@@ -125,8 +125,9 @@ fn a_full_disk_is_as_full_after_a_crash() {
         };
         assert_eq!(refused.kind(), ErrorKind::StorageFull, "round {round}");
         daemon.crash();
-        // The metadata grows at each start and may have used the last free space. The flush then fails
-        // without losing data, and succeeds once space is freed.
+        // Retry fsync, deleting the spare file if the disk is full. The metadata grows at each daemon start
+        // and may have used the last free space. In that case fsync must fail without losing data, and
+        // succeed once space is freed.
         let mut removed = false;
         wait_for("the flush of what was taken", || match file.sync_all() {
             Err(e) if e.kind() == ErrorKind::StorageFull => {

@@ -1,4 +1,5 @@
-//! Tests of passthrough reads of sealed files across daemon restarts.
+//! Tests of FUSE passthrough across daemon restarts. With passthrough, the kernel reads a sealed (immutable)
+//! file straight from its cached copy, without asking the daemon.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -41,7 +42,7 @@ fn passthrough_file_stays_readable_and_sealed_across_restarts() {
         assert!(read == data && map(&again)[..] == data, "round {round}: opened again");
     }
     drop(file);
-    // The mapping keeps the file open, so the kernel has not released it yet.
+    // Unsealing must still fail, because the mapping keeps the file open after its descriptor is closed.
     assert_eq!(unseal(&path), Err(Errno::BUSY), "mapped");
     daemon.crash();
     assert!(mapping[..] == data);
@@ -90,8 +91,8 @@ fn opens_in_any_order_across_crashes_read_the_file() {
         }
     }
     drop(held);
-    // Unsealing succeeds only if each new daemon has correctly taken over the passthrough opens from before
-    // its start.
+    // Every descriptor is now closed, so unsealing must succeed. This checks that each restarted daemon kept
+    // track of the passthrough descriptors that were opened before it started.
     wait_for("the release", || unseal(&path).is_ok());
     daemon.stop();
 }

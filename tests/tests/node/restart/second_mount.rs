@@ -1,4 +1,5 @@
-//! Tests that the daemon's own mount and a second mount over the socket stay coherent across daemon restarts.
+//! Tests that two mounts stay coherent across daemon restarts: the mount embedded in the daemon, and a client
+//! mount that connects over the daemon's socket.
 
 use std::fs::{self, File};
 use std::io;
@@ -61,8 +62,8 @@ fn mounts_see_each_others_writes_across_crashes() {
     daemon.stop();
 }
 
-/// The second mount can change files as soon as it reconnects. The daemon's own mount must not then serve
-/// stale pages or names from the kernel's cache.
+/// After a daemon restart, the client mount can change files as soon as it reconnects. Programs on the
+/// daemon's embedded mount must see those changes, not stale pages or names from the kernel's cache.
 #[test]
 fn no_stale_pages_or_names_after_crash() {
     const ROUNDS: u64 = 12;

@@ -13,7 +13,7 @@ use kos_tests::{Daemon, wait_for};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Long enough for a call that does not block to have returned.
+/// How long a test waits before it concludes that a call is blocked.
 const MOMENT: Duration = Duration::from_millis(300);
 
 fn open(path: &Path) -> File {

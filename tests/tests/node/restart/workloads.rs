@@ -105,7 +105,8 @@ fn appends(dir: &Path, mut rng: Rng, run: &WorkloadControl) -> u64 {
     count
 }
 
-/// Stores into a mapping, and reads through another descriptor after an msync.
+/// Writes to a file through a shared mapping. After each msync, checks the contents through another
+/// descriptor.
 fn maps(dir: &Path, mut rng: Rng, run: &WorkloadControl) -> u64 {
     let path = dir.join("mapped");
     let file = open(&path);

@@ -1,4 +1,5 @@
-//! Tests of the sealed cache, whose entries the kernel reads through FUSE passthrough.
+//! Tests of the sealed cache, which holds complete copies of sealed (immutable) files in RAM. With FUSE
+//! passthrough, the kernel reads such a copy directly, without asking the daemon.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -20,17 +21,23 @@ fn cached_bytes(daemon: &Daemon) -> u64 {
     daemon.metric("kos_copies_bytes")
 }
 
-/// Returns the bytes that the daemon has read. A read that leaves this counter unchanged bypassed the daemon.
+/// Returns the number of bytes that the daemon has read. If a program's read leaves this number unchanged,
+/// the read bypassed the daemon.
 fn stripes_read(daemon: &Daemon) -> u64 {
     daemon.metric("kos_bytes_read_total")
 }
 
-/// Opens a file repeatedly until the descriptor uses passthrough. Retries are needed because new opens share
-/// the mode of an open that is not yet released, and because a file is cached only at its second open.
+/// Opens a file repeatedly until the descriptor uses FUSE passthrough.
+///
+/// An open can miss passthrough for two reasons:
+/// - The file is not cached until it is opened for the second time.
+/// - An earlier open did not use passthrough, and the kernel has not released it yet. All concurrent opens of
+///   a file must use the same mode.
 fn open_passthrough(daemon: &Daemon, path: &Path) -> File {
     let mut opened = None;
     wait_for("a passthrough open", || {
-        // Without passthrough, an `O_DIRECT` read always reaches the daemon.
+        // Use `O_DIRECT` to bypass the page cache. The read then reaches the daemon unless it uses
+        // passthrough.
         let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path).expect("open");
         let before = stripes_read(daemon);
         file.read_exact_at(&mut [0; 4096], 0).expect("read");
@@ -77,7 +84,8 @@ fn passthrough_reader_blocks_unseal() {
     assert_eq!((unseal(&path), set(&path, SEAL, "0")), (Err(Errno::BUSY), Err(Errno::BUSY)));
     let mapping = map(&one);
     drop((one, two));
-    // Each attempt waits for pending FUSE releases, so only the mapping can still block it.
+    // Unsealing must still fail because of the mapping. The two closed descriptors cannot be the cause,
+    // because each unseal call first waits for pending FUSE release requests.
     for _ in 0..3 {
         assert_eq!(unseal(&path), Err(Errno::BUSY), "a mapping lives on");
     }
@@ -146,7 +154,7 @@ fn cached_and_passthrough_opens_are_not_mixed() {
         }
         if step % 50 == 49 {
             held.clear();
-            // Unsealing may fail, depending on which releases have arrived so far.
+            // Ignore errors: unsealing fails if the kernel has not yet told the daemon about all the closes.
             let _ = unseal(&path);
             seal(&path);
         }
@@ -218,7 +226,7 @@ fn passthrough_descriptor_outlives_daemon() {
     daemon.stop();
 }
 
-/// Flips one bit per 64 KiB in every segment of a shard directory.
+/// Flips one bit per 64 KiB in every segment (a file that stores shards) of a shard directory.
 fn corrupt(daemon: &Daemon, shard_dir: usize) {
     for path in daemon.segments_of(shard_dir) {
         let file = OpenOptions::new().read(true).write(true).open(&path).expect("segment");
@@ -302,7 +310,8 @@ fn cache_uses_at_most_half_the_tier_and_yields_to_writes() {
         seal(name);
     }
     wait_for("copies", || cached_bytes(&daemon) >= 30 << 20);
-    // Sealing a file does not evict other cache entries, but reading it repeatedly does.
+    // The cache is now full. Sealing the last file did not evict other files to make room for it, but reading
+    // that file repeatedly must do so.
     drop(open_passthrough(&daemon, &names[5]));
     assert!(cached_bytes(&daemon) <= BUDGET / 2, "{}", cached_bytes(&daemon));
     for (name, data) in names.iter().zip(&all) {
@@ -318,7 +327,7 @@ fn cache_uses_at_most_half_the_tier_and_yields_to_writes() {
     (&held).read_to_end(&mut found).expect("read");
     assert!(found == all[5]);
     drop(held);
-    // Pinned data may use the whole memory tier, at the expense of the cache.
+    // Files that are pinned in RAM may use the whole memory tier, even if cached copies must be evicted.
     write(&memory_dir(&daemon, "ram").join("file"), &rng.bytes(34 * MIB));
     assert!(used(&daemon) <= BUDGET);
     for (name, data) in names.iter().zip(&all) {
@@ -358,8 +367,9 @@ fn readers_see_whole_contents_while_seals_come_and_go() {
             let (path, stop) = (&path, &stop);
             scope.spawn(move || {
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) {
-                    // Sleep so that the file is sometimes closed, or it could never be unsealed. The unseal
-                    // attempt below keeps it open for up to 100 ms.
+                    // Sleep between opens, because the file can be unsealed only while no reader has it open.
+                    // Each iteration keeps the file open for up to 100 ms, which the `unseal` call below
+                    // spends waiting.
                     std::thread::sleep(Duration::from_millis(rng.below(200)));
                     let file = File::open(path).expect("open");
                     // Reading must succeed whether or not the file is sealed.
@@ -374,7 +384,8 @@ fn readers_see_whole_contents_while_seals_come_and_go() {
         }
         let mut rounds = 0;
         let start = std::time::Instant::now();
-        // A busy machine may complete only a few rounds, so allow extra time for the first.
+        // Stop after 30 rewrites or 20 s. On a busy machine few rewrites succeed, so allow up to 60 s for the
+        // first rewrite.
         while rounds < 30 && start.elapsed().as_secs() < if rounds == 0 { 60 } else { 20 } {
             let _ = unseal(&path);
             if fs::write(&path, content(rounds)).is_ok() {

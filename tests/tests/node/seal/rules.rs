@@ -1,4 +1,5 @@
-//! Tests of which operations a seal forbids and which it allows.
+//! Tests of which operations are forbidden and which are allowed on a sealed file, whose contents and size
+//! are immutable.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::Write;
@@ -93,7 +94,7 @@ fn copies_of_a_sealed_file_are_not_sealed() {
     let (file, copy) = (daemon.mem().join("file"), daemon.mem().join("copy"));
     fs::write(&file, &data).expect("write");
     seal(&file);
-    // cp clones through copy_file_range.
+    // cp(1) calls `copy_file_range`, so the copy shares its stored data with the sealed file.
     assert!(Command::new("cp").args([&file, &copy]).status().expect("cp").success());
     OpenOptions::new().append(true).open(&copy).and_then(|mut f| f.write_all(b"more")).expect("append");
     assert_eq!(fs::read(&copy).expect("read").len(), data.len() + 4);
@@ -119,7 +120,8 @@ fn file_open_for_writing_cannot_be_sealed() {
     set(&file, SEAL, "1").expect("all are closed");
     assert_eq!(fs::read(&file).expect("read"), b"first and second", "what was in a buffer, too");
     drop(reader);
-    // Race a seal against a writer. The seal must either be refused or include all the written data.
+    // Try to seal a file while another thread is writing it. Either sealing must fail, or the sealed file
+    // must contain all the written data.
     for round in 0..50_u8 {
         let file = daemon.mem().join(round.to_string());
         let mut writer = File::create(&file).expect("create");
@@ -160,7 +162,8 @@ fn a_directory_seals_its_files_at_their_close() {
         drop(writer);
         assert_eq!(get(&file, SEAL), "0", "one writes still");
         drop(second);
-        // Reopen immediately: the seal must be visible as soon as close(2) has returned.
+        // Reopen the file for writing immediately. This must fail, because the file must be sealed by the
+        // time close(2) returns.
         let again = OpenOptions::new().append(true).open(&file);
         assert_eq!(errno(again), libc::EPERM, "round {round}");
         assert!(fs::read(&file).expect("read") == data);
@@ -175,8 +178,8 @@ fn a_directory_seals_its_files_at_their_close() {
     File::create(dir.join("empty")).expect("create");
     fs::write(dir.join("empty"), b"filled").expect("write");
     assert_eq!(get(&dir.join("empty"), SEAL), "1");
-    // A file's own attribute overrides the directory's policy, which applies again once the attribute is
-    // removed.
+    // Setting the seal attribute to 0 on a file overrides the directory's `on-close` policy. The policy
+    // applies again once the file's attribute is removed.
     set(&dir.join("empty"), SEAL, "0").expect("unseal");
     fs::write(dir.join("empty"), b"once").expect("write");
     fs::write(dir.join("empty"), b"twice").expect("write");
@@ -251,7 +254,8 @@ fn the_command_seals_files_and_trees() {
     daemon.stop();
 }
 
-/// Copy tools copy every listed extended attribute, so the seal attribute must not be listed.
+/// Copying a sealed file with its extended attributes must not seal the copy. Copy tools copy every attribute
+/// that listxattr(2) returns, so that list must omit the seal attribute.
 #[test]
 fn copying_xattrs_does_not_copy_seal() {
     let mut daemon = Daemon::start();
