@@ -1,8 +1,8 @@
 //! A mount's lease client, which runs requests once their leases are granted and handles recalls.
 //!
-//! Threads that serve FUSE requests never block here: a request that lacks a lease is parked as a closure.
-//! Blocking could deadlock, because a recall needs those threads, for example to write back dirty mapped
-//! pages.
+//! Threads that serve FUSE requests never block here. A request that lacks a lease is *parked*: it is stored
+//! as a closure, and another thread runs it later. Blocking could deadlock, because a recall needs the FUSE
+//! threads, for example to write back dirty mapped pages.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -19,8 +19,8 @@ use kos_types::{Error, Ino, Kind, Result, SessionId, caller, lock};
 
 use crate::{SLEEP_MAX, now, sleep_time};
 
-/// The number of threads that run parked requests once their leases are granted. A few suffice, because the
-/// requests no longer wait for leases.
+/// The number of threads that run requests which had to wait for leases. A few threads suffice, because a
+/// request reaches them only after its wait is over.
 const REQUEST_THREADS: usize = 4;
 /// The number of threads that handle recalls. There are several so that one slow flush does not delay other
 /// recalls.
@@ -196,8 +196,8 @@ impl Leases for LeaseClient {
 }
 
 impl LeaseClient {
-    /// Starts the threads that drive the state machine `client`. They open a session over `link`, and flush
-    /// and invalidate `cache` on recalls.
+    /// Starts the threads that drive the state machine `client`. The threads open a session over `link`. When
+    /// the leader recalls a lease, they flush and invalidate `cache`.
     ///
     /// # Errors
     /// `Io` if a thread cannot be started.
@@ -208,8 +208,8 @@ impl LeaseClient {
     ) -> Result<Self> {
         let state = LeaseClientState {
             client,
-            // Start request IDs at the current time in microseconds. A mount makes fewer than one request per
-            // microsecond, so the IDs cannot collide with those of its previous process.
+            // Start the request IDs at the current time in microseconds. A mount makes fewer than one request
+            // per microsecond, so an earlier process of this mount cannot have used the same IDs.
             requests: now(),
             parked: HashMap::new(),
             ready: VecDeque::new(),
@@ -235,8 +235,8 @@ impl LeaseClient {
         client.spawn(1, "lease-killed", LeaseClientShared::end_killed_requests)?;
         client.spawn(REQUEST_THREADS, "lease-run", LeaseClientShared::run_ready)?;
         client.spawn(RECALL_THREADS, "lease-return", LeaseClientShared::run_recall_tasks)?;
-        // The session needs its own thread, because all other threads may be blocked on requests that wait
-        // for a session.
+        // Open and clean up sessions on a dedicated thread, because all other threads may be blocked in
+        // requests that are waiting for a session.
         client.spawn(1, "lease-session", LeaseClientShared::run_session_tasks)?;
         Ok(client)
     }
@@ -255,8 +255,9 @@ impl LeaseClient {
         if let ToClient::Recall { ino, lane: Lane::Data, span, .. } = &mut message
             && self.shared.cache.needs_whole_file_lease(*ino)
         {
-            // Return the leases on the whole file. The leader believes that the mount still holds the other
-            // ranges, which is safe: a later recall of them is acknowledged immediately.
+            // Widen the recall, so that the mount gives up its leases on the whole file. The leader will
+            // believe that the mount still holds the ranges that it did not recall. This is safe: if the
+            // leader recalls those ranges later, the mount acknowledges immediately.
             *span = Span::ALL;
         }
         self.shared.step(LeaseInput::Message { epoch, message });
@@ -277,15 +278,15 @@ impl LeaseClient {
         self.shared.step(LeaseInput::Disconnected);
     }
 
-    /// Calls `act` with the session's leases, and blocks all lease changes until it returns. Returns `None`
-    /// without calling `act` if the session may have expired.
+    /// Calls `act` with the session and its leases, for handing them to another process. The leases cannot
+    /// change until `act` returns. Returns `None` without calling `act` if the session may have expired.
     pub fn with_handoff<R>(&self, act: impl FnOnce(LeaseHandoff) -> R) -> Option<R> {
         let state = lock(&self.shared.state);
         state.client.holdings().map(act)
     }
 
-    /// Reports that no leader is running. The mount's leases stay valid, because a new leader grants nothing
-    /// for one lease period.
+    /// Reports that no leader is running. The mount's leases stay valid, because a leader that starts later
+    /// grants no leases for one session lifetime.
     pub fn leaderless(&self) {
         let at = now();
         self.shared.step(LeaseInput::Leaderless { at });
@@ -345,7 +346,8 @@ impl LeaseClientShared {
                     continue;
                 }
             };
-            // A request that was never parked runs directly on the thread that started it.
+            // Only requests that had to wait are in `parked`. Any other request runs directly on the thread
+            // that started it.
             if let Some(parked) = state.parked.remove(&request) {
                 state.ready.push_back((parked, outcome));
                 self.ready.notify_one();
@@ -384,7 +386,7 @@ impl LeaseClientShared {
         }
     }
 
-    /// Fails the parked requests of killed programs while the leader is unreachable.
+    /// While the leader is unreachable, fails each waiting request whose program has been killed.
     fn end_killed_requests(self: &Arc<Self>) {
         let mut state = lock(&self.state);
         while !state.stopping {

@@ -1,7 +1,7 @@
-//! Leases for the mount that runs inside the leader's process.
+//! Leases for the embedded mount, which runs inside the leader's process.
 //!
-//! Messages pass through an in-memory queue. The session is valid only while no other machine can become the
-//! leader, because the mount's caches could be stale after that.
+//! Lease messages pass through an in-memory queue. The mount's session is valid only while no other machine
+//! can become the leader, because another leader could change files without recalling this mount's leases.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, Weak};
@@ -14,7 +14,7 @@ use kos_types::{Error, Result, SessionId, lock};
 
 use crate::{LeaseClient, LeaseClientTransport, LeaseServer, OpenedSession, now};
 
-/// The session of the in-process mount, which is not recorded in the metadata.
+/// The session ID of the embedded mount. This session is not recorded in the metadata.
 const IN_PROCESS_SESSION: SessionId = SessionId(0);
 const EPOCH: Epoch = Epoch(1);
 /// Disables the client's own renewals, because `deliver` renews the session.
@@ -26,7 +26,8 @@ const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 struct InProcessTransport {
     server: Arc<LeaseServer>,
     term: u64,
-    /// Messages from the server. They are queued because the server sends them while it holds its mutex.
+    /// The queue of messages from the lease server to the mount. The server sends while it holds its mutex,
+    /// so the mount has to handle the messages later, on another thread.
     inbox: Mutex<Sender<(Epoch, ToClient)>>,
 }
 
@@ -38,8 +39,8 @@ impl LeaseClientTransport for InProcessTransport {
     fn open(&self) -> Result<OpenedSession> {
         let inbox = lock(&self.inbox).clone();
         self.server.register_in_process(IN_PROCESS_SESSION, EPOCH);
-        // The number of requested and held leases bounds the queue's length. A send fails only after the
-        // client has stopped.
+        // The queue needs no size limit, because the number of requested and held leases bounds its length.
+        // Send errors are ignored, because they occur only after the lease client has stopped.
         self.server.connected(
             IN_PROCESS_SESSION,
             Box::new(move |epoch, message| drop(inbox.send((epoch, message)))),
@@ -98,7 +99,8 @@ fn deliver(
             _ => {}
         }
         was_leader = is_leader;
-        // Simulate a renewal whose send time makes the session expire together with the leader's lease.
+        // Simulate a response to a renewal. The timestamp is chosen so that the session expires at `until`,
+        // when another machine could become the leader.
         client.receive(EPOCH, ToClient::Renewed { sent: until.saturating_sub(LIMITS.ttl), alone: false });
     }
 }

@@ -39,14 +39,15 @@ pub trait SessionStore: Send + Sync + 'static {
     /// As [`Self::fence`].
     fn close(&self, session: SessionId) -> Result<()>;
 
-    /// Returns the time for which no other machine can become the leader. While this is zero, sessions do not
-    /// age, because their clients may be unable to reach a leader.
+    /// Returns the time for which no other machine can become the leader. While this is zero, the clock that
+    /// expires sessions stops, because the mounts may have no leader with which to renew their sessions.
     fn leads_for(&self) -> Duration {
         Duration::MAX
     }
 
-    /// Returns the factor by which sessions currently age more slowly. An overloaded leader may be late in
-    /// reading renewals that were sent on time.
+    /// Returns the factor by which to slow down the clock that expires sessions. The factor exceeds 1 while
+    /// the leader is overloaded, because the leader may then be late in reading renewals that were sent on
+    /// time.
     fn slowdown(&self) -> u32 {
         1
     }
@@ -140,8 +141,8 @@ impl Drop for ChangeGuard {
 }
 
 impl LeaseServer {
-    /// Starts the lease server for `term`, which no earlier leader may have used. `logged` lists the sessions
-    /// in the session store; see [`LeaseTable::new`].
+    /// Starts the lease server for the election term `term`, which must differ from the terms of all earlier
+    /// leaders. `logged` lists the sessions in the session store; see [`LeaseTable::new`].
     ///
     /// # Errors
     /// `Io` if the thread cannot be started.
@@ -182,7 +183,7 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Listening);
     }
 
-    /// Sets whether the in-process mount still has buffered writes from its previous process. Other sessions
+    /// Sets whether this machine's mount still has buffered writes from its previous process. Other mounts
     /// are granted no leases until those writes are committed.
     pub fn set_resuming(&self, resumes: bool) {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Resuming(resumes));
@@ -193,7 +194,7 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Opened { session, epoch });
     }
 
-    /// Registers the session of the mount in this process. The session ends with the process.
+    /// Registers the session of the embedded mount. The session lasts until this process exits.
     pub fn register_in_process(&self, session: SessionId, epoch: Epoch) {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::OpenedInProcess { session, epoch });
     }
@@ -204,15 +205,15 @@ impl LeaseServer {
         now().saturating_add(micros)
     }
 
-    /// Whether any session exists other than the in-process mount's, including disconnected sessions that may
-    /// reconnect.
+    /// Whether any client mount has a session, including disconnected mounts that may reconnect.
     #[must_use]
     pub fn has_other_sessions(&self) -> bool {
         lock(&self.shared.state).table.has_others()
     }
 
-    /// Whether a session of the previous leader has neither reported its leases nor expired, or this machine's
-    /// mount is still [resuming](Self::set_resuming).
+    /// Whether the leader is still waiting for mounts after a restart or failover. It waits until every
+    /// session of the previous leader has reported its leases or expired. It also waits until this machine's
+    /// mount has committed the writes of its previous process (see [`Self::set_resuming`]).
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         lock(&self.shared.state).table.is_recovering()
@@ -223,9 +224,9 @@ impl LeaseServer {
         lock(&self.shared.state).table.postpone_expiry(self.shared.now(), session, epoch);
     }
 
-    /// Makes all sessions commit their buffered writes, including sessions that have not yet reported their
-    /// leases to this leader. With `retire`, mounts in other processes also return all leases and are granted
-    /// no more.
+    /// Makes all mounts commit their buffered writes, including mounts that have not yet reported their
+    /// leases to this leader. If `retire` is set, the leader is shutting down: client mounts also return all
+    /// their leases and are granted no more.
     ///
     /// # Errors
     /// `TimedOut` if a session has neither responded nor been fenced by the deadline, or if another leader
@@ -239,8 +240,8 @@ impl LeaseServer {
                 if state.is_replaced {
                     return Err(Error::new(Kind::TimedOut, "leases: another machine leads"));
                 }
-                // A retiring leader does not wait for sessions to reconnect. They keep their buffered writes
-                // for the next leader.
+                // A leader that is shutting down (`retire`) does not wait for disconnected mounts. Those
+                // mounts keep their buffered writes, and send them to the next leader.
                 if since.is_none() && (retire || !state.table.is_recovering()) {
                     self.shared.step(&mut state, LeaseEvent::RecallAll { retire });
                     since = Some(state.table.poll_recalls(None).1);
@@ -305,7 +306,7 @@ impl LeaseServer {
         }
     }
 
-    /// Stops granting leases to mounts in other processes. Their requests wait for the next leader.
+    /// Stops granting leases to client mounts. Their lease requests wait for the next leader.
     pub fn stop_granting(&self) {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::StopGranting);
     }

@@ -230,7 +230,8 @@ impl LeasedCache for MountAdapter {
             thread::sleep(Duration::from_millis(1));
         }
         if mode == Mode::Exclusive {
-            // Commit the writes of requests that were admitted during the recall.
+            // Flush again, because requests that were allowed to run during the recall may have buffered more
+            // writes.
             self.flush(ino, lane, span);
         }
         self.0.cells.lock().expect("cells").retain(|&one, cell| cell.added > 0 || ino != TREE && one != ino);
@@ -358,8 +359,8 @@ fn write_admitted_during_recall_is_visible_to_next_holder() {
     const INO: Ino = Ino(1);
     let (_fabric, mounts) = cluster(2, LeaseLimits::DEFAULT);
     let add = |mount: &Mount| mount.add(INO);
-    // The first mount to connect may hold a lease on the whole filesystem. Trigger that recall now, so that
-    // it does not interfere below.
+    // The first mount to connect may hold a lease on the whole filesystem. Make the leader recall that lease
+    // now, so that the recall does not disturb the rest of the test.
     assert_eq!(mounts[1].with_lease(Ino(2), Mode::Exclusive, |mount| mount.add(Ino(2))), Some(1));
     assert_eq!(mounts[0].with_lease(INO, Mode::Exclusive, add), Some(1));
     mounts[0].stuck.store(true, Ordering::SeqCst);
@@ -398,7 +399,8 @@ fn recall_all_commits_buffered_writes() {
     assert_eq!(fabric.values.lock().expect("values").values().sum::<u64>(), 4);
 }
 
-/// A new leader does not know which writes the previous leader's sessions have buffered.
+/// On a new leader, `recall_all` must wait for the previous leader's sessions to reconnect. Until then, the
+/// leader does not know which of them have buffered writes.
 #[test]
 fn recall_all_waits_for_sessions_to_reconnect() {
     let fabric = Arc::new(FakeBackend::default());
@@ -432,7 +434,8 @@ fn recall_all_waits_for_sessions_to_reconnect() {
     assert!(fabric.fences.load(Ordering::SeqCst) > 0);
 }
 
-/// Waiting for recalls would delay the old leader's machine in becoming a follower of the new leader.
+/// A leader that has been replaced must stop waiting for recalls, so that it can become a follower of the new
+/// leader without delay.
 #[test]
 fn recall_all_on_superseded_leader_fails_without_waiting() {
     let fabric = Arc::new(FakeBackend::default());

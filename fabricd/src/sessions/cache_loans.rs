@@ -1,18 +1,22 @@
-//! Tracks which cached copies of sealed files each session has borrowed as file descriptors. The kernel
-//! normally tells the node whether a copy is in use, but it cannot do so for copies that an earlier daemon
-//! lent.
+//! Tracks which mounts are using the node's cached copies of sealed files. The node *lends* a copy by passing
+//! a file descriptor for it to a mount.
+//!
+//! The node can normally ask the kernel whether a copy is still open. That does not work for copies that an
+//! earlier daemon process lent, so the loans are also counted here.
 
 use std::collections::{BTreeMap, HashMap};
 
 use kos_rpc::limits::{LENT_FILES_MAX, LENT_TIMES_MAX};
 use kos_types::Ino;
 
-/// For each session and file, the number of outstanding loans of the file's cached copy.
+/// For each session and sealed file, the number of *loans*: descriptors for the file's cached copy that the
+/// session has received and not yet returned.
 #[derive(Debug, Default)]
 pub(crate) struct CacheLoans(BTreeMap<u64, HashMap<Ino, u32>>);
 
 impl CacheLoans {
-    /// Records a loan. Returns false if the session has reached its limit.
+    /// Records that the session has received a descriptor for the cached copy of `ino`. Returns false if the
+    /// session already holds too many such descriptors.
     pub(crate) fn begin(&mut self, session: u64, ino: Ino) -> bool {
         let own = self.0.entry(session).or_default();
         if own.len() >= LENT_FILES_MAX && !own.contains_key(&ino) {
@@ -24,7 +28,7 @@ impl CacheLoans {
         may
     }
 
-    /// Records that the session has returned one loan of the file.
+    /// Records that the session has returned one descriptor for the cached copy of `ino`.
     pub(crate) fn end(&mut self, session: u64, ino: Ino) {
         let Some(own) = self.0.get_mut(&session) else { return };
         if let Some(times) = own.get_mut(&ino) {
@@ -35,19 +39,19 @@ impl CacheLoans {
         }
     }
 
-    /// Ends all of a session's loans of a file, because the session has closed the file.
+    /// Records that the session has closed `ino`, and therefore no longer uses the file's cached copy.
     pub(crate) fn closed(&mut self, session: u64, ino: Ino) {
         if let Some(own) = self.0.get_mut(&session) {
             own.remove(&ino);
         }
     }
 
-    /// Ends all loans of a session that has ended.
+    /// Records that a session has ended, and therefore no longer uses any cached copy.
     pub(crate) fn forget(&mut self, session: u64) {
         self.0.remove(&session);
     }
 
-    /// Whether any session has borrowed the cached copy of `ino`.
+    /// Whether any session holds a descriptor for the cached copy of `ino`.
     pub(crate) fn is_lent(&self, ino: Ino) -> bool {
         self.0.values().any(|own| own.contains_key(&ino))
     }

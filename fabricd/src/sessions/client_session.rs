@@ -1,5 +1,5 @@
-//! The interface through which the RPC server calls a mount's session: sequenced changes, lease messages and
-//! direct stripe access.
+//! The interface through which the RPC server passes a mount's requests to its session. It covers metadata
+//! changes with sequence numbers, lease messages and direct access to stripes.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -15,8 +15,8 @@ use kos_types::{
 
 use super::Session;
 
-/// A session's activity is reported to the lease server once in this many microseconds, so that requests do not
-/// compete with renewals for its mutex.
+/// How often, in microseconds, a busy session tells the lease server that its mount is alive. Reporting every
+/// request would cause contention on the lease server's mutex, which renewals need too.
 const ACTIVITY_INTERVAL: u64 = 100_000;
 
 impl ClientSession for Session {
@@ -30,8 +30,8 @@ impl ClientSession for Session {
         if !self.leaving.swap(true, Ordering::Relaxed) {
             self.sessions.leaving.fetch_add(1, Ordering::SeqCst);
         }
-        // Without this reference, a remote session ends when its last connection closes, as a local session
-        // does.
+        // Drop the reference that keeps a remote mount's session alive between connections. The session then
+        // ends when its last connection closes, like the session of a mount on this machine.
         let own = lock(&self.sessions.remote).remove(&self.origin.session);
         drop(own);
     }

@@ -1,5 +1,6 @@
-//! Implements `Fabric` for one mount's session. Calls are forwarded to the metadata server, with guest access
-//! checks and the tracking of open files, locks and reservations added.
+//! Implements `Fabric`, the interface through which a mount accesses the filesystem, for one session. Calls
+//! are forwarded to the metadata server. This layer checks the access rights of guests, and tracks the
+//! mount's open files, locks and space reservations.
 
 use std::fs::File;
 use std::sync::atomic::Ordering;
@@ -111,7 +112,8 @@ impl fabric::Files for Session {
             return self.sessions.node.list(dir, after, max);
         }
         let (mut after, mut seen) = (after, Vec::new());
-        // An empty result means the end of the directory, so read on until an entry passes the filter.
+        // Keep reading until at least one entry is visible to the guest, because the caller would take an
+        // empty result for the end of the directory.
         while seen.is_empty() {
             let entries = self.sessions.node.list(dir, after, max)?;
             let Some(last) = entries.last() else { break };
@@ -132,7 +134,8 @@ impl fabric::Files for Session {
         if name != COPIES {
             return Ok(value);
         }
-        // Prefix the caller's node, so that the caller can find its own machine in the list of cached copies.
+        // Put the name of the caller's node in front of the value, so that the caller can recognize its own
+        // machine in the list of cached copies.
         let own = self.node().map_or_else(|| "-".to_owned(), NodeId::name);
         Ok([format!("at={own} ").as_bytes(), &value].concat())
     }
@@ -171,8 +174,8 @@ impl fabric::Files for Session {
             let mut table = lock(&self.sessions.table);
             *table.opens.entry(ino).or_default().entry(self.number).or_default().of(access) += 1;
         }
-        // Read the attributes only after the open is registered. From then on the inode cannot be freed, or
-        // sealed under a writer.
+        // Read the attributes only after the open is registered. From then on the inode cannot be freed, and
+        // a file that was opened for writing cannot be sealed.
         self.untrack_tmpfile(ino);
         let attr = self.sessions.node.attr(ino).and_then(|attr| attr.check_open(access));
         // Report a file that is being unsealed as not sealed, so that the mount does not cache it.
@@ -201,8 +204,8 @@ impl fabric::Stripes for Session {
         if !self.is_external() {
             return self.sessions.node.release(ino, bytes);
         }
-        // Release at most what this session has reserved. Reservations from before a restart or failover no
-        // longer exist.
+        // Release no more than this session has reserved. The mount may try to release more, because the
+        // leader forgets all reservations in a restart or failover.
         let mut reserved = lock(&self.reserved);
         let Some(own) = reserved.get_mut(&ino) else { return };
         let bytes = bytes.min(*own);

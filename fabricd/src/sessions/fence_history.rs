@@ -1,5 +1,5 @@
-//! Records when remote mounts were fenced and may have lost their buffered writes. A job that was running on
-//! such a machine may have incomplete output.
+//! Records when remote mounts were fenced. A fenced mount may have lost its buffered writes, so a job that
+//! was running on the mount's machine at that time may have incomplete output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,7 +12,8 @@ use super::RETAINED_SESSIONS_MAX;
 pub(super) struct FenceHistory {
     /// When a mount on each node was last fenced.
     by_node: BTreeMap<NodeId, Instant>,
-    /// When a mount was last fenced whose node is unknown, because it never connected to this leader.
+    /// The last time that a mount on an unknown node was fenced. A mount's node is unknown if the mount never
+    /// connected to this leader.
     last_unknown: Option<Instant>,
     /// The fenced sessions whose node is unknown. The node becomes known if the mount returns.
     unknown: BTreeSet<SessionId>,
@@ -33,16 +34,16 @@ impl FenceHistory {
         }
     }
 
-    /// Handles the return of the mount that had `session`. If it was fenced while its node was unknown,
-    /// attributes that fence to `node`.
+    /// Records that the mount of `session` has reconnected from `node`. If the session was fenced while its
+    /// node was unknown, the fence now counts for `node`.
     pub(super) fn returned(&mut self, session: SessionId, node: Option<NodeId>, now: Instant) {
         if self.unknown.remove(&session) {
             self.add(node, now);
         }
     }
 
-    /// Whether a mount on `node` was fenced within the last `time`. If the node has no mount now, the fencing
-    /// of an unknown mount counts too.
+    /// Whether a mount on `node` was fenced within the last `time`. If no mount is connected from `node`, a
+    /// fenced mount on an unknown node counts too, because that mount may have been on `node`.
     pub(super) fn was_fenced_within(
         &self,
         node: NodeId,

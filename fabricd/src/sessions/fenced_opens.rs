@@ -1,5 +1,6 @@
-//! Tracks the files that fenced mounts had open. Fencing closes those files, but the mount may return and
-//! reopen them, so the unlinked ones are not deleted yet.
+//! Tracks the files that fenced mounts had open. The leader closes a mount's files when it fences the mount,
+//! which would normally delete any unlinked files among them. This module delays the deletion, because the
+//! mount may reconnect and reopen the files.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
@@ -14,14 +15,14 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 struct FencedSession {
-    /// `None` if only an earlier leader knew the mount.
+    /// The fenced mount, or `None` if it never connected to this leader.
     mount: Option<MountDescription>,
     files: HashSet<Ino>,
     since: Instant,
-    /// When the mount returned, or was replaced by a new one.
+    /// When the mount reconnected, or when a new mount took its place.
     returned: Option<Instant>,
-    /// The last time at which any machine was unreachable. A mount whose machine is unknown is assumed to be
-    /// cut off for as long as that is the case.
+    /// The last time at which any machine was unreachable. If the leader does not know the mount's machine,
+    /// it assumes that the mount was unable to reconnect until this time.
     last_outage: Instant,
 }
 
@@ -56,8 +57,9 @@ impl FencedOpens {
         }
     }
 
-    /// Starts the reopen deadline of each fenced session that a joining mount either resumes (`claimed`) or
-    /// replaces (same machine and mount point).
+    /// Handles a mount that has just connected. If the mount is the successor of a fenced session, that
+    /// session's files are kept for only `REOPEN_TIMEOUT` longer. A mount is the successor if it names the
+    /// session in `claimed`, or if it has the same machine and mount point.
     pub(super) fn joined(&mut self, mount: &MountDescription, claimed: Option<SessionId>, now: Instant) {
         let is_same_machine = |other: &MountDescription| {
             let ip = |mount: &MountDescription| mount.addr.map(|addr| addr.ip());
@@ -72,8 +74,8 @@ impl FencedOpens {
         }
     }
 
-    /// Defers the deletion of `ino` if a fenced session had it open, and returns whether it did so.
-    /// [`Self::expire`] returns the file later.
+    /// Defers the deletion of `ino` if a fenced session had the file open. Returns true if the deletion was
+    /// deferred. In that case, a later call to [`Self::expire`] lists `ino` for deletion.
     pub(super) fn defer_deletion(&mut self, ino: Ino) -> bool {
         let is_open = self.sessions.values().any(|fenced| fenced.files.contains(&ino));
         self.deferred.extend(is_open.then_some(ino));

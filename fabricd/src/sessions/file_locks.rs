@@ -17,10 +17,11 @@ pub(crate) struct FileLockManager {
     table: Mutex<LockTable>,
     /// The persistent session id of each mount that has requested a lock. Lock order: after `table`.
     holders: Mutex<HashMap<u64, SessionId>>,
-    /// The lock history that decides whether a fenced mount may reclaim its locks. Lock order: after `table`,
-    /// so that it sees grants and releases in their true order.
+    /// The record of recent lock grants, which decides whether a fenced mount may reclaim its locks. Lock
+    /// this mutex after `table`, so that grants and releases are recorded in the order in which they
+    /// happened.
     reclaims: Mutex<Reclaims>,
-    /// The origin of the times in `reclaims`.
+    /// The instant from which the times in `reclaims` are measured.
     started: Instant,
     /// Incremented whenever a waiting lock request may have been granted.
     granted: ChangeCounter,
@@ -47,7 +48,7 @@ const fn to_file_lock(held: &RangeLock) -> FileLock {
     }
 }
 
-/// Identifies the holder of a lock by its mount number and its persistent session id.
+/// Identifies a mount that holds locks, by its `Session::lock_holder` and its persistent session id.
 pub(crate) type LockingMount = (u64, SessionId);
 
 impl FileLockManager {
@@ -61,7 +62,7 @@ impl FileLockManager {
         lock(&self.reclaims)
     }
 
-    /// Converts `time` to the clock of the lock history: microseconds since this lock manager was created.
+    /// Converts `time` to microseconds since this lock manager was created, the form that `reclaims` uses.
     pub(crate) fn micros(&self, time: Instant) -> u64 {
         u64::try_from(time.saturating_duration_since(self.started).as_micros()).unwrap_or(u64::MAX)
     }
@@ -80,7 +81,8 @@ impl FileLockManager {
         if !self.reclaims().is_fenced(fenced) {
             return Ok(false);
         }
-        // A mount on this machine keeps its locks until the last of its old connections closes.
+        // First release any locks that the fenced session still holds. A mount on this machine keeps its
+        // locks after a fence, until the last of its old connections closes.
         let earlier: Vec<u64> =
             lock(&self.holders).iter().filter(|of| *of.1 == fenced).map(|of| *of.0).collect();
         earlier.into_iter().for_each(|earlier| self.release_all(&mut table, earlier));
@@ -142,8 +144,8 @@ impl FileLockManager {
         }
         kos_types::lock(&self.holders).insert(mount, session);
         let (answer, woken) = table.set(ino, wanted, waiter);
-        // Woken waiters need not be recorded here: each repeats its request before the application continues,
-        // and is recorded then.
+        // Record only this request's grant in `reclaims`, and not the grants to the `woken` waiters. Each
+        // waiter repeats its request before its program continues, and its grant is recorded then.
         if answer == LockOutcome::Granted {
             self.reclaims().granted(ino, *lock);
         }

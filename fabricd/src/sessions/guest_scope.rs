@@ -14,8 +14,9 @@ use kos_types::{SetAttr, Source, StripeId, xattr};
 use super::Session;
 use crate::node::MetadataServer;
 
-/// Number of stripe ids that are remembered per guest. If a readable stripe is evicted, the guest has to
-/// fetch the file's extents again.
+/// The maximum number of stripe ids in each of a guest's sets of readable and written stripes. If an id is
+/// evicted from the readable set, the guest must fetch the file's extents again before it can read the
+/// stripe.
 const STRIPES_MAX: usize = 32 << 10;
 /// The uid and gid that replace 0 when an untrusted root creates a file (root squash).
 const NOBODY: u32 = 65534;
@@ -53,8 +54,8 @@ impl GuestScope {
     /// Fails unless `ino` is within the guest's scope and the guest has the access `need`.
     fn check(&self, session: &Session, ino: Ino, need: RequiredAccess) -> Result<()> {
         let node = &session.sessions.node;
-        // An unlinked file is below no directory, so files that the guest has open are exempt from the path
-        // check.
+        // Skip the path check for files that the guest has open. An open file may have been unlinked, and
+        // then has no path.
         let is_open = session.has_open(ino);
         if !is_open && !self.contains(node, ino)? {
             return Err(refused());
@@ -131,7 +132,7 @@ impl GuestScope {
     fn authorize(&self, session: &Session, mut op: Op) -> Result<Op> {
         let mut need = RequiredAccess::Write;
         match &mut op {
-            // Jobs and snapshots reach beyond the guest's directory.
+            // Guests may not use jobs or snapshots, because both affect files outside the guest's directory.
             Op::Job(_) | Op::TakeSnapshot { .. } | Op::DropSnapshot { .. } => return Err(refused()),
             // These operations are internal to the node.
             Op::OpenSession
@@ -220,7 +221,7 @@ impl Session {
         self.check_visible(dir).map(|()| false)
     }
 
-    /// Allows a guest to read the stripes in `map`, which is being returned to it.
+    /// Allows a guest to read the stripes that `map` refers to. Call this when sending `map` to the guest.
     pub(super) fn allow_stripe_reads(&self, map: &ExtentMap) {
         let Some(scope) = &self.guest_scope else { return };
         for extent in &map.extents {
@@ -246,8 +247,8 @@ impl Session {
         self.guest_scope.as_ref().is_none_or(|scope| scope.written.get(stripe).is_some())
     }
 
-    /// Writes a stripe by calling `write`. For a guest, checks that it may use `policy`, and records that it
-    /// owns the stripe.
+    /// Writes a stripe by calling `write`. If the session is a guest's, first checks that the guest may use
+    /// `policy`, and afterwards records that the guest wrote the stripe.
     pub(super) fn write_stripe_checked(
         &self,
         policy: Policy,

@@ -1,6 +1,6 @@
-//! Works out which cached metadata an operation invalidates, and recalls the mounts' read leases on it before
-//! the operation is applied. Because the leader does this, coherence does not depend on the version or the
-//! leases of the mount that makes the change.
+//! Determines which inodes an operation changes, and recalls the read leases on those inodes before the
+//! operation is applied. The leader starts these recalls itself. Other mounts' caches therefore stay coherent
+//! even if the mount that makes the change runs an older version or holds no lease.
 
 use kos_lease::ChangeGuard;
 use kos_rpc::ClientSession as _;
@@ -11,7 +11,8 @@ use kos_types::{Attr, Error, Fabric as _, FileKind, Ino, JobId, JobOp, Kind, Op,
 
 use super::{RECALL_TIMEOUT, Session, Sessions};
 
-/// Maximum number of recall rounds for an operation whose directory entries keep changing.
+/// How many times the leader recalls read leases for one operation. The recall is repeated if the operation's
+/// names have come to refer to other inodes in the meantime.
 const TRIES: usize = 4;
 
 /// Turns a failed lookup into `None` if the operation itself will report the same error.
@@ -29,7 +30,8 @@ impl Sessions {
     fn invalidated_by(&self, ops: &[Op]) -> Result<Vec<Ino>> {
         let mut inodes = Vec::new();
         for op in ops {
-            // These two operations affect only inodes that have no directory entry.
+            // These two operations need no recall, because they affect only inodes that have no directory
+            // entry.
             if !matches!(op, Op::CreateUnnamed { .. } | Op::Reap { .. }) {
                 inodes.extend(op.effects().inodes.into_iter().flatten());
                 inodes.extend(self.implicitly_invalidated_by(op)?);
@@ -38,8 +40,8 @@ impl Sessions {
         Ok(inodes)
     }
 
-    /// Returns the inodes that `op` invalidates without listing their numbers, such as the target of an
-    /// unlink.
+    /// Returns the inodes that `op` changes but does not identify by number. For example, an unlink
+    /// identifies its target only by name.
     fn implicitly_invalidated_by(&self, op: &Op) -> Result<Vec<Ino>> {
         let named = |dir: &Ino, name: &[u8]| found(self.node.lookup(*dir, name));
         let is_dir = |attr: &Attr| attr.kind == FileKind::Dir;
@@ -75,8 +77,9 @@ impl Sessions {
 }
 
 impl Session {
-    /// Recalls all read leases on the metadata that `ops` change, and waits for them for as long as the
-    /// callback returns true. No such lease is granted again until the returned guards are dropped.
+    /// Recalls all read leases on the metadata that `ops` change, and waits until the leases are returned.
+    /// Gives up if `keep_waiting` returns false. The leases are not granted again until the returned guards
+    /// are dropped.
     pub(super) fn recall_read_leases(
         &self,
         ops: &[Op],
@@ -91,8 +94,9 @@ impl Session {
             let change = self.sessions.leases.begin_change(inodes.clone(), RECALL_TIMEOUT, keep_waiting)?;
             let has_waited = change.has_waited();
             changes.push(change);
-            // During the wait, the client may have timed out and released its lease on the directory entries.
-            // Resolve the names again, because they may refer to other inodes now.
+            // Resolve the names again after a wait, because they may refer to other inodes now. The
+            // requesting mount may have timed out and released its lease on the directory, which lets other
+            // mounts change the names.
             let now = if has_waited { self.sessions.invalidated_by(ops)? } else { break };
             if now == inodes {
                 break;
@@ -108,9 +112,10 @@ impl Session {
         Ok(changes)
     }
 
-    /// Whether the session may get read leases now. A guest may not, because its access is checked on every
-    /// request. No session may while the metadata disk is stalled, because a change that timed out can still
-    /// take effect.
+    /// Whether the session may get read leases, which let its mount cache metadata. Guests never get them,
+    /// because the leader must check a guest's access on every request. While the metadata disk is stalled,
+    /// no session gets them, because a change that has timed out could still take effect and make the cache
+    /// stale.
     pub(super) fn may_get_read_leases(&self) -> bool {
         !self.is_guest() && !self.sessions.node.is_metadata_disk_stalled()
     }

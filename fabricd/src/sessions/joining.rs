@@ -14,19 +14,21 @@ use super::guest_scope::GuestScope;
 use super::unnamed_files::RECONNECT_GRACE;
 use super::{MountDescription, PersistedSession, RETAINED_SESSIONS_MAX, Session, Sessions};
 
-/// The session id of read-only clients that are not mounts, such as a node that fills its cache. It is never
-/// persisted, so changes under it are rejected and a new leader does not wait for it.
+/// The session id of read-only clients that are not mounts, such as a node that fills its cache. This session
+/// is not stored in the metadata. The leader therefore rejects changes from these clients, and a new leader
+/// does not wait for them to reconnect.
 const READER: SessionId = SessionId(u64::MAX);
 
 impl Sessions {
-    /// Admits a mount. It resumes the session `claim` if that is still valid, and gets a new session
-    /// otherwise. Returns once the mount in this process has switched to using leases.
+    /// Registers a mount that has connected. The mount resumes the session `claim` if that session is still
+    /// valid, and gets a new session otherwise. The call waits until the embedded mount has switched to using
+    /// leases.
     ///
-    /// `lent` and `locks` are the cached copies and file locks that the mount already holds, possibly from an
-    /// earlier daemon. `rights` is set for a guest.
+    /// `lent` lists the sealed files whose cached copies the mount has open, and `locks` lists its file
+    /// locks. The mount may have obtained both from an earlier daemon. `rights` is set for a guest.
     ///
     /// # Errors
-    /// `Busy` if there are too many mounts; any error from flushing the mount in this process.
+    /// `Busy` if there are too many mounts; any error from flushing the embedded mount.
     pub fn join(
         self: &Arc<Self>,
         mount: MountDescription,
@@ -65,16 +67,19 @@ impl Sessions {
         }
         let lock_holder = persisted.lock_holder;
         persisted.users += 1;
-        // If the session has ended, the mount must reclaim its locks instead.
+        // Restore the mount's locks only if it resumes its session. A mount that gets a new session must
+        // reclaim its locks with a separate request.
         for (ino, held) in locks.iter().filter(|_| known.is_some()) {
             // A refusal can be ignored here: the mount sends the lock again, and handles the refusal then.
             drop(self.locks.set((lock_holder, session), *ino, held, None));
         }
-        // The mount has returned, so it will free its unlinked files itself.
+        // Cancel the cleanup of the mount's unlinked files. Now that the mount has reconnected, it will free
+        // them itself.
         persisted.orphans.clear();
         let was_resumed = std::mem::take(&mut persisted.awaited) && !persisted.ended;
         if is_rejoining {
-            // The earlier `Session` may close the mount's files before the mount has reopened them.
+            // Free no unlinked files for a while. The `Session` of the mount's old connections closes its
+            // files when it ends, which may happen before the mount has reopened them.
             table.retain_orphans_for(RECONNECT_GRACE);
         }
         drop(table);
@@ -91,8 +96,11 @@ impl Sessions {
         Ok(joined)
     }
 
-    /// Whether a mount that believes it holds `locks` may continue its session. A local mount's locks are
-    /// released when its last connection closes, so another mount may have held one of them in between.
+    /// Whether a reconnecting mount may continue `session`. The session must not have ended or been fenced,
+    /// and the mount must not have lost any of its `locks`.
+    ///
+    /// A mount on this machine can lose a lock without being fenced. The leader releases its locks when its
+    /// last connection closes, and another mount may then take a conflicting lock.
     fn can_resume(&self, session: SessionId, locks: &[(Ino, FileLock)]) -> bool {
         let table = lock(&self.table);
         let Some(persisted) = table.persisted.get(&session) else { return false };
@@ -102,16 +110,16 @@ impl Sessions {
         !persisted.ended && !reclaims.is_fenced(session) && !has_lost_lock
     }
 
-    /// Switches to shared mode, in which the mount in this process needs leases. That mount first writes back
-    /// the data that it cached without them.
+    /// Makes the embedded mount start using leases. The mount first writes back the data that it cached
+    /// without leases.
     fn enter_shared_mode(&self) -> Result<()> {
         let local = lock(&self.embedded).clone();
         if !self.shared.swap(true, Ordering::SeqCst)
             && let Some(local) = local
             && let Err(e) = (local.write_back)()
         {
-            // Reverting is safe because no other mount has joined: data cached under a lease in the meantime
-            // is also valid without one.
+            // Switch leases off again. This is safe because no other mount has joined, so whatever the
+            // embedded mount has cached under a lease remains valid without the lease.
             self.shared.store(false, Ordering::SeqCst);
             return Err(e);
         }
@@ -155,8 +163,8 @@ impl Sessions {
             self.node.propose(Op::ForgetSession { session })?;
             lock(&self.table).persisted.remove(&session);
         }
-        // Leases stay necessary if a failover is possible, because data cached without a lease would become
-        // stale under the next leader.
+        // Stop using leases only if no client mount remains and no failover is possible. After a failover,
+        // data that was cached without a lease would become stale.
         let is_alone = self.external_mounts.load(Ordering::SeqCst) == 0
             && !self.leases.has_other_sessions()
             && self.node.lease_remaining() == Duration::MAX;

@@ -16,7 +16,7 @@ use crate::node::MetadataServer;
 /// and its applications may still have those files open.
 const UNLINKED_GRACE: Duration = Duration::from_secs(60);
 
-/// The epoch of a session after its first fence.
+/// The epoch of a session that has been fenced once. A session starts at epoch 1, and each fence adds 1.
 const FIRST_FENCE: u64 = 2;
 
 /// Records fenced and closed sessions in the metadata for the lease server, so that they survive a restart or
@@ -52,8 +52,9 @@ impl SessionStore for LeaseLog {
     fn fence(&self, session: SessionId) -> Result<Epoch> {
         match self.node.propose(Op::FenceSession { session }).and_then(Reply::into_session) {
             Ok((_, epoch)) => {
-                // Locks can be reclaimed only after a session's first fence. If an earlier leader had already
-                // fenced it, this leader cannot know which locks were granted in between.
+                // Allow the session to reclaim its locks only if this is its first fence. If an earlier
+                // leader has already fenced the session, this leader cannot know which locks were granted
+                // since that fence.
                 if epoch == FIRST_FENCE {
                     self.locks.reclaims().fenced(self.locks.micros(Instant::now()), session);
                 }
@@ -62,8 +63,8 @@ impl SessionStore for LeaseLog {
                 let is_awaited =
                     lock(&self.table).persisted.get(&session).is_some_and(|persisted| persisted.awaited);
                 let mut description = String::new();
-                // In a cluster with elections, a session that only the previous leader knew may also belong
-                // to a remote mount.
+                // Keep unlinked files for longer if the mount may be remote. In a cluster with elections,
+                // that includes any mount that never connected to this leader.
                 if fenced.is_some() || self.node.is_elected() {
                     lock(&self.table).retain_orphans_for(UNLINKED_GRACE);
                 } else if is_awaited {

@@ -1,18 +1,18 @@
 //! The leader's state for each mount: its open files, file locks, leases and space reservations.
 //!
-//! `Sessions` holds the state of all mounts, and a `Session` is one mount's view of the filesystem. The
-//! *embedded* mount runs inside this process; *external* mounts connect over the Unix socket or, if they are
-//! *remote*, over the network. The session ids of external mounts are persisted in the metadata. The other
-//! state is in memory, and mounts report their open files, locks and leases again after a restart or
+//! `Sessions` holds the state of all mounts, and a `Session` serves the requests of one mount. The *embedded*
+//! mount runs inside this process. *Client* mounts (`external` in identifiers) connect over the Unix socket
+//! or, if they are *remote*, over the network. The metadata stores only the session ids of client mounts. All
+//! other state is in memory, so mounts report their open files, locks and leases again after a restart or
 //! failover.
 //!
 //! Invariants:
 //! - The embedded mount works without leases only while it is the only mount. A joining mount waits until the
 //!   embedded mount has written back its cached data (`joining`).
-//! - Read leases are recalled before a change invalidates them (`invalidation`).
+//! - The read leases on an inode are recalled before the inode changes (`invalidation`).
 //! - An unlinked file is freed only when no mount has it open or is still expected to reopen it
 //!   (`unnamed_files`, `fenced_opens`).
-//! - Every request of a guest is checked against its scope (`guest_scope`).
+//! - Every request of a guest is checked against the guest's access rights (`guest_scope`).
 
 mod cache_loans;
 mod client_session;
@@ -65,8 +65,9 @@ const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for flushing all mounts before the daemon is replaced. It is long enough for an unresponsive mount
 /// to be fenced, and shorter than the supervisor's timeout.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a session is retained after its client has disconnected, or after the daemon has started without
-/// it. This exceeds the largest value of the mount option `timeout=`.
+/// How long the leader keeps the session of a disconnected mount, counted from the disconnect or from the
+/// daemon's start. No mount retries a request for this long, even with the largest value of the mount option
+/// `timeout=`.
 pub const SESSION_RETENTION: Duration = Duration::from_secs(3660);
 /// Maximum number of sessions that are retained for disconnected clients. Beyond it, the sessions that have
 /// been disconnected longest end early.
@@ -87,7 +88,7 @@ pub struct MountDescription {
     pub source: String,
 }
 
-/// Callbacks into the mount that runs inside this process.
+/// Callbacks into the embedded mount, which runs inside this process.
 pub struct EmbeddedMountHooks {
     /// Flushes buffered writes and invalidates the data that was cached without leases. Called when another
     /// mount joins, after [`Fabric::shared`] has become true.
@@ -105,9 +106,9 @@ impl fmt::Debug for EmbeddedMountHooks {
 #[derive(Default)]
 struct SessionTable {
     last_number: u64,
-    /// The connected mounts by session number, excluding the mount in this process.
+    /// The connected client mounts, by `Session::number`.
     external_mounts: BTreeMap<u64, MountDescription>,
-    /// The cluster version of each mount that has stated one.
+    /// The newest protocol version that each mount supports, if the mount has reported it.
     versions: BTreeMap<u64, u32>,
     /// The open counts of each inode, by session number.
     opens: HashMap<Ino, BTreeMap<u64, OpenCounts>>,
@@ -145,9 +146,9 @@ impl OpenCounts {
 struct PersistedSession {
     /// The number of live `Session` objects that have joined with this session id.
     users: u32,
-    /// The `Session::lock_holder` that all users share.
+    /// The mount's ID in the lock table. All `Session` objects with this session id share the ID.
     lock_holder: u64,
-    /// When the session expires if it has no users.
+    /// The time at which the session expires if `users` is zero.
     expires_at: Instant,
     ended: bool,
     /// The session was fenced. It is retained even after it has ended, because its mount may return and ask
@@ -186,8 +187,9 @@ impl PersistedSession {
     }
 }
 
-/// Keeps the sessions of remote mounts alive. A broken network connection does not prove that a mount is
-/// gone, so its session lasts until it leaves or is fenced.
+/// Holds a reference to each remote mount's session, so that the session outlives its connections. A broken
+/// network connection does not prove that a mount has stopped. The reference is dropped when the mount is
+/// unmounted or fenced.
 type RemoteSessions = Arc<Mutex<HashMap<SessionId, Arc<Session>>>>;
 
 /// The sessions of all mounts that this leader serves.
@@ -198,8 +200,8 @@ pub struct Sessions {
     /// The number of mounts that have announced their unmount but are still connected.
     leaving: AtomicUsize,
     leases: Arc<LeaseServer>,
-    /// Whether mounts need leases: external mounts are connected or may return with leases, or a failover is
-    /// possible.
+    /// Whether mounts need leases. They do while a client mount is connected or may reconnect with leases,
+    /// and whenever a failover is possible.
     shared: AtomicBool,
     /// Serializes joins, because the first join switches the node to using leases.
     joining: Mutex<()>,
@@ -221,26 +223,26 @@ impl fmt::Debug for Sessions {
 pub struct Session {
     sessions: Arc<Sessions>,
     number: u64,
-    /// Identifies the mount in the lock table. A mount that rejoins while its earlier `Session` still exists keeps
-    /// that session's value, and therefore its locks.
+    /// The mount's ID in the lock table. If a mount reconnects while its earlier `Session` still exists, the
+    /// new `Session` uses the same ID, so that the mount keeps its locks.
     lock_holder: u64,
-    /// The interval in which the mount's activity was last reported to the lease server.
+    /// When the lease server was last told that this mount is alive, in units of `ACTIVITY_INTERVAL`.
     last_active_interval: AtomicU64,
-    /// The identity under which the session proposes changes. The mount in this process uses the node's own
-    /// identity.
+    /// The session id and epoch that are attached to this mount's metadata changes. The embedded mount's
+    /// changes count as the node's own.
     origin: Origin,
     /// The mount is on another machine.
     is_remote_mount: bool,
     leaving: AtomicBool,
-    /// True if the mount resumed this session after a restart or failover, before any file could be unsealed.
-    /// Its cached copies are then still valid.
+    /// True if the mount has resumed this session after a restart or failover. The mount's cached copies of
+    /// sealed files are then still valid, because the leader unseals no file while it waits for a session.
     was_resumed: bool,
-    /// The bytes reserved for an external mount's buffered writes, by inode. They are released when the
-    /// session ends.
+    /// The bytes reserved for a client mount's buffered writes, by inode. They are released when the session
+    /// ends.
     reserved: Mutex<HashMap<Ino, u64>>,
-    /// Unnamed (`O_TMPFILE`) files that an external mount has created but not yet opened.
+    /// Unnamed (`O_TMPFILE`) files that a client mount has created but not yet opened.
     unopened_tmpfiles: Mutex<HashSet<Ino>>,
-    /// Whether the session has ended. After that, it cannot acquire opens, locks or reservations.
+    /// Whether the session has ended. An ended session cannot open files, take locks or reserve space.
     ended: RwLock<bool>,
     /// The access restrictions, if the mount is a guest.
     guest_scope: Option<GuestScope>,
@@ -264,7 +266,8 @@ impl Sessions {
         let living = persisted.iter().filter(|(.., ended)| !ended);
         let living: Vec<_> = living.map(|&(id, epoch, _)| (id, Epoch(epoch))).collect();
         let had_mounts = !living.is_empty();
-        // A mount that an earlier leader fenced may still have any of the unlinked files open.
+        // This leader does not know the open files of mounts that an earlier leader fenced. Assume that each
+        // such mount has every unlinked file open.
         let mut fenced_opens = FencedOpens::default();
         for &(id, ..) in persisted.iter().filter(|&&(_, epoch, ended)| ended && epoch > 1) {
             fenced_opens.add(id, None, node.unnamed.iter().copied().collect(), Instant::now());
@@ -323,8 +326,8 @@ impl Sessions {
         self.leases.mark_unreachable(sessions);
     }
 
-    /// Starts the time in which the mounts of an earlier daemon must reconnect. Call this once the daemon
-    /// accepts connections.
+    /// Starts the countdown within which the mounts of an earlier daemon must reconnect. Call this once the
+    /// daemon accepts connections.
     pub fn listening(&self) {
         self.leases.listening();
     }
@@ -342,7 +345,7 @@ impl Sessions {
         self.resumes.load(Ordering::SeqCst)
     }
 
-    /// Creates the session for the mount in this process.
+    /// Creates the session for the embedded mount.
     #[must_use]
     pub fn embedded_session(self: &Arc<Self>) -> Arc<Session> {
         Arc::new(self.session(self.next_number(), Origin::default(), false))
@@ -365,7 +368,7 @@ impl Sessions {
         }
     }
 
-    /// Creates the lease client for the mount in this process.
+    /// Creates the lease client for the embedded mount.
     ///
     /// # Errors
     /// `Io`.
@@ -385,15 +388,16 @@ impl Sessions {
         }
     }
 
-    /// Flushes all mounts, including the mount in this process when it is working without leases.
+    /// Flushes all mounts. Unlike `flush_all`, this includes the embedded mount even if it is working without
+    /// leases.
     fn flush_all_and_embedded(&self) -> Result<()> {
         let local = lock(&self.embedded).clone();
         let (all, own) = (self.flush_all(), local.map_or(Ok(()), |local| (local.flush)()));
         all.and(own)
     }
 
-    /// Prepares for replacing the daemon: flushes all mounts and stops external mounts from buffering more.
-    /// Their writes then wait for the next daemon, and fail if it does not admit them.
+    /// Prepares for replacing the daemon: flushes the client mounts and stops granting them leases. Their
+    /// later writes wait for the next daemon, and fail if that daemon rejects the mount.
     ///
     /// # Errors
     /// `TimedOut`.
@@ -405,7 +409,7 @@ impl Sessions {
         self.leases.recall_all(false, QUIESCE_TIMEOUT)
     }
 
-    /// Prepares for shutdown: recalls all leases of external mounts and grants them no new ones.
+    /// Prepares for shutdown: recalls all leases of client mounts, and stops granting them leases.
     ///
     /// # Errors
     /// `TimedOut`.
@@ -434,12 +438,12 @@ impl Sessions {
         drop(remote);
     }
 
-    /// Registers the callbacks of the mount in this process, or removes them with `None`.
+    /// Registers the callbacks of the embedded mount, or removes them with `None`.
     pub fn set_embedded_hooks(&self, local: Option<EmbeddedMountHooks>) {
         *lock(&self.embedded) = local.map(Arc::new);
     }
 
-    /// Returns the connected mounts, excluding the mount in this process.
+    /// Returns the connected client mounts.
     #[must_use]
     pub fn external_mounts(&self) -> Vec<MountDescription> {
         lock(&self.table).external_mounts.values().cloned().collect()
@@ -477,9 +481,12 @@ impl Sessions {
         }
     }
 
-    /// Whether a mount may still return with locks and open files from an earlier leader. Meanwhile no new lock
-    /// is granted and no unlinked file is freed. A mount restores both before it reports its leases, so the
-    /// period ends when every earlier session has either done that or expired.
+    /// Whether the grace period after a restart or failover is still running. During this period the leader
+    /// grants no new locks and frees no unlinked files, so that mounts can restore their locks and open
+    /// files.
+    ///
+    /// The period lasts until every session of the previous leader has reported its leases or expired. A
+    /// mount reports its leases only after it has restored its locks and open files.
     fn in_grace_period(&self) -> bool {
         self.leases.is_recovering()
     }

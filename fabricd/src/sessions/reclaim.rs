@@ -1,5 +1,5 @@
-//! The leader's side of a fenced mount's return: it gives the mount its locks back, and reports the writes that the mount had to
-//! discard.
+//! Handles a fenced mount that has reconnected. The leader gives the mount its locks back if possible, and
+//! reports any writes that the mount had to discard.
 
 use kos_core::rights::RequiredAccess;
 use kos_types::{FileLock, Ino, Result, SessionId, lock};
@@ -10,7 +10,7 @@ use super::{Session, Sessions};
 const REASON_BYTES_MAX: usize = 200;
 
 impl Sessions {
-    /// The oldest cluster version among the connected mounts, or the newest version if none is older.
+    /// Returns the newest cluster version that this daemon and all connected mounts support.
     #[must_use]
     pub fn oldest_mount_version(&self) -> u32 {
         let table = lock(&self.table);
@@ -28,8 +28,8 @@ impl Session {
         self.sessions.locks.reclaim(fenced, self.holder(), locks)
     }
 
-    /// Logs an event saying that this mount discarded buffered writes to `ino`. Returns the file's path below
-    /// the mount point, unless the file has none or the mount is a guest.
+    /// Logs an event saying that this mount discarded buffered writes to `ino`. Returns the file's path
+    /// relative to the mount point, or `None` if the file has no path or the mount is a guest.
     pub(super) fn announce_loss(&self, ino: Ino, reason: &str) -> Option<String> {
         self.check_visible(ino).ok()?;
         let path = self.sessions.node.path_below_mount(ino);

@@ -39,22 +39,23 @@ impl Sessions {
         if !self.node.attr(ino)?.sealed {
             return self.node.unseal(ino, propose);
         }
-        // This waits for other nodes to drop their cached copies, so do it before taking the lock that every
-        // open needs.
+        // Call `block_caching` before locking `table`. The call waits for other nodes to drop their cached
+        // copies, and holding the lock meanwhile would block every open.
         let _unseal_guard = self.node.block_caching(ino)?;
         let table = lock(&self.table);
         if table.loans.is_lent(ino) || table.awaits_reconnects() {
             return Err(Error::new(Kind::InUse, "unseal: a mount may still be reading the cached copy"));
         }
-        // A mount caches the contents of a sealed file for as long as it has the file open.
+        // Refuse to unseal an open file, because a mount caches a sealed file's contents for as long as it
+        // has the file open.
         if self.external_mounts.load(Ordering::SeqCst) > 0 && table.opens.contains_key(&ino) {
             return Err(Error::new(Kind::InUse, "unseal: a mount has it open"));
         }
         self.node.unseal(ino, propose)
     }
 
-    /// Tells the cache planner on which nodes a sealed file is open. Called when a mount first opens the
-    /// file.
+    /// Reports the nodes on which a sealed file is open, so that the leader can decide where to cache the
+    /// file. Called when a mount first opens the file.
     pub(super) fn opened_sealed(&self, ino: Ino) {
         if !self.node.has_remote_caches() {
             return;

@@ -1,6 +1,7 @@
-//! Frees the unlinked and `O_TMPFILE` files of mounts that disappear. A mount normally requests this with
-//! `Op::Reap`, but a killed mount cannot. Without this cleanup the files would leak, because the last close
-//! frees an inode only if that was requested.
+//! Frees the unlinked and `O_TMPFILE` files of mounts that have disappeared.
+//!
+//! Closing such a file is not enough to free it: the mount must also send `Op::Reap`. A killed mount never
+//! sends that request, so its files would leak without this cleanup.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +30,8 @@ impl UnnamedFiles {
 }
 
 impl Sessions {
-    /// Whether all unlinked inodes are kept, because a mount whose open files are unknown may still return.
+    /// Whether the leader must keep all unlinked inodes for now. It must while a mount whose open files it
+    /// does not know may still reconnect.
     pub(super) fn retains_orphans(&self, table: &SessionTable, now: Instant) -> bool {
         self.in_grace_period() || table.retain_orphans_until.is_some_and(|until| now < until)
     }
@@ -51,8 +53,8 @@ impl Sessions {
         may_return
     }
 
-    /// Frees the deferred unlinked inodes that no mount has reopened within the grace period after startup or
-    /// a fence.
+    /// Frees the unlinked inodes that were kept after a startup or a fence in case a mount reopened them.
+    /// Does nothing until the time for reopening has passed.
     pub(super) fn reap_deferred(&self, now: Instant) -> Result<()> {
         let is_any_machine_down =
             self.node.storage_nodes().iter().any(|other| !other.is_reachable && !other.is_drained);
@@ -96,8 +98,8 @@ impl Sessions {
         sessions.into_iter().try_for_each(|session| self.reap_orphans_of(session, before, now))
     }
 
-    /// Frees the unlinked files that a session left behind at or before the time `before`. After an error,
-    /// the next call continues.
+    /// Frees the unlinked files that a session had open when it disconnected, if it disconnected no later
+    /// than `before`. After an error, the next call frees the remaining files.
     pub(super) fn reap_orphans_of(&self, session: SessionId, before: Instant, now: Instant) -> Result<()> {
         let next = || {
             let table = lock(&self.table);
@@ -133,8 +135,8 @@ impl Session {
         }
     }
 
-    /// Ends the session of a fenced remote mount. Its open files are remembered, because it may only be
-    /// partitioned.
+    /// Ends the session of a fenced remote mount. Remembers the mount's open files, because the mount may
+    /// only be cut off from the network and may reopen them later.
     pub(super) fn end_fenced(&self) {
         let mut files = lock(&self.unopened_tmpfiles).clone();
         {
@@ -157,7 +159,8 @@ impl Session {
         let unnamed = |ino: &Ino| self.sessions.node.attr(*ino).is_ok_and(|attr| attr.nlink == 0);
         let left: Vec<Ino> = held.iter().copied().chain(created).filter(unnamed).collect();
         let mut table = lock(&self.sessions.table);
-        // If the session id still has users, the client has already reconnected.
+        // Queue nothing if another `Session` uses this session id, because the mount has then already
+        // reconnected.
         if let Some(persisted) = table.persisted.get_mut(&self.origin.session)
             && persisted.users == 0
         {

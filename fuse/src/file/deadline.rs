@@ -1,8 +1,9 @@
-//! Request deadlines, and a lock with a timeout.
+//! Request deadlines, and a lock with a timeout. Together they keep requests from waiting forever.
 //!
-//! Every `Fabric` call has its own timeout, even if a disk hangs, and the mutexes of a file's state and of
-//! the mount's tables are held for at most three calls. Operations that make many calls check a [`Deadline`]
-//! between them. A request that waits for such an operation gives up at its own deadline.
+//! Short operations need neither. Every call to the node (through `Fabric`) times out even if a disk hangs,
+//! and the mutexes of a file's state and of the mount's tables are held for at most three calls. A long
+//! operation, such as a flush, checks a [`Deadline`] between calls. A request that waits for a long operation
+//! gives up at the request's own deadline.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -28,13 +29,15 @@ impl Deadline {
         self.timeout.saturating_sub(self.started.elapsed())
     }
 
-    /// Whether a request may continue to wait for others: the deadline has not passed, and its program was not killed.
+    /// Whether a request may keep waiting. It may until the deadline passes or the calling program is killed.
     pub(crate) fn allows_waiting(self) -> bool {
         !self.remaining().is_zero() && !caller::is_abandoned(self.started.elapsed())
     }
 
+    /// Checks that the deadline has not passed.
+    ///
     /// # Errors
-    /// `TimedOut`, with the message `what`, if the deadline has passed.
+    /// `TimedOut`, with the message `what`.
     pub(crate) fn check(self, what: &'static str) -> Result<()> {
         if self.remaining().is_zero() { Err(Error::new(Kind::TimedOut, what)) } else { Ok(()) }
     }
@@ -56,8 +59,11 @@ impl TimedLock {
         lock(&self.held)
     }
 
+    /// Waits for the lock and takes it.
+    ///
     /// # Errors
-    /// `TimedOut` if the lock is still held when the deadline passes or the calling program is killed.
+    /// `TimedOut` if another thread still holds the lock when the deadline passes or the calling program is
+    /// killed.
     pub(crate) fn lock(&self, deadline: Deadline) -> Result<TimedLockGuard<'_>> {
         let mut held = self.held();
         while *held && deadline.allows_waiting() {

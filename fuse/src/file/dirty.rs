@@ -7,7 +7,7 @@ use kos_types::{Result, Time};
 
 use crate::arena::{ArenaBuf, BufferOwner};
 
-/// Disjoint ranges of a file and their bytes, at most a stripe each.
+/// A file's buffered writes, as non-overlapping byte ranges. No range is longer than a stripe.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyRanges {
     ranges: BTreeMap<u64, ArenaBuf>,
@@ -24,12 +24,12 @@ impl DirtyRanges {
         self.ranges.is_empty()
     }
 
-    /// The ranges in order.
+    /// Returns the file offset and data of each range, in offset order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.ranges.iter().map(|(&off, bytes)| (off, &**bytes))
     }
 
-    /// Where the last range ends.
+    /// Returns the file offset at which the last range ends.
     pub(crate) fn end(&self) -> Option<u64> {
         self.ranges.last_key_value().map(|(off, bytes)| off + bytes.len() as u64)
     }
@@ -48,8 +48,8 @@ impl DirtyRanges {
             existing.overwrite(at, data);
             return Ok(());
         }
-        // Ranges that overlap either end of the write are reused. The preceding range is extended, which
-        // makes appends fast.
+        // Reuse the buffers of the ranges that overlap either end of the write. Extending the preceding
+        // range's buffer makes appends fast.
         let straddling = self.straddling_end(off, end);
         let before = self.ranges.range(..off).next_back().map(|(&start, before)| (start, before.len()));
         let before = before.filter(|&(start, len)| start + len as u64 >= off);
@@ -85,7 +85,8 @@ impl DirtyRanges {
         Ok(())
     }
 
-    /// Returns the position of `off` within the range that contains all of `off..end`, and that range.
+    /// Finds the range that contains all of `off..end`. Returns the position of `off` within that range, and
+    /// the range's buffer.
     fn containing(&mut self, off: u64, end: u64) -> Option<(usize, &mut ArenaBuf)> {
         let (start, range) = self.ranges.range_mut(..=off).next_back()?;
         (start + range.len() as u64 >= end).then_some(((off - start) as usize, range))
@@ -163,8 +164,9 @@ impl DirtyRanges {
         }
     }
 
-    /// Adds a buffer whose bytes take precedence over existing ranges. This needs no additional memory, and
-    /// the newer bytes survive a crash at any point.
+    /// Adds the buffer `newer` at offset `off`, replacing any buffered bytes that it overlaps. No further
+    /// buffer is allocated. If the process crashes at any point, the next process still recovers the newer
+    /// bytes.
     pub(crate) fn insert_buffer(&mut self, off: u64, mut newer: ArenaBuf) {
         if newer.is_empty() {
             return;
@@ -222,7 +224,7 @@ pub(super) mod tests {
     use super::{ArenaBuf, BufferOwner, DirtyRanges, STRIPE_BYTES_MAX};
     use crate::arena::{Arena, BufferPool};
 
-    /// Returns the buffer owner for a test file in a new arena.
+    /// Returns a `BufferOwner` for a test file, with a new, empty buffer pool.
     pub(in crate::file) fn owner() -> BufferOwner {
         BufferOwner { buffers: BufferPool::new(Arena::new().expect("arena")), ino: Ino(7) }
     }

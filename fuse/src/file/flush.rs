@@ -11,14 +11,14 @@ use super::dirty::DirtyRanges;
 use super::open_file::{FlushData, OpenFile};
 use super::pack::{HOLE_BYTES, PackedStripe, pack};
 
-/// The largest flush that is stored inline in the metadata for the `memory` and `scratch` classes. These need
-/// no sync, so for more data an in-memory stripe is faster.
+/// The largest flush that is stored inline in the metadata for files of the durability classes `memory` and
+/// `scratch`. These classes need no disk sync, so above this size it is faster to write a stripe to memory.
 const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
 /// Number of stripes that one flush encodes and writes in parallel.
 const PARALLEL_STRIPES: usize = 4;
 const TIMEOUT_MESSAGE: &str = "flush: timed out waiting for the nodes; the data stays buffered";
 
-/// One file of a flush.
+/// The state of one file in a flush, which may cover many files.
 struct FileFlush<'a> {
     file: &'a OpenFile,
     data: FlushData,
@@ -32,8 +32,8 @@ struct FileFlush<'a> {
 /// Flushes `files`, which must be sorted by inode and free of duplicates. Returns the number of buffered
 /// bytes released, and the files that failed with their errors.
 ///
-/// Data that failed, or was not started before the deadline, becomes dirty again. The data of deleted files
-/// is discarded, unless they are still open.
+/// If a file's flush fails, or does not start before the deadline, the file's data stays buffered. If a file
+/// has been deleted and is no longer open, its data is discarded.
 pub(crate) fn flush<'a, F: Fabric>(
     fabric: &F,
     files: impl Iterator<Item = &'a OpenFile>,
@@ -76,9 +76,9 @@ pub(crate) fn flush<'a, F: Fabric>(
         let (same, other) = jobs.into_iter().partition(|job| job.policy == policy);
         jobs = other;
         let mut results = write(fabric, policy, &same.iter().collect::<Vec<_>>(), deadline);
-        // Retry once on `Stale`, which can mean that a stripe is missing: a restarted daemon loses
-        // uncommitted stripes, and a refused commit does not register the stripes that it shares with other
-        // files.
+        // Write the files that failed with `Stale` once more, because the error can mean that the leader does
+        // not know one of their stripes. A restarted daemon forgets uncommitted stripes. Also, a stripe that
+        // several files share stays unknown if the commit that should have registered it was refused.
         let (stale, jobs): (Vec<usize>, Vec<&FileFlush<'_>>) =
             same.iter().enumerate().filter(|(at, _)| is_stale(&results[*at])).unzip();
         for (at, result) in stale.into_iter().zip(write(fabric, policy, &jobs, deadline)) {
@@ -93,8 +93,8 @@ pub(crate) fn flush<'a, F: Fabric>(
     (released, failed)
 }
 
-/// Whether the whole file will fit inline in the metadata after this flush. If another mount extends the file
-/// meanwhile, its first bytes stay inline.
+/// Whether the whole file will be small enough after this flush to be stored inline in the metadata. It is
+/// harmless if another mount extends the file meanwhile: the file's first bytes then stay inline.
 fn is_small<F: Fabric>(fabric: &F, ino: Ino, taken: &FlushData) -> Result<bool> {
     let max = INLINE_BYTES_MAX as u64;
     let end = taken.dirty.iter().last().map_or(0, |(off, bytes)| off + bytes.len() as u64);
@@ -102,9 +102,12 @@ fn is_small<F: Fabric>(fabric: &F, ino: Ino, taken: &FlushData) -> Result<bool> 
     Ok(end > 0 && end.max(taken.size.unwrap_or(0)) <= max && fabric.attr(ino)?.size <= max)
 }
 
-/// Whether the flush is small enough to commit inline in the metadata, which costs one write instead of six
-/// shards and one sync instead of seven. The node moves the data into stripes later. Ranges long enough to
-/// contain a hole are excluded, because only packing detects holes.
+/// Whether the flush is small enough to store its data inline in the metadata. An inline commit costs one
+/// write instead of six shard writes, and one sync instead of seven. The node moves the data into stripes
+/// later.
+///
+/// Returns false if any range is long enough to contain a hole, because runs of zeros become holes only when
+/// data is packed into stripes.
 fn commits_inline(policy: Policy, jobs: &[&FileFlush<'_>]) -> bool {
     let max = if policy.class == Class::Disk { INLINE_COMMIT_MAX } else { INLINE_WITHOUT_SYNC_MAX };
     let bytes = jobs.iter().map(|job| job.data.dirty.bytes()).sum::<usize>();
@@ -168,8 +171,8 @@ fn write<F: Fabric>(
     let plan = pack(&dirty);
     let packed = &plan.stripes;
     let ids = write_stripes(fabric, policy, packed, deadline);
-    // For each stripe, the file whose commit registers it. The commits of other files only refer to the
-    // stripe.
+    // For each stripe, the index of the file whose commit adds the stripe to the metadata. Other files with
+    // data in the same stripe only refer to it.
     let mut registered_by = vec![None; packed.len()];
     let mut ops = Vec::with_capacity(jobs.len());
     let mut commit = |file: usize, job: &FileFlush<'_>| {
@@ -215,7 +218,7 @@ fn write<F: Fabric>(
     results
 }
 
-/// Proposes the commits in batches of at most `GROUP_MAX`.
+/// Sends the commits to the leader, in batches of at most `GROUP_MAX`.
 fn propose<F: Fabric>(fabric: &F, mut ops: Vec<Op>, deadline: Deadline) -> Vec<Result<Reply>> {
     let mut replies = Vec::with_capacity(ops.len());
     while !ops.is_empty() {

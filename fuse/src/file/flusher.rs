@@ -19,7 +19,8 @@ pub(super) enum FlusherCommand {
     Stop,
 }
 
-/// The thread that flushes old and large buffers; it ends when this is dropped.
+/// The background thread that flushes a file once its buffer is old or large. Dropping this value stops the
+/// thread.
 pub(crate) struct Flusher {
     commands: SyncSender<FlusherCommand>,
     thread: Option<JoinHandle<()>>,
@@ -29,7 +30,7 @@ impl Flusher {
     pub(crate) fn start<F: Fabric + 'static>(files: Arc<FileTable<F>>) -> Result<Self> {
         let (commands, received) = mpsc::sync_channel(1);
         let old = Duration::from_secs(DIRTY_AGE_SECS_MAX);
-        // A mount has one flusher.
+        // Let writes wake this thread. The cell is still empty, because a mount starts only one flusher.
         files.flusher.get_or_init(|| commands.clone());
         let run = move || {
             loop {
@@ -43,7 +44,8 @@ impl Flusher {
                     state.dirty_since.is_some_and(|since| since.elapsed() >= old) || state.is_large()
                 };
                 files.reap();
-                // Each error is reported where it happened and kept for the file's descriptors.
+                // The result can be ignored. The flush has already reported each error, and has stored it for
+                // the affected file's next fsync or close.
                 drop(files.flush_matching(due, |_| true));
             }
         };

@@ -1,15 +1,18 @@
-//! The record of buffered writes that this mount has discarded, so that no loss goes unreported.
+//! Records the buffered writes that this mount has discarded, so that no loss goes unreported.
 //!
-//! A loss is reported three times: by the next fsync of the file, by the next fsync of the mount's root (`kos sync`), and in the
-//! attribute [`kos_types::xattr::LOSSES`], from which `kos sync` takes the paths and the job agent takes the time.
+//! Each loss is reported in three ways:
+//! - The next fsync of the file fails.
+//! - The next fsync of the mount's root, as issued by `kos sync`, fails.
+//! - The attribute [`kos_types::xattr::LOSSES`] lists the file's path, for `kos sync`, and the time of the
+//!   loss, for the job agent.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Instant;
 
 use kos_types::{Error, Ino, Kind, Loss, Losses as Report, Result};
 
-/// Limit on the files that are marked to fail their next fsync. For further files, only descriptors that were
-/// open at the time of the loss see the error.
+/// The maximum number of files whose next fsync must fail because they lost writes. If more files lose
+/// writes, only the descriptors that were open at the time of the loss get an error.
 const UNSYNCED_MAX: usize = 1 << 20;
 /// Number of recent losses whose paths are recorded. The list must fit into one extended attribute of 64 KiB.
 const LISTED_MAX: usize = 100;
@@ -22,7 +25,7 @@ pub(crate) struct LossLog {
     /// The latest losses, oldest first.
     listed: VecDeque<(Instant, String)>,
     total: u64,
-    /// The value of `total` at the previous and at the latest fsync of the mount's root.
+    /// The values that `total` had at the last two fsyncs of the mount's root, the older value first.
     reported: (u64, u64),
 }
 
@@ -40,12 +43,12 @@ impl LossLog {
         self.total += 1;
     }
 
-    /// Files whose loss no fsync has reported yet.
+    /// Returns the files that have lost writes which no fsync has reported yet.
     pub(crate) fn unsynced(&self) -> Vec<Ino> {
         self.unsynced.iter().copied().collect()
     }
 
-    /// Fails once after each loss of this file.
+    /// Fails if the file has lost buffered writes since it was last checked.
     pub(crate) fn check_file(&mut self, ino: Ino) -> Result<()> {
         if self.unsynced.remove(&ino) {
             return Err(Error::new(Kind::Io, "fsync: buffered writes of the file were discarded"));
@@ -53,7 +56,7 @@ impl LossLog {
         Ok(())
     }
 
-    /// Fails once if anything was lost since the last call.
+    /// Fails if any file has lost buffered writes since the last call.
     pub(crate) fn check_mount(&mut self) -> Result<()> {
         let before = self.reported.1;
         self.reported = (before, self.total);

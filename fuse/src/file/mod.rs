@@ -1,13 +1,15 @@
 //! Write buffering, and the table of files that are open or dirty.
 //!
-//! `FileTable` holds one `OpenFile` for each such inode. A write reserves space and is stored in the file's dirty
-//! ranges (`dirty`), which are in the arena so that they survive a crash. A flush (`flush`) packs the ranges
-//! into stripes (`pack`) and commits them, either on demand or in the background (`flusher`). A read fetches
-//! the committed data and overlays the buffered data.
+//! `FileTable` holds one `OpenFile` for each such file. A write reserves space and is stored in the file's
+//! dirty ranges (`dirty`). The ranges are in the *arena*, shared memory that survives a crash of this
+//! process. A flush (`flush`) packs the ranges into stripes (`pack`) and commits them, either on demand or in
+//! the background (`flusher`). A read fetches the committed data and overlays the buffered data.
 //!
-//! Data whose flush fails stays buffered. If it has to be discarded, the loss is reported (`losses`). A
-//! file's flush lock is taken before its state lock, and the flush locks of several files are taken in inode
-//! order.
+//! If a flush fails, its data stays buffered. If the data has to be discarded, the loss is reported
+//! (`losses`).
+//!
+//! Lock order: take a file's flush lock before its state lock, and take the flush locks of several files in
+//! inode order.
 
 mod deadline;
 mod dirty;
@@ -51,7 +53,8 @@ pub(crate) use read::ReadData;
 use read_cache::ReadCache;
 pub(crate) use state::{FileUsers, now};
 
-/// A buffer of this size is flushed at once: several stripes share one commit and one round of syncs.
+/// A file is flushed as soon as it has this many buffered bytes. The size is large enough for several stripes
+/// to share one commit and one round of disk syncs.
 const FLUSH_BYTES: usize = 32 << 20;
 /// Small files are flushed in batches of about this many bytes, and of at most `BATCH_FILES` files.
 const BATCH_BYTES: usize = 16 << 20;
@@ -59,9 +62,11 @@ const BATCH_FILES: usize = 1024;
 /// Number of threads that flush batches of files in parallel.
 const FLUSHERS: usize = 4;
 
-/// The timeout of a single wait within a request. A request on several files may wait this long for each. The
-/// kernel reports tasks that are blocked for longer as hung, and the time suffices to flush a full buffer at
-/// 1 MB/s.
+/// The timeout of a single wait within a request. A request that involves several files may wait this long
+/// for each file.
+///
+/// The timeout is long enough to flush a full buffer at 1 MB/s. With a longer timeout, the kernel would
+/// report the waiting task as hung.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long to wait for a FUSE RELEASE that may be in flight. close(2) returns before the mount receives the
@@ -82,14 +87,15 @@ pub(crate) struct FileTable<F> {
     reap_queue: Mutex<Vec<Ino>>,
     /// Held while a batch of unlinked inodes is being freed.
     reaping: Mutex<()>,
-    /// Counts removals from the table. If it changes while attributes are being fetched, they may predate a
-    /// flush and are fetched again.
+    /// The number of files that have been removed from `table`. If the count changes while a request fetches
+    /// a file's attributes, the request fetches them again, because the file may have been flushed and
+    /// removed in between.
     evictions: AtomicU64,
     read_cache: ReadCache,
-    /// Counts the times that buffers were suspended after a fence. While it is zero, requests skip the check for
-    /// suspended buffers.
+    /// The number of times that this mount was fenced. Each fence *suspends* the write buffers, which keeps
+    /// them from being flushed. While the count is zero, requests need not check for suspended buffers.
     fences: AtomicU64,
-    /// Held while the mount decides whether to resume or discard a buffer that was suspended by a fence.
+    /// Held while the mount decides whether to keep or discard a file's buffered writes after a fence.
     resolving: TimedLock,
     pub(crate) losses: Mutex<LossLog>,
 }
@@ -137,12 +143,13 @@ impl<F: Fabric> FileTable<F> {
         Arc::clone(self.table().entry(ino).or_insert_with(new))
     }
 
-    /// Registers a new descriptor, and returns the file, the descriptor's I/O mode and any passthrough
-    /// backing file.
+    /// Registers a new descriptor. Returns the file, the descriptor's I/O mode, and the backing file if the
+    /// kernel is to read it directly (FUSE passthrough).
     ///
-    /// `sealed` holds the seal and attributes of a sealed file, `cacheable` says whether the descriptor may
-    /// use the page cache, and `lend` obtains a backing file. The first open fixes the backing file and the
-    /// consistency mode until the last close.
+    /// For a sealed file, `sealed` identifies the sealed contents and holds the file's attributes.
+    /// `cacheable` says whether the descriptor may use the page cache. `lend` asks the node for a cached copy
+    /// to use as the backing file. The backing file and the consistency mode are chosen at the first open,
+    /// and stay the same until the last close.
     pub(crate) fn open(
         &self,
         (ino, sealed): (Ino, Option<(Seal, Attr)>),
@@ -153,7 +160,8 @@ impl<F: Fabric> FileTable<F> {
         let mut unused = None;
         let mut state = file.state();
         if !state.opens.any() {
-            // Unlock first: the node may wait until the file is closed, and each close needs this lock.
+            // Release the state lock before calling `lend`, to avoid a deadlock. The node may wait for the
+            // file to be closed, and closing needs the lock.
             drop(state);
             unused = lend();
             state = file.state();
@@ -185,7 +193,8 @@ impl<F: Fabric> FileTable<F> {
         ended
     }
 
-    /// Records a close(2) of a writable descriptor, which means that a FUSE RELEASE may follow.
+    /// Records that a program has called close(2) on a writable descriptor. The kernel may be about to send a
+    /// RELEASE request for it.
     pub(crate) fn note_close(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             file.state().users.closed_since_write = true;
@@ -197,8 +206,9 @@ impl<F: Fabric> FileTable<F> {
         self.find(ino).is_some_and(|file| file.state().opens.any_direct_writer())
     }
 
-    /// Returns the seal that the file had at its last open. It is recorded only while other mounts, which
-    /// could reseal the file, exist.
+    /// Returns the `Seal`, which identifies a sealed file's contents, as of the file's last open. The value
+    /// is recorded only while other mounts exist, because they could unseal the file, change it and seal it
+    /// again.
     pub(crate) fn seal(&self, ino: Ino) -> Option<Seal> {
         self.find(ino)?.state().users.sealed.as_ref().map(|(seal, _)| *seal)
     }
@@ -210,8 +220,8 @@ impl<F: Fabric> FileTable<F> {
         users.sealed.as_ref().filter(|_| users.backing.is_some()).map(|(_, attr)| attr.clone())
     }
 
-    /// Forgets all recorded seals after the session was lost, because other mounts may have unsealed the
-    /// files.
+    /// Forgets which open files are sealed. Called after the mount has lost its session, because other mounts
+    /// may then have unsealed the files.
     pub(crate) fn forget_seals(&self) {
         self.table().values().for_each(|file| file.state().users.sealed = None);
     }
@@ -237,14 +247,15 @@ impl<F: Fabric> FileTable<F> {
         Ok(size)
     }
 
-    /// Forgets the known size when a data lease is returned, because other mounts may then truncate the file.
+    /// Forgets the lower bound on the file's size. Called when the mount gives up a lease on the file's
+    /// contents, because other mounts may then truncate the file.
     pub(crate) fn forget_size(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             file.state().size_min = None;
         }
     }
 
-    /// Open files whose consistency is eventual.
+    /// Returns the open files whose consistency mode is `eventual`.
     pub(crate) fn eventual_files(&self) -> HashSet<Ino> {
         let eventual = |file: &OpenFile| {
             let state = file.state();
@@ -253,7 +264,7 @@ impl<F: Fabric> FileTable<F> {
         self.table().iter().filter(|(_, file)| eventual(file)).map(|(&ino, _)| ino).collect()
     }
 
-    /// All files that are open, or have something buffered.
+    /// Returns all files that are open or have buffered writes.
     pub(crate) fn known_files(&self) -> Vec<Ino> {
         self.table().keys().copied().collect()
     }
@@ -270,7 +281,7 @@ impl<F: Fabric> FileTable<F> {
             let state = entry.get().state();
             let idle = !state.opens.any() && state.is_clean() && state.bytes() == 0;
             drop(state);
-            // One reference in the table and no other: nobody is using it.
+            // If the table holds the only reference, no request is using the file.
             if idle && Arc::strong_count(entry.get()) == 1 {
                 self.evictions.fetch_add(1, Ordering::SeqCst);
                 entry.remove();
@@ -278,7 +289,7 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Attributes as stat shows them.
+    /// Returns an inode's attributes, with the size and mtime of any buffered writes applied.
     pub(crate) fn attr(&self, ino: Ino) -> Result<Attr> {
         self.find(ino).map_or_else(
             || self.attr_with_buffered(|| self.fabric.attr(ino)),
@@ -299,8 +310,8 @@ impl<F: Fabric> FileTable<F> {
         if self.evictions.load(Ordering::SeqCst) == evictions {
             return Ok(attr);
         }
-        // The file may have been flushed and removed from the table after `get` returned, so `attr` may be
-        // stale.
+        // Fetch the attributes again. `attr` is stale if the file was flushed and removed from the table
+        // after `get` returned.
         let again = self.get_or_insert(attr.ino).attr(&*self.fabric);
         self.evict_if_idle(attr.ino);
         again
@@ -319,8 +330,8 @@ impl<F: Fabric> FileTable<F> {
         self.get_or_insert(ino).read((&*self.fabric, Some(&self.read_cache)), off, out, self.deadline())
     }
 
-    /// Whether a write to a file with `own` buffered bytes must flush first. This throttles writers that
-    /// outpace the background flusher.
+    /// Whether a write must first wait for a flush. `own` is the number of bytes that its file has buffered.
+    /// The wait throttles programs that write faster than the background flusher can flush.
     fn is_full(&self, own: usize) -> bool {
         self.dirty.load(Ordering::Relaxed) > DIRTY_BYTES_MAX || own > 2 * FLUSH_BYTES
     }
@@ -342,8 +353,8 @@ impl<F: Fabric> FileTable<F> {
         self.reserve(ino, off, data.len() as u64)?;
         let written = match file.write(&*self.fabric, off, data) {
             Err(e) if e.kind() == Kind::NoSpace => {
-                // Tiny ranges have used up all buffers, so flush to free some. Flush errors are reported to
-                // the affected files.
+                // Many tiny writes have used up all buffers, so flush to free some. Flush errors can be
+                // ignored here, because they are recorded for the affected files.
                 drop(self.flush_all(None));
                 file.write(&*self.fabric, off, data)
             }
@@ -359,8 +370,9 @@ impl<F: Fabric> FileTable<F> {
         Ok(at)
     }
 
-    /// Buffers pages that the kernel writes back from a memory mapping. Write-back cannot fail the
-    /// application, so it may exceed space and quota limits as long as memory is available.
+    /// Buffers pages that the kernel writes back from a memory mapping. The program has already modified the
+    /// pages and cannot be given an error. The pages are therefore accepted even beyond space and quota
+    /// limits, as long as memory is available.
     pub(crate) fn write_mapped(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
         let stored = self.buffer_mapped(ino, off, data);
         self.note_writer(ino, writers::UNKNOWN);
@@ -374,7 +386,8 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Whether all of a file's buffer was written by other processes than `thread`'s, which will close the file themselves.
+    /// Whether all of a file's buffered writes came from running processes other than the process of
+    /// `thread`. Those processes will commit the writes when they close the file.
     pub(crate) fn is_written_by_others(&self, ino: Ino, thread: u32) -> bool {
         self.find(ino)
             .map(|file| file.state().writers.clone())
@@ -389,7 +402,7 @@ impl<F: Fabric> FileTable<F> {
                 // reported.
                 Err(e) if e.kind() == Kind::QuotaExceeded => file.overcommit(e, false),
                 Err(e) if e.kind() == Kind::NoSpace => file.overcommit(e, true),
-                // The leader is out of reach, so the bytes are buffered without a reservation.
+                // The leader is unreachable, so buffer the data without reserving space for it.
                 Err(e)
                     if matches!(e.kind(), Kind::Fenced | Kind::Io | Kind::TimedOut)
                         && !self.throttles_writes(ino) => {}
@@ -410,13 +423,14 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Reserve space for a write, so that it is refused now and not when it is flushed.
+    /// Reserves space for a write, so that a lack of space fails the write itself instead of the later flush.
     pub(crate) fn reserve(&self, ino: Ino, off: Option<u64>, bytes: u64) -> Result<()> {
         match self.fabric.reserve(ino, bytes, bytes) {
             Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => {
                 self.reap();
-                // Flushing may free space: buffers can need less than they reserved, and uncommitted stripes
-                // are counted twice. Flush errors are reported to the affected files.
+                // Flush and try again. A flush may free space, because buffered writes can need less space
+                // than they reserved, and uncommitted stripes are counted twice. Flush errors can be ignored
+                // here, because they are recorded for the affected files.
                 drop(self.flush_all(None));
                 let grows = off.map_or(Ok(bytes), |off| self.unmapped(ino, off, bytes))?;
                 self.fabric.reserve(ino, bytes, grows)
@@ -437,8 +451,10 @@ impl<F: Fabric> FileTable<F> {
         self.fabric.release(ino, bytes as u64);
     }
 
-    /// Flushes files that are sorted by inode, and returns those that failed. The buffer of an open file that
-    /// the leader has deleted can never be committed, so it is discarded and reported.
+    /// Flushes `files`, which must be sorted by inode, and returns the files that failed.
+    ///
+    /// If the leader has deleted a file that is still open here, the file's buffered writes can never be
+    /// committed. They are discarded and reported as lost.
     fn flush_batch<'a>(&self, files: impl Iterator<Item = &'a OpenFile>) -> Vec<(&'a OpenFile, Error)> {
         let (released, mut failed) = flush::flush(&*self.fabric, files, self.deadline());
         self.dirty.fetch_sub(released, Ordering::Relaxed);
@@ -463,7 +479,8 @@ impl<F: Fabric> FileTable<F> {
 
     /// Discards a file's buffer, and reports the loss to the file's users and to the leader.
     pub(crate) fn discard(&self, ino: Ino, why: &Error) {
-        // Held from before the buffer is gone, so that an fsync that finds the file clean also finds the loss.
+        // Lock the loss log before discarding the buffer. Otherwise a concurrent fsync could find neither
+        // buffered data nor a recorded loss, and would succeed.
         let mut losses = lock(&self.losses);
         if let Some(bytes) = self.find(ino).and_then(|file| file.discard(why, self.deadline())) {
             losses.add(ino, self.fabric.report_loss(ino, &why.to_string()));
@@ -477,13 +494,14 @@ impl<F: Fabric> FileTable<F> {
         self.known_files().into_iter().for_each(|ino| self.discard(ino, why));
     }
 
-    /// Reports bytes that could not even be buffered.
+    /// Reports that written data was lost because the mount could not buffer it.
     pub(crate) fn record_loss(&self, ino: Ino, reason: &str) {
         let path = self.fabric.report_loss(ino, reason);
         lock(&self.losses).add(ino, path);
     }
 
-    /// The flush error that a descriptor has not reported yet.
+    /// Returns the file's latest flush error, unless a descriptor has already reported it. `seen` is the
+    /// descriptor's count of reported errors, and is updated.
     pub(crate) fn unseen_error(&self, ino: Ino, seen: &mut u64) -> Result<()> {
         self.find(ino).map_or(Ok(()), |file| file.unseen_error(seen))
     }
@@ -564,8 +582,8 @@ impl<F: Fabric> FileTable<F> {
         (to, to_off): (Ino, u64),
         len: u64,
     ) -> Result<()> {
-        // Flush the target too, because a clone beyond its committed end needs the preceding bytes to be
-        // committed.
+        // Flush the target as well as the source. If the clone starts beyond the target's committed size, the
+        // buffered bytes before it must be committed first.
         self.flush(from)?;
         self.flush(to)?;
         let op = Op::Clone { from, from_off, to, to_off, len };
@@ -592,8 +610,8 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Returns the inodes that are queued to be freed, or `None` during a [`Self::reap`], when the list would
-    /// be incomplete.
+    /// Returns the inodes that are queued to be freed. Returns `None` while [`Self::reap`] is running,
+    /// because the queue then lacks the inodes that are being freed.
     pub(crate) fn queued_reaps(&self) -> Option<Vec<Ino>> {
         let _not_reaping = self.reaping.try_lock().ok()?;
         Some(lock(&self.reap_queue).clone())
@@ -613,8 +631,8 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Proposes a change that needs space or quota. If either is exhausted, frees the queued unlinked inodes
-    /// and retries.
+    /// Sends the leader a change that needs space or quota. If either is exhausted, frees the queued unlinked
+    /// inodes and retries.
     pub(crate) fn propose(&self, op: Op) -> Result<Reply> {
         self.retry_after_reap(|| self.fabric.propose_once(op.clone(), exactly_once::request_id()))
     }

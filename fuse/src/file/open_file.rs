@@ -19,8 +19,8 @@ use crate::kernel_cache::Backing;
 
 /// Maximum attempts of a read that is restarted because of concurrent flushes or commits.
 const READ_TRIES: usize = 16;
-/// Read attempts that run without the flush lock. Later attempts take the lock, because on a busy machine a
-/// flush could invalidate every attempt.
+/// The number of attempts that a read makes without the file's flush lock. Later attempts take the lock,
+/// because on a busy machine concurrent flushes could otherwise force every attempt to restart.
 const READ_TRIES_UNLOCKED: usize = 3;
 
 /// The data, size and mtime that a flush in progress commits.
@@ -29,8 +29,8 @@ pub(crate) struct FlushData {
     pub(crate) dirty: Arc<DirtyRanges>,
     pub(crate) size: Option<u64>,
     pub(crate) mtime: Option<Time>,
-    /// Whether some of the data was accepted beyond a space or quota limit, so that the commit must not
-    /// enforce the quota.
+    /// Whether some of the data was accepted although it exceeded a space or quota limit. If so, the commit
+    /// must not enforce the quota.
     pub(crate) overcommitted: bool,
 }
 
@@ -39,15 +39,17 @@ pub(crate) struct FlushData {
 pub(crate) struct OpenFile {
     owner: BufferOwner,
     state: Mutex<FileState>,
-    /// Held by flushes and by changes of committed bytes; taken before `state`.
+    /// Held during a flush, and during any other change to the file's committed data. Take it before `state`.
     flush: TimedLock,
     /// Notified when a writer closes the file, or when sealing or a truncation finishes.
     closed: Condvar,
 }
 
-/// Blocks reads and writes during a truncation, hole punch or clone, which changes the committed data first
-/// and then the buffer. Holding the state mutex instead would stall access to the whole file table during a
-/// slow call to the node.
+/// Blocks reads and writes of a file during a truncation, hole punch or clone. These operations change the
+/// committed data first and the buffer afterwards, so the two disagree in between.
+///
+/// The guard uses a flag instead of holding the file's state mutex. Holding the mutex during a slow call to
+/// the node would stall access to the whole file table.
 struct TruncateGuard<'a>(&'a OpenFile);
 
 impl Drop for TruncateGuard<'_> {
@@ -103,8 +105,8 @@ impl OpenFile {
         if state.opens.any() { None } else { state.users.backing.take() }
     }
 
-    /// Ends a seal operation, or a close that might have sealed the file, and wakes the opens that wait for
-    /// it.
+    /// Records that an operation which might have sealed the file has finished, and wakes the opens that are
+    /// waiting for that operation.
     pub(crate) fn end_sealing(&self) {
         let mut state = self.state();
         state.users.sealing = state.users.sealing.saturating_sub(1);
@@ -122,13 +124,15 @@ impl OpenFile {
         self.flush.lock(deadline)
     }
 
-    /// What stat shows: the committed attributes with the buffer's size and time.
+    /// Returns the file's attributes, with the size and mtime of any buffered writes applied.
     pub(crate) fn attr<F: Fabric>(&self, fabric: &F) -> Result<Attr> {
         self.state_and_attr(fabric).map(|(_, attr)| attr)
     }
 
-    /// Returns the attributes including buffered writes, together with the matching locked state. The node is
-    /// queried without the lock, because it may wait for a close, which needs the lock.
+    /// Returns the file's locked state, and attributes that include the writes buffered in that state.
+    ///
+    /// The state is not locked while the attributes are fetched from the node. The node may wait for the file
+    /// to be closed, and closing needs the lock.
     fn state_and_attr<F: Fabric>(&self, fabric: &F) -> Result<(MutexGuard<'_, FileState>, Attr)> {
         loop {
             let flushes = self.state_after_truncate()?.flushes;
@@ -175,8 +179,8 @@ impl OpenFile {
         self.state().overcommit_error.is_some()
     }
 
-    /// Starts to accept data although a reservation failed with `why`. If `unreported` is true, no program has
-    /// seen the error, and the next open reports it.
+    /// Lets the file buffer data although its space reservation failed with `why`. Set `unreported` to make
+    /// the next open of the file fail with that error.
     pub(crate) fn overcommit(&self, why: Error, unreported: bool) {
         let mut state = self.state();
         state.error_unreported |= unreported;
@@ -190,8 +194,8 @@ impl OpenFile {
         state.overcommit_error.clone().filter(|_| unreported).map_or(Ok(()), Err)
     }
 
-    /// Restores the previous process's buffers, which must be ordered oldest first. Returns the number of
-    /// bytes added.
+    /// Restores the writes that the mount's previous process had buffered. `inherited` must be ordered oldest
+    /// first. Returns the number of bytes added.
     pub(crate) fn recover(&self, inherited: Vec<InheritedBuffer>) -> usize {
         let mut state = self.state();
         let before = state.dirty.bytes();
@@ -232,8 +236,8 @@ impl OpenFile {
         Ok(ReadData::Filled(done))
     }
 
-    /// Reads a sealed file from the cached copy that this machine is still building. Returns `None` if the
-    /// range is not available there.
+    /// Reads a sealed file from this machine's cached copy while that copy is still being filled. Returns
+    /// `None` if the copy does not contain the range.
     fn read_sealed_cache<F: Fabric>(&self, fabric: &F, off: u64, out: &mut [u8]) -> Option<usize> {
         let size = self.state().users.sealed.as_ref().map(|(_, attr)| attr.size);
         let size = size.filter(|&size| size >= limits::SEALED_CACHE_FILE_BYTES_MIN)?;
@@ -241,7 +245,8 @@ impl OpenFile {
         (len > 0 && fabric.read_cached(self.ino(), off, &mut out[..len])).then_some(len)
     }
 
-    /// Reads as much as one extent query covers. Also returns whether the read is complete.
+    /// Fetches one list of extents from the node, and reads the data that the list covers. Also returns true
+    /// if the list covered the whole read.
     fn read_extents<F: Fabric>(
         &self,
         (fabric, cache): (&F, Option<&ReadCache>),
@@ -348,8 +353,8 @@ impl OpenFile {
                 kept.merge(std::mem::take(&mut state.dirty));
                 state.dirty = kept;
                 state.dirty_since.get_or_insert_with(Instant::now);
-                // Being fenced loses no data by itself. If the buffer is discarded later, the error is
-                // reported then.
+                // Do not record `Fenced` as a flush error, because the mount may still commit the data in its
+                // next session. If the data is discarded instead, an error is recorded then.
                 if e.kind() != Kind::Fenced {
                     state.errors += 1;
                     state.error = Some(e);
@@ -411,11 +416,12 @@ impl OpenFile {
         let size_min = {
             let mut state = self.state();
             state.dirty.split_at(end)?;
-            // Commit the buffered size too, because the hole may remove the buffered range that extends the
-            // file.
+            // Commit the file size implied by buffered writes together with the hole. The hole may remove the
+            // buffered write that extended the file, and the file must not shrink.
             size_min.max(state.size)
         };
-        // Set a minimum size in the same command, because another mount may extend the file concurrently.
+        // Extend the file by giving a minimum size in the same command as the hole. Setting an exact size
+        // could shrink the file if another mount extends it concurrently.
         let change = match size_min {
             None => Op::Punch { ino: self.ino(), off, len },
             Some(size_min) => Op::Commit {

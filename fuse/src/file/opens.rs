@@ -51,7 +51,7 @@ impl DescriptorCounts {
         io_mode
     }
 
-    /// Add a descriptor that an earlier process opened.
+    /// Registers a descriptor that was opened before this process took over the mount.
     pub(crate) const fn reopen(&mut self, io_mode: IoMode) {
         *self.count(io_mode) += 1;
     }

@@ -67,8 +67,8 @@ fn next_run(off: u64, bytes: &[u8]) -> (&[u8], bool) {
     (&bytes[..end], zeros)
 }
 
-/// Long runs fill stripes of their own, the rest is packed together in the order of files and
-/// offsets.
+/// Divides the buffered data of `files` into stripes and holes. Contiguous data that can fill a whole stripe
+/// gets its own stripe. All remaining data is packed into shared stripes, ordered by file and offset.
 pub(crate) fn pack<'a>(files: &[&'a DirtyRanges]) -> FlushPlan<'a> {
     let mut plan = FlushPlan::default();
     let mut rest = PackedStripe::default();
@@ -81,7 +81,7 @@ pub(crate) fn pack<'a>(files: &[&'a DirtyRanges]) -> FlushPlan<'a> {
                 (off, bytes) = (off + run.len() as u64, &bytes[run.len()..]);
                 continue;
             }
-            // A run that fills a whole stripe is borrowed instead of copied.
+            // If the data fills a whole stripe, refer to its write buffer instead of copying it.
             let whole = run.len() >= STRIPE_BYTES_MAX;
             let available = if whole { STRIPE_BYTES_MAX } else { STRIPE_BYTES_MAX - rest.data.len() };
             let (head, _) = run.split_at(run.len().min(available));

@@ -80,7 +80,8 @@ impl<T: Clone> RangeLru<T> {
 
 /// The stripe data cache of one mount.
 pub(super) struct ReadCache {
-    /// Recently read ranges, without their data. A range is admitted to the cache if it is found here.
+    /// The ranges that were read recently, without their data. A range's data is cached only if the range is
+    /// read again while it is listed here.
     seen: Mutex<RangeLru<()>>,
     cached: Mutex<RangeLru<Arc<[u8]>>>,
 }
@@ -143,7 +144,7 @@ mod tests {
         ((stripe * 7 + at) % 251) as u8
     }
 
-    /// Whether the bytes came from the cache.
+    /// Reads a range and verifies its contents. Returns true if the data came from the cache.
     fn is_hit(cache: &ReadCache, stripe: u64, at: u64, len: u64) -> bool {
         let expected: Vec<u8> = (at..at + len).map(|at| byte(stripe, at)).collect();
         let (mut out, mut is_hit) = (vec![0; expected.len()], true);

@@ -7,8 +7,9 @@ use kos_types::{Fabric, Kind};
 use super::FileTable;
 
 impl<F: Fabric> FileTable<F> {
-    /// Restores the previous process's buffered writes, and returns their size in bytes. Must run before any
-    /// new write. Data that was committed but not yet released is written again.
+    /// Restores the writes that the mount's previous process had buffered, and returns their size in bytes.
+    /// Must run before any new write. If the previous process committed a buffer but did not free it, the
+    /// data is committed again.
     pub(crate) fn recover(&self) -> usize {
         let mut inherited = self.buffers.inherited();
         // The sort is stable, so each inode's ranges stay ordered oldest first.
@@ -20,8 +21,8 @@ impl<F: Fabric> FileTable<F> {
                 continue;
             }
             let bytes = self.get_or_insert(ino).recover(own);
-            // Renew the previous process's reservation. Keep the data even if that fails, because the writes
-            // were already acknowledged.
+            // Reserve space for the data again. Keep the data even if the reservation fails, because programs
+            // were already told that the writes had succeeded.
             if let Err(e) = self.fabric.reserve(ino, bytes as u64, bytes as u64) {
                 kos_types::log!(
                     "kos-fuse: inode {}: cannot reserve space for {bytes} buffered bytes: {e}",
@@ -145,7 +146,8 @@ mod tests {
                 // As in the real mount, the committed data changes before the buffer.
                 match &step {
                     Step::Commit => file.flushing.overlay(0, &mut committed),
-                    // A real removal waits for the flush in progress, so the two never overlap.
+                    // Skip a removal during a flush. In the real mount, a removal waits until the flush has
+                    // finished.
                     Step::Remove(..) if !file.flushing.is_empty() => continue,
                     Step::Remove(off, end) => committed[*off..*end].fill(0),
                     _ => (),
@@ -194,7 +196,8 @@ mod tests {
         assert!(cut_off > 1000 && cut_off_again > 100, "{cut_off} {cut_off_again}");
     }
 
-    /// Runs a recovery that crashes after `changes` arena writes, or else at its end. Returns whether the
+    /// Recovers the write buffers from the shared memory, and simulates a crash after `changes` writes to
+    /// that memory. If the recovery needs fewer writes, the crash comes at its end. Returns true if the
     /// recovery completed.
     fn recover_and_die(memory: &OwnedFd, changes: usize) -> bool {
         let mut ended = false;

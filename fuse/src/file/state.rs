@@ -20,13 +20,13 @@ pub(crate) fn now() -> Time {
 /// The state of an `OpenFile` that its mutex protects.
 #[derive(Debug, Default)]
 pub(crate) struct FileState {
-    /// Written since the last flush began.
+    /// The data that was written since the last flush began.
     pub(super) dirty: DirtyRanges,
     /// The data of the flush in progress. `dirty` is newer where the two overlap.
     pub(super) flushing: Arc<DirtyRanges>,
     /// The file size implied by buffered writes, if it may exceed the committed size.
     pub(super) size: Option<u64>,
-    /// A lower bound on the file size, valid until a data lease on the file is returned.
+    /// A lower bound on the file size. It is valid until the mount gives up any lease on the file's contents.
     pub(crate) size_min: Option<u64>,
     /// The time of the last write, if it is not committed yet.
     pub(super) mtime: Option<Time>,
@@ -38,27 +38,29 @@ pub(crate) struct FileState {
     /// The latest flush error. `errors` counts all errors so far.
     pub(super) error: Option<Error>,
     pub(super) errors: u64,
-    /// A buffer of this file was discarded, so `error` must not be withdrawn.
+    /// True if buffered writes of this file were discarded. `error` then reports a real loss, and must not be
+    /// cleared after an outage.
     pub(super) has_lost: bool,
-    /// The fenced session in which the buffer was written. While this is set, the buffer must not be flushed,
-    /// because another mount may have changed the file.
+    /// Set if the buffered writes date from a session that was fenced, and names that session. The writes
+    /// must not be flushed while this is set, because another mount may have changed the file.
     pub(super) suspended: Option<SessionId>,
-    /// A lock was released although the buffer could not be committed. After a fence, a commit could land inside the next
-    /// holder's transaction.
+    /// True if a file lock was released although the buffered writes could not be committed. If the mount is
+    /// then fenced, it must discard the writes. Committing them late could change the file in the middle of
+    /// the next lock holder's transaction.
     pub(super) missed_unlock: bool,
-    /// The threads that wrote what is buffered.
+    /// The threads that wrote the buffered data.
     pub(crate) writers: Writers,
-    /// The last flush failed, and that was reported.
+    /// True if the last flush failed. The failure has been reported to the node, so further failures are not.
     pub(super) failing: bool,
-    /// The space or quota error that was overridden to buffer data that could not be refused, such as
-    /// write-back of mapped pages.
+    /// The space or quota error that was ignored in order to buffer some of the data. The mount ignores such
+    /// errors for writes that it cannot refuse, such as the write-back of mapped pages.
     pub(super) overcommit_error: Option<Error>,
-    /// Whether the next open must report the error in `beyond`. The program that wrote the data may have
-    /// exited.
+    /// Whether the next open must fail with `overcommit_error`. An open reports the error because the program
+    /// that wrote the data may have exited.
     pub(super) error_unreported: bool,
     pub(crate) opens: DescriptorCounts,
     pub(crate) users: FileUsers,
-    /// The file is unlinked and unused: nothing is to be written.
+    /// True if the file is unlinked and no longer in use, so its data must not be flushed.
     pub(super) deleted: bool,
     /// Whether a truncation, hole punch or clone is in progress. The committed data and the buffer may
     /// disagree, so reads and writes must wait.
@@ -80,19 +82,20 @@ pub(crate) struct FileUsers {
     pub(crate) backing: Option<Backing>,
     /// The file's consistency mode at its first open.
     pub(crate) consistency: Consistency,
-    /// The seal and attributes at the last open. Recorded only while other mounts, which could reseal the
-    /// file, exist.
+    /// For a sealed file, the `Seal` that identified its contents at the last open, and its attributes at
+    /// that time. Recorded only while other mounts exist, because they could unseal the file, change it and
+    /// seal it again.
     pub(crate) sealed: Option<(Seal, Attr)>,
 }
 
 impl FileState {
-    /// Bytes held in memory.
+    /// Returns the number of buffered bytes, including those that are being flushed.
     pub(crate) fn bytes(&self) -> usize {
         self.dirty.bytes() + self.flushing.bytes()
     }
 
-    /// Whether the buffer is large enough to flush immediately. After a failed flush, the retry waits for the
-    /// age limit instead.
+    /// Whether the buffer is large enough to flush immediately. Returns false after a failed flush, so that
+    /// the flush is not retried until the buffer has reached its maximum age.
     pub(crate) fn is_large(&self) -> bool {
         self.dirty.bytes() >= super::FLUSH_BYTES && !self.failing
     }
@@ -101,13 +104,14 @@ impl FileState {
         self.dirty_since.is_none()
     }
 
-    /// Discards the buffered mtime, including its record in the arena, because the committed mtime is newer.
+    /// Discards the mtime of the buffered writes, including the copy that is kept for crash recovery. Called
+    /// when the committed mtime is newer.
     pub(super) fn forget_mtime(&mut self) {
         self.mtime = None;
         self.dirty.clear_mtime();
     }
 
-    /// What stat shows: committed attributes with the buffer's size and time over them.
+    /// Applies the size and mtime of the buffered writes to the committed attributes `attr`.
     pub(super) fn overlay(&self, mut attr: Attr) -> Attr {
         attr.size = attr.size.max(self.size.unwrap_or(0));
         attr.bytes += self.bytes() as u64;
@@ -118,7 +122,7 @@ impl FileState {
         attr
     }
 
-    /// Mark the file clean if a change has left nothing to flush.
+    /// Marks the file as clean if nothing is left to flush.
     pub(super) fn clean_if_empty(&mut self) {
         if self.dirty.is_empty() && self.size.is_none() && self.mtime.is_none() {
             (self.dirty_since, self.suspended) = (None, None);

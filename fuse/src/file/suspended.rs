@@ -1,4 +1,5 @@
-//! Buffers whose session was fenced: they are kept, but not flushed, until the mount knows whether another client changed the file.
+//! Handles buffered writes after the mount was fenced. Each dirty file is *suspended*: its buffer is kept,
+//! but is not flushed until the mount knows that no other mount has changed the file.
 
 use std::sync::atomic::Ordering;
 
@@ -7,11 +8,13 @@ use kos_types::{Error, Fabric, Ino, Kind, Result, SessionId};
 use super::FileTable;
 
 impl<F: Fabric> FileTable<F> {
-    /// Suspends every buffer. A buffer that is already suspended keeps its earlier session.
+    /// Stops all dirty files from being flushed, because the session `fenced` was fenced. A file that is
+    /// still suspended from an earlier fence stays associated with the earlier session.
     pub(crate) fn suspend_all(&self, fenced: SessionId) {
         self.fences.fetch_add(1, Ordering::SeqCst);
         for file in self.known_files().into_iter().filter_map(|ino| self.find(ino)) {
-            // A flush in progress fails, and puts its bytes back before it unlocks.
+            // Wait for any flush in progress. That flush will fail, and returns its data to the buffer before
+            // it releases the lock.
             let _no_flush = loop {
                 match file.lock_flush(self.deadline()) {
                     Ok(guard) => break guard,
@@ -32,44 +35,47 @@ impl<F: Fabric> FileTable<F> {
         self.fences.load(Ordering::SeqCst)
     }
 
-    /// The fenced session in which a file's buffer was written, if the file is suspended.
+    /// If the file's buffered writes are on hold after a fence, returns the fenced session in which they were
+    /// made.
     pub(crate) fn suspended_by(&self, ino: Ino) -> Option<SessionId> {
         (self.fences() > 0).then(|| self.find(ino)?.state().suspended)?
     }
 
-    /// All suspended files.
+    /// Returns the files whose buffered writes are on hold after a fence.
     pub(crate) fn suspended(&self) -> Vec<Ino> {
         let mut files = if self.fences() > 0 { self.known_files() } else { Vec::new() };
         files.retain(|&ino| self.suspended_by(ino).is_some());
         files
     }
 
-    /// Makes a fence discard the file's present buffer.
+    /// Marks the file's buffered writes to be discarded if the mount is fenced before they are committed.
     pub(crate) fn forbid_reclaim(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             file.state().missed_unlock = true;
         }
     }
 
-    /// Makes a suspended buffer an ordinary one again.
+    /// Allows a file to be flushed again after a fence.
     pub(crate) fn resume(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             let mut state = file.state();
             state.suspended = None;
-            // Flushes that failed during the outage have lost nothing.
+            // Clear the error of any flush that failed during the outage, unless data was really lost.
             if !state.has_lost {
                 state.error = None;
             }
         }
     }
 
-    /// Resumes a suspended file if no other client has changed it, and discards its buffer otherwise. The caller holds the
-    /// exclusive lease on the whole file.
+    /// Decides what happens to a file's buffered writes after a fence. If no other mount has changed the
+    /// file, the writes may be flushed again. Otherwise they are discarded. The caller must hold an exclusive
+    /// lease on the whole file.
     pub(crate) fn resolve(&self, ino: Ino) -> Result<()> {
         if self.suspended_by(ino).is_none() {
             return Ok(());
         }
-        // Otherwise a second request could take the first one's commit for another client's change.
+        // Let only one request decide at a time. Otherwise one request could commit the buffer, and a second
+        // request would mistake that commit for another mount's change.
         let _one_at_a_time = self.resolving.lock(self.deadline())?;
         let Some(fenced) = self.suspended_by(ino) else { return Ok(()) };
         let missed_unlock = self.find(ino).is_some_and(|file| file.state().missed_unlock);

@@ -1,11 +1,14 @@
-//! The threads that wrote a file's buffer, so that only their processes commit it when they close the file.
+//! Tracks which threads wrote a file's buffered data, so that a process that wrote nothing can close the file
+//! without committing the data.
 //!
-//! Every child process closes the descriptors that it inherited. If those closes committed too, a program with an open log could
-//! start no other program while the leader is away, not even the one that brings the leader back.
+//! This matters because every child process closes the descriptors that it inherited, and a commit waits for
+//! the leader. If those closes committed, a program with an open log file could not start any child while the
+//! leader is down, not even the command that restarts the leader.
 
 use std::path::Path;
 
-/// Stands for a thread that the kernel did not identify, or that exceeded `THREADS_MAX`.
+/// The ID recorded for a writer that the kernel did not identify, and for all writers beyond the first
+/// `THREADS_MAX`.
 pub(super) const UNKNOWN: u32 = 0;
 /// Number of writer threads that are tracked individually.
 const THREADS_MAX: usize = 16;
@@ -25,11 +28,13 @@ impl Writers {
         self.0.clear();
     }
 
-    /// Whether every writer is still running, and in another process than `closer`. In doubt the answer is no.
+    /// Whether all writer threads are still running, and none is in the same process as the thread `closer`.
+    /// Returns false if that cannot be determined.
     pub(super) fn are_others_than(&self, closer: u32) -> bool {
         let exists = |path: String| Path::new(&path).exists();
         let is_other = |&writer: &u32| {
-            // In this order: a sibling that exits between the two checks must not pass both.
+            // Check last that the writer still exists. In the opposite order, a thread of the closing process
+            // that exits between the two checks would look like a running thread of another process.
             writer != closer
                 && !exists(format!("/proc/{closer}/task/{writer}"))
                 && exists(format!("/proc/{writer}"))

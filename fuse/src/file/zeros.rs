@@ -1,10 +1,10 @@
-//! Whether a range is all zeros, so that it can be kept as a hole.
+//! Detects data that consists only of zeros, which a flush can store as a hole.
 
-/// Bytes folded at once: a few vector registers, so that the loop vectorises and still stops
-/// early at the first byte that is not zero.
+/// The number of bytes that are checked at once, the size of a few vector registers. Chunks of this size let
+/// the compiler vectorize the loop, which can still stop soon after the first nonzero byte.
 const LANE: usize = 128;
 
-/// Whether every byte is zero; true for no bytes.
+/// Whether every byte is zero. Returns true for an empty slice.
 pub(crate) fn is_zero(data: &[u8]) -> bool {
     let (lanes, rest) = data.as_chunks::<LANE>();
     lanes.iter().all(|lane| folded(lane) == 0) && folded(rest) == 0

@@ -6,8 +6,8 @@ use super::Fs;
 use super::domain::{InodeDomain, virtual_inode_error};
 use crate::control::WriteControl;
 
-/// Whether `set` only truncates, as a shell redirection does. The kernel may add the mtime and, for
-/// unprivileged users, a request to clear setuid bits.
+/// Whether `set` only truncates the file, as a shell redirection does. A new mtime and a request to clear the
+/// setuid bits are ignored, because the kernel may add both to a truncation.
 pub(super) fn is_truncation(set: &SetAttr) -> bool {
     let SetAttr { size, mtime, kill_suidgid, .. } = *set;
     *set == SetAttr { size, mtime, kill_suidgid, ..SetAttr::default() }
@@ -42,7 +42,8 @@ impl<F: Fabric> Fs<F> {
         attr
     }
 
-    /// O_TRUNC of a control file that takes commands.
+    /// Handles the truncation of a control file, as by `O_TRUNC`. Only control files that accept commands can
+    /// be truncated here.
     fn truncate_control(&self, ino: Ino, set: &SetAttr) -> Result<Attr> {
         let file = self.control.file(ino)?;
         match (&file.write, set.size) {

@@ -11,8 +11,8 @@ use super::Fs;
 use crate::jobs;
 use crate::leases::{DirVersion, OwnedName, whole_file};
 
-/// A directory with fewer entries than this is cached completely after repeated lookups of missing names.
-/// Listing it costs only as much as a few lookups.
+/// After repeated lookups of missing names, the mount caches a directory's complete listing if it has fewer
+/// entries than this. Fetching such a short listing costs only as much as a few lookups.
 const FULL_LISTING_MAX: usize = 256;
 
 /// The outcome of a lookup in a directory whose entries may be cached.
@@ -44,7 +44,8 @@ impl<F: Fabric> Fs<F> {
             Err(e) => return run(self, Err(e)),
         };
         self.acquire(wants.clone(), move |fs, leased| {
-            // Another mount may have replaced a name meanwhile.
+            // Check that the same leases are still needed. While this request waited, another mount may have
+            // made one of the names refer to a different inode.
             let same = names.is_empty() || fs.leases_for_names(&dirs, &names).is_ok_and(|now| now == wants);
             if leased.is_ok() && !same {
                 return fs.with_name_leases((dirs, thread), names, run);
@@ -65,8 +66,8 @@ impl<F: Fabric> Fs<F> {
         for (dir, name) in names {
             match self.lookup((*dir, name)) {
                 Ok(attr) if attr.kind == FileKind::Dir => add(LeaseSpec::names(attr.ino, Mode::Exclusive)),
-                // A file is flushed before it replaces another one. The lease makes other mounts flush their
-                // writes to it too.
+                // A rename flushes a file before the file replaces another. Take a lease on the file, so that
+                // other mounts flush their writes to it too.
                 Ok(attr) if attr.kind == FileKind::File => add(whole_file(attr.ino, Mode::Shared)),
                 Ok(_) => {}
                 // The operation itself will report this error.
@@ -77,8 +78,8 @@ impl<F: Fabric> Fs<F> {
         Ok(wants)
     }
 
-    /// Starts caching a directory, or returns `None` for job directories, which the daemon changes without
-    /// taking a lease.
+    /// Starts caching a directory's entries. Returns `None` for the directories of jobs. Those cannot be
+    /// cached, because the daemon changes them without taking a lease.
     fn begin_caching(&self, dir: Ino) -> Result<Option<DirVersion>> {
         let cache = &self.leases.names;
         let may = !jobs::is_shared_job_dir(dir)
@@ -86,8 +87,8 @@ impl<F: Fabric> Fs<F> {
         Ok(may.then(|| cache.begin(dir)))
     }
 
-    /// Returns the lease needed to cache a directory's entries and attributes, or `None` while caching is
-    /// paused because of frequent recalls.
+    /// Returns the lease that is needed to cache a directory's entries and attributes. Returns `None` if the
+    /// mount has paused caching the directory because its lease was recalled too often.
     pub(crate) fn lease_for_caching(&self, dir: Ino) -> Option<LeaseSpec> {
         (!self.leases.names.is_paused(Instant::now(), dir)).then(|| LeaseSpec::names(dir, Mode::Shared))
     }
@@ -115,8 +116,8 @@ impl<F: Fabric> Fs<F> {
         };
         let target = found.as_ref().map(|attr| (attr.ino, attr.kind));
         if let Some(version) = version.filter(|&version| cache.insert_name(version, name, target)) {
-            // Ignore errors: a guest may be allowed to traverse a directory but not to list it, and then
-            // looks up each name separately.
+            // Ignore errors, because a guest may be allowed to traverse a directory but not to list it.
+            // Without the listing, the mount looks up each name separately.
             drop(self.cache_listing(dir, version));
         }
         Ok(match found {
@@ -137,8 +138,8 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Returns the attributes of an inode found by `find`. The caller must hold the lease that `find`
-    /// returned.
+    /// Returns the attributes of an inode that `lookup_cached` has found. The caller must hold the lease that
+    /// the lookup asked for in `LookupOutcome::NeedsLease`.
     pub(crate) fn leased_attr(&self, LeaseSpec { ino, lane, .. }: LeaseSpec) -> Result<Attr> {
         if lane != Lane::Names {
             return self.attr_or_not_found(ino);

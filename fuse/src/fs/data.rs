@@ -81,8 +81,9 @@ impl<F: Fabric> Fs<F> {
         })
     }
 
-    /// Runs a change to a file's contents. Removes the file's privileges beforehand, and afterwards marks a
-    /// job file for revalidation.
+    /// Runs `change`, which modifies a file's contents. Beforehand, removes the privileges that a write
+    /// revokes, such as the setuid bit. If the file is being submitted as a job, it is afterwards marked to
+    /// be validated again.
     fn change_bytes<T>(&self, ino: Ino, kill_suidgid: bool, change: impl FnOnce() -> Result<T>) -> Result<T> {
         self.remove_privileges(ino, kill_suidgid)?;
         let changed = change()?;
@@ -140,8 +141,8 @@ impl<F: Fabric> Fs<F> {
 
     /// Returns the offset of the next data (if `data`) or hole at or after `off`, or `None` if there is none.
     pub(crate) fn seek(&self, ino: Ino, off: u64, data: bool) -> Result<Option<u64>> {
-        // Generated files report no blocks, so cp(1) probes them for holes. The error makes it read them
-        // normally.
+        // Fail for virtual files, which makes cp(1) fall back to reading them normally. cp searches these
+        // files for holes because they report zero blocks.
         if !InodeDomain::of(ino).is_stored() {
             return Err(Error::new(Kind::Unsupported, "lseek: not supported on generated files"));
         }

@@ -42,6 +42,8 @@ impl InodeDomain {
         matches!(self, Self::Stored)
     }
 
+    /// Checks that the node stores the inode.
+    ///
     /// # Errors
     /// `NotPermitted` for a virtual inode, whose names and attributes cannot be changed.
     pub(super) fn check_stored(self) -> Result<()> {

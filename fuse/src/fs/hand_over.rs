@@ -1,7 +1,8 @@
 //! Hands a client mount over to a new binary during an upgrade.
 //!
-//! The leader cannot recognize a request that the new binary replays, so no modifying request may be in
-//! progress. State that is not in the arena is passed as lines of text.
+//! No request that modifies the filesystem may be in progress during the handover. The new binary would run
+//! the request again, and the leader could not recognize it as a duplicate. The new binary inherits most
+//! state through shared memory (the arena), and receives the rest as lines of text.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -44,8 +45,8 @@ impl<F: Fabric> Fs<F> {
         if !self.leases.sweeps.with_ttls(|times, now| times.all_expired(now)) {
             return busy("the kernel still has cached directory entries");
         }
-        // Flush most data before pausing requests. Data that fails stays buffered, and the error is recorded
-        // for its file.
+        // Flush most data before pausing requests, to keep the pause short. If a file's flush fails, its data
+        // stays buffered and the error is recorded for the file.
         drop(self.files.flush_all(None));
         let tried = self.pause.while_paused(PAUSE_MAX, || {
             drop(self.files.flush_all(None));
@@ -70,7 +71,8 @@ impl<F: Fabric> Fs<F> {
         self.submissions.any_writers().then_some("a job's file is being written")
     }
 
-    /// The state for the next process, or `None` while an inode is being freed and would be missing from it.
+    /// Serializes the state for the next process. Returns `None` while an unlinked inode is being freed,
+    /// because the serialized state would omit that inode.
     fn handover_state(&self) -> Option<String> {
         let _no_forgetting = self.forgetting.try_write().ok()?;
         let orphans = self.kernel_inodes.all().into_iter().filter(|&ino| self.kernel_inodes.is_orphan(ino));
@@ -83,7 +85,7 @@ impl<F: Fabric> Fs<F> {
         Some(lines.concat())
     }
 
-    /// Restores the state that the previous process serialized with `leftovers`.
+    /// Restores the state that the previous process serialized with `handover_state`.
     pub(crate) fn inherit(&self, leftovers: &str) -> Result<()> {
         let take = |line: &str| match line.split_once(' ')? {
             ("unnamed", ino) => ino.parse().ok().map(|ino| self.mark_orphan(Ino(ino))),

@@ -1,4 +1,5 @@
-//! The table of file handles. Handles are also recorded in the arena, so that they survive a restart.
+//! The table of file handles. Each handle is also recorded in the *arena*, shared memory that survives a
+//! restart of this process.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,8 +10,9 @@ use kos_types::{Ino, lock};
 use crate::arena::{Arena, ArenaSlot, SlotTable, exactly_once};
 use crate::file::IoMode;
 
-/// Words in a handle record: handle number, inode, open flags and mode, ID of the opening request, and
-/// passthrough backing ID.
+/// The number of 64-bit words in a handle's record in shared memory. The words hold the handle number, the
+/// inode, the open flags with the I/O mode, the ID of the request that opened the handle, and the ID of the
+/// passthrough backing file.
 const WORDS: usize = 5;
 /// Bit position of the I/O mode in a record's flags word, above the open(2) flags.
 const IO_MODE_SHIFT: u32 = 32;
@@ -18,8 +20,8 @@ const WRITES: u64 = 1 << 40;
 /// Marks the handle of a control file or of a job's virtual file.
 const CONTROL: u64 = 1 << 41;
 
-/// Number of low bits in a handle number that count within one process. The higher bits hold the arena's
-/// generation.
+/// The number of low bits of a handle number that hold a per-process counter. The higher bits hold a
+/// generation number, which increases whenever a new process takes over the mount.
 const PROCESS_BITS: u32 = 40;
 
 /// One open file description.
@@ -60,8 +62,8 @@ pub(crate) struct Handles {
 #[derive(Debug)]
 struct HandleEntry {
     handle: Handle,
-    /// The handle's record in the arena. `None` if the table was full, in which case the handle does not
-    /// survive a restart.
+    /// The handle's record in the shared memory that survives a restart. `None` if there was no room for a
+    /// record, in which case a restart loses the handle.
     slot: Option<ArenaSlot>,
 }
 
@@ -98,8 +100,8 @@ fn decode([_, ino, how, _, backing_id]: [u64; WORDS]) -> Handle {
 impl Handles {
     pub(crate) fn new(arena: &Arc<Arena>) -> Self {
         let slots = arena.handles();
-        // Handle numbers are never reused across restarts, because a RELEASE of an old handle may be
-        // replayed.
+        // Never reuse an earlier process's handle numbers, because the kernel may resend a RELEASE for an old
+        // handle after the restart.
         let (mut all, mut inherited, mut last) =
             (HashMap::new(), HashMap::new(), arena.generation() << PROCESS_BITS);
         for (slot, words) in slots.occupied() {
@@ -126,8 +128,8 @@ impl Handles {
         Some(gone.handle)
     }
 
-    /// Takes the handle that the previous process opened for a request that is now being replayed. The kernel
-    /// never received that handle.
+    /// Returns the handle, if any, that the mount's previous process opened for `request`. Call this when the
+    /// kernel resends the request after a crash, which means that the kernel never received the handle.
     pub(crate) fn take_inherited(&self, request: u64) -> Option<u64> {
         lock(&self.inherited).remove(&request)
     }

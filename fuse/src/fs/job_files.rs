@@ -124,8 +124,8 @@ impl<F: Fabric> Fs<F> {
 
     /// Whether `ino` is in a job's directory and is already the standard output or error of process `pid`.
     pub(crate) fn is_own_output(&self, ino: Ino, pid: u32) -> bool {
-        // Check the cheap condition first: a file that is already open for writing is rarely reopened or
-        // truncated.
+        // Check `is_writable` first, because it is cheap and usually false: programs rarely reopen or
+        // truncate a file that is already open for writing.
         self.leases.is_writable(ino)
             && is_output(ino, pid)
             && self.fabric.parent(ino).is_ok_and(|dir| self.fabric.job_of(dir).is_ok_and(|job| job.is_some()))
@@ -136,7 +136,7 @@ impl<F: Fabric> Fs<F> {
         matches!(InodeDomain::of(ino), InodeDomain::Job(_, JobFile::Wait))
     }
 
-    /// Answer a read of a `wait` file, now or when the job has ended.
+    /// Replies to a read of a job's `wait` file as soon as the job has ended.
     pub(crate) fn wait(&self, ino: Ino, requester: Requester, off: u64, deliver: Deliver<Vec<u8>>) {
         match InodeDomain::of(ino) {
             InodeDomain::Job(id, JobFile::Wait) => {

@@ -28,7 +28,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Removes a name's entries from `rejected/`, after a later file of that name was accepted.
+    /// Removes `rejected/NAME` and `rejected/NAME.error`. Called when a new job file with the same name is
+    /// accepted.
     pub(super) fn clear_rejection(&self, name: &[u8]) {
         for entry in [error_name(name), name.to_vec()] {
             if let Err(e) = self.remove_rejected(&entry) {
@@ -37,9 +38,10 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Moves a rejected file's contents to `rejected/`, so that they are not lost. The file is copied instead
-    /// of renamed, because the kernel still caches its name in `jobs/`, and the next submission of that name
-    /// must be a different file.
+    /// Moves a rejected job file to `rejected/`, so that its contents are not lost.
+    ///
+    /// The file is copied and unlinked instead of renamed. The kernel still caches the old name in `jobs/`,
+    /// so after a rename, the next submission under that name would open the rejected file.
     pub(super) fn move_to_rejected(&self, name: &[u8], ino: Ino) -> Result<()> {
         let attr = match self.fabric.lookup(JOBS, name) {
             Ok(attr) if attr.ino == ino => attr,
@@ -90,8 +92,9 @@ impl<F: Fabric> Fs<F> {
         entries.iter().take(surplus).try_for_each(|entry| self.unlink_internal((JOBS_REJECTED, &entry.name)))
     }
 
-    /// Handles job files that were still being written when the node stopped. They are rejected, unless this
-    /// process took over the running mount (`resumes`), in which case their submission continues.
+    /// Handles job files that were still being written when the node stopped. If `resumes` is set, this
+    /// process has taken over a running mount, and the submissions continue. Otherwise the files are
+    /// rejected.
     pub(crate) fn recover_submissions(&self, resumes: bool) -> Result<()> {
         let mut after = 0;
         match self.fabric.attr(JOBS) {

@@ -56,9 +56,11 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Runs before a lookup, and waits for a finishing submission of that name. Returns the former attributes
-    /// of a just-submitted file if `thread` is trying to set its attributes by name, as copy tools do after
-    /// closing.
+    /// Prepares a lookup in `jobs/`. If a job file with this name was just closed, waits until its submission
+    /// is complete.
+    ///
+    /// Submission removes the file, but copy tools still set its attributes by name after closing it. If
+    /// `thread` is doing that, returns the file's former attributes, so that the lookup succeeds.
     pub(crate) fn job_before_lookup(&self, (parent, name): Name<'_>, thread: u32) -> Option<Attr> {
         if parent != JOBS {
             return None;
@@ -82,9 +84,12 @@ impl<F: Fabric> Fs<F> {
         self.submissions.await_closing(|leaving, _| leaving == ino);
     }
 
-    /// Runs before getattr, which may reach a just-submitted file through a name that the kernel still
-    /// caches. Returns the former attributes while a copy tool is setting them, and otherwise fails with
-    /// `Stale` to make the kernel repeat the lookup. Returns `None` for other files and for open ones.
+    /// Intercepts a GETATTR for a job file that was just submitted and removed, but whose name the kernel
+    /// still caches.
+    ///
+    /// While a copy tool is setting the file's attributes, returns the file's former attributes. Otherwise
+    /// fails with `Stale`, which makes the kernel repeat the lookup. Returns `None` if the file was not just
+    /// submitted, or is still open.
     pub(crate) fn job_before_getattr(&self, ino: Ino) -> Result<Option<Attr>> {
         self.await_submission(ino);
         if !self.submissions.recent.has(ino) || self.is_open(ino) {
@@ -127,8 +132,8 @@ impl<F: Fabric> Fs<F> {
         }
         let validated = self.validate_submission(ino, &mut dropped);
         if validated.is_err() && dropped.writers.len() == 1 {
-            // Move the file to `rejected/` now, because the kernel sends RELEASE only after close(2) has
-            // returned.
+            // Move the file to `rejected/` now, so that it is there when close(2) returns. The kernel sends
+            // RELEASE only afterwards.
             self.apply_verdict(ino, &dropped);
             self.submissions.mark_closing(ino);
         } else if validated.is_ok() {
@@ -149,8 +154,8 @@ impl<F: Fabric> Fs<F> {
     /// Completes the submission of a job file that has no writers left.
     fn finish_submission(&self, ino: Ino, dropped: &mut PendingSubmission) {
         if dropped.written {
-            // Mapped pages can be written back after the close. No program waits for this result, so an error
-            // appears only in `rejected/`.
+            // Validate the file again, because mapped pages can be written back after close(2). No program is
+            // waiting for the result, so a rejection is reported only in `rejected/`.
             let _ = self.validate_submission(ino, dropped);
         }
         // A file that was never written stays in `jobs/`, so that it can be written later.
@@ -178,8 +183,9 @@ impl<F: Fabric> Fs<F> {
         dropped.written = !is_empty;
         dropped.verdict = before.map_or(SubmitVerdict::None, |job| SubmitVerdict::Accepted(job.id));
         if writers.is_empty() && dropped.verdict != SubmitVerdict::None {
-            // The last close was interrupted, so finish it. A file that was not accepted yet is left alone,
-            // because another mount may be writing it.
+            // The previous process was killed during the file's last close, so complete the submission now.
+            // This applies only to a file that was already accepted as a job. Another mount may still be
+            // writing any other file.
             self.finish_submission(ino, &mut dropped);
         }
         Ok(())
@@ -214,8 +220,9 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Withdraws a job file's pending job before the file is unlinked. If this process is killed between the
-    /// two steps, the file is submitted again instead of being lost.
+    /// Called before an unlink. If the file has already been accepted as a job, withdraws the job. If this
+    /// process is killed between the withdrawal and the unlink, the file is submitted again instead of being
+    /// lost.
     pub(crate) fn job_unlinking(&self, (parent, name): Name<'_>) {
         if parent != JOBS {
             return;
@@ -271,8 +278,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Submits a file as a job, or records the reason for its rejection in `rejected/`. `again` is the job
-    /// that an earlier close of the file created.
+    /// Submits a file as a job, or records the reason for its rejection in `rejected/`. If an earlier close
+    /// of the file has already created a job, `again` holds that job's ID.
     fn submit(&self, name: &[u8], ino: Ino, submitter: &Submitter, again: Option<JobId>) -> Result<JobId> {
         let submitted = self.attr(ino).and_then(|attr| {
             check_file(&attr, submitter)?;
@@ -306,7 +313,7 @@ impl<F: Fabric> Fs<F> {
         self.unlink_internal((JOBS, name))
     }
 
-    /// Unlink a name that the kernel did not ask to unlink.
+    /// Unlinks a name on the mount's own initiative, without a request from the kernel.
     pub(super) fn unlink_internal(&self, (parent, name): Name<'_>) -> Result<()> {
         let removed = self.fabric.propose(Op::Unlink { parent, name: name.to_vec() });
         self.leases.names.changed((parent, name), None);
@@ -320,8 +327,8 @@ impl<F: Fabric> Fs<F> {
     pub(super) fn free_if_unused(&self, attr: &Attr) {
         if attr.nlink == 0 && !self.is_open(attr.ino) {
             self.files.queue_reap(attr.ino);
-            // Do not wait for the next batch, because the kernel could still reach the inode through a cached
-            // name.
+            // Free the inode now instead of with the next batch. Until it is freed, the kernel could still
+            // reach it through a cached name.
             self.files.reap();
         }
     }
@@ -412,7 +419,8 @@ impl<F: Fabric> Fs<F> {
     }
 }
 
-/// A request that fails with `Fenced` is repeated. Once its job is submitted, repeating it would submit a second job.
+/// Converts `Fenced` into `Io`, for errors that occur after a job was submitted. The mount retries a request
+/// that fails with `Fenced`, and the retry would submit the job a second time.
 fn after_submission(e: Error) -> Error {
     match e.kind() {
         Kind::Fenced => {

@@ -13,13 +13,15 @@ use super::{Fs, InodeDomain, Name};
 use crate::leases::{TTL_MAX, TtlTracker, UnleasedName};
 
 impl<F: Fabric> Fs<F> {
-    /// Whether TTLs of this inode depend on read leases, which only client mounts take.
+    /// Whether the kernel may cache this inode's metadata only while the mount holds a read lease on the
+    /// inode. Only client mounts take read leases.
     fn uses_leased_ttls(&self, ino: Ino) -> bool {
         self.is_remote && InodeDomain::of(ino).is_shared()
     }
 
-    /// Whether to enable READDIRPLUS. A client mount could not give those attributes a TTL, so they would
-    /// only replace validly cached ones.
+    /// Whether to enable READDIRPLUS, which returns attributes with each directory entry. Client mounts
+    /// disable it. They could not let the kernel cache those attributes, which would still replace attributes
+    /// that the kernel had validly cached.
     pub(crate) const fn uses_readdirplus(&self) -> bool {
         !self.is_remote
     }
@@ -50,14 +52,15 @@ impl<F: Fabric> Fs<F> {
         ttl
     }
 
-    /// Returns the TTL for a GETATTR reply, or `None` if read leases do not apply to the inode. `size_accepted`
-    /// says that the kernel will accept the size without a forced update.
+    /// Returns how long the kernel may cache the attributes in a GETATTR reply, or `None` if read leases do
+    /// not apply to the inode. `size_accepted` is true if the kernel will update its cached file size from
+    /// the reply.
     ///
-    /// Attributes in other replies get no TTL, because the kernel ignores invalidations of an inode that it
-    /// has not set up yet.
+    /// Only attributes from GETATTR may be cached. Other replies can describe an inode that the kernel has
+    /// not set up yet, and the kernel would ignore an invalidation of such an inode.
     pub(crate) fn attr_ttl(&self, attr: &Attr, thread: u32, size_accepted: bool) -> Option<Duration> {
-        // Files with relaxed consistency have no data lease, so this mount would not learn of other mounts'
-        // buffered writes.
+        // Do not let the kernel cache the attributes of files with `release` or `eventual` consistency. Their
+        // contents are not leased, so this mount would not learn of other mounts' buffered writes.
         let may = !self.is_relaxed(attr.ino);
         let grants = |ttls: &mut TtlTracker, _| may && ttls.grant_attr_ttl(attr);
         self.uses_leased_ttls(attr.ino).then(|| self.grant_ttl((attr, size_accepted), thread, grants))
@@ -73,12 +76,12 @@ impl<F: Fabric> Fs<F> {
         size_accepted: bool,
     ) -> Duration {
         if InodeDomain::of(dir) == InodeDomain::Control {
-            // Names in the control tree never change.
+            // The entries of control directories, such as the mount's root, never change.
             return TTL_MAX;
         }
         self.note_entry_reply((dir, name), attr);
-        // Give no TTL if the size must be forced first, because the reply then waits for the notification
-        // thread.
+        // Do not let the kernel cache the name if the mount must first extend the kernel's cached file size.
+        // The reply is then delayed until another thread has sent that notification.
         let may = size_accepted && self.expires_names.load(Ordering::Relaxed);
         self.grant_ttl((attr, size_accepted), thread, |ttls, now| {
             // Check the name cache again, because the directory's lease may have been recalled since the
@@ -92,15 +95,16 @@ impl<F: Fabric> Fs<F> {
         matches!(self.leases.names.target(dir, name), Some(Some((known, _))) if known == ino)
     }
 
-    /// Records that a reply returns a directory under `name`. If the kernel has cached the directory under
-    /// another name, it moves that entry and its TTL.
+    /// Records that a reply is about to tell the kernel that `name` refers to a directory. If the kernel has
+    /// cached the directory under another name, the kernel moves that cache entry, with its TTL, to `name`.
     pub(crate) fn note_entry_reply(&self, name: Name<'_>, attr: &Attr) {
         if attr.kind == FileKind::Dir && self.uses_leased_ttls(name.0) {
             self.leases.sweeps.revoke(|ttls, now| ttls.note_entry(now, name, attr));
         }
     }
 
-    /// Records that `thread` is about to modify `dirs`, which suspends kernel caching in those directories.
+    /// Records that `thread` is about to modify `dirs`. For a while afterwards, the mount lets the kernel
+    /// cache nothing in those directories.
     pub(crate) fn note_dir_changes(&self, dirs: &[Ino], thread: u32) {
         if self.is_remote {
             self.leases.sweeps.with_ttls(|ttls, now| {
@@ -110,12 +114,13 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Checks under a rename's leases that the kernel's cached source entry is current, because the kernel
-    /// moves that entry and its TTL to the new name.
+    /// Checks that the kernel's cache entry for the source of a rename still refers to the correct inode.
+    /// This matters because the kernel moves the entry, with its TTL, to the new name. The caller must hold
+    /// the rename's leases.
     ///
     /// # Errors
-    /// `Stale` if another mount has replaced the source. The kernel then retries, and the new path walk waits
-    /// until the stale entry is gone.
+    /// `Stale` if another mount has replaced the source. The kernel then resolves the path again, and the
+    /// mount delays that until the stale entry has been removed.
     pub(super) fn check_moved(&self, from: Name<'_>, to: Name<'_>, mode: RenameMode) -> Result<()> {
         let moved = [Some(from), (mode == RenameMode::Exchange).then_some(to)];
         for (dir, name) in moved.into_iter().flatten().filter(|&(dir, _)| self.uses_leased_ttls(dir)) {
@@ -153,8 +158,9 @@ impl<F: Fabric> Fs<F> {
         for loose in all {
             let is_current = match loose.ino {
                 Some(ino) if self.is_name_cached((dir.ino, &loose.name), ino) => true,
-                // Ask the leader first. A name with a reply in flight must be invalidated as if deleted,
-                // which would also unmount anything mounted on it.
+                // Ask the leader whether the name is really stale, to avoid a needless invalidation. The
+                // kernel may still be processing a reply about this name, so the name would have to be
+                // invalidated as if it were deleted. That would also unmount anything mounted on it.
                 Some(ino) if loose.has_reply_in_flight => match self.fabric.lookup(dir.ino, &loose.name) {
                     Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
                     found => found?.ino == ino,

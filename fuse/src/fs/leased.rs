@@ -13,8 +13,8 @@ use crate::leases::{AccessedRange, KernelNotification, OffsetLen, SoleMountGuard
 /// Maximum number of inodes that one directory listing leases at once.
 pub(crate) const LISTED_MAX: usize = 32;
 
-/// Attempts to lease a range for a write while other mounts keep changing the file's size. Afterwards the
-/// whole file is leased.
+/// How many times a write tries to lease only the range that it needs. An attempt fails if another mount
+/// changes the file's size meanwhile. After the last attempt, the write leases the whole file.
 const TRIES: u32 = 3;
 
 impl<F: Fabric> Fs<F> {
@@ -24,13 +24,14 @@ impl<F: Fabric> Fs<F> {
         self.leases.gate.enter(|| self.fabric.shared())
     }
 
-    /// Waits for the requests that started without leases, when a second mount joins.
+    /// Waits for all requests that started without leases to finish. Called when a second mount joins.
     pub(crate) fn drain(&self) -> Result<()> {
         self.leases.gate.drain(REQUEST_TIMEOUT)
     }
 
-    /// Calls `run` under the leases from `wants`, either immediately or later on another thread. `run`
-    /// receives an error if a lease was not granted. The only mount of a filesystem skips the leases.
+    /// Acquires the leases that `wants` returns, and then calls `run`, either immediately or later on another
+    /// thread. `run` receives an error if a lease was not granted. If no other mount exists, `run` is called
+    /// without any leases.
     pub(crate) fn with_leases(
         self: &Arc<Self>,
         wants: impl FnOnce() -> Vec<LeaseSpec>,
@@ -78,7 +79,8 @@ impl<F: Fabric> Fs<F> {
         let run = move |held: Result<Box<dyn kos_types::lease::LeaseGuard>>| match held {
             Ok(held) => {
                 let admitted = held.admitted();
-                // The session may have been fenced while the request was parked.
+                // The mount may have been fenced while the request waited. A file with buffered writes then
+                // needs an exclusive lease on the whole file, so check the leases again.
                 if fs.widen_for_suspended(&mut leased) {
                     fs.acquire_holding_pages(leased, holds, range, run);
                 } else {
@@ -88,8 +90,8 @@ impl<F: Fabric> Fs<F> {
                     fs.files.forget_size(ino);
                     fs.leases.pages.admitted_request_done(ino, range);
                 }
-                // If the session was lost, its buffered writes are dealt with separately, and any loss is
-                // reported to their files.
+                // Ignore whether the session was lost during the request. The cleanup after a fence handles
+                // the buffered writes, and reports any that are lost.
                 let _still_valid = held.end();
             }
             Err(e) => run(&fs, Err(e)),
@@ -103,8 +105,8 @@ impl<F: Fabric> Fs<F> {
         if self.files.is_cached(ino) { whole_file(ino, mode) } else { LeaseSpec::data(ino, off, len, mode) }
     }
 
-    /// Runs a read under a lease on its range, which also stops other mounts from moving the end of the file
-    /// within that range.
+    /// Runs a read under a lease on its range. The lease also keeps other mounts from truncating or extending
+    /// the file within that range.
     pub(crate) fn with_lease_for_read(
         self: &Arc<Self>,
         ino: Ino,
@@ -176,7 +178,7 @@ impl<F: Fabric> Fs<F> {
         });
     }
 
-    /// The lease that a write needs, as far as the file's size is known.
+    /// Returns the lease that a write probably needs, based on the last known size of the file.
     fn lease_for_write(&self, ino: Ino, at: Option<u64>, len: u64) -> Result<LeaseSpec> {
         let known = self.files.size_min(ino);
         let size = match (at, known) {
@@ -191,8 +193,8 @@ impl<F: Fabric> Fs<F> {
         Ok(self.range_lease(ino, range, Mode::Exclusive))
     }
 
-    /// Whether the lease `want` suffices for a write. An extending write needs everything from the current
-    /// end of the file onwards, so that no other mount can move the end.
+    /// Whether the lease `want` suffices for a write. A write that extends the file needs a lease on all
+    /// offsets from the current end of the file onwards, so that no other mount can change the size.
     fn lease_covers_write(&self, want: &LeaseSpec, at: Option<u64>, len: u64) -> Result<bool> {
         if want.span == Span::ALL || !InodeDomain::of(want.ino).is_shared() || self.is_relaxed(want.ino) {
             return Ok(true);
@@ -202,17 +204,18 @@ impl<F: Fabric> Fs<F> {
         Ok(is_inside || want.span.end == u64::MAX && want.span.start <= size)
     }
 
-    /// Schedules an invalidation if an append was written at `at` but the kernel cached it at `off`. The
-    /// kernel keeps those pages locked until the reply, so they are invalidated afterwards.
+    /// Drops the cached pages of an append if the kernel cached the data at `off`, but the mount wrote it at
+    /// a different offset, `at`. The pages are dropped later, because the kernel keeps them locked until the
+    /// mount has replied to the write.
     pub(crate) fn invalidate_misplaced_append(&self, ino: Ino, (off, len): OffsetLen, at: u64) {
         if at != off && self.files.is_cached(ino) {
             self.leases.pages.invalidate_later(ino, (off, len));
         }
     }
 
-    /// Invalidates the file's pages and updates the kernel's cached size after a direct append, and then
-    /// calls `then`. Descriptors that use the page cache would otherwise continue from the old end of the
-    /// file.
+    /// Updates the kernel's caches after an append that bypassed the page cache, and then calls `then`. The
+    /// file's pages are invalidated and its cached size is extended. Otherwise, descriptors that use the page
+    /// cache would still see the old end of the file.
     pub(crate) fn after_direct_append(self: &Arc<Self>, ino: Ino, then: impl FnOnce() + Send + 'static)
     where
         F: 'static,
@@ -227,7 +230,7 @@ impl<F: Fabric> Fs<F> {
         self.leases.notify_then(ino, KernelNotification::Invalidate, Box::new(enlarge));
     }
 
-    /// The leases for attributes of files in a listing.
+    /// Returns the leases that are needed to list the next entries of `dir` with their attributes.
     pub(crate) fn leases_for_listing(&self, dir: Ino, after: u64) -> Result<Vec<LeaseSpec>> {
         if !InodeDomain::of(dir).is_shared() {
             return Ok(Vec::new());

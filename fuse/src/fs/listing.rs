@@ -9,12 +9,13 @@ use crate::control::{MOUNT_ROOT, SNAP, TREES};
 /// The readdir cookies of `.` and `..`.
 const DOT: u64 = 1;
 const DOTDOT: u64 = 2;
-/// Entries fetched from the node per call. The kernel asks for one page of entries, which is about a hundred.
+/// The number of directory entries fetched from the node per call. One call usually fills the kernel's buffer
+/// of one page, which holds about a hundred entries.
 const BATCH: usize = 128;
 
 impl<F: Fabric> Fs<F> {
-    /// Passes the entries after the cookie `after` to `add`, until it returns true to say that it is full.
-    /// File attributes include buffered writes only if `sizes` is set.
+    /// Calls `add` for each directory entry after the cookie `after`. Stops when `add` returns true, which
+    /// means that the reply is full. File attributes include buffered writes only if `sizes` is set.
     pub(crate) fn list(
         &self,
         dir: Ino,

@@ -79,9 +79,9 @@ pub(crate) enum Allocate {
     Extend,
     /// Checks for free space without changing the file's size (`KEEP_SIZE`).
     Reserve,
-    /// `PUNCH_HOLE`.
+    /// Turns the range into a hole (`PUNCH_HOLE`).
     Punch,
-    /// `ZERO_RANGE`; with `true` the size is kept.
+    /// Zeroes the range (`ZERO_RANGE`). If the flag is true, the file's size does not change (`KEEP_SIZE`).
     Zero(bool),
 }
 
@@ -90,7 +90,7 @@ pub(crate) struct Fs<F> {
     pub(crate) fabric: Arc<F>,
     /// Shared memory with the state that survives a restart of this process.
     pub(crate) arena: Arc<Arena>,
-    /// Requests in progress that a replay must not execute twice.
+    /// The running requests that must not be executed a second time if the kernel resends them after a crash.
     requests: Arc<exactly_once::RequestTracker>,
     pub(crate) files: Arc<FileTable<F>>,
     pub(crate) control: ControlTree,
@@ -105,8 +105,9 @@ pub(crate) struct Fs<F> {
     pub(crate) interrupts: Arc<InterruptTracker>,
     pub(crate) confined: ConfinedJobs,
     pub(crate) pause: Arc<RequestPause>,
-    /// Read-locked while an inode moves from `kernel_inodes` to the queue of inodes to free, so that a
-    /// handover cannot miss it.
+    /// Read-locked while an unlinked inode moves from `kernel_inodes` to the queue of inodes to free. A
+    /// handover to a new process takes the write lock, so that it finds each such inode in one of the two
+    /// places.
     forgetting: RwLock<()>,
     /// Whether write-only descriptors may bypass the page cache. This needs a kernel that can mmap direct-I/O
     /// files and does not split 1 MiB writes.
@@ -129,8 +130,8 @@ pub(crate) struct Fs<F> {
     pub(crate) expires_names: AtomicBool,
 }
 
-/// Whether a user's writes preserve setuid and setgid. The kernel tests CAP_FSETID, but FUSE requests do not
-/// carry capabilities.
+/// Whether a user's writes preserve the setuid and setgid bits. Linux decides this by the capability
+/// CAP_FSETID. FUSE requests do not include capabilities, so the mount checks for root instead.
 pub(crate) const fn is_privileged(user: u32) -> bool {
     user == 0
 }
@@ -183,25 +184,25 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Starts tracking a request that a replay must not execute twice. Client mounts skip this, because their
-    /// RPC layer deduplicates requests.
+    /// Tracks a request, so that it is not executed twice if the kernel resends it after a crash. Client
+    /// mounts skip the tracking, because their RPC layer deduplicates requests.
     pub(crate) fn exactly_once(&self, unique: u64) -> exactly_once::TrackedRequest {
         if self.is_remote { exactly_once::TrackedRequest::default() } else { self.requests.begin(unique) }
     }
 
     /// Returns how long the kernel may cache attributes that no read lease covers.
     pub(crate) fn ttl(&self, attr: &Attr) -> Duration {
-        // Control directories, including the mount's root, have fixed attributes and are needed for every
-        // path walk.
+        // Always let the kernel cache control directories, including the mount's root. Their attributes never
+        // change, and the kernel needs them to resolve every path.
         if attr.kind != FileKind::File && InodeDomain::of(attr.ino) == InodeDomain::Control {
             return TTL;
         }
         if self.has_volatile_attrs(attr) || self.fabric.shared() { Duration::ZERO } else { TTL }
     }
 
-    /// Whether a file's attributes can change without the kernel noticing. This applies to generated files,
-    /// to just-submitted job files, and to setuid and setgid files, whose mode the kernel does not refresh
-    /// after a write has cleared those bits.
+    /// Whether a file's attributes can change without the kernel noticing. This applies to virtual files and
+    /// to job files that were just submitted. It also applies to setuid and setgid files, because the kernel
+    /// does not refresh the mode after a write has cleared those bits.
     fn has_volatile_attrs(&self, attr: &Attr) -> bool {
         let changes = attr.mode & SUID_SGID != 0 || !InodeDomain::of(attr.ino).is_stored();
         attr.kind == FileKind::File && changes || self.submissions.recent.has(attr.ino)
@@ -222,8 +223,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Handles a FORGET that the previous process received but did not finish. It applies only to unlinked
-    /// files, because others may have been looked up again since.
+    /// Handles a FORGET that the mount's previous process received but did not finish. Only an unlinked file
+    /// is forgotten, because the kernel may have looked up any other file again since.
     pub(crate) fn forget_orphan(&self, ino: Ino) {
         if self.kernel_inodes.is_orphan(ino) && !self.is_open(ino) {
             self.forget(ino, u64::MAX);
@@ -250,7 +251,8 @@ impl<F: Fabric> Fs<F> {
         self.files.reap();
     }
 
-    /// Returns the space usage for statfs(2): those of the pool, limited by any quota that applies to `at`.
+    /// Returns the space usage for statfs(2). This is the usage of the whole storage pool, unless a quota
+    /// applies to `at`.
     pub(crate) fn usage(&self, at: Ino) -> Result<SpaceUsage> {
         self.files.reap();
         let pool = self.fabric.usage()?;

@@ -34,7 +34,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Returns the stored directory, such as `mem`, that a name in the control tree refers to.
+    /// If a name in a virtual directory refers to a stored directory, as `mem` in the mount's root does,
+    /// returns the stored directory's inode.
     pub(crate) fn control_target(&self, (parent, name): Name<'_>) -> Option<Ino> {
         let found =
             if InodeDomain::of(parent).is_stored() { None } else { self.control.lookup(parent, name).ok() };
@@ -86,9 +87,10 @@ impl<F: Fabric> Fs<F> {
         changed
     }
 
-    /// Creates a file for `O_TMPFILE`, which is freed like an unlinked file unless it is linked later. The
-    /// caller must pass the attributes to [`Fs::unlinked`] after counting the kernel's lookup, or after the
-    /// request has failed.
+    /// Creates a file for `O_TMPFILE`. Unless the file is linked later, it is freed like an unlinked file.
+    ///
+    /// To make that happen, the caller must pass the returned attributes to [`Fs::unlinked`]. It must do so
+    /// after incrementing the inode's lookup count, or after the request has failed.
     pub(crate) fn create_tmpfile(
         &self,
         parent: Ino,
@@ -152,11 +154,13 @@ impl<F: Fabric> Fs<F> {
             return Ok(());
         }
         self.check_moved(from, to, mode)?;
-        // Programs replace a file by renaming a new one over it: the new one's data is committed first, or a crash could leave an
-        // empty file in place of both.
+        // If the rename replaces a file, commit the source's buffered writes first. Programs update a file by
+        // renaming a new version over it, and a crash could otherwise leave an empty file instead of either
+        // version.
         if mode != RenameMode::NoReplace
             && self.fabric.lookup(to.0, to.1).is_ok()
-            // A missing source is not an error here, because this may be the replay of a completed rename.
+            // A missing source is not an error here, because the kernel may have resent a completed rename
+            // after a crash.
             && let Ok(source) = self.fabric.lookup(from.0, from.1)
         {
             self.files.flush(source.ino)?;
@@ -192,7 +196,8 @@ impl<F: Fabric> Fs<F> {
 
     /// Takes a snapshot. Buffered writes are flushed first, so that the snapshot includes them.
     fn take_snapshot(&self, name: &[u8]) -> Result<Attr> {
-        // For a client mount, the leader triggers the write-back of mapped pages.
+        // Only the embedded mount writes back its mapped pages here. A client mount does so when the leader
+        // asks it to flush for the snapshot.
         if !self.is_remote {
             self.write_back_mappings();
         }

@@ -1,4 +1,4 @@
-//! open(2) and the last close(2).
+//! Opens files, and releases their handles after the last close(2).
 
 use std::sync::atomic::Ordering;
 
@@ -50,9 +50,12 @@ impl<F: Fabric> Fs<F> {
         register: RegisterBacking<'_>,
     ) -> Result<((u64, CacheMode), Attr)> {
         self.files.find(ino).map_or(Ok(()), |file| file.take_unreported_error())?;
-        // O_DIRECT and O_APPEND descriptors use the page cache too, because the kernel keeps it coherent with
-        // them but not with FUSE direct I/O. While other mounts exist, the kernel's file size may be stale,
-        // so only sealed files and files with relaxed consistency use the cache.
+        // Decide whether the descriptor bypasses the page cache (FUSE direct I/O). O_DIRECT and O_APPEND
+        // alone are no reason to bypass it: the kernel keeps the page cache coherent with such descriptors,
+        // but not with FUSE direct I/O.
+        //
+        // While other mounts exist, the kernel's cached file size may be stale. Only sealed files, and files
+        // with `release` or `eventual` consistency, use the page cache then.
         let shared = self.fabric.shared();
         let appends = flags & libc::O_APPEND != 0;
         let access = match flags & libc::O_ACCMODE {

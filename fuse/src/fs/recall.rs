@@ -28,8 +28,12 @@ pub(crate) struct MountCache<F> {
     pub(crate) kernel: Arc<dyn KernelCache>,
 }
 
-/// Whether a recall discards a buffer whose flush still fails with `error` after `waited`. A mount that can be
-/// fenced waits out an outage instead: the fence lets the other mount continue, and preserves the buffer.
+/// Whether a recall should give up on a flush and discard the file's buffered writes. The flush has been
+/// failing for `waited`, most recently with `error`.
+///
+/// If the error indicates an outage and `can_await_fence` is set, the recall never gives up. The leader will
+/// eventually fence this mount, which unblocks the mount that is waiting for the lease, and leaves the writes
+/// buffered.
 fn should_discard(error: Kind, waited: Duration, can_await_fence: bool) -> bool {
     let is_outage = matches!(error, Kind::Io | Kind::TimedOut | Kind::Busy);
     waited > FLUSH_RETRY_LIMIT && !(is_outage && can_await_fence)
@@ -54,13 +58,17 @@ impl<F: Fabric> MountCache<F> {
         if ino == TREE { self.fs.files.known_files() } else { vec![ino] }
     }
 
-    /// Commits a file's buffer for a recall, or discards it and reports the loss. `start` and `fences` are the time
-    /// and the mount's fence count when the recall began.
+    /// Commits a file's buffered writes for a recall, and retries after errors. If `should_discard` says so,
+    /// discards the writes and reports the loss. Stops retrying if the mount is fenced.
+    ///
+    /// `start` is the time at which the recall began, and `fences` is the number of times that the mount had
+    /// been fenced by then.
     fn flush_file(&self, ino: Ino, (start, fences): (Instant, u64)) {
         while self.fs.files.fences() == fences
             && let Err(e) = self.fs.files.flush(ino)
         {
-            // The lease is gone already, and the reclaim decides what becomes of the buffer.
+            // The mount was fenced, so it has no lease left to return. It decides in its next session whether
+            // to commit or discard the buffered writes.
             if e.kind() == Kind::Fenced {
                 return;
             }
@@ -82,7 +90,8 @@ impl<F: Fabric> MountCache<F> {
         files
     }
 
-    /// Empty every cache.
+    /// Empties this process's caches of names and sizes, and drops the kernel's cached pages of all open
+    /// files.
     fn clear_all_caches(&self) {
         self.clear_local_caches().into_iter().for_each(|ino| self.drop_pages(None, ino, Span::ALL));
     }
@@ -101,7 +110,7 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
 
     fn flush(&self, ino: Ino, lane: Lane, _span: Span) {
         self.await_recovery();
-        // Changes of names are not buffered.
+        // A directory has nothing to flush, because the mount never buffers changes to directory entries.
         if lane == Lane::Names && ino != TREE {
             return;
         }
@@ -127,16 +136,16 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         }
         if ino == TREE {
             self.fs.leases.names.forget_all();
-            // Other mounts may now buffer writes to any file, so revoke all TTLs, including those of closed
-            // files.
+            // Invalidate all metadata that the kernel has cached, even for closed files. The mount is giving
+            // up its lease on the whole filesystem, so other mounts may now buffer writes to any file.
             self.fs.leases.sweeps.revoke(|ttls, now| ttls.read_lease_ended(now, TREE));
         }
         let start = (Instant::now(), self.fs.files.fences());
         for ino in self.files(ino) {
             self.fs.files.forget_size(ino);
-            // A file that is open for writing caches pages only under an exclusive lease, so a shared recall
-            // has none to drop. Trying could deadlock with a request that has locked a page and is waiting
-            // for the exclusive lease.
+            // Drop no pages when a shared lease is recalled from a file that is open for writing. Such a file
+            // caches pages only under an exclusive lease, so there is nothing to drop. The attempt could also
+            // deadlock with a request that has locked a page and is waiting for the exclusive lease.
             let is_written = mode == Mode::Shared && self.fs.leases.page_fill_mode(ino) == Mode::Exclusive;
             if is_written || self.fs.pages_survive_recall(ino) {
                 if let Err(e) = self.kernel.invalidate_attributes(ino) {
@@ -161,8 +170,9 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
 
     fn freeze(&self) {
         self.await_recovery();
-        // Only a client mount skips locked pages. The daemon's own mount may have to hand over to another
-        // process, and could not exit while one of its threads is still blocked in an invalidation.
+        // A client mount leaves locked pages in the cache, but the embedded mount drops all pages. The daemon
+        // may have to hand over to another process, and could not exit while one of its threads is still
+        // blocked in an invalidation.
         let leases = self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_remote);
         let Some(leases) = leases else { return self.clear_all_caches() };
         let kernel = Arc::clone(&self.kernel);
@@ -216,9 +226,11 @@ impl<F: Fabric> KernelCache for TrackedCaches<F> {
     }
 }
 
-/// The background threads for cache invalidation, which stop when this value is dropped. One runs parked
-/// requests that block a page invalidation, one invalidates pages outside of recalls, and on a client mount a
-/// third invalidates stale names.
+/// The background threads for cache invalidation, which stop when this value is dropped:
+/// - `lease-watch` lets requests that are waiting for a lease run if their locked pages block an
+///   invalidation.
+/// - `pages` invalidates pages for reasons other than a recall.
+/// - `sweeps`, on client mounts only, removes stale names from the kernel's cache.
 pub(crate) struct CacheThreads {
     pages: Arc<PageInvalidator>,
     threads: Vec<JoinHandle<()>>,

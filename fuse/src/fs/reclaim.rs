@@ -1,12 +1,15 @@
-//! What a mount does with its buffered writes and locks after its session was fenced.
+//! Recovers a mount's buffered writes and locks after its session was fenced.
 //!
-//! 1. [`Fs::suspend`] marks every buffered file as *suspended*. A suspended file is not flushed.
-//! 2. In the next session, before any request runs, [`Fs::resume`] reclaims the locks. If one is lost, all buffered writes are
-//!    discarded, because a lock file usually protects other files.
-//! 3. Each suspended file is then resolved under its exclusive lease, which makes any other writer commit first. If the leader
-//!    confirms that nobody changed the file, the buffer is an ordinary one again. Otherwise it is discarded and reported.
+//! 1. [`Fs::suspend`] marks every file with buffered writes as *suspended*. A suspended file is not flushed.
+//! 2. In the next session, before any request runs, [`Fs::resume`] reclaims the locks. If any lock is lost,
+//!    the buffered writes of all files are discarded, because a lock on one file usually protects other
+//!    files.
+//! 3. The mount *resolves* each suspended file. It takes an exclusive lease, which makes any other writer
+//!    commit first, and asks the leader whether the file has changed. If the file is unchanged, it may be
+//!    flushed again. Otherwise its buffered writes are discarded and reported as lost.
 //!
-//! Every request for a suspended file resolves it first. A background pass resolves the files that no program uses.
+//! A request that uses a suspended file resolves the file first. A background pass resolves the files that no
+//! program uses.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,10 +27,12 @@ pub(crate) const FENCE_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Maximum attempts of a request that fails with `Fenced`. The mount notices the fence within a few attempts,
 /// and the next attempt then waits for a lease in the new session.
 pub(crate) const ATTEMPTS_MAX: u32 = 50;
-/// Leases that the background pass requests at once: well below the number of requests that may wait.
+/// The maximum number of files for which `commit_suspended` requests leases at once. It is well below the
+/// limit on a session's waiting lease requests.
 const RESOLVING_MAX: usize = 256;
 
-/// Whether a request with `attempts` left should ask for its lease again. Pauses if so.
+/// Returns true if a request should be retried, because it failed with `Fenced` and has attempts left. Sleeps
+/// for `FENCE_RETRY_DELAY` before returning true.
 pub(crate) fn should_retry<T>(result: &Result<T>, attempts: u32) -> bool {
     let retries = attempts > 1 && result.as_ref().is_err_and(|e| e.kind() == Kind::Fenced);
     if retries {
@@ -37,8 +42,10 @@ pub(crate) fn should_retry<T>(result: &Result<T>, attempts: u32) -> bool {
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Suspends all buffers after the session was lost, or discards them if there is no fenced session to
-    /// reclaim. The page cache must already be invalidated, so that the buffers include all writes to
+    /// Puts all buffered writes on hold after the session `fenced` was lost. If `fenced` is `None`, the
+    /// writes cannot be reclaimed and are discarded instead.
+    ///
+    /// The caller must first invalidate the page cache, so that the buffers include all writes to memory
     /// mappings.
     pub(super) fn suspend(&self, fenced: Option<kos_types::SessionId>) {
         match fenced {
@@ -54,13 +61,15 @@ impl<F: Fabric> Fs<F> {
             self.locks.mark_lost(lost);
             self.files.discard_all(&Error::new(Kind::Io, "the mount lost a lock while it was fenced"));
         })?;
-        // Files with relaxed consistency have no leases: the later flush wins, as it does without an outage.
+        // Allow files with `release` or `eventual` consistency to be flushed without checking for other
+        // mounts' changes. These files have no leases, so the last flush wins, as it does without an outage.
         let relaxed = self.files.suspended().into_iter().filter(|&ino| self.is_relaxed(ino));
         relaxed.for_each(|ino| self.files.resume(ino));
         Ok(())
     }
 
-    /// Adds the leases that the suspended files among `wants` need. Returns whether any was missing.
+    /// Upgrades each lease in `wants` to an exclusive lease on the whole file, if that file's buffered writes
+    /// are on hold after a fence. Returns true if any lease was upgraded.
     pub(super) fn widen_for_suspended(&self, wants: &mut [LeaseSpec]) -> bool {
         let mut was_narrow = false;
         for want in wants.iter_mut().filter(|want| want.lane == Lane::Data) {
@@ -72,13 +81,16 @@ impl<F: Fabric> Fs<F> {
         was_narrow
     }
 
-    /// Resumes or discards the suspended files among `held`, which the caller holds exclusively.
+    /// For each file in `held` whose buffered writes are on hold after a fence, decides whether to keep or
+    /// discard the writes. The caller must hold exclusive leases on those files.
     pub(super) fn resolve_suspended(&self, held: &[LeaseSpec]) -> Result<()> {
         let files = held.iter().filter(|want| want.lane == Lane::Data);
         files.into_iter().try_for_each(|want| self.files.resolve(want.ino))
     }
 
-    /// Starts to resolve and commit suspended files, unless an earlier pass is still waiting for leases.
+    /// Starts committing the buffered writes that are on hold after a fence. A file's writes are discarded
+    /// instead if another mount has changed the file. Does nothing while an earlier call is still waiting for
+    /// leases.
     pub(super) fn commit_suspended(self: &Arc<Self>)
     where
         F: 'static,
@@ -89,7 +101,7 @@ impl<F: Fabric> Fs<F> {
         for ino in self.files.suspended().into_iter().take(RESOLVING_MAX) {
             self.leases.resolving.fetch_add(1, Ordering::SeqCst);
             self.acquire(vec![whole_file(ino, Mode::Exclusive)], move |fs, resolved| {
-                // After an error the file is still suspended or dirty, and a later pass or flush tries again.
+                // Only log an error. The writes stay buffered, and a later call or flush tries again.
                 if let Err(e) = resolved.and_then(|()| fs.files.flush(ino)) {
                     kos_types::log!("kos-fuse: cannot commit inode {} after an outage yet: {e}", ino.0);
                 }
@@ -98,8 +110,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Runs a flush, and repeats it while a fence holds it up. The caller must hold no lease: the next session waits for all
-    /// requests that do.
+    /// Runs `flush`, and retries while it fails because the mount was fenced. The caller must hold no lease,
+    /// because the mount cannot open its next session until all requests that hold leases have finished.
     pub(super) fn retry_while_fenced(&self, flush: impl Fn() -> Result<()>) -> Result<()> {
         let deadline = self.files.deadline();
         loop {
@@ -112,15 +124,17 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Commits a file before a lock on it is released or weakened. The lock is given up even if that fails: the error stays with
-    /// the file for its next fsync or close, and the buffer can no longer be reclaimed after a fence.
+    /// Commits a file's buffered writes before a lock on the file is released or downgraded.
+    ///
+    /// A failed commit does not prevent the unlock. The file's next fsync or close reports the error. If the
+    /// mount is fenced before the writes are committed, it discards them.
     pub(crate) fn commit_before_unlock(&self, ino: Ino) {
         if self.commit_on_release(ino).is_err() {
             self.files.forbid_reclaim(ino);
         }
     }
 
-    /// Commits a file's buffer, for a caller that holds no lease.
+    /// Commits a file's buffered writes. The caller must hold no lease.
     pub(crate) fn commit(&self, ino: Ino) -> Result<()> {
         self.retry_while_fenced(|| self.files.flush(ino))
     }

@@ -1,4 +1,5 @@
-//! Takes over a mount from a killed process, using the state that the process left in the arena.
+//! Takes over a mount from a killed process, using the state that the process left in shared memory (the
+//! arena).
 
 use std::collections::HashMap;
 
@@ -26,8 +27,8 @@ impl<F: Fabric> Fs<F> {
         drop(backings);
         self.fabric.reopened();
         self.locks.recover(&*self.fabric);
-        // The stored confinement records describe namespaces on the daemon's machine, so client mounts ignore
-        // them.
+        // Only the embedded mount restores the jobs' write restrictions from the metadata. The records
+        // identify jobs by mount namespace IDs, which are valid only on the daemon's machine.
         if !self.is_remote {
             self.confined.recover(&*self.fabric)?;
         }
@@ -54,8 +55,8 @@ impl<F: Fabric> Fs<F> {
             if id > 0 && state.users.backing.is_none() {
                 state.users.backing = backings.remove(&id);
                 drop(state);
-                // The kernel is still reading the cached copy. Borrowing the copy again prevents the file
-                // from being unsealed.
+                // Tell the node that the kernel is still reading the file's cached copy, so that the node
+                // refuses to unseal the file.
                 drop(self.fabric.borrow_cached(ino));
             }
         }
@@ -63,7 +64,7 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// The handles of this file that may write.
+    /// Returns the handles that have this file open for writing.
     pub(crate) fn writers_of(&self, ino: Ino) -> Vec<u64> {
         let all = self.handles.files().into_iter();
         all.filter(|(_, opened)| opened.ino == ino && opened.writes).map(|(number, _)| number).collect()

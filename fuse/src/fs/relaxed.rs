@@ -34,7 +34,8 @@ impl<F: Fabric> Fs<F> {
         self.files.find(ino).map_or(Consistency::Strong, |file| file.state().users.consistency)
     }
 
-    /// Whether a file is used without leases here.
+    /// Whether this mount accesses the file without leases, because its consistency mode is `release` or
+    /// `eventual`.
     pub(crate) fn is_relaxed(&self, ino: Ino) -> bool {
         self.consistency(ino) != Consistency::Strong
     }
@@ -45,13 +46,18 @@ impl<F: Fabric> Fs<F> {
         if !shared || consistency == Consistency::Strong {
             return CacheMode::Keep;
         }
-        // Remember this, because stale pages can remain after the other mounts have disconnected.
+        // Make later opens invalidate the pages too. Stale pages can remain after the other mounts have
+        // disconnected.
         self.was_shared.store(true, Ordering::Relaxed);
         CacheMode::Invalidate
     }
 
-    /// Commits a file at a close or before the release of a lock. A mount that can be fenced always does: otherwise the file
-    /// would depend on this machine, and a late commit could land inside the next lock holder's transaction.
+    /// Commits a file's buffered writes, if necessary, at a close or before an unlock. The embedded mount
+    /// commits only files with `release` consistency, and only while other mounts exist.
+    ///
+    /// A client mount always commits, because it can be fenced. Without the commit, a closed file's data
+    /// would be lost if this machine failed. The writes could also be committed late, in the middle of the
+    /// next lock holder's transaction.
     pub(crate) fn commit_on_release(&self, ino: Ino) -> Result<()> {
         if self.is_remote || self.fabric.shared() && self.consistency(ino) == Consistency::Release {
             return self.commit(ino);
@@ -75,7 +81,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Drop the pages of open files with eventual consistency that others have changed. Called each second.
+    /// Checks each open file with `eventual` consistency, and drops its cached pages if the file has changed.
+    /// Called once a second.
     pub(crate) fn revalidate_eventual(&self, kernel: &dyn KernelCache, seen: &mut FileVersions) {
         let open = if self.fabric.shared() { self.files.eventual_files() } else { HashSet::new() };
         seen.retain(|ino, _| open.contains(ino));

@@ -1,6 +1,8 @@
-//! Sealed files, whose contents are immutable so that the kernel can read a cached copy by passthrough. The
-//! node enforces the seal. This module seals files on request or at their last close, and sets up passthrough
-//! at open.
+//! Sealed files, whose contents are immutable. The kernel can read a sealed file directly from the node's
+//! cached copy, without involving the mount (FUSE passthrough).
+//!
+//! This module seals files on request or at their last close, and sets up passthrough when a file is opened.
+//! The node enforces the immutability.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,8 +30,8 @@ impl<F: Fabric> Fs<F> {
         self.fabric.open(ino, if writes { Access::Write } else { Access::Read })
     }
 
-    /// Borrows the node's cached copy of a sealed file at its first open, and registers the copy for
-    /// passthrough. Returns `None` if passthrough is not possible.
+    /// Gets a descriptor for the node's cached copy of a sealed file, and registers it with the kernel for
+    /// passthrough. Called at the file's first open. Returns `None` if passthrough is not possible.
     pub(crate) fn borrow_backing(&self, attr: &Attr, register: RegisterBacking<'_>) -> Option<Backing> {
         if !attr.sealed
             || attr.size < SEALED_CACHE_FILE_BYTES_MIN
@@ -51,8 +53,8 @@ impl<F: Fabric> Fs<F> {
         backing.ok()
     }
 
-    /// Replies to an open by calling `answer`, after invalidating any pages that were cached before the
-    /// file's seal last changed.
+    /// Replies to an open by calling `answer`. If the file was sealed or unsealed since the kernel cached its
+    /// pages, first invalidates those pages.
     pub(crate) fn after_dropping_stale_pages(
         self: &Arc<Self>,
         ino: Ino,
@@ -72,14 +74,16 @@ impl<F: Fabric> Fs<F> {
         self.leases.notify_then(ino, KernelNotification::Invalidate, Box::new(then));
     }
 
-    /// Whether a file's cached pages can survive a recall. This holds if they were read under a seal that is
-    /// still in force, or if the file is closed, because the next open verifies the seal.
+    /// Whether a file's pages may stay cached when its lease is recalled. The pages must have been read while
+    /// the file was sealed. If the file is open, it must also still be sealed. A closed file needs no such
+    /// check, because the next open detects stale pages.
     pub(crate) fn pages_survive_recall(&self, ino: Ino) -> bool {
         self.kernel_inodes.is_sealed(ino) && (self.files.seal(ino).is_some() || !self.is_open(ino))
     }
 
-    /// Returns a passthrough file's attributes from its last open, but only while the mount has no valid
-    /// session. This lets stat succeed while the leader is unreachable.
+    /// Returns the attributes that a sealed file had at its last open, so that stat succeeds while the leader
+    /// is unreachable. Returns `None` if the mount has a valid session, or if the file is not open in
+    /// passthrough mode.
     pub(crate) fn attr_while_disconnected(&self, ino: Ino) -> Option<Attr> {
         let is_disconnected = self.fabric.shared() && self.arena.valid_until() == 0;
         if is_disconnected { self.files.passthrough_attr(ino) } else { None }
@@ -87,8 +91,8 @@ impl<F: Fabric> Fs<F> {
 
     pub(crate) fn reader_closed(&self, ino: Ino, io_mode: IoMode) {
         if let Some(backing) = self.files.close(ino, io_mode, false) {
-            // Unregister the copy from the kernel first, because the node may evict it as soon as it is
-            // returned.
+            // Unregister the cached copy from the kernel before calling `return_cached`, which allows the
+            // node to evict the copy.
             drop(backing);
             self.fabric.return_cached(ino);
         }
@@ -111,7 +115,8 @@ impl<F: Fabric> Fs<F> {
         }
         file.end_sealing();
         drop(file);
-        // There is no backing file to return, because a file that is open for writing is not sealed.
+        // The result is always `None`. Only sealed files have a passthrough backing file, and a file that is
+        // open for writing is not sealed.
         drop(self.files.close(ino, io_mode, true));
     }
 
@@ -135,8 +140,8 @@ impl<F: Fabric> Fs<F> {
 
     pub(crate) fn set_seal(&self, ino: Ino, value: &[u8], mode: XattrMode) -> Result<()> {
         let file = self.files.get_or_insert(ino);
-        // Block opens for writing until the seal is set. Buffered writes are flushed first, so that the seal
-        // covers them.
+        // Block opens for writing until the file is sealed. Buffered writes are flushed first, so that they
+        // become part of the sealed contents.
         file.state().users.sealing += 1;
         let released = file.await_close(RELEASE_WAIT_MAX, |users| users.writers == 0);
         let sealed = if released || value != b"1" {
@@ -157,7 +162,8 @@ impl<F: Fabric> Fs<F> {
         if seals {
             self.prefetch_to_gpu(ino);
         }
-        // This is harmless if the value did not seal the file, because the node caches only sealed files.
+        // Ask the node to cache the file. The request is harmless if `value` did not seal the file, because
+        // the node caches only sealed files.
         if self.passthrough.load(Ordering::Relaxed) {
             self.fabric.prefetch_sealed(ino);
         }
@@ -175,12 +181,14 @@ impl<F: Fabric> Fs<F> {
     }
 
     pub(crate) fn remove_seal(&self, ino: Ino) -> Result<()> {
-        // A close(2) that has already returned must be handled under the old setting.
+        // Wait for the RELEASE of any descriptor that was just closed. That close(2) came first, so the
+        // attribute's old value must still apply to it.
         self.await_release(ino);
         self.propose_retrying_in_use(&Op::RemoveXattr { ino, name: SEAL.to_vec() })
     }
 
-    /// Proposes `op`, and retries briefly while the file is in use, because its RELEASE may be in flight.
+    /// Sends `op` to the leader, and retries briefly while the leader reports that the file is in use. A
+    /// program may already have closed the file, with the kernel's RELEASE still on its way.
     fn propose_retrying_in_use(&self, op: &Op) -> Result<()> {
         let start = Instant::now();
         loop {
@@ -193,7 +201,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Whether a file is to be sealed at its last close in this mount. Its buffer is committed first.
+    /// Returns true if the file should be sealed now that its last writer on this mount has closed it. In
+    /// that case, first commits the file's buffered writes.
     fn prepare_seal_on_close(&self, ino: Ino) -> bool {
         let asked = self.fabric.sharing(ino).map(|sharing| sharing.seal_on_close);
         match asked.and_then(|seals| if seals { self.files.flush(ino).map(|()| true) } else { Ok(false) }) {
@@ -207,11 +216,12 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Seal a file after its last close in this mount.
+    /// Seals a file after its last writer on this mount has closed it.
     fn seal_closed(&self, ino: Ino) {
         let seal = || {
             let attr = self.fabric.attr(ino)?;
-            // An empty file is not sealed: programs create it first, and write by a second descriptor.
+            // Do not seal an empty file, because some programs create a file, close it, and then open it
+            // again to write.
             if attr.size == 0 || attr.nlink == 0 || attr.sealed {
                 return Ok(());
             }
@@ -229,15 +239,17 @@ impl<F: Fabric> Fs<F> {
         self.fabric.report("unsealed", &format!("cannot seal inode {} on close: {e}", ino.0));
     }
 
-    /// Wait for the release of a descriptor whose close has returned.
+    /// If a program has just closed a writable descriptor of the file, waits for the kernel's RELEASE
+    /// request, which arrives after close(2) has returned.
     pub(crate) fn await_release(&self, ino: Ino) {
         if let Some(file) = self.files.find(ino) {
-            // This times out where a duplicate of the descriptor is still open.
+            // Ignore a timeout. No RELEASE arrives while a duplicate of the descriptor is still open.
             file.await_close(RELEASE_WAIT_MAX, |users| users.writers == 0 || !users.closed_since_write);
         }
     }
 
-    /// Wait until closes that have returned have sealed the file. Called before what depends on the seal.
+    /// Waits for any operation that is about to seal the file, including a close(2) that has already
+    /// returned. Call this before anything that depends on whether the file is sealed.
     pub(crate) fn await_seal(&self, ino: Ino) -> Result<()> {
         let Some(file) = self.files.find(ino) else { return Ok(()) };
         let idle = |users: &FileUsers| users.sealing == 0;
@@ -246,7 +258,8 @@ impl<F: Fabric> Fs<F> {
             return Ok(());
         }
         if self.fabric.sharing(ino)?.seal_on_close {
-            // This times out where a duplicate of the descriptor is still open.
+            // Wait for the RELEASE of the closed descriptor. Ignore a timeout, because no RELEASE arrives
+            // while a duplicate of the descriptor is still open.
             file.await_close(RELEASE_WAIT_MAX, closed);
         }
         if file.await_close(self.files.timeout(), idle) {

@@ -28,7 +28,8 @@ impl<F: Fabric> Fs<F> {
         self.job_flushed(ino, handle)
     }
 
-    /// The flush error that a descriptor has not reported, and the number of errors so far.
+    /// Returns any flush error that the handle has not reported yet, and the file's total number of flush
+    /// errors.
     fn unseen_error(&self, handle: u64) -> (Result<()>, u64) {
         let Some(opened) = self.handles.file(handle) else { return (Ok(()), 0) };
         let mut seen = opened.errors_seen;
@@ -47,10 +48,11 @@ impl<F: Fabric> Fs<F> {
         }
         let flushed = self.files.flush(ino);
         if flushed.as_ref().is_err_and(|e| e.kind() == Kind::Fenced) {
-            // The caller tries again, so no error may count as reported yet.
+            // Return before marking any error as reported, because the caller will retry the fsync.
             return flushed;
         }
-        // This also marks an error of the flush above as reported.
+        // Collect the file's unreported losses and flush errors, and mark them as reported. They include any
+        // error of the flush above.
         let lost = lock(&self.files.losses).check_file(ino);
         let reported = self.take_flush_error(handle).and(lost);
         flushed.and(reported).and_then(|()| self.locks.check(handle))?;
@@ -61,8 +63,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Make a write by a descriptor with O_DSYNC durable before it is answered. For writes through the page cache the
-    /// kernel sends an fsync itself.
+    /// Makes a write durable if its descriptor has O_DSYNC and bypasses the page cache. For writes through
+    /// the page cache, the kernel sends an fsync itself.
     pub(crate) fn write_through(&self, ino: Ino, handle: u64, flags: i32) -> Result<()> {
         let is_direct = || self.handles.file(handle).is_some_and(|opened| opened.io_mode != IoMode::Cached);
         if flags & libc::O_DSYNC != 0 && is_direct() { self.fsync(ino, handle) } else { Ok(()) }
@@ -76,7 +78,7 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn fsync_dir(&self, ino: Ino) -> Result<()> {
         let flushed = if InodeDomain::of(ino).is_stored() { Ok(()) } else { self.flush_all_mounts() };
         self.await_submissions();
-        // If one file fails, the others are made durable all the same.
+        // Sync even if a flush failed, so that the other files become durable.
         let synced = self.fabric.sync().and(flushed);
         if ino == MOUNT_ROOT { lock(&self.files.losses).check_mount().and(synced) } else { synced }
     }
@@ -100,7 +102,7 @@ impl<F: Fabric> Fs<F> {
             );
         }
         drop(done);
-        // Nothing is ever sent: the channel closes when the last file is done.
+        // Wait for the channel to close. No message is ever sent: each file's callback only drops its sender.
         if all_done.recv_timeout(self.files.timeout()) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
             kos_types::log!("kos-fuse: the kernel has not written all mapped pages back in time");
         }

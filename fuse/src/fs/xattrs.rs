@@ -8,8 +8,9 @@ use super::domain::InodeDomain;
 use super::{Fs, is_privileged};
 use crate::arena::exactly_once;
 
-/// Allows only root to set attributes that can pin files, including the file type. Pinned files take memory
-/// from all other users, so root decides where pinning applies and can limit it with a quota.
+/// Fails if a user other than root changes an attribute that can pin files in memory. `user.kos.type` counts
+/// too, because some types imply pinning. Pinned files take memory from all other users, so root decides
+/// where pinning applies, and can limit it with a quota.
 fn may_pin(name: &[u8], user: u32) -> Result<()> {
     if matches!(name, PIN | TYPE) && !is_privileged(user) {
         return Err(Error::new(
@@ -47,8 +48,8 @@ impl<F: Fabric> Fs<F> {
             return Ok(Vec::new());
         }
         let mut names = self.fabric.xattrs(ino)?;
-        // Hide the seal, because tools such as cp copy all listed attributes, and a copy should not be
-        // sealed.
+        // Omit `user.kos.seal` from a sealed file's list. Tools such as cp copy all listed attributes, and
+        // the copy should not become sealed.
         if names.iter().any(|name| name == SEAL) && self.fabric.attr(ino)?.sealed {
             names.retain(|name| name != SEAL);
         }

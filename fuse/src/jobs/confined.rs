@@ -1,8 +1,8 @@
-//! Confines jobs to the files and directories that they declare as writable.
+//! Keeps a job from changing the mode, owner, times or extended attributes of files that it has not declared
+//! as writable.
 //!
-//! Each job runs in its own mount namespace, which identifies its processes. They may not change the mode,
-//! owner, times or extended attributes of any other file. Bind mounts could enforce this in the kernel, but
-//! renames between them would fail with EXDEV.
+//! Each job runs in its own mount namespace, by which this module recognizes the job's processes. Bind mounts
+//! could enforce the restriction in the kernel, but renames between two bind mounts would fail with EXDEV.
 
 use std::collections::HashMap;
 use std::fs;
@@ -25,7 +25,7 @@ const WRITABLE_MAX: usize = 1024;
 /// Maximum number of ancestor directories that a permission check visits.
 const DEPTH_MAX: usize = 4096;
 
-/// The confined jobs of a mount, by their namespaces.
+/// The jobs that may change only certain files, keyed by the ID of each job's mount namespace.
 #[derive(Debug, Default)]
 pub(crate) struct ConfinedJobs {
     /// Whether any job is confined. If not, checks skip the lookup of the process in /proc.
@@ -90,11 +90,11 @@ impl ConfinedJobs {
         job.is_alive(namespace).then_some(job.writable)
     }
 
-    /// Confines the mount namespace of process `pid` to the inodes listed in `inodes`, on behalf of user
-    /// `uid`.
+    /// Restricts all processes in the mount namespace of `pid`, so that they may change only the files and
+    /// directories in `inodes`. `uid` is the user who makes the request.
     ///
-    /// If `persist` is set, the confinement is stored in the metadata for the mount's next process. Client
-    /// mounts must not store it, because namespace IDs are not unique across machines.
+    /// If `persist` is set, the restriction is stored in the metadata, so that it survives a restart of the
+    /// mount. Client mounts must not set `persist`, because namespace IDs are not unique across machines.
     pub(crate) fn add<F: Fabric>(
         &self,
         fabric: &F,
@@ -118,7 +118,8 @@ impl ConfinedJobs {
         let mut jobs = self.jobs();
         for (ended, _) in jobs.extract_if(|&namespace, job| !job.is_alive(namespace)) {
             let name = xattr_name(ended);
-            // A failed removal is harmless: the job has ended, and the next recovery deletes its record.
+            // A failed removal is harmless. The job has ended, and `recover` deletes its record after the
+            // next restart.
             if persist {
                 drop(fabric.propose(Op::RemoveXattr { ino: JOBS, name }));
             }
@@ -136,7 +137,7 @@ impl ConfinedJobs {
         Ok(())
     }
 
-    /// Take over the jobs that an earlier process of the mount confined.
+    /// Loads the job restrictions that an earlier process of this mount stored in the metadata.
     pub(crate) fn recover<F: Fabric>(&self, fabric: &F) -> Result<()> {
         let mut jobs = HashMap::new();
         for name in fabric.xattrs(JOBS)? {

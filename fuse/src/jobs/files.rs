@@ -5,8 +5,9 @@ use kos_types::{Ino, JobId};
 
 use crate::control;
 
-/// The first inode number of jobs' virtual files. It is above the control tree's entries, and above the
-/// numbers that release 0.1 used, which the kernel may still have cached after an upgrade.
+/// The first inode number of jobs' virtual files. It is above the inode numbers of the control files. It is
+/// also above the numbers that release 0.1 used, because the kernel may still have those cached after an
+/// upgrade.
 const BASE: u64 = control::BASE | 1 << 46;
 const FILE_BITS: u32 = 3;
 /// The first readdir cookie of a job's virtual files, which are listed after `..` and before the stored

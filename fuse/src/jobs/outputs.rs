@@ -1,6 +1,6 @@
-//! Protects the output files of jobs. Scripts reopen /dev/stdout and /dev/stderr, for example with `>`, which
-//! would truncate and overwrite a regular file. A process that reopens its own output therefore appends to it
-//! instead.
+//! Protects the output files of jobs from truncation. Scripts reopen /dev/stdout and /dev/stderr, for example
+//! with `>`, which would truncate and overwrite a regular file. When a process reopens its own output file,
+//! the mount therefore skips the truncation and turns the writes into appends.
 
 use std::collections::HashSet;
 use std::fs;
@@ -9,14 +9,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kos_types::{Ino, lock};
 
-/// Whether a process has a file as its standard output or error.
+/// Whether the file `ino` is the standard output or standard error of process `pid`.
 pub(crate) fn is_output(ino: Ino, pid: u32) -> bool {
     let of = |fd: u32| fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();
     let number = |line: &str| line.strip_prefix("ino:").and_then(|number| number.trim().parse().ok());
     [1, 2].into_iter().any(|fd| of(fd).lines().find_map(number) == Some(ino.0))
 }
 
-/// Handles of reopened job output, which append although they were opened without `O_APPEND`.
+/// The handles through which jobs have reopened their own output files. Writes through these handles append,
+/// even without `O_APPEND`.
 #[derive(Debug, Default)]
 pub(crate) struct OutputHandles {
     handles: Mutex<HashSet<u64>>,

@@ -17,7 +17,7 @@ pub(crate) const SUBMITTED_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of submitted files that are remembered.
 const FILES_MAX: usize = 4096;
 
-/// The system calls that set attributes by a name.
+/// The system calls that set the attributes of a file given by its path.
 const SETTERS: &[libc::c_long] = &[
     #[cfg(target_arch = "x86_64")]
     libc::SYS_chmod,
@@ -45,8 +45,9 @@ const SETTERS: &[libc::c_long] = &[
 const ASLEEP_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_micros(50);
 
-/// Whether `thread` is blocked in a system call that sets attributes. A LOOKUP request does not reveal the
-/// call, so it is read from /proc. That works for root, and for other users unless ptrace(2) is restricted.
+/// Whether `thread` is blocked in a system call that sets attributes. A LOOKUP request does not say which
+/// system call caused it, so the call is read from /proc. If ptrace(2) is restricted, this works only in a
+/// mount that runs as root.
 fn sets_attributes(thread: u32) -> bool {
     let start = Instant::now();
     loop {
@@ -65,7 +66,8 @@ fn is_setter(call: &str) -> bool {
     if number != libc::SYS_openat {
         return SETTERS.contains(&number);
     }
-    // C libraries open a file with O_PATH to change its mode without following a symbolic link.
+    // Count an open with O_PATH as setting attributes. C libraries use such an open to change a file's mode
+    // without following a symbolic link.
     let flags = words.nth(2).and_then(|flags| i32::from_str_radix(flags.trim_start_matches("0x"), 16).ok());
     flags.is_some_and(|flags| flags & (libc::O_PATH | libc::O_DIRECTORY) == libc::O_PATH)
 }
@@ -74,8 +76,8 @@ fn is_setter(call: &str) -> bool {
 struct SubmittedFile {
     since: Instant,
     attr: Attr,
-    /// Whether a tool has started to set the file's attributes but has not set the mode yet. Extended
-    /// attributes may be set in between.
+    /// Whether a copy tool is in the middle of setting the file's attributes. The tool is considered finished
+    /// once it has set the mode. Before that, it may also set extended attributes.
     is_being_set: bool,
 }
 

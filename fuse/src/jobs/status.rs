@@ -1,4 +1,4 @@
-//! The texts of a job's `status`, `tasks`, `nodes` and `metrics`.
+//! Generates the contents of a job's virtual files `status`, `tasks`, `nodes` and `metrics`.
 
 use std::fmt::Write as _;
 
@@ -13,8 +13,9 @@ pub(crate) fn text(job: &Job) -> String {
     table(&fields(job))
 }
 
-/// Formats jobs as a tab-separated table with a header line, in reverse order and up to the size limit. The
-/// columns are the TOML values of `status`, and the reason why the job is waiting.
+/// Formats `jobs` as a tab-separated table with a header line, last job first. Rows beyond `TABLE_BYTES_MAX`
+/// are omitted. Each row holds the values from the job's `status` file, and the reason why the job is
+/// waiting.
 #[must_use]
 pub fn jobs_table(jobs: &[(Job, String)]) -> String {
     rows(jobs.iter().rev().map(|(job, why)| (job, [("why", quoted(why))])))

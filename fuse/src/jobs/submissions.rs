@@ -13,8 +13,8 @@ use crate::file::RELEASE_WAIT_MAX;
 /// Maximum number of submissions in progress.
 const SUBMISSIONS_MAX: usize = 4096;
 
-/// Maximum number of job files created by other mounts that are remembered between their lookup and their
-/// open.
+/// The maximum number of entries in `PendingSubmissions::foreign`, which remembers job files that another
+/// mount created and this mount has looked up.
 const FOREIGN_MAX: usize = 64;
 
 /// The result of the latest validation of a job file.
@@ -22,7 +22,7 @@ const FOREIGN_MAX: usize = 64;
 pub(crate) enum SubmitVerdict {
     /// Nothing was written yet.
     None,
-    /// Accepted as this job.
+    /// The file was accepted, and became the job with this ID.
     Accepted(JobId),
     /// The file was rejected. Every close returns the error, because the first close may come from a forked
     /// child that ignores it.
@@ -44,8 +44,8 @@ pub(crate) struct PendingSubmission {
 /// A table entry, with the fields that can be read without locking the submission.
 struct SubmissionEntry {
     name: Vec<u8>,
-    /// Whether the file was validated at a close(2), so that a RELEASE may be about to complete the
-    /// submission.
+    /// True if the file was validated during a close(2). The kernel's RELEASE request, which completes the
+    /// submission, may then be about to arrive.
     closing: bool,
     submission: Arc<Mutex<PendingSubmission>>,
 }
@@ -66,8 +66,8 @@ pub(crate) struct PendingSubmissions {
 }
 
 impl PendingSubmissions {
-    /// Returns a copy of the table. A submission must never be locked while the table is, because the holder of a
-    /// submission's lock updates the table.
+    /// Returns a copy of the table, so that the caller can lock submissions without holding the table's lock.
+    /// Holding it could deadlock, because other threads lock the table while they hold a submission's lock.
     fn snapshot(&self) -> Vec<(Ino, Arc<Mutex<PendingSubmission>>)> {
         lock(&self.all).iter().map(|(&ino, entry)| (ino, Arc::clone(&entry.submission))).collect()
     }
@@ -77,8 +77,9 @@ impl PendingSubmissions {
         self.snapshot().iter().any(|(_, submission)| !lock(submission).writers.is_empty())
     }
 
-    /// Fails with `Busy` if the table is full, after evicting idle entries for which `is_gone` is true
-    /// because another mount completed them.
+    /// Fails with `Busy` if the table has no room for another submission. A full table is first cleared of
+    /// the submissions that another mount has completed. These are the entries without writers for which
+    /// `is_gone` returns true.
     pub(crate) fn check_capacity(&self, is_gone: impl Fn(Ino) -> bool) -> Result<()> {
         if self.count.load(Ordering::Relaxed) >= SUBMISSIONS_MAX {
             for (ino, submission) in self.snapshot() {
@@ -111,8 +112,9 @@ impl PendingSubmissions {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Remembers a looked-up job file that another mount, or a killed one, may have created, in case it is
-    /// then opened for writing.
+    /// Remembers a job file that this mount has looked up but is not tracking. Another mount, or a killed
+    /// mount process, may have created the file. If a program then opens it for writing, this mount takes
+    /// over the submission.
     pub(crate) fn note_foreign(&self, ino: Ino, name: &[u8], owner: Submitter) {
         if self.find(ino).is_some() {
             return;
@@ -208,7 +210,8 @@ mod tests {
             let guard = lock(&closing);
             let check = scope.spawn(|| table.check_capacity(|ino| ino == Ino(1)));
             let start = Instant::now();
-            // The third reference belongs to the capacity check.
+            // Wait until the capacity check has taken its reference to the submission, the third one, and has
+            // unlocked the table.
             while Arc::strong_count(&closing) < 3 || table.all.try_lock().is_err() {
                 assert!(start.elapsed() < Duration::from_secs(60), "the table stays locked");
                 thread::yield_now();

@@ -14,8 +14,8 @@ const SUID_SGID: u32 = 0o6000;
 /// runs.
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 
-/// Returns the TTL for names in `dir`: zero in the shared job directories, which the node changes itself, and
-/// otherwise `ttl`.
+/// Returns how long the kernel may cache names in `dir`. This is normally `ttl`. It is zero for `jobs/` and
+/// its shared subdirectories, because the node changes their entries itself.
 pub(crate) fn names_ttl(dir: Ino, ttl: Duration) -> Duration {
     if is_shared_job_dir(dir) { Duration::ZERO } else { ttl }
 }

@@ -20,16 +20,17 @@ pub enum LeaseInput {
     /// The leader has opened a session for this mount.
     Opened {
         session: SessionId,
-        /// The session's epoch, which the leader raises to fence it.
+        /// The session's epoch, a number that every commit carries. The leader fences the session by raising
+        /// the epoch and rejecting commits with the old number.
         epoch: Epoch,
-        /// The term of the leader that opened the session.
+        /// The election term of the leader that opened the session.
         term: u64,
         /// The local time at which the mount requested the session.
         sent: u64,
     },
     /// The mount has established a new connection to a leader.
     Connected {
-        /// The term of the connected leader.
+        /// The election term of the connected leader.
         term: u64,
     },
     /// The connection to the leader was lost.
@@ -50,44 +51,47 @@ pub enum LeaseInput {
         wants: Vec<LeaseSpec>,
         /// The time at which the request fails if it is still waiting.
         deadline: u64,
-        /// The pages that the Linux kernel keeps locked until the request completes, which can block a
-        /// recall.
+        /// The pages that the Linux kernel keeps locked until the request completes. A recall that has to
+        /// drop these pages from the page cache must wait for them.
         holds: HeldPages,
     },
     /// A running request has completed: its changes are buffered or committed, and the kernel has the reply.
     /// A running request must never wait for another lease.
     End { request: RequestId },
-    /// A parked request should time out immediately, because its process was killed.
+    /// Makes a request that is waiting for leases time out immediately, because the calling process was
+    /// killed.
     Interrupt { request: RequestId },
-    /// An [`LeaseOutput::Flush`] has completed. The data was either committed, or discarded and reported as lost.
+    /// A [`LeaseOutput::Flush`] has completed. The data was committed, discarded and reported as lost, or
+    /// left in the buffer because the session has ended.
     Flushed {
         /// The recall that required the flush.
         recall: GrantId,
     },
-    /// An [`LeaseOutput::Invalidate`] has completed, so the data is in no cache any more.
+    /// A [`LeaseOutput::Invalidate`] has completed, so the recalled range is no longer cached.
     Invalidated {
         /// The recall that required the invalidation.
         recall: GrantId,
     },
-    /// An [`LeaseOutput::FlushAll`] has completed.
+    /// A [`LeaseOutput::FlushAll`] has completed.
     FlushedAll {
         /// The ID of the leader's flush request.
         id: GrantId,
     },
-    /// An [`LeaseOutput::Abandon`] has completed.
+    /// A [`LeaseOutput::Abandon`] has completed.
     Abandoned,
-    /// Breaks a deadlock in which recalls wait for locked pages, while the requests that locked the pages are
-    /// parked behind those recalls.
+    /// Breaks a deadlock between recalls and parked requests (requests that are waiting for leases). The
+    /// recalls cannot drop pages that the kernel has locked for the requests, and the requests are waiting
+    /// for the recalls to finish. Each parked request is handled as follows:
     ///
-    /// - A request runs now if the mount still holds its leases. The recalls invalidate whatever it caches
-    ///   before they finish. Leases under other recalls do not count, because their invalidation may already
-    ///   be over.
+    /// - A request with locked pages runs now if the mount still holds the leases that it needs. The blocked
+    ///   recalls will invalidate whatever the request caches. A lease that another recall is returning does
+    ///   not count as held, because that recall may already have invalidated the cache.
     /// - A [`HeldPages::AcrossLeases`] request fails if any of its leases is missing.
-    /// - Requests without locked pages stay parked. Otherwise a stream of new requests could delay the recall
-    ///   forever.
-    /// - If the session is lost, all requests with locked pages fail.
-    /// - If the session may or may not have expired, the requests keep waiting, because an error would kill
-    ///   programs that map the file. A mount in the leader's process fails them in this case too.
+    /// - A request without locked pages stays parked. Otherwise a stream of new requests could delay the
+    ///   recalls forever.
+    /// - If the session is lost, every request with locked pages fails.
+    /// - If the mount does not know yet whether its session has expired, a client mount lets the requests
+    ///   wait, because an error would kill programs that map the file. The embedded mount fails the requests.
     Admit {
         /// The blocked recalls. Empty if the cleanup of an expired session is waiting for the pages instead.
         recalls: Vec<GrantId>,
@@ -96,8 +100,9 @@ pub enum LeaseInput {
         /// The byte range that is being invalidated.
         span: Span,
     },
-    /// No leader was running at time `at`. This counts as a renewal, because a new leader grants nothing for
-    /// one session lifetime.
+    /// The mount has found that no leader was running at time `at`. The mount treats its session as renewed
+    /// at that time. This is safe because a leader that starts later grants no leases for one session
+    /// lifetime.
     Leaderless {
         /// The local time at which the leader was found to be absent.
         at: u64,
@@ -141,7 +146,8 @@ pub enum LeaseOutput {
         /// The byte range to flush.
         span: Span,
     },
-    /// Commit everything that is buffered now. Requests continue meanwhile, and no lease is given back.
+    /// Commit all writes that are currently buffered. The mount keeps its leases, and continues to serve
+    /// requests during the flush.
     FlushAll {
         /// The ID of the leader's flush request.
         id: GrantId,
@@ -163,8 +169,9 @@ pub enum LeaseOutput {
     /// The session was not renewed in time and may have expired. Empty all caches, but keep the buffered
     /// writes. No request runs until the leader responds.
     Freeze,
-    /// The session is lost, so empty all caches. Buffered writes no longer have a lease, and must be
-    /// discarded unless [`Reclaims`](super::Reclaims) allows the mount to commit them under a new one.
+    /// The session is lost, so empty all caches. The buffered writes are no longer covered by a lease. The
+    /// mount must discard them, unless the leader later confirms that they can be committed in a new session
+    /// (see [`Reclaims`](super::Reclaims)).
     Abandon,
     /// Ask the leader to end the previous session, if any, and to open a new one.
     Open,
@@ -192,8 +199,8 @@ pub(super) struct ParkedRequest {
     wants: Vec<LeaseSpec>,
     deadline: u64,
     holds: HeldPages,
-    /// The request's deadline while the leader is unreachable. Time without a connection does not count
-    /// towards `deadline`.
+    /// The deadline that applies instead of `deadline` while the leader is unreachable. When the mount
+    /// reconnects, `deadline` is extended by the time spent disconnected.
     outage_deadline: Option<u64>,
 }
 
@@ -212,18 +219,19 @@ pub(super) enum SessionPhase {
     /// The session was not renewed in time. Either it was fenced, or the leader is down and the session is
     /// still valid.
     Frozen,
-    /// The lost session's caches are being emptied. If requests were running at the start, `again` is true
-    /// and a second pass follows.
+    /// The mount is emptying its caches after losing its session. `again` is true if requests were still
+    /// running when this began, in which case the caches must be emptied a second time.
     Abandoning {
         again: bool,
     },
-    /// The caches were emptied once, but running requests may still cache or buffer data, so the mount waits
-    /// for them.
+    /// The mount has emptied its caches once. Running requests may still cache or buffer data, so the mount
+    /// is waiting for them to finish before it empties the caches again.
     Draining,
     Opening,
 }
 
-/// The reserved request ID under which a sole mount asks for a lease on the whole filesystem.
+/// The request ID that is reserved for requesting a lease on the whole filesystem. A mount requests that
+/// lease when no other mount exists.
 const TREE_REQUEST: RequestId = RequestId(u64::MAX);
 
 /// The state machine for one mount's session and leases.
@@ -239,7 +247,7 @@ pub struct MountLeaseState {
     pub(super) running: BTreeMap<RequestId, RunningRequest>,
     pub(super) recalls: BTreeMap<GrantId, RecallInProgress>,
     tree_requested: bool,
-    /// True if the mount runs inside the leader's process.
+    /// True for the embedded mount, which runs inside the leader's process.
     is_in_process: bool,
     pub(super) out: Vec<LeaseOutput>,
 }
@@ -264,9 +272,11 @@ impl MountLeaseState {
         }
     }
 
-    /// Creates the state for a mount inside the leader's process. Such a mount fails requests with locked
-    /// pages while its session is in doubt, because the daemon cannot exit while the kernel waits for a
-    /// reply.
+    /// Creates the state for the embedded mount, which runs inside the leader's process.
+    ///
+    /// While its session may have expired, this mount fails the requests for which the kernel has locked
+    /// pages. Letting them wait could block a shutdown, because the daemon cannot exit while the kernel waits
+    /// for a reply.
     #[must_use]
     pub const fn in_process(limits: LeaseLimits) -> Self {
         let mut client = Self::new(limits);
@@ -297,8 +307,8 @@ impl MountLeaseState {
         client
     }
 
-    /// Returns the session and leases to hand to a successor process, or `None` while the session is in
-    /// doubt.
+    /// Returns the session and leases to hand to the process that takes over this mount. Returns `None` if
+    /// the mount is disconnected or its session may have expired.
     #[must_use]
     pub fn holdings(&self) -> Option<LeaseHandoff> {
         let is_valid = self.phase == SessionPhase::Live && self.connected;
@@ -391,22 +401,22 @@ impl MountLeaseState {
         parked.chain(renewal).chain(self.valid_until()).min()
     }
 
-    /// Returns true if the mount may use this lease now, to cache data or, if it is exclusive, to buffer
-    /// writes.
+    /// Returns true if the mount may use the lease `want` now. Any lease allows caching, and an exclusive
+    /// lease also allows buffering writes.
     #[must_use]
     pub fn may_use(&self, now: u64, want: &LeaseSpec) -> bool {
         self.valid_until().is_some_and(|until| now < until) && self.covers(want)
     }
 
-    /// Returns true if the mount holds this lease, even if it is being recalled. Buffered writes are always
-    /// covered by such a lease.
+    /// Returns true if the mount holds the lease `want`, even if the lease is being recalled. This is always
+    /// true for the range of a buffered write.
     #[must_use]
     pub fn holds(&self, want: &LeaseSpec) -> bool {
         self.has(want, |_| true)
     }
 
-    /// Returns true if the mount holds this lease, or the lease on the whole filesystem, and it is not being
-    /// recalled.
+    /// Returns true if the mount holds the lease `want`, or the lease on the whole filesystem. Leases that
+    /// are being recalled do not count.
     pub(super) fn covers(&self, want: &LeaseSpec) -> bool {
         self.has(want, |p| p.recall.is_none())
     }
@@ -486,8 +496,8 @@ impl MountLeaseState {
             ToClient::Renewed { sent, alone } => {
                 if let Some(session) = &mut self.session {
                     session.renewed = sent;
-                    // The leader gives some sessions a shorter lifetime, so schedule the next renewal by the
-                    // time left.
+                    // Base the time of the next renewal on the session's remaining lifetime, because the
+                    // leader gives some sessions a shorter lifetime than `ttl`.
                     let left = (sent + self.limits.ttl).saturating_sub(now);
                     self.renew_at = self.renew_at.min(now + self.limits.renewal_delay(left));
                     if self.phase == SessionPhase::Frozen && session.renewed + self.limits.ttl > now {
@@ -529,8 +539,9 @@ impl MountLeaseState {
         }
     }
 
-    /// Runs the parked requests whose leases are now held. All except the `granted` request are still queued
-    /// at the leader, so they are cancelled there.
+    /// Runs the waiting requests for which the mount now holds all leases. `granted` is the request that the
+    /// leader has just granted. Any other request that can run is still in the leader's queue, so the mount
+    /// tells the leader to cancel it.
     fn run_ready(&mut self, granted: Option<RequestId>) {
         let ready = self.parked.iter().filter(|(_, parked)| parked.wants.iter().all(|w| self.covers(w)));
         for ready in ready.map(|(&id, _)| id).collect::<Vec<_>>() {

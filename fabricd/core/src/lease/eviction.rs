@@ -7,7 +7,8 @@ use kos_types::SessionId;
 
 use super::table::LeaseTable;
 
-/// The maximum number of leases evicted in one step. It is far below the capacity of a session's send queue.
+/// The maximum number of leases evicted in one step. Each eviction sends a recall, so the limit is far below
+/// the capacity of a session's send queue.
 const EVICTION_BATCH_MAX: usize = 1024;
 
 impl LeaseTable {
@@ -44,9 +45,11 @@ impl LeaseTable {
         self.readers.len() + self.inodes.len()
     }
 
-    /// Recalls an eighth of a session's leases, but at least `least`, so that the cost of the search is
-    /// spread over many grants. Shared leases that are stored as bits go first, in round-robin order, and
-    /// then the oldest ranges.
+    /// Recalls an eighth of a session's leases, up to `EVICTION_BATCH_MAX`, but no fewer than `least`.
+    /// Recalling a batch avoids searching for a victim on every grant.
+    ///
+    /// The shared leases in the `readers` bitmaps are chosen first, in round-robin order. If there are too
+    /// few of them, the oldest byte-range leases are recalled too.
     fn recall_some(&mut self, now: u64, session: SessionId, least: usize) {
         let Some(state) = self.sessions.get_mut(&session) else { return };
         let (bit, count) = (state.bit, least.max((state.leases / 8).min(EVICTION_BATCH_MAX)));

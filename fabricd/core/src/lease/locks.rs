@@ -16,8 +16,8 @@ use super::Span;
 const SESSION_LOCKS_MAX: usize = 65_536;
 /// The maximum number of waiting lock requests across all sessions.
 const WAITERS_MAX: usize = 4096;
-/// The maximum number of owners that deadlock detection visits. A longer cycle goes undetected, and blocks
-/// until a signal interrupts it.
+/// The maximum number of lock owners that deadlock detection visits. A deadlock among more owners goes
+/// undetected, and its requests block until a signal interrupts one of them.
 const SEARCH_MAX: usize = 256;
 
 /// The owner of a file lock.
@@ -84,7 +84,10 @@ impl LockTable {
     }
 
     /// Takes a lock, replacing the owner's locks in that range. On a conflict, queues the request if `wait`
-    /// is set. Also returns the waiters that were granted their locks, which a downgrade can cause.
+    /// is set.
+    ///
+    /// Replacing a write lock with a read lock can unblock waiting requests. The second return value lists
+    /// the requests that were granted as a result.
     pub fn set(&mut self, ino: Ino, lock: RangeLock, wait: Option<LockWaiter>) -> (Answer, Vec<LockWaiter>) {
         // Locking the middle of an existing lock splits it, which adds two entries.
         let full = self.counts.get(&lock.owner.session).is_some_and(|held| held + 2 > SESSION_LOCKS_MAX);

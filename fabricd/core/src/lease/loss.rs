@@ -34,8 +34,8 @@ impl MountLeaseState {
         }
     }
 
-    /// Repeats the cleanup once the last running request has finished, to discard whatever those requests
-    /// cached.
+    /// Empties the caches a second time once all requests of the lost session have finished, because those
+    /// requests may have cached more data.
     pub(super) fn drained(&mut self) {
         if self.phase == SessionPhase::Draining && self.running.is_empty() {
             self.abandon();

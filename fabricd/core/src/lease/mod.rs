@@ -37,38 +37,42 @@ pub use table::{LeaseAction, LeaseEvent, LeaseTable, Locality};
 /// The timeouts and size limits of the lease protocol. Times are in microseconds.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaseLimits {
-    /// How long a session stays valid after its last renewal. It outlasts a long pause of a busy machine, but
-    /// keeps the wait for a dead mount tolerable.
+    /// How long a session stays valid after its last renewal. The value is a compromise: a session should
+    /// survive a long pause on a busy machine, but other mounts must wait this long for the leases of a dead
+    /// mount.
     pub ttl: u64,
-    /// The session lifetime for mounts on other machines. It is shorter, so that other mounts wait less than
-    /// 3 s after such a machine loses power.
+    /// The session lifetime for mounts that are not on the leader's machine. It is shorter than `ttl`, so
+    /// that other mounts wait less than 3 s if such a mount's machine loses power.
     pub ttl_remote: u64,
     /// The extra time that the leader waits before it expires a session. It covers clock drift and the time
     /// that the mount needs to empty its caches.
     pub margin: u64,
-    /// The interval between session renewals, chosen so that two in a row may be lost.
+    /// The interval between session renewals. It is short enough for a session to survive two lost renewals
+    /// in a row.
     pub renew: u64,
     /// The minimum time before an exclusive lease can be recalled, so that its holder makes progress even
     /// under contention.
     pub min_hold: u64,
     /// The time allowed for acknowledging a recall. It is enough to flush a full write buffer to a slow disk.
     pub recall: u64,
-    /// How long a request waits while the leader is unreachable. It is longer than a restart takes.
+    /// How long a request waits while the leader is unreachable. This is long enough for the leader to
+    /// restart.
     pub leader_outage: u64,
     /// The maximum number of leases per session. At the limit, some are recalled, starting with shared
     /// leases.
     pub session_leases: usize,
-    /// The maximum number of leased inodes. Each costs a few hundred bytes, regardless of its number of
-    /// readers. Above the limit, the session with the most leases has some recalled.
+    /// The maximum number of leased inodes. Each inode costs the leader a few hundred bytes, however many
+    /// mounts read it. Above the limit, the leader recalls some leases from the session that holds the most.
     pub leased_inodes: usize,
-    /// The maximum number of lease ranges per inode and session. At the limit, ranges are recalled whole
-    /// instead of being split.
+    /// The maximum number of separate byte ranges that one session leases on one inode. A recall normally
+    /// splits off only the conflicting part of a range. At the limit, the leader recalls the whole range
+    /// instead.
     pub inode_ranges: usize,
-    /// The maximum number of waiting requests per session, both in the leader's queue and parked in the
-    /// mount.
+    /// The maximum number of requests per session that wait for leases. The leader and the mount each apply
+    /// this limit to their own queue.
     pub session_requests: usize,
-    /// The maximum number of leases in one request, which bounds the number of files whose attributes a
-    /// directory listing leases at once.
+    /// The maximum number of leases in one request. A directory listing can therefore lease the attributes of
+    /// at most this many files at once.
     pub request_wants: usize,
     /// The maximum number of read leases per session. Further requests are refused.
     pub session_read_leases: usize,
@@ -96,16 +100,18 @@ impl LeaseLimits {
         read_leased_inodes: 1 << 19,
     };
 
-    /// Returns the leader's limits for a failure timeout. A longer timeout delays the fencing of an
-    /// unresponsive session. It does not change `ttl`, because mounts compute their own expiry.
+    /// Returns the limits that the leader uses with the given failure timeout. A longer timeout makes the
+    /// leader wait longer before it fences an unresponsive session. The extra time is added to `margin` and
+    /// not to `ttl`, because each mount computes its session's expiry from its own copy of `ttl`.
     #[must_use]
     pub const fn for_leader(timeout: FailureTimeout) -> Self {
         let Self { ttl, margin, recall, .. } = Self::DEFAULT;
         Self { margin: margin + timeout.scale(ttl) - ttl, recall: timeout.scale(recall), ..Self::DEFAULT }
     }
 
-    /// Returns the delay until the next renewal of a session that expires in `left`. A session with a short
-    /// lifetime renews more often, so that it survives equally long pauses.
+    /// Returns the delay until the next renewal of a session that expires in `left`. A session with a
+    /// shortened lifetime is renewed more often, so that it survives as long a pause as a session with the
+    /// full lifetime.
     fn renewal_delay(&self, left: u64) -> u64 {
         let spare = left.saturating_sub(self.ttl.saturating_sub(self.renew));
         spare.max(self.renew / 4).min(left / 3)

@@ -57,14 +57,15 @@ impl LeaseTable {
         for want in &request.wants {
             if let Some(inode) = self.inodes.get_mut(&want.ino) {
                 inode.waiting.remove(&arrival);
-                // This empty change marks the inode's other waiters for re-evaluation.
+                // No range changes here. The call only marks the inode's other waiting requests to be checked
+                // again.
                 self.update_ranges(request.session, want.ino, |_| ());
             }
         }
         Some(request)
     }
 
-    /// Re-evaluates the marked requests, granting and recalling leases, until none is left.
+    /// Tries to grant each request in `to_recheck`, and recalls the leases that conflict with it.
     pub(super) fn process_queue(&mut self, now: u64) {
         while let Some(arrival) = self.to_recheck.pop_first() {
             if !self.has_unreported_leases() {
@@ -121,11 +122,12 @@ impl LeaseTable {
         own.chain(tree.filter(move |p| p.owner != session).map(|p| (TREE, *p)))
     }
 
-    /// Recalls the part of a lease that overlaps `span`, or sets a timer if the lease's minimum hold time has
-    /// not passed.
+    /// Recalls the part of a lease that overlaps `span`. If the lease is exclusive and younger than
+    /// `min_hold`, sets a timer to try again instead.
     ///
-    /// A recall never extends beyond the held lease. The kernel's invalidation waits for reads of the
-    /// recalled range, and a read outside the lease could itself be waiting for a lease.
+    /// The recall never covers bytes outside the held lease, because that could deadlock. The kernel cannot
+    /// invalidate a range until all reads of the range have finished, and a read outside the held lease may
+    /// itself be waiting for a lease.
     fn recall_unless_new(&mut self, now: u64, ino: Ino, range: &LeaseRange, span: Span) {
         let until = range.since + self.limits.min_hold;
         if range.recall.is_some() || !self.is_live(range.owner) {
@@ -146,8 +148,9 @@ impl LeaseTable {
             self.recall_read_leases(now);
             self.expand_all();
         }
-        // If mounts may keep their leases, send each a single flush request: a mount can hold more leases
-        // than it could return in time.
+        // Unless the leader is shutting down, mounts only need to flush and may keep their leases. Send each
+        // mount one flush request instead of recalls, because a mount can hold more leases than it could
+        // return in time.
         let flushes = |(&id, state): (&SessionId, &LeaseSession)| {
             (state.supports_flush && self.is_live(id)).then_some(id)
         };
@@ -157,8 +160,8 @@ impl LeaseTable {
         let mut all: Vec<Blocker> = Vec::new();
         for (&ino, inode) in &self.inodes {
             let due = |p: &&LeaseRange| {
-                // At shutdown, skip the mount in the leader's process, which passes unflushed writes to its
-                // successor.
+                // At shutdown, do not recall the embedded mount's leases. That mount passes its unflushed
+                // writes to the next daemon process.
                 let is_other = !self.retired || !self.is_in_process(p.owner);
                 let asked = is_other && (retire || p.mode == Mode::Exclusive);
                 asked && p.recall.is_none() && self.is_live(p.owner) && !flushing.contains(&p.owner)
@@ -194,8 +197,8 @@ impl LeaseTable {
         let (session, id) = (request.session, self.next_id());
         for want in &mut request.wants {
             let wide = LeaseSpec { span: Span::ALL, ..*want };
-            // If no other session is affected, grant the whole file. Most files have a single user, who then
-            // needs only one lease.
+            // If no other session is affected, grant the whole file. Most files are used by a single mount,
+            // which then needs only one lease.
             if want.lane == Lane::Data && self.is_uncontended(session, &wide) {
                 *want = wide;
             }

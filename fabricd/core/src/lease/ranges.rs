@@ -28,8 +28,8 @@ impl LeaseRange {
         self.lane == lane && self.span.overlaps(span)
     }
 
-    /// Returns true if `next` directly follows this range and the two can be merged. A new lease stays
-    /// separate until it has been held for `hold`, so that its minimum hold time is tracked on its own.
+    /// Returns true if `next` starts where this range ends and the two can be merged. Both ranges must be at
+    /// least `hold` old. A newer range is still protected from recalls, so it needs its own grant time.
     fn can_merge(&self, next: &Self, now: u64, hold: u64) -> bool {
         let is_same_kind = self.owner == next.owner && self.lane == next.lane && self.mode == next.mode;
         let free = self.recall.is_none() && next.recall.is_none();
@@ -63,9 +63,9 @@ impl LeaseRanges {
         self.0.extend(new);
     }
 
-    /// Adds a lease, replacing its owner's equal or weaker leases in that range and leaving stronger ones. An
-    /// owner's ranges therefore never overlap unless one is being recalled. Also merges adjacent ranges that
-    /// are older than `hold`.
+    /// Adds a lease. Where the owner already holds a lease on the same bytes, the stronger lease is kept
+    /// (exclusive is stronger than shared). An owner's ranges therefore never overlap, unless one of them is
+    /// being recalled. Also merges the owner's adjacent ranges if they are older than `hold`.
     pub(super) fn insert(&mut self, new: LeaseRange, hold: u64) {
         let own = |p: &LeaseRange| p.owner == new.owner && p.recall.is_none();
         self.replace_within(new.lane, new.span, |p| own(p) && p.mode <= new.mode, |_| None);
@@ -86,11 +86,12 @@ impl LeaseRanges {
         });
     }
 
-    /// Marks the owner's leases within `span` as recalled, splitting ranges at its ends. Returns true if
-    /// there were any.
+    /// Marks the owner's leases within `span` as recalled. A range that crosses either end of `span` is
+    /// split. Returns true if any lease was marked.
     ///
-    /// Leases granted after the recall are marked too, because a recall that is resent on a new connection
-    /// may find them merged with older ones.
+    /// Even leases that were granted after the recall was first sent are marked. By the time a recall is
+    /// resent on a new connection, such leases may have been merged with older leases and cannot be told
+    /// apart.
     pub(super) fn mark_recalled(
         &mut self,
         owner: SessionId,

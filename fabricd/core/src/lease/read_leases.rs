@@ -21,14 +21,16 @@ pub(super) struct ReadLeaseTable {
     recalled: BTreeSet<(SessionId, Ino)>,
     /// The number of changes in progress for each inode.
     changing: BTreeMap<Ino, usize>,
-    /// True once the leader accepts connections, so that the previous leader's sessions can reconnect.
+    /// True once this leader accepts connections. Until then, the previous leader's mounts cannot reconnect.
     pub(super) is_listening: bool,
 }
 
 impl LeaseTable {
-    /// Returns true if a change announced with [`LeaseEvent::BeginChange`](super::LeaseEvent::BeginChange) may be applied,
-    /// because no mount can still be caching these inodes. Changes during the leader's startup do not wait
-    /// for earlier sessions, which cannot reconnect until the startup is complete.
+    /// Returns true if no mount can still be caching `inodes`. The leader may then apply the change that it
+    /// announced with [`LeaseEvent::BeginChange`](super::LeaseEvent::BeginChange).
+    ///
+    /// A change normally also waits until the previous leader's sessions have reconnected or expired. Changes
+    /// during startup skip that wait, because mounts cannot reconnect until startup is complete.
     #[must_use]
     pub fn may_change(&self, inodes: &[Ino]) -> bool {
         let is_leased = |&ino: &Ino| self.read_leases.held.is_held(ino);
@@ -89,8 +91,8 @@ impl LeaseTable {
         }
     }
 
-    /// Recalls all read leases before the leader shuts down, because it makes its final changes after it has
-    /// stopped receiving messages.
+    /// Recalls all read leases at the start of a shutdown. The leader makes its final metadata changes after
+    /// it has stopped receiving messages, when it could no longer complete a recall.
     pub(super) fn recall_read_leases(&mut self, now: u64) {
         let holders = self.sessions.iter().filter(|(_, state)| state.read_leases > 0);
         for session in holders.map(|(&session, _)| session).collect::<Vec<_>>() {

@@ -35,7 +35,8 @@ impl LeaseTable {
         }
     }
 
-    /// Expands the shared leases that could conflict with `want` from bits into range records.
+    /// Converts the shared leases that could conflict with `want` from their compact form, one bit per
+    /// session, into `LeaseRange` records that can be recalled.
     pub(super) fn expand_conflicting(&mut self, want: &LeaseSpec) {
         if want.mode == Mode::Exclusive {
             let key = (want.ino, want.lane);
@@ -49,7 +50,8 @@ impl LeaseTable {
         }
     }
 
-    /// Expands the given sessions' shared leases from bits into range records, and returns the records.
+    /// Converts the given sessions' shared leases from their compact form, one bit per session, into
+    /// `LeaseRange` records. Returns the new records.
     pub(super) fn expand(&mut self, (ino, lane): LaneKey, bits: &[SessionBit]) -> Vec<LeaseRange> {
         let want = LeaseSpec { ino, lane, span: Span::ALL, mode: Mode::Shared };
         let held = bits.iter().filter(|&&bit| self.readers.remove((ino, lane), bit));

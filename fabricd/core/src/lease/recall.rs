@@ -55,8 +55,8 @@ impl MountLeaseState {
         }
     }
 
-    /// Moves a recall on to flushing or invalidating once no running request uses its range. It also waits
-    /// for any earlier recall that has already marked part of the range.
+    /// Starts the flush or invalidation for a recall. Does nothing yet if a running request uses the recalled
+    /// range, or if an earlier recall of part of the range is unfinished.
     fn advance(&mut self, id: GrantId) {
         let draining = |recall: &&mut RecallInProgress| recall.stage == RecallStage::Draining;
         let Some(recall) = self.recalls.get_mut(&id).filter(draining) else { return };

@@ -1,18 +1,20 @@
-//! Decides which locks a fenced mount may reclaim when it returns.
+//! Decides which locks a fenced mount may reclaim when it reconnects.
 //!
-//! Fencing ends a session's locks at once, so that other mounts never wait long for a silent one. The mount keeps its list of locks,
-//! and may take them again if no other client has held a conflicting one. [`Reclaims`] is the leader's evidence for that.
-//! [`crate::fences`] has the evidence for buffered writes.
+//! When the leader fences a session, it releases the session's locks at once, so that other mounts never wait
+//! long for an unresponsive mount. The fenced mount remembers its locks, and may take them again if no other
+//! mount has held a conflicting lock in between. To check this, the leader records recent lock grants in
+//! [`Reclaims`]. [`crate::fences`] makes the corresponding check for buffered writes.
 //!
-//! Like the locks themselves, the evidence is bounded and lives in memory. Whenever it is incomplete the answer is no: after a
-//! failover, after [`STALE_MAX`], and once a bound has forced the leader to forget something relevant.
+//! The records are limited in size and exist only in memory. The leader refuses a reclaim whenever they are
+//! incomplete: after a failover, after [`STALE_MAX`], or after a size limit has forced it to drop a relevant
+//! record.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use kos_types::{FileLock, Ino, LockKind, SessionId};
 
-/// Microseconds for which a fenced session can reclaim anything.
+/// How long a session can still reclaim its locks after it was fenced, in microseconds.
 const STALE_MAX: u64 = crate::fences::RECLAIM_SECS as u64 * 1_000_000;
 /// The maximum number of files whose recent lock grants are remembered.
 const LOCKED_MAX: usize = 1 << 16;
@@ -29,7 +31,7 @@ type Tick = u64;
 #[derive(Debug, Default)]
 struct Grants {
     latest: Tick,
-    /// Grants up to this tick are no longer listed.
+    /// Grants made at or before this logical time may have been dropped from `locks`.
     forgotten: Tick,
     locks: Vec<(Tick, FileLock)>,
 }
@@ -39,12 +41,13 @@ struct Grants {
 #[derive(Debug, Default)]
 pub struct Reclaims {
     tick: Tick,
-    /// When each fenced session can no longer reclaim, in the caller's microseconds.
+    /// Each fenced session's deadline for reclaiming its locks, in microseconds on the caller's clock.
     fenced: BTreeMap<SessionId, u64>,
-    /// When each session's locks were released. A session that is missing counts as released before this leader's first grant.
+    /// When the leader released each session's locks. For a session without an entry, the release is assumed
+    /// to precede all of this leader's grants.
     released: BTreeMap<SessionId, Tick>,
     locked: BTreeMap<Ino, Grants>,
-    /// Grants up to this tick are no longer in `locked`.
+    /// Grants made at or before this logical time may have been dropped from `locked`.
     grants_forgotten: Tick,
 }
 
@@ -68,8 +71,8 @@ impl Reclaims {
         self.tick
     }
 
-    /// Records that this leader has fenced a session that no leader had fenced before. Call it before any of the session's leases
-    /// is granted to another client.
+    /// Records that this leader has fenced a session. The session must not have been fenced by an earlier
+    /// leader. Call this before granting any of the session's leases to another mount.
     pub fn fenced(&mut self, now: u64, session: SessionId) {
         self.fenced.entry(session).or_insert_with(|| now.saturating_add(STALE_MAX));
         if self.fenced.len() > SESSIONS_MAX {
@@ -77,7 +80,8 @@ impl Reclaims {
         }
     }
 
-    /// Whether this leader has fenced the session recently enough for it to reclaim.
+    /// Whether this leader has fenced the session, and the session's time for reclaiming locks has not run
+    /// out.
     #[must_use]
     pub fn is_fenced(&self, session: SessionId) -> bool {
         self.fenced.contains_key(&session)
@@ -104,9 +108,11 @@ impl Reclaims {
         }
     }
 
-    /// Records that all locks of a session were released without its programs asking for that.
+    /// Records that the leader has released all locks of a session, although the programs that held them did
+    /// not unlock.
     pub fn released(&mut self, session: SessionId) {
-        // After the fence, a later release must not hide grants that followed the first one.
+        // For a fenced session, keep the time of the first release. Only grants after the recorded time count
+        // as conflicts, so a later time could hide a conflict.
         if self.is_fenced(session) && self.released.contains_key(&session) {
             return;
         }
@@ -125,8 +131,8 @@ impl Reclaims {
         self.is_fenced(session) && self.is_uncontended_since(since, ino, lock)
     }
 
-    /// Returns true if this leader released the session's locks, and may since have granted one that conflicts
-    /// with `lock`.
+    /// Returns true if this leader has released the session's locks, and may since have granted a lock that
+    /// conflicts with `lock`.
     #[must_use]
     pub fn was_taken(&self, session: SessionId, ino: Ino, lock: &FileLock) -> bool {
         self.released.get(&session).is_some_and(|&since| !self.is_uncontended_since(since, ino, lock))

@@ -1,7 +1,7 @@
-//! The leader's lease table: sessions, their leases, and fencing.
+//! The leader's lease table, which tracks sessions and their leases, and decides when to fence a session.
 //!
-//! The table exists only in memory. The metadata stores just each session's epoch, and a new leader learns
-//! the leases from the mounts when they reconnect.
+//! The table exists only in memory, so a new leader learns the leases from the mounts when they reconnect.
+//! The metadata stores only each session's *epoch*, a number that the leader raises to fence the session.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -19,8 +19,8 @@ use super::{Epoch, GrantId, Lane, LeaseLimits, LeaseSpec, RequestId, TREE, ToCli
 pub enum Locality {
     /// The mount is on the leader's machine, and no failover is possible.
     Standalone,
-    /// The mount is on an elected leader's machine, and may fail together with it. Its session is valid only
-    /// as long as the leader's own lease.
+    /// The mount is on an elected leader's machine, so the mount and the leader may fail together. The
+    /// mount's session is valid only for as long as no other leader can be elected.
     Colocated,
     /// The mount is on another machine. Its session lasts for [`LeaseLimits::ttl_remote`].
     Remote,
@@ -35,8 +35,8 @@ pub enum LeaseEvent {
         /// The session's current epoch.
         epoch: Epoch,
     },
-    /// Registers the session of the mount in the leader's own process. This session never expires, because it
-    /// cannot outlive the leader.
+    /// Registers the session of the embedded mount. This session never expires, because the mount runs in the
+    /// leader's process and cannot outlive the leader.
     OpenedInProcess {
         /// The session's ID, which is not stored in the metadata.
         session: SessionId,
@@ -59,12 +59,12 @@ pub enum LeaseEvent {
     },
     /// Makes all mounts commit their buffered writes.
     RecallAll {
-        /// True if the leader is shutting down. Mounts in other processes must then return all leases, and
-        /// get no new ones.
+        /// True if the leader is shutting down. Client mounts must then return all their leases, and are
+        /// granted no more.
         retire: bool,
     },
-    /// Stops granting leases to mounts in other processes, because a new leader is about to take over. Their
-    /// current leases stay valid, and `RecallAll` then applies only to those mounts.
+    /// Stops granting leases to client mounts, because a new leader is about to take over. The leases that
+    /// they already hold stay valid. A later `RecallAll` skips the embedded mount.
     StopGranting,
     /// The leader has started accepting connections, so the previous leader's sessions can reconnect.
     Listening,
@@ -76,11 +76,12 @@ pub enum LeaseEvent {
     },
     /// A session's mount understands [`ToClient::Flush`].
     SupportsFlush(SessionId),
-    /// The previous leader's machine is down, and these sessions belonged to its local mounts. They expire
-    /// immediately unless they have reconnected.
+    /// The previous leader's machine is down, and these sessions belonged to mounts on that machine. Each
+    /// session expires immediately, unless its mount has contacted this leader.
     MachineDown(Vec<SessionId>),
-    /// Sets whether a local mount has inherited buffered writes from a previous process, without leases for
-    /// them. While it has, other mounts get no leases.
+    /// Sets whether a mount on the leader's machine still has buffered writes that it inherited from its
+    /// previous process. No lease protects those writes, so other mounts are granted no leases while the flag
+    /// is set.
     Resuming(bool),
     /// The leader is about to change these inodes. Their read leases are recalled, and no new ones are
     /// granted. See [`LeaseTable::may_change`].
@@ -94,8 +95,8 @@ pub enum LeaseEvent {
 /// An action that the leader must carry out. Actions must be handled in the order in which they are returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseAction {
-    /// Send a message to a session, after confirming that this node was still the leader when the event
-    /// occurred. Do not resend it if the connection breaks.
+    /// Send a message to a session. Before sending, confirm that this node was still the leader at the time
+    /// of the event that produced the message. Do not resend the message if the connection breaks.
     Send {
         session: SessionId,
         /// The session epoch to which the message is addressed.
@@ -109,8 +110,8 @@ pub enum LeaseAction {
         /// The epoch to invalidate.
         epoch: Epoch,
     },
-    /// Close a fenced session in the metadata. Its caches have expired too, so future leaders need not wait
-    /// for it.
+    /// Close a fenced session in the metadata. The session's lifetime has passed, so its mount no longer uses
+    /// cached data, and future leaders need not wait for the mount.
     Close {
         session: SessionId,
         /// The session's epoch after the fence.
@@ -139,9 +140,10 @@ pub(super) struct LeaseSession {
     state: SessionStatus,
     /// True if the session may hold leases from a previous leader that it has not reported.
     has_unreported_leases: bool,
-    /// The time at which the session expires, or `NEVER` for the mount in the leader's process.
+    /// The time at which the session expires, or `NEVER` for the embedded mount.
     expires: u64,
-    /// If requests have arrived since the last renewal, the latest time to which they can postpone `expires`.
+    /// The latest time to which `LeaseTable::postpone_expiry` may move `expires`. The first request after a
+    /// renewal sets this limit, and the next renewal clears it.
     postponement_limit: Option<u64>,
     /// If the mount is on the leader's machine, the time at which it first connected to this leader.
     pub(super) colocated_since: Option<u64>,
@@ -162,7 +164,8 @@ pub(super) struct LeaseSession {
 #[derive(Debug, Default)]
 pub(super) struct InodeLeases {
     pub(super) ranges: LeaseRanges,
-    /// The arrival numbers of the queued requests that need a lease on this inode.
+    /// The queued requests that need a lease on this inode, identified by their position in the order of
+    /// arrival.
     pub(super) waiting: BTreeSet<u64>,
 }
 
@@ -191,24 +194,24 @@ pub struct LeaseTable {
     pub(super) arrival_by_id: BTreeMap<(SessionId, RequestId), u64>,
     pub(super) recalls: BTreeMap<GrantId, OutstandingRecall>,
     pub(super) read_leases: ReadLeaseTable,
-    /// The arrival numbers of the queued requests that need to be re-evaluated.
+    /// The queued requests that may have become grantable and must be checked again, as keys of `requests`.
     pub(super) to_recheck: BTreeSet<u64>,
-    /// True if the leader is stepping down, and grants leases only to the mount in its own process.
+    /// True if the leader is stepping down. It then grants leases only to the embedded mount.
     pub(super) retired: bool,
-    /// True while a local mount commits writes that it inherited from a previous process. Only local mounts
-    /// get leases meanwhile.
+    /// True while a mount on the leader's machine commits writes that it inherited from its previous process.
+    /// Meanwhile, only embedded and colocated mounts are granted leases.
     pub(super) is_resuming: bool,
     /// Timers for deferred recalls: the time at which a lease's minimum hold time ends, and its inode.
     pub(super) hold_timers: BTreeSet<(u64, Ino)>,
-    /// The time left on the leader's own lease, during which no other leader can be elected.
+    /// The remaining time during which no other leader can be elected.
     leader_lease_left: u64,
     pub(super) out: Vec<LeaseAction>,
 }
 
 impl LeaseTable {
-    /// Creates the table of a new leader. `logged` lists the sessions stored in the metadata at the start of
-    /// its term, including fenced sessions that were not closed or reopened. No lease is granted until each
-    /// has reported its leases or expired.
+    /// Creates the table of a new leader. `logged` lists the sessions that are stored in the metadata when
+    /// the leader takes over, including fenced sessions that were not closed or reopened. The table grants no
+    /// lease until each of these sessions has reported its leases or expired.
     #[must_use]
     pub fn new(
         now: u64,
@@ -321,9 +324,11 @@ impl LeaseTable {
         core::mem::take(&mut self.out)
     }
 
-    /// Postpones a session's expiry, because a request has shown that its mount is alive. The mount's own
-    /// lease is not extended. Between two renewals the total delay is at most [`LeaseLimits::recall`], so that a
-    /// mount whose lease connection is stuck cannot block the others forever.
+    /// Delays the fencing of a session, because a request has shown that the session's mount is alive. Unlike
+    /// a renewal, this does not let the mount use its leases for longer.
+    ///
+    /// Between two renewals, the delays add up to at most [`LeaseLimits::recall`]. Without this limit, a
+    /// mount whose connection for lease messages is stuck could block other mounts forever.
     pub fn postpone_expiry(&mut self, now: u64, session: SessionId, epoch: Epoch) {
         if let Some(entry) = self.sessions.get_mut(&session).filter(|entry| entry.epoch == epoch)
             && matches!(entry.state, SessionStatus::Unclaimed | SessionStatus::Live)
@@ -343,13 +348,15 @@ impl LeaseTable {
         sessions.chain(recall).chain(self.hold_timers.first().map(|hold| hold.0)).min()
     }
 
-    /// Sets the time left on the leader's own lease, which caps the session lifetime of colocated mounts.
+    /// Sets the remaining time during which no other leader can be elected. The sessions of mounts on the
+    /// leader's machine are renewed for at most this long.
     pub const fn set_leader_lease(&mut self, time: u64) {
         self.leader_lease_left = time;
     }
 
-    /// Returns the colocated sessions that cannot outlast the leader's own lease. After a failover, the new
-    /// leader may end them as soon as it knows that this machine is down.
+    /// Returns the sessions of mounts on this machine that are certain to expire before another leader can be
+    /// elected. After a failover, the new leader may end these sessions as soon as it knows that this machine
+    /// is down.
     #[must_use]
     pub fn colocated_sessions(&self, now: u64) -> Vec<SessionId> {
         let time = self.limits.ttl + self.limits.margin;
@@ -357,15 +364,15 @@ impl LeaseTable {
         self.sessions.iter().filter(|(_, entry)| since(entry)).map(|(&id, _)| id).collect()
     }
 
-    /// Returns true if any session belongs to another process, including sessions that have not reconnected
-    /// yet.
+    /// Returns true if any client mount has a session, even if that mount has not reconnected yet.
     #[must_use]
     pub fn has_others(&self) -> bool {
         self.sessions.values().any(|session| session.expires != NEVER)
     }
 
-    /// Returns whether all recalls up to a marker have been acknowledged, and that marker. Pass `None` to
-    /// mark the current point, and pass the returned marker when polling again.
+    /// Checks whether all recalls with IDs up to `since` have been acknowledged. On the first call, pass
+    /// `None` to cover all recalls sent so far. Returns the result, and the ID to pass as `since` in later
+    /// calls.
     #[must_use]
     pub fn poll_recalls(&self, since: Option<GrantId>) -> (bool, GrantId) {
         let last = since.unwrap_or(self.last);
@@ -387,14 +394,15 @@ impl LeaseTable {
         }
     }
 
-    /// Returns true while a mount may have buffered writes for which this leader knows no lease.
+    /// Returns true while a mount may have buffered writes that no lease in this table covers, as after a
+    /// restart or failover.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.is_resuming || self.has_unreported_leases()
     }
 
-    /// Returns true while a session may hold unreported leases from a previous leader. Queued requests are
-    /// not granted until then.
+    /// Returns true if any session has not yet reported the leases that it holds from a previous leader.
+    /// While this is true, no queued request is granted.
     pub(super) fn has_unreported_leases(&self) -> bool {
         self.sessions.values().any(|s| s.has_unreported_leases)
     }
@@ -492,8 +500,8 @@ impl LeaseTable {
             entry.expires = entry.expires.max(now + entry.ttl + self.limits.margin);
             entry.postponement_limit = None;
             let term = entry.colocated_since.map_or(entry.ttl, |_| entry.ttl.min(self.leader_lease_left));
-            // Mounts of all versions count the full `ttl` from the returned timestamp, so shorten the
-            // lifetime by backdating it.
+            // Backdate the timestamp in the response to shorten the session's lifetime. This works with
+            // mounts of every version, because they all compute the expiry as the timestamp plus `ttl`.
             let less = self.limits.ttl - term;
             self.send(session, ToClient::Renewed { sent: sent.saturating_sub(less), alone });
         }

@@ -81,7 +81,8 @@ pub(crate) struct WriteArgs<'a> {
     pub(crate) data: &'a [u8],
     /// The descriptor's flags as they are now, after any fcntl(2).
     pub(crate) flags: i32,
-    /// Whether this is write-back of mapped pages, which may use any writable handle and never appends.
+    /// Whether the kernel is writing back pages of a memory mapping. Such a write may arrive on any writable
+    /// handle of the file, so the handle's `O_APPEND` flag must be ignored.
     pub(crate) mapped: bool,
     /// Whether to clear the setuid and setgid bits.
     pub(crate) kill_suidgid: bool,
@@ -115,8 +116,8 @@ impl LockArgs {
 }
 
 impl<F: Fabric + 'static> RequestHandler<F> {
-    /// Creates the handler. `time_out` must fail a request with `ETIMEDOUT`, or return `NotFound` if it was
-    /// already answered. `on_tick` is called once a second.
+    /// Creates the handler. The callback `time_out` must reply to the given request with `ETIMEDOUT`, or
+    /// return `NotFound` if the request already has a reply. `on_tick` is called once a second.
     pub(crate) fn new(
         fs: Arc<Fs<F>>,
         time_out: impl Fn(u64) -> io::Result<()> + Send + 'static,
@@ -125,25 +126,26 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         Self { timeouts: RequestTimeouts::new(fs.files.timeout(), time_out, on_tick), fs }
     }
 
-    /// Puts a request that a hung disk could block under a timeout, until the returned guard is dropped.
+    /// Starts a timeout for a request that could block on a hung disk. Dropping the returned guard cancels
+    /// the timeout.
     fn start_timeout(&self, context: RequestContext) -> TimeoutGuard {
         self.timeouts.watch(context.unique)
     }
 
-    /// Tracks a request, so that a replay after a crash does not apply it twice.
+    /// Tracks a request, so that it is not applied twice if the kernel resends it after this process crashes.
     fn exactly_once(&self, context: RequestContext) -> exactly_once::TrackedRequest {
         self.fs.exactly_once(context.unique)
     }
 
-    /// Tracks a request that opens a file for replay. If this is the replay, first closes the handle that the
-    /// previous process opened but never returned.
+    /// Like `exactly_once`, for a request that opens a file. If the kernel has resent the request after a
+    /// crash, first closes the handle that the crashed process opened but never returned to the kernel.
     fn exactly_once_open(&self, context: RequestContext) -> exactly_once::TrackedRequest {
         self.fs.close_unreturned_handle(context.unique);
         self.exactly_once(context)
     }
 
-    /// Checks that neither a lost lock nor job confinement forbids the caller to change the inode's
-    /// attributes.
+    /// Checks that the caller may change the inode's attributes. Fails if the calling process has lost a file
+    /// lock, or if it belongs to a sandboxed job that may not write to the inode.
     fn check_attr_change(&self, node: Ino, context: RequestContext) -> Result<(), Error> {
         self.fs.locks.check_process(context.caller.pid)?;
         self.fs.confined.check(&*self.fs.fabric, node, context.caller.pid)
@@ -175,8 +177,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let want = || vec![whole_file(node, Mode::Shared)];
         self.fs.with_leases(want, move |fs, leased| {
             match leased.and_then(|()| fs.attr(node)) {
-                // The leader may have become unreachable during the request, so try the fallback for
-                // passthrough files again.
+                // The leader may have become unreachable during the request, so check again whether the mount
+                // can reply without the leader. It can for a sealed file that is open in passthrough mode.
                 Err(e) => {
                     reply_with_size(fs, attributes(fs, fs.attr_while_disconnected(node).ok_or(e)), reply)
                 }
@@ -205,13 +207,14 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             return self.getattr(node, context, reply);
         }
         let timeout = self.start_timeout(context);
-        // Write back mapped pages first, or their later write-back would overwrite the new mtime. This is
-        // impossible during a size change, when the kernel suspends write-back.
+        // Write back the file's mapped pages before setting the mtime, because a later write-back would
+        // overwrite the mtime. Skip this if the request also changes the size: the kernel suspends write-back
+        // during a size change.
         if set.mtime.is_some() && set.size.is_none() && self.fs.leases.may_have_dirty_pages(node) {
             let fs = Arc::clone(&self.fs);
             let change = move || set_attributes(&fs, (node, context.caller.pid), set, timeout, reply);
-            // Use a new thread, so that a slow disk cannot block the notification thread. If the spawn fails,
-            // the dropped reply sends EIO.
+            // Apply the change on a new thread, so that a slow disk cannot block the thread that sends
+            // notifications to the kernel. If the spawn fails, `reply` is dropped, which sends EIO.
             let then = || drop(thread::Builder::new().name("setattr".into()).spawn(change));
             return self.fs.leases.notify_then(node, KernelNotification::Invalidate, Box::new(then));
         }
@@ -229,8 +232,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             Ok(consistency) => consistency,
             Err(e) => return reply.opened(Err(errno(&e))),
         };
-        // Opening for writing needs an exclusive lease, because a mapping can then modify cached pages
-        // without a request.
+        // Opening for writing needs an exclusive lease. The program could map the file and modify cached
+        // pages, and the kernel would not tell the mount.
         let needs_lease = is_write_access(flags) && consistency == Consistency::Strong;
         let wants = needs_lease.then(|| whole_file(node, Mode::Exclusive)).into_iter().collect();
         let begins = is_write_access(flags) && flags & libc::O_APPEND == 0;
@@ -258,8 +261,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         });
     }
 
-    /// Handles READ. `pages` says that the read fills the page cache, whose pages stay locked until the
-    /// reply.
+    /// Handles READ. `pages` is true if the kernel is reading into the page cache. It then keeps the pages
+    /// locked until the mount replies.
     pub(crate) fn read(
         &self,
         (node, handle): (Ino, u64),
@@ -284,7 +287,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 let wanted = out.len();
                 let read = map_errno(leased.and_then(|()| fs.read(node, handle, off, out)))?;
                 if read.len() < wanted {
-                    // The kernel treats a short read as the end of the file.
+                    // Record the file size that the kernel will infer, because it takes a short read to mean
+                    // that the file ends here.
                     fs.kernel_inodes.note_size(node, off + read.len() as u64);
                 }
                 Ok(read)
@@ -331,7 +335,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let timeout = self.start_timeout(context);
         let WriteArgs { handle, off, data, flags, mapped, kill_suidgid } = write;
         let at = (flags & libc::O_APPEND == 0 || mapped).then_some(off);
-        // A request holds at most a megabyte.
+        // The cast cannot overflow, because a request holds at most a megabyte.
         let len = data.len() as u32;
         let once = at.is_none().then(|| self.exactly_once(context));
         if let Some(_sole_mount) = self.fs.sole_mount() {
@@ -346,8 +350,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             );
         }
         if mapped {
-            // No lease is requested: pages are dirty only under an exclusive lease, which is not returned
-            // until they are written back.
+            // Write-back need not request a lease. The mount held an exclusive lease when the pages were
+            // modified, and keeps that lease until they are written back.
             return reply(map_errno(self.fs.write_mapped(node, off, data, kill_suidgid)).map(|_| len));
         }
         let (data, thread) = (data.to_vec(), context.caller.pid);
@@ -402,7 +406,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             if let Err(e) = self.fs.locks.check(handle) {
                 return reply(Err(errno(&e)));
             }
-            // Commit first, because the read lock may downgrade a write lock.
+            // Commit the file's buffered writes first. The read lock may replace a write lock, which lets
+            // other mounts lock and read the file.
             if wanted.kind == Some(LockKind::Read) && self.fs.locks.locked_through(handle).is_some() {
                 self.fs.commit_before_unlock(node);
             }
@@ -442,7 +447,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let timeout = self.start_timeout(context);
         if !InodeDomain::of(node).is_stored() {
             let fs = Arc::clone(&self.fs);
-            // Flushing all mounts needs its own thread. If the spawn fails, the dropped reply sends EIO.
+            // Syncing a virtual directory flushes all mounts, so do it on a separate thread. If the spawn
+            // fails, `reply` is dropped, which sends EIO.
             let flush = move || {
                 let _timeout = timeout;
                 reply(map_errno(fs.fsync_dir(node)));
@@ -475,7 +481,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let usage = map_errno(self.fs.usage(node))?;
         let block = u64::from(StatfsReply::BLOCK_BYTES);
         let (blocks, free) = (usage.bytes_total / block, usage.bytes_free / block);
-        // Inodes are limited by space alone.
+        // There is no fixed limit on inodes, so report one free inode for each free block.
         Ok(StatfsReply { blocks, blocks_free: free, files: usage.inodes_used + free, files_free: free })
     }
 
@@ -507,8 +513,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         };
         let (timeout, once) = (self.start_timeout(context), self.exactly_once(context));
         let (name, value) = (name.to_vec(), value.to_vec());
-        // Take the names lease, because an ACL can change a directory's mode. Sealing also needs the data
-        // lease, so that it covers other mounts' buffered writes.
+        // Setting an ACL can change a directory's mode, so take the lease under which mounts cache a
+        // directory's entries and attributes. To seal a file, also lease its contents, which makes other
+        // mounts commit their buffered writes first.
         let mut want = vec![LeaseSpec::names(node, Mode::Exclusive)];
         want.extend((name == xattr::SEAL).then(|| whole_file(node, Mode::Exclusive)));
         let is_quota = xattr::is_quota(&name);
@@ -522,9 +529,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         if !is_quota {
             return run(&self.fs);
         }
-        // Flush all mounts before setting a quota, so that it counts earlier writes and cannot fail their
-        // fsync(2). Flush errors are recorded for their files. If the spawn fails, the dropped reply sends
-        // EIO.
+        // Flush all mounts before setting a quota. Earlier writes then count towards the quota, and the quota
+        // cannot make their fsync(2) fail. Flush errors can be ignored here, because they are recorded for
+        // the affected files. If the spawn fails, `reply` is dropped, which sends EIO.
         let fs = Arc::clone(&self.fs);
         let set = move || {
             drop(fs.flush_all_mounts());
@@ -676,11 +683,13 @@ fn with_attribute_leases<F: Fabric + 'static>(fs: &Arc<Fs<F>>, node: Ino, resize
     }
     let mut wants = vec![whole_file(node, Mode::Exclusive)];
     let holds = if resizes {
-        // The kernel suspends write-back during a size change. Two mounts that both have dirty pages and
-        // resize the file would deadlock, so one request may fail with EINTR, which programs retry.
+        // Allow this request to fail if it blocks a recall. The kernel suspends write-back during a size
+        // change, so two mounts that both have dirty pages and resize the file would deadlock. Instead, one
+        // mount's request fails with EINTR, which programs retry.
         HeldPages::AcrossLeases(Span::ALL)
     } else {
-        // The inode may be a directory, whose attributes are cached under its names lease.
+        // The inode may be a directory. Mounts cache a directory's attributes under the lease on its entries,
+        // so take that lease too.
         wants.push(LeaseSpec::names(node, Mode::Exclusive));
         HeldPages::Nothing
     };

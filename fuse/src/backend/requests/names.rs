@@ -13,7 +13,8 @@ use crate::fs::{self, Fs, InodeDomain, Name};
 use crate::kernel_cache::{CacheMode, no_passthrough};
 use crate::leases::{is_write_access, whole_file};
 
-/// A name that may be granted a TTL, and the thread that is looking it up.
+/// A name that is being looked up, and the ID of the calling thread. Both are needed to decide how long the
+/// kernel may cache the name.
 type NameLookup = (Vec<u8>, u32);
 
 /// The reply to a request that creates and opens a file.
@@ -57,7 +58,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         leased_entry(&self.fs, dir, found, reply);
     }
 
-    /// Look a name up in a directory whose names may be cached.
+    /// Looks up a name in a directory whose entries the mount may cache.
     fn lookup_cached(&self, (dir, name): Name<'_>, thread: u32, reply: impl ReplyFn<AttrReply>) {
         let (name, want) = (name.to_vec(), self.fs.lease_for_caching(dir));
         self.fs.acquire(Vec::from_iter(want), move |fs, leased| {
@@ -160,7 +161,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
             let linked = leased.and_then(|()| fs.link(node, (dir, &name), context.caller));
-            // Keep tracking the request for replay until the reply is sent, which may wait for another lease.
+            // Keep `once` alive until the reply is sent, which may have to wait for another lease. If the
+            // process crashes before then, the kernel resends the request, and the link must not be created
+            // twice.
             let once = once.clone();
             unless_fenced(linked, reply, |reply, linked| {
                 leased_entry(fs, dir, linked, move |found| {
@@ -184,7 +187,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let (name, bits) = (name.to_vec(), (mode & 0o7777, umask, 0));
         // Nothing is cached for the new file yet, so only the directory needs a lease.
         let lease = name_leases((vec![dir], context.caller.pid), Vec::new());
-        // If a fence comes between creating and opening the file, only the open is repeated.
+        // Remember the new file across retries. If the mount is fenced after creating the file but before
+        // opening it, the retry repeats only the open.
         let made = Cell::new(None);
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
@@ -224,7 +228,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let (timeout, once) = (self.start_timeout(context), self.exactly_once_open(context));
         let current = once.enter();
         let sole_mount = self.fs.sole_mount();
-        // The directory stays as it is, so no lease on its names is needed.
+        // No lease on the directory is needed, because an unnamed file adds no directory entry.
         let made = match self.fs.create_tmpfile(dir, (mode & 0o7777, umask), context.caller) {
             Ok(made) => made,
             Err(e) => return reply(Err(errno(&e))),
@@ -263,7 +267,8 @@ const fn access(flags: i32) -> Access {
 /// A handle, how the kernel caches its file, and the file's attributes.
 type OpenedFile = ((u64, CacheMode), Attr);
 
-/// Opens a file that was just created, and may already be open in the fabric.
+/// Opens a file that was just created. `is_open` is true if the create request has already registered the
+/// open with the leader.
 fn open_created<F: Fabric>(
     fs: &Fs<F>,
     dir: Ino,
@@ -274,11 +279,12 @@ fn open_created<F: Fabric>(
     if is_open && consistency.is_err() {
         fs.fabric.close(made.ino, access(flags));
     }
-    // The new file has no buffered writes, so the node's attributes are current.
+    // Reuse the attributes that the leader returned. They are current, because the new file has no buffered
+    // writes.
     fs.open_stored((made.ino, is_open.then_some(made)), (flags, consistency?), &no_passthrough)
 }
 
-/// The answer to a request that creates and opens a file.
+/// Builds the reply to a request that creates and opens a file.
 fn created<F: Fabric>(
     fs: &Fs<F>,
     dir: Ino,
@@ -335,7 +341,8 @@ fn reply_under_lease<F: Fabric + 'static>(
     });
 }
 
-/// Builds a LOOKUP reply while other mounts exist, with a TTL for the name if one can be granted.
+/// Builds a LOOKUP reply for use while other mounts exist. The reply lets the kernel cache the name if that
+/// is safe.
 fn entry_with_ttl<F: Fabric>(
     fs: &Fs<F>,
     dir: Ino,

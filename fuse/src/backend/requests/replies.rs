@@ -25,7 +25,8 @@ pub(crate) trait ReadReply: Send + 'static {
     fn fill(self, len: usize, fill: impl FnOnce(&mut [u8]) -> FuseResult<ReadData>);
 }
 
-/// The reply to an open, which can first register a passthrough backing file.
+/// Sends the reply to an open. Before replying, the caller can register a backing file, which the kernel then
+/// reads directly (FUSE passthrough).
 pub(crate) trait OpenReply: Send + 'static {
     fn register(&self, copy: &File) -> io::Result<Backing>;
     fn opened(self, answer: FuseResult<(u64, CacheMode)>);
@@ -33,7 +34,8 @@ pub(crate) trait OpenReply: Send + 'static {
 
 /// The reply to a directory listing.
 pub(crate) trait DirReply: Send + 'static {
-    /// Whether the kernel gets attributes with each entry, and counts it as a lookup.
+    /// True for READDIRPLUS. The reply then includes each entry's attributes, and the kernel counts each
+    /// entry as a lookup.
     const IS_PLUS: bool;
     /// Adds an entry. Returns true, without adding it, if the reply is full.
     fn add(&mut self, entry: &Dirent, ttl: Duration) -> bool;
@@ -46,8 +48,8 @@ pub(crate) struct AttrReply {
     pub(crate) ttl: Duration,
     /// How long the kernel may cache the name, for requests that resolve or create one.
     pub(crate) name_ttl: Duration,
-    /// Whether the kernel will accept the file size. If not, its cached size must be extended before the
-    /// reply.
+    /// Whether the kernel will update its cached file size from this reply. If not, the mount must extend the
+    /// cached size with a notification before it replies.
     pub(crate) size_accepted: bool,
 }
 
@@ -58,7 +60,7 @@ impl AttrReply {
     }
 }
 
-/// What getxattr and listxattr are answered with.
+/// The reply to GETXATTR or LISTXATTR.
 pub(crate) enum XattrReply {
     /// The length of the value, for a caller that passed a buffer size of 0.
     Size(u32),
@@ -118,8 +120,11 @@ pub(super) fn attributes<F: Fabric>(fs: &Fs<F>, result: Result<Attr, Error>) -> 
     Ok(AttrReply::new(fs, attr, ttl))
 }
 
-/// Replies to a GETATTR whose lease is held. For a directory, the reply waits until its stale names are
-/// invalidated, because the request may be part of a path walk.
+/// Replies to a GETATTR. The caller holds the necessary lease.
+///
+/// For a directory, the reply is delayed until the directory's stale names have been removed from the
+/// kernel's cache. The kernel may be resolving a path through the directory, and could otherwise use a stale
+/// name.
 pub(super) fn reply_getattr<F: Fabric>(
     fs: &Fs<F>,
     thread: u32,
@@ -142,9 +147,11 @@ pub(super) fn reply_getattr<F: Fabric>(
     }
 }
 
-/// Sends a reply with attributes, after forcing the kernel's cached size up if necessary. After a concurrent
-/// invalidation, the kernel returns the new size to the program but keeps the old one, so a memory mapping
-/// would end too early.
+/// Sends a reply that contains attributes. If necessary, first extends the kernel's cached file size with a
+/// notification.
+///
+/// The notification is needed if the inode was invalidated during the request. The kernel then passes the new
+/// size to the program but keeps the old size in its cache, so a memory mapping would end too early.
 pub(super) fn reply_with_size<F: Fabric>(
     fs: &Fs<F>,
     found: FuseResult<AttrReply>,
@@ -183,8 +190,9 @@ pub(super) fn lock_result(answer: Result<LockOutcome, Error>) -> FuseResult<()> 
     }
 }
 
-/// Lists a directory. File attributes need leases, so if `leased` is given, the reply ends before a file that
-/// is not in it. The first entry is always included.
+/// Replies with a directory listing. If `leased` is given, it lists the files whose attributes the mount has
+/// leased, and the reply stops before the first regular file that is not among them. The first entry is
+/// always included.
 pub(super) fn listing<F: Fabric, L: DirReply>(
     fs: &Fs<F>,
     mut reply: L,
@@ -197,7 +205,8 @@ pub(super) fn listing<F: Fabric, L: DirReply>(
     let result = fs.list(dir, after, L::IS_PLUS, |entry| {
         let file = L::IS_PLUS && entry.attr.kind == FileKind::File;
         if file {
-            // The size need not be forced here, because a program that uses it requests the attributes again.
+            // It does not matter here whether the kernel accepts the size, because a program that uses the
+            // size requests the attributes again.
             fs.kernel_inodes.note_size(entry.attr.ino, entry.attr.size);
         }
         if file && !first && leased.as_ref().is_some_and(|leased| !leased.contains(&entry.attr.ino)) {

@@ -1,4 +1,5 @@
-//! Changes under leases. If the session is fenced before a change is applied, the change takes its leases again in the next session.
+//! Runs changes to the filesystem under leases. If the mount is fenced before a change is applied, the mount
+//! acquires the leases again in its next session and retries the change.
 
 use std::sync::Arc;
 use std::thread;
@@ -12,7 +13,7 @@ use crate::leases::OwnedName;
 /// The work to run once leases are granted or refused.
 pub(super) type LeasedWork<F> = Box<dyn FnOnce(&Arc<Fs<F>>, Result<()>) + Send>;
 
-/// Takes the leases of a change and runs it under them.
+/// A function that acquires the leases for a change, and then runs the change.
 pub(super) trait AcquireLeases<F>:
     FnOnce(&Arc<Fs<F>>, LeasedWork<F>) + Clone + Send + 'static
 {
@@ -32,7 +33,8 @@ pub(super) fn name_leases<F: Fabric + 'static>(
     move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| fs.with_name_leases(dirs, names, run)
 }
 
-/// Calls `answer` with the reply and the result. If a fence prevented the change, returns the unused reply instead.
+/// Sends the reply to a request by calling `answer`. If `result` says that the mount was fenced, sends
+/// nothing and returns `reply`, so that the caller can retry the request.
 pub(super) fn unless_fenced<T, R>(
     result: Result<T>,
     reply: R,
@@ -45,7 +47,8 @@ pub(super) fn unless_fenced<T, R>(
     None
 }
 
-/// Runs `change` under leases, and repeats it for as long as it returns its reply unused.
+/// Acquires leases with `lease`, and then runs `change`. `change` either sends the reply, or returns
+/// `Some(reply)` to ask for a retry. The request fails after `ATTEMPTS_MAX` attempts.
 pub(super) fn retrying<F: Fabric + 'static, R: Send + 'static>(
     fs: &Arc<Fs<F>>,
     lease: impl AcquireLeases<F>,

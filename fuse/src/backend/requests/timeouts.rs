@@ -24,8 +24,10 @@ pub(super) struct RequestTimeouts(Arc<RunningRequests>);
 pub(super) struct TimeoutGuard(Arc<RunningRequests>, u64);
 
 impl RequestTimeouts {
-    /// Starts the timeout thread, without which requests do not time out. `answer` must fail a request, or
-    /// return `NotFound` if it was already answered. `on_tick` is called after each check.
+    /// Starts the thread that times out requests. If the thread cannot be started, requests never time out.
+    ///
+    /// The callback `answer` must reply to the given request with an error, or return `NotFound` if the
+    /// request already has a reply. `on_tick` is called after each check for overdue requests.
     pub(super) fn new(
         wait: Duration,
         answer: impl Fn(u64) -> io::Result<()> + Send + 'static,

@@ -1,4 +1,5 @@
-//! Writes and fsyncs under leases. If the session is fenced while one runs, it asks for its lease again in the next session.
+//! Runs writes and fsyncs under leases. If the mount is fenced during a request, the request acquires its
+//! lease again in the next session and is retried.
 
 use std::sync::Arc;
 
@@ -11,17 +12,18 @@ use crate::arena::exactly_once;
 use crate::fs::{ATTEMPTS_MAX, Fs, should_retry};
 use crate::leases::whole_file;
 
-/// A write that owns its bytes, so that it can wait for a lease.
+/// A write request with its own copy of the data, so that the request can be queued until its lease is
+/// granted.
 pub(super) struct LeasedWrite {
     pub(super) node: Ino,
     pub(super) handle: u64,
-    /// The offset that the kernel assumes.
+    /// The offset in the kernel's request. An append may be written at a different offset.
     pub(super) off: u64,
     /// The offset to write at, or `None` for an append.
     pub(super) at: Option<u64>,
     pub(super) data: Vec<u8>,
     pub(super) flags: i32,
-    /// Whether setuid and setgid are cleared.
+    /// Whether to clear the setuid and setgid bits.
     pub(super) kill_suidgid: bool,
     pub(super) thread: u32,
     pub(super) once: Option<exactly_once::TrackedRequest>,
@@ -42,7 +44,7 @@ impl LeasedWrite {
             }
             fs.files.note_writer(node, self.thread);
             let landed = *written.as_ref().unwrap_or(&self.off);
-            // A request holds at most a megabyte.
+            // The cast cannot overflow, because a request holds at most a megabyte.
             let len = self.data.len() as u32;
             let synced = written.and_then(|_| fs.write_through(node, self.handle, self.flags));
             if should_retry(&synced, attempts) {
@@ -58,7 +60,8 @@ impl LeasedWrite {
     }
 }
 
-/// The lease makes the fsync include what was written through other mounts.
+/// Syncs a file under a shared lease on the whole file. Taking the lease makes other mounts commit their
+/// buffered writes, so that the sync covers those writes too.
 pub(super) fn fsync<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
     (node, handle): (Ino, u64),

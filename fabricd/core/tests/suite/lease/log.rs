@@ -26,7 +26,8 @@ pub(super) struct Commit {
     pub(super) seq: u64,
 }
 
-/// A version of a cell and, while it is only buffered, the session that wrote it.
+/// The version number of a `Cell`'s contents. If the version is not committed yet, the second field is the
+/// session that has buffered it.
 type Version = (u64, Option<SessionId>);
 
 #[derive(Debug, Default)]
@@ -49,7 +50,7 @@ impl Log {
         self.epochs.get(&session).copied().unwrap_or(Epoch(0))
     }
 
-    /// Raises a session's epoch, which loses the writes that it had buffered.
+    /// Fences a session by raising its epoch. The session's buffered writes are lost.
     pub(super) fn raise(&mut self, session: SessionId) -> Epoch {
         let epoch = Epoch(self.epoch(session).0 + 1);
         self.epochs.insert(session, epoch);

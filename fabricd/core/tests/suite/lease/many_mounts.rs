@@ -14,7 +14,8 @@ use crate::rng::{Rng, for_seeds};
 
 const MOUNTS: u64 = 1000;
 const INODES: u64 = 6;
-/// Allows read leases on one inode fewer than are in use, so that some requests are refused.
+/// Sets the limit on inodes with read leases to one less than the simulation uses, so that the leader refuses
+/// some requests.
 const LIMITS: LeaseLimits = LeaseLimits { read_leased_inodes: INODES as usize - 1, ..LeaseLimits::DEFAULT };
 const EPOCH: Epoch = Epoch(1);
 /// The length of a simulation step. All times are in microseconds.
@@ -42,7 +43,8 @@ struct Mount {
     /// The term of the leader to which the mount last sent `Hello`.
     term: u64,
     is_cut_off: bool,
-    /// The arrival time of the mount's last message, which keeps its messages in order.
+    /// The time at which the mount's latest message reaches the leader. Later messages never arrive before
+    /// this time.
     arrival: u64,
 }
 

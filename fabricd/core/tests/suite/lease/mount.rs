@@ -24,7 +24,8 @@ impl Clock {
         (i128::from(self.offset) + i128::from(now) + drift) as u64
     }
 
-    /// Returns a simulation time at or just after which this clock reads `local`.
+    /// Converts `local`, a time on this clock, to simulation time. The result may be slightly late, but never
+    /// early.
     pub(super) fn until(self, now: u64, local: u64) -> u64 {
         let left = local.saturating_sub(self.at(now));
         now + left + left / 500 + 1
@@ -42,8 +43,8 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Returns the pages that the operation keeps locked. A read of several cells may fail even without a
-    /// fault, and is then retried with a single cell.
+    /// Returns the pages that the operation keeps locked. A read that locks the pages of several stripes may
+    /// be failed to unblock a recall, even in a run without faults. It is then retried for a single stripe.
     pub(super) fn holds(&self) -> HeldPages {
         match self {
             Self::Fill(cells) => {
@@ -61,7 +62,8 @@ impl Kind {
 #[derive(Debug)]
 pub(super) struct Op {
     pub(super) kind: Kind,
-    /// A write that follows this read of the same cell, which upgrades the lease.
+    /// A write to perform after this read, on the same data. The write upgrades the shared lease to an
+    /// exclusive lease.
     pub(super) then: Option<Kind>,
     pub(super) task: u64,
     pub(super) began: u64,
@@ -94,8 +96,8 @@ pub(super) struct Mount {
     pub(super) epoch: Epoch,
     pub(super) connection: Option<Connection>,
     pub(super) connections: u64,
-    /// The latest arrival time of a message to the leader, which keeps messages in order. `down` is for the
-    /// other direction.
+    /// The time at which the mount's latest message reaches the leader. Later messages never arrive before
+    /// this time. `down` is the equivalent for messages from the leader.
     pub(super) up: u64,
     pub(super) down: u64,
     pub(super) mute: bool,

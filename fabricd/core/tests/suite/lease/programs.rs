@@ -15,7 +15,8 @@ const DEADLINE: u64 = 4000 * MS;
 /// The interval at which a blocked invalidation or request is retried.
 const RETRY_INTERVAL: u64 = MS;
 
-/// Returns all simulated cells: two files with three stripes and a size each, and two directories.
+/// Returns everything that the simulation can lease: the three stripes and the size of each of two files, and
+/// the entries of two directories.
 pub(super) fn cells() -> impl Iterator<Item = Cell> {
     let files =
         (10..12).flat_map(|ino| (0..3).map(move |n| (ino, Lane::Data, n)).chain([(ino, Lane::Attr, 0)]));
@@ -234,8 +235,8 @@ impl LeaseSim {
                 versions.push((cell, version));
             }
         }
-        // A valid session must be the one under which the request started, because a new session waits for
-        // all running requests.
+        // If the mount has a valid session, the request still has its leases. The session cannot be a newer
+        // one, because the mount opens a new session only after all running requests have finished.
         let mount = &self.mounts[c];
         let held = mount.client.valid_until().is_some_and(|until| mount.clock.at(self.now) < until);
         // A fenced session's writes are lost, so other mounts need not see them.
@@ -256,8 +257,9 @@ impl LeaseSim {
                 // meantime.
                 return self.ready(c, request);
             }
-            // A fenced mount may read its own lost writes until it learns of the fence or expires. No other
-            // mount gets those leases before then.
+            // Do not check a fenced mount's reads of its own lost writes. The mount may see those writes
+            // until it learns of the fence or its session expires, and no other mount gets the leases before
+            // then.
             for &cell in cells.iter().filter(|cell| !is_fenced || !mount.dirty.contains_key(cell)) {
                 let seen = mount.dirty.get(&cell).or_else(|| mount.cache.get(&cell)).copied();
                 let current = self.log.current(cell);

@@ -237,7 +237,7 @@ fn a_lost_session_is_abandoned_before_the_next() {
     let end = client.step(over, LeaseInput::End { request: RequestId(1) });
     assert_eq!(end, [LeaseOutput::Lost { request: RequestId(1) }, LeaseOutput::Abandon]);
     assert_eq!(client.step(over, LeaseInput::Abandoned), [LeaseOutput::Open]);
-    // The new session requests the leases of the parked request.
+    // In the new session, the mount asks for the leases that request 2 is still waiting for.
     let again = client.step(over + 9, opened(2, over));
     assert!(again.iter().any(|out| matches!(
         out,
@@ -286,7 +286,7 @@ fn request_blocking_recall_is_admitted_if_leases_are_held() {
         deliver(&mut client, ToClient::Recall { id: recall, ino: FILE, lane: want.lane, span: want.span });
     assert!(matches!(asked[..], [LeaseOutput::Flush { .. }]));
     assert!(matches!(client.step(2, LeaseInput::Flushed { recall })[..], [LeaseOutput::Invalidate { .. }]));
-    // New requests are parked during the recall.
+    // Requests that arrive during the recall must wait for new leases.
     for (request, wants) in [(2, vec![want]), (3, vec![want, other]), (4, vec![other])] {
         let parked = begin(&mut client, request, &wants);
         assert!(
@@ -294,8 +294,8 @@ fn request_blocking_recall_is_admitted_if_leases_are_held() {
             "{parked:?}"
         );
     }
-    // Only request 2 is admitted. Request 3 also needs a lease that is not held, and request 4 is for another
-    // inode.
+    // Only request 2 may run during the recall. Request 3 also needs a lease that the mount does not hold,
+    // and request 4 is for another inode.
     let (epoch, request) = (Epoch(1), RequestId(2));
     let admitted = client.step(2, LeaseInput::Admit { recalls: vec![recall], ino: FILE, span: want.span });
     let cancel = LeaseOutput::Send { epoch, message: ToLeader::Cancel { request } };
@@ -433,13 +433,15 @@ fn recall_waits_for_admitted_request() {
         client.step(2, LeaseInput::Admit { recalls: vec![ids[0]], ino: FILE, span: Span::ALL }).len(),
         2
     );
-    // The admitted request also uses the second lease, so the second recall must wait for it.
+    // The request that was allowed to run during the first recall also uses the second lease. The second
+    // recall must therefore wait for that request.
     assert!(deliver(&mut client, recall(1)).is_empty());
     let ended = client.step(2, LeaseInput::End { request: RequestId(2) });
     assert!(matches!(ended[..], [LeaseOutput::Flush { recall, .. }] if recall == ids[1]), "{ended:?}");
 }
 
-/// Models page faults on a mapped file while the leader is unreachable. Failing them would kill the programs.
+/// Page faults on a mapped file must wait while the leader is unreachable, because failing a page fault would
+/// kill the program.
 #[test]
 fn page_faults_wait_while_session_is_in_doubt() {
     let want = LeaseSpec::data(FILE, 0, 1, Mode::Exclusive);
@@ -459,8 +461,8 @@ fn page_faults_wait_while_session_is_in_doubt() {
     assert_eq!(client.locked_pages(FILE), [pages[1], pages[0]]);
     let rest = Span { start: pages[2].start, end: pages[2].end };
     assert_eq!(touch(&mut client, 2), []);
-    // Requests keep waiting even if they block the invalidation, whether they were running or arrived while
-    // it started.
+    // No request is failed, even though its locked pages block the emptying of the cache. This includes the
+    // request that arrived after the locked pages were listed.
     assert_eq!(client.step(over, LeaseInput::Admit { recalls: vec![], ino, span }), []);
     assert_eq!(client.step(over, LeaseInput::Admit { recalls: vec![], ino, span: rest }), []);
     let renewed = ToClient::Renewed { sent: over, alone: false };
@@ -468,8 +470,8 @@ fn page_faults_wait_while_session_is_in_doubt() {
     assert!([3, 4, 9].iter().all(|&request| thawed.contains(&ready(request))), "{thawed:?}");
 }
 
-/// A flush can complete before the session's renewal is acknowledged. The recall must then not fail parked
-/// page faults.
+/// A recall can finish its flush while the mount does not know yet whether its session has expired. The
+/// recall must not fail the page faults that are waiting at that time.
 #[test]
 fn recall_on_frozen_session_fails_no_page_fault() {
     let want = LeaseSpec::data(FILE, 0, 1, Mode::Exclusive);
@@ -525,7 +527,7 @@ fn recall_all_completes_after_every_acknowledgement() {
     leader.receive(1, ToLeader::Ack { recall: asked[0].1, seq: 0 });
     assert!(!leader.table.poll_recalls(Some(since)).0, "the earlier one is open");
     leader.receive(0, ToLeader::Ack { recall: earlier, seq: 0 });
-    // A recall that starts after the marker is not waited for.
+    // `poll_recalls` ignores a recall that starts after `since` was obtained.
     assert_eq!(recalls(&leader.ask(2, &[buffered[0]])).len(), 1);
     assert!(leader.table.poll_recalls(Some(since)).0);
 }
@@ -597,7 +599,8 @@ fn remote_session_is_shorter_but_tolerates_the_same_pause() {
     let (mut leader, session) = (Leader::new(2, LIMITS), SessionId(0));
     leader.step(LeaseEvent::Connected { session, locality: Locality::Remote });
     let mut client = holding(&[]);
-    // The mount may miss the first renewal's response, so its initial, longer lifetime still applies.
+    // The first renewal must not shorten the session's initial lifetime, because the mount may miss the
+    // response and still rely on that lifetime.
     leader.receive(0, ToLeader::Renew { sent: 1 });
     assert_eq!(leader.table.next_deadline(), Some(10_000 + LIMITS.ttl + LIMITS.margin));
 

@@ -60,7 +60,7 @@ pub(super) enum Bug {
     NoGrace,
     /// A deposed leader keeps granting and renewing leases.
     NoReadIndex,
-    /// An upgrade keeps its shared lease in use while it waits.
+    /// A mount keeps using its shared lease while it waits for an exclusive lease on the same data.
     UpgradeHolds,
     /// Mounts never acknowledge recalls.
     NeverAcknowledged,
@@ -109,7 +109,8 @@ struct Leader {
     table: LeaseTable,
     clock: Clock,
     tick: u64,
-    /// The time of the latest leadership confirmation, which keeps the leader's actions in order.
+    /// The time at which the leader's latest actions take effect. Later actions never take effect before this
+    /// time.
     confirmed: u64,
 }
 
@@ -128,7 +129,7 @@ pub(super) struct Stats {
     pub(super) yielded: u64,
     pub(super) admitted: u64,
     pub(super) frozen: u64,
-    /// The number of frozen sessions that became valid again.
+    /// The number of times that a session was not renewed in time, but turned out to be still valid.
     pub(super) thawed: u64,
 }
 
