@@ -34,29 +34,28 @@ const UPGRADE: &str = "upgrade";
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Args {
-    /// State directory; repeat it to spread shards over several disks.
+    /// A data directory. Repeat the option to spread shards over several disks.
     #[arg(long, required = true)]
     state: Vec<PathBuf>,
-    /// Where to mount.
+    /// The mount point.
     #[arg(long)]
     mount: PathBuf,
-    /// Bytes of the RAM tier.
+    /// The size of the memory tier in bytes.
     #[arg(long, default_value_t = 0)]
     tier_ram: u64,
-    /// Leave fcntl locks of this mount to the kernel: faster, and other mounts do not see them.
+    /// Let the kernel handle this mount's fcntl locks. This is faster, but other mounts do not see the locks.
     #[arg(long, env = "KOS_PRIVATE_LOCKS", value_parser = clap::builder::FalseyValueParser::new())]
     private_locks: bool,
-    /// How the mount speaks with the kernel: dev, uring or fuser.
+    /// The FUSE backend: dev, uring or fuser.
     #[arg(long, env = FuseBackendKind::VARIABLE, default_value_t)]
     session: FuseBackendKind,
-    /// Run jobs by so many agents, each with its share of this machine; without, by one that has all of it.
+    /// The number of job agents, which share this machine equally. With 0, one agent uses the whole machine.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=AGENTS_MAX as i64))]
     agents: u32,
-    /// Be the supervisor of a daemon with the other arguments: hold its mount, and start it again when it crashes or is
-    /// replaced.
+    /// Run as the supervisor, which holds the daemon's mount and restarts the daemon after a crash or an upgrade.
     #[arg(long, hide = true, conflicts_with = "supervised")]
     supervise: bool,
-    /// Be a supervisor's daemon: the standard input is the connection to it.
+    /// Run under a supervisor. Standard input is the connection to the supervisor.
     #[arg(long, hide = true)]
     supervised: bool,
 }

@@ -30,7 +30,7 @@ pub struct NativeExecutor {
 
 impl fmt::Debug for NativeExecutor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Native").field("launcher", &self.launcher.id()).finish_non_exhaustive()
+        f.debug_struct("NativeExecutor").field("launcher", &self.launcher.id()).finish_non_exhaustive()
     }
 }
 

@@ -215,7 +215,7 @@ pub struct PendingIo<T> {
 
 impl<T> fmt::Debug for PendingIo<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Asked").finish_non_exhaustive()
+        f.debug_struct("PendingIo").finish_non_exhaustive()
     }
 }
 

@@ -121,7 +121,7 @@ pub struct ChangeGuard {
 
 impl fmt::Debug for ChangeGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Change").field("inodes", &self.inodes).finish_non_exhaustive()
+        f.debug_struct("ChangeGuard").field("inodes", &self.inodes).finish_non_exhaustive()
     }
 }
 

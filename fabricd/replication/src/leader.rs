@@ -31,7 +31,7 @@ pub struct LeaderHandle(pub(crate) Arc<ReplicaInner>, pub(crate) u64);
 
 impl fmt::Debug for LeaderHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lead").field("own", &self.0.node_id).field("term", &self.1).finish()
+        f.debug_struct("LeaderHandle").field("own", &self.0.node_id).field("term", &self.1).finish()
     }
 }
 

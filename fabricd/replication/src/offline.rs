@@ -33,7 +33,10 @@ pub struct OfflineReplica<'a> {
 
 impl std::fmt::Debug for OfflineReplica<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Offline").field("own", &self.node_id).field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("OfflineReplica")
+            .field("own", &self.node_id)
+            .field("dir", &self.dir)
+            .finish_non_exhaustive()
     }
 }
 

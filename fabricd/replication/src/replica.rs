@@ -54,7 +54,10 @@ pub struct ReplicaConfig {
 
 impl fmt::Debug for ReplicaConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Config").field("own", &self.node_id).field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("ReplicaConfig")
+            .field("own", &self.node_id)
+            .field("dir", &self.dir)
+            .finish_non_exhaustive()
     }
 }
 
@@ -117,7 +120,7 @@ pub struct Replica(Arc<ReplicaInner>);
 
 impl fmt::Debug for Replica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Member").field("own", &self.0.node_id).finish_non_exhaustive()
+        f.debug_struct("Replica").field("own", &self.0.node_id).finish_non_exhaustive()
     }
 }
 

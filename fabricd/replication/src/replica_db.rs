@@ -40,7 +40,7 @@ pub struct ReplicaDb {
 
 impl fmt::Debug for ReplicaDb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tables").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("ReplicaDb").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
 

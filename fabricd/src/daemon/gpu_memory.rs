@@ -22,17 +22,17 @@ const SUPERVISED_FLAG: &str = "--kept";
 /// The delay before a killed GPU memory process is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(200);
 
-/// The holder of GPU memory of a node.
+/// Keeps a node's sealed files in GPU memory.
 #[derive(Debug, Parser)]
 #[command(name = "fabricd gpu-memory", version)]
 pub(crate) struct Args {
-    /// The node's state directory.
+    /// The node's data directory.
     #[arg(long)]
     state: PathBuf,
-    /// Bytes of each GPU.
+    /// The number of bytes to use on each GPU.
     #[arg(long)]
     tier_gpu: u64,
-    /// Hold it; without, start the process that does.
+    /// Run as the server itself. Without this option, the process starts the server.
     #[arg(long, hide = true)]
     kept: bool,
 }

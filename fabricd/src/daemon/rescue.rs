@@ -13,11 +13,11 @@ pub(crate) const MODE: &str = "--rescue";
 /// The exit code if some files are damaged or lost.
 const EXIT_INCOMPLETE: u8 = 4;
 
-/// Copies files out of state directories of which no node runs.
+/// Copies files out of the data directories of stopped nodes.
 #[derive(Debug, Parser)]
 #[command(name = "fabricd --rescue", version)]
 pub(crate) struct Args {
-    /// Do so.
+    /// Select this mode.
     #[arg(long, required = true)]
     rescue: bool,
     /// The directory to copy the files into.
@@ -29,7 +29,7 @@ pub(crate) struct Args {
     /// Copy the files that the newest metadata backup lists.
     #[arg(long)]
     from_backup: bool,
-    /// State directories, of any machines.
+    /// The data directories to read, which may come from different machines.
     #[arg(required = true)]
     states: Vec<PathBuf>,
 }

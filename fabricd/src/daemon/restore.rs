@@ -11,14 +11,14 @@ use fabricd::RestoreTarget;
 /// The command-line argument that selects this mode of `fabricd`.
 pub(crate) const MODE: &str = "--from-backup";
 
-/// Puts the newest backup in the place of metadata that is gone.
+/// Replaces lost metadata with the newest backup.
 #[derive(Debug, Parser)]
 #[command(name = "fabricd --from-backup", version)]
 pub(crate) struct Args {
-    /// Do so.
+    /// Select this mode.
     #[arg(long, required = true)]
     from_backup: bool,
-    /// Only say which one it would be.
+    /// Only print which backup would be restored.
     #[arg(long)]
     look: bool,
     /// Only list the metadata replicas that could be used instead, as JSON.

@@ -25,20 +25,20 @@ use super::{allocator, local_status};
 /// The interval at which the daemon checks for a cluster to join, and retries a failed start.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// A node that keeps shards for a cluster.
+/// Runs a cluster node, which stores shards and can hold a metadata replica.
 #[derive(Debug, Parser)]
 #[command(name = "fabricd --store", version)]
 pub(crate) struct Args {
-    /// Be such a node.
+    /// Select this mode.
     #[arg(long, required = true)]
     store: bool,
-    /// State directory; repeat it to spread shards over several disks.
+    /// A data directory. Repeat the option to spread shards over several disks.
     #[arg(long, required = true)]
     state: Vec<PathBuf>,
-    /// Where other nodes find it.
+    /// The address at which other nodes reach this node.
     #[arg(long, value_name = "ADDR")]
     listen: SocketAddr,
-    /// Bytes of the RAM tier.
+    /// The size of the memory tier in bytes.
     #[arg(long, default_value_t = 0)]
     tier_ram: u64,
 }

@@ -56,7 +56,7 @@ struct MirrorQueue {
 
 impl fmt::Debug for Mirror {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Replica").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("Mirror").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
 

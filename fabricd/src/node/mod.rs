@@ -126,7 +126,7 @@ pub struct MetadataServer {
 
 impl fmt::Debug for MetadataServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").finish_non_exhaustive()
+        f.debug_struct("MetadataServer").finish_non_exhaustive()
     }
 }
 

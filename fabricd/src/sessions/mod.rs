@@ -99,7 +99,7 @@ pub struct EmbeddedMountHooks {
 
 impl fmt::Debug for EmbeddedMountHooks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Local").finish_non_exhaustive()
+        f.debug_struct("EmbeddedMountHooks").finish_non_exhaustive()
     }
 }
 

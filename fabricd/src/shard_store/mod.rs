@@ -100,7 +100,7 @@ pub struct ShardNode {
 
 impl fmt::Debug for ShardNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ShardStore").finish_non_exhaustive()
+        f.debug_struct("ShardNode").finish_non_exhaustive()
     }
 }
 

@@ -80,7 +80,7 @@ pub struct MountRecall {
 
 impl fmt::Debug for MountRecall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Recall").finish_non_exhaustive()
+        f.debug_struct("MountRecall").finish_non_exhaustive()
     }
 }
 

@@ -40,7 +40,7 @@ impl StallScope {
 
 impl fmt::Debug for StallQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hanging").finish_non_exhaustive()
+        f.debug_struct("StallQueue").finish_non_exhaustive()
     }
 }
 

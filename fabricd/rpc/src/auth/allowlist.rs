@@ -66,7 +66,7 @@ struct AllowlistState {
 
 impl std::fmt::Debug for Allowlist {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Roster").field("state", &self.state).finish_non_exhaustive()
+        f.debug_struct("Allowlist").field("state", &self.state).finish_non_exhaustive()
     }
 }
 

@@ -95,7 +95,7 @@ enum LeaderSearchEvent {
 
 impl fmt::Debug for LeaderLocator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Machine").field("name", &self.hosts).finish_non_exhaustive()
+        f.debug_struct("LeaderLocator").field("name", &self.hosts).finish_non_exhaustive()
     }
 }
 

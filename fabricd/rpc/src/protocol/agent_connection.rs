@@ -40,7 +40,7 @@ impl<M> Clone for AgentSendQueue<M> {
 
 impl<M> fmt::Debug for AgentSendQueue<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Outbox").finish_non_exhaustive()
+        f.debug_struct("AgentSendQueue").finish_non_exhaustive()
     }
 }
 

@@ -48,7 +48,7 @@ pub struct ListenerDispatch(Mutex<Option<LeaderRegistration>>);
 
 impl fmt::Debug for ListenerDispatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lobby").field("is_open", &self.active_leader().is_some()).finish()
+        f.debug_struct("ListenerDispatch").field("is_open", &self.active_leader().is_some()).finish()
     }
 }
 

@@ -63,7 +63,7 @@ const MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// they may hold resources outside kosfs that are needed when the leader runs the same tasks again.
 const LAPSED_MAX: Duration = Duration::from_secs(20);
 
-/// A worker for the jobs of a node.
+/// Runs the jobs that the scheduler assigns to this machine.
 #[derive(Debug, Parser)]
 #[command(name = "fabricd --agent", version)]
 pub(crate) struct Args {
@@ -73,10 +73,10 @@ pub(crate) struct Args {
     /// The node's socket.
     #[arg(long, value_name = "PATH", required_unless_present = "cluster")]
     socket: Option<PathBuf>,
-    /// Work for a node of another machine, until a signal comes.
+    /// Run jobs for the cluster at this address until the agent receives SIGTERM.
     #[arg(long, value_name = "HOST:PORT", requires = "state", conflicts_with = "socket")]
     cluster: Option<String>,
-    /// The state by which this machine belongs to its cluster.
+    /// The data directory with this machine's cluster certificate.
     #[arg(long, value_name = "DIR")]
     state: Option<PathBuf>,
     /// Where the node's filesystem is mounted here.
@@ -85,13 +85,13 @@ pub(crate) struct Args {
     /// Use only the Kth of N equal parts of this machine.
     #[arg(long, value_name = "K/N")]
     part: Option<MachineSlice>,
-    /// A directory that no job sees; repeat it.
+    /// A directory to hide from jobs. The option can be repeated.
     #[arg(long, value_name = "DIR")]
     hidden: Vec<PathBuf>,
-    /// Something else to be known of it; repeat it.
+    /// A label by which jobs can select this agent. The option can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     label: Vec<(String, String)>,
-    /// Once this file is there and nothing runs here, become the command line in it.
+    /// When this file exists and the agent is idle, execute the command line that the file contains.
     #[arg(long, value_name = "FILE")]
     next: Option<PathBuf>,
 }

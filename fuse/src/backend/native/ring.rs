@@ -248,7 +248,7 @@ impl PreparedRing {
 
 impl fmt::Debug for PreparedRing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Prepared").field("queues", &self.queues.len()).finish_non_exhaustive()
+        f.debug_struct("PreparedRing").field("queues", &self.queues.len()).finish_non_exhaustive()
     }
 }
 
