@@ -11,9 +11,10 @@ use kos_types::{Job, Time};
 use crate::jobs::agent_protocol::AgentInfo;
 
 /// A bash wrapper that runs a program and also copies its stdout and stderr to files. Its arguments are the
-/// two files, an optional signal for job steps, whether to truncate each file, and the command.
+/// two files, an optional signal for job steps, whether to truncate each file, whether the files are
+/// optional, and the command.
 ///
-/// - A file that cannot be created fails the attempt before the program starts.
+/// - A file that cannot be created fails the attempt before the program starts, unless it is optional.
 /// - If both files are the same, stderr is merged into stdout, because two pipes would lose the order of
 ///   writes.
 /// - Signals are forwarded to the program, except that the signal for steps goes to the processes that `srun`
@@ -23,8 +24,8 @@ use crate::jobs::agent_protocol::AgentInfo;
 const OUTPUT_WRAPPER: &str = r#"kos_out=$1 kos_err=$2 kos_steps=$3
 mkdir -p -- "$(dirname -- "$kos_out")" "$(dirname -- "$kos_err")"
 prepare() { [ -p "$1" ] || if [ "$2" = true ]; then : > "$1"; else : >> "$1"; fi; }
-prepare "$kos_out" "$4" && prepare "$kos_err" "$5" || exit 1
-shift 5
+prepare "$kos_out" "$4" && prepare "$kos_err" "$5" || [ "$6" = true ] || exit 1
+shift 6
 copy() { trap '' HUP INT USR1 USR2 TERM; exec tee -a -- "$1"; }
 exec 3>&1 4>&2 > >(copy "$kos_out" >&3); kos_copies=($!)
 if [ "$kos_out" = "$kos_err" ]; then exec 2>&1; else exec 2> >(copy "$kos_err" >&4); kos_copies+=($!); fi
@@ -168,11 +169,15 @@ pub(super) fn output_wrapper(
     let other = PatternValues { id, task, ..of };
     let truncates =
         [output, error].map(|pattern| is_fresh && (is_alone || fill(pattern, &of) != fill(pattern, &other)));
+    // `sbatch` names a default file even in a directory that the sandbox cannot write. The user did not ask for that
+    // file, and the job's `stdout` has the same text.
+    let is_optional = output == error
+        && ["slurm-%j.out", "slurm-%A_%a.out"].iter().any(|name| Path::new(output).ends_with(name));
     ["/bin/bash", "-pc", OUTPUT_WRAPPER, "printer"]
         .map(str::to_owned)
         .into_iter()
         .chain(files)
         .chain([steps])
-        .chain(truncates.map(|flag| flag.to_string()))
+        .chain(truncates.into_iter().chain([is_optional]).map(|flag| flag.to_string()))
         .collect()
 }

@@ -302,3 +302,13 @@ fn exported_variables_and_functions_reach_a_step() {
     );
     daemon.stop();
 }
+
+#[test]
+fn only_the_default_output_file_may_be_unwritable() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    assert_eq!(run(&jobs, "named", "#SBATCH -o /proc/log\necho ran"), "1\n");
+    assert_eq!(run(&jobs, "default", "#SBATCH -o /proc/slurm-%j.out\necho ran"), "0\n");
+    assert!(jobs.read("default", "stdout").contains("ran\n"));
+    daemon.stop();
+}
