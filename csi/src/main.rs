@@ -29,7 +29,7 @@ struct Args {
     /// Where kosfs is mounted
     #[arg(long, value_name = "DIR", env = "KOS_MOUNT", default_value = "/kos")]
     mount: PathBuf,
-    /// The socket that it listens at
+    /// Unix socket to listen on
     #[arg(long, value_name = "PATH", env = "CSI_ENDPOINT")]
     #[arg(default_value = "/var/lib/kubelet/plugins/csi.kosfs/csi.sock")]
     endpoint: String,

@@ -3,7 +3,6 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use kos_core::job::sched::{
@@ -232,19 +231,19 @@ impl Schedule {
         last.max(self.retries.keys().next_back().copied()).unwrap_or(JobId(0))
     }
 
-    /// Renders `sched/queue`: the ID, name and waiting reason of up to `LISTED_MAX` jobs.
-    pub(crate) fn queue(&self) -> String {
+    /// Returns the waiting jobs in scheduling order. Each has its name and its reason for waiting, separated by a tab.
+    pub(crate) fn queue(&self) -> Vec<(JobId, String)> {
         let mut last = None::<JobId>;
         let waits = |task: &ScheduledTask| !matches!(task.state, SchedState::Running { .. });
         let waiting = self.tasks.iter().enumerate().filter(|(_, task)| waits(task));
         let jobs = waiting.filter(|(_, task)| last.replace(task.request.job) != Some(task.request.job));
         let turns = jobs.map(|(at, task)| (&task.request, self.why_at(at).unwrap_or_default()));
         let retries = self.retries.values().map(|(request, at_ms)| (request, retry_reason(*at_ms)));
-        let mut text = String::new();
-        for (request, why) in turns.chain(retries).take(LISTED_MAX) {
-            let _ = writeln!(text, "{}\t{}\t{why}", request.job.0, request.name);
-        }
-        text
+        turns
+            .chain(retries)
+            .take(LISTED_MAX)
+            .map(|(request, why)| (request.job, format!("{}\t{why}", request.name)))
+            .collect()
     }
 
     /// Renders `sched/metrics` as TOML: counters since the daemon started, and average times of finished

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kos_core::job::{self, NOT_YET_SCHEDULED, sched};
-use kos_types::{Job, JobOp, JobState, Op, Result};
+use kos_types::{Job, JobId, JobOp, JobState, Op, Result};
 
 use super::MetadataServer;
 use crate::jobs::workers::Workers;
@@ -107,14 +107,18 @@ impl MetadataServer {
             let schedule = self.state.schedule();
             (schedule.queue(), schedule.newest())
         };
-        let line = |job: &Job| {
-            format!("{}\t{}\t{NOT_YET_SCHEDULED}\n", job.id.0, String::from_utf8_lossy(&job.name))
+        let db = &*self.state.db;
+        let row = |(id, details): (JobId, String)| {
+            let is_public = job::job(db, id).is_ok_and(|job| job::is_public(db, job.dir));
+            format!("{}\t{}\n", id.0, if is_public { &details } else { "-\tthis job is private" })
         };
+        let line =
+            |job: &Job| row((job.id, format!("{}\t{NOT_YET_SCHEDULED}", String::from_utf8_lossy(&job.name))));
         let new = job::active(&*self.state.db, newest, NEW_MAX).map_or_else(
             |e| format!("# {e}\n"),
             |jobs| jobs.iter().filter(|job| job.state == JobState::Ready).map(line).collect(),
         );
-        known + &new
+        known.into_iter().map(row).chain([new]).collect()
     }
 
     /// Returns the newest jobs that are visible to all users, each with its reason for waiting, if any.

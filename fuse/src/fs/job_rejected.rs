@@ -16,11 +16,12 @@ fn error_name(name: &[u8]) -> Vec<u8> {
 impl<F: Fabric> Fs<F> {
     /// Writes the reason for a rejection to `rejected/NAME.error`. If that fails, the error is logged and the
     /// file is still rejected.
-    pub(super) fn record_rejection(&self, name: &[u8], submitter: &Submitter, why: &str) {
+    pub(super) fn record_rejection(&self, name: &[u8], submitter: &Submitter, mode: u32, why: &str) {
         let written =
             self.remove_rejected(&error_name(name)).and_then(|()| self.prune_rejected()).and_then(|()| {
                 let cred = Cred { uid: submitter.uid, gid: submitter.gid };
-                let made = self.create_rejected(&error_name(name), 0o644, cred)?;
+                // The reason can quote the job file, so only users who may read that file may read the reason.
+                let made = self.create_rejected(&error_name(name), 0o600 | (mode & 0o044), cred)?;
                 self.files.write(made, Some(0), format!("{why}\n").as_bytes()).map(drop)
             });
         if let Err(e) = written {
@@ -117,6 +118,7 @@ impl<F: Fabric> Fs<F> {
                     self.record_rejection(
                         &entry.name,
                         &owner,
+                        entry.attr.mode,
                         "the node stopped before the job file was closed; submit it again",
                     );
                     self.move_to_rejected(&entry.name, entry.attr.ino)?;

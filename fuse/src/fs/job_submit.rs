@@ -281,13 +281,15 @@ impl<F: Fabric> Fs<F> {
     /// Submits a file as a job, or records the reason for its rejection in `rejected/`. If an earlier close
     /// of the file has already created a job, `again` holds that job's ID.
     fn submit(&self, name: &[u8], ino: Ino, submitter: &Submitter, again: Option<JobId>) -> Result<JobId> {
-        let submitted = self.attr(ino).and_then(|attr| {
+        let attr = self.attr(ino);
+        let mode = attr.as_ref().map_or(0, |attr| attr.mode);
+        let submitted = attr.and_then(|attr| {
             check_file(&attr, submitter)?;
             let mut text = vec![0; limits::JOB_SPEC_BYTES_MAX + 1];
             let len = self.files.read(ino, 0, &mut text)?;
             text.truncate(len);
-            let (dropped, submitter, mode) = (name.to_vec(), submitter.clone(), attr.mode);
-            self.job_op(JobOp::Submit { file_name: dropped, submitter, mode, text, again })
+            let (file_name, submitter) = (name.to_vec(), submitter.clone());
+            self.job_op(JobOp::Submit { file_name, submitter, mode, text, again })
         });
         match submitted {
             Ok(job) => {
@@ -295,7 +297,7 @@ impl<F: Fabric> Fs<F> {
                 Ok(job.id)
             }
             Err(e) => {
-                self.record_rejection(name, submitter, e.step());
+                self.record_rejection(name, submitter, mode, e.step());
                 Err(e)
             }
         }

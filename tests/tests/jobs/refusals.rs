@@ -5,7 +5,7 @@ use std::io::{self, Seek, Write};
 use std::os::fd::IntoRawFd;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-use kos_tests::Daemon;
+use kos_tests::{Daemon, wait_for};
 
 use crate::{JobsDir, sh, sh_as};
 
@@ -172,5 +172,19 @@ fn job_control_files_reject_invalid_changes() {
     let copied =
         sh("cat status > ../../mem/status && cp status ../../mem/copy && cmp status ../../mem/copy", &own);
     assert!(copied.status.success(), "{copied:?}");
+    daemon.stop();
+}
+
+#[test]
+fn private_job_shows_neither_in_its_rejection_nor_in_the_queue() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    let script =
+        "umask 077; echo 'secret = 1' > bad; printf '#!/bin/sh\\n#KOS --name=secret --cpus=999\\n' > waits";
+    assert!(sh_as(4321, script, &jobs.dir).status.success());
+    let may_read = |uid| sh_as(uid, "grep secret rejected/bad.error", &jobs.dir).status.success();
+    assert!(may_read(4321) && !may_read(4322));
+    let queue = || fs::read_to_string(daemon.mount().join("sched/queue")).expect("the queue");
+    wait_for("the anonymous entry", || queue() == "1\t-\tthis job is private\n");
     daemon.stop();
 }
