@@ -238,8 +238,7 @@ impl DaemonView {
     fn mounts(&self, pid: u32) -> Vec<MountStatus> {
         let (dir, source) = (self.mount.clone(), self.source.clone());
         let own = MountStatus { dir, source, pid: Some(pid), host: None, state: "mounted" };
-        let others =
-            self.sessions.external_mounts().into_iter().map(|client| mount_status(client, "mounted"));
+        let others = self.sessions.client_mounts().into_iter().map(|client| mount_status(client, "mounted"));
         // An elected leader has no embedded mount.
         Some(own).filter(|_| self.leader_id.is_none()).into_iter().chain(others).collect()
     }

@@ -63,7 +63,7 @@ impl ClientSession for Session {
 
     fn set_client_version(&self, version: u32) {
         let mut table = lock(&self.sessions.table);
-        if !table.external_mounts.contains_key(&self.number) {
+        if !table.client_mounts.contains_key(&self.number) {
             return;
         }
         table.versions.insert(self.number, version);
@@ -142,7 +142,7 @@ impl Session {
             return self.sessions.reap(ino, Instant::now());
         }
         let touches = op.effects();
-        if self.is_external() && touches.is_internal {
+        if self.is_client_mount() && touches.is_internal {
             return Err(Error::new(Kind::NotPermitted, "only the node itself may make this change"));
         }
         if matches!(op, Op::TakeSnapshot { .. }) {

@@ -29,7 +29,7 @@ impl Fabric for Session {
     }
 
     fn propose_all(&self, ops: Vec<Op>) -> Vec<Result<Reply>> {
-        if self.is_external() || ops.iter().any(|op| op.effects().seal.is_some()) {
+        if self.is_client_mount() || ops.iter().any(|op| op.effects().seal.is_some()) {
             return ops.into_iter().map(|op| self.propose(op)).collect();
         }
         let _recall_guards = match self.recall_read_leases(&ops, &|| true) {
@@ -194,14 +194,14 @@ impl fabric::Stripes for Session {
         self.check_access(ino, RequiredAccess::Write)?;
         let _alive = self.alive_guard()?;
         self.sessions.node.reserve(ino, bytes, grows)?;
-        if self.is_external() {
+        if self.is_client_mount() {
             *lock(&self.reserved).entry(ino).or_default() += bytes;
         }
         Ok(())
     }
 
     fn release(&self, ino: Ino, bytes: u64) {
-        if !self.is_external() {
+        if !self.is_client_mount() {
             return self.sessions.node.release(ino, bytes);
         }
         // Release no more than this session has reserved. The mount may try to release more, because the

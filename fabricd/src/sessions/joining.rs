@@ -37,27 +37,27 @@ impl Sessions {
         rights: Option<&GuestRights>,
     ) -> Result<Arc<Session>> {
         let _one_at_a_time = lock(&self.joining);
-        if self.external_mounts.load(Ordering::SeqCst) >= MOUNTS_MAX {
+        if self.client_mounts.load(Ordering::SeqCst) >= MOUNTS_MAX {
             let what =
                 format!("the node already serves the maximum of {MOUNTS_MAX} mounts; unmount one first");
             return Err(Error::new(Kind::Busy, what));
         }
         if mount.dir.is_empty() && rights.is_none() {
-            self.external_mounts.fetch_add(1, Ordering::SeqCst);
+            self.client_mounts.fetch_add(1, Ordering::SeqCst);
             let origin = Origin { session: READER, ..Origin::default() };
             return Ok(Arc::new(self.session(self.next_number(), origin, false)));
         }
         self.enter_shared_mode()?;
         let known = claim.filter(|claim| self.can_resume(claim.session, locks));
         let SessionClaim { session, epoch } = known.map_or_else(|| self.new_session(), Ok)?;
-        self.external_mounts.fetch_add(1, Ordering::SeqCst);
+        self.client_mounts.fetch_add(1, Ordering::SeqCst);
         let number = self.next_number();
         let is_remote = mount.addr.is_some();
         let mut table = lock(&self.table);
         table.unreachable_mounts.returned(&mount);
         table.fenced_opens.joined(&mount, claim.map(|claim| claim.session), Instant::now());
         claim.inspect(|claim| table.fence_history.returned(claim.session, mount.node, Instant::now()));
-        table.external_mounts.insert(number, mount);
+        table.client_mounts.insert(number, mount);
         lent.iter().for_each(|&ino| _ = table.loans.begin(number, ino));
         let new = || PersistedSession::new(Instant::now(), false, false);
         let persisted = table.persisted.entry(session).or_insert_with(new);
@@ -165,7 +165,7 @@ impl Sessions {
         }
         // Stop using leases only if no client mount remains and no failover is possible. After a failover,
         // data that was cached without a lease would become stale.
-        let is_alone = self.external_mounts.load(Ordering::SeqCst) == 0
+        let is_alone = self.client_mounts.load(Ordering::SeqCst) == 0
             && !self.leases.has_other_sessions()
             && self.node.lease_remaining() == Duration::MAX;
         if is_alone {

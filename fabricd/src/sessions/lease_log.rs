@@ -33,11 +33,8 @@ impl LeaseLog {
     /// the event message.
     fn record_fenced(&self, number: u64) -> String {
         let mut table = lock(&self.table);
-        let Some((mount, addr)) = table
-            .external_mounts
-            .get(&number)
-            .cloned()
-            .and_then(|mount| mount.addr.map(|addr| (mount, addr)))
+        let Some((mount, addr)) =
+            table.client_mounts.get(&number).cloned().and_then(|mount| mount.addr.map(|addr| (mount, addr)))
         else {
             return String::new();
         };

@@ -107,7 +107,7 @@ impl fmt::Debug for EmbeddedMountHooks {
 struct SessionTable {
     last_number: u64,
     /// The connected client mounts, by `Session::number`.
-    external_mounts: BTreeMap<u64, MountDescription>,
+    client_mounts: BTreeMap<u64, MountDescription>,
     /// The newest protocol version that each mount supports, if the mount has reported it.
     versions: BTreeMap<u64, u32>,
     /// The open counts of each inode, by session number.
@@ -196,7 +196,7 @@ type RemoteSessions = Arc<Mutex<HashMap<SessionId, Arc<Session>>>>;
 pub struct Sessions {
     node: Arc<MetadataServer>,
     table: Arc<Mutex<SessionTable>>,
-    external_mounts: AtomicUsize,
+    client_mounts: AtomicUsize,
     /// The number of mounts that have announced their unmount but are still connected.
     leaving: AtomicUsize,
     leases: Arc<LeaseServer>,
@@ -297,7 +297,7 @@ impl Sessions {
         let sessions = Arc::new(Self {
             node,
             table,
-            external_mounts: AtomicUsize::new(0),
+            client_mounts: AtomicUsize::new(0),
             leaving: AtomicUsize::new(0),
             leases: Arc::new(leases),
             shared: AtomicBool::new(had_mounts),
@@ -445,8 +445,8 @@ impl Sessions {
 
     /// Returns the connected client mounts.
     #[must_use]
-    pub fn external_mounts(&self) -> Vec<MountDescription> {
-        lock(&self.table).external_mounts.values().cloned().collect()
+    pub fn client_mounts(&self) -> Vec<MountDescription> {
+        lock(&self.table).client_mounts.values().cloned().collect()
     }
 
     /// Returns the remote mounts that were fenced for being unreachable and have not returned.
@@ -460,7 +460,7 @@ impl Sessions {
     #[must_use]
     pub fn was_fenced_within(&self, node: NodeId, time: Duration) -> bool {
         let table = lock(&self.table);
-        let is_mounted = table.external_mounts.values().any(|mount| mount.node == Some(node));
+        let is_mounted = table.client_mounts.values().any(|mount| mount.node == Some(node));
         table.fence_history.was_fenced_within(node, is_mounted, (time, Instant::now()))
     }
 
@@ -541,7 +541,7 @@ impl Session {
         }
         let held: Vec<Ino> = {
             let mut table = lock(&self.sessions.table);
-            table.external_mounts.remove(&self.number);
+            table.client_mounts.remove(&self.number);
             table.versions.remove(&self.number);
             table.loans.forget(self.number);
             if let Some(persisted) = table.persisted.get_mut(&self.origin.session) {
@@ -566,8 +566,8 @@ impl Session {
         for ino in held {
             self.sessions.close(self.number, ino, None);
         }
-        if self.is_external() {
-            self.sessions.external_mounts.fetch_sub(1, Ordering::SeqCst);
+        if self.is_client_mount() {
+            self.sessions.client_mounts.fetch_sub(1, Ordering::SeqCst);
         }
         if self.is_leaving() {
             if let Err(e) = self.sessions.expire(Instant::now()) {
@@ -588,7 +588,7 @@ impl Session {
     /// The node of the machine that the mount is on.
     fn node(&self) -> Option<NodeId> {
         if self.is_remote_mount {
-            return lock(&self.sessions.table).external_mounts.get(&self.number)?.node;
+            return lock(&self.sessions.table).client_mounts.get(&self.number)?.node;
         }
         Some(NodeId::FIRST)
     }
@@ -597,7 +597,7 @@ impl Session {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    fn is_external(&self) -> bool {
+    fn is_client_mount(&self) -> bool {
         self.origin.session != SessionId::default()
     }
 }

@@ -15,7 +15,7 @@ impl Sessions {
     pub fn oldest_mount_version(&self) -> u32 {
         let table = lock(&self.table);
         let version = |number| table.versions.get(number).copied().unwrap_or(1);
-        table.external_mounts.keys().map(version).fold(kos_core::cluster::VERSION, u32::min)
+        table.client_mounts.keys().map(version).fold(kos_core::cluster::VERSION, u32::min)
     }
 }
 
@@ -33,7 +33,7 @@ impl Session {
     pub(super) fn announce_loss(&self, ino: Ino, reason: &str) -> Option<String> {
         self.check_visible(ino).ok()?;
         let path = self.sessions.node.path_below_mount(ino);
-        let identity = lock(&self.sessions.table).external_mounts.get(&self.number).cloned();
+        let identity = lock(&self.sessions.table).client_mounts.get(&self.number).cloned();
         let mount = identity.map_or_else(
             || "the node's own mount".to_owned(),
             |identity| match (identity.node, identity.addr) {

@@ -48,7 +48,7 @@ impl Sessions {
         }
         // Refuse to unseal an open file, because a mount caches a sealed file's contents for as long as it
         // has the file open.
-        if self.external_mounts.load(Ordering::SeqCst) > 0 && table.opens.contains_key(&ino) {
+        if self.client_mounts.load(Ordering::SeqCst) > 0 && table.opens.contains_key(&ino) {
             return Err(Error::new(Kind::InUse, "unseal: a mount has it open"));
         }
         self.node.unseal(ino, propose)
@@ -63,7 +63,7 @@ impl Sessions {
         let at: Vec<NodeId> = {
             let table = lock(&self.table);
             let numbers = table.opens.get(&ino).into_iter().flat_map(BTreeMap::keys);
-            numbers.filter_map(|number| table.external_mounts.get(number)?.node).collect()
+            numbers.filter_map(|number| table.client_mounts.get(number)?.node).collect()
         };
         self.node.opened_sealed(ino, &at);
     }

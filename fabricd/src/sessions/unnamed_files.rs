@@ -120,7 +120,7 @@ impl Session {
     /// Tracks a newly created unnamed file, so that it is freed even if the mount is killed before opening
     /// it.
     pub(super) fn track_tmpfile(&self, created: Result<Reply>) -> Result<Reply> {
-        if self.is_external()
+        if self.is_client_mount()
             && let Ok(Reply::Attr(attr)) = &created
         {
             lock(&self.unopened_tmpfiles).insert(attr.ino);
@@ -130,7 +130,7 @@ impl Session {
 
     /// Stops tracking a newly created unnamed file, because it has now been opened or is being freed.
     pub(super) fn untrack_tmpfile(&self, ino: Ino) {
-        if self.is_external() {
+        if self.is_client_mount() {
             lock(&self.unopened_tmpfiles).remove(&ino);
         }
     }
@@ -143,7 +143,7 @@ impl Session {
             let table = &mut *lock(&self.sessions.table);
             let open = table.opens.iter().filter(|(_, sessions)| sessions.contains_key(&self.number));
             files.extend(open.map(|(&ino, _)| ino));
-            let mount = table.external_mounts.get(&self.number).cloned();
+            let mount = table.client_mounts.get(&self.number).cloned();
             table.fenced_opens.add(self.origin.session, mount, files, Instant::now());
         }
         self.end();
@@ -152,7 +152,7 @@ impl Session {
     /// Queues the unlinked files of a disconnected mount for later deletion. `held` lists its open files;
     /// call this before closing them.
     pub(super) fn queue_orphans(&self, held: &[Ino]) {
-        if !self.is_external() {
+        if !self.is_client_mount() {
             return;
         }
         let created = std::mem::take(&mut *lock(&self.unopened_tmpfiles));

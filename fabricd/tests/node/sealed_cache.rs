@@ -193,7 +193,7 @@ fn chain_forwards_file_and_only_its_head_reads_shards() {
         let names = fs::read_dir(sealed_cache_paths::dir(&node.state)).expect("a folder").count();
         assert_eq!(names, 1, "nothing but the copy");
     }
-    wait_for("the readers to disconnect", || leader.sessions.external_mounts().is_empty());
+    wait_for("the readers to disconnect", || leader.sessions.client_mounts().is_empty());
     assert_eq!(leader.node.sessions().expect("sessions"), [], "readers have no persisted session");
 }
 

@@ -165,7 +165,7 @@ fn read_only_client_has_no_persisted_session() {
         .expect("joins");
     assert!(reader.attr(ROOT).is_ok());
     assert_eq!(reader.propose_numbered(1, 0, mkdir("a")).map_err(|e| e.kind()), Err(Kind::Fenced));
-    assert_eq!((sessions.external_mounts(), node.sessions().expect("sessions")), (Vec::new(), Vec::new()));
+    assert_eq!((sessions.client_mounts(), node.sessions().expect("sessions")), (Vec::new(), Vec::new()));
     sessions.retire().expect("it holds nothing");
     reader.leave();
     drop((reader, sessions));

@@ -16,14 +16,14 @@ impl<F: Fabric> Fs<F> {
     /// Whether the kernel may cache this inode's metadata only while the mount holds a read lease on the
     /// inode. Only client mounts take read leases.
     fn uses_leased_ttls(&self, ino: Ino) -> bool {
-        self.is_remote && InodeDomain::of(ino).is_shared()
+        self.is_client_mount && InodeDomain::of(ino).is_shared()
     }
 
     /// Whether to enable READDIRPLUS, which returns attributes with each directory entry. Client mounts
     /// disable it. They could not let the kernel cache those attributes, which would still replace attributes
     /// that the kernel had validly cached.
     pub(crate) const fn uses_readdirplus(&self) -> bool {
-        !self.is_remote
+        !self.is_client_mount
     }
 
     /// Records a reply that carries attributes, and returns its TTL. The TTL is zero unless the inode's read
@@ -106,7 +106,7 @@ impl<F: Fabric> Fs<F> {
     /// Records that `thread` is about to modify `dirs`. For a while afterwards, the mount lets the kernel
     /// cache nothing in those directories.
     pub(crate) fn note_dir_changes(&self, dirs: &[Ino], thread: u32) {
-        if self.is_remote {
+        if self.is_client_mount {
             self.leases.sweeps.with_ttls(|ttls, now| {
                 ttls.note_request(now, thread);
                 dirs.iter().for_each(|&dir| ttls.note_dir_change(now, dir));
@@ -136,7 +136,7 @@ impl<F: Fabric> Fs<F> {
     /// Records that the kernel is about to move its cached entries for a rename. Both names must already be
     /// removed from the mount's name cache.
     pub(super) fn note_rename(&self, from: Name<'_>, to: Name<'_>, mode: RenameMode) {
-        if self.is_remote {
+        if self.is_client_mount {
             let [from, to] = [from, to].map(|(dir, name)| (dir, name.to_vec()));
             self.leases.sweeps.revoke(|ttls, now| {
                 let there = ttls.note_rename(now, &from, to.clone());

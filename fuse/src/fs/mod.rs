@@ -113,7 +113,7 @@ pub(crate) struct Fs<F> {
     /// files and does not split 1 MiB writes.
     pub(crate) direct_writes: AtomicBool,
     /// Whether this is a client mount, which runs in a different process from the leader.
-    pub(crate) is_remote: bool,
+    pub(crate) is_client_mount: bool,
     /// Whether another process may take over this mount, after a crash or in an upgrade.
     pub(crate) is_resumable: AtomicBool,
     /// Whether the leader manages file locks for all mounts, instead of the local kernel.
@@ -172,7 +172,7 @@ impl<F: Fabric> Fs<F> {
             pause: Arc::default(),
             forgetting: RwLock::default(),
             direct_writes: AtomicBool::new(false),
-            is_remote: false,
+            is_client_mount: false,
             share_locks: false,
             idmapped: false,
             gpu_prefetch: None,
@@ -187,7 +187,11 @@ impl<F: Fabric> Fs<F> {
     /// Tracks a request, so that it is not executed twice if the kernel resends it after a crash. Client
     /// mounts skip the tracking, because their RPC layer deduplicates requests.
     pub(crate) fn exactly_once(&self, unique: u64) -> exactly_once::TrackedRequest {
-        if self.is_remote { exactly_once::TrackedRequest::default() } else { self.requests.begin(unique) }
+        if self.is_client_mount {
+            exactly_once::TrackedRequest::default()
+        } else {
+            self.requests.begin(unique)
+        }
     }
 
     /// Returns how long the kernel may cache attributes that no read lease covers.

@@ -198,7 +198,7 @@ impl<F: Fabric> Fs<F> {
     fn take_snapshot(&self, name: &[u8]) -> Result<Attr> {
         // Only the embedded mount writes back its mapped pages here. A client mount does so when the leader
         // asks it to flush for the snapshot.
-        if !self.is_remote {
+        if !self.is_client_mount {
             self.write_back_mappings();
         }
         self.retry_while_fenced(|| self.files.flush_all(None))?;

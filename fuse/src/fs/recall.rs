@@ -73,7 +73,7 @@ impl<F: Fabric> MountCache<F> {
                 return;
             }
             let is_stopping = self.fs.leases.client.get().is_some_and(|client| client.strong_count() == 0);
-            if should_discard(e.kind(), start.elapsed(), self.fs.is_remote && !is_stopping) {
+            if should_discard(e.kind(), start.elapsed(), self.fs.is_client_mount && !is_stopping) {
                 let why = Error::new(e.kind(), format!("{e}; another mount was waiting for the file"));
                 return self.fs.files.discard(ino, &why);
             }
@@ -173,7 +173,7 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         // A client mount leaves locked pages in the cache, but the embedded mount drops all pages. The daemon
         // may have to hand over to another process, and could not exit while one of its threads is still
         // blocked in an invalidation.
-        let leases = self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_remote);
+        let leases = self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_client_mount);
         let Some(leases) = leases else { return self.clear_all_caches() };
         let kernel = Arc::clone(&self.kernel);
         let drop = move |(ino, span)| {
@@ -251,7 +251,7 @@ impl CacheThreads {
             sweeps.set_kernel(None);
         });
         let mut threads = Self { pages: Arc::clone(&pages), threads: Vec::new(), revoke_ttls };
-        if fs.is_remote {
+        if fs.is_client_mount {
             let [runner, listener] = [(); 2].map(|()| Arc::clone(&fs.leases.sweeps));
             runner.set_kernel(Some(Arc::clone(&kernel)));
             threads.spawn("sweeps", move || runner.run())?;

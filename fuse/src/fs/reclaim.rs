@@ -116,7 +116,7 @@ impl<F: Fabric> Fs<F> {
         let deadline = self.files.deadline();
         loop {
             match flush() {
-                Err(e) if e.kind() == Kind::Fenced && self.is_remote && deadline.allows_waiting() => {
+                Err(e) if e.kind() == Kind::Fenced && self.is_client_mount && deadline.allows_waiting() => {
                     thread::sleep(FENCE_RETRY_DELAY);
                 }
                 flushed => return flushed,

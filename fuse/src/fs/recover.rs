@@ -29,7 +29,7 @@ impl<F: Fabric> Fs<F> {
         self.locks.recover(&*self.fabric);
         // Only the embedded mount restores the jobs' write restrictions from the metadata. The records
         // identify jobs by mount namespace IDs, which are valid only on the daemon's machine.
-        if !self.is_remote {
+        if !self.is_client_mount {
             self.confined.recover(&*self.fabric)?;
         }
         self.fabric.unnamed()?.into_iter().for_each(|ino| self.mark_orphan(ino));

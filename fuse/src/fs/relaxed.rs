@@ -59,7 +59,7 @@ impl<F: Fabric> Fs<F> {
     /// would be lost if this machine failed. The writes could also be committed late, in the middle of the
     /// next lock holder's transaction.
     pub(crate) fn commit_on_release(&self, ino: Ino) -> Result<()> {
-        if self.is_remote || self.fabric.shared() && self.consistency(ino) == Consistency::Release {
+        if self.is_client_mount || self.fabric.shared() && self.consistency(ino) == Consistency::Release {
             return self.commit(ino);
         }
         Ok(())

@@ -147,7 +147,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     fs.share_locks = options.share_locks;
     fs.idmapped = options.idmapped;
     fs.gpu_prefetch = options.gpu_prefetch.clone();
-    fs.is_remote = options.remote;
+    fs.is_client_mount = options.remote;
     let fs = Arc::new(fs);
     let backend = if resumes {
         resume(&fs, inherited.devices, options.threads)?

@@ -60,7 +60,7 @@ impl<F: Fabric + 'static> RingHandler for RingRouter<F> {
         let fs = &dispatch.requests.fs;
         // Decide whether the request may have to wait. If other mounts exist, almost any request may wait for
         // a lease. On a client mount, any request may wait for the leader.
-        let may_wait = fs.is_remote
+        let may_wait = fs.is_client_mount
             || fs.fabric.shared()
             || may_block(header.opcode)
             || header.opcode == opcode::SETLKW
@@ -76,7 +76,7 @@ impl<F: Fabric + 'static> RingHandler for RingRouter<F> {
                 && (is_sync_write(args) || fs.files.throttles_writes(Ino(header.node)))
         };
         let is_slow = || answer.may_park() && (self.deferred.slow.is_slow(&header) || is_full());
-        if answer.may_park() && (fs.is_remote || may_block(header.opcode)) || is_slow() {
+        if answer.may_park() && (fs.is_client_mount || may_block(header.opcode)) || is_slow() {
             let cancellable = is_cancellable(header.opcode);
             self.deferred.push(&header, (args, payload), cancellable, answer);
             // Handle an INTERRUPT that arrived before this request. That can happen because interrupts come

@@ -125,7 +125,7 @@ fn handle_request<F: Fabric + 'static>(
     dispatch: &FuseDispatcher<F>,
 ) -> bool {
     let fs = &dispatch.requests.fs;
-    let pauses = fs.is_remote && !is_replay_safe(header, request, &dispatch.negotiated);
+    let pauses = fs.is_client_mount && !is_replay_safe(header, request, &dispatch.negotiated);
     let unanswered = Arc::new(Unanswered::new(pauses.then(|| fs.pause.begin())));
     let cancellable = is_cancellable(header.opcode);
     if cancellable {

@@ -499,7 +499,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 &*self.fs.fabric,
                 (context.uid(), context.caller.pid),
                 value,
-                !self.fs.is_remote,
+                !self.fs.is_client_mount,
             )));
         }
         if let Err(e) = self.check_attr_change(node, context) {

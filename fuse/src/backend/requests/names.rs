@@ -36,7 +36,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         }
         let sole_mount = self.fs.sole_mount();
         let by_handle = self.fs.lookup_for_export((dir, name));
-        if sole_mount.is_none() && by_handle.is_none() && self.fs.is_remote {
+        if sole_mount.is_none() && by_handle.is_none() && self.fs.is_client_mount {
             match self.fs.control_target((dir, name)) {
                 Some(found) => {
                     let lookup = Some((name.to_vec(), context.caller.pid));
