@@ -149,8 +149,8 @@ impl ClusterStatus {
     }
 }
 
-/// Returns whether a worker belongs to a node. A worker that has the whole machine is named after the node;
-/// other workers are named `NODE-NUMBER`.
+/// Returns whether a worker (an agent process that runs jobs) belongs to a node. A worker that manages the
+/// whole machine has the node's name. Other workers are named `NODE-NUMBER`.
 pub(crate) fn worker_is_on_node(worker: &str, node: &str) -> bool {
     let rest = worker.strip_prefix(node);
     rest.is_some_and(|rest| {
@@ -251,8 +251,8 @@ pub(crate) fn running_jobs_by_worker(
 ) -> BTreeMap<String, BTreeMap<String, (u64, u64)>> {
     let names: BTreeMap<_, _> = jobs.iter().map(|job| (job.count("id"), job.display("name"))).collect();
     let placements = source.rows("sched/running");
-    // A leader of an older version has no `sched/running`. Fall back to the job list, which names one node
-    // per job.
+    // If the leader runs an older kosfs version, `sched/running` does not exist. Fall back to the job list,
+    // which names only one node per job.
     let (placements, tasks) =
         if placements.is_empty() { (jobs, "tasks_running") } else { (&placements[..], "tasks") };
     let mut runs: BTreeMap<String, BTreeMap<String, (u64, u64)>> = BTreeMap::new();

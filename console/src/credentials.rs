@@ -109,8 +109,9 @@ fn database_entry(database: &str, key: &str) -> io::Result<String> {
     }
 }
 
-/// Whether a shadow(5) line has expired or has a locked password. A `!` without a hash means only that no
-/// password was ever set, which is usual for users with SSH keys.
+/// Returns whether a shadow(5) line describes an expired account or a locked password. A locked password is a
+/// hash with `!` in front. A `!` without a hash does not count: it means that no password was ever set, which
+/// is usual for users with SSH keys.
 fn is_locked(shadow: &str, today: u64) -> bool {
     let field = |nth| shadow.split(':').nth(nth).unwrap_or_default();
     let (password, expires) = (field(1), field(7).parse::<u64>());

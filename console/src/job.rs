@@ -31,7 +31,7 @@ pub(crate) struct JobDetails {
     pub(crate) nodes: Vec<String>,
     /// The tasks that failed or await a retry, up to a limit.
     pub(crate) tasks: Vec<TaskRow>,
-    /// The task index and node of each running rank or service instance.
+    /// The task index and node of each running rank (one process of a distributed job) or service instance.
     pub(crate) placements: Vec<(String, String)>,
     /// The tasks that are past their first attempt, up to a limit.
     pub(crate) restarted: Vec<TaskRow>,

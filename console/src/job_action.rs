@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 /// How long to wait for a concurrent submission with the same file name to finish.
 const NAME_CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for a submitted job to leave the state `new`. Linux notifies the mount of the last close
-/// asynchronously, after `close` has returned.
+/// How long to wait for a submitted job to leave the state `new`. The job does so when the mount learns that
+/// the job file's last descriptor was closed. Linux reports that asynchronously, after `close` has returned.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
 const NAME_BYTES_MAX: usize = 240;
@@ -129,8 +129,8 @@ fn remove(source: &MountAccess, id: u64) -> HttpResult<u64> {
 
 fn resubmit(source: &MountAccess, id: u64) -> HttpResult<u64> {
     let status = status(source, id)?;
-    // The new job runs as the requester, so a click by root must not run another user's script with root
-    // privileges.
+    // Only the owner may resubmit a job, because the new job runs as the requester. Otherwise one click by
+    // root would run another user's script with root privileges.
     if Some(status.count("uid")) != source.uid.map(u64::from) {
         return Err(HttpError::new(StatusCode::FORBIDDEN, format!("Only its owner can run job {id} again.")));
     }
@@ -158,9 +158,9 @@ fn name_error(name: &str) -> Option<&'static str> {
 
 /// Submits a job file and returns the new job's ID.
 ///
-/// The node validates the file whenever one of its descriptors is closed, and removes it from `jobs/` at the
-/// last close. Holding a second descriptor therefore reserves the name, which guarantees that `jobs/by-name`
-/// still points to this job when the ID is read.
+/// The ID comes from the link `jobs/by-name/NAME`, which a later job with the same name would replace. To
+/// reserve the name until the link has been read, this function holds two descriptors of the job file.
+/// Closing the first makes the node validate the job. The file stays in `jobs/` until the second is closed.
 fn submit_job(source: &MountAccess, name: &str, text: &[u8], closed: bool) -> HttpResult<u64> {
     if let Some(why) = name_error(name).or_else(|| text.is_empty().then_some("The job file is empty.")) {
         return Err(HttpError::bad_request(why));

@@ -23,8 +23,8 @@ const FIND_RESULTS_MAX: usize = 1000;
 pub(crate) const PRIVATE: &str = "closed";
 /// The maximum number of jobs whose `status` files are read individually to fill one page.
 const SCANNED_MAX: usize = 500;
-/// `sched/jobs` may be truncated if it has this many jobs, or at least `TABLE_BYTES_THRESHOLD` bytes. The latter
-/// is the file's size limit minus a margin that exceeds the length of any line.
+/// The number of jobs at which `sched/jobs` may be truncated. The file may also be truncated once it reaches
+/// `TABLE_BYTES_THRESHOLD`, which is its size limit minus a margin of more than one line.
 const TABLE_JOBS_MAX: usize = 10_000;
 const TABLE_BYTES_THRESHOLD: usize = (3 << 20) - (64 << 10);
 
@@ -62,7 +62,8 @@ impl JobFilter {
         let all = || VIEWS.iter().flat_map(|(_, states)| states.iter().copied());
         match VIEWS.iter().find(|(view, _)| *view == self.state) {
             _ if self.state.is_empty() || self.state == PRIVATE => Some(all().collect()),
-            // `failed` names both a state and a directory. Use the directory, which includes more states.
+            // `failed` is both a job state and a subdirectory of `jobs/`. Select all states of the
+            // subdirectory, which also lists cancelled and lost jobs.
             Some((_, states)) => Some(states.to_vec()),
             None => self.state.split(',').map(|filter| all().find(|state| *state == filter)).collect(),
         }
@@ -159,8 +160,8 @@ impl JobCounts {
     }
 }
 
-/// Returns a limited number of waiting jobs, oldest first, with the jobs that no current node can run at the
-/// front.
+/// Returns up to `limit` waiting jobs. Jobs that no current node can run come before the rest, and each of
+/// the two groups is sorted oldest first.
 pub(crate) fn waiting(source: &MountAccess, limit: usize) -> io::Result<Vec<StatusFields>> {
     let oldest = |term| search(source, &format!("{term},order=oldest,max={limit}"));
     let mut jobs = match oldest("why=never").zip(oldest("state=ready+waiting")) {

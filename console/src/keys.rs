@@ -43,7 +43,8 @@ impl AuthKey {
         blake3::hash(self.to_string().as_bytes()).to_hex().to_string()
     }
 
-    /// Derives a DNS label that cannot be guessed without the key and reveals nothing about it.
+    /// Derives the `LABEL` in a login URL's host name, `LABEL.localhost`. The label cannot be guessed without
+    /// the key, and reveals nothing about the key.
     pub(crate) fn label(&self) -> String {
         blake3::hash(format!("label {self}").as_bytes()).to_hex()[..16].to_owned()
     }
@@ -126,7 +127,8 @@ impl<'a> KeyStore<'a> {
         }
     }
 
-    /// Returns the key's grant, or `None` if the key is unknown or has expired.
+    /// Returns the key's stored purpose, name and expiry time, or `None` if the key is unknown or has
+    /// expired.
     pub(crate) fn grant(&self, key: &AuthKey) -> io::Result<Option<KeyGrant>> {
         Ok(self.read(&key.hash())?.filter(|grant| grant.ends > now()))
     }

@@ -113,8 +113,9 @@ impl MetricSamples {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| *value as u64)
     }
 
-    /// Finds the samples whose name starts with `start`, a prefix that ends at the opening quote of the last
-    /// label. Yields that label's value and the sample's value.
+    /// Finds the samples whose name begins with `start`, and yields each sample's last label value and
+    /// numeric value. `start` must extend to the opening quote of the last label, as in
+    /// `kos_call_seconds_count{call="`.
     fn labelled<'a>(&'a self, start: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
         self.0
             .iter()

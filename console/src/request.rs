@@ -22,7 +22,8 @@ pub(crate) enum ConsoleRequest {
     /// Revokes the browser's login key.
     Logout,
     Audit,
-    /// Only verifies the key, before the server parses a request body.
+    /// Verifies the caller's login key or API token, and does nothing else. The HTTP server sends this before
+    /// it parses a request body.
     Authenticate,
 }
 

@@ -1,5 +1,6 @@
-//! Creates a bind mount that has its flags before it is attached. A mount propagates to other mount namespaces
-//! with the flags that it has at that moment, and a later remount does not reach those copies.
+//! Creates a bind mount, and sets its flags (such as read-only) before attaching it to the target path. The
+//! order matters, because attaching copies the mount into other mount namespaces with its current flags. A
+//! later remount would not change those copies.
 #![expect(unsafe_code, reason = "mount_setattr(2) has no safe wrapper")]
 
 use std::fs::File;

@@ -86,8 +86,8 @@ pub(crate) fn publish(volume: &File, target: &Path, requested: VolumeAccess) -> 
     bind(volume, target, wanted).map_err(|e| io_status(target.display(), e))
 }
 
-/// Unmounts a volume and removes its mount point. This sends no request to kosfs, so pods can terminate while
-/// kosfs is down.
+/// Unmounts a volume and removes its mount point. Neither step sends a request to kosfs, so pods can
+/// terminate while kosfs is down.
 pub(crate) fn unpublish(target: &Path) -> Result<()> {
     match unmount(target, UnmountFlags::NOFOLLOW) {
         // `EINVAL` means that nothing is mounted at the target.

@@ -66,7 +66,8 @@ pub(crate) async fn serve(listener: UnixListener, driver: Driver) -> io::Result<
         tokio::spawn(async move {
             let served =
                 http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
-            // Log only parse errors, because the kubelet disconnects after each call, and not always cleanly.
+            // Log only parse errors. Other connection errors are routine, because the kubelet disconnects
+            // after each call and does not always do so cleanly.
             if let Some(e) = served.await.err().filter(hyper::Error::is_parse) {
                 kos_types::log_line(format_args!("kos csi: invalid request on a connection: {e}"));
             }

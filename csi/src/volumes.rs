@@ -65,8 +65,8 @@ impl Volumes {
         Self { mount }
     }
 
-    /// Opens the mount's root. Fails with `Unavailable` if kosfs is not mounted, so that the driver neither
-    /// creates volumes on the local disk nor reports existing volumes as deleted.
+    /// Opens the mount's root, or fails with `Unavailable` if kosfs is not mounted. Without this check, the
+    /// driver would create volumes on the local disk and report existing volumes as deleted.
     pub(crate) fn root(&self) -> Result<File> {
         let is_kosfs = |root: &File| {
             fstatfs(root).is_ok_and(|fs| fs.f_type == FUSE_SUPER_MAGIC) && open_below(root, "mem").is_ok()
@@ -179,7 +179,7 @@ fn provision(parent: &File, name: &str, bytes: u64, attributes: &[(String, &str)
     finish().or_else(|e| remove(parent, &new).and(Err(e)))
 }
 
-/// Returns the first of `attributes` whose effective value on the volume is different.
+/// Returns the first requested extended attribute for which the volume reports a different value or no value.
 fn first_mismatch<'a>(volume: &File, attributes: &'a [(String, &str)]) -> Result<Option<(&'a str, &'a str)>> {
     for (name, value) in attributes {
         if attribute(volume, name)?.as_deref() != Some(value.as_bytes()) {

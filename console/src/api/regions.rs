@@ -96,8 +96,8 @@ impl Region {
             FileType::Symlink => "link",
             _ => "other",
         };
-        // Read the attributes by path, because opening the file could recall the lease of a mount that is
-        // writing it.
+        // Read the attributes by path, without opening the file. If another mount is writing the file, an
+        // open could make that mount give up its lease (its permission to buffer writes).
         let path = Path::new(&format!("/proc/self/fd/{}", dir.0.as_raw_fd())).join(name);
         let attribute = |key: &str| {
             let mut value = [0; VALUE_BYTES_MAX];

@@ -67,7 +67,8 @@ impl Submission {
     }
 }
 
-/// Formats a job file in a buffer of fixed size, because indentation multiplies the size of nested values.
+/// Formats `spec` as indented JSON, which becomes the job file. Indentation can make a small but deeply
+/// nested value very large, so formatting fails once the output exceeds `JOB_SPEC_BYTES_MAX`.
 fn job_file(spec: &Value) -> HttpResult<Vec<u8>> {
     let mut text = vec![0; JOB_SPEC_BYTES_MAX];
     let mut free = &mut text[..];

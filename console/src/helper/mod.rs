@@ -1,10 +1,10 @@
 //! The privileged helper, the only console process that retains root privileges.
 //!
-//! The helper parses no HTTP and does not trust the HTTP server. It verifies the key of each user request
-//! itself, and then does the work in a thread that has that user's credentials.
+//! The helper parses no HTTP and does not trust the HTTP server. For each user request, the helper verifies
+//! the login key or API token itself. It then does the work in a thread that has that user's credentials.
 //!
-//! `protocol` is the protocol between the two processes, `audit` logs changes, and `watch` stops the console when
-//! its node is gone.
+//! `protocol` connects the HTTP server to the helper, `audit` logs changes, and `watch` stops the console
+//! when the kosfs node is gone.
 
 mod audit;
 mod protocol;
@@ -129,8 +129,11 @@ impl PrivilegedHelper {
         }
     }
 
-    /// Returns the grant of a valid key, or `None` for an invalid key. The key's user ID is still unverified,
-    /// so it is not looked up in the system's user database.
+    /// Verifies a login key or API token. Returns its stored purpose, name and expiry time, or `None` if it
+    /// is invalid.
+    ///
+    /// The user ID in the key is still only the client's claim, so this check does not look it up in the
+    /// system's user database.
     fn grant(&self, key: &AuthKey) -> io::Result<Option<KeyGrant>> {
         let source = MountAccess::new(self.mount.clone(), None);
         let found = UserCredentials::without_groups(key.uid).run_as(|| {

@@ -28,8 +28,8 @@ const REQUEST_BYTES_MAX: u64 = 2 * JOB_SPEC_BYTES_MAX as u64;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HelperRequest {
-    /// A request on behalf of a user, with the unverified key, the way in which the key was presented, and
-    /// the client's IP address.
+    /// A request on behalf of a user. `key` is the login key or API token, which the helper has yet to
+    /// verify. `kind` says how the client presented the key, and `from` is the client's IP address.
     AsUser { key: String, kind: KeyKind, from: String, ask: ConsoleRequest },
     /// Creates a local user's home directory, which stores that user's keys.
     MakeHome { uid: u32, gid: u32 },
@@ -52,8 +52,11 @@ impl HelperClient {
         Ok((Self(local_end), command.spawn()?))
     }
 
-    /// Sends a request and waits for the response. There is no timeout here, so the helper never handles more
-    /// requests than the server has blocking threads. The HTTP handler applies its own deadline.
+    /// Sends a request to the helper and waits for the response.
+    ///
+    /// The wait deliberately has no timeout. Each unfinished request thus occupies one thread of the HTTP
+    /// server's bounded pool, which limits the number of requests in the helper. The HTTP handler enforces
+    /// the client's deadline separately.
     pub(crate) fn call(&self, request: &HelperRequest) -> io::Result<HttpResponse> {
         let (mut local_end, helper_end) = UnixStream::pair()?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

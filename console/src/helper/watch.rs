@@ -19,8 +19,8 @@ pub(super) fn exit_with_node(mount: &Path, state: &Path) {
     let (mut seen, mut server) = (Instant::now(), None);
     while seen.elapsed() < UNMOUNTED_TIMEOUT && !matches!(state.try_exists(), Ok(false)) {
         thread::sleep(POLL_INTERVAL);
-        // The mount table alone is not enough: a dead mount stays listed as long as any process remains in
-        // its namespace.
+        // Check that a process that could serve the mount still exists. The mount table alone is not enough,
+        // because a dead mount stays listed as long as any process remains in its mount namespace.
         server = server.filter(|known: &PathBuf| is_mount_server(known)).or_else(find_server);
         if server.is_some() && is_mounted(mount) {
             seen = Instant::now();

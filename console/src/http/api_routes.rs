@@ -93,7 +93,8 @@ async fn read_body(body: Body) -> HttpResult<Vec<u8>> {
     }
 }
 
-/// Adds the error statuses that all operations share, because they come from authentication or from the mount.
+/// Adds the common error statuses to the OpenAPI description of `operation`. Any operation can return these
+/// errors, because they come from authentication or from the mount.
 fn describe_errors(operation: &mut Operation) {
     let common = [
         (StatusCode::BAD_REQUEST, "The request is invalid"),
@@ -149,7 +150,8 @@ async fn jobs(caller: HttpCaller, wanted: QueryResult<JobFilter>) -> Response {
     (status = BAD_REQUEST, description = "The job is invalid", body = Error),
 ))]
 async fn submit(caller: HttpCaller, body: Body) -> Response {
-    // Receive the body first: closing a connection with unread data could lose the response.
+    // Read the body before authenticating the caller. Otherwise a rejection could close the connection with
+    // data still unread, and the client might never receive the response.
     let json = read_body(body).await;
     let verdict = caller.dispatch(ConsoleRequest::Authenticate).await;
     if verdict.status != StatusCode::OK {

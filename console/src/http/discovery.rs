@@ -19,8 +19,8 @@ use tokio::time::{sleep, timeout};
 const HOME: &[u8] = b"home\n";
 /// The time limit for receiving the request line, and for sending the response line.
 const LINE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a client waits for its home directory to be created. This exceeds the console's own timeout for
-/// the mount.
+/// How long a client waits for its home directory to be created. This is longer than the time that the
+/// console allows itself to handle the request.
 const HOME_TIMEOUT: Duration = Duration::from_secs(15);
 const CALLERS_MAX: usize = 32;
 const RESPONSE_BYTES_MAX: u64 = 1024;

@@ -23,7 +23,8 @@ const SECURITY_HEADERS: [(HeaderName, &str); 5] = [
     ),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::X_FRAME_OPTIONS, "DENY"),
-    // With `no-referrer`, browsers would hide the origin of the console's own form submissions.
+    // Do not use the stricter `no-referrer`. It would make browsers hide the origin when they submit the
+    // console's forms, and the `Origin` check would reject those forms.
     (header::REFERRER_POLICY, "same-origin"),
     (header::CACHE_CONTROL, "no-store"),
 ];

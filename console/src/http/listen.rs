@@ -4,8 +4,8 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs};
 
 const PORT: u16 = 7670;
-/// The number of ports after the default port that are tried before an arbitrary free port, so that the URL
-/// stays predictable.
+/// How many consecutive ports to try if the default port is in use. Nearby ports keep the URL predictable. If
+/// they are all in use too, the console takes any free port.
 const FALLBACK_PORTS: u16 = 9;
 
 /// Binds to the `--web` address or to the default address. Returns the listener and the host names that
@@ -39,7 +39,8 @@ pub(crate) fn listen(web: Option<&str>) -> Result<(TcpListener, Vec<String>), St
 pub(crate) fn url(addr: SocketAddr, host_names: &[String], has_tls: bool) -> String {
     match host_names.first() {
         _ if !has_tls => format!("http://{addr}/"),
-        // If there are two names, the first was given with `--web`.
+        // Prefer a host name if the user gave one with `--web`, or if the address is a wildcard. A name from
+        // `--web` is first in the list, before the machine's host name.
         Some(name) if host_names.len() > 1 || addr.ip().is_unspecified() => {
             format!("https://{name}:{}/", addr.port())
         }

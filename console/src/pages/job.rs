@@ -251,7 +251,7 @@ fn current_usage(source: &MountAccess, id: u64, is_service: bool) -> Vec<UsageRo
             bar: requested.map(|requested| Bar::used(used, requested)),
         }
     });
-    // A service runs until it is cancelled, so the scheduler's estimate does not apply.
+    // Show no remaining time for a service, because a service runs until it is cancelled.
     let left = seconds_left(&places).filter(|_| !is_service).map(|left| UsageRow {
         name: "Time left",
         text: format!("about {}", format_span(left)),

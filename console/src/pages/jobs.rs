@@ -138,7 +138,8 @@ fn joined(parts: [String; 2]) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ")
 }
 
-/// The longest remaining time in these rows of `sched/running`. An estimate of zero means that the job has outrun it.
+/// Returns the longest estimated time left in these rows of `sched/running`. Returns `None` if there is no
+/// estimate, or if it is zero, which means that the job has already run longer than predicted.
 pub(super) fn seconds_left<'a>(rows: impl IntoIterator<Item = &'a StatusFields>) -> Option<u64> {
     rows.into_iter().filter_map(|row| integer(row, "seconds_left")).max().filter(|&left| left > 0)
 }

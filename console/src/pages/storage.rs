@@ -33,7 +33,8 @@ pub(crate) struct StoragePage {
     pub(crate) types: Vec<(String, [String; 6])>,
     /// One row per snapshot: its name, the bytes that it retains, and the bytes that deleting it would free.
     pub(crate) held: Vec<[String; 3]>,
-    /// One row per node: its name, and the number and total size of the sealed files that it caches.
+    /// One row per node: its name, and the number and total size of the sealed (immutable) files that it
+    /// caches.
     pub(crate) copies: Vec<[String; 3]>,
     pub(crate) calls: Vec<CallLatency>,
     /// One row per slow call: duration, operation, host, user and age.
@@ -42,7 +43,8 @@ pub(crate) struct StoragePage {
     pub(crate) quotas_more: usize,
 }
 
-/// The used bytes and optional limit of a quota, or of a share of the memory tier.
+/// The used bytes and optional limit of a quota or of a share. A share is a named portion of the memory tier,
+/// the RAM that stores file data.
 #[derive(Debug)]
 pub(crate) struct LimitedUsage {
     pub(crate) name: String,
@@ -201,8 +203,8 @@ fn slow(call: &StatusFields, users: &HashMap<String, String>) -> [String; 5] {
     ]
 }
 
-/// Sums each share of the memory tier over all nodes, fullest first. The input lines have the form `share
-/// NAME bytes_used N bytes_total N`.
+/// Sums the usage of each share (a named portion of the memory tier) over all nodes, and returns the fullest
+/// share first. The input lines have the form `share NAME bytes_used N bytes_total N`.
 fn shares(memories: impl Iterator<Item = std::sync::Arc<str>>) -> Vec<LimitedUsage> {
     let mut all: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for text in memories {

@@ -52,8 +52,8 @@ pub(super) enum KeyOutcome {
 }
 
 impl TopState {
-    /// Applies a response from the reader thread. Returns false if the current view is no longer the view
-    /// that was loaded.
+    /// Applies a response from the thread that reads the mount. Returns false if the UI has moved to a page
+    /// other than `view`, in which case `content` is discarded.
     pub(super) fn apply_response(
         &mut self,
         changed: Option<HttpResult<u64>>,

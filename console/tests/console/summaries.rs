@@ -15,7 +15,8 @@ struct Staged {
 }
 
 impl Staged {
-    /// Serves the files of a healthy, idle cluster, with these fields of `sys/status` and these files replaced or added.
+    /// Starts a console on plain files that simulate a healthy, idle cluster. `status` overrides fields of
+    /// `sys/status`, and `files` adds or replaces whole files.
     fn serve(status: &Value, files: &[(&str, &str)]) -> Self {
         let node = ConsoleNode::unstarted();
         let mut fields = json!({
@@ -47,7 +48,8 @@ impl Staged {
 
 impl Drop for Staged {
     fn drop(&mut self) {
-        // The child is `timeout`, which forwards SIGTERM to the console but cannot forward SIGKILL.
+        // Stop the console with SIGTERM. The child process is the `timeout` wrapper, which cannot forward
+        // SIGKILL.
         run(Command::new("kill").arg(self.server.id().to_string()));
         let _ = self.server.wait();
     }
