@@ -134,7 +134,8 @@ fn only_an_abandoned_submission_loses_its_name() {
     rustix::fs::fcntl_lock(&slow, rustix::fs::FlockOperation::LockExclusive).expect("lock");
     thread::scope(|scope| {
         let waiting = scope.spawn(|| kos(&env, &["submit", "--", "echo"], 0));
-        // With this head start, the submission would finish first if it ignored the lock.
+        // Give the `echo` submission a head start. If it ignored the lock on its job file, it would finish
+        // before the two submissions below.
         thread::sleep(std::time::Duration::from_secs(1));
         scope.spawn(|| kos(&env, &["submit", "--", "true"], 0));
         kos(&env, &["submit", "--", "false"], 1);

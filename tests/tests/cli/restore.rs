@@ -182,7 +182,7 @@ fn restore_fits_a_quota_and_completes_directories_with_their_hard_links() {
     fs::create_dir(env.mount().join("snap/then")).expect("takes a snapshot");
     let before = describe_tree(&project);
     for spoiled in ["1", "4"] {
-        // The size and the mtime stay the same.
+        // Change the file's contents but keep its size and mtime. The restore must still notice the change.
         sh(&format!("f=project/{spoiled}; touch -r $f time; echo spoiled 1<>$f; touch -r time $f"));
         env.kos_verbatim(&["restore", &word(&project)], 0);
         sh(&format!("cd project.before-restore; grep -q spoiled {spoiled}; test -s 5; rm -r $PWD"));
@@ -269,8 +269,8 @@ fn rescue_marks_corrupted_files_as_damaged() {
     let env = TestEnv::new();
     env.kos(&["up"], 0);
     let data = Rng::new(33).bytes(LEN);
-    // Stripes that are flushed together reach a segment in any order. Sync the first stripe separately, so
-    // that it is at the start of every segment.
+    // Sync the first stripe (4 MiB) separately, so that its shards are at the start of the segment files that
+    // store them on disk. Stripes that are flushed together can be stored in any order.
     let (first, rest) = data.split_at(4 << 20);
     env.write_synced("file", first);
     let mut file = fs::File::options().append(true).open(env.mem("file")).expect("open");

@@ -94,7 +94,8 @@ fn full_and_incremental_sends_reproduce_the_snapshot() {
     assert_eq!(attribute(&copy.join("deep"), "user.kos.compress"), "none");
     assert_eq!(fs::metadata(copy.join("null")).expect("stat").rdev(), rustix::fs::makedev(1, 3));
 
-    // Modify a sealed file but preserve its size, mtime and seal. The change must still be detected.
+    // Modify a sealed (immutable) file by unsealing it temporarily, and keep its size and mtime. The next
+    // send must still detect the change.
     let (large, time) = (mem.join("large"), fs::metadata(mem.join("large")).and_then(|was| was.modified()));
     removexattr(&large, "user.kos.seal").expect("unseals");
     let changed = open(&large);
@@ -203,8 +204,8 @@ fn random_changes_survive_random_interruptions() {
         // Choose two interruption points after the stream's header.
         let [early, late] = [(); 2].map(|()| 200 + rng.below(len - 200));
         transfer.receive_truncated(early.min(late));
-        // Save the progress marker. Restoring it below simulates a receiver that was killed after applying
-        // more than it recorded.
+        // Save the attribute in which the receiver records its progress. Writing this old value back later
+        // simulates a receiver that was killed before it could record its latest changes.
         let mut mark = [0; 1024];
         let noted = getxattr(&transfer.target_dir, "user.kosfs.received", &mut mark).expect("how far it is");
         let line = transfer.receive_truncated(early.max(late));

@@ -240,8 +240,8 @@ fn agents_end_with_the_node_and_their_jobs_with_them() {
     wait_for("the agents' end", || !is_process_running(&socket));
 }
 
-/// The kernel's sandbox stops a job from opening undeclared files, and the mount blocks attribute changes to
-/// them. The mount's restriction must survive a daemon restart.
+/// A job must not change the attributes of files outside its `--writes` paths, even after a daemon restart.
+/// The mount enforces this rule, because the kernel's sandbox only stops the job from opening such files.
 #[test]
 fn job_changes_attributes_only_of_declared_paths() {
     let daemon = Daemon::with_agents(1);

@@ -80,7 +80,8 @@ fn kernels_wait_until_their_program_is_installed() {
     let data_file = daemon.mount().join("mem/region");
     fs::write(&data_file, [0; 8]).expect("a file");
     for sandbox in ["full", "light"] {
-        // Other jobs still run. They also make the launcher look for `kos-kernel` while it is missing.
+        // A shell job must still run. Starting it also makes the launcher, the process that forks tasks, look
+        // for `kos-kernel` before that binary is installed.
         fs::write(jobs.dir.join("other"), format!("#!/bin/sh\n#KOS --sandbox={sandbox}\ntrue\n"))
             .expect("a job");
         assert_eq!(jobs.wait("other"), "0\n");

@@ -76,8 +76,8 @@ fn unrelated_flush_failure_does_not_fail_job() {
     let mut theirs = File::create_new(daemon.mem().join("large")).expect("create");
     fchown(&theirs, Some(4321), None).expect("chown");
     theirs.write_all(&[7; 1 << 20]).expect("write");
-    // The rename succeeds because its quota check counts only committed data. Flushing the buffered data will
-    // then fail.
+    // Move the file into a directory whose quota is too small, so that flushing its buffered data will fail.
+    // The rename itself succeeds, because its quota check does not count buffered data.
     fs::rename(daemon.mem().join("large"), small.join("large")).expect("rename");
     submit_script(&jobs, "job", "echo words > $KOS_RESULT/file");
     assert_eq!(jobs.wait("job"), "0\n", "{}", jobs.read("job", "status"));

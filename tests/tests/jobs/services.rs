@@ -181,7 +181,8 @@ fn old_instances_free_resources_and_return_if_update_is_cancelled() {
     await_why(&jobs, &old, "2 of 2 replicas are healthy");
     let nowhere = submit_version(&jobs, USER, "b", "--on=node=nowhere");
     await_why(&jobs, &nowhere, "no node has the label node=nowhere");
-    // Sleep longer than a new version waits for resources before old instances are stopped to free them.
+    // When a new version has waited a while for resources, the scheduler stops old instances to make room.
+    // Sleep past that delay, to check that they are not stopped for a version that no node can run.
     thread::sleep(Duration::from_secs(5));
     await_instances(&address, &["a-0-1", "a-1-1"]);
 

@@ -153,8 +153,8 @@ fn export_option_controls_inherited_environment() {
             "{name}, by cp"
         );
     }
-    // When a shell writes the job file itself, its environment is unknown, because it may have changed since
-    // the shell started.
+    // If a shell writes the job file by redirection, the job cannot inherit the shell's variables. kosfs
+    // treats them as unknown, because they may have changed since the shell started.
     let submission = sh(&format!("export SAMPLE=1; cat all > {}/written", jobs.dir.display()), source.path());
     assert!(submission.status.success(), "{submission:?}");
     jobs.wait("written");

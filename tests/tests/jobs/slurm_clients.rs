@@ -109,8 +109,8 @@ fn output_matches(printed: &str, wanted: &str, ignored: &str) -> bool {
 fn commands(daemon: &Daemon) -> PathBuf {
     // Copy `kos` onto the mount, because it may have been built under the host's /tmp, which jobs cannot see.
     let (dir, kos) = (daemon.mem().join("bin"), daemon.mem().join("kos"));
-    // Copy with `cp`. If a concurrent test's child inherited a writable descriptor, executing the file would
-    // fail with `ETXTBSY`.
+    // Copy with `cp`, so that this process never opens the copy for writing. A child forked by a concurrent
+    // test could inherit that descriptor, and executing the copy would then fail with `ETXTBSY`.
     assert!(Command::new("cp").arg(binary("kos")).arg(&kos).status().expect("cp").success());
     let made = Command::new(kos).arg("slurm").arg(&dir).output().expect("kos");
     assert!(made.status.success() && text(&made.stdout).starts_with("export PATH="), "{made:?}");
@@ -278,7 +278,8 @@ fn options_and_variables_are_honoured_or_refused() {
         let output = client.run(&["/bin/sh", "-ec", line].map(str::to_owned), &Value::Null);
         assert!(output.status.success() && text(&output.stdout) == wanted, "{line}: {output:?}");
     }
-    // A script that was not submitted with `sbatch` needs only `kos` on its PATH.
+    // A script that was not submitted with `sbatch` can also call Slurm commands, as long as `kos` is on its
+    // PATH.
     let jobs = JobsDir::of(&daemon);
     let script = "#!/bin/bash\n#SBATCH -n 1\nPATH=$KOS_MOUNT/mem\nscontrol show hostname 'n[1-2]'\n";
     fs::write(jobs.dir.join("direct"), script).expect("submitted");

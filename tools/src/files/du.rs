@@ -1,4 +1,5 @@
-//! `kos du`: the space that directories use. The daemon counts it for directories with a quota; others are walked.
+//! `kos du`: shows how much space directories use. For a directory with a quota, the command reads the total
+//! that the daemon maintains. For any other directory, it walks the tree.
 
 use crate::cli::progress::{Progress, Unit, size};
 use crate::cli::{Exit, Outcome, print_error, print_line};
@@ -57,7 +58,8 @@ pub(crate) fn run(args: &Du) -> Outcome {
 
 fn measure(given: &Path) -> Outcome<Usage> {
     let found = locate(given)?;
-    // A mount of a subtree has no control files.
+    // Use the daemon's total if `sys/usage` has one for this directory. That file is missing when only a
+    // subdirectory of kosfs is mounted.
     if found.path.starts_with(found.mount.join("mem")) && found.mount.join("sys/usage").exists() {
         let owner = Owner::Directory(found.path.clone());
         if let Some(account) = quota::accounts(&found.mount)?.iter().find(|account| account.owner == owner) {

@@ -75,7 +75,8 @@ fn effective(found: &Located, policy: &Policy) -> Outcome<Value> {
             break;
         }
     }
-    // The mount resolves inheritance for most policies, but returns `near` and `type` only where they are set.
+    // If the path has no value, read it from the ancestor that sets the policy. This is needed for `near` and
+    // `type`, for which the mount does not report inherited values.
     let value = match (attribute(&found.path, &name)?, source) {
         (None, Some(source)) => attribute(source, &name)?,
         (value, _) => value,

@@ -1,7 +1,8 @@
 //! The commands that manage files, such as `kos seal`, `kos quota`, `kos snap` and `kos restore`. They use
 //! only ordinary file operations on the mount, and so have exactly the permissions of the calling user.
 //!
-//! Access to files under a mount, shared by the commands that manage them: extended attributes and directory walks.
+//! Most submodules implement one command. This module has their shared helpers, which find a path's mount,
+//! read extended attributes and walk directories.
 
 pub(crate) mod du;
 pub(crate) mod history;
@@ -35,7 +36,8 @@ pub(crate) struct Located {
     pub(crate) mount: PathBuf,
 }
 
-/// Finds the kosfs mount of a path. Any other filesystem would silently store kosfs attributes, so it is refused.
+/// Finds the kosfs mount that contains a path. Fails for a path on another filesystem, which would store
+/// kosfs's extended attributes without acting on them.
 pub(crate) fn locate(given: &Path) -> Outcome<Located> {
     let path = given.canonicalize().map_err(|error| Failure::io("access", given, &error))?;
     let table = mounts::table().map_err(|error| Failure::io("find the mount of", given, &error))?;

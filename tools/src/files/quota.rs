@@ -94,7 +94,8 @@ pub(crate) fn run(args: &Quota) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Sets the limits that were given and keeps the other limit, or removes both.
+/// Changes the byte and inode limits of a quota. A limit that `args` omits keeps its value. `--remove`
+/// removes both limits.
 fn change(mount: &Path, owner: &Owner, args: &Quota) -> Outcome<()> {
     let (path, name, shown) = match owner {
         Owner::User(uid) => {
@@ -134,7 +135,8 @@ pub(crate) fn accounts(mount: &Path) -> Outcome<Vec<Account>> {
 }
 
 impl Account {
-    /// Parses `user UID` or `tree PATH`, followed by `bytes N inodes N` and the limits. Other lines hold totals.
+    /// Parses a line of `sys/usage`: `user UID` or `tree PATH`, then `bytes N inodes N` and the limits.
+    /// Returns `None` for the other lines, which hold totals.
     fn parse(line: &str, mount: &Path) -> Option<Self> {
         let (name, numbers) = line.split_at(line.rfind(" bytes ")?);
         let owner = match name.split_once(' ')? {

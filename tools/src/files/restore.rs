@@ -78,7 +78,8 @@ fn restore_missing(from: &Path, to: &Path) -> Outcome {
 
 /// Restores one file or directory. Returns the new path of the version that it replaced, if any.
 fn restore_path(from: &Path, to: &Path, survey: &Survey) -> Outcome<Option<PathBuf>> {
-    // Process IDs repeat, and an earlier restore may have left a user's files under its temporary name.
+    // Put the time into the temporary name to make it unique. Process IDs repeat, and an earlier restore with
+    // the same process ID may have left a user's files under its temporary name.
     let nanos = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
     let part = to.with_file_name(format!(".kos-restore-{}-{nanos}", std::process::id()));
     copy(from, &part, survey).map_err(|error| discard(&part, to, &error))?;
@@ -87,7 +88,7 @@ fn restore_path(from: &Path, to: &Path, survey: &Survey) -> Outcome<Option<PathB
 
 /// Removes the copy at `part`, and describes the error that made it useless.
 fn discard(part: &Path, to: &Path, error: &io::Error) -> Failure {
-    // Ignore a failure to remove it, because the original error matters more.
+    // Ignore a failure to remove the copy, because `error` matters more to the user.
     let is_dir = fs::symlink_metadata(part).is_ok_and(|found| found.is_dir());
     drop(if is_dir { fs::remove_dir_all(part) } else { fs::remove_file(part) });
     match to.parent() {
@@ -100,8 +101,9 @@ fn discard(part: &Path, to: &Path, error: &io::Error) -> Failure {
     }
 }
 
-/// Copies a tree with `cp --archive`, which preserves attributes and shares the data through
-/// copy_file_range(2). `--update` makes it skip the files that were linked beforehand.
+/// Copies a tree out of a snapshot. Files that still exist unchanged are hard-linked first, and `cp --update`
+/// skips them. `cp --archive` copies the rest with their attributes, and shares their data with the snapshot
+/// through copy_file_range(2).
 fn copy(from: &Path, to: &Path, survey: &Survey) -> io::Result<()> {
     let dir = to.parent().unwrap_or_else(|| Path::new("/"));
     fs::metadata(dir)?;
@@ -134,7 +136,7 @@ fn count(top: &Path) -> u64 {
         progress.update(total, 0);
         Ok(())
     });
-    // cp reports the directories that cannot be read.
+    // Do not report a failed walk, because `cp` will report the unreadable directories later.
     walked.map_or(0, |()| total)
 }
 
@@ -149,8 +151,10 @@ fn copy_seals(from: &Path, to: &Path) -> io::Result<()> {
     })
 }
 
-/// Moves `part` to `to` with `rename`. An existing `to` is swapped out atomically, so that the path always
-/// exists, and its new name is returned. After the swap `part` is the user's version, and is never removed.
+/// Moves the restored copy from its temporary path `part` to `to`, using `rename`.
+///
+/// If `to` exists, the two are swapped atomically, so that `to` is never missing. `part` then holds the
+/// user's replaced version and must never be removed. Returns the final path of the replaced version.
 fn move_into_place(
     part: &Path,
     to: &Path,
@@ -163,7 +167,8 @@ fn move_into_place(
     }
     rename(to, RenameFlags::EXCHANGE).map_err(|error| match error {
         Errno::ACCESS | Errno::PERM | Errno::INVAL | Errno::XDEV => discard(part, to, &error.into()),
-        // The swap may have happened although its reply was lost.
+        // Keep `part` after any other error. The swap may have succeeded with only its reply lost, in which
+        // case `part` holds the user's version.
         _ => Failure::new(format!(
             "cannot restore {}: {error}; either the current or the restored version is at {}",
             to.display(),

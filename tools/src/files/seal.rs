@@ -93,8 +93,9 @@ impl SealWalker {
     }
 }
 
-/// Whether `path` is an empty file whose name ends in `.lock`. Programs such as uv open it for writing even if
-/// they change nothing. A list of dependencies, such as `uv.lock`, is not empty.
+/// Whether `path` is an empty file whose name ends in `.lock`. `kos seal -r` skips such files, because
+/// programs such as uv open them for writing even when they change nothing. Dependency lists such as
+/// `uv.lock` are not empty, and so do not match.
 pub(crate) fn is_lock_file(path: &Path) -> bool {
     path.as_os_str().as_encoded_bytes().ends_with(b".lock")
         && fs::metadata(path).is_ok_and(|file| file.len() == 0)

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// Nodes do not cache smaller files; only the page cache holds them.
+/// The size of the smallest file that nodes cache. Smaller files are held only by the kernel's page cache.
 pub(crate) const CACHED_BYTES_MIN: u64 = 64 << 10;
 /// The maximum number of files that one command handles.
 const FILES_MAX: usize = 1_000_000;

@@ -16,8 +16,10 @@ pub(crate) struct JobRef {
     pub(crate) task: Option<u32>,
 }
 
-/// Finds a job by its ID, by the name of its submitted file, or by its `name` key. A name selects the caller's
-/// newest match, or else anyone's. Resolve a name only once, because a later job can reuse it.
+/// Finds a job by its ID, by the name of its submitted file, or by its `name` key.
+///
+/// A name selects the current user's newest matching job. If that user has none, it selects the newest match
+/// of any user. Callers should resolve a name only once, because a later job can reuse it.
 pub(crate) fn find(tree: &JobsDir, word: &str) -> Outcome<JobHandle> {
     match find_task(tree, word)? {
         JobRef { job, task: None } => Ok(job),
@@ -70,7 +72,8 @@ const fn whole_job(job: JobHandle) -> JobRef {
     JobRef { job, task: None }
 }
 
-/// Finds an array task by its own ID. Task IDs follow the ID of their array job.
+/// Finds an array task by its numeric task ID. An array's tasks are numbered right after the job itself, so
+/// the task can belong only to the job with the next lower ID.
 fn by_task_id(tree: &JobsDir, id: u64) -> Option<JobRef> {
     let job = tree.job(tree.ids(".").ok()?.into_iter().filter(|&other| other < id).max()?);
     let status = job.status().ok()?;
@@ -111,7 +114,8 @@ fn by_job_name(tree: &JobsDir, name: &str) -> Option<JobHandle> {
     best_match(tree, name, true).ok()?
 }
 
-/// Returns the caller's newest job that `kos ps` lists under `name`, or else anyone's.
+/// Returns the current user's newest job named `name`. If that user has none, returns the newest such job of
+/// any user.
 fn best_match(tree: &JobsDir, name: &str, includes_finished: bool) -> Outcome<Option<JobHandle>> {
     let (jobs, _) = ps::find(tree, includes_finished, LISTED_MAX)?;
     let named = jobs.iter().filter(|job| job.display("name") == name).map(|job| tree.job(job.count("id")));

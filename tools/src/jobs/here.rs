@@ -3,7 +3,8 @@
 use crate::cli::{Failure, Outcome, print_error};
 use std::path::Path;
 
-/// The job finds the directory through `KOS_MOUNT`, because the mount point can differ between machines.
+/// A shell script that changes to the directory `$1` and runs the remaining arguments. `$1` is relative to
+/// `KOS_MOUNT`, because the mount point can differ between machines.
 const CHANGE_DIRECTORY: &str = r#"cd "$KOS_MOUNT/$1" && shift && exec "$@""#;
 
 /// Returns a command that runs `command` in the current directory, which must be under `mount`.
@@ -25,7 +26,8 @@ pub(super) fn wrap(mount: &Path, command: &[String]) -> Outcome<Vec<String>> {
 
 /// Warns about the first word that names a file relative to the current directory, which the job will not find.
 pub(super) fn warn_about_relative_paths(command: &[String]) {
-    // A command that is told the current directory usually changes to it by itself.
+    // Do not warn if an argument names the current directory, because such a command usually changes to that
+    // directory itself.
     let names_current = |current: std::path::PathBuf| command.iter().any(|word| Path::new(word) == current);
     if std::env::current_dir().is_ok_and(names_current) {
         return;

@@ -119,8 +119,8 @@ pub(super) fn print(bytes: &[u8]) -> Outcome<bool> {
     }
 }
 
-/// Sleeps for one poll interval. Returns false if stdout's reader closes the pipe, which no write would
-/// detect while the job prints nothing.
+/// Sleeps for one poll interval, and returns false if stdout's reader closes the pipe. Without this check, a
+/// closed pipe would go unnoticed for as long as the job prints nothing.
 pub(super) fn pause() -> bool {
     let out = io::stdout();
     let mut watched = [PollFd::new(&out, PollFlags::empty())];

@@ -8,7 +8,8 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::PathBuf;
 
-/// The number of tasks whose output is merged; also the largest number of ranks.
+/// The maximum number of tasks whose output can be merged. It equals the limit on the ranks (processes) of a
+/// distributed job.
 const TASKS_MAX: u64 = 1024;
 
 /// One output file. It is opened for each read, so that many tasks need no more than one descriptor.
@@ -19,7 +20,8 @@ struct Source {
     offset: Option<u64>,
 }
 
-/// `task` is the position of the only task to print.
+/// Prints the job's output files as one stream. If `task` is set, prints only the task at that zero-based
+/// position in the job.
 pub(super) fn run(job: &JobHandle, task: Option<u32>, args: &Logs) -> Outcome {
     let mut sources = sources(job, task, args)?;
     loop {
@@ -65,7 +67,8 @@ fn sources(job: &JobHandle, task: Option<u32>, args: &Logs) -> Outcome<Vec<Sourc
             };
             let prefix =
                 if args.label { format!("{}: ", array.number(task.unwrap_or(0))) } else { String::new() };
-            // Without the `error` key, both streams of a task are in one file.
+            // Do not add the same file twice. A task's stdout and stderr share one file unless the job sets
+            // the `error` key.
             if sources.last().is_none_or(|last| last.path != path) {
                 sources.push(Source { path, prefix, offset: None });
             }

@@ -258,7 +258,8 @@ mod tests {
 
     #[test]
     fn every_job_key_of_a_program_is_an_option() {
-        // The command and its arguments follow `--`, and a kernel replaces the command.
+        // Some keys have no option. `command` and `args` are given after `--`, and the keys for compute
+        // kernels apply only to jobs without a command.
         let is_option = |key: &&str| !["command", "args"].contains(key) && !KERNEL_KEYS.contains(key);
         let mut keys: Vec<&str> = KEYS.split(", ").filter(is_option).collect();
         let mut options: Vec<&str> = job_options().map(|(_, option)| option.key).collect();

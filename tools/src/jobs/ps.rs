@@ -82,7 +82,8 @@ pub(super) fn run(args: &Ps) -> Outcome {
 /// Returns the status of at most `max` jobs, and the number of jobs omitted. `all` includes finished jobs.
 pub(crate) fn find(tree: &JobsDir, all: bool, max: usize) -> Outcome<(Vec<StatusFields>, usize)> {
     let mut listed = BTreeMap::new();
-    // Read the views in lifecycle order, so that a job that advances meanwhile is not missed.
+    // List the per-state directories in the order in which jobs pass through them, so that a job that
+    // advances to its next state meanwhile is not missed.
     for (view, _) in &JOBS_VIEWS[..if all { JOBS_VIEWS.len() } else { UNFINISHED_VIEWS }] {
         listed.extend(tree.ids(view)?.into_iter().map(|id| (id, *view)));
     }

@@ -17,17 +17,20 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How long to wait for a file of the same name that no running submission has locked.
+/// How long to wait when the job's file name is taken by an unlocked file. A running submission keeps its
+/// file locked, so an unlocked file is abandoned or belongs to another program.
 const UNLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest total wait for a name. By default, a mount waits equally long for a leader.
+/// The longest total wait for the job's file name to become free. It matches the default time for which a
+/// mount waits for a cluster leader.
 const NAME_IN_USE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The longest delay between two attempts to take a name.
+/// The longest delay between attempts to create a job file whose name is in use.
 const NAME_POLL_MAX: Duration = Duration::from_millis(250);
-/// The sticky bit marks the files that [`submit`] writes. Other programs may take any time to write theirs.
+/// The sticky bit, which marks the job files that [`submit`] creates. Only marked files are ever removed as
+/// abandoned, because other programs may take arbitrarily long to write a job file.
 const SUBMISSION: u32 = 0o1000;
 const POLL: Duration = Duration::from_millis(5);
-/// How long to wait for a job to leave the state `new`. The kernel reports the last close only after close(2)
-/// has returned.
+/// How long to wait for a job to leave the state `new`. The job does so when the kernel reports the last
+/// close of the job file, which happens only after close(2) has returned.
 const LISTED_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn run(args: &Submit) -> Outcome {
@@ -127,7 +130,7 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
         Some(why) => refused(format!("refused: {}", why.trim_end())),
         None => failed(e),
     })?;
-    // Closing the first descriptor has released the lock.
+    // Lock the file again, because closing any descriptor of a file releases the process's POSIX lock on it.
     lock(&last).map_err(withdraw)?;
     let Some(job) = tree.named(Path::new(name)) else {
         fs::remove_file(&job_file).map_err(failed)?;
@@ -135,7 +138,9 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
             "names like .*, *~, *.tmp and *.part mark unfinished files; choose another name".to_owned(),
         ));
     };
-    // If this mount was fenced, another submission may have removed the file as abandoned, and `job` may be that submission's.
+    // Check that the job file still exists. If the leader fenced this mount (cut it off as unresponsive), the
+    // lock was lost. Another submission may then have replaced the file, and `job` may be that submission's
+    // job.
     if last.metadata().map_err(failed)?.nlink() == 0 {
         return Err(refused(format!(
             "{} was removed during the submission; submit the job again",
@@ -151,12 +156,15 @@ fn lock(file: &File) -> io::Result<()> {
     Ok(fcntl_lock(file, FlockOperation::NonBlockingLockExclusive)?)
 }
 
-/// Whether another process has locked a job file. The lock is only tested, because taking it would cost a fenced
-/// mount all its locks and buffered writes.
+/// Whether another process has locked a job file.
+///
+/// This tests the lock without taking it. The holder's mount may be fenced (cut off as unresponsive), and
+/// taking the lock would make that mount lose all its locks and buffered writes.
 fn is_locked(path: &Path) -> io::Result<bool> {
     match File::open(path) {
         Ok(file) => Ok(fcntl_getlk(&file, &Flock::from(FlockType::WriteLock))?.is_some()),
-        // The file belongs to another user, so this process cannot remove it either.
+        // Treat another user's unreadable file as unlocked. This is safe, because this process cannot remove
+        // that file either.
         Err(e) if e.kind() == ErrorKind::PermissionDenied => Ok(false),
         Err(e) => Err(e),
     }
@@ -172,7 +180,8 @@ fn create(path: &Path, mode: u32) -> io::Result<File> {
             Err(e) if e.kind() == ErrorKind::AlreadyExists && start.elapsed() < NAME_IN_USE_TIMEOUT => e,
             other => return other,
         };
-        // Only the pauses count, because an outage or overload that delays these calls delays the writer too.
+        // Count only the sleeps in `waited`, not the time spent in filesystem calls. An outage or overload
+        // that delays those calls also delays the file's writer, and must not make the file look abandoned.
         let pause = (start.elapsed() / 20).clamp(POLL, NAME_POLL_MAX);
         sleep(pause);
         waited += pause;

@@ -33,7 +33,8 @@ impl Label {
 }
 
 impl SlurmJob {
-    /// Returns the value of an option that only labels the job. A job that was removed meanwhile has none.
+    /// Returns the partition, account or QOS that the job's script sets. kosfs treats these Slurm options
+    /// only as labels. Returns `None` if the option is not set or the job has been removed.
     pub(super) fn label(&self, tree: &JobsDir, label: Label) -> Option<&str> {
         label_of(
             self.script.get_or_init(|| tree.job(self.status.count("id")).read("spec").unwrap_or_default()),
@@ -41,14 +42,15 @@ impl SlurmJob {
         )
     }
 
-    /// Returns the job's specification. Falls back to the default if it cannot be read, for example because
-    /// another version accepted it.
+    /// Returns the job's specification, or a default specification if reading or parsing fails. Parsing can
+    /// fail if another version of kosfs accepted the job.
     pub(super) fn spec(&self, tree: &JobsDir) -> &Spec {
         self.spec.get_or_init(|| tree.job(self.status.count("id")).spec().unwrap_or_default())
     }
 }
 
-/// The value of the last such option in a script's head, where `sbatch` also records its own options.
+/// Returns the last value of the given `#SBATCH` option in a script's leading comments. This also covers
+/// command-line options, because `sbatch` appends them to those comments.
 fn label_of(script: &str, Label(short, long): Label) -> Option<&str> {
     let head = script.lines().map(str::trim).take_while(|line| line.is_empty() || line.starts_with('#'));
     let options = head.filter_map(|line| line.strip_prefix("#SBATCH")?.split(" #").next());

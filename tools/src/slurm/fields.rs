@@ -194,7 +194,8 @@ impl<'a> FieldFormatter<'a> {
             return Vec::new();
         };
         let job = &entry.job.status;
-        // Only a job with ranks has this file.
+        // A distributed job lists the hosts of its processes in its `hosts` file. Other jobs have no such
+        // file.
         if entry.task.is_none()
             && job.count("tasks") > 1
             && let Ok(ranks) = self.tree.job(job.count("id")).read("hosts")

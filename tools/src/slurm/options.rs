@@ -37,8 +37,11 @@ impl ParsedArgs {
         Ok(())
     }
 
-    /// Takes the options that the command line omits from environment variables. `variables` lists pairs such
-    /// as `TIMELIMIT=time`. A name alone, such as `JOB_NAME`, stands for the option `job-name`.
+    /// Fills in options from environment variables whose names start with `prefix`. Options on the command
+    /// line take precedence.
+    ///
+    /// `variables` maps variables to options, as in `TIMELIMIT=time`. A name alone, such as `JOB_NAME`,
+    /// stands for the option `job-name`.
     pub(super) fn add_environment(&mut self, known: &str, prefix: &str, variables: &str) {
         for pair in variables.split_whitespace() {
             let (variable, name) = pair.split_once('=').unwrap_or((pair, pair));

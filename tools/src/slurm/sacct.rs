@@ -51,7 +51,8 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         let start = parse_time(start, formatter.now)?;
         entries.retain(|entry| timestamp(entry, "ended").is_none_or(|ended| ended >= start));
     }
-    // `now` includes all jobs, even if the leader's clock is ahead of this machine's.
+    // Skip the filter for `--endtime=now`. It would hide new jobs if the leader's clock is ahead of this
+    // machine's.
     if let Some(end) = parsed.value("endtime").filter(|end| *end != "now") {
         let end = parse_time(end, formatter.now)?;
         entries.retain(|entry| timestamp(entry, "submitted").is_none_or(|submitted| submitted <= end));

@@ -135,8 +135,9 @@ fn with_options(script: &str, name: &str, parsed: &ParsedArgs, mount: &Path) -> 
     let chdir = requested.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref());
     let current_dir = std::env::current_dir().unwrap_or_default();
     let work_dir = chdir.map_or_else(|| current_dir.clone(), |chdir| current_dir.join(chdir));
-    // Jobs cannot write outside these directories. A job that starts elsewhere keeps its output in its own
-    // job directory.
+    // Put the output files in the working directory only if the job can write there. That directory must be
+    // under the mount's `mem` or `home`, and the job's `reads` and `writes` settings must allow the write.
+    // Otherwise the output stays in the job's directory under `jobs`.
     let is_unrestricted = requested.reads.is_empty() && requested.writes.is_empty();
     let may_write = is_unrestricted || requested.writes.iter().any(|dir| work_dir.starts_with(dir));
     if may_write && ["mem", "home"].iter().any(|dir| work_dir.starts_with(mount.join(dir))) {

@@ -29,7 +29,8 @@ fn refuse_unsupported(parsed: &ParsedArgs) -> SlurmResult {
     Ok(())
 }
 
-/// Asks on standard input. Any answer but yes, and the end of the input, keeps the job.
+/// Asks the user whether to cancel `job`. Returns true only for `y` or `yes`. The end of the input counts as
+/// no.
 fn confirms(job: &str) -> SlurmResult<bool> {
     print_line(format_args!("Cancel job_id={job} [y/n]?"));
     let mut answer = String::new();

@@ -91,7 +91,8 @@ fn show_nodes(tree: &JobsDir, list: &str, separator: &str) -> SlurmResult {
     Ok(())
 }
 
-/// A partition is only a label, so every partition has all nodes.
+/// Prints a Slurm partition. The output always lists all nodes, because kosfs treats a partition only as a
+/// label on jobs.
 fn show_partition(tree: &JobsDir, name: &str, separator: &str) -> SlurmResult {
     let workers = sinfo::workers(tree)?;
     let nodes = workers.iter().map(|worker| &*worker.name).collect::<Vec<_>>().join(",");

@@ -32,7 +32,7 @@ impl Worker {
         self.name == name || self.host == name
     }
 
-    /// An empty list includes every worker.
+    /// Whether `names` contains this worker's name or host name. An empty list matches every worker.
     pub(super) fn is_among(&self, names: &[String]) -> bool {
         names.is_empty() || names.iter().any(|name| self.is_named(name))
     }
@@ -70,7 +70,8 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     Ok(())
 }
 
-/// What distinguishes the rows: the name with `--Node`, the state, and the number of cores with `--exact`.
+/// Workers with the same key share an output row. The key is the worker's name (only with `--Node`), its
+/// state, and its number of cores (only with `--exact`).
 type GroupKey = (Option<String>, &'static str, Option<u64>);
 
 fn groups(workers: Vec<Worker>, parsed: &ParsedArgs) -> Result<BTreeMap<GroupKey, WorkerGroup>, String> {

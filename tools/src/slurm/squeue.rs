@@ -81,13 +81,14 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
 
 /// Sorts by format letters, each with an optional `+` or `-` for the direction.
 fn sort(entries: &mut [SlurmEntry], keys: &[&str], formatter: &FieldFormatter<'_>) -> Result<(), String> {
-    // The sort is stable, so the first key is applied last.
+    // Sort once per key, in reverse order. Each sort is stable, so the first key ends up taking precedence.
     for key in keys.iter().rev() {
         let letter = key.trim_start_matches(['+', '-']).parse().ok();
         let (field, _) = letter.and_then(by_letter).ok_or_else(|| format!("error: cannot sort by {key}"))?;
         let field = if field == Field::Id { Field::Number } else { field };
         let rank = |entry: &SlurmEntry| {
-            // Of two numbers or durations, the longer text is the larger. Words such as UNLIMITED come last.
+            // Compare numbers and durations by length first, so that 9 sorts before 10. Words such as
+            // UNLIMITED come last.
             let value = formatter.value(entry, field);
             (if value.starts_with(|c: char| c.is_ascii_digit()) { value.len() } else { usize::MAX }, value)
         };

@@ -1,5 +1,6 @@
-//! Finds the files that a restore can link instead of copying. A link keeps the file's other hard links, and
-//! does not count against a quota again.
+//! Finds the live files that have not changed since a snapshot, so that a restore can hard-link them instead
+//! of copying them. Unlike a copy, a link still shares its inode with the file's other names, and does not
+//! count against a quota again.
 
 use crate::cli::{Failure, Outcome};
 use crate::files::snap::have_same_attributes;
@@ -21,7 +22,7 @@ type PathPair = (PathBuf, PathBuf);
 /// How a tree differs from its version in a snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
-    /// Current files that equal a file of the snapshot, by that file's inode number.
+    /// Maps the inode number of a file in the snapshot to the path of an identical live file.
     reusable: HashMap<u64, PathBuf>,
     /// The topmost entries that only the snapshot has.
     pub(super) missing: Vec<PathPair>,
@@ -68,7 +69,8 @@ impl Survey {
         Ok(())
     }
 
-    /// Records that `from` was restored to `to`, so that other names of its files become hard links.
+    /// Records that `from` was restored to `to`. If one of the restored files has more hard links in the
+    /// snapshot, those names are later linked to the restored file instead of copied.
     pub(super) fn add_restored(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         each_file(from, to, |_, old, to| {
             self.reusable.extend((old.nlink() > 1).then(|| (old.ino(), to.to_owned())));
@@ -84,7 +86,7 @@ impl Survey {
             DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
             match rustix::fs::link(current, to) {
                 Ok(()) => linked += 1,
-                // The file is copied instead.
+                // Skip a file that cannot be linked. The caller will copy it instead.
                 Err(Errno::PERM | Errno::XDEV | Errno::MLINK | Errno::NOENT) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -122,7 +124,8 @@ fn is_unchanged((from, old): (&Path, &Metadata), (to, new): (&Path, &Metadata)) 
     if identity(old) != identity(new) {
         return Ok(false);
     }
-    // Every modification changes the ctime, but so does adding or removing a link.
+    // An equal ctime proves that the file is unchanged. If the ctime differs, compare the attributes and
+    // contents, because merely adding or removing a hard link also changes the ctime.
     Ok((old.ctime(), old.ctime_nsec()) == (new.ctime(), new.ctime_nsec())
         || have_same_attributes((from, old), (to, new))? && have_same_contents(from, to)?)
 }

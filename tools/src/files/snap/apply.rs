@@ -27,7 +27,8 @@ struct ResolvedEntry {
 /// The file that the stream's data operations currently apply to.
 struct CurrentFile {
     name: ResolvedEntry,
-    /// Opened at the first modification, so that a file that was only renamed stays sealed.
+    /// The descriptor for writing, opened only at the first modification. Opening it requires unsealing the
+    /// file (making it mutable), and a file that was only renamed should stay sealed.
     writer: Option<File>,
 }
 

@@ -60,7 +60,8 @@ pub(super) fn read(path: &Path, found: &Metadata) -> io::Result<Attributes> {
     for name in names(path)? {
         extended.extend(value(path, &name)?.map(|value| (name, value)));
     }
-    // Reverse order applies ACLs after user attributes, because an ACL may remove the owner's write access.
+    // Sort the names in reverse, so that the receiver sets `user.*` attributes before ACLs (`system.*`).
+    // Setting a user attribute needs write access, which an ACL may take from the owner.
     extended.sort_unstable_by(|one, other| other.cmp(one));
     Ok(Attributes {
         mode: found.mode() & 0o7777,
@@ -110,8 +111,8 @@ pub(super) fn apply(path: &Path, wanted: &Attributes) -> io::Result<()> {
         owned => owned.map(|()| wanted.mode)?,
     };
     grant_owner_access(path)?;
-    // Unseal without checking first, because a `seal=on-close` policy may be about to seal the file that was
-    // just closed.
+    // Unseal the file even if it is not sealed yet. It was just closed, so a `seal=on-close` policy may be
+    // about to seal it (make it immutable).
     if !wanted.is_sealed && fs::symlink_metadata(path)?.is_file() {
         unseal(path)?;
     }

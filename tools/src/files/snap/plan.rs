@@ -9,8 +9,8 @@
 use super::tree::SnapshotEntry;
 use std::collections::{HashMap, HashSet};
 
-/// One step of a plan. The numbers are entry indexes: into the old tree before the first `Turn`, which ends a
-/// phase, and into the new tree after it.
+/// One step of a plan. `Turn` marks the end of a phase. The numbers are indexes of directory entries. They
+/// refer to the old tree in the first phase, and to the new tree afterwards.
 ///
 /// The `Debug` text is hashed to identify a plan, so renaming a variant prevents interrupted transfers from
 /// resuming.
@@ -48,7 +48,8 @@ pub(super) fn plan(old: &[SnapshotEntry], new: &[SnapshotEntry]) -> Vec<PlanStep
         new.iter().zip(&added).filter(|(_, added)| **added).map(|(new, _)| new.ino).collect();
     let mut steps = Vec::new();
     for (nth, entry) in old.iter().enumerate().rev() {
-        // Hold an inode only once, through its last link, which this reverse loop visits first.
+        // An inode that gets a new name is kept in a temporary directory meanwhile (`Hold`). If it has
+        // several hard links, do this only for the last link, which this reverse loop visits first.
         let is_held = named.contains(&entry.ino) && before.get(&entry.ino) == Some(&nth);
         steps.extend(is_held.then_some(PlanStep::Hold(nth)));
         steps.extend((removed[nth] && !(is_held && entry.is_dir)).then_some(PlanStep::Remove(nth)));

@@ -52,8 +52,8 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
         })?;
         sender.at = StreamPosition { step: sender.at.step + 1, byte: 0 };
     }
-    // If a snapshot was deleted and recreated under the same name during the transfer, the stream may mix
-    // data from both.
+    // Fail if a snapshot was deleted and recreated under the same name during the transfer, because the
+    // stream may then mix data from the deleted snapshot and its replacement.
     for sent in head.since.iter().chain([&head.snapshot]) {
         if find(mount, OsStr::from_bytes(&sent.name))?.0 != *sent {
             return Err(Failure::new(format!(
