@@ -26,8 +26,8 @@ const SCAN: usize = 256;
 pub(super) struct ActiveJob {
     pub(super) job: Job,
     pub(super) spec: Spec,
-    /// Why the job cannot run, for example because another version accepted a specification that this version
-    /// cannot parse. Its tasks fail with this error when they start.
+    /// Why the job cannot run. For example, another kosfs version may have accepted a job file that this
+    /// version cannot parse. The job's tasks fail with this error when they start.
     pub(super) spec_error: Option<Error>,
     pub(super) request: Arc<SchedRequest>,
     /// The port of the service's address, if the job is a service.
@@ -157,8 +157,8 @@ impl ActiveJobs {
         }
         let workload = spec.kernel.as_mut().map(|kernel| {
             let device = kernel.choose(spec.gpus, |workload| memory.learned_ms(workload));
-            // Only the choice of the CPU is fixed here. Otherwise the kernel program checks at run time
-            // whether it has a GPU.
+            // If the CPU was chosen, store that choice. Otherwise keep the job's setting, and let
+            // `kos-kernel` check at run time whether it has a GPU.
             if device == Device::Cpu {
                 kernel.device = device;
             }

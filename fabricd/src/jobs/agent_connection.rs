@@ -1,8 +1,9 @@
-//! The leader's side of an agent's connection.
+//! The leader's side of the connection to an agent, the process that runs job tasks on a machine.
 //!
-//! A closed connection does not mean that the agent's tasks are lost, because the agent may reconnect. A
-//! colocated agent's tasks count as lost when its lock file is released. A remote agent's tasks count as lost
-//! when its lease expires, by which time its launcher has stopped them.
+//! A closed connection does not mean that the agent's tasks are lost, because the agent may reconnect. If the
+//! agent is on the leader's machine (colocated), its tasks count as lost when its lock file is released. A
+//! remote agent's tasks count as lost when its lease expires. By then the launcher process that started those
+//! tasks has stopped them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -57,8 +58,9 @@ pub fn serve(
     // Close the outbox before the agent's attempts can be reassigned, so that the agent receives no further
     // commands.
     outbox.close();
-    // An agent that closed the connection may have done so while this process was paused, so its full grace
-    // period starts now.
+    // Choose when the wait for the agent to reconnect begins. After a timeout, count from the last message.
+    // Otherwise count from now, because the agent may have closed the connection while this process was
+    // paused.
     let has_timed_out = served.as_ref().is_err_and(|e| e.kind() == Kind::TimedOut);
     workers.disconnected(id, if has_timed_out { last_contact } else { Instant::now() });
     served

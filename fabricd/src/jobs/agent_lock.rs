@@ -1,6 +1,8 @@
-//! A lock file in the data directory that shows whether a colocated agent or any of its tasks is still alive.
-//! The agent's launcher holds the lock until it exits, so a restarted daemon knows for certain, however long
-//! it was down.
+//! A lock file in the data directory that shows whether a job agent on this machine, or any of its tasks, is
+//! still alive.
+//!
+//! The launcher, the process that starts the agent's tasks, holds the lock until it exits. A restarted daemon
+//! can therefore tell for certain whether tasks may still be running, however long the daemon was down.
 
 use std::fs::File;
 use std::io;

@@ -18,7 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The exit status recorded for an attempt whose worker or output was lost. It is the status of a process
 /// killed by SIGKILL.
 pub const EXIT_LOST: i32 = 128 + 9;
-/// The start of the reason with which an agent reports that an attempt's output may be incomplete.
+/// The prefix of the exit reason that an agent reports when an attempt's output may be incomplete.
 pub const OUTPUT_LOST: &str = "its output may be incomplete";
 
 /// The interval at which an agent renews its lease.
@@ -27,13 +27,15 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 pub const LEASE_MARGIN: Duration = Duration::from_millis(500);
 /// The leader drops the connection of a colocated agent that sends nothing for this long.
 const COLOCATED_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The lease of a remote agent. It lets a dead machine's jobs restart elsewhere within ten seconds, even if
-/// that machine was the leader: a failover takes two seconds, and the new leader then waits for one lease
-/// period.
+/// How long an agent on another machine may run its tasks without renewing its lease.
+///
+/// The value lets a dead machine's jobs restart elsewhere within ten seconds, even if that machine was the
+/// leader. A failover takes two seconds, and the new leader then waits for one lease period.
 const REMOTE_LEASE: Duration = Duration::from_secs(7);
-/// How long a colocated agent's lease lasts beyond the end of the leader's own lease.
+/// How long the lease of an agent on the leader's machine outlasts the leader's lease.
 const COLOCATED_GRACE: Duration = Duration::from_secs(4);
-/// The maximum part of the leader's remaining lease that is added to a colocated agent's lease.
+/// The lease of an agent on the leader's machine is the time left on the leader's lease plus
+/// `COLOCATED_GRACE`. This constant caps the first term.
 const LEADER_LEASE_MAX: Duration = Duration::from_secs(3);
 
 /// Returns how long an agent may send nothing before its connection counts as lost.
@@ -53,9 +55,11 @@ pub fn lease(is_remote: bool, lease_remaining: Duration) -> Duration {
     }
 }
 
-/// Returns how long a new leader waits, from its start, before it reassigns the attempts of an agent that has
-/// not reconnected. `is_remote` is true for a remote agent. The previous leader's colocated agent needs a
-/// shorter wait, because its lease was tied to that leader's.
+/// Returns how long a new leader waits for an agent to reconnect before it reassigns the agent's attempts.
+/// The wait counts from the new leader's start.
+///
+/// `is_remote` is false for an agent on the previous leader's machine. The wait is then shorter, because that
+/// agent's lease ends at most `COLOCATED_GRACE` after the previous leader's lease.
 #[must_use]
 pub fn takeover_wait(is_remote: bool) -> Duration {
     detection_time(if is_remote { REMOTE_LEASE } else { COLOCATED_GRACE })

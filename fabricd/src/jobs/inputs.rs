@@ -33,11 +33,12 @@ struct CachedBytes {
     weighted: u64,
 }
 
-/// The sealed files under one input path, and how much of them each machine caches.
+/// The sealed (immutable) files under one input path, and how many of their bytes each machine caches.
 struct InputPath {
     names: usize,
     files: Arc<[(Ino, u64)]>,
-    /// When the files were listed (`found`), and when their cached bytes were last counted (`seen`).
+    /// When the files were listed (`listed_at`), and when their cached bytes were last counted
+    /// (`counted_at`).
     listed_at: Instant,
     counted_at: Instant,
     cached_by_machine: BTreeMap<NodeId, CachedBytes>,
@@ -247,8 +248,9 @@ impl InputLocator {
         self.observed.borrow_mut().get_or_insert(observed);
     }
 
-    /// Samples the observed prefetch: returns the bytes transferred and the milliseconds elapsed since the
-    /// last sample, while it is still running.
+    /// Measures the prefetch that is being observed to estimate the transfer rate. Returns the bytes
+    /// transferred and the milliseconds elapsed since the last sample. Returns `None` if no sample is due, or
+    /// the prefetch is no longer running.
     pub(super) fn sample_prefetch(&self) -> Option<(u64, u64)> {
         let mut observed = self.observed.borrow_mut();
         let ObservedPrefetch { files, machine, cached, since } = observed.as_mut()?;

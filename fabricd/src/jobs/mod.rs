@@ -58,7 +58,8 @@ pub struct RunnerOptions {
     pub mount: PathBuf,
     /// Flushes a finished task's buffered writes.
     pub flush: Flush,
-    /// Detects a recently fenced mount, which may have lost a task's writes before they could be flushed.
+    /// Checks whether a mount was recently fenced, which means that the leader stopped accepting its writes.
+    /// Such a mount may have lost a task's buffered writes.
     pub was_fenced: WasFenced,
 }
 

@@ -22,8 +22,9 @@ use crate::committer::NodeState;
 use crate::jobs::agent_protocol::{EXIT_LOST, OUTPUT_LOST, idle_timeout, takeover_wait};
 use crate::jobs::workers::{Worker, WorkerEvent, Workers};
 
-/// A mount has committed any write older than this, unless it was fenced. Used to detect lost output for
-/// agents of release 0.1.0, which do not verify their output.
+/// The longest time for which a mount buffers a write before committing it. If a mount was fenced (barred
+/// from writing) within this time before a task ended, the task's output may be lost. The runner checks this
+/// only for agents of release 0.1.0, which do not verify their output.
 const WRITE_BUFFER_AGE_MAX: Duration = Duration::from_secs(15);
 
 /// The exit status of a task that could not be started, following the shell convention.
@@ -35,7 +36,8 @@ const SHUTDOWN_POLL: Duration = Duration::from_millis(5);
 /// If the wall clock gets this far ahead of the runner's monotonic clock, the runner treats the difference as
 /// a clock jump.
 const DRIFT_MS: u64 = 1000;
-/// The scheduler is shown at most one queued task of a job per core, plus this many.
+/// Limits the queued tasks of one job that are passed to the scheduler. The limit is the number of cores in
+/// the cluster plus this value.
 const QUEUE_LOOKAHEAD: usize = 8;
 
 /// Identifies a task by its job and its index.
@@ -208,8 +210,9 @@ impl RunnerState {
                 if is_inherited {
                     run.skip(u64::try_from(frozen_for.as_millis()).unwrap_or(0));
                 }
-                // Resend the intended state. The attempt may be frozen because the lease expired, or in
-                // favour of a task that has since ended.
+                // Tell the worker again whether the attempt should be running or frozen. The worker may have
+                // frozen the attempt when its lease expired, or to free cores for a task that has since
+                // ended.
                 let how = if run.since_ms.is_some() { AttemptCommand::Thaw } else { AttemptCommand::Freeze };
                 self.runs.insert(id(attempt), RunningAttempt { run, worker: worker_id });
                 self.workers().adjust_busy(worker_id, 1);
@@ -218,8 +221,9 @@ impl RunnerState {
                 stop(&worker, attempt, AttemptCommand::Force);
             }
         }
-        // A colocated agent holds the lock file, which proves that its predecessor's tasks have ended. A
-        // remote predecessor's tasks may still be stopping.
+        // If the agent is on this machine, mark the attempts that it did not report as lost. It holds the
+        // agent lock file, which proves that the tasks of any earlier agent with this name have ended. On
+        // another machine, such tasks may still be stopping.
         if !worker.is_remote {
             self.mark_lost(|run| run.worker == *name);
         }
@@ -375,8 +379,9 @@ impl RunnerState {
         }
     }
 
-    /// Splits jobs into tasks: spreads jobs that fit on no single node, and gives automatically sized compute
-    /// kernels one task per worker with a free slot.
+    /// Sets the task count of jobs whose size depends on the cluster. A job that fits on no single node is
+    /// spread across several nodes. A compute kernel with `parts = "auto"` gets one task for each worker that
+    /// has a free core.
     fn split_jobs(&mut self) -> Result<()> {
         let nodes = || self.workers().views().into_iter().map(|(_, node)| node).collect();
         for (id, parts) in self.active.to_spread(nodes) {
@@ -525,8 +530,11 @@ impl RunnerState {
         logged.and(synced)
     }
 
-    /// Returns the starts that must wait for a preempted attempt to exit: any start on that attempt's worker,
-    /// the preempted task's own restart, and the rest of any gang affected by those.
+    /// Returns the tasks in `wanted` that cannot start until a preempted attempt has exited:
+    ///
+    /// - tasks placed on the preempted attempt's worker;
+    /// - the preempted task itself;
+    /// - tasks that must start together with any of the above (a gang).
     fn held_back(&self, wanted: &[(TaskKey, SchedAction)], workers: &[u64]) -> BTreeSet<TaskKey> {
         let preempting: BTreeSet<u64> = self
             .runs
@@ -581,7 +589,8 @@ impl RunnerState {
         let (Some(worker), Some(entry)) = (self.workers().get(worker), self.active.jobs.get(&id)) else {
             return Ok(None);
         };
-        // New tasks start in index order, whichever of them the scheduler chose.
+        // Tasks must make their first start in index order. If the scheduler chose a later task, start the
+        // job's next unstarted task instead.
         let index = index.min(entry.job.tasks.started);
         let run = run((id, index), self.now_ms(), entry);
         let (inputs, node) = (self.inputs.resolve(&entry.job, &entry.spec), worker.node());

@@ -205,8 +205,9 @@ impl ServiceManager {
         over
     }
 
-    /// If only a lack of resources keeps the next instance of `job` from starting, returns the smallest set
-    /// of old instances on one worker whose removal lets it start.
+    /// Chooses old service instances to stop so that the next instance of the new version, `job`, can start.
+    /// Returns the smallest sufficient set of instances on one worker. Returns nothing unless a lack of
+    /// resources is the only obstacle.
     fn free_capacity<'a>(
         &mut self,
         (job, healthy): (JobId, usize),
@@ -216,8 +217,8 @@ impl ServiceManager {
     ) -> Vec<&'a Instance> {
         let new = || RollingUpdate { displaced: 0, healthy_at_last_drain: None, since: Instant::now() };
         let update = self.updates.entry(job).or_insert_with(new);
-        // Drain at most once per healthy new instance, so that a broken new version cannot take down all old
-        // instances.
+        // After stopping old instances to free resources, stop no more until another new instance is healthy.
+        // Otherwise a broken new version could take down all old instances.
         let waits = waits && update.healthy_at_last_drain < Some(healthy);
         let is_due = waits && update.since.elapsed() > CAPACITY_WAIT;
         if is_due || !waits {

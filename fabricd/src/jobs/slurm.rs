@@ -45,8 +45,8 @@ wait "$program"; status=$?
 for turn in {1..250}; do kill -0 "${kos_copies[@]}" || break; sleep 0.02; done
 exit "$status""#;
 
-/// Exports `srun` as a bash function. The mount's `bin/` is also first in `PATH`, but a login shell resets
-/// `PATH`.
+/// The environment variable that defines `srun` as a bash function. Having the mount's `bin/` first in `PATH`
+/// is not enough, because a login shell resets `PATH`.
 const SRUN_FUNCTION: (&str, &str) = ("BASH_FUNC_srun%%", r#"() { "$KOS_MOUNT"/bin/srun "$@"; }"#);
 /// The other Slurm commands that a bash script gets as functions, so that they work without `kos slurm`.
 const COMMANDS: [&str; 6] = ["sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol"];
@@ -161,10 +161,13 @@ pub(super) fn output_wrapper(
     // `fill` cannot fail, because the patterns were validated when the job was submitted.
     let file = |pattern| dir.join("work").join(fill(pattern, &of).unwrap_or_default());
     let files = [output, error].map(|pattern| file(pattern).to_string_lossy().into_owned());
-    // Slurm empties the files. Output of an earlier attempt or of another task of this job is kept.
+    // Truncate the output files as Slurm does, unless that could erase the output of an earlier attempt or of
+    // another task of this job.
     let is_fresh = attempt.number == 1 && spec.slurm.as_ref().is_some_and(|slurm| !slurm.appends);
     let is_alone = spec.array.batches() == 1 || spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
-    // `%b` repeats every ten tasks, and only array tasks have their own job IDs.
+    // Find out whether tasks share a file by expanding its pattern for a second task. Use the task number
+    // plus ten, because `%b` (the number's last digit) repeats every ten tasks. The job ID differs only in an
+    // array job, where each task has a separate ID.
     let (id, task) = (of.id + u64::from(job.reserved_ids), of.task.map(|task| task.wrapping_add(10)));
     let other = PatternValues { id, task, ..of };
     let truncates =

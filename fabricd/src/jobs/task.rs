@@ -16,9 +16,9 @@ use super::user::JobUser;
 use crate::jobs::agent_protocol::AgentInfo;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// The bash wrapper that starts an actor job in `work/`. It locks the actor's state file, and feeds the
-/// program the unanswered messages from `inbox`. Each line of stdout answers one message, so no other record
-/// of progress is needed.
+/// The bash wrapper that starts an actor, a long-running job that answers messages. The wrapper runs in
+/// `work/`, locks the actor's state file, and feeds the program the unanswered messages from `inbox`. Each
+/// line of stdout answers one message, so the line count shows where to resume.
 const ACTOR_WRAPPER: &str = r#"exec 9>>"$KOS_STATE" || exit 1
 flock -w 60 9 || { echo "actor: another process holds $KOS_STATE" >&2; exit 75; }
 exec "$@" < <(exec tail -s 0.05 -f -n "+$(($(wc -l < ../stdout) + 1))" ../inbox 9>&-)"#;
@@ -115,8 +115,9 @@ pub(super) fn build_task(
     }
 }
 
-/// Whether `dir`, relative to the mount, is usable as a working directory. Other directories are read-only,
-/// and a file written to `jobs/` itself would be submitted as a job.
+/// Whether `dir`, relative to the mount, is usable as a working directory. It must be in `mem/` or `home/`,
+/// or below a job's directory. A file written to `jobs/` itself would be submitted as a job, and the other
+/// directories are read-only.
 fn is_working_dir(dir: &Path) -> bool {
     let parts: Vec<_> = dir.iter().take(3).filter_map(OsStr::to_str).collect();
     match parts[..] {

@@ -128,8 +128,8 @@ pub struct Workers {
     state: PathBuf,
     /// The names of the colocated agents, which are listed in the status even while they are down.
     expected: Vec<String>,
-    /// True if this daemon has inherited its predecessor's mount, so that tasks already running on that mount
-    /// can continue.
+    /// True if this daemon took over the embedded mount from the previous daemon process. Tasks that were
+    /// already running on that mount can then continue.
     resumes: bool,
     /// Set once the `kos-kernel` binary has been found on this machine.
     has_kernels: AtomicBool,
@@ -304,13 +304,14 @@ impl Workers {
         ids.into_iter().zip(nodes).collect()
     }
 
-    /// Whether `kos-kernel` is installed on this machine. It can appear while the daemon runs, because a
-    /// first build finishes it after the other binaries.
+    /// Whether `kos-kernel` is installed on this machine. The check repeats until the binary is found,
+    /// because a first build may finish `kos-kernel` after the daemon has started.
     fn has_kernels(&self) -> bool {
         let is_there = || {
             let program = std::env::current_exe().ok()?.with_file_name(KERNEL);
             let written = fs::metadata(program).and_then(|program| program.modified()).ok()?;
-            // A modification time in the future means that the clock was set back after the installation.
+            // Treat a binary with a future modification time as fully installed. Such a time means that the
+            // clock was set back after the installation.
             Some(written.elapsed().map_or(true, |since| since > INSTALL_SETTLE_TIME))
         };
         let seen = self.has_kernels.load(Ordering::Relaxed) || is_there() == Some(true);

@@ -23,7 +23,8 @@ pub struct UsageTotals {
     pub core_ms: u64,
     /// GPU-milliseconds.
     pub gpu_ms: u64,
-    /// MiB-milliseconds of memory, based on each task's request, or on its peak usage if it made none.
+    /// Memory in MiB multiplied by run time in milliseconds. A task is charged for the memory that it
+    /// requested, or for its peak usage if it requested no memory.
     pub mib_ms: u64,
 }
 
@@ -56,7 +57,8 @@ pub(super) fn charge_attempt<T: MetadataRead>(
 ) -> Result<()> {
     let [cores, gpus, mem_bytes] = match txn.tables.get(&keys::job_need(job.id))? {
         Some(record) => decode(&record)?,
-        // An earlier version accepted this job without storing its resources.
+        // Get the resources from the job file, because the older kosfs version that accepted this job did not
+        // store them separately.
         None => spec::parse(&read::text(&txn.tables, job.id)?).map_or([1, 0, 0], |spec| need(&spec)),
     };
     let millis = |time: Time| time.secs.saturating_mul(1000).saturating_add((time.nanos / 1_000_000).into());

@@ -1,8 +1,8 @@
 //! HTTP callbacks that report the completion of a job.
 //!
-//! A callback is itself a job that runs `curl`, so it has retries, limits and output like any other. It is
-//! submitted by the same command that finishes the original job, and therefore exactly once, even after a
-//! crash.
+//! A callback is itself a job that runs `curl`, so it has retries, limits and output like any other job. A
+//! single metadata command both finishes the original job and submits the callback job. The callback job is
+//! therefore submitted exactly once, even after a crash.
 
 use alloc::format;
 use alloc::string::String;
@@ -18,7 +18,8 @@ use crate::txn::Txn;
 pub(super) fn submit_callback<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) -> Result<()> {
     const KEY: &[u8] = b"callback";
     let text = read::text(&txn.tables, job.id)?;
-    // Most jobs have no callback, and this search is cheaper than parsing.
+    // Skip parsing unless the job file contains the word "callback". Most jobs have no callback, and the
+    // search is cheaper than parsing.
     if !text.windows(KEY.len()).any(|word| word == KEY) {
         return Ok(());
     }

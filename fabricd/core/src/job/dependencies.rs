@@ -13,7 +13,8 @@ use super::{read, state};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
-/// How many of the newest jobs are searched for the submitter's own job of a name.
+/// When a dependency is given by name, this many of the newest jobs are searched for a job that has that file
+/// name and the same submitter.
 const SEARCHED_MAX: u64 = 10_000;
 /// The maximum number of jobs that a `singleton` job can wait for.
 const NAMESAKES_MAX: usize = 1000;
@@ -99,9 +100,13 @@ pub(super) fn unregister<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job) {
     }
 }
 
-/// Resolves a dependency, which is a job ID or a file name. A name means the submitter's newest job of that
-/// name, or else anyone's. The job's own file name never matches, because its target changes whenever the
-/// file is written. `own` caches the submitter's jobs, so that a submission searches at most once.
+/// Returns the job that the dependency `word` refers to. `word` is a job ID or the name of a job file.
+///
+/// A name refers to the submitter's newest job with that file name. If the submitter has no such job, it
+/// refers to the newest such job of any user. The file name of `job` itself never matches, because the job
+/// behind that name changes whenever the file is written.
+///
+/// `own` caches the submitter's jobs, so that a submission searches for them at most once.
 fn find<T: MetadataRead>(
     txn: &Txn<'_, T>,
     job: &Job,

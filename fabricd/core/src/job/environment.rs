@@ -12,8 +12,8 @@ use super::spec::{Export, Spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
-/// Variables that `--export=ALL` omits. They describe the submitter's login session or machine, which is
-/// useless or unsafe in a job, or kosfs sets them for each task.
+/// Variables that `--export=ALL` omits. Some describe the submitter's login session or machine, and would be
+/// useless or unsafe in a job. kosfs sets the others itself for each task.
 const EXCLUDED_NAMES: &str = " HOME USER LOGNAME PWD OLDPWD SHLVL _ TMPDIR TMP TEMP XDG_RUNTIME_DIR DBUS_SESSION_BUS_ADDRESS DISPLAY \
      WAYLAND_DISPLAY XAUTHORITY TMUX TMUX_PANE STY LD_PRELOAD LD_AUDIT CUDA_VISIBLE_DEVICES JOB_COMPLETION_INDEX ";
 const EXCLUDED_PREFIXES: [&str; 5] = ["KOS_", "SLURM", "SBATCH_", "SSH_", "XDG_SESSION_"];
@@ -26,8 +26,8 @@ pub type Variables = Vec<(String, String)>;
 pub(super) fn store<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec, env: &[u8]) -> Result<()> {
     let export = spec.slurm.as_ref().map_or(&Export::Nothing, |slurm| &slurm.export);
     let invalid = |why: String| Err(Error::new(Kind::Invalid, why));
-    // A job file can be resubmitted by a mount process that took over from another one and never saw the
-    // environment. The stored record is then the only source.
+    // If `env` is empty, keep any environment that is already stored. A mount process that took over from
+    // another process can resubmit a job file without ever having seen the submitter's environment.
     let is_stored = txn.tables.get(&keys::job_env(id))?.is_some();
     match export {
         Export::Nothing if is_stored => txn.tables.delete(keys::job_env(id)),

@@ -1,4 +1,5 @@
-//! Predicts which sealed files a job will read, so that the scheduler can prefer nodes that have cached them.
+//! Predicts which sealed (immutable) files a job will read, so that the scheduler can prefer nodes that have
+//! cached those files.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::VecDeque;
@@ -42,7 +43,7 @@ fn program(words: &[String]) -> Option<&str> {
     args.first().filter(|_| INTERPRETERS.contains(&name)).or(Some(program)).map(String::as_str)
 }
 
-/// The sealed files found under a path.
+/// The sealed (immutable) files found under a path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SealedInputs {
     /// The inode and size of each sealed file, in breadth-first order.

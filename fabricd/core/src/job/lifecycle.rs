@@ -18,7 +18,8 @@ use crate::{MetadataRead, keys};
 /// The exit status of a job whose file was never closed. It is the status that SIGKILL produces.
 const EXIT_LOST: i32 = 128 + 9;
 
-/// A service or actor that ran for longer than this before it failed has its restart backoff reset.
+/// If a long-running job (a service or an actor) fails after running for longer than this, its restart delay
+/// returns to the initial value.
 const BACKOFF_RESET_SECS: i64 = 600;
 /// The maximum restart backoff of a service instance. It is short because clients are waiting for the
 /// service.
@@ -168,7 +169,8 @@ pub(super) fn end<T: MetadataRead>(
     let is_rank = may_be_rank && spec.as_ref().is_some_and(|spec| spec.ranks.is_some());
     let has_steps = spec.as_ref().and_then(|spec| spec.ranks.as_ref()).is_some_and(|ranks| ranks.has_steps);
     let (is_done, cause) = if is_rank && has_steps && index > 0 && read::task(&txn.tables, id, 0)?.is_none() {
-        // Rank 0 has finished the Slurm script, so the ranks that only run its steps count as successful.
+        // Count this task as successful. In a multi-node Slurm job, task 0 runs the script and the other
+        // tasks only serve its `srun` calls. Task 0 has already completed the script.
         (exit, reason) = (0, "");
         (true, EndCause::Exited)
     } else if is_rank && job.tasks.requeued > 0 && !is_cancelled {
@@ -195,8 +197,8 @@ pub(super) fn end<T: MetadataRead>(
             restart_finished_ranks(txn, &mut job, task.attempt)?;
         }
     } else {
-        // The job keeps the exit status of the rank that failed first, not of the ranks that were stopped as
-        // a result.
+        // When one rank (task) of a distributed job fails, the other ranks are stopped. Ignore their exit
+        // statuses, so that the job reports the original failure.
         let is_ended_by_others = is_rank && job.cancel;
         job.exit = job.exit.max(Some(exit).filter(|_| job.exit.is_none() || !is_ended_by_others));
         if job.reason.is_empty() {
@@ -374,8 +376,10 @@ pub(super) fn requeue<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, index: O
     Ok(job)
 }
 
-/// Recovers a job after the node has restarted. If the mount survived (`resumes`), the job file may still be
-/// open. Running attempts are left alone, because their workers report them to the new process.
+/// Handles a job whose job file was still open when the node restarted. If the mount survived the restart
+/// (`resumes`), the job is queued once the file is closed. Otherwise the job is marked as lost.
+///
+/// Running attempts need no handling here, because their workers report them to the restarted daemon.
 pub(super) fn recover<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job, resumes: bool) -> Result<()> {
     if job.state != JobState::New {
         return Ok(());

@@ -25,7 +25,8 @@ pub fn job<T: MetadataRead>(tables: &T, id: JobId) -> Result<Job> {
 
 /// If `id` is the job ID of a task in a Slurm array, returns the ID of the array job.
 pub(super) fn of_task<T: MetadataRead>(tables: &T, id: JobId) -> Result<Option<JobId>> {
-    // Task IDs directly follow their job's ID, so the only candidate is the nearest job at or below `id`.
+    // An array's tasks use the consecutive IDs after the array job's ID. The only candidate is therefore the
+    // nearest job at or below `id`.
     let Some((key, _)) = tables.last(&keys::job(JobId(1)), &keys::job(id))? else { return Ok(None) };
     let of = JobId(keys::field(&key, 1));
     let job = job(tables, of);

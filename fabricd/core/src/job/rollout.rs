@@ -58,8 +58,8 @@ impl RolloutVersion {
     }
 }
 
-/// Returns the next actions for each of `versions`, which are ordered oldest first. The second argument is
-/// the minimum number of old instances to keep stopped, because new instances need their resources.
+/// Returns the next actions for each of `versions`, which are ordered oldest first. At least `evicted` old
+/// instances stay stopped, because new instances need their resources.
 #[must_use]
 pub fn plan_rollout(versions: &[RolloutVersion], evicted: usize) -> Vec<RolloutStep> {
     let mut steps = vec![RolloutStep::default(); versions.len()];
@@ -78,8 +78,8 @@ pub fn plan_rollout(versions: &[RolloutVersion], evicted: usize) -> Vec<RolloutS
     let had = old.iter().map(|version| version.wanted).max().unwrap_or(0);
     let mut old_budget = if is_complete { 0 } else { had.saturating_sub(healthy.max(evicted)) };
     for (at, version) in old.iter().enumerate().rev() {
-        // Only the oldest version was ever fully rolled out. Intermediate versions start no further
-        // instances.
+        // Among the old versions, only the oldest may start instances again, because only that version was
+        // ever fully rolled out. The others keep at most their healthy instances.
         let allowed =
             old_budget.min(if at == 0 { version.wanted } else { version.count(RolloutHealth::Healthy) });
         old_budget -= allowed;

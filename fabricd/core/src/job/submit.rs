@@ -90,7 +90,8 @@ pub(super) fn submit<T: MetadataRead>(
         failures: 0,
         reserved_ids: numbers,
     };
-    // Resolve dependencies before `by-name` points to this job, while the link still names the previous job.
+    // Resolve dependencies before updating the symbolic link in `jobs/by-name`. At this point the link still
+    // points to the previous job with this file name.
     apply_spec(txn, &mut job, &spec, (text, &submitter.env))?;
 
     // Users who can read the job file can also read the job's files. Only the owner can write to them.
@@ -168,9 +169,10 @@ fn create_special_file<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job, spec: &
     Ok(())
 }
 
-/// Replaces a job's specification after its file was rewritten before the last close. Returns `None` if the
-/// job now needs more task IDs but the following IDs are taken, in which case it must be submitted as a new
-/// job.
+/// Replaces a job's specification after its job file was rewritten before the last close.
+///
+/// The tasks of a Slurm array use the consecutive IDs after the job's ID. Returns `None` if the job now needs
+/// more of these IDs and another job has taken them. The caller must then submit the file as a new job.
 pub(super) fn resubmit<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     id: JobId,

@@ -13,11 +13,13 @@ use crate::record::Inode;
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, namespace};
 
-/// The mode of /tmp: all users may submit jobs and add kernels, but may remove only their own.
+/// The mode of the directories in which users submit jobs and add compute kernels. As in `/tmp`, all users
+/// may create files, but may remove only their own files.
 const SHARED_MODE: u32 = 0o1777;
-/// The mode used if the node does not run as root, and so cannot run other users' jobs. The directories of
-/// symbolic links also use it, because Linux does not follow another user's link in a world-writable sticky
-/// directory (`fs.protected_symlinks`).
+/// Replaces `SHARED_MODE` if the node does not run as root, because such a node cannot run other users' jobs.
+///
+/// The directories that hold symbolic links to jobs always have this mode. Linux would refuse to resolve
+/// another user's link in a world-writable sticky directory (`fs.protected_symlinks`).
 const OWNER_ONLY_MODE: u32 = 0o755;
 
 /// Returns the directory that lists jobs in `state`. A job whose file is still open is not listed.

@@ -112,8 +112,9 @@ impl<'a> QuotaAccounts<'a> {
         self.charge(request, [i64::from(request.need.cpus) * sign, 0, 0, 0]);
     }
 
-    /// Returns true if the quotas let an already started task use its cores. An owner that uses no cores may
-    /// always run one task, even above a lowered limit, so that started tasks can finish.
+    /// Returns true if the quotas let an already started task use its cores. A user, group or job type that
+    /// currently uses no cores may always run one task. This lets a started task finish even if the limit has
+    /// since been lowered below its needs.
     pub(super) fn allows_resume(&self, request: &SchedRequest) -> bool {
         let cpus = [i64::from(request.need.cpus), 0, 0, 0];
         let lets = |account: &QuotaAccount| {
@@ -131,9 +132,9 @@ impl<'a> QuotaAccounts<'a> {
 
     /// Returns true if the quotas allow `tasks` tasks to start now.
     ///
-    /// If the tasks have to wait, their quota is reserved so that smaller tasks cannot starve them. The
-    /// accounts are checked in the order user, group, job type, and the reservation stops at the first one
-    /// that is short, so that it does not block the wider accounts.
+    /// If the tasks have to wait, quota is reserved for them so that smaller tasks cannot starve them. Quota
+    /// is reserved in the order user, group, job type, up to and including the first account that has too
+    /// little left. A user who is at their limit therefore does not tie up the quota of the whole group.
     pub(super) fn admit_or_reserve(&mut self, request: &'a SchedRequest, tasks: usize) -> bool {
         if self.0.is_empty() {
             return true;

@@ -23,7 +23,8 @@ impl SchedulingPass<'_> {
         let eligible: Vec<bool> = self.nodes.iter().enumerate().map(eligible).collect();
         let could = self.nodes.iter().zip(&eligible).filter(|(_, eligible)| **eligible);
         let could = could.map(|(view, _)| need.times_in(&view.capacity.amount()));
-        // Reserve nothing for a job that can never fit, or for a gang whose reservation has timed out.
+        // Reserve nothing for a job that can never fit. Also reserve nothing for a gang (tasks that must
+        // start together) whose reservation has timed out.
         if could.sum::<usize>() < tasks
             || tasks > 1 && !gang::reservation_phase(self.policy, item, self.now_ms).0
         {

@@ -52,8 +52,8 @@ impl FairShare {
 #[derive(Debug, Clone, Default)]
 pub(super) struct FairShareUsage {
     users: BTreeMap<u32, u128>,
-    /// Each user's usage since the last round. It is stored because tasks that finish are missing from the
-    /// next round's input.
+    /// The share of the cluster that each user's tasks have occupied since the last scheduling round. The
+    /// next round cannot recompute this value, because its input omits the tasks that have finished by then.
     running: BTreeMap<u32, u128>,
     aged_ms: u64,
 }

@@ -30,8 +30,9 @@ pub(super) fn gangs(
             SchedState::Running { .. } | SchedState::Frozen { .. } => *begun = true,
         }
     }
-    // A job that is a gang only because of the policy is scheduled task by task if it exceeds the cluster's
-    // capacity or its owner's quota.
+    // The `gang` policy starts all tasks of each job together. That is impossible for a job that exceeds the
+    // cluster's capacity or its owner's quota. Schedule such a job task by task, unless the job itself asked
+    // to be a gang.
     let stays = |waiting: &[usize]| match waiting {
         [] | [_] => true,
         [first, ..] => {
@@ -67,8 +68,11 @@ pub fn min_node_count(of: impl Fn(u32) -> Option<SchedRequest>, nodes: &[NodeVie
         .filter(|&count| count > 1)
 }
 
-/// Returns whether a waiting gang may currently reserve nodes, and the time at which that changes. So that it
-/// cannot block the cluster forever, a gang alternates between reserving and yielding, for one timeout each.
+/// Returns whether a waiting gang (tasks that must start together) may currently reserve nodes, and the time
+/// at which the answer changes.
+///
+/// A gang reserves nodes for `gang_timeout_ms`, then leaves them to other tasks for the same time, and so on.
+/// This keeps a gang from blocking the cluster forever.
 pub(super) fn reservation_phase(policy: &SchedulingPolicy, item: &SchedTask<'_>, now_ms: u64) -> (bool, u64) {
     let timeout_ms = policy.gang_timeout_ms.max(1);
     let turns = now_ms.saturating_sub(item.request.submitted_ms) / timeout_ms;

@@ -1,8 +1,8 @@
 //! Data locality: a task prefers the node that has cached most of its input.
 //!
-//! If that node is busy and another is free, the task waits at most as long as the free node would need to
-//! fetch the missing data, and only if the busy node is expected to have capacity by then. No resources are
-//! reserved during the wait.
+//! If that node is busy and another node is free, the task may wait for the busy node. The wait is limited to
+//! the time that the free node would need to fetch the missing data. The task waits only if the busy node is
+//! expected to have capacity within that time. No resources are reserved during the wait.
 
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::rc::Rc;

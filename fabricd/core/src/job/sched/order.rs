@@ -51,7 +51,8 @@ fn is_preemptible(policy: &SchedulingPolicy, memory: &SchedulerMemory, item: &Sc
             config.preemptive && memory.requeued(item) < REQUEUES_MAX
         }
         (QueueOrder::Mlfq(_), Preempt::Freeze) => true,
-        // The task would restart from the beginning after every quantum.
+        // Do not preempt a task that would be terminated rather than suspended, because it would lose its
+        // progress after every time slice.
         (QueueOrder::Mlfq(_), Preempt::Requeue) => false,
     };
     // Never preempt a gang's task, because the rest of the gang is useless without it.

@@ -20,13 +20,18 @@ use super::view::{
     Decision, NodeView, PlacementConstraints, Preempt, SchedAction, SchedRequest, SchedState, SchedTask,
 };
 
-/// The properties that determine whether a task fits: its resources, its time limit, its user (if
-/// reservations exist) and its job (if it has constraints or is a gang). Data locality is irrelevant. Even a
-/// long queue has few distinct shapes, so failures are cached by shape.
+/// The properties that determine whether a task fits on a node:
+///
+/// - its resources and its time limit;
+/// - its user, if the policy reserves cores for some users;
+/// - its job, if the job has placement constraints or its tasks must start together.
+///
+/// Data locality does not affect whether a task fits. Once a task does not fit, the scheduler skips later
+/// tasks of the same shape. This saves work, because even a long queue has few distinct shapes.
 type Shape = (ResourceVector, Option<u64>, Option<u32>, Option<JobId>);
 
-/// Once a node has this many frozen tasks, no more are frozen there to start new tasks, because each frozen
-/// task keeps its processes and memory.
+/// Once a node has this many frozen (suspended) tasks, the scheduler stops freezing tasks there to start new
+/// tasks. The limit exists because each frozen task keeps its processes and memory.
 const FROZEN_MAX: usize = 512;
 
 pub(super) struct SchedulingPass<'a> {
@@ -43,7 +48,7 @@ pub(super) struct SchedulingPass<'a> {
     /// For each node, the running tasks that are later in the order than the current task. They can be
     /// preempted, last first.
     preemptible: Vec<VecDeque<usize>>,
-    /// For each node, the resources that preempting all tasks in `behind` would release.
+    /// For each node, the resources that preempting all tasks in `preemptible` would release.
     reclaimable: Vec<ResourceVector>,
     /// The number of frozen tasks on each node.
     frozen: Vec<usize>,
@@ -179,8 +184,9 @@ impl SchedulingPass<'_> {
             self.decide(at, SchedAction::Thaw);
             return;
         }
-        // The reservation blocks only new tasks. Other frozen tasks may still resume, because a waiting task
-        // may need them to finish and free their memory.
+        // The task cannot resume yet, so reserve its cores. The reservation blocks only new tasks. Other
+        // frozen tasks may still resume, because a waiting task may need them to finish and free their
+        // memory.
         self.accounts.reserve_cpus(request);
         if is_within_quota {
             self.reserved_until[node].get_or_insert(0);
@@ -259,8 +265,8 @@ impl SchedulingPass<'_> {
         self.allocator.best_node(request, &cached, |node| self.reservation_allows(request, node))
     }
 
-    /// Among the nodes on which preemption would make the task fit, returns the node whose first victim is
-    /// latest in the order.
+    /// Chooses a node on which preempting other tasks would make this task fit. Among such nodes, picks the
+    /// node with the preemptible task that is last in the scheduling order.
     fn preemption_node(&self, request: &SchedRequest) -> Option<usize> {
         let would_fit = |&node: &usize| {
             let free = self.allocator.free[node] + self.reclaimable[node];

@@ -144,7 +144,8 @@ impl<'a> NodeAllocator<'a> {
             });
         }
         if need.0[0] == 0 {
-            // A task that needs no cores can also use the nodes that `ranked` omits for having none free.
+            // Search all nodes instead of `ranked`. That set omits nodes without a free core, but this task
+            // needs no cores.
             return (0..self.nodes.len())
                 .filter(suits)
                 .min_by_key(|&node| (Reverse(self.affinity(request, data, node)), self.score(node)));

@@ -31,8 +31,9 @@ impl SchedulingPass<'_> {
         true
     }
 
-    /// Finds an equivalent later task whose input is cached on node `free`, if item `at`'s input is cached
-    /// elsewhere. Returns it with the wait to record for item `at`.
+    /// Finds a later, equivalent task to start on node `free` in place of task `at`. The later task's input
+    /// must be cached on `free`, and the input of task `at` on another node. Returns the later task's index,
+    /// and the wait to record for task `at`.
     fn find_swap(&mut self, at: usize, free: usize) -> Option<(usize, LocalityWait)> {
         let (request, items, now_ms) = (self.items[at].request, self.items, self.now_ms);
         let locations = self.locality.locations(request);

@@ -72,8 +72,8 @@ pub struct Spec {
     pub backoff_secs: u64,
     /// True if a task restarts after its node or worker fails.
     pub restart: bool,
-    /// Set if the job is an actor, to the path of its state file. An actor keeps running, handles the
-    /// messages in its inbox, and restarts whenever it fails or is lost.
+    /// The path of the state file, if the job is an actor. An actor is a job that keeps running and handles
+    /// the messages in its `inbox` file. It restarts whenever it fails or its worker is lost.
     pub actor: Option<String>,
     /// An additional file for each task's output, named with Slurm's `%` patterns. It also receives stderr
     /// unless `error` is set.

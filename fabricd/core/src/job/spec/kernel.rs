@@ -1,4 +1,5 @@
-//! The keys of a job that runs a kernel: `kernel`, `grid` or `threads`, `block`, `device`, `parts`; its arguments are `args`.
+//! Parses the keys of a job that runs a compute kernel on a CPU or GPU: `kernel`, `grid` or `threads`,
+//! `block`, `device` and `parts`. The kernel's arguments come from the ordinary `args` key.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -18,15 +18,15 @@ pub const RANKS_MAX: u32 = 1024;
 pub struct Ranks {
     /// The number of ranks.
     pub count: u32,
-    /// True for a multi-node Slurm job, which has one rank per machine. Rank 0 runs the script, and the other
-    /// ranks launch its steps.
+    /// True for a multi-node Slurm job, which has one rank (task) per machine. Rank 0 runs the script. The
+    /// other ranks launch the job steps, which are the commands that the script starts with `srun`.
     pub has_steps: bool,
     /// For a Kubernetes Job, the DNS subdomain in which each rank has a host name.
     pub subdomain: Option<String>,
 }
 
-/// Validates a job that has ranks or several Slurm nodes, and turns it into a gang with network access and
-/// one task per rank.
+/// Validates a distributed job, which is a job that sets `ranks` or asks for several Slurm nodes. Gives the
+/// job network access and one task per rank, and makes all its tasks start together.
 pub(super) fn finalize(spec: &mut Spec) -> Result<()> {
     let nodes = spec.slurm.as_ref().map_or(1, Slurm::nodes);
     if spec.ranks.is_none() && nodes > 1 {

@@ -13,7 +13,8 @@ use super::tree::{SpecItem, SpecValue};
 
 /// The maximum nesting depth of lists and tables, far above what any job needs.
 const DEPTH_MAX: usize = 32;
-/// The memory that anchors and aliases may copy in total. Aliases of aliases grow exponentially.
+/// The total bytes that expanding YAML anchors and aliases may copy. The limit is needed because nested
+/// aliases can grow exponentially.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
 struct Events<'a> {

@@ -76,7 +76,8 @@ impl ReferenceFs {
             if attr.mtime > now || mtime > attr.mtime {
                 attr.mtime = mtime;
             }
-            // The ctime is the write's time too, unless a newer write was committed first.
+            // Use the write's timestamp for the ctime too. If a newer write was committed first, use the
+            // current time instead.
             let changed = if attr.mtime == mtime { mtime } else { now };
             attr.ctime = attr.ctime.max(changed);
         }
@@ -123,7 +124,7 @@ impl ReferenceFs {
         }
     }
 
-    /// Returns a regular file, failing if it is sealed.
+    /// Returns the regular file `ino`. Fails if the file is sealed (marked immutable).
     pub(super) fn writable(&mut self, ino: Ino) -> Result<&mut ModelInode> {
         let node = self.file(ino)?;
         if node.attr.sealed { Err(Kind::NotPermitted) } else { Ok(node) }
@@ -138,8 +139,8 @@ impl ReferenceFs {
         self.stat(ino)
     }
 
-    /// Frees the stripes that no file or snapshot references, except the `unnamed` ones that the current
-    /// commit has yet to map.
+    /// Frees the stripes that no file or snapshot references. The stripes in `unnamed` are kept, because the
+    /// commit in progress has added them but has not applied their extents yet.
     pub(super) fn free_unreferenced(&mut self, unnamed: &BTreeSet<StripeId>) {
         let past = self.snapshots.values().flat_map(|(_, nodes)| nodes.values());
         let bytes = self.nodes.values().chain(past).flat_map(|node| node.data.values());

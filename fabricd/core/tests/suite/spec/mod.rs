@@ -48,7 +48,7 @@ pub(crate) struct ReferenceFs {
     pub(crate) freed: BTreeSet<StripeId>,
     /// All stripe IDs that were ever committed.
     pub(crate) committed_ids: BTreeSet<StripeId>,
-    /// For each snapshot's view ID, its name and a copy of all inodes.
+    /// Each snapshot's name and its copy of all inodes, keyed by the snapshot's numeric ID.
     pub(crate) snapshots: BTreeMap<u64, (Vec<u8>, BTreeMap<Ino, ModelInode>)>,
     views: u64,
     pub(crate) batch: u64,
@@ -130,7 +130,8 @@ impl ReferenceFs {
                 self.snapshots.remove(&view);
                 Ok(Reply::Done)
             }
-            // Always prune completely, because the generator issues only unbounded prunes.
+            // Free all data that only deleted snapshots referenced. The model ignores the command's work
+            // limit, because the generated test commands never limit a prune.
             Op::Prune { .. } => {
                 self.free_unreferenced(&BTreeSet::new());
                 Ok(Reply::Pruned(None))
