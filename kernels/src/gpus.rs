@@ -32,10 +32,11 @@ pub struct Gpu {
     pub mem_bytes: u64,
 }
 
-/// Narrows `task.gpus` to the requested number of free GPUs, preferring GPUs on which the task's files are
-/// resident. Sets `CUDA_VISIBLE_DEVICES` and `KOS_GPU_MEMORY` for the task.
+/// Chooses the task's GPUs among the free GPUs in `task.gpus`, and removes the rest from that list. Prefers
+/// GPUs whose memory already holds the task's input files. Also sets `CUDA_VISIBLE_DEVICES` and
+/// `KOS_GPU_MEMORY` for the task.
 ///
-/// `taken` lists the minor numbers of the GPUs that other attempts are using.
+/// `taken` lists the minor device numbers of the GPUs that other tasks are using.
 pub(crate) fn assign(task: &mut Task, taken: &[u32], sandbox_config: &SandboxConfig) -> io::Result<()> {
     let wanted = task.gpu_count as usize;
     task.gpus.retain(|gpu| !taken.contains(&gpu.minor));

@@ -11,13 +11,14 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use crate::Task;
 
-/// Directories to which programs write. They are not linked, so programs create their own writable versions.
+/// Directories in a home to which programs commonly write. The job's home gets no links for these names,
+/// because the real home is read-only. Programs create new directories instead.
 const WRITABLE_DIRS: [&str; 8] = [".cache", ".config", ".keras", ".local", ".npm", ".nv", ".ray", ".triton"];
 /// Directories within `WRITABLE_DIRS` whose existing contents programs also need. Their entries are linked
 /// individually.
 const LINKED_SUBDIRS: [&str; 3] = [".config", ".local/bin", ".local/lib"];
-/// The extended attribute that records the real home's mtime and path at the last scan, so that most jobs can
-/// skip the scan.
+/// An extended attribute on the job's home. It records the path and mtime of the user's real home when its
+/// entries were last linked. While both are unchanged, jobs skip listing the real home.
 const SCAN_XATTR: &str = "user.home";
 
 /// Creates the user's private home directory on the mount if it is missing. Call this before dropping

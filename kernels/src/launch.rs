@@ -1,8 +1,11 @@
-//! The launcher, a small single-threaded process that forks jobs so that the agent does not have to.
+//! The launcher, a small single-threaded process that forks jobs for the agent. The agent is the part of a
+//! worker that receives tasks from the cluster's leader.
 //!
-//! It reads requests from standard input and writes events to standard output, one JSON value per line. When
-//! its input closes, it terminates all attempts. When the agent's lease expires, it freezes them, because the
-//! leader may have reassigned their tasks.
+//! The launcher reads requests from standard input and writes events to standard output, one JSON value per
+//! line. When its input closes, it terminates all attempts (executions of tasks).
+//!
+//! Attempts run under a lease, a permission that the agent must keep renewing. When the lease expires, the
+//! launcher freezes them, because the leader may have reassigned their tasks to other workers.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -27,12 +30,14 @@ pub use crate::sandbox::SandboxConfig;
 const READ_BYTES: usize = 64 << 10;
 /// The time that jobs get between SIGTERM and SIGKILL when the agent exits.
 const GRACE: Duration = Duration::from_secs(1);
-/// Under a lease without a deadline, the agent is considered stalled after this many seconds without a
-/// request. The launcher counts one-second poll timeouts, so a long pause of the whole machine counts only
-/// once.
+/// The number of seconds without a request after which the launcher considers the agent stalled. It applies
+/// while the agent's lease has no deadline.
+///
+/// The launcher counts one-second poll timeouts instead of reading a clock, so a long pause of the whole
+/// machine counts as only one second.
 const IDLE_SECONDS_MAX: u32 = 3;
-/// After the lease has expired, the agent is considered stalled after this many seconds without a request.
-/// Each of its searches for a leader can take up to 8 s.
+/// Replaces `IDLE_SECONDS_MAX` once the agent's lease has expired. This limit is longer because the agent may
+/// be searching for the cluster's leader, and each search can take up to 8 s.
 const EXPIRED_IDLE_SECONDS_MAX: u32 = 10;
 const SECOND: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// The exit status of a process that SIGKILL terminated.
@@ -43,15 +48,15 @@ const KILLED: i32 = 128 + 9;
 pub(crate) enum LauncherRequest {
     Start(Box<Task>),
     Stop(Attempt, AttemptCommand),
-    /// Lets attempts run until the given time on the [`now`] clock or, with `None`, for as long as requests
-    /// keep arriving.
+    /// Renews the lease, which permits attempts to run. The value is the new deadline on the [`now`] clock.
+    /// With `None`, the lease lasts as long as the agent keeps sending requests.
     Lease(Option<Duration>),
 }
 
 /// An event that the launcher sends to the agent.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum LauncherEvent {
-    /// An attempt has started, and its top process has this PID.
+    /// An attempt has started. The number is the PID at the root of its process tree.
     Began(Attempt, u32),
     Ended(Ended),
     /// The lease has expired, and all attempts are frozen.
@@ -184,8 +189,9 @@ impl Launcher {
                     let line: Vec<u8> = input.drain(..=end).collect();
                     self.handle(serde_json::from_slice(&line)?, &mut events)?;
                 }
-                // The next task often resembles the last, so prepare spare sandboxes now. Once the last task
-                // has ended, the next is already on its way.
+                // Set up sandboxes in advance with the latest task's settings, which the next task often
+                // shares. Waiting until the latest task ends would be too late, because the next task is then
+                // about to arrive.
                 if let Some(job) = self.running.last() {
                     self.sandboxes.prepare(&job.task);
                 }
@@ -193,8 +199,9 @@ impl Launcher {
         }
     }
 
-    /// Freezes all attempts because the lease has expired. A frozen attempt cannot interfere with its
-    /// replacement, and loses no work if the leader was only temporarily down.
+    /// Freezes all attempts when the lease expires. If the leader has restarted a task on another worker, the
+    /// frozen attempt cannot interfere with it. If the leader was only temporarily down, the attempt can
+    /// resume without losing work.
     fn expire_lease(&mut self, events: &mut impl Write) -> io::Result<()> {
         for job in &mut self.running {
             job.process.stop(AttemptCommand::Freeze);
@@ -213,7 +220,8 @@ impl Launcher {
                 self.lease = if until.is_some() { Lease::Timed } else { Lease::Open };
                 renew(&self.timer, until)?;
             }
-            // These requests would resume an attempt, and may predate its reassignment, so refuse them.
+            // Refuse to resume an attempt after the lease has expired. The leader may have reassigned the
+            // task since the agent sent this request.
             LauncherRequest::Stop(_, AttemptCommand::Thaw | AttemptCommand::Ask) if has_lapsed => {
                 send_event(events, &LauncherEvent::Lapsed)?
             }

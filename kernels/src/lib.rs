@@ -1,9 +1,11 @@
 //! Starts a job's processes in a sandbox, and reports how they ended.
 //!
-//! An agent passes each `Task` to an `Executor`. The `NativeExecutor` executor forwards it to the launcher process
-//! (`launch`), which assigns GPUs (`gpus`), forks a sandbox (`sandbox`) and executes the program (`program`).
-//! When an attempt is reported as ended, none of its processes remain. `image` unpacks container images, and
-//! `gpu_memory` keeps files resident in GPU memory between jobs.
+//! A worker's agent receives tasks from the scheduler and passes each `Task` to an `Executor`.
+//! `NativeExecutor` forwards the task to the launcher process (`launch`), which assigns GPUs (`gpus`), forks
+//! a sandbox (`sandbox`) and executes the program (`program`). One execution of a task is an `Attempt`. When
+//! an attempt is reported as ended, none of its processes remain.
+//!
+//! `image` unpacks container images, and `gpu_memory` keeps files in GPU memory between jobs.
 //!
 //! This crate knows nothing about job records or queues. The daemon decides when to start and stop each task.
 
@@ -72,8 +74,8 @@ pub struct Task {
     pub sandbox: Sandbox,
     /// The CPU limit in thousandths of a core. It is enforced only in the full sandbox.
     pub cpu_milli: Option<u32>,
-    /// The memory limit. In the full sandbox it covers all processes and their `/tmp`; in the light sandbox
-    /// it limits each process's address space.
+    /// The memory limit. With `Sandbox::Full`, it covers all of the task's processes together, plus their
+    /// files in `/tmp`. With `Sandbox::Light`, it limits each process's address space separately.
     pub mem_bytes: Option<u64>,
     /// The maximum number of processes and threads. It is enforced only in the full sandbox.
     pub pids: Option<u32>,
@@ -165,7 +167,8 @@ pub struct Ended {
 pub enum ExecutorEvent {
     /// An attempt has ended. This is reported once per started attempt.
     Ended(Ended),
-    /// The executor's lease has expired. All attempts stay frozen until they are thawed under a new lease.
+    /// The executor's lease, its time-limited permission to run attempts, has expired. All attempts stay
+    /// frozen until the executor's owner renews the lease and sends `Thaw`.
     Lapsed,
     /// The executor has exited, and all of its attempts have died with it.
     Gone,

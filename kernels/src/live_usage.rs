@@ -29,7 +29,8 @@ pub struct LiveUsage {
     pub mem_bytes: u64,
 }
 
-/// The PID of an attempt's top process, and the time and CPU total of its latest sample.
+/// The PID at the root of an attempt's process tree, when the attempt was last sampled, and how much CPU time
+/// it had used by then.
 #[derive(Debug, Clone, Copy)]
 struct AttemptSample {
     pid: u32,
@@ -94,8 +95,8 @@ impl RunningAttempts {
         let mut sums = BTreeMap::<Attempt, (u64, u64)>::new();
         for (&pid, process) in &all {
             let ancestors = std::iter::successors(Some(pid), |pid| all.get(pid).map(|one| one.parent));
-            // Also check the session ID, which is the only link to the attempt for an orphan in the light
-            // sandbox.
+            // Find the process's attempt through its ancestors, and then through its session ID. In a sandbox
+            // without a PID namespace, an orphan leaves the attempt's process tree but stays in its session.
             let mut candidates = ancestors.take(DEPTH_MAX).chain([process.session]);
             if let Some(&attempt) = candidates.find_map(|pid| attempts_by_pid.get(&pid)) {
                 let (ticks, pages) = sums.entry(attempt).or_default();

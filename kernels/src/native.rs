@@ -73,11 +73,12 @@ impl NativeExecutor {
         self.attempts.clone()
     }
 
-    /// Lets attempts run until the given time on the [`crate::launch::now`] clock. With `None`, they run as
-    /// long as this method is called every second.
+    /// Renews the lease, which permits attempts to run. `until` is the new deadline on the
+    /// [`crate::launch::now`] clock. With `None`, there is no deadline, but this method must be called every
+    /// second.
     ///
-    /// At the deadline, the launcher [freezes the attempts](ExecutorEvent::Lapsed), even if this process has stalled.
-    /// It kills them if the calls stop.
+    /// At the deadline, the launcher [freezes the attempts](ExecutorEvent::Lapsed), even if this process has
+    /// stalled. If this process stops sending requests, the launcher eventually kills the attempts.
     ///
     /// # Errors
     /// Returns `Io` if the launcher has exited.

@@ -75,7 +75,8 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
     })?;
     rustix::stdio::dup2_stdout(append_to(&task.stdout)?)?;
     rustix::stdio::dup2_stderr(append_to(&task.stderr)?)?;
-    // Do not link the real home inside an image, whose `/etc/passwd` describes other users.
+    // In a container image, create no links to the user's real home directory. Its path would be looked up in
+    // the image's `/etc/passwd`, which does not describe this machine's users.
     let user_home = user_home.filter(|_| task.image.is_none());
     if let Some((home, created)) = user_home
         && let Err(e) = created.and_then(|()| home::link(home, task.uid))

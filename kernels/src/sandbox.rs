@@ -51,12 +51,12 @@ use spares::{SPARES_MAX, SPARES_PER_KIND, SpareKind, SpareSandbox};
 
 pub(crate) use init::unblock_signals;
 
-/// The namespaces that are created for each full sandbox. Its network namespace is not included, because it
-/// joins an existing one.
+/// The namespaces that are created for each full sandbox. No network namespace is created here, because a
+/// sandbox either uses the host's network or joins a namespace from a pool.
 const NAMESPACES: libc::c_int = libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWIPC;
 
-/// How long a shared Landlock ruleset is reused. A new top-level directory can be inaccessible to jobs for
-/// this long.
+/// How long a cached Landlock ruleset is reused for new jobs. A ruleset allows only the top-level directories
+/// that existed when it was built, so jobs that start within this time may be denied a new directory.
 const SHARED_RULES_TTL: Duration = Duration::from_secs(1);
 
 const NOW: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
@@ -151,14 +151,16 @@ pub(crate) struct SandboxFactory {
     networks: NetworkNamespacePool,
     /// The `kos-kernel` executable, if it is installed.
     kernel: Option<File>,
-    /// The cached Landlock rulesets for light-sandbox tasks without `reads` or `writes`, with their creation
-    /// times. Index 1 is for the launcher's own user, and index 0 for other users. Building a ruleset takes
-    /// as long as starting a program.
+    /// Cached Landlock rulesets, each with its creation time. They are cached because building a ruleset
+    /// takes as long as starting a program.
+    ///
+    /// Only light-sandbox tasks without `reads` or `writes` use them. Index 1 is for tasks that run as the
+    /// launcher's user, and index 0 is for all other users.
     shared_rules: [Option<(Instant, Rc<landlock::LandlockRuleset>)>; 2],
 }
 
-/// Opens the `kos-kernel` executable next to this one. The open file still matches this process's version if
-/// an upgrade replaces both.
+/// Opens `kos-kernel`, which is in the same directory as the running executable. Holding the file open keeps
+/// the matching version available if an upgrade replaces both executables.
 fn kernel_program() -> Option<File> {
     std::env::current_exe().and_then(|own| File::open(own.with_file_name(KERNEL))).ok()
 }
@@ -221,7 +223,8 @@ impl SandboxFactory {
     pub(crate) fn start(&mut self, task: &Task) -> io::Result<SandboxProcess> {
         if self.kernel.is_none() && task.argv.iter().any(|word| word == KERNEL) {
             self.kernel = kernel_program();
-            // The cached rulesets and spare sandboxes were created without access to `kos-kernel`.
+            // Discard the cached rulesets and the sandboxes prepared in advance, because they have no access
+            // to the newly opened `kos-kernel`.
             self.shared_rules = [None, None];
             self.discard_spares();
         }
@@ -253,8 +256,8 @@ impl SandboxFactory {
         self.fork_sandbox(task, SandboxResources::Light, None)
     }
 
-    /// Starts a full sandbox. If a pipe is given, the sandbox is a spare: `task` serves only as a template,
-    /// and the actual task arrives through the pipe.
+    /// Starts a full sandbox. With `task_reader`, the sandbox is a spare, which is set up in advance and
+    /// waits for its task to arrive on that pipe. `task` then supplies only the sandbox's settings.
     fn start_full(&mut self, task: &Task, task_reader: Option<File>) -> io::Result<SandboxProcess> {
         let group = self.groups.create(task)?;
         let network = if task.network { None } else { Some(self.networks.acquire(task.uid)?) };
@@ -315,7 +318,8 @@ impl SandboxFactory {
     /// Returns the path through which to execute the program `name`.
     pub(crate) fn program(&self, name: &str) -> PathBuf {
         match &self.kernel {
-            // Execute it through its descriptor, because the job's user may have no access to its directory.
+            // Execute `kos-kernel` through its open descriptor, because the job's user may have no access to
+            // the directory that contains it.
             Some(kernel) if name == KERNEL => format!("/proc/self/fd/{}", kernel.as_raw_fd()).into(),
             _ => name.into(),
         }
@@ -326,8 +330,8 @@ impl SandboxFactory {
         let Some(kind) = SpareKind::of(task, &self.config).filter(|_| self.has_namespaces) else { return };
         let waiting = self.spares.iter().filter(|spare| spare.kind == kind).count();
         for _ in waiting..SPARES_PER_KIND {
-            // Ignore errors. The next task then starts without a spare, and reports any lasting problem
-            // itself.
+            // Ignore errors, because preparing a sandbox is only an optimization. If the problem persists, it
+            // is reported when the next task starts.
             let Ok((task_reader, task_writer)) = spares::task_pipe() else { return };
             let Ok(process) = self.start_full(task, Some(task_reader)) else { return };
             if self.spares.len() == SPARES_MAX {
@@ -467,7 +471,7 @@ enum SandboxResources {
     Full { group: JobCgroup, network: Option<NetworkNamespace> },
 }
 
-/// The top process of an attempt. The attempt ends when this process exits.
+/// The process at the root of an attempt's process tree. The attempt ends when this process exits.
 #[derive(Debug)]
 pub(crate) struct SandboxProcess {
     pub(crate) pid: Pid,

@@ -1,8 +1,8 @@
-//! The kernel registry, `/kos/kernels`.
+//! The kernel registry: the directory `/kos/kernels`, which has one subdirectory per compute kernel.
 //!
-//! A kernel's files are read only once, so the same bytes are verified, archived and run. Each launch
-//! archives the kernel's version in a per-user directory, so that all tasks and attempts of a job can use the
-//! version with which the job started.
+//! A kernel's version is a hash of its files. Each launch copies those files to a per-user archive. All tasks
+//! and retries of a job can therefore run the version with which the job started, even if the kernel is
+//! edited. The files are read only once, so the same bytes are verified, archived and run.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -217,7 +217,8 @@ impl RegistryKernel {
             .try_for_each(|(name, bytes)| fs::write(scratch.join(name), bytes))
             .and_then(|()| fs::rename(&scratch, version_dir));
         if written.is_err() {
-            // A concurrent launch archived this version first, or the filesystem is full.
+            // Remove the temporary copy. Either a concurrent launch archived this version first, or the
+            // filesystem is full.
             return fs::remove_dir_all(&scratch);
         }
         let mut archived: Vec<_> = archived_versions(&format!("{name}@"))

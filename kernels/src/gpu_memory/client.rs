@@ -16,7 +16,7 @@ use super::packet::{Packet, receive, send};
 use super::socket_path::{short_path, socket};
 use super::{PRELOADS_MAX, RESPONSE_TIMEOUT, STACK_BYTES};
 
-/// The usage of one GPU's memory tier.
+/// The state of one GPU's memory tier, which is the part of the GPU's memory that caches files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GpuMemoryStatus {
     /// The GPU's minor device number, the N in `/dev/nvidia<N>`.
@@ -69,8 +69,9 @@ pub fn send_command(socket: &Path, request: &str) -> io::Result<()> {
     exchange(socket, request, RESPONSE_TIMEOUT).map(drop)
 }
 
-/// Starts a thread that asks the service to preload newly sealed files. Returns the queue to which the mount
-/// sends their inode numbers. `state` is the node's data directory.
+/// Starts a thread that asks the GPU memory service to load files that have just been sealed (made
+/// immutable). Returns the queue to which the mount sends the inode numbers of those files. `state` is the
+/// node's data directory.
 ///
 /// # Errors
 /// Fails if the thread cannot be started.

@@ -33,7 +33,7 @@ pub(super) struct ClientFile {
     pub(super) id: LocalFileId,
     pub(super) owner: u32,
     pub(super) size: u64,
-    /// The version of the file's contents if it is sealed, or `None` otherwise.
+    /// The file's size and ctime if the file is sealed (immutable), or `None` otherwise.
     pub(super) sealed: Option<SealedVersion>,
 }
 
@@ -60,7 +60,7 @@ impl ClientFile {
 
     fn inspect(file: File, device: (u32, u32)) -> io::Result<Self> {
         let is_sealed = is_sealed(&file)?;
-        // Force a refresh, because the cached attributes may predate the seal.
+        // Bypass Linux's attribute cache, which may hold a size and ctime from before the file was sealed.
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
         let found = statx(&file, "", flags, StatxFlags::BASIC_STATS)?;
         let (id, size) = (LocalFileId { device, ino: found.stx_ino }, found.stx_size);
@@ -82,8 +82,10 @@ impl ClientFile {
         AllocationSpec { file: self.id, version, size, offset: 0, owner: self.owner, name }
     }
 
-    /// Returns the offset in GPU memory that aligns the data of a safetensors file, or 0 for any other file.
-    /// Such a file has an 8-byte length, a JSON object of that length, and then the data.
+    /// Returns how many bytes of padding to put before a safetensors file in GPU memory to align its tensor
+    /// data. Returns 0 for other file formats.
+    ///
+    /// A safetensors file consists of an 8-byte length, a JSON object of that length, and the tensor data.
     pub(super) fn aligning_offset(&self) -> io::Result<u64> {
         let mut start = [0; 9];
         if self.size < start.len() as u64 {
@@ -111,7 +113,8 @@ fn is_sealed(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Seals a file, waiting briefly for its writers to close it. Returns the file with its new attributes.
+/// Seals a file, which makes it immutable, and returns it with its new attributes. Waits up to
+/// `CLOSE_TIMEOUT` for writers to close the file.
 pub(super) fn seal(reader: File, device: (u32, u32)) -> io::Result<ClientFile> {
     let began = Instant::now();
     loop {
@@ -135,8 +138,8 @@ fn printable(name: &Path) -> String {
     name.to_string_lossy().chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-/// Returns whether a device number belongs to a kosfs mount that `user` created. The type alone proves
-/// nothing, because any user can mount a FUSE filesystem named kosfs.
+/// Returns whether a device number belongs to a kosfs mount that `user` created. Checking the filesystem type
+/// is not enough, because any user can mount a FUSE filesystem named kosfs.
 fn is_own_mount(mounts: &str, (major, minor): (u32, u32), user: u32) -> bool {
     let (device, made_by) = (format!("{major}:{minor}"), format!("user_id={user}"));
     // The fields of mountinfo are: ID, parent, major:minor, root, mount point, options, optional fields, `-`,

@@ -1,4 +1,5 @@
-//! Opens a kosfs file by its inode number. The mount knows no path for a file that has just been sealed.
+//! Opens a kosfs file by its inode number. Requests to preload a file into GPU memory identify the file in
+//! this way, because the mount that sends them does not know the file's path.
 #![expect(unsafe_code, reason = "no safe wrapper opens a file by its handle")]
 
 use std::fs::File;

@@ -1,12 +1,12 @@
-//! The GPU memory service, which keeps data in GPU memory between the programs that use it.
+//! The GPU memory service, which keeps data in GPU memory after a program exits, for later programs to reuse.
 //!
-//! One process per node holds the memory through file descriptors. Each allocation is either the cached
-//! contents of a sealed file or a buffer that programs write. The service passes a descriptor only to the
-//! file's owner or to root. It never loads CUDA itself: short-lived helper processes make all CUDA calls
-//! (`mover`).
+//! One process per node holds each allocation through a file descriptor. An allocation is either the cached
+//! contents of a sealed (immutable) file or a buffer that programs write. The service passes a descriptor
+//! only to the file's owner or to root. It never loads CUDA itself: short-lived helper processes make all
+//! CUDA calls (`mover`).
 //!
-//! `serve` accepts connections, `service` handles requests, `table` decides what to evict, and `client` is the
-//! node's client.
+//! `serve` accepts connections, `service` handles requests, and `table` decides what to evict. The node's
+//! other processes send their requests through `client`.
 
 mod client;
 mod file;

@@ -167,7 +167,7 @@ impl GpuDevice {
     }
 }
 
-/// Returns the path of the `kos-kernel` executable next to this one.
+/// Returns the path of `kos-kernel`, which is in the same directory as the running executable.
 fn program() -> io::Result<PathBuf> {
     std::env::current_exe().map(|own| own.with_file_name(KERNEL))
 }

@@ -145,8 +145,11 @@ impl GpuMemoryService {
         Ok(client_file)
     }
 
-    /// Returns the GPU memory of a sealed file, or the writable buffer of an unsealed file. A client sets
-    /// `again` to force a reload if the GPU has lost the memory that it received earlier.
+    /// Handles a "take" request, which asks for a file's GPU memory. For a sealed (immutable) file, that is a
+    /// cached copy of its contents. For any other file, it is the writable buffer from an earlier "create"
+    /// request.
+    ///
+    /// `again` forces a sealed file to be reloaded. A client sets it if the GPU has lost the earlier copy.
     fn take(
         &self,
         client: GpuClient,
@@ -175,8 +178,9 @@ impl GpuMemoryService {
         self.memory((client.id, gpu), &spec, gone, || Err(io::Error::other("the buffer no longer exists")))
     }
 
-    /// Like `take`, but shifts a safetensors file so that its data is aligned, and appends the file's offset to
-    /// the response. Clients must ask for this, because a plain "take" promises the file at offset 0.
+    /// Like `take`, but puts padding before a safetensors file to align its tensor data. The length of the
+    /// padding is appended to the response. This is a separate request because clients of a plain "take"
+    /// expect the file at offset 0.
     fn take_aligned(&self, client: GpuClient, gpu: usize, file: OwnedFd) -> io::Result<GpuResponse> {
         let client_file = Self::owned_file(client, file, false)?;
         let offset = if client_file.sealed.is_some() { client_file.aligning_offset()? } else { 0 };
@@ -205,7 +209,8 @@ impl GpuMemoryService {
                 size: version.size,
                 offset,
             })?;
-            // The file may have been unsealed and modified while it was loading.
+            // Check the file's version again, because the file may have been made writable and modified
+            // during the load.
             if client_file.refresh()?.sealed == Some(version) {
                 Ok(memory)
             } else {
@@ -302,7 +307,7 @@ impl GpuMemoryService {
     /// Preloads a newly sealed file onto the GPU with the most free memory, unless it is already resident.
     pub(super) fn preload(&self, client: GpuClientId, file: File) -> io::Result<()> {
         let client_file = ClientFile::validate(file.into(), false)?;
-        // The file may have been unsealed or emptied since the request was queued.
+        // Skip the file if it has been made writable again or emptied since the request was queued.
         let Some(version) = client_file.sealed.filter(|version| version.size > 0) else { return Ok(()) };
         let spec = client_file.allocation_spec(Some(version), version.size);
         let gpu = self.with_table(|table| if table.has(&spec) { None } else { table.emptiest() });

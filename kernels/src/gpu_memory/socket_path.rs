@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 
 /// The environment variable that gives jobs the socket's path.
 pub const VARIABLE: &str = "KOS_GPU_MEMORY";
-/// The control file that gives any program the socket's path. Its contents describe the local machine,
-/// wherever the leader runs.
+/// The control file, relative to the mount point, from which any program can read the socket's path. It
+/// always names the socket on the reader's machine, even if the cluster's leader runs elsewhere.
 pub const FILE: &str = "sys/gpu-memory";
-/// The base directory for sockets if root runs the node. All users can reach it, unlike the data directory.
+/// The base directory for sockets if root runs the node. The node's data directory is unsuitable, because
+/// other users cannot access it.
 const ROOT_SOCKET_DIR: &str = "/run/kosfs";
 /// The socket's directory within the data directory if an ordinary user runs the node. Only that user needs
 /// to reach it.

@@ -14,7 +14,8 @@ pub(super) struct LocalFileId {
     pub(super) ino: u64,
 }
 
-/// Identifies the contents of a sealed file. If either field differs, the contents may have changed.
+/// Identifies the contents of a sealed (immutable) file. If either field changes, the file may have been
+/// unsealed and rewritten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SealedVersion {
     pub(super) size: u64,
@@ -149,8 +150,8 @@ pub(super) struct AllocationInfo {
 pub(super) struct AllocationTable<M> {
     gpus: Vec<GpuBudget>,
     allocations: BTreeMap<AllocationId, AllocationEntry<M>>,
-    /// The current allocation for each key. Stale allocations that clients still use are not
-    /// listed here.
+    /// The allocation that new requests receive, by file, GPU and offset. An outdated allocation is removed
+    /// from this map, but stays in `allocations` while clients use it.
     current: BTreeMap<AllocationKey, AllocationId>,
     clients: BTreeMap<GpuClientId, BTreeSet<AllocationId>>,
     allocations_max: usize,

@@ -108,7 +108,8 @@ impl<'a> Archive<'a> {
                 Ok(Box::new(MemberReader { file, member, at: 0 }))
             }
             Self::LayoutDir(dir) => {
-                // Links must stay in the directory, because the sandbox does not hide any files yet.
+                // Reject symbolic links that lead out of the image directory. The sandbox is not set up yet,
+                // so such a link could reach files that must be hidden from the job.
                 let inside = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
                 let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
                 let file = File::from(

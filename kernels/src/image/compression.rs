@@ -1,5 +1,5 @@
-//! Detects and decompresses gzip and zstd streams. Detection uses the data, because Docker archives record no
-//! media types.
+//! Decompresses gzip and zstd streams. The format is detected from a stream's first bytes, because Docker
+//! archives do not record how their layers are compressed.
 
 use std::io::{self, BufRead, Read};
 
@@ -19,7 +19,8 @@ impl Codec {
     pub(super) fn detect(from: &mut impl BufRead) -> io::Result<Self> {
         let unsupported = match from.fill_buf()? {
             [0x1f, 0x8b, ..] => return Ok(Self::Gzip),
-            // The second pattern is a skippable frame.
+            // A zstd stream starts with either a data frame (first pattern) or a skippable metadata frame
+            // (second pattern).
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => return Ok(Self::Zstd),
             [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => "xz",
             [b'B', b'Z', b'h', _, b'1', b'A', b'Y', ..] => "bzip2",

@@ -27,8 +27,8 @@ const DEPTH_MAX: usize = 1024;
 /// The maximum number of attempts to resolve a path. `openat2` fails with EAGAIN if a link contains `..` and
 /// any process on the machine renames or mounts something during the lookup.
 const LOOKUPS_MAX: usize = 1000;
-/// The name prefix of a whiteout, which deletes a file of the lower layers. An `OPAQUE` entry deletes all of
-/// their files in its directory.
+/// The name prefix of a whiteout: an entry `.wh.NAME` deletes `NAME` from the lower layers. An entry named
+/// `OPAQUE` deletes everything that lower layers put in the same directory.
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 

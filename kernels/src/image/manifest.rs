@@ -28,7 +28,7 @@ pub(super) struct Layer {
     pub(super) name: String,
     /// The digest of the layer as it is stored, which OCI manifests provide.
     pub(super) stored_digest: Option<Digest>,
-    /// The digest of the decompressed layer, which is the only one in a Docker archive.
+    /// The digest of the decompressed layer. Docker archives provide this instead of `stored_digest`.
     pub(super) diff_id: Option<Digest>,
 }
 
@@ -140,7 +140,7 @@ fn select_platform(mut entries: Vec<Descriptor>) -> io::Result<Digest> {
     if entries.iter().any(is_baseline) {
         entries.retain(is_baseline);
     }
-    // An image is listed once for each of its tags.
+    // Remove duplicates, because the index lists an image once for each of its tags.
     entries.dedup_by(|one, other| one.digest == other.digest);
     match &entries[..] {
         [one] => Ok(one.digest.clone()),

@@ -65,7 +65,8 @@ fn extract_tar(file: &File, root: &Path) -> io::Result<Vec<u8>> {
     if Codec::detect(&mut stored)? == Codec::Uncompressed {
         return extract_layers(file, &Archive::index(file)?, root);
     }
-    // The manifest may follow the layers, so reading the archive needs random access.
+    // Decompress into a temporary file to get random access. The manifest must be read first, but may be
+    // stored after the layers.
     let path = root.with_file_name("archive.tar");
     let plain = File::create_new(&path)?;
     UnpackBudget::default().copy(decompress(stored)?, io::BufWriter::with_capacity(READ_BYTES, &plain))?;
@@ -90,7 +91,7 @@ fn extract_layers(source: &File, archive: &Archive<'_>, root: &Path) -> io::Resu
             .and_then(|plain| layer::extract(verified(plain, layer.diff_id.as_ref()), root, &mut budget))
             .map_err(|e| in_file(&layer.name, e))?;
     }
-    // Container engines create the working directory if no layer contains it.
+    // Create the image's working directory if no layer contains it, as container engines do.
     let dir = parsed.working_dir();
     layer::make_dir(root, dir).map_err(|e| in_file(&format!("working directory {dir}"), e))?;
     Ok(config)

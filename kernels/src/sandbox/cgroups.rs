@@ -18,18 +18,19 @@ use super::with_context;
 use crate::Task;
 
 const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
-/// The name prefix of launchers' cgroups. It must not start with `kosfs-`, because older versions remove all
-/// such cgroups, even if they belong to another container.
+/// The name prefix of each launcher's cgroup. It must not start with `kosfs-`: older kosfs versions remove
+/// every cgroup with that prefix, even if it belongs to another container.
 const PREFIX: &str = "kos-jobs-";
-/// The number of name suffixes to try for the launcher's cgroup. Launchers in other containers may have the
-/// same PID.
+/// The number of name suffixes to try for the launcher's cgroup. The name contains the launcher's PID, but
+/// needs a suffix because launchers in other containers may have the same PID.
 const NAMES_MAX: u32 = 1000;
-/// The leaf cgroup into which the system service's own processes are moved, so that its parent can enable
-/// controllers for children.
+/// The name of the child cgroup into which the systemd service's processes are moved. The service's cgroup
+/// must contain no processes before it can enable controllers for its children.
 const SERVICE: &str = "kosfs";
 /// The extended attributes with which systemd marks a cgroup as delegated to a service.
 const DELEGATE_XATTRS: [&str; 2] = ["trusted.delegate", "user.delegate"];
-/// The number of passes for emptying a cgroup. Its processes may fork while they are being moved.
+/// The maximum number of passes for moving all processes out of a cgroup. One pass may not be enough, because
+/// processes can fork during it.
 const ROUNDS: usize = 100;
 /// The period over which a job's CPU quota is enforced, in microseconds.
 const PERIOD_US: u64 = 100_000;
@@ -40,8 +41,8 @@ const SWEEP_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone)]
 struct CgroupDir {
     path: PathBuf,
-    /// A lock on the launcher's cgroup, which shows that the launcher is alive. Unlike a PID, it is
-    /// meaningful in all containers that share the hierarchy.
+    /// A file lock on the launcher's cgroup, which tells other launchers that the cgroup is still in use.
+    /// Checking a PID instead would not work across containers that share the hierarchy.
     _lock: Rc<File>,
     /// Whether this is the cgroup v2 hierarchy, which also provides the freezer.
     is_unified: bool,
@@ -79,8 +80,9 @@ impl LauncherCgroups {
             if own.iter().any(|dir: &CgroupDir| dir.is_unified) {
                 break;
             }
-            // In v2, only the root cgroup can both contain processes and enable controllers for children.
-            // Prefer a delegated cgroup or the current cgroup, and fall back to the root.
+            // First try the cgroup that systemd has delegated, or else the current cgroup. The current cgroup
+            // may be unable to provide controllers: in v2, only the root cgroup can enable them for children
+            // while it contains processes. The root is therefore the fallback.
             let service = hierarchy.delegated_cgroup();
             let first = hierarchy.create_launcher_cgroup(service.as_deref().unwrap_or(&hierarchy.group)).ok();
             if first.as_ref().is_some_and(|dir| service.is_some() || dir.controllers.len() >= wanted) {
@@ -214,8 +216,9 @@ impl Hierarchy {
                 if set_controller(&path, '+').is_ok() {
                     controllers.push(control);
                 } else if !enabled.split_whitespace().any(|other| other == control) {
-                    // Undo the change. Linux allows some controllers to be enabled in a cgroup that contains
-                    // processes, but then no process can enter its children.
+                    // Disable the controller in the parent cgroup again. Linux allows some controllers to be
+                    // enabled in a cgroup that contains processes, but then no process can enter that
+                    // cgroup's children.
                     set_controller(at, '-')?;
                 }
             }
@@ -355,7 +358,8 @@ fn claim(at: &Path) -> io::Result<(PathBuf, File)> {
             Err(e) if e.kind() == ErrorKind::AlreadyExists => continue,
             made => made?,
         }
-        // Until the cgroup is locked, another launcher may remove it as stale.
+        // Check that the cgroup still exists after locking it. Until then, another launcher may consider it
+        // abandoned and remove it.
         if let Some(locked) = lock(&path)
             && path.exists()
         {

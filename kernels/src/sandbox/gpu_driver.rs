@@ -13,7 +13,8 @@ const LDCONFIG: &str = "/sbin/ldconfig";
 /// The name prefixes of the driver's libraries. They exclude the CUDA toolkit, which belongs to the image.
 const LIBRARIES: [&str; 5] =
     ["libcuda.so", "libcudadebugger.so", "libnvcuvid.so", "libnvidia-", "libnvoptix.so"];
-/// How `ldconfig` marks the libraries of this architecture. The driver also installs 32-bit libraries.
+/// The tag that `ldconfig -p` prints for libraries of this architecture. It is used to skip the 32-bit
+/// libraries that the driver also installs.
 const ABI: &str = if cfg!(target_arch = "aarch64") { "AArch64" } else { "x86-64" };
 const NVIDIA_SMI: &str = "/usr/bin/nvidia-smi";
 const PROGRAM_DIR: &str = "/run/nvidia/bin";
@@ -24,7 +25,8 @@ const APPTAINER_LIBRARY_DIR: &str = "/.singularity.d/libs";
 /// Returns the files to mount, each as its path in the sandbox and its path on the machine.
 pub(super) fn files(image: &ImageConfig) -> io::Result<Vec<(PathBuf, PathBuf)>> {
     let listing = match Command::new(LDCONFIG).arg("-p").output() {
-        // Without a loader cache, the image must provide the driver.
+        // Without `ldconfig`, the machine's driver libraries cannot be found. Mount nothing, and rely on the
+        // image to provide them.
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         output => with_context(LDCONFIG, output)?,
     };

@@ -1,7 +1,9 @@
-//! Gives a job its own `/etc/hosts` where the existing file is not enough.
+//! Gives a job a private `/etc/hosts`, which is needed in two cases:
 //!
-//! A machine's file may map its host name to a loopback address, which a rank of a distributed job would then
-//! advertise to the other ranks. An image's file is usually empty, because container engines provide it.
+//! - The job runs on several machines. A machine's `/etc/hosts` may map its host name to a loopback address,
+//!   which a task would then advertise to the other tasks.
+//! - The job runs in a container image. An image's `/etc/hosts` is usually empty, because container engines
+//!   provide the contents.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -15,12 +17,13 @@ use super::users::as_submitter;
 use super::with_context;
 use crate::Task;
 
-/// The size limit of the file, which is also the size of the tmpfs that holds it.
+/// The size limit of a job's `/etc/hosts`, which is also the size of the tmpfs that holds it.
 const BYTES_MAX: u64 = 1 << 20;
 
 /// Bind-mounts the task's own `/etc/hosts`, if it needs one.
 pub(super) fn install(task: &Task) -> io::Result<()> {
-    // With network access, the machine's file has already replaced the image's.
+    // A task sees its image's `/etc/hosts` only if it has no network access. Otherwise the machine's
+    // `/etc/hosts` has already been mounted over it.
     let is_from_image = task.image.is_some() && !task.network;
     if (task.hosts.is_empty() && !is_from_image) || !Path::new(HOSTS).is_file() {
         return Ok(());

@@ -20,7 +20,7 @@ use crate::image::{CONFIG, ImageConfig, OCI_INDEX, ROOT, unpack};
 use crate::{Task, home, program};
 
 /// The cache of unpacked images, relative to the user's home. Each entry is named after the inode number and
-/// ctime of the image's version file.
+/// ctime of the image's archive, or of `index.json` for an OCI layout directory.
 const UNPACKED: &str = ".cache/kosfs-images";
 /// How long to wait for another job that is unpacking the same archive.
 const UNPACK_LOCK_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -162,7 +162,7 @@ fn unpack_once(source: &File, version: &File, dir: &Path) -> io::Result<()> {
         // On kosfs, this one sync also makes all previously closed files durable.
         .and_then(|()| File::open(&new)?.sync_all())
         .and_then(|()| fs::rename(&new, dir));
-    // A partly unpacked image would count against the user's quota.
+    // On failure, remove the partly unpacked image, which would otherwise count against the user's quota.
     done.map_err(|why| match fs::remove_dir_all(&new) {
         Ok(()) => why,
         Err(e) => io::Error::other(format!("{why}; cannot remove {}: {e}", new.display())),

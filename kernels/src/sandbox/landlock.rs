@@ -83,15 +83,15 @@ impl LandlockRuleset {
         let rules = Self::new()?;
         // The machine's files stay readable, except for `/dev` and the paths collected in this list.
         let mut denied = Vec::new();
-        // Only this case needs a rule: permissions keep other users out of the data directories, and the full
-        // sandbox hides them.
+        // Deny the node's data directories if nothing else protects them. The full sandbox already hides
+        // them, and file permissions keep out users other than the launcher's.
         if !is_full && runs_as_launcher_user(task) {
             denied.extend(sandbox_config.hidden.iter().cloned());
         }
         if task.has_path_restrictions() {
             denied.extend([sandbox_config.mount.clone(), mounts::KOS.into()]);
-            // Deny other kosfs mounts too. Skip this with an image: its own files are kosfs mounts, and no
-            // other mounts are visible.
+            // Deny all other kosfs mounts too, unless the task runs in an image. The image's files are bind
+            // mounts from kosfs that must stay readable, and such a task sees no other kosfs mounts.
             if task.image.is_none() {
                 denied.extend(mounts::kosfs_mount_points()?);
             }
@@ -116,9 +116,11 @@ impl LandlockRuleset {
             with_context(&path.display().to_string(), rules.allow_file_or_dir(&at, rights))?;
         }
         if !task.gpus.is_empty() {
-            // `cuInit` fails unless it can open `/proc/self/task/TID/comm` with `O_TRUNC`. Only a rule for all
-            // of `/proc` covers child processes. Root gets that rule only in the full sandbox, where the system
-            // settings in `/proc` are mounted read-only.
+            // Let GPU tasks write to `/proc`, because `cuInit` must open `/proc/self/task/TID/comm` with
+            // `O_TRUNC`. A rule for `/proc/self/task` alone does not cover child processes.
+            //
+            // Root still gets only that narrower rule in the light sandbox, where it could otherwise change
+            // system settings. The full sandbox mounts those settings read-only.
             let own = if task.uid == 0 && !is_full { "/proc/self/task" } else { "/proc" };
             rules.allow(own.as_ref(), READ | WRITE | TRUNCATE)?;
         }

@@ -78,7 +78,8 @@ pub(super) fn set_up(
         let shown = shown
             .map(|preserved| Ok((&*preserved.path, preserved.kind()?)))
             .collect::<io::Result<Vec<_>>>()?;
-        // If `/etc` is a symbolic link, creating a mount point below it would replace the link.
+        // Request a mount point for `/etc/hosts`, unless the image's `/etc` is a symbolic link. Creating the
+        // mount point would replace that link with a directory.
         let is_etc_linked = readlinkat(&image.root, "etc", Vec::new()).is_ok();
         let hosts = (!is_etc_linked).then_some((Path::new(HOSTS), FileType::RegularFile));
         root::pivot_to_image(&image.root, task, &own.chain(shown).chain(hosts).collect::<Vec<_>>())?;
@@ -102,8 +103,9 @@ pub(super) fn set_up(
     if task.is_some_and(needs_procfs_protection) { protect_procfs() } else { Ok(()) }
 }
 
-/// Returns whether only mounts keep the task from changing system settings: Landlock lets GPU jobs write to
-/// `/proc`, and file permissions do not restrict root.
+/// Returns whether the system settings in `/proc` must be mounted read-only for this task. This is needed for
+/// GPU tasks that run as root: Landlock lets GPU tasks write to `/proc`, and file permissions do not restrict
+/// root.
 pub(super) const fn needs_procfs_protection(task: &Task) -> bool {
     task.uid == 0 && !task.gpus.is_empty()
 }
@@ -153,8 +155,9 @@ fn preserved_mounts(
     }
     match task.filter(|task| task.has_path_restrictions() && is_covered(&sandbox_config.mount)) {
         None => preserved.push(take(&sandbox_config.mount, true)?),
-        // The mount is under a replaced directory such as `/tmp`, where Landlock grants full access. Mount
-        // only the listed paths, so that the rest stays unreachable.
+        // Bind-mount only the paths in `reads` and `writes`, instead of all of kosfs. Landlock cannot protect
+        // the other paths here, because kosfs is mounted under a directory such as `/tmp`, to which the job
+        // has full access.
         Some(task) => {
             let reads = task.reads.iter().map(|path| (path, false));
             for (path, is_writable) in reads.chain(task.writes.iter().map(|path| (path, true))) {
@@ -239,7 +242,8 @@ impl DetachedMount {
         if with_context(&name, self.kind())? == FileType::Directory {
             with_context(&name, fs::create_dir_all(&self.path))?;
         } else if !self.path.exists() {
-            // An existing mount point may be read-only by now, so only a missing one is opened for writing.
+            // Create an empty file as the mount point. An existing file is left alone, because its filesystem
+            // may be read-only by now.
             with_context(&name, self.path.parent().map_or(Ok(()), fs::create_dir_all))?;
             with_context(&name, File::options().create(true).append(true).open(&self.path))?;
         }

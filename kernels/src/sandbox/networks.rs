@@ -1,7 +1,8 @@
 //! A pool of network namespaces that contain only a loopback interface.
 //!
-//! Creating a namespace costs as much as starting several processes, so namespaces are reused. Only jobs of
-//! the same user share one, because an outside process may still hold one of its sockets.
+//! Creating a namespace costs as much as starting several processes, so namespaces are reused. A namespace is
+//! reused only for jobs of the same user, because a process outside the finished job may still hold a socket
+//! in it.
 #![expect(unsafe_code, reason = "no safe wrapper sets an interface's flags")]
 
 use std::fs::File;

@@ -110,14 +110,15 @@ fn program(extra: ExtraDenials) -> Vec<sock_filter> {
         load(offset_of!(seccomp_data, nr)),
         jump(libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K, X32, 0, 1),
         errno(libc::EPERM),
-        // The filter cannot inspect the flags of `clone3`, which are passed in memory. ENOSYS makes programs
-        // fall back to `clone`.
+        // Fail `clone3` with ENOSYS, which makes programs fall back to `clone`. The filter can check the
+        // flags of `clone`, but `clone3` passes its flags in memory, which a filter cannot read.
         is(libc::SYS_clone3, 1),
         errno(libc::ENOSYS),
     ];
     let mut denied = DENIED.to_vec();
     denied.extend(extra.sessions.then_some(libc::SYS_setsid));
-    // io_uring can create sockets without the `socket` system call.
+    // If the network is denied, deny io_uring too, because it can create sockets without the `socket` system
+    // call.
     denied.extend(extra.network.then_some(libc::SYS_io_uring_setup));
     program.extend(denied.into_iter().flat_map(|call| [is(call, 1), errno(libc::EPERM)]));
     // Deny new user namespaces, in which a process would gain capabilities that otherwise only root has.

@@ -19,8 +19,8 @@ pub(super) fn terminate(leader: Pid) {
 
 /// Signals every process in the session of `leader`. The session leader must not have been reaped yet.
 pub(super) fn signal(leader: Pid, signal: Signal) {
-    // Fall back to the process itself, which may not have called `setsid` yet. Errors mean that it has
-    // already exited.
+    // Signal the session leader's process group. If that fails, signal the leader alone, because it may not
+    // have called `setsid` yet. If both fail, the leader has already exited.
     let _ = kill_process_group(leader, signal).or_else(|_| kill_process(leader, signal));
     // Skip the session leader's process group, which was just signalled. A program may react differently to a
     // second signal.

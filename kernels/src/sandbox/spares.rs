@@ -12,8 +12,11 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use super::{SandboxConfig, SandboxProcess, mounts};
 use crate::{Sandbox, Task};
 
-/// The maximum number of spare sandboxes in total; `SPARES_PER_KIND` is the number per configuration. Spares pay
-/// off because entering a cgroup waits for all CPUs, which takes longer than many jobs run.
+/// The maximum number of sandboxes that are prepared in advance. At most `SPARES_PER_KIND` of them have the
+/// same settings.
+///
+/// Preparing them saves time because Linux waits for all CPUs when a process enters a cgroup. That wait is
+/// longer than many jobs.
 pub(super) const SPARES_MAX: usize = 8;
 pub(super) const SPARES_PER_KIND: usize = 2;
 
@@ -31,8 +34,9 @@ pub(super) struct SpareKind {
 }
 
 impl SpareKind {
-    /// Returns `None` if the task cannot use a spare. That includes tasks with `reads`, `writes` or network
-    /// access, whose mounts depend on files that may change before the task starts.
+    /// Returns the task's sandbox settings, or `None` if its sandbox cannot be prepared in advance. For
+    /// example, a task with `reads`, `writes` or network access needs mounts of files that may change before
+    /// the task starts.
     pub(super) fn of(task: &Task, sandbox_config: &SandboxConfig) -> Option<Self> {
         let Task { uid, cpu_milli, mem_bytes, pids, .. } = *task;
         let is_plain = task.image.is_none() && task.service.is_none();

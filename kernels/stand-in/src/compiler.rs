@@ -11,8 +11,8 @@ use cudarc::nvrtc::sys::nvrtcResult::{self, *};
 
 use crate::{put, setting, should_fail};
 
-/// The magic bytes at the start of simulated GPU code. The code's length follows, because `cuModuleLoadData`
-/// receives no length.
+/// The magic bytes at the start of simulated GPU code. The code's length is stored right after them, because
+/// `cuModuleLoadData` has no length parameter.
 pub(crate) const MAGIC: [u8; 8] = *b"no GPU!\n";
 
 const PRELUDE: &str = include_str!("kernel.h");

@@ -71,7 +71,7 @@ fn stream_index(stream: *mut c_void) -> usize {
 
 #[unsafe(no_mangle)]
 extern "C" fn cuInit(_flags: c_uint) -> CUresult {
-    // From version 570 on, NVIDIA's driver fails in this way if it cannot name a thread.
+    // Fail if the thread's name cannot be opened for writing, as NVIDIA's driver does from version 570 on.
     if std::fs::File::create("/proc/thread-self/comm").is_err() {
         return CUDA_ERROR_OPERATING_SYSTEM;
     }

@@ -41,8 +41,8 @@ pub(crate) fn termination_reaches_all_processes(fixture: &ExecutorFixture) {
     for sandbox in [Sandbox::Full, Sandbox::Light] {
         let mut polite =
             fixture.script(&format!("trap 'echo bye; exit 0' TERM; touch begun; sleep {sleep} & wait"));
-        // This task ignores SIGTERM. It has one child in its own process group and one child in a separate
-        // group.
+        // This task ignores SIGTERM. Its first child shares the shell's process group, and its second child
+        // is in a separate group.
         let mut deaf = fixture
             .script(&format!("trap '' TERM; sleep {sleep} & set -m; sleep {sleep} & touch begun; wait"));
         for task in [&mut polite, &mut deaf] {

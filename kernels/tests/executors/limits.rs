@@ -91,12 +91,14 @@ pub(crate) fn gpus_have_one_task_at_a_time(fixture: &ExecutorFixture) {
 }
 
 pub(crate) fn gpu_task_can_name_threads_but_not_change_settings(fixture: &ExecutorFixture) {
-    // The setting is only opened, and belongs to the sandbox's own IPC namespace.
+    // The script cannot harm the test machine: it opens `shmmax` without writing to it, and that setting
+    // applies only to the sandbox's IPC namespace.
     let script = "sh -c 'printf name > /proc/thread-self/comm' && echo named
         true >> /proc/sys/kernel/shmmax || echo protected";
     let gpu = Gpu { minor: 100, uuid: "GPU-100".to_owned(), model: "none".to_owned(), mem_bytes: 0 };
     for uid in [crate::fixture::USER, 0] {
-        // The first task leaves spare sandboxes behind, which lack the mounts for root's GPU task.
+        // Run a task without a GPU first, which makes the launcher prepare spare sandboxes. Root's GPU task
+        // must not use those sandboxes, because they lack the read-only mounts in `/proc`.
         for (gpu_count, expected) in [(0, "protected\n"), (1, "named\nprotected\n")] {
             let task = Task { uid, gpu_count, gpus: vec![gpu.clone()], ..fixture.script(script) };
             assert_eq!(fixture.output(&task), expected, "user {uid}");

@@ -1,5 +1,7 @@
-//! Tests of the GPU memory tier from a client's point of view. No GPU is needed: the device node is fake, and
-//! `mover.py` replaces the helper that calls CUDA, using in-memory files as GPU memory.
+//! Tests of the GPU memory service, which caches files in GPU memory, from a client's point of view.
+//!
+//! No GPU is needed. The device node is fake, and `mover.py` replaces the helper process that calls CUDA.
+//! That script uses in-memory files as GPU memory.
 
 use std::fs::{self, File};
 use std::io::{IoSlice, IoSliceMut};
@@ -27,8 +29,8 @@ const USER: u32 = 4321;
 /// The index by which requests identify the fake GPU.
 const GPU: &str = "0";
 
-/// A script that installs the fake GPU device and the fake mover. It runs in a private mount namespace, so
-/// that other tests do not see them.
+/// A script that creates a fake GPU device, and replaces the CUDA helper `kos-kernel` with `mover.py`. It
+/// runs in a private mount namespace, so other tests do not see these changes.
 const FAKE_GPU_SETUP: &str = r#"
     set -eu
     mount --make-rprivate /
@@ -52,7 +54,7 @@ struct GpuNode {
 }
 
 impl GpuNode {
-    /// Starts a node whose GPU memory tier holds `units` allocation units.
+    /// Starts a node that may cache `units * UNIT` bytes in GPU memory.
     fn with_capacity(units: usize) -> Self {
         #[expect(unsafe_code, reason = "descriptors could be unshared, too")]
         // SAFETY: only the mount namespace is unshared, not the file descriptor table.
@@ -95,7 +97,7 @@ impl GpuNode {
         GpuTestClient::connect(&self.socket())
     }
 
-    /// Creates a sealed file of random data and returns its contents.
+    /// Creates a sealed (immutable) file of random data and returns its contents.
     fn write_sealed(&self, name: &str, len: usize) -> Vec<u8> {
         let data = Rng::new(name.len() as u64 + len as u64).bytes(len);
         self.place.write(name, &data);
@@ -113,7 +115,7 @@ impl GpuNode {
     }
 }
 
-/// Returns true if the GPU memory server accepts connections at `path`.
+/// Returns true if the GPU memory service accepts connections at `path`.
 fn server_is_listening(path: &Path) -> bool {
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
     connect(socket.expect("socket"), &SocketAddrUnix::new(path).expect("address")).is_ok()
@@ -124,7 +126,7 @@ fn assert_succeeds(command: &mut Command) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A client connection to the GPU memory server.
+/// A client connection to the GPU memory service.
 struct GpuTestClient(OwnedFd);
 
 impl GpuTestClient {
@@ -212,7 +214,7 @@ fn a_sealed_file_is_loaded_once_and_outlives_programs_the_daemon_and_its_upgrade
     assert_eq!(allocation_id(&machine.client().take(&machine.open("model"))), allocation_id(&first));
     assert_eq!(machine.mover_requests().len(), 1);
 
-    // Kill the GPU memory server. Clients keep their memory, and the new server loads the file again.
+    // Kill the GPU memory service. Clients keep their memory, and the restarted service loads the file again.
     let holder = machine.server_pid();
     assert!(machine.place.send(holder, Signal::KILL));
     let next = || !machine.place.processes().contains(&holder) && server_is_listening(&machine.socket());
@@ -300,7 +302,7 @@ fn mover_failure_is_reported_and_next_load_works() {
     machine.set_mover_behavior("die");
     assert!(program.refused(&file).contains("ended without an answer"));
     machine.set_mover_behavior("hang");
-    // While the mover hangs, disconnect the waiting client and then kill the mover.
+    // While the helper process `mover.py` hangs, disconnect the waiting client and then kill the helper.
     let hangs = machine.client();
     let mut control = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut control);
@@ -313,7 +315,8 @@ fn mover_failure_is_reported_and_next_load_works() {
     assert!(program.request("status", &[]).0.starts_with("status"), "others are answered");
     let mover = fs::read_to_string(machine.mover.join("pid")).expect("pid");
     kos_tests::send_signal(mover.parse().expect("a number"), Signal::KILL);
-    // Retry, because a request made before the server notices the mover's death joins the failed load.
+    // Retry until the load succeeds. Until the service notices that the helper has died, a new request waits
+    // for the old load and receives its error.
     wait_for("the next one", || program.request(&format!("take {GPU}"), &[file.as_fd()]).1.is_some());
 }
 

@@ -1,7 +1,8 @@
-//! Finds a kernel's bounds check, so that it can be skipped where all threads are within bounds.
+//! Finds a kernel's bounds check, such as `if (i < n)`. The translated kernel skips this check for each row
+//! of threads that is entirely within bounds.
 //!
-//! A vectorized bounds check needs masked stores, which are up to ten times slower on some CPUs. The kernel
-//! is therefore compiled twice, with and without the check.
+//! Skipping the check is faster, because a vectorized check needs masked stores, which are up to ten times
+//! slower on some CPUs. The kernel is therefore compiled twice, with and without the check.
 
 use std::ops::Range;
 

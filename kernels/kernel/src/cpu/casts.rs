@@ -6,7 +6,8 @@
 pub(super) const EMIT_IR_FLAGS: [&str; 7] =
     ["-fno-strict-float-cast-overflow", "-Xclang", "-disable-llvm-passes", "-S", "-emit-llvm", "-o", "-"];
 
-/// A sample declaration of a conversion intrinsic. Its expansion is part of the cache key.
+/// A sample declaration of a float-to-integer intrinsic. The code that `replace_intrinsics` generates for
+/// this sample is part of the cache key, so changing that code invalidates cached kernels.
 pub(super) const EXAMPLE: &str = "declare i32 @llvm.fptosi.sat.i32.f32(float)";
 
 /// Replaces the conversion intrinsics in LLVM IR with functions that behave like a GPU's conversions.

@@ -90,8 +90,8 @@ fn find_in_path(program: &str) -> Option<PathBuf> {
     std::env::split_paths(&path).map(|dir| dir.join(program)).find_map(|file| fs::canonicalize(file).ok())
 }
 
-/// Writes `build.log` and returns whether that succeeded. The log is written only if the user owns `dir`,
-/// because another owner could make the name refer to any file.
+/// Writes `build.log` in `dir`, and returns whether that succeeded. Writes nothing if another user owns
+/// `dir`, because that user could make `build.log` a link to any file.
 fn write_build_log(dir: &Path, diagnostics: &[u8]) -> bool {
     let is_own = fs::metadata(dir).is_ok_and(|dir| dir.uid() == geteuid().as_raw());
     let mut options = File::options();

@@ -1,8 +1,9 @@
-//! Implements CUDA barriers by loop fission: the loop over a block's threads is split at each
-//! `__syncthreads()`.
+//! Implements CUDA barriers on a CPU, where a loop runs the threads of a block one after another. That loop
+//! is split in two at each `__syncthreads()`, a technique called loop fission.
 //!
-//! A local variable that must survive a barrier is recomputed if possible, and otherwise becomes an array
-//! with one element per thread. Kernels that cannot be split in this way run on fibers instead.
+//! A local variable that is needed after a barrier is recomputed if possible, and otherwise becomes an array
+//! with one element per thread. If a kernel cannot be split in this way, each of its threads runs as a fiber
+//! (a coroutine) instead.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -81,8 +82,8 @@ impl<'a> LoopSplitter<'a, '_> {
         let tokens = self.tokens;
         let (open, close) = (statement.start + 1, tokens.close(statement.start + 1));
         let mut condition = open + 1..close;
-        // If the condition modifies a shared variable, values derived from that variable would change when
-        // they are recomputed.
+        // Give up if the condition modifies a variable that all threads share. Values derived from that
+        // variable are recomputed after each barrier, and would then come out differently.
         if scope.shared.iter().any(|name| is_modified(tokens, condition.clone(), name)) {
             return None;
         }

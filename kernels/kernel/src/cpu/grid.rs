@@ -13,8 +13,8 @@ use crate::{KernelError, cores};
 /// dimensions, and the start and end of a range of blocks to run sequentially.
 type BlocksFn = unsafe extern "C" fn(*const *mut c_void, *const c_uint, c_ulong, c_ulong);
 
-/// The stack size of worker threads, which hold a block's variables. Only pages that are touched consume
-/// memory.
+/// The stack size of each worker thread. The stack is large because it holds the variables of a whole block,
+/// but only pages that are touched consume memory.
 const STACK_BYTES: usize = 16 << 20;
 /// The number of work chunks per core. Small chunks let all cores finish at about the same time.
 const CHUNKS_PER_CORE: u64 = 16;

@@ -1,5 +1,5 @@
-//! Tests which translation each kernel gets. Checking results cannot show this, because the slow translations
-//! compute the same values.
+//! Tests which CUDA-to-C++ translation each kernel gets. The tests inspect the generated source instead of
+//! running it, because the fast and slow translations compute the same results.
 
 use std::io::Write;
 use std::process::{Command, Stdio};

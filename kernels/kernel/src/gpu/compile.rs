@@ -30,8 +30,8 @@ pub(super) struct GpuCompiler {
 }
 
 impl GpuCompiler {
-    /// Checks that NVRTC is installed and can generate code for this GPU and driver. The driver rejects code
-    /// from a newer major version of CUDA.
+    /// Checks that NVRTC is installed and supports this GPU. NVRTC's major version must not be newer than the
+    /// driver's CUDA version, or the driver would reject the compiled code.
     pub(super) fn of(gpu: &Cuda) -> Result<Self, KernelError> {
         let Some((major, minor)) = nvrtc::version()? else {
             return Err(unusable("the CUDA compiler (libnvrtc.so) is missing, or ldconfig cannot find it"));

@@ -1,9 +1,12 @@
 //! Runs CUDA C kernels on a GPU.
 //!
-//! `compile` builds the kernel with NVRTC. `stage` uploads the file arguments to GPU memory and downloads the
-//! results, using the copy threads in `transfer`. Large sealed inputs can instead be mapped from the GPU memory
-//! service (`resident`), whose helper process is implemented in `mover`. `cuda`, `memory` and `nvrtc` wrap
-//! NVIDIA's libraries, which are loaded at run time.
+//! `compile` builds the kernel with NVRTC, NVIDIA's runtime compiler. `stage` uploads the file arguments to
+//! GPU memory and downloads the results, using the copy threads in `transfer`. `cuda`, `memory` and `nvrtc`
+//! wrap NVIDIA's libraries, which are loaded at run time.
+//!
+//! The node's GPU memory service caches sealed (immutable) files in GPU memory. `resident` maps large inputs
+//! from that cache instead of uploading them. `mover` implements the helper process that makes the service's
+//! CUDA calls.
 
 mod compile;
 mod cuda;
@@ -41,7 +44,8 @@ pub(super) fn run(
     wasm::refuse_fuel()?;
     let SubGrid { first, count, grid, is_part } = SubGrid::of(launch, kernel)?;
     if count.contains(&0) {
-        // This part is empty, because there are more parts than blocks along the split axis.
+        // This task has no blocks to run, because the grid is split among more tasks than it has blocks along
+        // the split axis.
         return Ok(true);
     }
     let stream = gpu.stream()?;

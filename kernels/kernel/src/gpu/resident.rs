@@ -1,5 +1,5 @@
-//! A client of the GPU memory service, which keeps files resident in GPU memory and shares that memory with
-//! processes of each file's owner.
+//! A client of the GPU memory service, which caches files in GPU memory. A process that runs as a file's
+//! owner can map the cached copy instead of uploading the file.
 
 use std::fs::File;
 use std::io;
@@ -18,8 +18,8 @@ use super::packet;
 /// `BYTES_PER_SECOND`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND: usize = 64 << 20;
-/// Files below this size are uploaded directly, because that takes less time than the service needs to start
-/// loading them.
+/// The minimum size of a file that is requested from the GPU memory service. Uploading a smaller file
+/// directly takes less time than the service needs to start a load.
 pub(super) const BYTES_MIN: usize = 32 << 20;
 
 /// A connection to the GPU memory service. Memory obtained through it stays resident while the connection is

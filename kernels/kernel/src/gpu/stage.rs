@@ -1,8 +1,8 @@
-//! Stages a kernel's file arguments in GPU memory.
+//! Copies a kernel's file arguments to GPU memory before a launch, and copies the writable files back
+//! afterwards.
 //!
-//! Each file gets an allocation of its full size, because the kernel may access any part of it. Writable
-//! files are copied back after the launch. A read-only file that the GPU memory service provides is used in
-//! place.
+//! Each file gets an allocation of its full size, because the kernel may access any part of it. A read-only
+//! file needs no copy if the GPU memory service provides it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -49,8 +49,8 @@ impl GpuBacking {
 struct StagedFile<'a> {
     host_file: HostFile<'a>,
     backing: GpuBacking,
-    /// A second GPU buffer with the file's original contents. It exists if only changed bytes may be written
-    /// back.
+    /// A second GPU buffer with the file's contents from before the launch, used to find the bytes that the
+    /// kernel changed. It exists only for a writable file of a kernel that is split among several tasks.
     original: Option<DeviceBuffer>,
 }
 
@@ -164,8 +164,8 @@ impl<'a> StagedArguments<'a> {
         Ok(())
     }
 
-    /// Writes back only the bytes that the kernel changed, because other tasks write the bytes in between
-    /// concurrently.
+    /// Writes back only the bytes that this task's launch changed. Writing the whole file would overwrite the
+    /// results of other tasks, which update the same file concurrently.
     fn download_changes(&self, staged: &StagedFile<'_>, original: &DeviceBuffer) -> Result<(), KernelError> {
         let host = staged.host_file.host;
         transfer::for_each_chunk(

@@ -30,7 +30,8 @@ pub(crate) fn run(
 ) -> Result<(), KernelError> {
     let limits = WasmLimits::from_env()?;
     let blocks: u64 = grid.iter().map(|&extent| u64::from(extent)).product();
-    // The fuel limit applies to all blocks together, so a single instance must run them all.
+    // Use one core if the job limits the number of instructions (`fuel`). The limit covers all blocks
+    // together, but each instance of the module counts separately.
     let cores = if limits.fuel.is_some() { 1 } else { cores().min(blocks as usize) };
     let (files, arguments) = arguments(manifest, values);
     let files_bytes = files.last().map_or(0, WasmFile::end);
@@ -45,7 +46,8 @@ pub(crate) fn run(
 /// The data of a Wasmtime store. A kernel has no imports, so only the limits are needed.
 type StoreData = ((), StoreLimits);
 
-/// An argument of the entry function, following the block index and the block count.
+/// An argument that `kernel.toml` declares. The entry function receives these arguments after the block index
+/// and the block count.
 enum WasmArgument {
     Number(Val),
     /// A file, given by its offset from the first mapped file in linear memory.

@@ -16,7 +16,8 @@ use wasmtime::{LinearMemory, MemoryCreator, MemoryType};
 /// The WebAssembly page size. Each mapped file starts at a page boundary.
 pub(super) const PAGE: usize = 64 << 10;
 
-/// Creates linear memories that reserve this many extra bytes for mapped files.
+/// Creates WebAssembly linear memories. The field is the number of extra bytes that each memory reserves for
+/// mapped files.
 pub(super) struct FileMemoryCreator(pub(super) usize);
 
 // SAFETY: each memory is zeroed and followed by the requested guard area. Only the mapped files can be
@@ -52,8 +53,9 @@ struct ReservedMemory {
     size: usize,
 }
 
-// SAFETY: the first `size` bytes are readable and writable, except for pages that `show` protects, which trap
-// like the guard area. The memory does not move until it is dropped.
+// SAFETY: the first `size` bytes are readable and writable, except for pages that `remap_file` protects. A
+// forbidden access to those pages traps, as it does in the guard area. The memory does not move until it is
+// dropped.
 unsafe impl LinearMemory for ReservedMemory {
     fn byte_size(&self) -> usize {
         self.size

@@ -23,7 +23,7 @@ use super::cpu::cache::CompileCache;
 pub(super) use kernel::run as run_kernel;
 pub(super) use program::run as run_program;
 
-/// The part of a job's memory limit that is set aside for the runtime itself.
+/// The part of a job's memory limit that is reserved for Wasmtime itself, and that the module cannot use.
 const RUNTIME_BYTES: usize = 32 << 20;
 /// The maximum number of entries in a module's function table.
 const TABLE_MAX: usize = 1 << 20;
@@ -89,7 +89,8 @@ impl WasmLimits {
     }
 }
 
-/// Fails if the job sets `fuel`. Call this for native kernels, which cannot count instructions.
+/// Fails if the job sets `fuel`, a limit on the number of executed instructions. Call this before running a
+/// kernel that is not WebAssembly, because its instructions cannot be counted.
 pub(super) fn refuse_fuel() -> Result<(), KernelError> {
     match env_number("KOS_FUEL")? {
         Some(_) => Err(KernelError::new(

@@ -18,7 +18,7 @@ use super::batch::{self, Environment};
 use super::{WasmLimits, module};
 use crate::{KernelError, registry};
 
-/// The path at which jobs see the mount in addition to its actual mount point.
+/// A second path under which jobs see the kosfs mount, whatever its actual mount point is.
 const KOS: &str = "/kos";
 const MODULE_BYTES_MAX: u64 = 64 << 20;
 

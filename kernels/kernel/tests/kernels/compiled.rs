@@ -144,7 +144,8 @@ fn barriers_work_inside_loops() {
     sums(&mount, "sum");
 }
 
-/// A barrier in a called function and an early return prevent loop fission, so this kernel runs on fibers.
+/// Tests the fallback translation, which runs each CUDA thread as a fiber (a coroutine). This kernel needs
+/// the fallback because it has a barrier in a called function and an early return.
 #[test]
 fn barriers_work_inside_called_functions() {
     let mount = FakeMount::new();

@@ -63,7 +63,8 @@ fn compile_error_includes_line_number() {
     assert_eq!(std::fs::read_to_string(&log).expect("the log"), "", "the old errors are cleared");
 }
 
-/// The source uses the warp-synchronous idiom from the last step of NVIDIA's reduction example.
+/// A kernel must be rejected on CPUs if it assumes that the 32 threads of a GPU warp run in lockstep. This
+/// kernel makes that assumption, like the last step of NVIDIA's reduction example.
 #[test]
 fn code_for_warps_is_refused_on_processors() {
     let mount = FakeMount::new();

@@ -63,8 +63,8 @@ impl Saxpy {
 #[test]
 fn files_round_trip_with_and_without_pinning() {
     let saxpy = Saxpy::new("inout", SAXPY);
-    // One size needs several transfer buffers, and the other only part of one. Data beyond the declared shape
-    // must be preserved.
+    // The large size needs several transfer buffers, and the small size fits in one buffer. The file `y` has
+    // seven more elements than the kernel declares, and they must stay unchanged.
     for n in [5_000_001, 3] {
         let (x, y) = (sample_values(n, 1), sample_values(n + 7, 2));
         let expected: Vec<_> =
@@ -109,8 +109,8 @@ fn driver_failure_is_reported_without_leaks() {
     let saxpy = Saxpy::new("inout", SAXPY);
     saxpy.mount.write_values("x", &vec![1f32; 1 << 20]);
     saxpy.mount.write_values("y", &[1f32]);
-    // Fail the calls in the order in which they occur, because a successful compilation is cached and its
-    // calls are not repeated.
+    // Inject a failure into each call in turn, in the order in which the program makes the calls. The order
+    // matters: once a compilation succeeds, it is cached, and later runs skip the compiler.
     for call in [
         "cuInit",
         "cuDeviceGetCount",
