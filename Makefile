@@ -65,7 +65,7 @@ BENCH_DEPS += bindfs# a filesystem behind FUSE that stores nothing: what is slow
 
 STEP := tools/step.sh
 # Tests mount and make namespaces: they run as root, whoever builds them.
-TEST := cargo test --release --locked --workspace
+TEST := cargo test --release --locked --workspace --no-fail-fast
 ifneq ($(SUDO),)
 TEST += --config 'target."cfg(unix)".runner = ["sudo", "-E", "env", "PATH=$(PATH)"]'
 endif
