@@ -3,24 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Each row has the keywords that declare an item, and the names that such an item must not have.
-const RETIRED: [(&str, &str); 3] = [
-    (
-        "struct enum trait type",
-        "Belonging Border Copy Door Far Figures Held Here Keeper Kept Leading Line Lobby Near News Numbered \
-         Place Record Rest Roster Said ShardHost Shelf Standing Told Turns Ways",
-    ),
-    (
-        "mod",
-        "anew beacon beside border door far figures firsts go_back go_on ground keeper keeping kept life \
-         lobby meter near room roster shelf signpost site",
-    ),
-    (
-        "fn",
-        "begin_anew first_here go_back go_on goes_on hear is_beside is_far keep look look_at mend said \
-         tell told",
-    ),
-];
+/// Each line has the keywords that declare an item, a colon, and the names that such an item must not have.
+const RETIRED: &str = include_str!("retired_names.txt");
 
 fn rust_files(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).expect("a source directory") {
@@ -38,7 +22,10 @@ fn declares_retired_name(line: &str) -> bool {
     let words: Vec<_> = code.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
     let contains = |list: &str, word: &str| list.split(' ').any(|entry| entry == word);
     words.windows(2).any(|pair| {
-        RETIRED.iter().any(|(keywords, names)| contains(keywords, pair[0]) && contains(names, pair[1]))
+        RETIRED
+            .lines()
+            .filter_map(|row| row.split_once(": "))
+            .any(|(keywords, names)| contains(keywords, pair[0]) && contains(names, pair[1]))
     })
 }
 
