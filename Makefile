@@ -154,7 +154,7 @@ test: test-deps rocksdb
 	@$(STEP) build cargo build --release --locked --workspace
 	@$(STEP) lints tools/lint.sh
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
-	@$(STEP) programs cargo test --release --locked --workspace --no-run
+	@$(STEP) programs env RUSTC_WRAPPER="$(CURDIR)/tools/test-rustc.sh" cargo test --release --locked --workspace --no-run
 	@$(STEP) suites-programs tests/suites/tools.sh
 	@$(MAKE) --no-print-directory -j test-own test-others test-fuzz || { $(STEP) end; exit 1; }
 	@$(STEP) stress tests/suites/run.sh stress
