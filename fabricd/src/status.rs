@@ -27,7 +27,8 @@ pub struct ClusterStatus {
     /// through Raft.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader_may_fail: Option<bool>,
-    /// The state of an upgrade that is not finalized, during which a downgrade is still possible.
+    /// The state of the upgrade in progress, if there is one. A downgrade is possible until the upgrade is
+    /// finalized.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<UpgradeStatus>,
     /// The node's data directories. Empty in a Raft cluster, where each machine reports its own.
@@ -70,7 +71,7 @@ pub struct UpgradeStatus {
 pub struct NodeOutage {
     /// When the leader first failed to reach the node, in seconds since 1970.
     pub since: u64,
-    /// The error that contacting the node produces.
+    /// The error that the leader gets when it tries to contact the node.
     pub why: String,
 }
 

@@ -24,8 +24,8 @@ fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Performs a pending conversion, or resumes an interrupted one. `mark` is the record that identifies the new
-/// database as a shard index.
+/// Converts this standalone node into a cluster member, if that has been requested. An interrupted conversion
+/// is resumed. `mark` is the record that identifies the new database as a shard index.
 pub(super) fn run(options: &NodeOptions, mark: Change) -> Result<()> {
     let failed = |e: io::Error| Error::io("cannot create the metadata replica", &e);
     let Some(state) = options.data_dirs.first() else { return Ok(()) };
@@ -40,8 +40,8 @@ pub(super) fn run(options: &NodeOptions, mark: Change) -> Result<()> {
             .and_then(|()| sync(state))
             .map_err(failed)?;
     }
-    // Delete the epoch records, with which a standalone node tracks which of its metadata mirrors are
-    // current. They are no longer needed: this database is complete, and the cluster state tracks the
+    // Delete the epoch records. A standalone node uses them to track which of its metadata mirrors are up to
+    // date. They are no longer needed, because this database is complete and the cluster state tracks the
     // replicas from now on.
     metadata::forget_epochs(&moved).map_err(failed)?;
     if own.exists() {

@@ -125,7 +125,8 @@ fn a_damaged_or_missing_index_is_rebuilt_from_the_segments() {
     std::fs::remove_dir_all(&index).expect("removes");
     assert_whole();
 
-    // A disk that is not mounted stops the rebuild, and nothing is lost.
+    // The node must refuse to rebuild its index while a disk is unmounted. Once the disk is back, all shards
+    // must still be there.
     let (lock, away) = (options.shard_dirs()[1].join("lock"), dir.path().join("away"));
     std::fs::remove_dir_all(&index).and_then(|()| std::fs::rename(&lock, &away)).expect("moves");
     let refused = ShardNode::open(&options).expect_err("a disk is missing");

@@ -1,5 +1,5 @@
-//! Shards that could not be read from a disk that is being drained. They stay in the index until the leader replaces or frees them,
-//! because the disk may recover and they may be the last copies.
+//! Tracks the shards that a disk drain failed to read. Such a shard stays in the index until the leader
+//! replaces or frees it. It may be the last copy, and the disk may still recover.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -8,8 +8,8 @@ use kos_rpc::ShardName;
 use kos_rpc::limits::SHARDS_PER_MESSAGE_MAX;
 use kos_types::lock;
 
-/// The set of unreadable shards. It holds at most [`SHARDS_PER_MESSAGE_MAX`] entries. Further shards are
-/// added after the leader has made room by replacing or freeing shards in the set.
+/// The set of unreadable shards, limited to [`SHARDS_PER_MESSAGE_MAX`] entries. While the set is full, no
+/// more shards are added. An entry is removed when the leader replaces or frees its shard.
 #[derive(Default)]
 pub(super) struct UnreadableShards(Mutex<BTreeSet<ShardName>>);
 

@@ -27,19 +27,22 @@ use crate::metadata::db::MetadataStore;
 /// - the time of the recovery;
 /// - the ID of the recovered cluster.
 const LAST_BATCH: &[u8] = b"r";
-/// The key of the record that describes the latest possible rollback: a leader started without proof that it
-/// had every acknowledged change. The value has four fields:
-/// - the last batch (range of stripe IDs) that this leader knew to be in use;
+/// The key of the record that describes the latest possible rollback of the metadata. A rollback is possible
+/// whenever a leader starts without proof that it has every acknowledged change. That leader then skips some
+/// batches (ranges of stripe IDs).
+///
+/// The value has four fields:
+/// - the last batch that the leader knew to be in use;
 /// - the last batch that it skipped;
-/// - the time;
+/// - the time of the skip;
 /// - the ID of the [`kos_replication::Lineage`] that identifies this event.
 const LINEAGE: &[u8] = b"v";
 /// The number of batches (ranges of stripe IDs) that are skipped after `kos recover`, so that no ID is used
 /// twice. For scale: a leader uses one batch when it starts, and one more per million stripes.
 const BATCHES_SKIPPED: u64 = 4096;
-/// For this many seconds after `kos recover`, a shard that is on a different node than the metadata records
-/// is kept for `kos rescue` instead of being freed. A rebuild may have moved the shard there after the
-/// restored backup was taken.
+/// How long misplaced shards are protected after `kos recover`, in seconds. A shard is misplaced if the
+/// restored metadata expects it on a different node. A rebuild may have moved it after the backup was taken.
+/// During this period, such a shard is kept for `kos rescue` instead of being freed.
 const PLACEMENT_DOUBT_SECS: u64 = 7 * 24 * 3600;
 /// For this many seconds after a possible rollback of the metadata, compaction avoids rewriting older
 /// stripes. A machine or disk that is still offline may hold newer metadata that references them.
@@ -52,8 +55,8 @@ fn fields<const N: usize>(tables: &impl MetadataRead, key: &[u8]) -> Result<Opti
     Ok(tables.get(key)?.map(|value| std::array::from_fn(|nth| keys::field(&value, 8 * nth))))
 }
 
-/// Returns the metadata changes that mark all batches (ranges of stripe IDs) up to `batch` as used, and that
-/// store the fields `note` under `key`.
+/// Returns two metadata changes. One advances the counter of used batches (ranges of stripe IDs) to `batch`.
+/// The other writes a record with the key `key` and the value `note`.
 fn skip_to(state: StateRecord, batch: u64, key: &[u8], note: &[u64]) -> Changes {
     let note = note.iter().flat_map(|field| field.to_be_bytes()).collect();
     Changes::from([
@@ -62,22 +65,25 @@ fn skip_to(state: StateRecord, batch: u64, key: &[u8], note: &[u64]) -> Changes 
     ])
 }
 
-/// Returns the metadata changes that record a run of `kos recover`. They also skip `skipped` batches (ranges
-/// of stripe IDs), so that new shards cannot overwrite shards which only the discarded metadata references.
+/// Returns the metadata changes that record a run of `kos recover`.
+///
+/// The changes also skip ahead in the stripe IDs, because the discarded metadata may have used the next IDs
+/// already. Reusing them would overwrite its shards. `skipped` is the number of batches (ranges of stripe
+/// IDs) to skip.
 pub(crate) fn recovery(state: StateRecord, skipped: u64, cluster: u64) -> Changes {
     let batch = state.batch + skipped;
     skip_to(state, batch, LAST_BATCH, &[batch, now(), cluster])
 }
 
-/// If `kos recover` created this cluster and the metadata does not record that yet, writes the record and
-/// returns true.
+/// Records in the metadata that this cluster was restored by `kos recover`. Returns false, and does nothing,
+/// if there was no recovery or it is already recorded.
 pub(crate) fn record_recovery(db: &MetadataStore) -> Result<bool> {
     let Some(record) = db.leadership().and_then(kos_replication::LeaderHandle::cluster_state) else {
         return Ok(false);
     };
-    // Ignore a `kos recover` that release 0.1.0 ran, because that release has already deleted the shards that
-    // would need protection. It can be recognized by its low term: later releases skip `RECOVERY_TERMS`
-    // terms.
+    // Ignore a recovery by release 0.1.0, because that release has already deleted the shards that would need
+    // protection. Such a recovery is recognized by a term below `RECOVERY_TERMS`: later releases skip that
+    // many terms when they recover.
     let is_recovered = !record.before.is_empty() && record.term(0) >= RECOVERY_TERMS;
     if !is_recovered || fields(db, LAST_BATCH)?.is_some_and(|[_, _, cluster]| cluster == record.id) {
         return Ok(false);
@@ -86,12 +92,13 @@ pub(crate) fn record_recovery(db: &MetadataStore) -> Result<bool> {
     Ok(true)
 }
 
-/// Skips ahead in the stripe IDs if a leader has started without proof that its metadata is the newest (a new
-/// [`kos_replication::Lineage`]). Existing shards may then have IDs that this metadata considers unused.
+/// Skips ahead in the stripe IDs after a possible rollback of the metadata. Otherwise, new stripes could
+/// reuse the IDs of existing shards. A rollback is possible when a leader starts without proof that its
+/// metadata is the newest. Such a start creates a new [`kos_replication::Lineage`].
 ///
-/// The number of batches (ranges of stripe IDs) to skip is derived from the seconds since the previous skip.
-/// Two starts from the same disk image therefore use different batches, and a node that restarts in a loop
-/// skips at most one batch per second.
+/// The skip is one batch (range of stripe IDs) for each second since the previous skip, modulo
+/// `BATCHES_SKIPPED`. Two starts from the same disk image happen at different times, so they use different
+/// batches. A node that restarts in a loop skips at most one batch per second.
 pub(crate) fn record_lineage(db: &MetadataStore) -> Result<()> {
     let Some(lead) = db.leadership() else { return Ok(()) };
     let (id, [_, _, time, noted]) =
@@ -115,9 +122,9 @@ const fn may_have_diverged(divergence: Divergence, age: u64) -> bool {
 }
 
 impl Stripes {
-    /// Returns the last batch (range of stripe IDs) whose stripes may also be referenced by metadata that a
-    /// rollback discarded. `kos rescue` may need those stripes. Returns `None` if no such metadata is
-    /// expected to exist.
+    /// Returns the last batch (range of stripe IDs) that `kos rescue` may need after a metadata rollback. The
+    /// discarded metadata may reference stripes up to and including this batch. Returns `None` if no
+    /// discarded metadata is expected to exist.
     pub(crate) fn last_shared_batch(&self) -> Result<Option<u64>> {
         let db = &*self.db;
         let recovery =
@@ -130,11 +137,11 @@ impl Stripes {
         Ok(recovery.max(may_have_diverged(divergence, now().saturating_sub(time)).then_some(opened)))
     }
 
-    /// Removes shards that the current metadata does not reference from a node. If metadata that a rollback
-    /// discarded may reference a shard, the node keeps that shard for `kos rescue`. Other shards are freed.
+    /// Removes unreferenced shards from a node. They are normally freed. After a metadata rollback, however,
+    /// the discarded metadata may still reference a shard. The node keeps such a shard for `kos rescue`.
     ///
-    /// Some shards cannot be classified until every machine has responded. They stay in place, and are added
-    /// to `outcome.undecided`.
+    /// For some shards, the choice cannot be made until every machine has responded. These shards stay in
+    /// place, and are added to `outcome.undecided`.
     pub(super) fn release(
         &self,
         node: &RemoteNode,

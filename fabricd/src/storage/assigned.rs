@@ -48,8 +48,9 @@ impl Stripes {
         self.require_cluster()?;
         let nodes = &self.tiers().nodes;
         let order = nodes.placement_order((id, 0), &[]);
-        // Refuse the direct write if too few nodes accept shards for the stripe to survive a node failure.
-        // The mount then writes through the leader, which can switch to the 2+2 erasure code.
+        // Refuse the direct write if the stripe would not survive a node failure because too few nodes
+        // currently accept shards. The mount then writes through the leader, which can switch to the 2+2
+        // erasure code.
         if tolerates_a_loss(policy.geometry, nodes.members())
             && !tolerates_a_loss(policy.geometry, order.len())
         {

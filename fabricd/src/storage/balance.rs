@@ -24,8 +24,11 @@ pub(crate) struct RebalanceProgress {
 }
 
 impl Stripes {
-    /// Runs one rebalancing step, scanning the index after the entry `after`. Moves shards from the shard
-    /// directories `from` to the directories `to` if their stripes stay evenly spread.
+    /// Runs one rebalancing step, which scans part of the shard index and moves shards between disks. A shard
+    /// is moved only if its stripe stays evenly spread.
+    ///
+    /// `from` lists the source shard directories, and `to` lists the destinations. `after` is the last index
+    /// entry that the previous step scanned.
     pub(crate) fn rebalance(
         &self,
         (from, to): (&[usize], &[usize]),
@@ -68,7 +71,8 @@ impl Stripes {
     ) -> Result<()> {
         let Some(record) = read::stripe(&*self.db, id)? else { return Ok(()) };
         let geometry = record.policy.geometry;
-        // If the shards divide evenly among the disks, any move would put too many of them on one disk.
+        // Skip the stripe if its shard count is a multiple of the disk count. Every disk must then hold the
+        // same number of its shards, so any move would make the spread uneven.
         if geometry.n().is_multiple_of(live.disk) {
             return Ok(());
         }

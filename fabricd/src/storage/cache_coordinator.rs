@@ -19,9 +19,11 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an unseal waits for all nodes to evict their copies of the file.
 const EVICT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(5);
-/// The `user.kos.near` attribute selects the nodes that should cache a file. These constants limit the work
-/// of applying a change to it: the number of queued inodes, the entries scanned below one directory, and the
-/// page size of that scan.
+/// Limits on the prefetching that follows a change of `user.kos.near`, the attribute that selects which nodes
+/// cache a file. In order, they are:
+/// - the maximum number of queued inodes;
+/// - the maximum number of entries scanned below one directory;
+/// - the page size of that scan.
 const PREFETCH_QUEUE_MAX: usize = 1024;
 const PREFETCH_SCAN_MAX: usize = 1 << 20;
 const LIST_PAGE: usize = 256;
@@ -42,8 +44,8 @@ struct CacheCoordinatorState {
 
 /// Decides which nodes cache which sealed files, and tracks their progress.
 pub(crate) struct CacheCoordinator {
-    /// Whether the cluster can include other machines. If not, coordination is switched off, because no mount
-    /// would read the caches of the other nodes.
+    /// Whether cache coordination is active. It is off if the cluster is confined to one machine, because no
+    /// mount would then read the other nodes' caches.
     pub(crate) is_enabled: bool,
     state: Mutex<CacheCoordinatorState>,
 }
@@ -120,8 +122,8 @@ impl CacheCoordinator {
         Ok(())
     }
 
-    /// Queues a file or directory whose `user.kos.near` attribute has changed. If the queue is full, its
-    /// files are cached only when they are read.
+    /// Queues a file or directory for prefetching, because its `user.kos.near` attribute has changed. If the
+    /// queue is full, the request is dropped. The affected files are then not cached until they are read.
     pub(crate) fn queue_prefetch(&self, ino: Ino) {
         let mut state = self.state();
         if state.prefetch_queue.len() < PREFETCH_QUEUE_MAX {
@@ -162,7 +164,8 @@ impl CacheCoordinator {
         Ok(())
     }
 
-    /// Assigns one file to the nodes that its own or its inherited `user.kos.near` attribute selects.
+    /// Assigns one file to the caches of the nodes named by its `user.kos.near` attribute. The attribute may
+    /// be inherited from a directory.
     pub(crate) fn prefetch_file<T: MetadataRead>(
         &self,
         tables: &T,
@@ -282,13 +285,13 @@ impl CacheCoordinator {
         }
     }
 
-    /// Records which files are in the leader's own cache, as reported by `has`.
+    /// Records which files are in the leader's own cache. The callback returns true for those files.
     pub(crate) fn record_leader_entries(&self, has: impl Fn(Ino) -> bool) {
         self.state().table.set_leader_entries(has);
     }
 
-    /// Moves slow nodes within their fetch chains. In a chain, each node copies a file from the previous
-    /// node, so a slow node delays all nodes after it. Called every few seconds.
+    /// Moves each slow node to the end of its fetch chain. In a chain, each node copies a file from the
+    /// previous node, so a slow node delays all nodes after it. Called every few seconds.
     pub(crate) fn check_slow_nodes(&self) {
         let mut state = self.state();
         if state.table.demote_slow_nodes() {
@@ -335,8 +338,9 @@ impl CacheCoordinator {
         let until = Instant::now() + EVICT_TIMEOUT;
         loop {
             let state = self.state();
-            // Do not wait for an unreachable node. Its cached copy is tied to the sealed version of the file
-            // that is now ending, so no mount will open that copy again.
+            // Do not wait for an unreachable node. Its cached copy is valid only for the current sealed
+            // version of the file. Unsealing makes that version obsolete, so no mount will open the copy
+            // again.
             let has_acknowledged = |node: &RemoteNode| {
                 !node.is_reachable()
                     || state.acknowledged.get(&node.client.node()).is_some_and(|sent| *sent >= version)

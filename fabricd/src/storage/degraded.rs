@@ -1,9 +1,10 @@
-//! Keeps new stripes fault-tolerant while a member cannot accept shards, because its disk is full or hung or
-//! its failure has not been detected yet.
+//! Keeps new stripes fault-tolerant while a node cannot accept shards. The node's disk may be full or hung,
+//! or the node may have failed without being noticed yet.
 //!
-//! A 4+2 stripe on two nodes does not survive the loss of either. It is written again as 2+2, under a new id,
-//! so that shards of the two erasure codes are never confused. The writer is not told: the leader corrects
-//! the erasure code in the writer's commit.
+//! A 4+2 stripe that ends up on only two nodes would be lost if either failed. The leader therefore writes
+//! the data again as a 2+2 stripe. The new stripe gets a new ID, so that shards of the two erasure codes are
+//! never confused. The writer is not told that the code has changed. Its commit still says 4+2, and the
+//! leader corrects that.
 
 use kos_types::{Error, Geometry, Kind, Op, Policy, Result, StripeId};
 
@@ -63,7 +64,8 @@ impl Stripes {
         safety::needs_degraded_code(policy, &locations, &self.tiers().placement_view()).then_some(policy)
     }
 
-    /// Whether an uncommitted stripe was written as 2+2 although `requested` names the default code.
+    /// Whether an uncommitted stripe was written as 2+2 although the writer requested the default erasure
+    /// code, 4+2.
     pub(crate) fn is_degraded(&self, id: StripeId, requested: Policy) -> bool {
         requested.geometry == Geometry::DEFAULT
             && self
@@ -88,9 +90,9 @@ impl Stripes {
         }
     }
 
-    /// Like [`Self::make_durable`], for a stripe that replaces committed data. Discards the stripe and fails
-    /// if losing one node or disk would destroy it. That check is skipped if too few nodes or disks are
-    /// configured to tolerate any loss.
+    /// Like [`Self::make_durable`], but with an extra check for a stripe that replaces committed data. The
+    /// new stripe must be able to survive the loss of one node or disk. If it cannot, it is discarded and the
+    /// call fails. The check is skipped if too few nodes or disks are configured to tolerate any loss.
     pub(crate) fn make_replacement_durable(&self, stripe: (StripeId, Policy, u64)) -> Result<DurableStripes> {
         let durable = self.make_durable(&[stripe])?;
         if durable.is_needlessly_exposed(&self.tiers().placement_view()) {

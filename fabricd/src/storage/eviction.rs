@@ -16,8 +16,9 @@ use super::reservations::coded;
 use super::stripes::Stripes;
 use super::writing::placement_rotation;
 
-/// The high watermark, in percent of the memory tier or of a share (a named portion of the tier). When usage
-/// exceeds it, cached copies of sealed files are evicted first, and then stripes are spilled to disk.
+/// The memory usage, in percent, above which eviction starts. It applies to the whole memory tier and to each
+/// share (a named portion of the tier). Cached copies of sealed files are evicted first, and then stripes are
+/// spilled to disk.
 pub(crate) const HIGH_WATERMARK: u64 = 90;
 /// The low watermark, in percent. Eviction stops when usage has fallen to this level.
 pub(crate) const LOW_WATERMARK: u64 = 80;
@@ -29,9 +30,9 @@ const CONTENTION_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum time that a write waits for space in the memory tier.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Moves about `bytes` of the least recently used stripes from memory to disk. `share` restricts this to one
-/// named portion of the memory tier, unless it is `Share::NONE`. Returns the bytes moved, or `None` if there
-/// is nothing left to move.
+/// Moves the least recently used stripes from memory to disk. `bytes` is the approximate amount to move.
+/// `share` selects the portion of the memory tier to spill from; `Share::NONE` means the whole tier. Returns
+/// the bytes moved, or `None` if there is nothing left to move.
 pub(crate) fn spill(
     stripes: &Stripes,
     log: &dyn StorageLog,
@@ -77,8 +78,8 @@ pub(crate) fn make_space(
 }
 
 impl Stripes {
-    /// Moves stripes to the tier `to` until `bytes_max` have been moved, skipping stripes that another thread
-    /// is moving or repairing. Returns the bytes moved and the number of stripes handled.
+    /// Moves stripes to the target tier, and stops once the amount moved reaches `bytes_max`. Skips stripes
+    /// that another thread is moving or repairing. Returns the bytes moved and the number of stripes handled.
     pub(crate) fn relocate(
         &self,
         ids: &[StripeId],
@@ -117,8 +118,8 @@ impl Stripes {
         gathered.map(|()| (bytes, locked.len()))
     }
 
-    /// Copies the stripe's local shards that are not yet in the tier `to` into that tier, and adds them to
-    /// `moves`.
+    /// Copies the stripe's local shards to the target tier, and adds each copy to `moves`. Shards that are
+    /// already in that tier are skipped.
     fn copy_to_tier(
         &self,
         id: StripeId,
@@ -131,9 +132,9 @@ impl Stripes {
         if record.policy.class == Class::Disk || (to == TargetTier::Disk && pin == Pin::Ram) {
             return Ok(());
         }
-        // Move an unpinned stripe into memory only if its share of the memory tier stays below the low
-        // watermark. A pinned stripe skips this check, because its share's limit was checked when the stripe
-        // was written.
+        // Leave an unpinned stripe on disk if moving it would take its memory share (a named portion of the
+        // memory tier) above the low watermark. A pinned stripe needs no check here, because the share's
+        // limit was checked when the stripe was written.
         let (used, max) = self.tiers().shares.usage(share);
         if to == TargetTier::Pinned
             && pin == Pin::None

@@ -14,8 +14,9 @@ const REBALANCE_STOP: u64 = 30;
 /// The failure domains and the draining shard directories of a node, derived from its disk list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct DiskTopology {
-    /// Maps each shard directory to the first shard directory in the same data directory. Empty if only one
-    /// data directory is in use.
+    /// Maps each shard directory to its failure domain, which is the data directory that contains it. A
+    /// domain is identified by the number of its first shard directory. The map is empty if only one data
+    /// directory is in use.
     failure_domains: BTreeMap<usize, usize>,
     /// The shard directories that are being drained.
     draining: BTreeSet<usize>,

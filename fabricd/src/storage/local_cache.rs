@@ -37,7 +37,8 @@ struct LocalCacheEntry {
 struct LocalCacheState {
     entries: HashMap<Ino, LocalCacheEntry>,
     tick: u64,
-    /// The queue of files to cache, each with whether other entries may be evicted for it.
+    /// The queue of files to cache. The flag is true if other entries may be evicted to make room for the
+    /// file.
     queue: VecDeque<(Ino, bool)>,
     /// Uncached files that have been opened once, oldest first. A second open queues them for caching.
     seen: VecDeque<Ino>,
@@ -57,12 +58,12 @@ pub(crate) struct LocalSealedCache {
 }
 
 impl LocalSealedCache {
-    /// Opens the cache, and deletes the entries that an earlier process left. Programs that have such an
-    /// entry open can keep reading it.
+    /// Opens the cache. Entries left by an earlier process are deleted, unless the callback `keeps` asks to
+    /// keep them. Programs that have a deleted entry open can continue to read it.
     ///
-    /// `keeps` is called with each entry's inode and size. If it returns the entry's memory usage, the entry
-    /// is kept. This is needed when a mount has survived the restart and the kernel is still reading the
-    /// entry for that mount.
+    /// The callback receives each entry's inode and size. It returns `Some(memory usage)` to keep the entry,
+    /// or `None` to delete it. An entry must be kept if the kernel is still reading it for a mount that
+    /// survived the restart.
     pub(crate) fn open(dir: Option<PathBuf>, keeps: impl Fn(Ino, u64) -> Option<u64>) -> Result<Self> {
         let mut state = LocalCacheState::default();
         if let Some(dir) = &dir {
@@ -114,7 +115,7 @@ impl LocalSealedCache {
         file.ok()
     }
 
-    /// Queues a file to be cached if it fits without evicting other entries.
+    /// Queues a file for caching. No other entries will be evicted to make room for it.
     pub(crate) fn enqueue(&self, ino: Ino) {
         if self.dir.is_some() {
             self.state().enqueue(ino, false);
@@ -156,8 +157,8 @@ impl LocalSealedCache {
         state.deleted = still_open;
     }
 
-    /// Evicts a file's entry and cancels any pending copy. Returns false, and does nothing, if the entry is
-    /// open.
+    /// Evicts a file from the cache, and cancels any pending attempt to cache it. Returns false, and does
+    /// nothing, if the cached copy is open.
     fn evict_if_idle(&self, state: &mut LocalCacheState, ino: Ino) -> bool {
         let Some(path) = self.path(ino) else { return true };
         if state.entries.contains_key(&ino) {

@@ -8,12 +8,12 @@ use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, Strip
 
 use super::layout::DiskTopology;
 
-/// The bit in the first byte of an encoded location that marks a shard in the memory tier. The low five bits
-/// of that byte hold the shard directory number.
+/// Marks a shard as stored in the memory tier. This bit is in the first byte of an encoded location. The low
+/// five bits of that byte hold the shard directory number.
 const MEMORY_BIT: u8 = 0x80;
 
-/// The bit in the first byte of an encoded location that marks a shard as pinned in memory. Only nodes that
-/// just store shards need this bit, because they cannot look up the stripe's policy in the metadata.
+/// Marks a shard as pinned in memory. This bit is in the first byte of an encoded location. Only shard nodes
+/// need it: unlike the leader, they cannot look up the stripe's policy in the metadata.
 const PINNED_BIT: u8 = 0x40;
 const SHARD_DIR_BITS: u8 = 0x1f;
 
@@ -24,7 +24,8 @@ pub(crate) enum TierId {
     Disk,
     /// This node's memory tier, a tmpfs.
     Memory,
-    /// Another node, in any of its tiers. The node's id takes the role of the shard directory number.
+    /// The shard is on another node, either in memory or on disk. The location's `shard_dir` field then holds
+    /// the node's ID.
     Nodes,
 }
 
@@ -37,7 +38,8 @@ impl TierId {
     ];
 }
 
-/// A destination for shards: a tier, with a shard directory number or, for a remote shard, a node id.
+/// A place where shards can be stored, as `(tier, number)`. The number identifies a shard directory for a
+/// local tier, and a node for `TierId::Nodes`.
 pub(crate) type Destination = (TierId, usize);
 
 /// The tier to which a new shard should be written.
@@ -146,8 +148,8 @@ impl ShardLocation {
 /// A snapshot of the disks and nodes that currently accept shards. Placement decisions are based on it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct PlacementView {
-    /// The number of working failure domains on disk: data directories if there are several, and otherwise
-    /// shard directories.
+    /// The number of working failure domains in the disk tier. On a node with several data directories, each
+    /// of them is a domain. Otherwise, each shard directory is a domain.
     pub(crate) disk: usize,
     pub(crate) memory: usize,
     /// Whether the node has several data directories, which can fail independently.
@@ -192,7 +194,8 @@ impl PlacementView {
         geometry.n().checked_div(places).map_or(usize::MAX, |_| geometry.n().div_ceil(places))
     }
 
-    /// Counts the shards of `good` that are in the same failure domain as the given destination.
+    /// Counts a stripe's shards in the failure domain of the given destination. `good` holds the locations of
+    /// the stripe's intact shards.
     pub(crate) fn shards_in_domain(
         &self,
         good: &[Option<ShardLocation>],

@@ -80,8 +80,8 @@ impl Lru {
         state.hot.remove(&id);
     }
 
-    /// Returns up to `max` stripes, least recently used first. If `of` is given, considers only those
-    /// stripes.
+    /// Returns up to `max` stripes, least recently used first. The optional list restricts the result to the
+    /// stripes in that list.
     pub(crate) fn oldest(&self, max: usize, of: Option<&[StripeId]>) -> Vec<StripeId> {
         let state = self.state();
         let mut all: Vec<(u64, StripeId)> = match of {

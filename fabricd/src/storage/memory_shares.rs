@@ -55,7 +55,8 @@ impl MemoryShares {
         account.used = account.used - before.unwrap_or(0) + bytes;
     }
 
-    /// Changes the reservation of a pinned file in `share` from `before` to `bytes`.
+    /// Updates a share's usage when a pinned file's reservation changes. `before` is the old size of the
+    /// reservation, and `bytes` is the new size.
     pub(crate) fn update_reservation(&self, share: Share, before: u64, bytes: u64) {
         if share != Share::NONE {
             let mut accounts = self.accounts();
@@ -72,8 +73,8 @@ impl MemoryShares {
         (account.map_or(0, |account| account.used), limit.map_or(u64::MAX, |(_, bytes_max)| *bytes_max))
     }
 
-    /// Whether `bytes` more fit within the share's limit. Always true for `Share::NONE`, which only the size
-    /// of the tier limits.
+    /// Whether the share can take this many more bytes without exceeding its limit. Always true for
+    /// `Share::NONE`, which has no limit of its own.
     pub(crate) fn has_space(&self, share: Share, bytes: u64) -> bool {
         share == Share::NONE || {
             let (used, max) = self.usage(share);

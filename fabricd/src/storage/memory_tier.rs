@@ -7,7 +7,8 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 /// The number of shard directories in the memory tier: one per shard of the default geometry, as on disk.
 const RAM_SHARD_DIRS: usize = 6;
-/// The mount source of the memory tier, by which `kos down --wipe` recognizes it.
+/// The source name of the memory tier's tmpfs in the mount table. `kos down --wipe` finds the mount by this
+/// name.
 const RAM_SOURCE: &str = "kosfs-ram";
 
 /// The mount option that uses a huge page only where an append fills the whole page. Such a page needs no
@@ -23,13 +24,14 @@ const OPTIONAL_MOUNT_OPTIONS: [&str; 3] = [",huge=within_size,noswap", HUGE, ",n
 #[derive(Debug)]
 pub(crate) struct RamDir {
     dir: PathBuf,
-    /// The tmpfs was newly mounted, so any shards that the index places in memory are lost.
+    /// True if the tmpfs was newly mounted rather than reused. Any in-memory shards that the index still
+    /// lists are then lost.
     pub(crate) fresh: bool,
 }
 
 impl RamDir {
-    /// Mounts a tmpfs of `budget` bytes at `dir`, or reuses the existing mount. Returns `None` if there is no
-    /// existing mount and either `budget` is zero or the process is not root.
+    /// Mounts a tmpfs of `budget` bytes at `dir`. If one is already mounted there, it is reused. A new mount
+    /// requires root and a nonzero budget; otherwise this returns `None`.
     pub(crate) fn attach(dir: &Path, budget: u64) -> Result<Option<Self>> {
         std::fs::create_dir_all(dir).map_err(|e| Error::io("memory tier", &e))?;
         let mounted = is_mounted(dir)?;

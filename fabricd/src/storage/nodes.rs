@@ -24,15 +24,17 @@ use super::rebuild_delay;
 use super::stragglers::{SYNC_TIMEOUT, Stragglers};
 use crate::status::NodeOutage;
 
-/// Timeout for storing a shard on a node. A whole write may take 5 s, and the remainder is left for waiting
-/// on the node's metadata replica.
+/// Timeout for storing a shard on a node. The budget for a whole write is 5 s, so this leaves 1 s to wait for
+/// the node's metadata replica.
 const PUT_TIMEOUT: Duration = Duration::from_secs(4);
-/// The shorter timeout for storing a shard on a node whose metadata replica is lagging. The lag suggests a
-/// stalled disk and has already delayed applications, so they should not wait out a full timeout as well.
+/// A shorter timeout for storing a shard, used when the node's metadata replica is lagging. The lag suggests
+/// a stalled disk. It has already delayed applications, and a full timeout would add to that delay.
 const LAGGING_PUT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node counts as stalled, and gets no new shards, once its oldest unfinished shard write has taken this
-/// long. The value is low enough that the leader knows of the stall by the time a mount's own write to that
-/// node times out.
+/// A node counts as stalled once one of its shard writes has been running for this long. A stalled node gets
+/// no new shards.
+///
+/// Mounts also write to nodes directly. This value is low enough for the leader to detect the stall before
+/// such a write times out.
 const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// A stalled node has recovered once none of its shard writes in progress is older than this.
 const STALL_CLEAR_THRESHOLD: Duration = Duration::from_millis(500);
@@ -47,8 +49,8 @@ const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 const UNREACHABLE_POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// While a response is pending, the interval between checks of whether the node is still reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A read falls back to other shards after this multiple of the node's average read latency, clamped to
-/// `SLOW_MIN..=SLOW_MAX`.
+/// The timeout for reading from a node, as a multiple of that node's average read latency. The result is
+/// clamped to `SLOW_MIN..=SLOW_MAX`. After the timeout, the read uses other shards instead.
 const SLOW_TIMES: u32 = 32;
 const SLOW_MIN: Duration = Duration::from_millis(100);
 const SLOW_MAX: Duration = Duration::from_secs(2);
@@ -66,8 +68,8 @@ pub(crate) struct RemoteNode {
     /// Whether the node runs on the leader's machine.
     pub(crate) is_local: bool,
     is_reachable: AtomicBool,
-    /// True from the moment the node comes back until its shards have been compared with the metadata and the
-    /// redundancy of the stripes has been rechecked.
+    /// True if the node has come back from an outage and has not been checked yet. The check compares its
+    /// shards with the metadata, and then reassesses the redundancy of the stripes.
     is_unreconciled: AtomicBool,
     /// Requests a comparison of the node's shards with the metadata, because the node may store shards that
     /// should have been freed.
@@ -108,9 +110,11 @@ pub(crate) struct RemoteNode {
 /// The name of a node's rack, if one is configured.
 type Rack = Option<Arc<str>>;
 
-/// Sorts `nodes` by preference for a stripe's next shards, given that its existing shards are on `have`.
-/// Nodes with the fewest of those shards come first. Ties alternate between racks, so that a rack failure
-/// loses as few shards as possible.
+/// Sorts candidate nodes for a stripe's next shards, best first. `have` lists the node of each existing shard
+/// of the stripe.
+///
+/// Nodes with the fewest of those shards come first. Among equal nodes, the order alternates between racks,
+/// so that a rack failure loses as few shards as possible.
 fn rank_nodes(nodes: Vec<(Option<NodeId>, Rack)>, have: &[Option<NodeId>]) -> Vec<Option<NodeId>> {
     let on = |node| have.iter().filter(|other| **other == node).count();
     let mut in_rack: BTreeMap<Arc<str>, usize> = BTreeMap::new();
@@ -197,9 +201,11 @@ impl RemoteNode {
         self.is_drained() && self.seems_empty() && self.is_unreferenced.load(Ordering::Relaxed)
     }
 
-    /// Whether the node reports no shards, or has been unreachable for so long that the leader has given up
-    /// on it. Stripes may still need the node, because it does not report the shards on a hung or unmounted
-    /// disk.
+    /// Whether the node appears to store no shards. Either it has reported none, or it has been unreachable
+    /// for so long that the leader has given up on it.
+    ///
+    /// This does not prove that the node can be removed, because its report omits shards on a hung or
+    /// unmounted disk.
     pub(crate) fn seems_empty(&self) -> bool {
         self.is_empty.load(Ordering::Relaxed) || self.is_written_off.load(Ordering::Relaxed)
     }
@@ -209,7 +215,7 @@ impl RemoteNode {
         self.is_unreferenced.store(true, Ordering::Relaxed);
     }
 
-    /// Asks a drained node whether it still has shards.
+    /// Asks a node that is being drained whether it still has shards, and records the answer.
     pub(crate) fn check_empty(&self) -> Result<()> {
         let is_empty = self.client.list(None, 1, SHORT_TIMEOUT)?.is_empty();
         self.is_empty.store(is_empty, Ordering::Relaxed);
@@ -405,8 +411,9 @@ impl PendingShardWrite<'_> {
 #[derive(Default)]
 pub(crate) struct RemoteNodes {
     all: Vec<RemoteNode>,
-    /// True if the leader's directory is inside the data directory of one of these nodes. The leader then
-    /// stores no shards itself, because its shards and that node's shards would fail together.
+    /// True if the leader shares its storage with one of these nodes: the leader's directory is inside that
+    /// node's data directory. The leader then stores no shards itself, because one failure would lose the
+    /// shards of both.
     is_colocated: bool,
     /// Whether one of these nodes has the ID `NodeId::FIRST`. If none does, a stripe record that names this
     /// ID refers to the leader's own disks and memory.
@@ -458,8 +465,8 @@ impl RemoteNodes {
         self.all.iter().filter(|node| !node.is_reachable()).map(|node| node.client.node()).collect()
     }
 
-    /// Gives up immediately on the nodes in `empty`, which hold no shards, instead of waiting for them to
-    /// come back. An example is a node that was drained and then switched off.
+    /// Marks the given nodes as gone without waiting for the rebuild delay. They must hold no shards. An
+    /// example is a node that was drained and then switched off.
     pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {
         for node in self.all.iter().filter(|node| empty.contains(&node.client.node())) {
             node.is_out.store(true, Ordering::Relaxed);
@@ -517,8 +524,8 @@ impl RemoteNodes {
         self.all.iter().filter(|node| node.accepts_shards()).count()
     }
 
-    /// Returns `node` if this ID, taken from a stripe record, names a remote node. Returns `None` if the ID
-    /// stands for the leader's own storage or marks a missing shard.
+    /// Interprets a node ID from a stripe record. Returns the ID unchanged if it names a remote node. Returns
+    /// `None` if it stands for the leader's own storage or marks a missing shard.
     pub(crate) fn remote_id(&self, node: NodeId) -> Option<NodeId> {
         (node != NodeId::NONE && (node != NodeId::FIRST || self.first_id_is_remote)).then_some(node)
     }
@@ -542,8 +549,9 @@ impl RemoteNodes {
         }
     }
 
-    /// Whether a read of data of this class should wait for `node`, because it is reachable or may still be
-    /// restarting.
+    /// Whether a read should wait for `node`. This is true if the node is reachable. An unreachable node may
+    /// be restarting, so reads wait for it until the rebuild delay ends. Reads of `scratch` data wait for at
+    /// most `SCRATCH_GRACE`.
     pub(crate) fn is_awaited(&self, node: NodeId, class: Class) -> bool {
         self.find(node).is_ok_and(|node| {
             let may_return = class != Class::Scratch || lock(&node.last_response).elapsed() < SCRATCH_GRACE;
@@ -649,17 +657,21 @@ impl RemoteNodes {
         }
     }
 
-    /// Makes the nodes that hold these shards reject any delayed request to remove shards. Such a request may
-    /// already have run, so the caller must then sync the shards to confirm that they still exist.
+    /// Protects these shards from old removal requests that are still in transit. After this call, the
+    /// shards' nodes reject such requests.
+    ///
+    /// An old request may have run before the call. The caller must therefore sync the shards afterward,
+    /// which confirms that they still exist.
     pub(super) fn fence(&self, locations: &[ShardLocation]) -> Result<()> {
         let nodes: BTreeSet<_> =
             locations.iter().filter_map(|location| Some(location.as_remote()?.0)).collect();
         nodes.into_iter().try_for_each(|node| self.find_reachable(node)?.client.fence(PUT_TIMEOUT))
     }
 
-    /// Makes remote shards durable, and runs `meanwhile` while the nodes are syncing. `can_lack` decides
-    /// whether the caller can do without the shards that are not yet confirmed. If so, the sync stops waiting
-    /// for slow nodes early.
+    /// Makes remote shards durable. It takes two callbacks:
+    /// - `meanwhile` is other work to run while the nodes are syncing.
+    /// - `can_lack` receives the shards that are not confirmed yet. It returns true if the caller can proceed
+    ///   without them. The sync then gives up on slow nodes early.
     ///
     /// Returns the result of `meanwhile`, the shards that may not be durable, and the error for one of those
     /// shards.

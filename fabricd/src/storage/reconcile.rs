@@ -18,8 +18,8 @@ use super::stripes::Stripes;
 const SHARDS_MAX: usize = 8192;
 /// Timeout for a request that lists or frees shards on a node.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit, per batch, for checking surplus shards (extra copies that the metadata does not reference).
-/// Shards that are not reached in time wait for the next batch.
+/// Time limit for checking one batch of surplus shards (extra copies that the metadata does not reference).
+/// Shards that are still unchecked at the limit are left for a later batch.
 const VERIFY_LIMIT: Duration = Duration::from_secs(1);
 
 /// The outcome of reconciling a node's shards with the metadata.
@@ -146,8 +146,9 @@ impl Stripes {
         log: &dyn StorageLog,
         (locked, outcome): (&mut BTreeSet<StripeId>, &mut ReconcileOutcome),
     ) -> Result<()> {
-        // Read the in-flight set before the stripe records. A commit writes the record before it removes the
-        // stripe from that set, so the stripe is seen in at least one of them.
+        // Read the set of uncommitted stripes first, and the stripe records second. A commit writes a
+        // stripe's record before it removes the stripe from the set. With this order, a stripe that is
+        // committed concurrently appears in the set, the records or both.
         let in_flight = self.uncommitted.in_flight();
         let (began, holder) = (Instant::now(), node.client.node());
         let (mut free, mut adopted) = (Vec::new(), Vec::<ShardMove>::new());
@@ -187,9 +188,10 @@ impl Stripes {
         }
         self.adopt(adopted, log)?;
         if !free.is_empty() {
-            // Sync the metadata first, so that a power failure cannot bring back references to these shards.
-            // Then confirm that this node is still the leader. That proves that no newer leader wrote these
-            // shards, because they were listed before the check.
+            // Two steps make it safe to free these shards:
+            // 1. Sync the metadata, so that a power failure cannot bring back references to them.
+            // 2. Confirm that this node is still the leader. If so, no newer leader existed when the shards
+            //    were listed, so they cannot belong to one.
             log.sync().and_then(|()| log.confirm_leadership())?;
             self.release(node, &free, LIST_TIMEOUT, outcome)?;
         }

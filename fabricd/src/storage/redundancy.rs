@@ -47,8 +47,8 @@ impl Defect {
     }
 }
 
-/// Assesses a stripe from `good`, the locations of its intact shards by index. Returns `None` if the stripe
-/// is healthy.
+/// Assesses a stripe's redundancy, and returns `None` if the stripe is healthy. `good[i]` is the location of
+/// shard `i`, or `None` if that shard is missing or damaged.
 pub(crate) fn assess(
     geometry: Geometry,
     good: &[Option<ShardLocation>],
@@ -81,8 +81,8 @@ pub(crate) fn assess_committed(
     Some(Defect { is_postponed: safety::is_rebuild_useless(geometry, placement, good, live), ..defect })
 }
 
-/// Returns how many remote nodes can fail if the stripe can lose `spare` shards, assuming that the nodes with
-/// the most shards fail first.
+/// Returns how many remote node failures the stripe survives in the worst case, where the nodes with the most
+/// shards fail first. `spare` is the number of shards that the stripe can afford to lose.
 fn nodes_spare(good: &[Option<ShardLocation>], spare: i8) -> u8 {
     let remote = good.iter().flatten().filter(|shard| shard.tier == TierId::Nodes);
     let nodes: BTreeSet<_> = remote.clone().map(|shard| shard.shard_dir).collect();
@@ -127,8 +127,8 @@ pub(crate) fn excess(geometry: Geometry, good: &[Option<ShardLocation>], live: &
     all.filter(|(over, _)| *over > 0).max().map(|(_, index)| index)
 }
 
-/// Whether the destination `at` can take one more shard, in addition to `good`, without making the spread
-/// uneven.
+/// Whether the stripe stays evenly spread if one more shard is placed at the given destination. `good` holds
+/// the locations of the stripe's existing intact shards.
 pub(crate) fn can_place(
     geometry: Geometry,
     good: &[Option<ShardLocation>],
@@ -155,8 +155,8 @@ pub struct Redundancy {
     pub lost: u64,
     /// Stripes with more shards on one disk or node than an even spread allows.
     pub under_spread: u64,
-    /// Stripes that would be lost with a single data directory or node, because it holds more shards than
-    /// their parity covers.
+    /// Stripes that would be lost if a single data directory or node failed. In each of them, one directory
+    /// or node holds more shards than the parity can replace.
     pub exposed: u64,
 }
 
@@ -238,8 +238,8 @@ impl Defects {
         self.state().counts
     }
 
-    /// Returns a histogram of the under-replicated stripes by how many more shards they can lose (at least
-    /// two buckets), and the length of the repair queue.
+    /// Returns a histogram of the under-replicated stripes, and the length of the repair queue. Bucket `n`
+    /// counts the stripes that can lose exactly `n` more shards. There are always at least two buckets.
     pub(crate) fn backlog(&self) -> (Vec<u64>, u64) {
         let state = self.state();
         let mut by_spare = state.by_spare.clone();
@@ -307,7 +307,7 @@ impl Defects {
         self.state().queue.iter().take(max).map(|&(_, id)| id).collect()
     }
 
-    /// Takes a stripe that could not be repaired out of the queue until [`Self::unpark`].
+    /// Removes a stripe from the repair queue after its repair has failed. [`Self::unpark`] puts it back.
     pub(crate) fn park(&self, id: StripeId) {
         let mut state = self.state();
         if let Some(defect) = state.defects.get(&id).copied() {
@@ -418,8 +418,8 @@ mod tests {
         assert_eq!(assess(Geometry::DEFAULT, &good, 0, live), None);
     }
 
-    /// A leader stores no shards itself (`remote_only`) when another node on its machine does. Its local
-    /// shards must then all move away.
+    /// With `remote_only`, the leader must not store shards, because another node on its machine does that.
+    /// Any shards that the leader still has must move to other nodes.
     #[test]
     fn remote_only_leader_gives_up_all_local_shards() {
         let live = &PlacementView { disk: 1, remote_nodes: 3, remote_only: true, ..PlacementView::default() };

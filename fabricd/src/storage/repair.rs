@@ -19,7 +19,8 @@ use super::{IndexChanges, StorageLog};
 /// Bytes of shards that one [`Stripes::repair_batch`] reads and writes before it syncs.
 pub(super) const REPAIR_BATCH_BYTES: u64 = 64 << 20;
 
-/// A shard that has been written to a new location, to which the index does not point yet.
+/// A shard move that is not committed yet. The new copy has been written, but the shard index does not point
+/// to it.
 pub(crate) struct ShardMove {
     pub(crate) id: StripeId,
     pub(crate) index: u8,
@@ -150,8 +151,8 @@ impl Stripes {
         })
     }
 
-    /// Reassesses a stripe's redundancy and updates the repair queue. `damage` maps the old bit mask of
-    /// damaged shards to the new one.
+    /// Reassesses a stripe's redundancy and updates the repair queue. The callback receives the current bit
+    /// mask of damaged shards, and returns the new mask.
     pub(crate) fn reassess(&self, id: StripeId, damage: impl FnOnce(u32) -> u32) -> Result<()> {
         self.defects.update(id, |damaged| {
             let Some(record) = read::stripe(&*self.db, id)? else { return Ok(None) };
@@ -168,8 +169,8 @@ impl Stripes {
         })
     }
 
-    /// Charges the stripe's shards that are in memory to its share of the memory tier, replacing the previous
-    /// charge.
+    /// Records how much memory the stripe's shards use now. The amount counts against the stripe's memory
+    /// share (a named portion of the memory tier), and replaces the amount recorded before.
     pub(crate) fn account_memory<'a>(
         &self,
         id: StripeId,
@@ -372,8 +373,8 @@ impl Stripes {
             new.into_iter().try_for_each(|location| self.retire(location))?;
             return Err(e);
         }
-        // If this fails, neither the old nor the new shards are freed. Only a restart can show which of them
-        // the index points to.
+        // If this fails, keep both the old and the new shards. The index update may or may not have been
+        // stored, and that is not known until a restart.
         let dead = self.update_index(&moves, log)?;
         // If the sync fails, the old shards stay until the next start finds them unreferenced.
         log.sync()?;
@@ -383,8 +384,8 @@ impl Stripes {
                 self.free(&[new]);
                 continue;
             }
-            // A shard that was rewritten on the same remote node must not be freed: that node has already
-            // replaced the old copy.
+            // Free the old copy only if its location differs from the new one. The two are equal when a shard
+            // is rewritten on the same remote node. That node has already replaced the old copy.
             if old != Some(new) {
                 replaced.extend(old);
             }

@@ -26,12 +26,12 @@ struct FileReservation {
     /// When the file's policy and quota accounts were looked up.
     refreshed_at: Instant,
     bytes: u64,
-    /// The part of `bytes` by which the file will grow. Only this part counts against quotas.
+    /// How many of the reserved bytes enlarge the file. Only these count against quotas.
     grows: u64,
     /// The space that `bytes` will take after erasure coding.
     coded: u64,
     policy: Policy,
-    /// The quota accounts to which the file is charged, excluding those without a limit.
+    /// The quota accounts that the file is charged to. Accounts that have no limit are left out.
     accounts: Vec<Account>,
 }
 
@@ -69,7 +69,8 @@ impl Reservations {
         lock(&self.state)
     }
 
-    /// Reserves space for `bytes` more buffered data of a file, of which `grows` bytes enlarge the file.
+    /// Reserves space for another buffered write to a file. `bytes` is the size of the write. `grows` is the
+    /// number of those bytes that enlarge the file.
     pub(crate) fn reserve<T: MetadataRead>(
         &self,
         tables: &T,
@@ -85,8 +86,8 @@ impl Reservations {
             .get(&ino)
             .is_some_and(|reservation| reservation.refreshed_at.elapsed() > POLICY_AGE_MAX)
         {
-            // Look up the file's owner, policy and quota again. A continuous writer keeps its reservation
-            // alive indefinitely, and they may have changed in that time.
+            // Look up the file's owner, policy and quota again, in case they have changed. A reservation can
+            // last indefinitely if the file is written continuously.
             let new = FileReservation::new(tables, policies, ino)?;
             state.renew(tiers, ino, new);
         }
@@ -249,8 +250,9 @@ impl ReservationTable {
         Ok(wanted_disk + (wanted_memory + self.pinned).saturating_sub(memory) <= disk)
     }
 
-    /// Subtracts up to `coded` newly stored bytes from the cached free space. This avoids measuring every
-    /// disk again, which would take longer than the rest of a small write.
+    /// Lowers the cached free space to account for newly stored data. `coded` is the data's size after
+    /// erasure coding. This avoids measuring every disk again, which would take longer than the rest of a
+    /// small write.
     fn deduct_free_space(&mut self, tier: TargetTier, coded: u64) {
         let Some((_, disk, memory)) = &mut self.free else { return };
         let in_memory = if tier == TargetTier::Disk { 0 } else { coded.min(*memory) };
@@ -268,7 +270,8 @@ impl ReservationTable {
         }
     }
 
-    /// Transfers a file's reserved bytes to `new`, which has the file's current policy and quota accounts.
+    /// Replaces a file's reservation with one that has the file's current policy and quota accounts. The
+    /// reserved bytes carry over.
     fn renew(&mut self, tiers: &Tiers, ino: Ino, new: FileReservation) {
         let Some(old) = self.files.remove(&ino) else { return };
         let (bytes, grows) = (old.bytes, old.grows);

@@ -21,8 +21,11 @@ pub(super) enum SurplusDecision {
     Keep,
 }
 
-/// Decides whether to free, use or keep `surplus`, an unreferenced extra copy of shard `index`. `good` holds
-/// the locations of the stripe's referenced shards, with `None` for those known to be missing or damaged.
+/// Decides whether to free, use or keep a surplus shard, which is an extra copy that the stripe's record does
+/// not reference. `index` says which shard it is a copy of.
+///
+/// `good` holds the locations of the stripe's referenced shards. An entry is `None` if that shard is known to
+/// be missing or damaged.
 pub(super) fn decide_surplus(
     geometry: Geometry,
     good: &[Option<ShardLocation>],
@@ -41,8 +44,8 @@ pub(super) fn decide_surplus(
     if !fits(placed) && fits(surplus) { SurplusDecision::Adopt } else { SurplusDecision::Keep }
 }
 
-/// Whether the loss of one node would lose the stripe, although the cluster has enough members to prevent that.
-/// Shards that are missing or on unreachable nodes do not count.
+/// Whether the stripe is at avoidable risk: one node failure would destroy it, although the cluster has
+/// enough members to prevent that. Shards on unreachable nodes are treated as missing.
 pub(super) fn is_needlessly_exposed(
     geometry: Geometry,
     shards: &[Option<ShardLocation>],
@@ -60,8 +63,8 @@ fn should_survive_disk_loss(geometry: Geometry, live: &PlacementView) -> bool {
     live.members == 1 && !live.remote_only && tolerates_a_loss(geometry, live.layout.dirs())
 }
 
-/// Whether the loss of one disk would lose the stripe, although its standalone node has enough disks to
-/// prevent that.
+/// Whether a stripe on a standalone node is at avoidable risk: one disk failure would destroy it, although
+/// the node has enough disks to prevent that.
 pub(super) fn depends_on_one_disk(
     geometry: Geometry,
     shards: &[Option<ShardLocation>],
@@ -80,9 +83,11 @@ pub(crate) fn has_too_few_disks(policy: Policy, live: &PlacementView) -> bool {
         && !tolerates_a_loss(policy.geometry, live.disk)
 }
 
-/// Whether rewriting a stripe from the policy `stored` to `wanted` would do more than save space. That is the
-/// case if the rewrite applies a user's setting or adds fault tolerance. `domains` is the number of nodes or
-/// disks over which stripes are spread.
+/// Whether it is urgent to rewrite a stripe with a new policy. A rewrite is urgent if it applies a user's
+/// setting or adds fault tolerance. It is not urgent if it only saves space.
+///
+/// `stored` is the current policy, and `wanted` is the new one. `domains` is the number of nodes or disks
+/// over which stripes are spread.
 pub(crate) fn is_recoding_urgent(stored: Policy, wanted: Policy, domains: usize) -> bool {
     (Policy { geometry: wanted.geometry, ..stored }) != wanted
         || wanted.geometry.m() > stored.geometry.m()
@@ -136,9 +141,10 @@ pub(super) fn is_rebuild_useless(
             *after += 1;
         }
     }
-    // Look for a set of nodes whose failure the stripe would survive after the rebuild, but not now. This is
-    // a knapsack problem. Consider the sets of nodes that will hold at most `n` shards after the rebuild:
-    // `most[n]` is the largest number of shards that any such set holds now.
+    // The rebuild is useful if some combination of node failures would destroy the stripe now, but not after
+    // the rebuild. Finding one is a knapsack problem. A node's weight is its shard count after the rebuild,
+    // and its value is its shard count now. `most[n]` is the highest total value of any set of nodes with a
+    // total weight of at most `n`.
     let mut most = vec![0; geometry.m() + 1];
     for (before, after) in targets.into_iter().chain(others) {
         for lost in (after..most.len()).rev() {

@@ -24,8 +24,9 @@ use crate::metadata::db::MetadataStore;
 /// Nominal capacity of the cache of shard headers and checksum tables. The cache can hold up to twice this
 /// many entries. An entry for a full-size shard takes about 1 KiB.
 const CACHED: usize = 16 << 10;
-/// The first byte of the shard index's keys. The rest of a key is the stripe ID and the shard's index within
-/// the stripe. These keys cannot collide with those of `kos_core`, which start with capital letters.
+/// The prefix byte of every key in the shard index. It is followed by the stripe ID and the shard's number
+/// within the stripe. The prefix is lowercase, so it cannot collide with the keys of `kos_core`, which start
+/// with capital letters.
 const TABLE: u8 = b's';
 /// The number of index entries deleted per database write.
 const DELETE_BATCH: usize = 8192;
@@ -111,7 +112,7 @@ pub(crate) fn any_in(db: &MetadataStore, shard_dirs: &[usize]) -> Result<bool> {
     Ok(found)
 }
 
-/// Returns the members of `nodes` that no stripe's placement references.
+/// Returns those of the given nodes that hold no shard according to the stripe records.
 pub(crate) fn unreferenced_nodes(
     db: &MetadataStore,
     mut nodes: BTreeSet<NodeId>,
@@ -129,7 +130,8 @@ pub(crate) fn unreferenced_nodes(
     Ok(nodes)
 }
 
-/// Returns up to `max` index entries that follow the shard `after`, or the first entries for `None`.
+/// Returns one page of the shard index, with up to `max` entries. The page starts just past the given shard,
+/// or at the beginning if none is given.
 pub(crate) fn after(
     db: &MetadataStore,
     after: Option<ShardName>,
@@ -175,8 +177,8 @@ impl Shards {
         self.locate_with(id, index, || read::stripe(&*self.db, id))
     }
 
-    /// Returns a shard's location. If the shard is not in the local index, calls `record` for the stripe's
-    /// record, which says which node has it.
+    /// Returns a shard's location. The local index is checked first. If the shard is not there, the callback
+    /// supplies the stripe's record, which names the node that stores the shard.
     pub(crate) fn locate_with(
         &self,
         id: StripeId,
@@ -385,14 +387,15 @@ impl Shards {
         })
     }
 
-    /// Moves the in-memory shards among `shards`, which must be sorted by stripe, to disk and updates the
-    /// index. Returns their old locations for the caller to free.
+    /// Moves the given shards from memory to disk and updates the index. Shards that are already on disk are
+    /// skipped. The list must be sorted by stripe. Returns the old locations for the caller to free.
     pub(crate) fn to_disk(&self, shards: &[ShardIndexEntry]) -> Result<Vec<ShardLocation>> {
         self.move_to_disks(shards, |location| location.tier == TierId::Memory, |_| true)
     }
 
-    /// Moves the shards that `moved` selects to disk directories that `allowed` accepts, and updates the
-    /// index. Returns their old locations for the caller to free.
+    /// Moves shards to directories on disk and updates the index. The predicate `moved` selects the shards to
+    /// move. The predicate `allowed` selects the permitted destinations. Returns the old locations for the
+    /// caller to free.
     pub(crate) fn move_to_disks(
         &self,
         shards: &[ShardIndexEntry],

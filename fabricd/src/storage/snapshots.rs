@@ -1,5 +1,5 @@
-//! The node's shared state for automatic snapshots: the space that only they use, and the callback that
-//! flushes the mounts before a snapshot.
+//! State that the node's threads share for automatic snapshots. It includes the space that deleting those
+//! snapshots would free, and a callback that flushes the mounts before a snapshot.
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, OnceLock};
@@ -17,8 +17,9 @@ pub(crate) struct AutoSnapshotState {
     pub(crate) rules_changed: AtomicBool,
     /// The bytes that deleting all automatic snapshots would free.
     pub(crate) reclaimable_bytes: AtomicU64,
-    /// Held while snapshots are being deleted to free space, which makes other writers wait for that space.
-    /// The value is the commit sequence number at which a scan last found nothing to free. The scan is not
-    /// repeated until there is a newer commit.
+    /// Held while snapshots are being deleted to free space. Other writers that need space wait on this lock.
+    ///
+    /// The value prevents useless scans. When a scan finds nothing to free, it stores the current commit
+    /// sequence number here. No further scan runs until there is a newer commit.
     pub(crate) reclaim_lock: Mutex<Option<Seq>>,
 }

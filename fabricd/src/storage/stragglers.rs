@@ -1,5 +1,5 @@
 //! Decides how long a shard sync waits for slow nodes. The wait must be limited, because a slow node's disk
-//! may be hung, and the commit that waits for the sync delays all later changes.
+//! may be hung. While a commit waits for the sync, it delays all later changes.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ const STRAGGLER_GRACE: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Stragglers {
     waited: Duration,
-    /// How far into the sync the other nodes had made enough shards durable to do without the remaining
-    /// nodes. `None` while the remaining nodes are still needed.
+    /// When enough shards became durable for the sync to succeed without the nodes that have not answered.
+    /// Measured from the start of the sync. `None` while those nodes are still needed.
     dispensable_since: Option<Duration>,
 }
 
@@ -24,8 +24,9 @@ impl Stragglers {
         self.dispensable_since = dispensable.then(|| self.dispensable_since.unwrap_or(waited));
     }
 
-    /// Whether the remaining nodes have used up `STRAGGLER_GRACE` since the sync could have finished without
-    /// them. Later syncs should then not wait for these nodes.
+    /// Whether the grace period for slow nodes has expired. The period lasts `STRAGGLER_GRACE`, and starts
+    /// once the sync could succeed without those nodes. If it has expired, later syncs should not wait for
+    /// them.
     pub(super) fn have_stalled(&self) -> bool {
         self.dispensable_since.is_some_and(|since| self.waited >= since + STRAGGLER_GRACE)
     }
@@ -42,8 +43,9 @@ impl Stragglers {
 mod tests {
     use super::*;
 
-    /// Applies `(elapsed seconds, dispensable)` updates. Returns whether the sync still waits for a node that
-    /// has not stalled before, and for one that has.
+    /// Passes each pair to `Stragglers::update`, with the time in seconds. Returns whether the sync would
+    /// keep waiting in two cases: first for a node with no earlier stall, and then for a node that has
+    /// stalled before.
     fn awaited(updates: &[(u64, bool)]) -> [bool; 2] {
         let mut stragglers = Stragglers::default();
         updates

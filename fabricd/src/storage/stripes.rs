@@ -44,9 +44,11 @@ pub(crate) struct Stripes {
     /// Reusable buffers for encoding stripes.
     pub(crate) buffers: BufferPool,
     pub(crate) uncommitted: UncommittedStripes,
-    /// The stripes that are being repaired or moved. A thread locks a stripe by inserting its ID here.
-    /// Garbage collection holds the mutex while it deletes stripes, which prevents a repair from adding an
-    /// index entry for a stripe that is being freed.
+    /// The stripes that are being repaired or moved. A thread locks a stripe by inserting its ID into this
+    /// set.
+    ///
+    /// The mutex around the set has a second use: garbage collection holds it while deleting stripes. This
+    /// stops a repair from adding an index entry for a stripe that is being freed.
     repairing: Mutex<HashSet<StripeId>>,
     pub(crate) defects: Defects,
     /// Which stripes are in memory, and when they were last used.
@@ -142,8 +144,9 @@ impl Stripes {
                     let why = format!("read: stripe {:#x} needs shards of nodes that stay unreachable", id.0);
                     return Err(Error::new(Kind::Io, why));
                 }
-                // Too many nodes timed out to decode the stripe, so try again. They may only be slow: each
-                // node gets a short timeout, because parity can normally replace its shard.
+                // Too many nodes timed out, so the stripe could not be decoded. Try again, because the nodes
+                // may only be slow. Their timeouts are deliberately short, since parity can normally replace
+                // a slow node's shard.
                 Err(e) if e.kind() == Kind::TimedOut && self.may_wait(begun) => {
                     thread::sleep(READ_RETRY_PAUSE)
                 }
@@ -154,8 +157,9 @@ impl Stripes {
         Ok(())
     }
 
-    /// Whether a read should stop retrying. That is the case if the node with `shard` is not expected to come
-    /// back, and the nodes that are reachable or expected back hold too few shards to reconstruct it.
+    /// Whether a read of this shard should stop retrying. It should if both of these are true:
+    /// - The shard's node is not expected to come back.
+    /// - Too few other shards remain to reconstruct it, even counting nodes that are expected to come back.
     fn is_out_of_reach(&self, id: StripeId, shard: u8) -> Result<bool> {
         let (record::Stripe { policy, placement, .. }, nodes) = (self.load_record(id)?, &self.tiers().nodes);
         let is_awaited = |index: &u8| match placement.node(*index) {
@@ -258,8 +262,8 @@ impl Stripes {
         lock(&self.repairing)
     }
 
-    /// Frees the shards of dead stripes. `write` must commit the deletion of the stripes together with the
-    /// given index changes.
+    /// Frees the shards of stripes that are no longer referenced. The callback receives the changes to the
+    /// shard index. It must commit them together with the deletion of the stripe records.
     pub(crate) fn collect(
         &self,
         dead: &[(u64, StripeId, record::Stripe)],

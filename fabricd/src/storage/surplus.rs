@@ -1,6 +1,9 @@
-//! Handles *surplus* shards: extra copies on nodes where the stripe's record does not place them.
-//! [`safety::decide_surplus`] chooses whether to free, keep or *adopt* (put back into use) each one. This
-//! module verifies the copy that the decision relies on, and then carries the decision out.
+//! Handles *surplus* shards. A surplus shard is an extra copy that the stripe's record does not reference,
+//! because the record names a different node for that shard.
+//!
+//! [`safety::decide_surplus`] chooses whether to free, keep or *adopt* each one. To adopt a copy is to put it
+//! back into use. This module verifies the copy that the stripe will depend on, and then carries out the
+//! decision.
 
 use kos_core::record;
 use kos_rpc::ShardName;
@@ -77,9 +80,11 @@ impl Stripes {
         Ok(())
     }
 
-    /// Frees the old copy of a moved shard, or the new copy after a failed move. A remote copy is freed only
-    /// if the stripe has full redundancy without it. Otherwise the copy stays, and is reconsidered when its
-    /// node's shards are next compared with the metadata.
+    /// Frees the copy of a shard that is left over from a move. That is the old copy if the move succeeded,
+    /// or the new copy if it failed.
+    ///
+    /// A remote copy is freed only if the stripe has full redundancy without it. Otherwise the copy stays,
+    /// and is reconsidered when its node's shards are next compared with the metadata.
     pub(super) fn retire(&self, location: ShardLocation) -> Result<()> {
         if let Some((node, name)) = location.as_remote()
             && let Some(stripe) = kos_core::read::stripe(&*self.db, name.0)?

@@ -46,8 +46,8 @@ impl VolatileStorage {
         RamDir::attach(&first.join("ram"), ram_bytes).map(Self)
     }
 
-    /// Whether a shard was in a memory tier that no longer exists. Its index entry must be deleted, because
-    /// its segment number will be reused.
+    /// Whether a shard was lost because the tmpfs that held it is gone, for example after a reboot. The
+    /// shard's index entry must then be deleted, because a new segment file will reuse the segment number.
     pub(crate) fn lost(&self, shard: &ShardLocation) -> bool {
         shard.tier == TierId::Memory && self.0.as_ref().is_none_or(|ram| ram.fresh)
     }
@@ -156,8 +156,8 @@ impl Tiers {
         }
     }
 
-    /// Writes a shard to the local shard directory that holds the fewest other shards of its stripe. `first`
-    /// rotates the choice among equally good directories.
+    /// Writes a shard to a local shard directory. It chooses the directory with the fewest shards of the same
+    /// stripe. `first` is a round-robin offset that breaks ties.
     pub(crate) fn append(
         &self,
         target: TargetTier,
@@ -221,8 +221,8 @@ impl Tiers {
         Ok(ShardLocation { tier: TierId::Disk, shard_dir, location })
     }
 
-    /// Sorts shard directories by preference for a new shard. Failure domains with the fewest shards of the
-    /// stripe come first, and `first` rotates the order among ties.
+    /// Sorts shard directories by preference for a new shard. It prefers the failure domains with the fewest
+    /// shards of the same stripe. `first` is a round-robin offset that breaks ties.
     fn sort(&self, shard_dirs: &mut [usize], tier: TierId, first: usize, siblings: &[ShardLocation]) {
         let layout = self.layout();
         let domain =
@@ -313,8 +313,8 @@ impl Tiers {
         }
     }
 
-    /// Returns the default erasure code: 2+2 for exactly two nodes (or two data directories of a standalone
-    /// node), so that either can fail, and 4+2 otherwise.
+    /// Returns the default erasure code, which is normally 4+2. It is 2+2 for a cluster of two nodes, and for
+    /// a standalone node with two data directories. With 2+2, either of the two can fail.
     pub(crate) fn geometry(&self) -> Geometry {
         let shard_dirs = match self.nodes.all().len() {
             0 => self.layout().dirs().max(1),

@@ -1,5 +1,5 @@
-//! The write path for stripes: encodes them, places their shards on nodes and disks, and makes them as
-//! durable as their class requires before they are committed.
+//! The write path for stripes. It encodes each stripe and places its shards on nodes and disks. Before the
+//! commit, it syncs the shards if the stripe's durability class requires that.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -74,7 +74,7 @@ struct ClaimedStripe {
     locations: Vec<Option<ShardLocation>>,
 }
 
-/// The stripes of one commit, made as durable as their class requires.
+/// The stripes of one commit. They have been synced if their durability class requires it.
 #[derive(Default)]
 pub(crate) struct DurableStripes {
     stripes: Vec<ClaimedStripe>,
@@ -83,9 +83,12 @@ pub(crate) struct DurableStripes {
     /// The stripes that are missing shards or are unevenly spread. They are queued for repair after the
     /// commit.
     defective: Vec<StripeId>,
-    /// Whether a stripe's record must mark a missing shard with `NodeId::NONE`. An unmarked shard is assumed
-    /// to be on `NodeId::FIRST`. If that is this node, the local shard index shows that the shard is missing.
-    /// If it is a remote node, only the mark can show that.
+    /// Whether missing shards must be recorded as `NodeId::NONE` in the stripe's placement. True if
+    /// `NodeId::FIRST` is a remote node.
+    ///
+    /// A placement defaults to `NodeId::FIRST` for every shard. If that is the local node, the default is
+    /// harmless, because the local shard index reveals that the shard is missing. If it is a remote node, the
+    /// shard would wrongly appear to exist there.
     marks_missing: bool,
 }
 
@@ -155,10 +158,10 @@ impl Stripes {
     pub(super) fn target(&self, policy: Policy, bytes: u64) -> Result<TargetTier> {
         let tiers = self.tiers();
         let target = policy.into();
-        // Write to disk if the file's share of the memory tier is over its limit, because data is then
-        // arriving faster than it can be spilled. There are two exceptions. Pinned data goes to memory, where
-        // its space is reserved. Other data also goes to memory if the disks are full, because the write has
-        // already been accepted.
+        // Redirect the stripe to disk if the file's share of the memory tier is over its limit. Data is then
+        // arriving faster than it can be spilled. The stripe still goes to memory in two cases:
+        // - It is pinned, so memory has been reserved for it.
+        // - The disks are full. The write has already been accepted, so it must be stored somewhere.
         let is_late = target == TargetTier::Memory && !tiers.shares.has_space(policy.share, 0);
         Ok(if is_late && tiers.usage()?.bytes_free > bytes { TargetTier::Disk } else { target })
     }
@@ -256,8 +259,8 @@ impl Stripes {
         Err(last)
     }
 
-    /// Adds a header and checksums to `payload`, and writes the shard where its stripe has the fewest other
-    /// shards.
+    /// Builds a shard by adding a header and checksums to `payload`, and writes it. Prefers the destination
+    /// with the fewest shards of the same stripe.
     pub(crate) fn append(
         &self,
         (id, index): ShardName,
@@ -271,8 +274,8 @@ impl Stripes {
         self.append_to((id, index), policy, policy.into(), siblings, &parts, |_| true)
     }
 
-    /// Claims written stripes for a commit, and makes them as durable as their class requires. If the commit
-    /// is then rejected, the caller must call [`Self::discard`].
+    /// Prepares written stripes for a commit. Takes them out of the pending set, and syncs them if their
+    /// durability class requires it. If the commit is then rejected, the caller must call [`Self::discard`].
     pub(crate) fn make_durable(&self, stripes: &[(StripeId, Policy, u64)]) -> Result<DurableStripes> {
         let marks_missing = self.tiers().nodes.remote_id(NodeId::FIRST).is_some();
         let mut durable = DurableStripes { marks_missing, ..DurableStripes::default() };
@@ -288,8 +291,8 @@ impl Stripes {
         let live = &self.tiers().placement_view();
         let mut pending = self.uncommitted.pending();
         for &(id, policy, len) in stripes {
-            // Take the stripe only if the commit gives the policy and length with which it was written.
-            // Otherwise leave it in `pending`, where it will expire and be freed.
+            // Check that the policy and length in the commit match the stripe as it was written. On a
+            // mismatch, leave the stripe in `pending`, where it will expire and be freed.
             let matches =
                 pending.get(&id).is_some_and(|written| (written.policy, written.len) == (policy, len));
             let found = if matches { pending.remove(&id) } else { None };
@@ -310,9 +313,10 @@ impl Stripes {
         Ok(())
     }
 
-    /// Syncs the shards of the stripes whose class is `disk`. If a disk or node does not respond, its shards
-    /// are dropped from their stripes, provided that parity can make up for them. Dropped shards are later
-    /// rebuilt, or put back into use.
+    /// Syncs the shards of all stripes with the durability class `disk`.
+    ///
+    /// If a disk or node does not respond, the commit proceeds without its shards, provided that parity can
+    /// make up for them. Those shards count as missing until they are rebuilt or put back into use.
     fn sync_claimed(&self, durable: &mut DurableStripes) -> Result<()> {
         let to_sync = durable.stripes.iter().filter(|claimed| claimed.policy.class == Class::Disk);
         let to_sync: Vec<_> =

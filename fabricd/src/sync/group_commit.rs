@@ -65,10 +65,11 @@ impl<T, R> GroupCommit<T, R> {
         }
     }
 
-    /// Processes `items`, possibly in one batch with the items of other callers, and returns their results.
+    /// Processes `items` and returns their results. The items may share a batch with those of other callers.
     ///
-    /// `act` processes a batch exclusively. `settle` then post-processes its results, while the next batch
-    /// may already be running. Both must return one result per input, in order.
+    /// Two callbacks do the work. Both must return one result per input, in order.
+    /// - `act` processes a batch. Only one batch is in this step at a time.
+    /// - `settle` post-processes the batch's results. The next batch may already be running by then.
     ///
     /// # Errors
     /// Any error of the health check, which is called periodically while waiting; `TimedOut` after a minute
@@ -122,8 +123,8 @@ impl<T, R> GroupCommit<T, R> {
             }
             if let Err(e) = check_wait(began, &health_check) {
                 let mut state = lock(&self.state);
-                // If this caller is no longer queued, its items are already being processed, so it must keep
-                // waiting.
+                // Give up only if this caller is still in the queue. Otherwise its items are already being
+                // processed, so it must keep waiting.
                 if let Some(at) = state.waiting.iter().position(|one| one.number == number) {
                     state.waiting.remove(at);
                     return Err(e);

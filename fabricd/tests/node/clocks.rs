@@ -1,5 +1,5 @@
-//! Tests that a remote mount sends its clock with each request, which lets a leader detect that its own
-//! machine was paused.
+//! Tests that a remote mount sends its clock reading with each request. The leader compares the readings with
+//! its own clock to detect that the leader's machine was paused.
 
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};

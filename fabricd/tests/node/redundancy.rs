@@ -146,7 +146,8 @@ pub(crate) fn stripe_id(server: &MetadataServer, file: Ino) -> StripeId {
     id
 }
 
-/// The first segment file of each shard directory of a node with one data directory.
+/// Returns the path of the first segment file in each shard directory. `state` must be the node's only data
+/// directory.
 pub(crate) fn first_segments(state: &Path) -> Vec<PathBuf> {
     let disks = Disks::initial(&[state.to_owned()]);
     let all = disks.all()[0].shard_dirs().map(|(_, dir)| dir.join("seg-0000000000000000.kos"));
@@ -222,8 +223,8 @@ fn draining_node_with_unmounted_disk_is_not_removable() {
     wait_for("the missing shard", || trio.leader.redundancy().lost == 1);
     assert_eq!(trio.client(NodeId(3)).list(None, 1, TIMEOUT), Ok(Vec::new()));
 
-    // Drain node 2 as well, to serve as a timer. It has more shards to move, so by the time it finishes, a
-    // bug would already have reported node 3 as drained.
+    // The drain of node 3 must not finish. To know how long to watch it, drain node 2 as well. Node 2 has
+    // more shards to move, so if node 3 were wrongly reported as drained, that would happen first.
     [3, 2].into_iter().for_each(|node| trio.leader.drain(NodeId(node), true).expect("drains"));
     wait_for("the drain of node 2", || trio.is_removable(2));
     assert!(!trio.is_removable(3));
@@ -253,7 +254,8 @@ fn shards_that_missed_their_sync_are_used_when_another_node_fails() {
     let (mut trio, policy) = (Trio::start(), Policy::default());
     let file = ino(trio.leader.propose(create("file")));
     let stripe = trio.leader.write_stripe(policy, &data()).expect("writes");
-    // A restarted node reads a shard before it confirms the sync, so hiding the files fails the sync.
+    // Make the sync on node 3 fail by restarting the node and hiding its segment files. This works because a
+    // restarted node reads each shard before it confirms a sync.
     trio.stop_third();
     wait_for("the outage to be detected", || !trio.leader.storage_nodes()[1].is_reachable);
     trio.start_third();

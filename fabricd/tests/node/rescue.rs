@@ -23,7 +23,8 @@ fn run<T>(state: &Path, act: impl FnOnce(&MetadataServer) -> T) -> T {
     result
 }
 
-/// Rescues `state` into `to`, and returns the sorted names in `mem`.
+/// Runs a rescue of the data directory `state`, with `to` as the output directory. Returns the sorted file
+/// names in the output's `mem` subdirectory.
 fn rescue(state: &Path, to: &Path) -> Vec<String> {
     let options = RescueOptions { snapshot: None, from_backup: false };
     fabricd::rescue(&[state.to_owned()], to, options, &|_| ()).expect("rescues");

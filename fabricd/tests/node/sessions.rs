@@ -212,8 +212,8 @@ fn open_unnamed_file_survives_restart() {
     Arc::into_inner(second).expect("the only one").close().expect("close");
 }
 
-/// A killed mount cannot request that its unnamed files be freed, so the node must free them, whether they
-/// were open or only just created.
+/// The node must free the unnamed (`O_TMPFILE`) files of a killed mount, because the mount can no longer ask
+/// for that. This covers open files, and files that were created but not yet opened.
 #[test]
 fn unnamed_files_of_lost_mount_are_freed_unless_it_returns() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -347,8 +347,9 @@ fn client_with_expired_session_gets_new_session() {
     client.propose(mkdir("b")).expect("made in another session");
     assert_ne!(node.sessions().expect("sessions"), before);
 
-    // A client that uses leases must not silently continue in a new session; its changes must fail with
-    // `Fenced`. It may have buffered writes under leases that other mounts now hold.
+    // Once a client uses leases, its changes must fail with `Fenced` after its session expires. It must not
+    // silently continue in a new session, because other mounts may now hold the leases that protected its
+    // buffered writes.
     let create = Op::Create {
         parent: ROOT,
         name: b"log".to_vec(),
@@ -424,8 +425,10 @@ fn lost_or_closed_session_receives_no_requests() {
     assert_eq!(node.sessions().expect("sessions"), []);
 }
 
-/// Proxies connections from the socket `front` to `back`. When `loses` is set, the next connection loses its
-/// first response and is closed on the client's side only.
+/// Starts a proxy that listens on the socket `front` and forwards to the socket `back`.
+///
+/// Setting the flag `loses` breaks the next connection. The proxy drops the server's first response and
+/// disconnects the client, but keeps the server's side open.
 fn start_proxy(front: &Path, back: &Path, loses: &Arc<AtomicBool>) {
     let listener = UnixListener::bind(front).expect("listen");
     let (back, loses) = (back.to_owned(), Arc::clone(loses));

@@ -13,10 +13,11 @@ pub struct Time {
 }
 
 impl Time {
-    /// Returns a file's new timestamp after a write made at time `at`. `self` is the current timestamp.
+    /// Returns a file's new timestamp after a write. `self` is the file's existing timestamp, and `at` is the
+    /// time of the write.
     ///
-    /// The result is normally the later of the two, because mounts can commit their writes out of order. The
-    /// exception is a current timestamp in the future (after `now`), which `at` always replaces.
+    /// The result is normally the later of the two, because mounts can commit their writes out of order.
+    /// However, if the existing timestamp is in the future, the result is always the time of the write.
     #[must_use]
     pub fn after_write(self, at: Self, now: Self) -> Self {
         if self > now { at } else { self.max(at) }
@@ -139,7 +140,7 @@ pub struct SpaceUsage {
 pub struct Snapshot {
     /// The snapshot's directory name under `snap/`.
     pub name: Vec<u8>,
-    /// The value that identifies this snapshot within an inode number; see `Ino::view`.
+    /// The snapshot's ID. It is embedded in the inode numbers of the snapshot's files; see `Ino::view`.
     pub view: u64,
     /// When the snapshot was taken.
     pub taken: Time,

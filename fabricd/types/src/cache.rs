@@ -8,9 +8,9 @@ use std::sync::Mutex;
 
 use crate::lock;
 
-/// An approximate LRU cache made of two maps, holding at most `2 * generation` values. New and recently read
-/// entries go into the young map. When the young map is full, it replaces the old map, whose entries are
-/// evicted.
+/// An approximate LRU cache made of two maps, a young one and an old one. New and recently read entries go
+/// into the young map. When that map is full, the old map is discarded and the young map takes its place.
+/// `generation` is the capacity of each map.
 #[derive(Debug)]
 pub struct GenerationalCache<K, V> {
     generation: usize,
@@ -19,7 +19,7 @@ pub struct GenerationalCache<K, V> {
 }
 
 impl<K: Hash + Eq, V: Clone> GenerationalCache<K, V> {
-    /// Creates a cache that retains at least the `generation` most recent values.
+    /// Creates a cache. `generation` is the number of recently used values that it is guaranteed to keep.
     #[must_use]
     pub fn new(generation: usize) -> Self {
         Self { generation, young: HashMap::new(), old: HashMap::new() }
@@ -71,7 +71,7 @@ impl<K, V> fmt::Debug for Cache<K, V> {
 }
 
 impl<K: Hash + Eq + Copy, V: Clone> Cache<K, V> {
-    /// Creates a cache that retains at least the `generation` most recent values.
+    /// Creates a cache. `generation` is the number of recently used values that it is guaranteed to keep.
     #[must_use]
     pub fn new(generation: usize) -> Self {
         Self(Mutex::new(GenerationalCache::new(generation)))

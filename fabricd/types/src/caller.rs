@@ -7,8 +7,8 @@ use std::cell::Cell;
 use std::fs;
 use std::time::Duration;
 
-/// How long the request of a killed program keeps waiting for the leader. This exceeds the duration of a
-/// failover, because giving up leaves the outcome of a change unknown.
+/// How long a request waits for the leader even if the calling program has been killed. Giving up leaves the
+/// outcome of a change unknown, so the wait is long enough for a failover to finish.
 pub const KILLED_WAIT: Duration = Duration::from_secs(5);
 const SIGKILL: u32 = 9;
 /// The position of `exit_code` among the fields after the name in `/proc/TID/stat`.
@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether a child counts as killed once it has ended and before it is reaped.
+    /// Waits for a child process to end, and returns what `is_killed` reports for it before it is reaped.
     fn was_killed(mut child: Child) -> bool {
         let (stat, began) = (format!("/proc/{}/stat", child.id()), Instant::now());
         while !fs::read_to_string(&stat).expect("its state").contains(") Z ") {

@@ -29,8 +29,8 @@ pub struct Cred {
 pub struct Origin {
     /// The client's session, or 0 for a command from the leader's own process.
     pub session: SessionId,
-    /// The session's epoch, as the client knows it. The leader raises the epoch when it fences the session,
-    /// and refuses commands with an outdated epoch.
+    /// The session's epoch, as the client knows it. The epoch is a fencing token: the leader increments it to
+    /// cut the client off, and then refuses commands with an older value.
     pub epoch: u64,
     /// The client's sequence number for this command, starting at 1. A retry of an applied command gets the
     /// stored reply and is not applied again. 0 disables duplicate detection.
@@ -42,13 +42,13 @@ pub struct Origin {
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
-/// Identifies a request, so that its command is applied only once. A request is retried if the daemon is
-/// killed before it can reply, even though the command may already have been applied.
+/// Identifies a request, so that its command is applied only once. The daemon may be killed after it applies
+/// a command but before it replies. The request is then retried, and this key shows that it is a duplicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct IdempotencyKey {
-    /// The number of the metadata record (slot) that stores this request's reply, replacing an earlier
-    /// request's reply. No other request uses the slot until this request has been answered.
+    /// Selects the metadata record in which this request's reply is stored. Slots are reused, so the reply
+    /// overwrites that of an earlier request. A slot is not reused until its request has been answered.
     pub slot: u32,
     /// The ID of the requesting mount, which is never reused.
     pub mount: u64,
@@ -154,23 +154,26 @@ pub enum Op {
         mode: u32,
         /// The caller's umask. Ignored if the parent directory has a default ACL.
         umask: u32,
-        /// Owner; a setgid parent overrides the group.
+        /// The owner of the new inode. If the parent directory is setgid, its group is used instead of this
+        /// one.
         cred: Cred,
         /// Device number, or 0.
         rdev: u32,
         /// Target of a symbolic link, else empty.
         target: Vec<u8>,
     },
-    /// Creates a file without a name (`O_TMPFILE`), which [`Op::Link`] can name later. Until then the file
-    /// inherits its settings from `parent`, and is deleted like an unlinked file. The directory is not
-    /// modified. Replies `Attr` with a link count of 0; fails with `NotFound` if the directory was removed.
+    /// Creates a file without a name (`O_TMPFILE`). [`Op::Link`] can give it a name later. Without a name,
+    /// the file is deleted after its last close.
+    ///
+    /// The unnamed file inherits its settings from the directory `parent`, which is not modified. Replies
+    /// `Attr` with a link count of 0; fails with `NotFound` if the directory was removed.
     CreateUnnamed {
         parent: Ino,
         /// The requested permission bits, before the umask is applied.
         mode: u32,
         /// The caller's umask. Ignored if the directory has a default ACL.
         umask: u32,
-        /// Owner; a setgid directory overrides the group.
+        /// The owner of the new file. If the directory is setgid, its group is used instead of this one.
         cred: Cred,
     },
     /// Adds a hard link, or gives an unnamed file its first name. Replies `Attr`; fails with `NotFound` if
@@ -237,7 +240,7 @@ pub enum Op {
     /// Make a range a hole, without changing the size. Replies `Attr`.
     Punch { ino: Ino, off: u64, len: u64 },
     /// Implements copy_file_range(2) by sharing the source range's extents with the destination. Replies with
-    /// the `Attr` of `to`.
+    /// the destination file's `Attr`.
     Clone { from: Ino, from_off: u64, to: Ino, to_off: u64, len: u64 },
     /// Deletes an unlinked inode after its last close. Replies `Done`. Does nothing if the inode has a name
     /// or is already deleted.
@@ -249,8 +252,8 @@ pub enum Op {
     EndSession { session: SessionId },
     /// Deletes the records of an ended session, if they still exist. Replies `Done`.
     ForgetSession { session: SessionId },
-    /// Fences a session: revokes everything granted to it by incrementing its epoch, the number that each of
-    /// its commands must match. Replies `Session`.
+    /// Fences a session, which revokes everything granted to it. This increments the session's epoch, so
+    /// commands that carry the old epoch are refused. Replies `Session`.
     FenceSession { session: SessionId },
     /// Unused. This variant remains because the wire format identifies variants by position. No release has
     /// sent it. Fails with `Unsupported`.
@@ -267,8 +270,8 @@ pub enum Op {
         /// The maximum number of records to scan.
         max: u32,
     },
-    /// Opens a new batch, which is a range of stripe IDs to allocate from. Commits then accept new stripes
-    /// only from this batch and the previous one. Replies `Batch`.
+    /// Reserves the next range of stripe IDs, called a batch. From then on, a new stripe can be committed
+    /// only if its ID is in this batch or the previous one. Replies `Batch`.
     OpenBatch,
     /// Records that garbage collection has freed the shards of these unreferenced stripes. Replies `Done`.
     Collected {
@@ -302,7 +305,7 @@ pub enum Op {
     },
 }
 
-/// An extent stored inline in the metadata, and the position of its data in the stripe that replaces it.
+/// Describes an inline extent (data stored in the metadata) that has been copied into a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct StagedExtent {

@@ -8,8 +8,10 @@ use std::path::Path;
 use rustix::fs::syncfs;
 
 /// Creates a directory and its missing parents with mode 0700, and syncs the new directory entries. Without
-/// the sync, a power failure could lose the directory together with the files synced inside it. The entry of
-/// an existing directory is also synced, because it may have been created just before a crash.
+/// the sync, a power failure could lose the directory and all files in it, even synced ones.
+///
+/// If the directory already exists, its entry is synced anyway. An earlier process may have created it and
+/// crashed before the sync.
 ///
 /// # Errors
 /// If a directory cannot be created or synced.

@@ -12,7 +12,7 @@ pub enum Kind {
     Exists,
     /// A path component is not a directory.
     NotDir,
-    /// The operation needs something that is not a directory.
+    /// The target is a directory, which the operation does not accept.
     IsDir,
     /// The directory is not empty.
     NotEmpty,
@@ -79,8 +79,8 @@ impl Error {
     #[must_use]
     pub fn io(step: &str, source: &std::io::Error) -> Self {
         let kind = match source.raw_os_error() {
-            // EDQUOT from the underlying filesystem is not a kosfs quota. It limits the pool, so report the
-            // pool as full.
+            // Report EDQUOT from the underlying filesystem as a full pool. That quota limits the whole pool,
+            // and has nothing to do with kosfs's own quotas.
             Some(libc::ENOSPC | libc::EDQUOT) => Kind::NoSpace,
             Some(libc::ENOENT) => Kind::NotFound,
             _ => Kind::Io,

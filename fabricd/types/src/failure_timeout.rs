@@ -1,7 +1,7 @@
 //! The `failure-timeout` setting: how long a machine waits before it treats an unreachable machine as failed.
 //!
-//! The setting lengthens only timeouts, never a lease on which another machine relies. Machines with
-//! different values can therefore safely run in one cluster.
+//! Machines in one cluster can safely use different values. The setting affects only timeouts. It never
+//! extends a lease that another machine relies on.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -39,7 +39,8 @@ impl FailureTimeout {
         CURRENT.get().copied().unwrap_or_default()
     }
 
-    /// Makes the value in a data directory the [current](Self::current) one. Only the first call has an effect.
+    /// Reads the setting from a data directory, and makes it this process's [current](Self::current) value.
+    /// Only the first call has an effect.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -49,7 +50,7 @@ impl FailureTimeout {
         Ok(())
     }
 
-    /// The value in a data directory, or the default.
+    /// Reads the setting from a data directory. Returns the default if none is stored.
     ///
     /// # Errors
     /// `Io` if the file cannot be read or is invalid.

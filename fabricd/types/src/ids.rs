@@ -4,8 +4,8 @@
 ///
 /// - The top 10 bits are reserved for dividing the metadata into groups.
 /// - The next 10 bits are the *view*: 0 for the live tree, or the ID of a snapshot.
-/// - The low 44 bits identify the inode. Numbers are never reused, so 33 bits, for example, would run out in
-///   ten days on a busy machine.
+/// - The low 44 bits identify the inode. This part must be wide because numbers are never reused. A busy
+///   machine would exhaust 33 bits in ten days.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Ino(pub u64);
@@ -40,8 +40,8 @@ pub const ROOT: Ino = Ino(2);
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct StripeId(pub u64);
 
-/// The number of low bits of a [`StripeId`] that count within one batch (a range of IDs that is allocated as
-/// a unit).
+/// The width of the counter in the low bits of a [`StripeId`]. IDs are reserved in ranges called batches, and
+/// the counter is the ID's position within its batch.
 const COUNTER_BITS: u32 = 20;
 
 impl StripeId {

@@ -197,7 +197,8 @@ pub struct Job {
     pub usage: Usage,
     /// The number of failed attempts across all tasks, excluding lost and preempted attempts.
     pub failures: u32,
-    /// How many job IDs directly after `id` are reserved for the tasks of a Slurm array job.
+    /// The number of extra job IDs reserved for the tasks of a Slurm array job. They directly follow this
+    /// job's own ID.
     pub reserved_ids: u32,
 }
 
@@ -275,8 +276,8 @@ pub enum JobOp {
         /// The job to update, if an earlier version of the same job file has already created one.
         again: Option<JobId>,
     },
-    /// Deletes a job whose submission did not complete, because its job file was removed or the file's final
-    /// version was rejected.
+    /// Deletes a job whose submission did not complete. This happens if the job file is removed, or if its
+    /// final contents are rejected.
     Withdraw(JobId),
     /// Completes a submission after the last writer has closed the job file.
     Ready(JobId),

@@ -1,6 +1,7 @@
-//! The types and messages of the lease protocol, which decides what each mount may cache and buffer, and the
-//! traits that connect a mount to its lease client. `kos_core::lease` implements the rules, and `kos-lease`
-//! adds clocks and threads.
+//! The types and messages of the lease protocol. Leases decide what each mount may cache and buffer. This
+//! module also has the traits that connect a mount to its lease client.
+//!
+//! `kos_core::lease` implements the rules, and `kos-lease` adds clocks and threads.
 
 use std::time::Duration;
 
@@ -137,12 +138,13 @@ impl LeaseSpec {
         Self { ino, lane: Lane::Attr, span: Span::ALL, mode }
     }
 
-    /// A request for a read lease, which lets a mount cache the leader's responses about an inode. It must be
-    /// the only lease in its request.
+    /// Builds a request for a read lease, which lets a mount cache the leader's responses about an inode. No
+    /// other lease may be requested together with it.
     ///
-    /// The request asks for a one-byte range to find out whether the leader supports read leases, that is,
-    /// recalls them before each change. Such a leader widens the grant to the full [`Self::attr`] lease. A
-    /// leader that runs an older version grants just the one byte, and the mount must then cache nothing.
+    /// Caching is safe only if the leader recalls the lease before each change, and older leaders do not. To
+    /// tell them apart, the request asks for a range of just one byte:
+    /// - A leader that supports read leases grants the full [`Self::attr`] lease instead.
+    /// - An older leader grants only that byte. The mount must then cache nothing.
     #[must_use]
     pub const fn read_lease(ino: Ino) -> Self {
         Self { ino, lane: Lane::Attr, span: Span { start: 0, end: 1 }, mode: Mode::Shared }
@@ -182,8 +184,8 @@ pub struct LeaseHandoff {
     pub term: u64,
     /// When the last acknowledged renewal was sent, in microseconds of `CLOCK_BOOTTIME`.
     pub renewed: u64,
-    /// All held leases, including those that the leader has asked to have back. The leader repeats those
-    /// requests (recalls) to the new mount process.
+    /// All leases that the mount holds. This includes leases that the leader is recalling (has asked to have
+    /// back). The leader sends those recalls again to the new mount process.
     pub held: Vec<LeaseSpec>,
 }
 
@@ -242,9 +244,10 @@ impl ToLeader {
     }
 }
 
-/// The time at which a client sent a message, on the client's clock. The leader uses it to detect that the
-/// leader's machine was paused. If the leader's clock has advanced less than the client's, the leader must
-/// confirm its leadership before it answers.
+/// The time at which a client sent a message, on the client's clock.
+///
+/// The leader compares this clock with its own. If its own clock has advanced less, the leader's machine may
+/// have been paused. The leader must then confirm that it is still the leader before it answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientClock {
     /// Identifies the client whose clock was read.
@@ -274,8 +277,9 @@ pub enum ToClient {
     },
     /// Asks the client to give up its leases on a range of an inode.
     Recall {
-        /// The ID to acknowledge. The recall also covers overlapping leases with a later grant ID, which the
-        /// client must then request again.
+        /// The recall's ID, which the client returns in its acknowledgement. The client must give up all
+        /// overlapping leases, even those granted after this recall was issued. It must then request those
+        /// later leases again.
         id: GrantId,
         ino: Ino,
         lane: Lane,
@@ -293,21 +297,22 @@ pub enum ToClient {
     },
 }
 
-/// The page-cache pages that the kernel holds for a FUSE request while the request waits for its leases. The
-/// mount cannot invalidate these pages until it answers the request, even if the leader recalls the lease
-/// that covers them.
+/// The page-cache pages that a FUSE request ties up while it waits for leases. The kernel does not release
+/// these pages until the mount answers the request. Until then the mount cannot invalidate them, even if the
+/// leader recalls their lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldPages {
     /// The request holds no pages that could keep the mount from giving a lease back.
     Nothing,
-    /// The request holds the pages of this range, which a single lease covers. The kernel cannot evict them
-    /// until the request is answered.
+    /// The request ties up the pages of this range: the kernel cannot evict them until the request is
+    /// answered. The whole range is within one lease.
     Pages(Span),
     /// A write request holds the pages of this range. Most of the pages remain readable while the request
     /// waits.
     Written(Span),
-    /// The request holds pages that span several leases. If it would keep the mount from giving a lease back,
-    /// the request fails instead. Otherwise two mounts that each held some of the leases would deadlock.
+    /// The request ties up pages in a range that needs several leases. Two mounts could deadlock if each had
+    /// some of those leases and waited for the rest. To prevent that, the request fails if it would keep the
+    /// mount from giving a lease back.
     AcrossLeases(Span),
 }
 
@@ -318,8 +323,10 @@ impl HeldPages {
         matches!(self, Self::Pages(own) | Self::Written(own) | Self::AcrossLeases(own) if own.overlaps(span))
     }
 
-    /// Returns the range whose pages cannot be read until the request is answered. Returns `None` for a
-    /// request that changes the file's size: that request holds `Span::ALL`, but blocks only writes.
+    /// Returns the range whose pages cannot be read until the request is answered, if there is one.
+    ///
+    /// A request that changes the file's size has the range `Span::ALL`. It blocks only writes, so the result
+    /// for it is `None`.
     #[must_use]
     pub fn unreadable(self) -> Option<Span> {
         match self {
@@ -334,9 +341,11 @@ pub type LeaseCallback = Box<dyn FnOnce(Result<Box<dyn LeaseGuard>>) + Send>;
 
 /// Keeps a running request's leases in use. Dropping the guard allows them to be recalled.
 pub trait LeaseGuard: Send {
-    /// If [`Leases::admit`] let this request run while the leader was recalling a lease, returns the inode of
-    /// that lease. The mount must then invalidate anything that the request adds to the kernel's caches,
-    /// before it gives the lease back.
+    /// Returns the affected inode if this request is running under a lease that the leader is recalling.
+    /// [`Leases::admit`] allows such requests to run.
+    ///
+    /// The request may add data to the kernel's caches. The mount must invalidate that data before it gives
+    /// the lease back.
     fn admitted(&self) -> Option<Ino>;
 
     /// Ends the request, after the kernel has received its reply. Returns false if the leases were lost while
@@ -346,17 +355,18 @@ pub trait LeaseGuard: Send {
 
 /// The interface through which a mount acquires leases.
 pub trait Leases: Send + Sync {
-    /// Calls `run` once the leases are held: immediately on this thread if they already are, or else later on
-    /// another thread. `run` must not wait for further leases.
+    /// Acquires the leases and then calls the callback `run`. If the mount already has them, the callback
+    /// runs immediately on this thread. Otherwise it runs later on another thread. The callback must not wait
+    /// for further leases.
     fn with_leases(&self, wants: &[LeaseSpec], holds: HeldPages, timeout: Duration, run: LeaseCallback);
 
-    /// Runs the waiting FUSE requests that hold page-cache pages in `span`, and returns how many were allowed
-    /// to run. Those pages block `recalls`, the leader's requests to give leases back, so the FUSE requests
-    /// must run first.
+    /// Runs the waiting FUSE requests that are blocking the given recalls, and returns how many were allowed
+    /// to run. A recall is the leader's demand to give a lease back. It cannot finish while a FUSE request
+    /// ties up page-cache pages in `span`.
     ///
-    /// A request runs only if the mount still holds all leases that the request needs. If a lease is missing,
-    /// a [`HeldPages::AcrossLeases`] request fails. If the session has ended, all requests that hold pages in
-    /// `span` fail.
+    /// A request runs only if the mount still has all the leases that it needs. If a lease is missing, a
+    /// [`HeldPages::AcrossLeases`] request fails. If the session has ended, all requests with pages in `span`
+    /// fail.
     fn admit(&self, recalls: &[GrantId], ino: Ino, span: Span) -> usize;
 
     /// Returns the ranges of a file whose pages can be neither read nor evicted until waiting requests are
@@ -368,8 +378,8 @@ pub trait Leases: Send + Sync {
 /// inodes. The methods are never called on a thread that serves requests, so they may wait for running
 /// requests.
 pub trait LeasedCache: Send + Sync {
-    /// Whether the mount can use a lease on this file only if it covers the whole file. If so, the mount
-    /// gives back all leases on the file's contents whenever the leader recalls any part.
+    /// Whether this file must be leased as a whole, because the mount cannot use a lease on only a part. If
+    /// so, the mount gives back all leases on the file's contents whenever the leader recalls any part.
     fn needs_whole_file_lease(&self, ino: Ino) -> bool;
 
     /// Commits the buffered writes in the range. Writes that cannot be committed are discarded, and the error

@@ -15,8 +15,9 @@ pub const LINKS_MAX: u32 = 1_000_000;
 /// The maximum user data per stripe: large enough to amortize erasure coding and commits, and small enough to
 /// buffer several stripes per open file.
 pub const STRIPE_BYTES_MAX: usize = 4 << 20;
-/// The maximum size of an extent stored inline in the metadata, and of a file that stays inline permanently.
-/// Most source files and mail messages fit, and records stay small enough for the database and its log.
+/// The maximum size of an extent that is stored inline in the metadata. Files up to this size stay inline
+/// permanently. Most source files and mail messages fit, and records stay small enough for the database and
+/// its log.
 pub const INLINE_BYTES_MAX: usize = 4096;
 /// The maximum inline data per commit, so that writing one commit to the log does not delay others.
 pub const INLINE_COMMIT_MAX: usize = 128 << 10;
@@ -49,8 +50,8 @@ pub const JOB_ENV_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of stored jobs, including finished jobs. It keeps job records and directories a small
 /// part of the metadata.
 pub const JOBS_MAX: u64 = 100_000;
-/// The maximum number of attempts that may end with a lost worker, so that a job that crashes its worker is
-/// not retried forever.
+/// The maximum number of attempts that may end because their worker was lost. Without this limit, a job that
+/// crashes its worker would be retried forever.
 pub const JOB_ATTEMPTS_MAX: u32 = 8;
 /// The maximum number of retries that a job may request for a failed task.
 pub const JOB_RETRIES_MAX: u32 = 100;

@@ -59,7 +59,8 @@ pub fn log_at(level: LogLevel, message: fmt::Arguments<'_>) {
     send(stamped(now(), level, &message.to_string()));
 }
 
-/// Prints a line to standard error without a time or a level: for the messages of a command that a person runs.
+/// Prints a line to standard error without a time or a level. Use this for the messages of interactive
+/// commands.
 pub fn log_line(line: fmt::Arguments<'_>) {
     send(format!("{line}\n"));
 }

@@ -11,7 +11,8 @@ use std::{fs, io, thread};
 
 use crate::priority::{NICENESS, raise_thread_priority};
 
-/// `overload_factor`, which lengthens failure timeouts, grows by one for this many runnable threads per CPU.
+/// The load, in runnable threads per CPU, that adds 1 to `overload_factor`. Failure timeouts are multiplied
+/// by that factor.
 const THREADS_PER_STEP: f64 = 8.0;
 const FACTOR_MAX: u32 = 6;
 const SAMPLE_PERIOD: Duration = Duration::from_millis(250);
@@ -21,8 +22,8 @@ const SMOOTHING: f64 = 0.25;
 
 static FACTOR: AtomicU32 = AtomicU32::new(1);
 
-/// Returns how many times longer than usual this machine should wait before it treats a peer as failed, from 1
-/// to 6. The result is always 1 in a process that has not called [`start_overload_monitor`].
+/// Returns the multiplier for this machine's failure-detection timeouts. It rises from 1 to 6 with the CPU
+/// load. It is always 1 in a process that has not called [`start_overload_monitor`].
 #[must_use]
 pub fn overload_factor() -> u32 {
     FACTOR.load(Ordering::Relaxed)
@@ -41,7 +42,8 @@ pub fn start_overload_monitor() {
 
 fn monitor() -> io::Result<()> {
     raise_thread_priority();
-    // The number of runnable threads covers the whole host even in a container, so the CPU count must as well.
+    // Count all CPUs of the host, even in a container, because the number of runnable threads also covers the
+    // whole host.
     let is_cpu = |line: &&str| line.starts_with("cpu") && !line.starts_with("cpu ");
     let cpus = fs::read_to_string("/proc/stat")?.lines().filter(is_cpu).count().max(1);
     let mut load = SmoothedLoad::default();

@@ -4,9 +4,11 @@
 /// thread.
 pub(crate) const NICENESS: i32 = -10;
 
-/// Raises the priority of the calling thread. Threads and processes that it starts afterwards inherit the priority.
+/// Raises the priority of the calling thread. Threads and processes that it starts afterwards inherit the
+/// priority.
 ///
-/// Only a process with `CAP_SYS_NICE` may do this. Any other keeps its priority, which is slower under load but still correct.
+/// Without `CAP_SYS_NICE`, this does nothing. The thread then responds more slowly under load, but still
+/// works correctly.
 pub fn raise_thread_priority() {
     match rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICENESS) {
         Ok(()) | Err(rustix::io::Errno::ACCESS | rustix::io::Errno::PERM) => {}

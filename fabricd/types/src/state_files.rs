@@ -4,13 +4,14 @@
 pub const METADATA_DIR: &str = "meta";
 /// The file in the replica directory that stores the cluster state agreed through Raft.
 pub const RAFT_STATE_FILE: &str = "raft.json";
-/// The file, in the metadata replica's directory, that stores a bundle of the cluster's membership and
-/// certificate files, as last received from a leader.
+/// A file in the metadata replica's directory. It bundles the cluster's membership and certificate files, as
+/// last received from a leader.
 pub const CLUSTER_FILES: &str = "site";
 /// A marker file in the replica directory, which indicates that this machine is the leader.
 pub const LEADER_MARKER: &str = "leads";
-/// A request that this machine take over without the agreement of the other machines. It names the node whose
-/// replica is to be used, or is empty after a restore from a backup. `kos recover` locks it while it waits.
+/// A marker file that tells this machine to become the leader without the agreement of the other machines.
+/// The file names the node whose metadata replica should be used. It is empty after a restore from a backup.
+/// `kos recover` keeps the file locked while waiting for the takeover.
 pub const FORCE_TAKEOVER_MARKER: &str = "wanted";
 /// A marker file that makes a new cluster start at the newest protocol version. It is created in a standalone
 /// node's data directory when that node first forms a cluster. Without the marker, a cluster starts at

@@ -11,7 +11,8 @@ pub const COMPRESS: &[u8] = b"user.kos.compress";
 pub const TYPE: &[u8] = b"user.kos.type";
 /// Pins a file's data in the memory tier.
 pub const PIN: &[u8] = b"user.kos.pin";
-/// Seals a file, or the files of a directory when they are closed.
+/// On a file, seals it (makes it immutable). On a directory, causes the files in it to be sealed when they
+/// are closed.
 pub const SEAL: &[u8] = b"user.kos.seal";
 /// Sets the consistency mode, which determines what mounts may cache.
 pub const CONSISTENCY: &[u8] = b"user.kos.consistency";

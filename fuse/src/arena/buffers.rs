@@ -20,9 +20,9 @@ use super::{Arena, ArenaSlot, BUFFERS, HEADERS, PAGE_BYTES, SlotTable, TableLayo
 /// pages that are touched use memory.
 pub(super) const CLASSES: usize = 8;
 const SMALLEST: usize = 256;
-/// Limit on the total capacity of allocated buffers. A buffer is normally at least a quarter full, so
-/// `DIRTY_BYTES_MAX` of data fits. Tiny scattered writes waste more space, and their writers have to flush
-/// earlier.
+/// Limit on the total capacity of allocated buffers. It is four times the limit on buffered data, because a
+/// buffer may be only a quarter full. Tiny scattered writes fill their buffers even less, so they reach this
+/// limit first and must be flushed earlier.
 const ALLOCATED_BYTES_MAX: usize = 4 * DIRTY_BYTES_MAX;
 /// Space reserved for FUSE request buffers, in addition to `ALLOCATED_BYTES_MAX`. Each serving thread needs
 /// one such buffer. After a restart, the buffers of the previous process's threads must fit too.
@@ -32,12 +32,12 @@ const REQUEST_BYTES_MAX: usize = 640 << 20;
 pub(super) const REGION_BYTES: usize = ALLOCATED_BYTES_MAX + (64 << 20) + REQUEST_BYTES_MAX;
 /// The pseudo-inode that marks a buffer as holding a FUSE request instead of file data.
 const REQUESTS: Ino = Ino(u64::MAX);
-/// Limit on the memory that free buffers keep for reuse. Keeping it pays off, because a page fault costs more
-/// than copying data into the page. The limit equals the amount that is buffered for one file that is written
-/// at full speed.
+/// Limit on the memory that stays resident in free buffers. Reusing resident pages is faster, because a page
+/// fault costs more than copying data into the page. The limit equals the amount buffered when one file is
+/// written at full speed.
 const CACHED_BYTES_MAX: usize = 64 << 20;
-/// For a size class whose buffers are smaller than a page, the total size that the class must reach before
-/// `trim` releases its memory.
+/// `trim` releases the memory of a small size class only if the class occupies at least this many bytes. A
+/// class is small if its buffers are smaller than a page.
 const SMALL_BYTES_CACHED: usize = 1 << 20;
 
 /// Length of a buffer header in 64-bit words. The following constants are indices into the header.
@@ -58,7 +58,7 @@ const _: () =
     assert!(size_of(CLASSES - 1) == STRIPE_BYTES_MAX && REGION_BYTES.is_multiple_of(STRIPE_BYTES_MAX));
 const _: () = assert!(PAGE_BYTES.is_multiple_of(SMALLEST));
 
-/// Lays out one header table for each size class, following the table `after`.
+/// Lays out one header table for each size class. The first one starts at the end of the given table.
 pub(super) const fn headers(after: TableLayout) -> [TableLayout; CLASSES] {
     let mut tables = [after; CLASSES];
     let (mut last, mut class) = (after, 0);
@@ -299,8 +299,8 @@ pub(crate) struct ArenaBuf {
 }
 
 impl ArenaBuf {
-    /// Allocates a buffer of at least `capacity` bytes and fills it with `data`, which belongs at `off` in the
-    /// owner's file.
+    /// Allocates a buffer of at least `capacity` bytes and copies `data` into it. `off` is the file offset of
+    /// the data.
     ///
     /// # Errors
     /// `NoSpace` if no buffer is available.
@@ -324,8 +324,8 @@ impl ArenaBuf {
         &mut self.storage_mut()[..len]
     }
 
-    /// Allocates a buffer that holds `data`. Its header is `words`, with the length replaced by that of
-    /// `data`.
+    /// Allocates a buffer and copies `data` into it. The header is copied from `words`, except that its
+    /// length field is set to `data.len()`.
     fn with_header(
         buffers: &Arc<BufferPool>,
         mut words: [u64; WORDS],
@@ -417,7 +417,8 @@ impl ArenaBuf {
         Self::with_header(&self.buffers, words, &self[at..], 0)
     }
 
-    /// Returns the time of the last write to this buffer, unless the file's mtime has been set since.
+    /// Returns the time of the last write to this buffer. Returns `None` if the file's mtime was set
+    /// explicitly after that write.
     pub(crate) fn mtime(&self) -> Option<Time> {
         decode_time(self.buffers.classes[self.class].word(self.slot, MTIME))
     }

@@ -16,11 +16,12 @@ use kos_types::{IdempotencyKey, lock};
 
 use super::{Arena, ArenaSlot, SlotTable};
 
-/// Word indices in a slot: the FUSE request ID, and the append offset plus one (0 if none is recorded).
+/// The indices of the two words in a slot. `REQUEST` holds the FUSE request ID. `OFFSET` holds the append
+/// offset plus one, so that 0 can mean "not recorded".
 const REQUEST: usize = 0;
 const OFFSET: usize = 1;
 
-/// The requests in progress of one mount.
+/// Tracks the FUSE requests that one mount is currently serving.
 #[derive(Debug)]
 pub(crate) struct RequestTracker {
     slots: SlotTable<2>,
@@ -82,9 +83,9 @@ impl RequestTracker {
     fn take(&self, request: u64) -> Option<ArenaSlot> {
         let words = [request, 0];
         let slot = self.slots.insert(words).or_else(|| {
-            // The table is full, so free the slots left by previous processes. They are no longer needed:
-            // unanswered requests have been replayed by now, so the remaining slots belong to requests that
-            // were answered just before a crash.
+            // The table is full, so free the slots left by crashed processes. This is safe because every
+            // unanswered request has been replayed by now, and has taken its slot back. The remaining slots
+            // belong to requests that were answered just before a crash.
             self.inherited().drain().for_each(|(_, slot)| self.slots.remove(slot));
             self.slots.insert(words)
         });

@@ -28,7 +28,8 @@ enum CachedPages {
 
 #[derive(Debug)]
 struct KernelInode {
-    /// The FUSE lookup count: replies that returned this inode, minus those that the kernel has forgotten.
+    /// The FUSE lookup count. Each reply that returns this inode increments it, and FORGET requests decrement
+    /// it.
     lookups: u64,
     /// Where this entry is saved in shared memory, from which a restarted process recovers it. `None` if the
     /// shared table was full.
@@ -38,8 +39,9 @@ struct KernelInode {
     /// Whether a previous process also answered lookups of this inode, in which case `lookups` may be too
     /// low.
     inherited: bool,
-    /// A lower bound on the file size that the kernel has cached. It is `None` as long as the kernel is known
-    /// to accept the size in every reply, and is set after an invalidation or a restart.
+    /// A lower bound on the file size that the kernel has cached. `None` means that no bound is needed,
+    /// because the kernel accepts the size in every reply. That is no longer certain after an invalidation or
+    /// a restart, so the bound is tracked from then on.
     size_min: Option<u64>,
     pages: CachedPages,
 }
@@ -78,8 +80,10 @@ impl KernelInodes {
         self.shard(ino).entry(ino).or_insert_with(|| self.new_entry(ino)).lookups += 1;
     }
 
-    /// Marks the lookup count of a newly created inode as exact. This matters when the create request is
-    /// replayed after a crash. The previous process may have recorded the inode, but it never replied, so the
+    /// Marks the lookup count of a newly created inode as exact.
+    ///
+    /// This matters when a create request is replayed after a crash. The crashed process may have recorded
+    /// the inode, which would normally make its count uncertain. But that process never replied, so the
     /// kernel has counted no earlier lookups.
     pub(crate) fn mark_created(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
@@ -110,16 +114,19 @@ impl KernelInodes {
         }
     }
 
-    /// Handles a FORGET of `times` lookups. The count may stay positive, because a new lookup can overtake
-    /// the FORGET. Returns true if the inode is now unlinked and unused, and should be freed.
+    /// Handles a FORGET by subtracting `times` from the lookup count. The count may stay positive, because a
+    /// new lookup can overtake the FORGET. Returns true if the inode is now unlinked and unused, and should
+    /// be freed.
     pub(crate) fn forget(&self, ino: Ino, times: u64) -> bool {
         let mut shard = self.shard(ino);
         let Entry::Occupied(mut entry) = shard.entry(ino) else { return false };
         let inode = entry.get_mut();
-        // After a restart, `lookups` omits the previous process's lookups, so reaching zero proves nothing.
-        // However, a FORGET covers either all lookups of an inode, or a single lookup whose reply the kernel
-        // could not use. The kernel has therefore evicted the inode only if `times` exceeds the lookups that
-        // this process counted.
+        // Keep an inode from before a restart until a FORGET proves that the kernel has evicted it. A count
+        // of zero is no proof, because `lookups` omits the previous process's lookups.
+        //
+        // The kernel sends two kinds of FORGET. One undoes a single lookup whose reply it could not use. The
+        // other reports an eviction and covers all lookups, including those from before the restart. So only
+        // a FORGET for more lookups than this process counted proves an eviction.
         if inode.inherited && times <= inode.lookups {
             inode.lookups -= times;
             return false;
@@ -142,8 +149,8 @@ impl KernelInodes {
         self.shard(ino).get(&ino).is_some_and(|inode| inode.orphan)
     }
 
-    /// Records that the inode's last link was removed. Returns true if the kernel does not hold the inode,
-    /// which can then be freed immediately.
+    /// Records that the inode's last link was removed. Returns true if the inode can be freed immediately,
+    /// because it is not in the kernel's inode cache.
     pub(crate) fn mark_unlinked(&self, ino: Ino) -> bool {
         match self.shard(ino).get_mut(&ino) {
             Some(inode) => {
@@ -161,9 +168,9 @@ impl KernelInodes {
         }
     }
 
-    /// Records that the inode's pages or attributes were invalidated. The kernel's cached file size is
-    /// uncertain from then on, because the kernel ignores the attributes in replies to requests that it sent
-    /// before the invalidation.
+    /// Records that the inode's pages or attributes were invalidated. From then on, the mount cannot be sure
+    /// which file size the kernel has cached. If a request was in flight during the invalidation, the kernel
+    /// ignores the attributes in its reply.
     pub(crate) fn invalidated(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.size_min.get_or_insert(0);
@@ -215,8 +222,9 @@ impl KernelInodes {
         self.shard(ino).get(&ino).is_some_and(|inode| matches!(inode.pages, CachedPages::Sealed(_)))
     }
 
-    /// Records which version of the file future cached pages will come from. The file must have no cached
-    /// pages now. `seal` identifies a sealed (immutable) version, and `None` stands for any version.
+    /// Records the version of the file that the kernel will cache from now on. Call this only while the file
+    /// has no cached pages. `seal` identifies a sealed (immutable) version. `None` means that the pages may
+    /// come from any version.
     pub(crate) fn set_pages_seal(&self, ino: Ino, seal: Option<Seal>) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.pages = seal.map_or(CachedPages::Any, CachedPages::Sealed);

@@ -15,8 +15,11 @@ thread_local! {
 /// The panic payload of a simulated crash.
 struct Killed;
 
-/// Returns whether the caller may perform its next write to shared memory. When the simulated crash is due,
-/// this unwinds the thread instead, and it returns false during the unwinding.
+/// A crash point, called before each write to shared memory. It normally returns true, and the caller
+/// performs the write.
+///
+/// When the simulated crash is due, it unwinds the thread instead. Calls from destructors during the
+/// unwinding return false, so that they skip their writes.
 pub(crate) fn is_alive() -> bool {
     match REMAINING.get() {
         None => true,
@@ -34,9 +37,9 @@ pub(crate) fn now() {
     REMAINING.set(Some(0));
 }
 
-/// Runs `work` and simulates a crash after it has made `changes` writes to the mount's shared memory. Values
-/// that are dropped after the crash leave that memory unchanged. Returns true if `work` finished without
-/// crashing.
+/// Runs `work` with a simulated crash. `changes` is the number of writes to shared memory that succeed before
+/// the crash. Destructors that run after the crash leave that memory unchanged. Returns true if `work`
+/// finished without crashing.
 pub(crate) fn after(changes: usize, work: impl FnOnce()) -> bool {
     REMAINING.set(Some(changes));
     let result = panic::catch_unwind(AssertUnwindSafe(work));

@@ -70,8 +70,8 @@ impl LockRecords {
         if changed.kind.is_some() && !matches!(answer, Ok(LockOutcome::Granted)) {
             return;
         }
-        // Hold the mutex throughout, so that concurrent updates for one owner are recorded in the order in
-        // which they queried the node.
+        // Hold the mutex across both the query and the update. Otherwise a concurrent call could overwrite
+        // the owner's records with the result of an older query.
         let mut held = lock(&self.held);
         let now = fabric.locks_held(ino, changed.owner, changed.flock);
         let holder = (ino, changed.owner, changed.flock);
@@ -86,8 +86,8 @@ impl LockRecords {
         before.into_iter().flatten().for_each(|slot| self.slots.remove(slot));
     }
 
-    /// Removes the records of locks that the mount has lost. This stops a restarted process from reacquiring
-    /// the locks, which nothing would ever release.
+    /// Removes the records of locks that the mount has lost. Otherwise a restarted process would reacquire
+    /// those locks, and nothing would ever release them.
     pub(crate) fn remove_lost(&self, holder: LockRecordKey) {
         lock(&self.held).remove(&holder).into_iter().flatten().for_each(|slot| self.slots.remove(slot));
     }

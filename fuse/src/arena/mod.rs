@@ -49,7 +49,8 @@ const GENERATION_AT: usize = 3;
 /// Header word with the PID of the serving process in the high half and the FUSE connection number in the low
 /// half. 0 if unknown.
 const SERVER_AT: usize = 4;
-/// Start of the header words that hold, for each table, the number of slots that were ever used.
+/// Index of the first usage counter in the header page. Each table has one counter, which says how many of
+/// its slots have ever been used.
 const USED_AT: usize = 8;
 /// Start of the header words that hold the parameters negotiated in FUSE INIT.
 const INIT_PARAMS_AT: usize = 64;
@@ -73,7 +74,8 @@ impl TableLayout {
         self.offset + (self.words * self.slots * WORD_BYTES).next_multiple_of(PAGE_BYTES)
     }
 
-    /// Lays out the table that follows this one, with `slots` slots of `words` words each.
+    /// Lays out the table that follows this one. The arguments are the new table's slot size in words and its
+    /// number of slots.
     const fn then(self, words: usize, slots: usize) -> Self {
         Self { offset: self.end(), words, slots, index: self.index + 1 }
     }
@@ -83,9 +85,10 @@ impl TableLayout {
 const HANDLES: TableLayout = TableLayout { offset: PAGE_BYTES, words: 5, slots: 1 << 20, index: 0 };
 /// Inodes that the kernel knows.
 const KERNEL_INODES: TableLayout = HANDLES.then(1, 1 << 24);
-/// Requests in progress that a replay must not execute twice.
+/// The table of FUSE requests in progress. It keeps a request from taking effect twice when it is replayed
+/// after a crash.
 const REQUESTS: TableLayout = KERNEL_INODES.then(2, 1 << 12);
-/// Locks that programs of the mount hold.
+/// The table of file locks that programs hold on this mount.
 const LOCKS: TableLayout = REQUESTS.then(6, 1 << 16);
 /// Passthrough backing files that are registered with the kernel.
 const COPIES: TableLayout = LOCKS.then(1, 1 << 20);

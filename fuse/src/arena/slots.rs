@@ -116,9 +116,11 @@ impl<const N: usize> SlotTable<N> {
         self.free().list.iter().copied().map(ArenaSlot::at).collect()
     }
 
-    /// Resets the table to its unused state, if all slots are free and at least `least` slots have been used.
-    /// It then calls `clear` with the number of used slots. No slot can be allocated during that call, so
-    /// `clear` can safely release their memory.
+    /// Resets an empty table so that its memory can be released. Does nothing if any slot is occupied, or if
+    /// the high-water mark (the number of slots used so far) is below the threshold `least`.
+    ///
+    /// After a reset, the callback receives the old high-water mark. No slot can be allocated while the
+    /// callback runs, so it can safely release the slots' memory.
     pub(super) fn reset_if_empty(&self, least: usize, clear: impl FnOnce(usize)) {
         let mut free = self.free();
         let used = free.used as usize;

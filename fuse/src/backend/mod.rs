@@ -30,8 +30,8 @@ pub(crate) use self::protocol::notify::inval_inode;
 /// The sysctl that limits the number of pages in a FUSE request. It applies to all mounts on the machine.
 const PAGES_LIMIT: &str = "/proc/sys/fs/fuse/max_pages_limit";
 const PAGE_BYTES: u32 = 4096;
-/// The maximum write size: 1 MiB plus the extra page that an unaligned buffer spans. Without that page, the
-/// kernel would split a 1 MiB write from such a buffer in the middle of a block.
+/// The maximum write size: 1 MiB plus one page. A 1 MiB application buffer touches one extra page if it is
+/// not page-aligned. Without room for that page, the kernel would split the write in the middle of a block.
 pub(crate) const WRITE_BYTES_MAX: u32 = (1 << 20) + PAGE_BYTES;
 /// The maximum read size. It divides the stripe size, so that readahead requests line up with stripes.
 pub(crate) const READ_BYTES_MAX: u32 = 1 << 20;
@@ -70,7 +70,7 @@ pub(crate) trait FuseBackend<F: Fabric>: Sized + Send + 'static {
     /// Fails if the kernel's protocol version is unsupported or the connection has ended.
     fn init(fs: Arc<Fs<F>>, device: OwnedFd, threads: usize) -> io::Result<Self>;
 
-    /// Takes over the FUSE connection of a previous process, reusing the parameters that that process
+    /// Takes over the FUSE connection of a previous process, and keeps the parameters that were already
     /// negotiated. This does not start serving requests.
     ///
     /// # Errors

@@ -1,4 +1,5 @@
-//! The worker that fetches the files which the leader has assigned to this node's cache, one file at a time.
+//! The worker that fills this node's cache of sealed files. The leader chooses the files, and the worker
+//! fetches them one at a time.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use crate::sync::thread::{Stop, Worker};
 /// Interval at which the idle worker checks whether entries can be evicted or memory has become available.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// The connections to a source node and to the leader. They stay open only while there are files to fetch.
+/// The worker's connections: one to the node whose cached copy it is fetching, and one to the leader. They
+/// stay open only while there are files to fetch.
 struct FetchSources<'a> {
     store: &'a ShardNodeState,
     node: Option<ShardClient>,
@@ -79,7 +81,8 @@ impl<'a> FetchSources<'a> {
     fn local_reader(&mut self, partial: &PartialCacheEntry, filled: u64) -> LocalShardReader<'a> {
         let file = partial.file;
         let map = self.fabric().and_then(|fabric| fabric.extents(file.seal.ino, filled, file.size - filled));
-        // If the leader does not provide the extents, all blocks are fetched from the source node.
+        // If the extent lookup failed, give the reader no extents. It then finds nothing locally, so all
+        // blocks are fetched from the other node.
         LocalShardReader::new(self.store, map.map(|map| map.extents).unwrap_or_default())
     }
 

@@ -22,7 +22,8 @@ use crate::sync::thread::Stop;
 const PART: u64 = STRIPE_BYTES_MAX as u64;
 /// Number of fetch threads. More threads would saturate a slow link and starve the traffic of other nodes.
 const THREADS: usize = 2;
-/// Maximum number of retries for a range whose extents compaction moves during the fetch.
+/// Maximum number of retries for one range. A retry is needed when compaction moves the data during the
+/// fetch.
 const TRIES_MAX: u32 = 16;
 /// How long to wait for an unreachable leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,8 +83,11 @@ impl ShardFetch<'_> {
         run().inspect_err(|_| *lock(&self.next) = self.partial.file.size)
     }
 
-    /// Claims the next range to fetch. A range longer than `PART` is a hole, for which nothing needs to be
-    /// written.
+    /// Claims the next range of the file for the calling thread to fetch. Returns `None` at the end of the
+    /// file.
+    ///
+    /// A range normally has at most `PART` bytes. A longer range is always a hole, so it has no data to
+    /// fetch.
     fn claim_range(&self) -> Result<Option<Range<u64>>> {
         let size = self.partial.file.size;
         let mut next = lock(&self.next);

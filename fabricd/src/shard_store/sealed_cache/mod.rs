@@ -35,8 +35,8 @@ use crate::storage::mapped_file;
 
 /// Maximum number of files that the leader may assign to the cache.
 const LIST_MAX: usize = 4096;
-/// How long another node's request may wait for a block that this node is still fetching. Waiting saves the
-/// requester a retry. The value is half of the requester's timeout.
+/// Another node may request a block that this node is still fetching. The request then waits up to this long
+/// for the block, which saves a retry. The value is half of the requester's timeout.
 const BLOCK_WAIT: Duration = Duration::from_secs(1);
 /// Delay before a failed fetch is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -157,7 +157,8 @@ impl NodeSealedCache {
         }
     }
 
-    /// Evicts entries if storing a shard of `bytes` would take the memory tier above its high watermark.
+    /// Makes room for a new shard of size `bytes`. Cache entries are evicted if the shard would take the
+    /// memory tier above its high watermark.
     pub(super) fn make_space_for_shard(&self, (used, total): (u64, u64), bytes: u64) {
         if used + bytes > total / 100 * HIGH_WATERMARK {
             self.shrink(used + bytes - total / 100 * LOW_WATERMARK);
@@ -253,7 +254,8 @@ impl NodeSealedCache {
         Ok(())
     }
 
-    /// Returns the length of the entry's fetched prefix. Fails with `Interrupted` if the fetch was cancelled.
+    /// Returns how many bytes have been fetched contiguously from the start of the file. Fails with
+    /// `Interrupted` if the fetch was cancelled.
     fn filled_len(&self, partial: &PartialCacheEntry) -> Result<u64> {
         lock(&self.table).fetching_entry(partial.file.seal).map(|copy| copy.filled)
     }

@@ -1,5 +1,7 @@
-//! The two files of a cache entry that is being fetched: the data file, which is filled in place, and a
-//! progress file whose length tells readers how many bytes are valid.
+//! A cache entry that is still being fetched. It consists of two files:
+//! - The data file is filled in place.
+//! - The progress file reports progress to readers. Its length equals the number of valid bytes in the data
+//!   file.
 
 use std::fs::File;
 use std::io;

@@ -13,8 +13,9 @@ use crate::storage::eviction::LOW_WATERMARK;
 /// Size of the blocks in which nodes transfer cache entries. Each block has its own checksum.
 pub(super) const TRANSFER_BLOCK_BYTES: usize = 1 << 20;
 
-/// Whether at least 7/8 of a file is data rather than holes. A dense file gets memory for its holes too, and
-/// can be fetched from another node's cache.
+/// Whether a file is dense, which means that at least 7/8 of it is data rather than holes. The cache
+/// allocates memory for the whole of a dense file, including its holes. Only dense files can be fetched from
+/// another node's cache.
 pub(super) const fn is_dense(size: u64, bytes: u64) -> bool {
     bytes >= size / 8 * 7
 }
@@ -58,8 +59,11 @@ pub(super) struct NodeCacheTable {
     /// The files that the leader wants cached, highest priority first. `None` until the first list arrives.
     list: Option<Vec<SealedCacheAssignment>>,
     pub(super) entries: BTreeMap<Seal, NodeCacheEntry>,
-    /// Entries to evict, because the leader's list omitted them in two consecutive polls. One poll is not
-    /// enough: a new leader learns which entries exist only from the response to its first poll.
+    /// The entries to evict. An entry is added here once it has been missing from the leader's list in two
+    /// consecutive polls.
+    ///
+    /// One poll is not enough, because a new leader sends its first list before it knows what this node has
+    /// cached. It learns that from the response.
     surplus: BTreeSet<Seal>,
     /// The list of files has changed since the fetch worker last checked it.
     pub(super) list_changed: bool,
@@ -107,8 +111,8 @@ impl NodeCacheTable {
         self.surplus.iter().copied().collect()
     }
 
-    /// Replaces the list of files to cache. Cancels the fetch in progress if the new list puts another file
-    /// first in line, or names another source node for the file.
+    /// Replaces the list of files to cache. The fetch in progress is cancelled if a different file should now
+    /// be fetched first, or if the same file should now come from a different node.
     fn set_list(&mut self, mut files: Vec<SealedCacheAssignment>, usage: (u64, u64)) {
         let mut known = BTreeSet::new();
         files.retain(|file| known.insert(file.seal));
@@ -136,9 +140,9 @@ impl NodeCacheTable {
         self.entries.iter().filter(|(seal, _)| which(**seal)).map(|(_, entry)| entry.memory_bytes).sum()
     }
 
-    /// Returns the next file to fetch, which is the first incomplete file on the leader's list. A file is
-    /// skipped if it is waiting for a retry, or if it does not fit in the capacity that the files before it
-    /// leave.
+    /// Returns the next file to fetch: the first incomplete file on the leader's list. Files that are waiting
+    /// for a retry are skipped. So are files that do not fit in the cache, where files earlier in the list
+    /// get their space first.
     pub(super) fn next(&self, usage: (u64, u64), now: Instant) -> Option<SealedCacheAssignment> {
         let unlisted: BTreeSet<Seal> = self.unlisted().into_iter().collect();
         let mut left =
@@ -172,7 +176,8 @@ impl NodeCacheTable {
         others.chain(listed).collect()
     }
 
-    /// Returns the listed files with a lower priority than `than`, lowest first.
+    /// Returns the files that come after the given file in the leader's priority list. The file with the
+    /// lowest priority is returned first.
     pub(super) fn less_important(&self, than: Seal) -> Vec<Seal> {
         self.listed().rev().map(|file| file.seal).take_while(|seal| *seal != than).collect()
     }

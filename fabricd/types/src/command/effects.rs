@@ -17,7 +17,8 @@ pub struct OpEffects {
     /// True if only the leader itself may propose the operation, because a client could use it to destroy
     /// other clients' data or state.
     pub is_internal: bool,
-    /// True if the metadata write may block the proposing thread, because that thread holds no lock that
+    /// True if the proposing thread may write the change to the database itself, instead of passing the write
+    /// to the disk queue. The write can block. It is therefore allowed only if the thread holds no lock that
     /// would stall other threads for long.
     pub may_block: bool,
 }
@@ -31,8 +32,8 @@ pub enum PolicyChange {
     New(Ino),
     /// Only the policy of this inode may change. The inode has no descendants.
     Of(Ino),
-    /// The policies of the inodes in the reply may change, as may those of all descendants of a moved
-    /// directory.
+    /// The policy may change for the inodes that the operation's reply returns. If a directory was moved, it
+    /// may also change for everything below that directory.
     OfReply,
     /// The policy of any inode may change.
     All,
@@ -63,8 +64,8 @@ impl OpEffects {
         Self { inodes: [Some(ino), None], ..Self::NOTHING }
     }
 
-    /// Returns the effects of a quick change to names, attributes or extents. The metadata write of such a
-    /// change may block the proposing thread.
+    /// Returns the effects of a quick change to names, attributes or extents. The proposing thread may write
+    /// such a change to the database itself.
     const fn short(ino: Ino, policies: PolicyChange) -> Self {
         Self { policies, may_block: true, ..Self::inode(ino) }
     }
@@ -98,8 +99,9 @@ impl OpEffects {
             | JobOp::Policy(_) => (JobChange::Records, true),
             JobOp::Quotas(_) => (JobChange::Quotas, true),
         };
-        // A change to `sched/quotas` can affect any inode's storage policy, because that configuration also
-        // defines the defaults that files select with `user.kos.type`.
+        // A change to `sched/quotas` can affect any inode's storage policy. Besides quotas, that file defines
+        // the memory types. A file selects a type with `user.kos.type`, and gets its policy defaults from
+        // that type.
         let policies =
             if matches!(jobs, JobChange::Quotas) { PolicyChange::All } else { PolicyChange::Unchanged };
         Self { policies, jobs, is_internal, ..Self::NOTHING }

@@ -35,7 +35,8 @@ pub trait Files: Send + Sync {
     /// `Stale` if the inode no longer exists.
     fn parent(&self, ino: Ino) -> Result<Ino>;
 
-    /// At most `max` entries with a cookie above `after`, in cookie order, without `.` and `..`.
+    /// Lists up to `max` directory entries, without `.` and `..`. Entries are sorted by cookie (their
+    /// position in the listing). Only entries with a cookie greater than the argument `after` are returned.
     ///
     /// # Errors
     /// `Stale`, `NotDir`.
@@ -47,7 +48,7 @@ pub trait Files: Send + Sync {
     /// `Invalid` if the inode is not a symbolic link.
     fn readlink(&self, ino: Ino) -> Result<Vec<u8>>;
 
-    /// Value of an extended attribute as it was set on this inode.
+    /// Returns the value of an extended attribute that is set on this inode itself.
     ///
     /// # Errors
     /// `NoAttr`.
@@ -73,9 +74,10 @@ pub trait Files: Send + Sync {
         Ok(Sharing::default())
     }
 
-    /// Returns the consistency mode and sealing settings that new files in `dir` inherit. The result equals
-    /// `sharing(dir)`. The difference is that a client can keep this result cached while the directory's
-    /// entries change.
+    /// Returns the consistency mode and sealing settings that new files in `dir` inherit.
+    ///
+    /// This returns the same value as `sharing(dir)`, but is easier to cache: a client can keep the result
+    /// even when the directory's entries change.
     ///
     /// # Errors
     /// `Stale` if the directory no longer exists.

@@ -47,8 +47,8 @@ pub trait Jobs: Send + Sync {
         Ok(None)
     }
 
-    /// Waits up to `wait` for the counter of job changes to advance from `seen`, and returns the current
-    /// counter.
+    /// Waits until any job changes, and returns a counter of job changes. `seen` is the counter value that
+    /// the caller last saw. `wait` is the timeout.
     ///
     /// # Errors
     /// `Io`.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::{Error, FileLock, Ino, Kind, LockOutcome, Result, SessionId};
 
-/// A callback that receives the file locks that a mount could not reacquire after it lost its session with
-/// the leader.
+/// A callback that reports lost file locks. Locks are lost if a mount loses its session with the leader and
+/// then fails to reacquire them.
 pub type OnLocksLost<'a> = &'a dyn Fn(&[(Ino, FileLock)]);
 
 /// fcntl(2) and flock(2) locks that apply across all mounts. The default methods implement a backend without
@@ -22,9 +22,12 @@ pub trait Locks: Send + Sync {
     /// Acquires or releases a lock, replacing the owner's existing locks in the range. The call is
     /// idempotent.
     ///
-    /// If `wait` holds a request ID, a conflicting request is queued and returns `Waiting`. The caller
-    /// repeats the call after [`Self::locks_changed`] to learn whether the lock was granted. Without `wait`,
-    /// `Waiting` means only that the locks of other mounts are not known yet.
+    /// For a blocking request, pass a request ID in `wait`. On a conflict, the request is queued and the call
+    /// returns `Waiting`. Repeat the call after [`Self::locks_changed`] to learn whether the lock was
+    /// granted.
+    ///
+    /// A non-blocking request can also return `Waiting`, but only while the locks of other mounts are not
+    /// known yet.
     ///
     /// # Errors
     /// `Invalid`.
@@ -46,15 +49,17 @@ pub trait Locks: Send + Sync {
         Vec::new()
     }
 
-    /// Stops sending requests that depend on leases or locks, because the mount's session was lost. Returns
-    /// the lost session if the mount can try to reclaim its locks and buffered writes.
+    /// Called when the mount has lost its session. Stops sending requests that depend on leases or locks.
+    /// Returns the lost session's ID if the mount can try to reclaim its locks and buffered writes.
     fn suspend_session(&self) -> Option<SessionId> {
         None
     }
 
-    /// Reacquires the locks that the mount held in a lost session, using the current session. Either all
-    /// locks are reacquired or none. In the latter case, the callback receives the lost locks before the
-    /// mount can send any change to the leader.
+    /// Reacquires the mount's locks in a new session, after the old session was lost. Either all locks are
+    /// reacquired or none.
+    ///
+    /// If none are, the callback receives the lost locks. It runs before the mount can send any change to the
+    /// leader.
     ///
     /// # Errors
     /// `Io` or `Fenced` if the outcome is unknown. The caller opens another session and tries again.
@@ -70,8 +75,8 @@ pub trait Locks: Send + Sync {
         Err(no_locks())
     }
 
-    /// Waits up to `wait` for a queued lock request to be granted. Returns a counter of such grants, which
-    /// the caller passes as `seen` in the next call.
+    /// Waits until a queued lock request is granted, and returns a counter of such grants. `seen` is the
+    /// value that the previous call returned. `wait` is the timeout.
     ///
     /// # Errors
     /// `Io`.

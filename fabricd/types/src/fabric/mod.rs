@@ -95,7 +95,8 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     fn propose(&self, op: Op) -> Result<Reply>;
 
     /// Like `propose`, but applies the change only once, even if the mount's process restarts and retries the
-    /// request. A remote backend detects duplicates itself and ignores the idempotency key.
+    /// request. The idempotency key identifies such a retry. A remote backend ignores the key, because it has
+    /// its own way to detect duplicates.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -105,9 +106,9 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
 
     /// Like `propose_once`, for an operation on an entry of `dir`.
     ///
-    /// A remote backend also returns the directory's attributes. If the operation creates a file, the backend
-    /// also opens that file with the access mode `opens`. This saves round trips, because the kernel requests
-    /// both next.
+    /// A remote backend saves round trips by also doing two things that the kernel would request next:
+    /// - It returns the directory's attributes.
+    /// - It opens the new file, if the operation creates one. `opens` gives the access mode.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -182,16 +183,18 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
         false
     }
 
-    /// Registers a callback that runs when this mount loses its permission to cache an inode's metadata (its
-    /// [read lease](crate::lease::LeaseSpec::read_lease)). The callback runs before the inode can be changed.
-    /// It receives the inode, or [`TREE`](crate::lease::TREE) for all inodes. It must not call this backend,
-    /// or wait for a thread that does.
+    /// Registers a callback that runs when a [read lease](crate::lease::LeaseSpec::read_lease) ends. A read
+    /// lease is this mount's permission to cache an inode's metadata.
+    ///
+    /// The callback runs before the inode can be changed. Its argument is the inode, or
+    /// [`TREE`](crate::lease::TREE) for all inodes. The callback must not call this backend, or wait for a
+    /// thread that does.
     fn on_read_lease_end(&self, _callback: Option<crate::lease::OnReadLeaseEnd>) {}
 
-    /// Runs `act` only if this mount holds a read lease that covers `attr`. The lease guarantees that `attr`
-    /// stays current until the `on_read_lease_end` callback runs.
+    /// Runs the callback `act` if this mount may cache the given attributes, which requires a read lease. The
+    /// lease guarantees that the attributes stay current until the `on_read_lease_end` callback runs.
     ///
-    /// `act` receives the remaining lifetime of the mount's session. `act` must not call this backend, or
-    /// wait for a thread that does.
+    /// The argument of `act` is the time left until the mount's session expires. The callback must not call
+    /// this backend, or wait for a thread that does.
     fn with_read_lease(&self, _attr: &Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
 }

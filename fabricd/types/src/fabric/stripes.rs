@@ -4,8 +4,8 @@ use crate::{Ino, Policy, Result, StripeId};
 
 /// Reserves space for file data, and reads and writes the data as stripes.
 pub trait Stripes: Send + Sync {
-    /// Reserves space for a write of `bytes` that grows the file by `grows` bytes. A lack of space or quota
-    /// then fails the write itself, rather than a later flush.
+    /// Reserves space for a write. A lack of space or quota then fails the write itself, rather than a later
+    /// flush. `bytes` is the size of the write, and `grows` is the amount by which it enlarges the file.
     ///
     /// # Errors
     /// `NoSpace`, `QuotaExceeded`.
@@ -14,9 +14,10 @@ pub trait Stripes: Send + Sync {
     /// Releases `bytes` of a file's space reservation, after the data was committed or discarded.
     fn release(&self, ino: Ino, bytes: u64);
 
-    /// Erasure-codes and stores one stripe of 1 to [`crate::limits::STRIPE_BYTES_MAX`] bytes. A commit that
-    /// refers to the stripe makes it as durable as `policy` requires, and then visible. A stripe that is not
-    /// committed within ten minutes is discarded.
+    /// Erasure-codes and stores one stripe of 1 to [`crate::limits::STRIPE_BYTES_MAX`] bytes.
+    ///
+    /// The caller must then commit the stripe. The commit syncs the data if `policy` requires that, and then
+    /// makes it visible. A stripe that is not committed within ten minutes is discarded.
     ///
     /// # Errors
     /// `NoSpace`, `Io`.

@@ -41,7 +41,8 @@ const fn file_type(kind: FileKind) -> FileType {
 fn system_time(time: Time) -> SystemTime {
     let nanos = Duration::from_nanos(time.nanos.into());
     let secs = Duration::from_secs(time.secs.unsigned_abs());
-    // Show a time that `SystemTime` cannot represent as the epoch. The kernel could not represent it either.
+    // Fall back to the Unix epoch if the time is out of range for `SystemTime`. The kernel could not
+    // represent such a time either.
     let base = if time.secs < 0 { UNIX_EPOCH.checked_sub(secs) } else { UNIX_EPOCH.checked_add(secs) };
     base.and_then(|base| base.checked_add(nanos)).unwrap_or(UNIX_EPOCH)
 }

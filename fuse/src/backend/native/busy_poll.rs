@@ -14,13 +14,14 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// How long to poll: enough for a program to wake up and send its next request.
 const LIMIT: Duration = Duration::from_micros(50);
-/// Caps the backoff at one poll in 2^N replies, which wastes less than a microsecond per reply.
+/// The largest exponent of the backoff. At this limit, only one reply in 2^6 is followed by a poll.
+/// Unsuccessful polls then waste less than a microsecond per reply.
 const BACKOFF_EXPONENT_MAX: u32 = 6;
 /// Number of consecutive requests after which a thread counts as the only active caller.
 const STREAK_MIN: u32 = 8;
 
-/// The latest calling thread and its number of consecutive requests. Concurrent updates can miscount, which
-/// costs at most one poll.
+/// Tracks which application thread sent the latest request, and how many it has sent in a row. Concurrent
+/// updates can miscount, which costs at most one poll.
 #[derive(Debug, Default)]
 struct CallerStreak {
     thread: AtomicU32,
@@ -75,8 +76,8 @@ impl BusyPoll {
         Self { streak: CallerStreak::default(), backoff: has_several.then(Mutex::default) }
     }
 
-    /// Polls after a reply to `thread`, until `device` has another request or the time limit passes. Returns
-    /// immediately if polling is not worthwhile.
+    /// Busy-polls `device` until another request arrives or the time limit passes. `thread` is the
+    /// application thread whose request was just answered. Returns immediately if polling is not worthwhile.
     pub(super) fn wait(&self, device: &impl AsFd, thread: u32) {
         let backoff = self.backoff.as_ref().filter(|_| self.streak.is_only_caller(thread));
         let Some(mut backoff) = backoff.and_then(|backoff| backoff.try_lock().ok()) else { return };

@@ -37,7 +37,8 @@ struct DeferredState {
     queue: VecDeque<DeferredRequest>,
     /// All unanswered requests, so that they can be interrupted or timed out.
     pending: Vec<PendingReply>,
-    /// Requests whose caller received a non-fatal signal, and may still be killed by a later one.
+    /// Requests whose caller has received a non-fatal signal. They are watched because a later signal may
+    /// still kill the caller.
     signalled: Vec<PendingReply>,
     ended: bool,
 }

@@ -39,7 +39,7 @@ struct Simulation {
     rules: Rules,
     members: u16,
     placed: [u16; 6],
-    /// Every shard on a disk: its node and its index.
+    /// All shards that exist on any disk, each as (node, shard index).
     stored: BTreeSet<(u16, u8)>,
     down: Vec<u16>,
 }
@@ -49,7 +49,8 @@ impl Simulation {
         cluster(self.members.into(), &self.down)
     }
 
-    /// Whether `kos rescue` could read the stripe without the disks of the `lost` nodes and of any one other node.
+    /// Whether `kos rescue` could still read the stripe if any one more node lost its disk. `lost` lists the
+    /// nodes whose disks are already gone.
     fn survives_one_more(&self, lost: &[u16]) -> bool {
         (1..=self.members).all(|dead| {
             let left = self.stored.iter().filter(|(node, _)| *node != dead && !lost.contains(node));
@@ -57,8 +58,8 @@ impl Simulation {
         })
     }
 
-    /// Whether the stripe can be read from its referenced shards if the nodes in the bit mask `failed` fail,
-    /// in addition to the nodes that are already down.
+    /// Whether the stripe would be readable after further node failures. `failed` is a bit mask of the nodes
+    /// that fail, in addition to those already down. Unreferenced copies of shards do not count.
     fn is_readable(&self, failed: u32) -> bool {
         let is_left = |node: &&u16| !self.down.contains(node) && failed & (1 << **node) == 0;
         self.placed.iter().filter(is_left).count() >= CODE.k()
@@ -87,7 +88,8 @@ impl Simulation {
         }
     }
 
-    /// Takes one step of a repair, if the rules allow it. `always` ignores the rules, as release 0.1.0 does.
+    /// Performs one repair step, unless the rules under test postpone it. If `always` is true, the step is
+    /// never postponed, which is how release 0.1.0 behaves.
     fn repair(&mut self, always: bool) -> Result<(), Violation> {
         if !self.is_readable(0) {
             return Ok(());
@@ -107,7 +109,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Applies the rule under test to each unreferenced shard on `node`, which frees it, uses it or keeps it.
+    /// Frees, uses or keeps each unreferenced shard on `node`, as the rule under test decides.
     fn reconcile(&mut self, node: u16) -> Result<(), Violation> {
         for index in 0..6 {
             let is_surplus = self.stored.contains(&(node, index)) && self.placed[usize::from(index)] != node;
