@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 const THREADS_MAX: usize = 64;
 const THREADS_AT_ONCE: usize = 8;
-/// If no item finishes for this long, the running items are assumed to be blocked.
+/// If no invalidation finishes for this long, all running invalidations are assumed to be blocked.
 const STALL: Duration = Duration::from_millis(10);
 /// A small stack suffices, because the threads do little more than one system call per item.
 const STACK_BYTES: usize = 128 << 10;
 
-/// Calls `act` on all items in parallel, until only blocked items remain or `until` has passed. Returns the
-/// unfinished items, whose threads keep running.
+/// Calls `act` on all items in parallel. Stops waiting when all remaining calls are blocked, or after the
+/// deadline `until`. Returns the items that have not finished. Their threads keep running in the background.
 pub(crate) fn run_parallel<T: Copy + Send + Sync + 'static>(
     items: Vec<T>,
     until: Instant,
@@ -48,7 +48,8 @@ pub(crate) fn run_parallel<T: Copy + Send + Sync + 'static>(
             }
         }
         threads += more;
-        // No more threads are needed as long as items keep finishing.
+        // Collect results for as long as items keep finishing. More threads are started only when progress
+        // stalls.
         while !unfinished.is_empty()
             && let Ok(done) = receiver.recv_timeout(STALL)
         {

@@ -1,5 +1,7 @@
-//! Pauses requests that modify the filesystem while the mount is handed over to a new process. The new
-//! process executes all unanswered requests again, so no such request may be partly executed at that moment.
+//! Pauses requests that modify the filesystem while the mount is handed over to a new process.
+//!
+//! The new process executes every unanswered request from the start. If the old process had already executed
+//! part of a request, that part would be applied twice.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,7 +14,7 @@ struct PauseState {
     in_flight: usize,
 }
 
-/// Counts a mount's modifying requests in progress, and can hold back new ones.
+/// Counts the running requests that modify the filesystem, and can make new ones wait.
 #[derive(Debug, Default)]
 pub(crate) struct RequestPause {
     state: Mutex<PauseState>,

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 
-/// The first command-line argument of the child process that performs a probe. A program that uses probes
-/// must call [`outcome`] when it is started with this argument.
+/// The value of `argv[1]` that marks a process as a probe's child process. A program that starts probes must
+/// check for this value at startup, and then call [`outcome`].
 pub const MODE: &str = "probe";
 const FUSE_SUPER_MAGIC: u64 = 0x6573_5546;
 const POLL: Duration = Duration::from_millis(5);
@@ -128,7 +128,8 @@ fn wait(mut probe: MountProbe, limit: Duration, mut tick: impl FnMut(Duration)) 
     }
 }
 
-/// Performs the probe in the child, which must print the result to standard output.
+/// Performs the probe. This runs in the child process, and the caller must print the result to standard
+/// output.
 #[must_use]
 pub fn outcome(dir: &Path, fsync: bool) -> ProbeOutcome {
     let asked = if fsync { fsync_dir(dir) } else { Ok(()) };

@@ -20,8 +20,8 @@ type QueryName = (usize, Arc<str>);
 /// The most recent queries, by number.
 #[derive(Default)]
 pub(crate) struct QueryFiles {
-    /// Hashes a query to its inode number. Each process uses a different seed. After a restart, an inode
-    /// number that the kernel still caches therefore matches no query.
+    /// Hashes a query to its inode number. Each process uses a different seed, so an inode number that the
+    /// kernel cached before a restart matches no query afterwards.
     hasher: RandomState,
     recent: Mutex<(HashMap<u64, QueryName>, VecDeque<u64>)>,
 }

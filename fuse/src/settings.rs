@@ -126,8 +126,9 @@ impl Drafts {
             .insert(handle, DraftEntry { ino, opener, draft: Arc::new(Mutex::new(Draft::new(file))) });
     }
 
-    /// Returns the contents of the newest unapplied edit that replaces a settings file. Readers get these
-    /// contents, because in a regular file they would also see writes before the writer closes it.
+    /// Returns the contents that readers of a settings file should see while it is being rewritten. They come
+    /// from the newest edit that has not been applied yet, ignoring edits that only append. This imitates a
+    /// regular file, where writes are visible before the writer closes it.
     pub(crate) fn text(&self, ino: Ino) -> Option<Vec<u8>> {
         self.of_file(ino).iter().find_map(|entry| {
             let draft = lock(&entry.draft);
@@ -135,8 +136,8 @@ impl Drafts {
         })
     }
 
-    /// Adds `data` to the unapplied edit that belongs to `handle`, at `offset` or, if that is `None`, at the
-    /// end. Returns `None` if the handle is not editing a settings file.
+    /// Buffers a write to a settings file in the file handle's pending edit. An `offset` of `None` appends.
+    /// Returns `None` if the handle is not editing a settings file.
     pub(crate) fn write(&self, handle: u64, offset: Option<u64>, data: &[u8]) -> Option<Result<()>> {
         let entry = self.entry(handle)?;
         let mut draft = lock(&entry.draft);
@@ -145,9 +146,10 @@ impl Drafts {
         Some(written)
     }
 
-    /// Truncates a settings file. The kernel sends no file handle for `O_TRUNC`, so this truncates the newest
-    /// unapplied edit that the calling process has opened. If there is none, the truncation changes the
-    /// settings immediately.
+    /// Truncates a settings file. If the calling process has pending edits of the file, only the newest of
+    /// them is truncated. Otherwise the settings change immediately.
+    ///
+    /// The edit is looked up by process because the kernel sends no file handle for `O_TRUNC`.
     pub(crate) fn truncate(&self, ino: Ino, file: Arc<ControlFile>, size: u64, thread: u32) -> Result<()> {
         if let Some(entry) = self.of_file(ino).iter().find(|entry| entry.is_opened_by(thread)) {
             return lock(&entry.draft).truncate(size);
@@ -156,12 +158,13 @@ impl Drafts {
         draft.truncate(size).and_then(|()| draft.apply())
     }
 
-    /// Applies a handle's edit to the settings. `thread` is the caller of close(2), or `None` for fsync(2).
+    /// Applies a file handle's pending edit to the settings, on close(2) or fsync(2). `thread` is the ID of
+    /// the thread that called close(2). It is `None` for fsync(2).
     ///
-    /// In two cases, a close postpones the edit until the last descriptor is closed:
-    /// - The edit is still empty. That happens because a shell closes a duplicate descriptor before it
-    ///   writes.
-    /// - The closing process did not open the file, as with a child that inherited the descriptor.
+    /// In two cases, close(2) leaves the edit pending until the last descriptor is closed:
+    /// - The edit is still empty. A shell, for example, closes a duplicate descriptor before it writes.
+    /// - The closing process is not the process that opened the file. It may be a child that inherited the
+    ///   descriptor.
     pub(crate) fn flush(&self, handle: u64, thread: Option<u32>) -> Result<()> {
         let Some(entry) = self.entry(handle) else { return Ok(()) };
         let mut draft = lock(&entry.draft);

@@ -1,5 +1,5 @@
-//! Assigns GPUs exclusively to attempts, and sets the environment variables that identify them. The launcher
-//! makes this choice, because only it knows which attempts are still running.
+//! Assigns GPUs to tasks for their exclusive use, and sets the environment variables that tell a task its
+//! GPUs. This runs in the launcher process, because only the launcher knows which tasks are still running.
 
 use std::cmp::Reverse;
 use std::io;
@@ -32,9 +32,9 @@ pub struct Gpu {
     pub mem_bytes: u64,
 }
 
-/// Chooses the task's GPUs among the free GPUs in `task.gpus`, and removes the rest from that list. Prefers
-/// GPUs whose memory already holds the task's input files. Also sets `CUDA_VISIBLE_DEVICES` and
-/// `KOS_GPU_MEMORY` for the task.
+/// Chooses free GPUs for a task. `task.gpus` lists the candidates before the call, and only the chosen GPUs
+/// afterwards. GPUs that already have the task's input files in memory are preferred. Also sets
+/// `CUDA_VISIBLE_DEVICES` and `KOS_GPU_MEMORY` for the task.
 ///
 /// `taken` lists the minor device numbers of the GPUs that other tasks are using.
 pub(crate) fn assign(task: &mut Task, taken: &[u32], sandbox_config: &SandboxConfig) -> io::Result<()> {
@@ -67,8 +67,8 @@ pub(crate) fn assign(task: &mut Task, taken: &[u32], sandbox_config: &SandboxCon
     Ok(())
 }
 
-/// Returns the paths that a task may read: its `reads`, and its arguments, because compute kernels take files
-/// as arguments.
+/// Returns the paths that a task is likely to read. These are the paths in its `reads` setting and its
+/// command-line arguments. Arguments are included because compute kernels receive their files that way.
 fn input_paths(task: &Task) -> impl Iterator<Item = &Path> {
     task.argv.iter().map(Path::new).chain(task.reads.iter().map(PathBuf::as_path))
 }

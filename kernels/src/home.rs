@@ -11,14 +11,16 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use crate::Task;
 
-/// Directories in a home to which programs commonly write. The job's home gets no links for these names,
-/// because the real home is read-only. Programs create new directories instead.
+/// Subdirectories of a home directory that programs commonly write to. Unlike other entries, they are not
+/// symlinked from the job's home to the user's real home, which is read-only. Programs therefore create their
+/// own writable directories under these names.
 const WRITABLE_DIRS: [&str; 8] = [".cache", ".config", ".keras", ".local", ".npm", ".nv", ".ray", ".triton"];
-/// Directories within `WRITABLE_DIRS` whose existing contents programs also need. Their entries are linked
-/// individually.
+/// Writable directories in which programs also need the user's existing files. In the job's home, each
+/// contains one symbolic link per entry of the user's real directory.
 const LINKED_SUBDIRS: [&str; 3] = [".config", ".local/bin", ".local/lib"];
-/// An extended attribute on the job's home. It records the path and mtime of the user's real home when its
-/// entries were last linked. While both are unchanged, jobs skip listing the real home.
+/// The extended attribute that shows whether the symbolic links in a job's home are up to date. It stores the
+/// path and mtime that the user's real home had when the links were made. If both are unchanged, a job does
+/// not list the real home again.
 const SCAN_XATTR: &str = "user.home";
 
 /// Creates the user's private home directory on the mount if it is missing. Call this before dropping

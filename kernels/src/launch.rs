@@ -30,14 +30,15 @@ pub use crate::sandbox::SandboxConfig;
 const READ_BYTES: usize = 64 << 10;
 /// The time that jobs get between SIGTERM and SIGKILL when the agent exits.
 const GRACE: Duration = Duration::from_secs(1);
-/// The number of seconds without a request after which the launcher considers the agent stalled. It applies
-/// while the agent's lease has no deadline.
+/// The launcher considers the agent stalled after this many seconds without a request. This limit applies
+/// only if the agent has set no deadline for its lease, the permission to run tasks.
 ///
-/// The launcher counts one-second poll timeouts instead of reading a clock, so a long pause of the whole
-/// machine counts as only one second.
+/// The launcher counts one-second poll timeouts instead of reading a clock. A long pause of the whole machine
+/// therefore counts as only one second.
 const IDLE_SECONDS_MAX: u32 = 3;
-/// Replaces `IDLE_SECONDS_MAX` once the agent's lease has expired. This limit is longer because the agent may
-/// be searching for the cluster's leader, and each search can take up to 8 s.
+/// After the agent's lease has expired, the launcher considers the agent stalled after this many seconds
+/// without a request. This is longer than `IDLE_SECONDS_MAX` because the agent may be searching for the
+/// cluster's leader. Each search can take up to 8 s.
 const EXPIRED_IDLE_SECONDS_MAX: u32 = 10;
 const SECOND: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// The exit status of a process that SIGKILL terminated.
@@ -74,7 +75,8 @@ enum ShutdownReason {
 /// The state of the lease that permits the attempts to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lease {
-    /// The lease lasts until the timer fires, if the timer is armed.
+    /// The lease expires when the launcher's timer fires. If the timer has not been set, the lease does not
+    /// expire.
     Timed,
     /// The lease lasts as long as requests keep arriving.
     Open,
@@ -96,8 +98,8 @@ impl Lease {
 struct RunningAttempt {
     task: Box<Task>,
     process: SandboxProcess,
-    /// True if the lease expired and the agent has not yet confirmed that the attempt still belongs to this
-    /// worker.
+    /// Whether the leader may have reassigned this task to another worker. This is set when the lease
+    /// expires, and cleared when the agent confirms that the task still belongs to this worker.
     is_in_doubt: bool,
 }
 
@@ -189,9 +191,9 @@ impl Launcher {
                     let line: Vec<u8> = input.drain(..=end).collect();
                     self.handle(serde_json::from_slice(&line)?, &mut events)?;
                 }
-                // Set up sandboxes in advance with the latest task's settings, which the next task often
-                // shares. Waiting until the latest task ends would be too late, because the next task is then
-                // about to arrive.
+                // Prepare sandboxes for future tasks. Use the settings of the most recently started task,
+                // because the next task often has the same settings. Do this while that task still runs,
+                // because the next task tends to arrive as soon as it ends.
                 if let Some(job) = self.running.last() {
                     self.sandboxes.prepare(&job.task);
                 }
@@ -199,9 +201,10 @@ impl Launcher {
         }
     }
 
-    /// Freezes all attempts when the lease expires. If the leader has restarted a task on another worker, the
-    /// frozen attempt cannot interfere with it. If the leader was only temporarily down, the attempt can
-    /// resume without losing work.
+    /// Freezes all attempts when the lease expires. Freezing is right in both possible cases:
+    /// - If the leader has restarted a task on another worker, the frozen attempt cannot interfere with the
+    ///   new attempt.
+    /// - If the leader was only temporarily down, the frozen attempt can resume without losing work.
     fn expire_lease(&mut self, events: &mut impl Write) -> io::Result<()> {
         for job in &mut self.running {
             job.process.stop(AttemptCommand::Freeze);
@@ -280,8 +283,9 @@ impl Launcher {
         Ok(Ended { attempt: task.attempt, exit, reason, usage })
     }
 
-    /// Terminates all attempts at shutdown, giving them `grace` to exit after SIGTERM. Attempts that may have
-    /// been reassigned are killed immediately.
+    /// Terminates all attempts at shutdown. Each receives SIGTERM, and is killed if it has not exited after
+    /// the grace period. An attempt is killed immediately if its task may have been reassigned to another
+    /// worker.
     fn shut_down(mut self, grace: Duration) -> io::Result<()> {
         for job in &self.running {
             job.process.stop(if job.is_in_doubt { AttemptCommand::Force } else { AttemptCommand::Ask });
@@ -292,8 +296,8 @@ impl Launcher {
         {
             thread::sleep(Duration::from_millis(5));
         }
-        // Kill all attempts before waiting for any, so that a process that is stuck in Linux does not keep
-        // the others alive.
+        // Kill all attempts before waiting for any of them. Otherwise one process that is stuck in a system
+        // call would keep the remaining attempts from being killed.
         self.running.iter().for_each(|job| job.process.stop(AttemptCommand::Force));
         while let Some(job) = self.running.pop() {
             self.finish(&job)?;

@@ -48,7 +48,7 @@ pub struct Attempt {
 /// Everything needed to run one attempt: the command, the user, and the resource and access limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// The attempt that this task description starts.
+    /// Identifies this execution of the task.
     pub attempt: Attempt,
     /// The program followed by its arguments.
     pub argv: Vec<String>,
@@ -120,10 +120,11 @@ pub struct Image {
     pub path: PathBuf,
     /// The user's home directory on the mount, where archives are unpacked.
     pub home: PathBuf,
-    /// The index in `argv` at which the image's entrypoint is inserted; later elements become its arguments.
-    /// `None` if the task has its own command.
+    /// The position in `argv` at which to insert the image's entrypoint. The elements after it become the
+    /// entrypoint's arguments. `None` if the task runs its own command instead of the entrypoint.
     pub program_at: Option<usize>,
-    /// Whether the image's working directory, if it has one, overrides the task's.
+    /// Whether to start the task in the image's working directory instead of its own. This has no effect if
+    /// the image specifies no working directory.
     pub begins_there: bool,
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Attempt;
 
-/// The maximum number of ancestors that are followed to find the attempt to which a process belongs.
+/// How many levels to walk up the process tree when looking for the attempt that a process belongs to.
 const DEPTH_MAX: usize = 256;
 /// The minimum interval for computing CPU usage. Linux counts CPU time in 10 ms ticks, so a shorter interval
 /// would exaggerate a single tick.
@@ -29,8 +29,8 @@ pub struct LiveUsage {
     pub mem_bytes: u64,
 }
 
-/// The PID at the root of an attempt's process tree, when the attempt was last sampled, and how much CPU time
-/// it had used by then.
+/// The previous usage sample of an attempt: when it was taken, and the CPU time used until then. It also
+/// holds the PID at the root of the attempt's process tree.
 #[derive(Debug, Clone, Copy)]
 struct AttemptSample {
     pid: u32,
@@ -95,8 +95,9 @@ impl RunningAttempts {
         let mut sums = BTreeMap::<Attempt, (u64, u64)>::new();
         for (&pid, process) in &all {
             let ancestors = std::iter::successors(Some(pid), |pid| all.get(pid).map(|one| one.parent));
-            // Find the process's attempt through its ancestors, and then through its session ID. In a sandbox
-            // without a PID namespace, an orphan leaves the attempt's process tree but stays in its session.
+            // Find the attempt that this process belongs to. Check its ancestors first, and then its session
+            // ID. The session ID is needed for orphans in a sandbox without a PID namespace: they leave the
+            // attempt's process tree, but keep the session.
             let mut candidates = ancestors.take(DEPTH_MAX).chain([process.session]);
             if let Some(&attempt) = candidates.find_map(|pid| attempts_by_pid.get(&pid)) {
                 let (ticks, pages) = sums.entry(attempt).or_default();

@@ -35,8 +35,9 @@ impl fmt::Debug for NativeExecutor {
 }
 
 impl NativeExecutor {
-    /// Starts the launcher process. Running `program` with `args` must call [`crate::launch::run`]. A
-    /// dedicated thread calls `report` for each event.
+    /// Starts the launcher process by running `program` with `args`. That process must call
+    /// [`crate::launch::run`]. A dedicated thread passes each of the launcher's events to the callback
+    /// `report`.
     ///
     /// # Errors
     /// Returns `Io` if the launcher cannot be started.

@@ -46,7 +46,8 @@ pub(crate) fn run(task: &Task, sandboxes: &SandboxFactory, is_full: bool, error_
     if is_missing { NOT_FOUND } else { CANNOT_RUN }
 }
 
-/// Returns the interpreter in a script's shebang line if that interpreter does not exist.
+/// Checks whether a script's `#!` line names an interpreter that does not exist. If so, returns the
+/// interpreter's path.
 fn missing_interpreter(program: &Path) -> Option<String> {
     let mut line = String::new();
     BufReader::new(File::open(program).ok()?.take(LINE_BYTES)).read_line(&mut line).ok()?;
@@ -75,8 +76,9 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
     })?;
     rustix::stdio::dup2_stdout(append_to(&task.stdout)?)?;
     rustix::stdio::dup2_stderr(append_to(&task.stderr)?)?;
-    // In a container image, create no links to the user's real home directory. Its path would be looked up in
-    // the image's `/etc/passwd`, which does not describe this machine's users.
+    // If the job runs in a container image, do not fill its home with links to the user's real home. The real
+    // home is looked up in `/etc/passwd`, and the image's copy of that file does not list this machine's
+    // users.
     let user_home = user_home.filter(|_| task.image.is_none());
     if let Some((home, created)) = user_home
         && let Err(e) = created.and_then(|()| home::link(home, task.uid))
@@ -90,8 +92,8 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
     rules.restrict()
 }
 
-/// Writes the host list of a distributed job. Every rank writes the same bytes without truncating first, so
-/// no rank sees a partial file.
+/// Writes the host list of a distributed job. All tasks of the job write the same bytes to the same file. The
+/// file is not truncated first, because another task could then see it incomplete.
 fn write_hosts(path: &Path, hosts: &[String]) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let mut file = File::from(rustix::fs::open(path, flags, Mode::from_raw_mode(0o644))?);

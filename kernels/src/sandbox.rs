@@ -1,11 +1,13 @@
 //! The sandbox, which isolates a job's processes from the rest of the machine.
 //!
-//! Both kinds of sandbox run the program as its submitter (`users`), restrict file access (`landlock`) and
-//! filter system calls (`seccomp`). The light sandbox adds only a Unix `session`, which identifies the job's
-//! processes. The full sandbox adds namespaces (`mounts`, `networks`), `cgroups` and an `init` process, and
-//! can use a container `image`. `spares` sets up full sandboxes in advance.
+//! Every sandbox runs the program as its submitter (`users`), restricts file access (`landlock`) and filters
+//! system calls (`seccomp`). There are two kinds:
+//! - The *light* sandbox adds only a Unix session, which identifies the job's processes (`session`).
+//! - The *full* sandbox adds namespaces (`mounts`, `networks`), cgroups and an init process. It can use a
+//!   container image (`image`), and can be set up before its task arrives (`spares`).
 //!
-//! If the machine lacks a mechanism, that is logged once at startup and the other mechanisms still apply.
+//! If the machine lacks one of these mechanisms, that is logged once at startup, and the others still apply.
+//!
 //! This code runs in the launcher, which must have only one thread because it forks. Steps that may hang run
 //! in the forked child.
 #![expect(
@@ -56,11 +58,13 @@ pub(crate) use init::unblock_signals;
 const NAMESPACES: libc::c_int = libc::CLONE_NEWPID | libc::CLONE_NEWNS | libc::CLONE_NEWIPC;
 
 /// How long a cached Landlock ruleset is reused for new jobs. A ruleset allows only the top-level directories
-/// that existed when it was built, so jobs that start within this time may be denied a new directory.
+/// that existed when it was built. After a directory is created, new jobs may therefore be denied access to
+/// it for up to this long.
 const SHARED_RULES_TTL: Duration = Duration::from_secs(1);
 
 const NOW: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
-/// How long to wait for a killed spare sandbox to exit. An idle process needs far less time.
+/// How long to wait for an unused, prepared sandbox to exit after it is killed. It is idle, so it normally
+/// needs far less time.
 const SPARE_EXIT_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 
 /// The node's paths that the launcher needs to build sandboxes.
@@ -88,8 +92,8 @@ impl SandboxConfig {
         socket.exists().then_some(socket)
     }
 
-    /// Prepares to open a path from a task's `reads`, `writes` or `image`. The path may start with the mount
-    /// point or with `/kos`.
+    /// Converts a path from a task's settings (`reads`, `writes` or `image`) to a path relative to the kosfs
+    /// mount. The given path may start with the mount point or with `/kos`.
     fn mount_path(&self, path: &Path) -> io::Result<MountRelativePath> {
         let below = self.relative_path(path)?.to_owned();
         let mount = rustix::fs::open(&self.mount, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
@@ -107,8 +111,8 @@ impl SandboxConfig {
     }
 }
 
-/// A path relative to the mount that has not been resolved yet, so that it can be opened with the submitter's
-/// permissions.
+/// A path relative to the kosfs mount. It is opened in a separate step, so that the lookup can run with the
+/// permissions of the job's submitter.
 struct MountRelativePath {
     relative_path: PathBuf,
     mount: OwnedFd,
@@ -151,11 +155,11 @@ pub(crate) struct SandboxFactory {
     networks: NetworkNamespacePool,
     /// The `kos-kernel` executable, if it is installed.
     kernel: Option<File>,
-    /// Cached Landlock rulesets, each with its creation time. They are cached because building a ruleset
-    /// takes as long as starting a program.
+    /// Cached Landlock rulesets, each with its creation time. Building a ruleset takes as long as starting a
+    /// program, so tasks share them where possible. That is possible only in the light sandbox, for tasks
+    /// that set neither `reads` nor `writes`.
     ///
-    /// Only light-sandbox tasks without `reads` or `writes` use them. Index 1 is for tasks that run as the
-    /// launcher's user, and index 0 is for all other users.
+    /// Index 1 is for tasks that run as the launcher's user. Index 0 is for all other users.
     shared_rules: [Option<(Instant, Rc<landlock::LandlockRuleset>)>; 2],
 }
 
@@ -256,8 +260,10 @@ impl SandboxFactory {
         self.fork_sandbox(task, SandboxResources::Light, None)
     }
 
-    /// Starts a full sandbox. With `task_reader`, the sandbox is a spare, which is set up in advance and
-    /// waits for its task to arrive on that pipe. `task` then supplies only the sandbox's settings.
+    /// Starts a full sandbox. If `task_reader` is `None`, the sandbox runs `task` right away.
+    ///
+    /// Otherwise the sandbox is a spare, which is set up in advance. It takes only its settings from `task`,
+    /// and waits for the task to run to arrive on the pipe `task_reader`.
     fn start_full(&mut self, task: &Task, task_reader: Option<File>) -> io::Result<SandboxProcess> {
         let group = self.groups.create(task)?;
         let network = if task.network { None } else { Some(self.networks.acquire(task.uid)?) };
@@ -280,8 +286,8 @@ impl SandboxFactory {
                 error_pipe: why.into(),
             }),
             None => {
-                // Close the read end, so that the child can detect the launcher's exit when the pipe has no
-                // reader left.
+                // Close the child's copy of the error pipe's read end, which leaves the launcher as the only
+                // reader. The child can then tell from the pipe whether the launcher has exited.
                 drop(why);
                 exit_child(self.child(task, &resources, task_reader, error_writer.into()))
             }
@@ -351,7 +357,8 @@ impl SandboxFactory {
 
     fn discard_spare(&mut self, spare: SpareSandbox) {
         spare.process.stop(AttemptCommand::Force);
-        // Abandon a spare that hangs, because waiting would block the launcher for all jobs.
+        // Wait only briefly for the killed sandbox to exit, and abandon it if it hangs. A longer wait would
+        // block the launcher for all jobs.
         if is_ready(PollFd::new(&spare.process.pidfd, PollFlags::IN), SPARE_EXIT_TIMEOUT)
             .is_ok_and(|ended| ended)
         {
@@ -369,8 +376,9 @@ impl SandboxFactory {
         self.spares.len()
     }
 
-    /// Returns a poll entry that fires once after a mount or unmount. The caller must then discard the spare
-    /// sandboxes, whose mount namespaces are stale and would keep unmounted filesystems alive.
+    /// Returns a poll entry that fires once after any filesystem is mounted or unmounted. The caller must
+    /// then discard the sandboxes that were prepared in advance. They have an outdated copy of the mount
+    /// table, which would keep unmounted filesystems alive.
     pub(crate) fn mounts(&self) -> PollFd<'_> {
         PollFd::new(&self.mounts, PollFlags::PRI)
     }
@@ -590,7 +598,8 @@ fn exit_child(status: i32) -> ! {
 /// Makes Linux kill this process when the launcher exits, for any reason.
 fn die_with_launcher(error_writer: &File) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    // The launcher may have exited before the call above. In that case the pipe has no reader.
+    // Check whether the launcher exited before the call above, in which case no signal will come. The
+    // launcher is the pipe's only reader, so poll(2) then reports an error on the pipe.
     if is_ready(PollFd::new(error_writer, PollFlags::empty()), NOW)? {
         return Err(io::Error::other("the launcher ended"));
     }

@@ -30,12 +30,13 @@ pub struct DiskQueues {
     pub writes: DiskQueue,
     pub syncs: DiskQueue,
     stall: Arc<StallTracker>,
-    /// The start time of the I/O that a caller is running on its own thread instead of through a queue, as
-    /// returned by `since_start`. It is 0 if there is no such I/O.
+    /// When the current inline I/O started, on the `since_start` clock, or 0 if none is running. Inline I/O
+    /// is disk I/O that a caller runs on its own thread instead of through a queue.
     inline_io: AtomicU64,
 }
 
-/// The value of `DiskQueues::inline_io` while the I/O that it tracks has timed out but is still running.
+/// A marker that replaces the start time in `DiskQueues::inline_io`. It means that the I/O has timed out but
+/// is still running.
 const TIMED_OUT: u64 = u64::MAX;
 
 /// Marks disk I/O on the caller's own thread as in progress until this guard is dropped.
@@ -232,8 +233,8 @@ enum IoOutcome<T> {
 }
 
 impl DiskQueue {
-    /// Submits a request to run on an I/O thread. If it completes after the caller has timed out, its result
-    /// is passed to `late` for cleanup.
+    /// Submits a request to run on an I/O thread. If the caller times out before the request completes, the
+    /// result goes to the cleanup callback `late` instead.
     ///
     /// # Errors
     /// `Busy` if the queue is full; `Io` if no thread can be started.

@@ -55,12 +55,13 @@ pub const MOVE: &str = "move";
 
 /// A changed disk list has just been applied.
 pub const DISK_LIST_APPLIED: &str = "disk-taken";
-/// The index no longer references a draining data directory, which has not been cleared yet.
+/// A data directory has been drained, so the shard index no longer references it. Its files have not been
+/// deleted yet.
 pub const DISK_EMPTY: &str = "disk-empty";
 /// A drained data directory has been cleared, but is still in the disk list.
 pub const DISK_CLEARED: &str = "disk-cleared";
 
-/// Passes a failpoint, which does nothing without the feature `faults`.
+/// Marks a failpoint in the calling code. Does nothing, because this build lacks the feature `faults`.
 ///
 /// # Errors
 /// Never fails in this build.
@@ -104,7 +105,8 @@ mod on {
         point: String,
         /// The error to inject, or `None` to abort the process.
         error: Option<Errno>,
-        /// The first pass through the failpoint that fails, counted from 1. `count` consecutive passes fail.
+        /// The fault is first injected when execution reaches the failpoint for the Nth time. This field is
+        /// N, counted from 1. The next field says how many times in a row the fault is injected.
         first: u64,
         count: u64,
         passes: AtomicU64,
@@ -148,7 +150,8 @@ mod on {
         }
     }
 
-    /// Passes a failpoint, and injects a fault if `KOS_FAULTS` specifies one for this pass.
+    /// Marks a failpoint in the calling code. Counts how often it is reached, and injects a fault when
+    /// `KOS_FAULTS` asks for one.
     ///
     /// # Errors
     /// The injected error.

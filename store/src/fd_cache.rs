@@ -61,7 +61,7 @@ impl FdCache {
         lock(&self.open).touch(segment)
     }
 
-    /// Removes a segment that is being deleted from the cache.
+    /// Removes a segment's file from the cache. Called when the segment is deleted.
     pub(crate) fn forget(&self, segment: u64) {
         lock(&self.open).files.remove(&segment);
     }

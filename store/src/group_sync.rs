@@ -1,8 +1,8 @@
-//! Group sync for one shard directory: concurrent callers share a round of fdatasync that started after their
-//! writes.
+//! Batches the syncs of one shard directory. A *round* calls fdatasync on all dirty files. Concurrent callers
+//! share a round, provided that it started after their writes.
 //!
-//! A failed round poisons the directory, and all later syncs fail. The kernel has dropped the dirty pages, so
-//! a second fsync would falsely report success.
+//! If a round fails, all later syncs of the directory fail too. Retrying would be unsafe: the kernel has
+//! dropped the dirty pages, so a second fsync would falsely report success.
 
 use std::fs::File;
 use std::io;
@@ -26,7 +26,8 @@ pub(crate) struct ShardDirSync {
 
 #[derive(Debug, Default)]
 struct ShardDirSyncState {
-    /// The number of changes so far. A change's sequence number is called its *ticket*.
+    /// The number of writes and file creations so far. It is also the sequence number of the latest of these
+    /// changes.
     changes: u64,
     /// All changes up to this sequence number are durable.
     durable: u64,
@@ -83,7 +84,8 @@ impl ShardDirSync {
         lock(&self.state).dirty.files.len() > UNSYNCED_SEGMENTS_MAX
     }
 
-    /// Returns a ticket for [`Self::sync_to`] that covers all writes completed so far.
+    /// Returns the sequence number of the latest change. Passing it to [`Self::sync_to`] makes all writes
+    /// durable that have completed so far.
     pub(crate) fn ticket(&self) -> u64 {
         lock(&self.state).changes
     }
@@ -93,7 +95,7 @@ impl ShardDirSync {
         self.sync_to(self.ticket())
     }
 
-    /// Makes all writes that completed before `ticket` was taken durable.
+    /// Makes all changes durable up to the sequence number `ticket`, which comes from [`Self::ticket`].
     pub(crate) fn sync_to(&self, ticket: u64) -> Result<()> {
         let mut state = lock(&self.state);
         loop {
@@ -207,8 +209,8 @@ mod tests {
             let waiting = scope.spawn(|| flush.sync());
             std::thread::sleep(std::time::Duration::from_millis(50));
             assert!(!waiting.is_finished());
-            // End the simulated round without covering the write, so that the waiter has to run its own
-            // round.
+            // End the simulated sync without marking the write as durable. The waiting thread must then run a
+            // sync itself.
             lock(&flush.state).running = false;
             flush.round_over.notify_all();
             assert_eq!(waiting.join().expect("no panic"), Ok(()));

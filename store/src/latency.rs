@@ -22,8 +22,8 @@ pub struct DiskLatency {
 #[derive(Default)]
 pub(crate) struct DiskLatencyRecorder {
     all: Histogram,
-    /// The histograms of the two latest windows, each with its window number. Indexed by that number modulo
-    /// 2.
+    /// The histograms of the two latest five-minute windows, each paired with its window's sequence number.
+    /// Window N is stored at index N % 2.
     recent: [(u64, Histogram); 2],
 }
 

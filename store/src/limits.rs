@@ -27,8 +27,8 @@ pub const DISK_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 pub const DISK_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for listing a shard directory at startup. It allows for a sleeping disk and a large directory.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Once a request has been running for this long, even cached reads of that disk go through its I/O threads
-/// instead of the caller's thread.
+/// A disk counts as slow while one of its requests has been running for this long. Data in the page cache is
+/// normally read on the caller's thread. On a slow disk, even those reads go through the I/O threads.
 pub(crate) const SLOW_THRESHOLD: Duration = Duration::from_millis(200);
 /// Reader threads per shard directory, about as many concurrent reads as one disk handles well.
 pub(crate) const READERS: usize = 4;

@@ -46,7 +46,7 @@ impl Location {
     /// Whether an append could have returned this location: it is non-empty, block-aligned and in range.
     pub(crate) fn is_valid(&self) -> bool {
         let block = BLOCK_BYTES as u64;
-        // The largest segment number is invalid, so that every segment has a successor.
+        // Reject `u64::MAX`, so that computing the next segment number cannot overflow.
         self.segment < u64::MAX
             && self.len > 0
             && self.len.is_multiple_of(block)

@@ -12,7 +12,7 @@ use crate::limits::WRITE_PARTS_MAX;
 const PREFIX: &str = "seg-";
 const SUFFIX: &str = ".kos";
 
-/// Returns the path of segment `number` in `dir`.
+/// Returns the path of the segment file with the given number.
 pub(crate) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{PREFIX}{number:016x}{SUFFIX}"))
 }

@@ -122,8 +122,8 @@ impl SegmentLog {
         Ok(log)
     }
 
-    /// Punches holes between the live ranges of a segment, which frees appends that never reached the index.
-    /// Errors, such as from a read-only disk, are ignored.
+    /// Punches holes between the live ranges of a segment. This frees data that was appended but never
+    /// recorded in the caller's index. Errors, such as from a read-only disk, are ignored.
     fn punch_gaps(&self, number: u64, end: u64, mut live: Vec<(u64, u64)>) {
         live.sort_unstable();
         // Round the end up: a torn write may end within a block, and a hole frees only whole blocks.
@@ -171,12 +171,13 @@ impl SegmentLog {
         }
     }
 
-    /// Returns a ticket for `sync_to` that covers all appends completed so far.
+    /// Returns a sequence number that marks all appends completed so far. Pass it to `sync_to` to make them
+    /// durable.
     pub(crate) fn ticket(&self) -> u64 {
         self.flush.ticket()
     }
 
-    /// Makes all appends that completed before `ticket` was taken durable.
+    /// Makes all appends durable up to the sequence number `ticket`, which comes from [`Self::ticket`].
     pub(crate) fn sync_to(&self, ticket: u64) -> Result<()> {
         self.flush.sync_to(ticket)
     }
@@ -198,8 +199,8 @@ impl SegmentLog {
         Err(Error::new(Kind::Invalid, format!("read of {len} bytes at {at} of {location:?}")))
     }
 
-    /// Reads from offset `at` of `location` as far as the data is in the page cache, without waiting for the
-    /// disk. Returns the number of bytes read into `out`.
+    /// Reads from the page cache only, without waiting for the disk. The read starts `at` bytes into the
+    /// stored range, and stops at the first byte that is not cached. Returns the number of bytes read.
     pub(crate) fn read_cached(&self, location: Location, at: u64, out: &mut [u8]) -> usize {
         let Some(file) = self.fds.get_if_open(location.segment) else { return 0 };
         let mut done = 0;
@@ -212,7 +213,7 @@ impl SegmentLog {
         done
     }
 
-    /// Fills `out` from offset `at` of `location`.
+    /// Fills the buffer `out`, starting `at` bytes into the stored range.
     pub(crate) fn read(&self, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
         Self::check_range(location, at, out.len())?;
         let path = segment::path(&self.dir, location.segment);
@@ -311,8 +312,9 @@ impl SegmentLog {
     /// Deletes the file of an empty segment. If that fails, the next open deletes it.
     fn delete(&self, number: u64) {
         self.fds.forget(number);
-        // Sync the directory first, so that a newer segment file is sure to survive a crash. Numbering
-        // resumes after the newest file, so without one this segment's number could be reused.
+        // Sync the directory before deleting the file, so that this segment's number is never reused. After a
+        // restart, numbering continues from the highest existing segment file. The sync ensures that a file
+        // with a higher number survives a crash.
         if self.flush.sync_dir().is_ok() {
             let _ = fs::remove_file(segment::path(&self.dir, number));
         }

@@ -59,8 +59,10 @@ enum DirLockAttempt {
 }
 
 impl OpeningShardDir {
-    /// Starts opening shard directory `number`. `is_claimed` is true if the caller's index lists shards in
-    /// this directory. The directory must then already exist, and is not created.
+    /// Starts opening a shard directory. `number` is the directory's number within the store.
+    ///
+    /// `is_claimed` is true if the caller's index lists shards in this directory. The directory must then
+    /// already exist. Otherwise it is created if necessary.
     pub(crate) fn begin(dir: &Path, number: usize, is_claimed: bool, medium: Medium) -> Self {
         let own = dir.to_path_buf();
         let claim = move || {
@@ -80,8 +82,11 @@ impl OpeningShardDir {
         Self { dir: dir.to_path_buf(), queues, claim }
     }
 
-    /// Finishes opening the directory, and keeps the ranges in `live`. A directory that is broken, or has not
-    /// responded by `until`, is returned as failed instead of causing an error.
+    /// Finishes opening the directory. `live` lists the byte ranges to keep in each segment, and all other
+    /// data is freed.
+    ///
+    /// This also returns `Ok` if the directory is broken or does not respond by the deadline. The returned
+    /// directory is then marked as failed.
     ///
     /// # Errors
     /// `Busy` if another store has locked the directory; `Invalid` if it previously had a different number.
@@ -137,8 +142,11 @@ impl ShardDir {
     }
 }
 
-/// Locks `dir` and checks that it is shard directory `number`. Creates a missing directory, unless the index
-/// has shards in it (`claimed`).
+/// Locks a shard directory and returns its lock file. That file records the directory's number within the
+/// store, which must equal the argument `number`.
+///
+/// `claimed` is true if the caller's index lists shards in this directory. A missing directory is then an
+/// error. Otherwise it is created.
 fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
     let path = dir.join(LOCK);
     let step = |e: io::Error| Error::io(&format!("lock {}", path.display()), &e);

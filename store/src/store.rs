@@ -188,9 +188,11 @@ impl Store {
         Ok(())
     }
 
-    /// Closes a shard directory that the caller's index no longer references. Returns false, and does
-    /// nothing, if another thread is using the directory. The same applies if the directory holds data that
-    /// has not been freed, because the caller may be about to add that data to its index.
+    /// Closes a shard directory that the caller's index no longer references. In two cases, it does nothing
+    /// and returns false:
+    /// - Another thread is using the directory.
+    /// - The directory holds data that has not been freed. The caller may be about to add that data to its
+    ///   index.
     pub fn remove(&self, number: usize) -> bool {
         let mut shard_dirs = self.shard_dirs.write().unwrap_or_else(PoisonError::into_inner);
         let is_idle = |shard_dir: &Arc<ShardDir>| {
@@ -277,7 +279,7 @@ impl Store {
         pending.into_iter().map(|(shard_dir, pending)| (shard_dir, wait(pending))).collect()
     }
 
-    /// Fills `out` from offset `at` of `location`.
+    /// Reads part of a stored shard. Fills the buffer `out`, starting `at` bytes into the shard.
     ///
     /// # Errors
     /// `Invalid` if the range exceeds the location; `TimedOut` if the disk is stalled; `NotFound` or `Io` if
@@ -287,7 +289,8 @@ impl Store {
         let log = shard_dir.usable_log()?;
         let Some(queues) = &shard_dir.queues else { return log.read(location, at, out) };
         SegmentLog::check_range(location, at, out.len())?;
-        // Read data that is in the page cache on this thread, which avoids the handoff to an I/O thread.
+        // First read from the page cache directly on this thread. That avoids the handoff to an I/O thread if
+        // the data is cached.
         let done = if queues.is_slow() { 0 } else { log.read_cached(location, at, out) };
         let (rest, at) = (&mut out[done..], at + done as u64);
         if rest.is_empty() {
@@ -306,12 +309,15 @@ impl Store {
         read
     }
 
-    /// Frees the blocks of `location`, which immediately reads as zeros. Does nothing in a failed or stalled
-    /// directory; the next successful open frees unreferenced data.
+    /// Frees the disk blocks of a stored shard. Its range immediately reads as zeros.
+    ///
+    /// Does nothing if the directory has failed or is stalled. The blocks are then freed the next time that
+    /// the directory is opened.
     ///
     /// # Errors
-    /// `Invalid` if the segment has fewer live bytes than the location; `TimedOut`, after which the free may
-    /// still complete; `Io`, after which the location is still live.
+    /// - `Invalid` if the segment has fewer live bytes than the location.
+    /// - `TimedOut` if the disk does not respond. The blocks may still be freed later.
+    /// - `Io` if freeing fails. The location is then still live.
     pub fn free(&self, shard_dir: usize, location: Location) -> Result<()> {
         let shard_dir = self.shard_dir(shard_dir)?;
         let Ok(log) = shard_dir.usable_log() else { return Ok(()) };
@@ -401,9 +407,11 @@ impl Store {
         Ok(self.log(shard_dir)?.segments())
     }
 
-    /// Returns the space on all disks. A disk contributes no free space if all its directories are stalled or
-    /// have had a sync fail. As an exception, the space counts if every directory of the store is stalled, so
-    /// that a hang is not reported as a full pool.
+    /// Returns the total and free space of all disks.
+    ///
+    /// A disk's free space counts only if one of its shard directories accepts appends. A directory accepts
+    /// none while it is stalled, or after a sync has failed. However, if every directory of the store is
+    /// stalled, their free space still counts. Otherwise a hang would be reported as a full pool.
     ///
     /// # Errors
     /// `Io` if no shard directory can be queried.

@@ -28,7 +28,8 @@ const CYCLE_FILES_MAX: usize = 7;
 
 type Module = Vec<String>;
 
-/// Recursively collects the modules under `at` into `found`, which maps module paths to source files.
+/// Recursively finds the submodules of the module `at`. Adds each one's module path and source file to the
+/// map `found`.
 fn modules(root: &Path, at: &Module, found: &mut BTreeMap<Module, PathBuf>) {
     let dir = at.iter().fold(root.to_owned(), |dir, name| dir.join(name));
     for entry in fs::read_dir(&dir).expect("a folder of sources") {
@@ -52,8 +53,8 @@ fn name(text: &str) -> Option<(&str, &str)> {
     (end > 0).then(|| text.split_at(end))
 }
 
-/// Expands a use tree such as `a::{b, c::d}` into paths, resolved relative to `above`, and appends them to
-/// `out`. Returns the text after the tree.
+/// Expands a use tree such as `a::{b, c::d}` into full paths, and appends them to `out`. `above` is the
+/// module path to which the tree is relative. Returns the text after the tree.
 fn paths<'a>(text: &'a str, above: &Module, out: &mut Vec<Module>) -> &'a str {
     let text = text.trim_start();
     if let Some(mut rest) = text.strip_prefix('{') {

@@ -87,10 +87,11 @@ pub fn binary(name: &str) -> PathBuf {
 /// The subdirectories that always exist in a mount's `jobs` directory.
 pub const JOBS_TREE: [&str; 6] = ["by-name", "rejected", "queued", "running", "done", "failed"];
 
-/// Copies a workspace binary to `to`, for example so that other users can run it.
+/// Copies a workspace binary to another path, for example so that other users can run it.
 ///
-/// The copy is made by `cp`. If this process opened the file for writing, children forked by concurrent tests
-/// would hold the descriptor until they exec, and running the copy could fail with `ETXTBSY`.
+/// This runs `cp`, so that the test process never has the copy open for writing. A child forked by a
+/// concurrent test would inherit that descriptor and keep it until exec. Running the copy during that time
+/// would fail with `ETXTBSY`.
 pub fn copy_binary(name: &str, to: &Path) {
     let copied = Command::new("cp").arg(binary(name)).arg(to).status().expect("cp");
     assert!(copied.success(), "cp {name} {}", to.display());
@@ -216,7 +217,7 @@ impl Daemon {
         wait_for("the next daemon", || self.serving_pid().is_some_and(|pid| pid != before));
     }
 
-    /// Starts a daemon whose data directory is a tmpfs of size `bytes`, to simulate a small disk.
+    /// Starts a daemon on a simulated small disk. Its data directory is a tmpfs of the given size.
     #[must_use]
     pub fn on_disk(bytes: u64) -> Self {
         let mut daemon = Self::unstarted(0);
@@ -234,8 +235,8 @@ impl Daemon {
         daemon
     }
 
-    /// Returns a stopped daemon that stores `mem/file`, along with the file's contents. Stopping ensures that
-    /// nothing is cached. The file spans two full 4+2 stripes and a partial one.
+    /// Starts a daemon, writes `mem/file`, and stops the daemon so that nothing stays cached. Returns the
+    /// daemon and the file's contents. The file spans two full 4+2 stripes and a partial one.
     #[must_use]
     pub fn with_file(seed: u64) -> (Self, Vec<u8>) {
         let mut daemon = Self::start();
@@ -447,7 +448,8 @@ impl Daemon {
 
     /// Waits for the daemon to exit, without signalling it.
     pub fn wait(&mut self) -> ExitStatus {
-        // The child stays in place until it has exited, so that a daemon that hangs is described and killed.
+        // Leave the process in `self.child` while waiting. If the wait times out and panics, `Drop` can then
+        // still print the hung daemon's state and kill it.
         wait_for("the daemon to exit", || self.has_exited());
         self.child.take().expect("running").wait().expect("child")
     }

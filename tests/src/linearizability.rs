@@ -64,10 +64,13 @@ impl RegisterHistory {
 
     /// Checks that the recorded reads and writes are linearizable, and returns the number of calls checked.
     ///
-    /// For each value, take the earliest end and the latest start among the calls that wrote or read it. If
-    /// the earliest end comes first, the register must have held the value for that whole interval. Otherwise
-    /// it held the value at some instant between the two times. The check fails if this requires a register
-    /// to hold two values at once.
+    /// The calls are grouped by the value that they wrote or read. In each group, let E be the earliest end
+    /// time and S the latest start time.
+    /// - If E is before S, the register must have held the value for the whole time from E to S.
+    /// - Otherwise all of the calls overlap. The register must have held the value at some instant between S
+    ///   and E.
+    ///
+    /// The check fails if these rules require a register to hold two values at once.
     ///
     /// # Errors
     ///
@@ -85,8 +88,8 @@ impl RegisterHistory {
                 _ => {}
             }
             let begun = calls.iter().map(|call| call.started).max();
-            // The initial value 0 was there before every call. Use `None` as its earliest end, because `None`
-            // sorts before all times.
+            // Treat the initial value 0 as if its write had ended before all calls. `None` represents that
+            // end time, because it sorts before all real times.
             let ended = calls.iter().map(|call| call.ended).min().filter(|_| value != 0);
             if ended < begun {
                 lasting.push((register, ended, begun, value))

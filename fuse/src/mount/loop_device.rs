@@ -1,5 +1,8 @@
-//! Mounts as type `fuseblk`, the only FUSE type to which Linux forwards sync(2) and syncfs(2). The required
-//! block device is a loop device over one unused page of memory, and is released at unmount.
+//! Mounts the filesystem with the type `fuseblk`, because Linux forwards sync(2) and syncfs(2) to no other
+//! FUSE type.
+//!
+//! A `fuseblk` mount requires a block device. This module supplies a dummy loop device, backed by one unused
+//! page of memory. The device is released at unmount.
 
 use std::fs::{self, File};
 use std::io;
@@ -126,9 +129,12 @@ fn device() -> io::Result<File> {
     Err(Errno::BUSY.into())
 }
 
-/// Creates the superblock. The kernel treats `source` as the path of the block device. To make that path
-/// valid, this chroots the calling thread into an empty tmpfs and creates the device node there. The chroot
-/// is not undone, so the thread must exit afterwards.
+/// Creates the mount's superblock. Must run on a thread that exits afterwards, because it leaves the thread
+/// in a chroot.
+///
+/// `source` is the name to show in the mount table, but the kernel also opens it as the path of the block
+/// device. To make that path exist, this function chroots into an empty tmpfs and creates the device node
+/// there.
 fn create_superblock(context: &OwnedFd, source: &Path, device: u64) -> io::Result<()> {
     let memory = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&memory)?;

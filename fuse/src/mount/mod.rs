@@ -47,13 +47,14 @@ pub use self::options::{FuseBackendKind, MountFlags, MountOptions};
 /// The readahead size. The kernel's default is 128 KiB, but sequential reads get faster up to this value.
 const READAHEAD_KIB: u32 = 4096;
 
-/// Mounts `fabric` together with the virtual files in `control`. The mount is serving requests when this
-/// returns.
+/// Mounts the filesystem. The mount is serving requests when this returns.
 ///
+/// - `fabric` provides the filesystem's metadata and data.
+/// - `control` lists the virtual control files to show in the mount.
 /// - `supervised` holds the link to the supervisor or watchdog, and the state inherited from a previous
-///   process. If that state includes a FUSE connection, this process takes it over.
-/// - `lease` creates the lease client for the mount's caches. It may return `None` if the fabric is never
-///   [`Fabric::shared`].
+///   process. If that state includes a FUSE connection, this process takes the connection over.
+/// - `lease` creates the lease client for the mount's caches. It may return `None` if the filesystem will
+///   never have another mount (see [`Fabric::shared`]).
 /// - `ended` is called when the mount is gone, no matter who unmounted it.
 ///
 /// # Errors
@@ -170,7 +171,8 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let leases = if resumes {
         recover(&fs, &backend, &inherited.handover_state, lease)?
     } else {
-        // Only a new mount is removed on failure. An inherited mount stays for the next process.
+        // If the lease client fails to start, remove the new mount. A failed takeover, in contrast, leaves
+        // the mount in place for the next process.
         lease().inspect_err(|_| drop(detach(&options.dir, Detach::Forced)))?
     };
     if options.recovers_submissions {
@@ -282,7 +284,8 @@ fn recover<F: Fabric, S: FuseBackend<F>, L>(
     let recovery = fs.leases.recovery.write().unwrap_or_else(PoisonError::into_inner);
     let leases = lease()?;
     let recovered = fs.recover(backend.inherited_backings()).and_then(|()| fs.inherit(note));
-    // Unlock before an error drops the lease client, whose threads may be waiting for this lock.
+    // Release the recovery lock first. If recovery failed, the next line drops the lease client, and that
+    // client's threads may still be waiting for the lock.
     drop(recovery);
     recovered.map(|()| leases)
 }
@@ -311,8 +314,8 @@ fn hand_over<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, backend: &
     })
 }
 
-/// Serves requests on a new thread. The returned channel disconnects once the backend has stopped and dropped
-/// its reference to the node (the `Fabric`).
+/// Serves FUSE requests on a new thread. Returns a channel with which the caller can wait for the end. The
+/// channel disconnects once the backend has stopped and has dropped its reference to the `Fabric`.
 fn serve<F: Fabric, S: FuseBackend<F>>(
     backend: S,
     ended: impl FnOnce() + Send + 'static,
@@ -332,9 +335,10 @@ fn serve<F: Fabric, S: FuseBackend<F>>(
     Ok(backend_ended)
 }
 
-/// Makes the kernel write back the dirty memory-mapped pages of `files`. It does so by invalidating their
-/// pages, because on FUSE syncfs(2) does not wait for the write-back. Must not be called on a thread that
-/// serves requests.
+/// Makes the kernel write back the files' dirty memory-mapped pages, by invalidating the pages. syncfs(2)
+/// cannot be used, because on FUSE it does not wait for the write-back.
+///
+/// Must not be called on a thread that serves FUSE requests.
 fn write_back(caches: &dyn KernelCache, files: &[Ino]) -> Result<()> {
     let mut files = files.iter();
     files

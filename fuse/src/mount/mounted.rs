@@ -1,4 +1,5 @@
-//! The handle of a running mount, for flushing it, preparing it for other mounts, and unmounting it.
+//! The handle of a running mount. The daemon uses it to flush, to unmount, and to empty the caches when a
+//! second mount joins the filesystem.
 
 use std::fmt;
 use std::fs::File;
@@ -23,11 +24,11 @@ use crate::waiting::{JobWaiters, MountLocks, WaiterThread};
 pub(super) type Flush = dyn Fn(Option<u32>) -> Result<()> + Send + Sync;
 /// The implementation of [`Mounted::hand_over`].
 pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Inherited) -> Error) -> Error + Send + Sync;
-/// Adds files to the control tree. Existing paths are left unchanged.
+/// A function that adds virtual control files to the mount. It skips paths that already exist.
 pub type AddControl = dyn Fn(Vec<ControlFile>) + Send + Sync;
 
-/// When a second mount joins, this mount waits for the kernel's cached names and attributes to expire. It
-/// adds this margin to the wait, because a cacheable reply may still be in flight.
+/// Extra time to wait for the kernel's cached names and attributes to expire when a second mount joins. It
+/// covers replies that are still on their way to the kernel, and whose cache timeout therefore starts later.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 /// How long to wait for the backend to stop after an unmount. Requests in flight need far less.
 const END_DEADLINE: Duration = Duration::from_secs(30);
@@ -44,7 +45,8 @@ pub struct Mounted {
     /// started.
     pub(super) abort: Option<AbortHandle>,
     pub(super) flush: Arc<Flush>,
-    /// Waits for the requests that started without leases, and then invalidates all cached pages.
+    /// Invalidates all cached pages. It first waits for the requests that started while this was the only
+    /// mount, because they run without leases.
     pub(super) drop_pages: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     /// Makes the kernel write back the dirty pages of memory mappings.
     pub(super) write_back: Arc<dyn Fn() -> Result<()> + Send + Sync>,
@@ -70,8 +72,10 @@ impl fmt::Debug for Mounted {
     }
 }
 
-/// A handle for flushing a mount's buffers and emptying its caches when a second mount joins. That is
-/// necessary because the only mount of a filesystem buffers and caches data without leases.
+/// A handle for flushing a mount's buffers and emptying its caches when a second mount joins.
+///
+/// While a filesystem has only one mount, that mount buffers and caches data without taking leases. This is
+/// no longer safe once there is a second mount.
 pub struct MountRecall {
     write_back: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     drop_pages: Arc<dyn Fn() -> Result<()> + Send + Sync>,
@@ -119,23 +123,26 @@ impl Mounted {
         }
     }
 
-    /// Whether the inherited connection was already closed, because the previous process was killed during or
-    /// after an unmount. That process's buffered writes are still flushed at shutdown.
+    /// Whether the filesystem was already unmounted when this process took over. That happens if the previous
+    /// process was killed during or after an unmount. This process still flushes the inherited write buffers
+    /// when it shuts down.
     #[must_use]
     pub const fn was_unmounted(&self) -> bool {
         self.was_unmounted
     }
 
-    /// After a takeover, invalidates the pages that the previous process had cached and commits its buffered
-    /// writes. Other mounts must not be granted new leases until this returns. The call may have to wait for
-    /// other mounts to return leases that they already hold.
+    /// Invalidates the pages that the previous mount process had cached, and commits that process's buffered
+    /// writes. This may block until other mounts have returned their existing leases.
+    ///
+    /// Call this after a takeover, before any other mount is granted a new lease.
     pub fn flush_inherited_caches(&self) {
         (self.flush_inherited_caches)();
     }
 
-    /// Replaces this client mount's process by calling `exec`. It picks a moment when no request that
-    /// modifies the filesystem is in progress, and retries on `Busy` for up to `timeout`. This function
-    /// returns only if the handover fails.
+    /// Hands this client mount over to a new binary by calling `exec`. Returns only if the handover fails.
+    ///
+    /// The call is made at a moment when no request is modifying the filesystem. If an attempt fails with
+    /// `Busy`, it is retried for up to `timeout`.
     pub fn hand_over(&self, timeout: Duration, exec: &dyn Fn(Inherited) -> Error) -> Error {
         (self.hand_over)(timeout, exec)
     }
@@ -154,8 +161,8 @@ impl Mounted {
         (self.flush)(None)
     }
 
-    /// Returns a function that runs [`Self::flush_all`] on behalf of a user ID, and reports only the errors
-    /// of that user's files.
+    /// Returns a function that flushes all files, like [`Self::flush_all`]. The function takes a user ID, and
+    /// reports errors only for that user's files.
     #[must_use]
     pub fn flusher(&self) -> Box<dyn Fn(u32) -> Result<()> + Send> {
         let flush = Arc::clone(&self.flush);
@@ -184,7 +191,8 @@ impl Mounted {
         self.finish()
     }
 
-    /// Completes an unmount, including an external one: waits for the FUSE backend to stop, and flushes.
+    /// Waits for the FUSE backend to stop, and then flushes the remaining writes. Call this after any
+    /// unmount, even if another program performed it.
     ///
     /// # Errors
     /// As [`Self::flush_all`], and `TimedOut` if the backend does not stop.
@@ -239,7 +247,8 @@ impl Mounted {
         kos_types::log!("kos-fuse: {} is in use; disconnecting its open files", self.dir.display());
         self.flush_best_effort();
         detach(&self.dir, Detach::Forced).map_err(|e| Error::io("unmount", &e))?;
-        // fusermount3 can only detach lazily, so an unprivileged mount must also abort its connection.
+        // Without root, also abort the FUSE connection. In that case fusermount3 did the unmount, and it can
+        // only detach lazily, which leaves open files connected.
         if rustix::process::geteuid().is_root() { Ok(()) } else { self.abort_connection() }
     }
 }

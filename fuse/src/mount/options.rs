@@ -18,14 +18,15 @@ pub struct MountOptions {
     pub source: String,
     /// Number of threads that serve requests.
     pub threads: usize,
-    /// Whether to check at startup for job files in `jobs/` that were still being written when the node
-    /// stopped, and to reject or resume their submission. Set this only if no other mount can be submitting
-    /// jobs.
+    /// Whether to recover interrupted job submissions at startup. These are the files in `jobs/` that were
+    /// still being written when the node stopped. Each submission is either resumed or rejected. Set this
+    /// only if no other mount can be submitting jobs.
     pub recovers_submissions: bool,
     /// The flags for mount(2), such as read-only or nodev.
     pub flags: MountFlags,
-    /// Whether this is a client mount (a `mount.kosfs` process) rather than an embedded mount. A client
-    /// mount's calls to the leader are slower, so it caches directories under leases.
+    /// True for a client mount, which runs in its own `mount.kosfs` process. False for a mount that is
+    /// embedded in the daemon. A client mount caches directories under leases, because its calls to the
+    /// leader are slower.
     pub remote: bool,
     /// How long a call may wait for an unreachable leader. The mount adds this duration to its request
     /// timeouts.
@@ -35,11 +36,12 @@ pub struct MountOptions {
     pub share_locks: bool,
     /// The FUSE backend to use.
     pub backend: FuseBackendKind,
-    /// Whether to allow ID-mapped mounts, as used for container volumes. The kernel then no longer sends the
-    /// caller's user and group IDs. It sends IDs only to set the owner of a new file.
+    /// Whether to allow ID-mapped mounts, as used for container volumes. If this is set, most FUSE requests
+    /// no longer carry the caller's user and group IDs. Only requests that create a file carry IDs, which
+    /// give the new file's owner.
     pub idmapped: bool,
-    /// A queue for files that were sealed on this mount and should be loaded into GPU memory. Files are
-    /// skipped if the queue is full.
+    /// A queue of files to load into GPU memory. The mount adds such a file when it is sealed (made
+    /// immutable). If the queue is full, the file is skipped.
     pub gpu_prefetch: Option<SyncSender<Ino>>,
 }
 

@@ -37,8 +37,10 @@ const NAME: &str = "fabricd";
 /// Runs `program --supervised args…` as the daemon and restarts it after crashes, until it exits cleanly or
 /// cannot be restarted.
 ///
-/// SIGTERM stops the daemon and then the supervisor. SIGHUP replaces the daemon, using the binary whose path
-/// is in the file `upgrade` if that file exists.
+/// SIGTERM stops the daemon and then the supervisor. SIGHUP replaces the daemon with a new process.
+///
+/// `upgrade` is the path of a text file. If that file exists at a SIGHUP, it names the binary for the new
+/// daemon.
 #[must_use]
 pub fn supervise(program: &Path, args: &[OsString], upgrade: &Path) -> ExitCode {
     let args = args.to_vec();

@@ -110,8 +110,11 @@ impl SupervisorLink {
         Ok((Self { socket, supervisor, devices, is_watchdog }, inherited))
     }
 
-    /// Returns a socket through which this link and `inherited` survive an exec. The caller must make the
-    /// socket its standard input, from which the new binary receives both with [`Self::take`].
+    /// Prepares to pass this link and the mount's state across an exec. Returns a socket in which both are
+    /// queued as messages.
+    ///
+    /// The caller must make the socket its standard input before the exec. The new binary then reads the
+    /// messages with [`Self::take`].
     ///
     /// # Errors
     /// Fails if the descriptors cannot be created or sent.
@@ -179,7 +182,8 @@ impl SupervisorLink {
 
     fn send(&self, kind: LinkMessageKind, descriptor: Option<BorrowedFd<'_>>) -> io::Result<()> {
         wire::send(self.socket.as_fd(), kind, descriptor).map_err(|e| match e.kind() {
-            // A reset also means that the supervisor has exited, with messages still unread.
+            // Report a reset as `BrokenPipe` too. It means that the supervisor exited without reading all of
+            // its messages.
             io::ErrorKind::ConnectionReset => io::ErrorKind::BrokenPipe.into(),
             _ => e,
         })

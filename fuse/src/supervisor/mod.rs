@@ -23,12 +23,15 @@ pub use link::{SupervisorLink, holds_mount};
 pub use restart_policy::HANDED_OVER;
 pub use watchdog::{run_watchdog, spawn_watchdog};
 
-/// The first argument that tells `mount.kosfs` to take over the mount that a supervisor holds.
+/// A command-line flag of `mount.kosfs`, passed as `argv[1]`. It makes the process take over an existing
+/// mount from a supervisor.
 pub const TAKE_OVER: &str = "--take-over";
 
-/// The file in the data directory that holds the path of a new mount binary. A client mount upgrades to that
-/// binary when it receives SIGUSR1. It writes the result to the file `next-mount.PID`: nothing on success,
-/// and otherwise the error.
+/// The name of the file, in the data directory, that is used to upgrade client mounts. The file contains the
+/// path of the new binary, and a mount switches to that binary when it receives SIGUSR1.
+///
+/// The mount reports the result in the file `next-mount.PID`. That file is empty on success, and otherwise
+/// contains the error.
 pub const NEXT_MOUNT: &str = "next-mount";
 
 /// Maximum number of FUSE descriptors that the supervisor holds. A mount has one per serving thread.

@@ -119,9 +119,11 @@ pub(super) struct RestartPolicy {
     failed: u32,
     /// Whether an upgraded binary is starting for the first time, so that a failure causes a rollback.
     on_trial: bool,
-    /// Whether a shutdown was requested. If the daemon is down while the supervisor holds a mount, the
-    /// supervisor still starts a daemon, because only a daemon can flush the buffered writes and unmount.
-    /// That start has the usual limits on time and retries.
+    /// Whether a shutdown was requested.
+    ///
+    /// A shutdown needs a running daemon, because only a daemon can flush the buffered writes and unmount. If
+    /// the mount exists but the daemon is down, the supervisor therefore starts a daemon first. The usual
+    /// limits on startup time and retries apply.
     stop: bool,
     /// Whether an upgrade was requested while no daemon was serving. The upgrade begins once a daemon is
     /// ready.
@@ -218,7 +220,8 @@ impl RestartPolicy {
 
     fn failed_start(&mut self, now: Instant, how: DaemonExit) -> Vec<SupervisorAction> {
         if std::mem::take(&mut self.on_trial) {
-            // Give the previous binary the full time limit, however long the new one took.
+            // Reset the downtime and the failure count, so that the rollback gets the full time limit no
+            // matter how long the failed upgrade took.
             (self.down_since, self.failed) = (now, 0);
             let line = format!("{how} during startup; rolling back to the previous version");
             return self.start(now, true, BinaryChoice::Previous, line);

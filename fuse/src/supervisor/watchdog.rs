@@ -28,15 +28,16 @@ use crate::parallel::run_parallel;
 
 /// The longest interval between checks, which applies while no session is about to expire.
 const IDLE: Duration = Duration::from_millis(500);
-/// How long the watchdog waits after the mount's session has expired. This gives a responsive mount time to
-/// invalidate the caches itself. The mount does that better, because it can skip the pages that requests have
-/// locked.
+/// How long the watchdog waits after the mount's session has expired before it invalidates the kernel's
+/// caches. The delay lets a mount process that is still responsive invalidate them first. That is preferable,
+/// because the mount process can skip pages that are locked by requests in progress.
 const GRACE_MICROS: u64 = 100_000;
-/// The time limit for the invalidation, which must finish before the leader grants the leases to another
-/// mount.
+/// The time limit for invalidating the kernel's caches. They must be empty before the leader gives this
+/// mount's expired leases to another mount.
 const LIMIT: Duration = Duration::from_millis(300);
 
-/// A killed process that stays blocked for this long is assumed to be waiting for its own FUSE reply.
+/// If a killed mount process stays blocked for this long, it is assumed to be deadlocked: waiting for a FUSE
+/// reply that only it could send.
 const STUCK: Duration = Duration::from_secs(1);
 
 /// Whether a killed mount process cannot exit because one of its threads is blocked in the kernel. The thread
@@ -50,12 +51,13 @@ fn is_stuck(process: u32) -> bool {
     fs::read_dir(dir.join("task")).is_ok_and(|all| all.flatten().any(waits))
 }
 
-/// Whether a blocked thread keeps a killed process from exiting. `main` and `thread` are the /proc `stat`
-/// lines of the main thread and of the thread to check.
+/// Whether the process has been killed, but the given thread is blocked and keeps the FUSE connection open.
+/// Both arguments are /proc `stat` lines: `main` for the main thread, and `thread` for the thread to check.
 ///
-/// In `mount.kosfs`, any blocked thread counts, because no other process will take over the mount. A daemon
-/// does have a successor, so only its threads that invalidate directory entries count. Its other threads may
-/// just be waiting for a disk.
+/// - For `mount.kosfs`, this is true of any blocked thread, because no other process will take over the
+///   mount.
+/// - For a daemon, it is true only of a thread that invalidates directory entries. Other threads may just be
+///   waiting for a disk, and the next daemon still needs the connection.
 fn holds_connection(main: &str, thread: &str) -> bool {
     main.contains("(mount.kosfs) Z ") && thread.contains(") D ")
         || main.contains(") Z ") && thread.contains(&format!("({SWEEPER}) D "))
@@ -68,8 +70,8 @@ fn now() -> u64 {
     time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1000
 }
 
-/// Returns when to act on a session that expires at `until`. The addition saturates, because a standalone
-/// node uses `u64::MAX` for a session that never expires.
+/// Returns the time at which the watchdog invalidates the caches, given the session's expiry time. The
+/// addition saturates, because a standalone node uses `u64::MAX` for a session that never expires.
 const fn due(until: u64) -> u64 {
     until.saturating_add(GRACE_MICROS)
 }
@@ -79,7 +81,7 @@ const fn due(until: u64) -> u64 {
 pub(super) struct Watchdog {
     arena: Arc<Arena>,
     device: Arc<OwnedFd>,
-    /// The session expiry time for which the caches were last invalidated.
+    /// The time of the last session expiry that the watchdog has handled by invalidating the caches.
     handled_expiry: u64,
     /// When the killed mount process was first found unable to exit.
     stuck_since: Option<Instant>,
@@ -152,8 +154,8 @@ fn invalidate(device: &OwnedFd, ino: u64) {
     }
 }
 
-/// Starts `command`, which must call [`run_watchdog`], as the watchdog of this process's mount. The watchdog
-/// exits when this process does.
+/// Starts a watchdog process for this process's mount. The program that `command` runs must call
+/// [`run_watchdog`]. The watchdog exits when this process does.
 ///
 /// # Errors
 /// Fails if the command cannot be started.
@@ -163,7 +165,8 @@ pub fn spawn_watchdog(mut command: Command) -> io::Result<SupervisorLink> {
     Ok(SupervisorLink::to_watchdog(ours, child.id()))
 }
 
-/// Runs the watchdog for the process at the other end of standard input, until that process exits.
+/// The main function of the watchdog process. Standard input must be a socket that is connected to the mount
+/// process. Returns when the mount process exits.
 #[must_use]
 pub fn run_watchdog() -> ExitCode {
     // Lock the watchdog into RAM, so that it never has to wait for swap. If the process lacks the privilege

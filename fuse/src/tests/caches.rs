@@ -104,9 +104,11 @@ fn tail_reader_sees_only_appended_bytes() {
     });
 }
 
-/// Readers repeatedly read the end of a growing file, and must see only bytes that were written. The writer
-/// uses a write-only descriptor, which bypasses the page cache as long as no other descriptor uses that
-/// cache. One reader keeps reopening the file, and the test also checks a mapping.
+/// Readers repeatedly read the end of a growing file, and must see only bytes that were written. One reader
+/// keeps reopening the file. The test also reads through a memory mapping.
+///
+/// The writer opens the file write-only. Such writes bypass the page cache, unless another descriptor of the
+/// file is using the cache.
 #[test]
 fn tail_reader_sees_only_streamed_bytes() {
     let live = LiveMount::new();
@@ -267,8 +269,9 @@ fn mapping_sees_streamed_writes() {
     let path = live.path("mapped");
     put(&path, &[0; 2 * BLOCK]);
     for round in 0..50_u8 {
-        // Wait until the mount has learned that the previous round's descriptors are closed, which the kernel
-        // reports asynchronously. Otherwise the new descriptor would not bypass the page cache.
+        // Give the kernel time to tell the mount that the previous round's descriptors are closed. The new
+        // descriptor bypasses the page cache only if the mount knows of no other descriptor that uses the
+        // cache.
         thread::sleep(Duration::from_millis(10));
         let stream = OpenOptions::new().write(true).open(&path).expect("open");
         let pages = [(); 2].map(|()| File::open(&path).and_then(|file| map_to_read(&file)).expect("mmap"));

@@ -22,8 +22,9 @@ fn pinned_file_is_inline_only_while_small() {
     write(MAX - 10, &[2; 10]);
     expected.extend([2; 10]);
     assert_eq!(model.stripes(), 0, "all of it fits");
-    // Grow the file one byte beyond the size that can be stored inline in the metadata. Because the file is
-    // pinned in RAM, the new byte goes to a stripe. The earlier data stays inline.
+    // Grow the file to one byte more than fits inline in the metadata. Beyond that size, a file that is
+    // pinned in RAM stores even small writes in stripes. The new byte therefore creates a stripe, and the
+    // earlier data stays inline.
     write(MAX, &[3]);
     expected.push(3);
     assert_eq!(model.stripes(), 1);

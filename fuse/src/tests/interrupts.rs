@@ -34,8 +34,8 @@ fn a_killed_reader_of_a_slow_file_dies_at_once() {
     assert!(live.shut_down());
 }
 
-/// After one slow read of a file, further reads of it must not delay other processes. The risk is specific to
-/// io_uring, where one thread serves all processes on a CPU.
+/// The first slow read of a file may delay other processes, but further reads of that file must not. Such
+/// delays occur only with io_uring, where one thread serves all processes on a CPU.
 #[test]
 fn cold_reader_blocks_others_at_most_once() {
     let mut live = LiveMount::with_backend("uring");
@@ -60,8 +60,8 @@ fn cold_reader_blocks_others_at_most_once() {
     assert!(live.shut_down());
 }
 
-/// Other requests must still be served while more requests wait for the disk than the FUSE backend initially
-/// has threads.
+/// Blocks many requests on a slow disk, more than the FUSE backend's initial number of threads. Other
+/// requests must still be served.
 #[test]
 fn requests_waiting_for_disk_do_not_block_others() {
     for session in ["dev", "uring"] {

@@ -17,8 +17,8 @@ use kos_types::{
 
 use crate::file::now;
 
-/// Every byte of a sealed file's simulated cached copy has this value, so tests can tell whether a read used
-/// the cache.
+/// The byte value that fills every read from the simulated cache of sealed files. It lets tests tell whether
+/// a read used that cache.
 pub(super) const CACHED_BYTE: u8 = 0xc0;
 /// The capacity of the simulated pool.
 const POOL_BYTES: u64 = 1 << 40;

@@ -43,8 +43,8 @@ fn replaced_inode_lives_until_kernel_forgets_it() {
     fs.forget(b, 1);
     fs.files.reap();
     assert!(model.orphans().is_empty());
-    // The kernel holds no reference at the time of the unlink, so the inode must be deleted without a later
-    // FORGET.
+    // Make the kernel forget the inode before the unlink. No FORGET will follow, so the unlink alone must get
+    // the inode deleted.
     fs.forget(a, 1);
     fs.unlink((ROOT, b"b")).expect("unlink");
     fs.files.reap();

@@ -121,7 +121,8 @@ fn streamed_write_clears_capabilities() {
     }
 }
 
-/// The kernel caches a file's mode for a second, but a cleared setuid bit must take effect immediately.
+/// Once a write has cleared the setuid bit, the program must no longer run as setuid. This must hold
+/// immediately, although the kernel caches a file's mode for a second.
 #[test]
 fn modified_executable_loses_setuid_immediately() {
     let live = LiveMount::new();
@@ -131,8 +132,8 @@ fn modified_executable_loses_setuid_immediately() {
         loop {
             match Command::new(&path).arg("-u").uid(NOBODY).gid(NOBODY).output() {
                 Ok(out) => return String::from_utf8(out.stdout).expect("a number").trim().to_owned(),
-                // Retry on ETXTBSY. A child that another test has forked holds this test's write descriptor
-                // until the child calls exec.
+                // Retry on ETXTBSY. If another test forks, its child inherits this test's writable
+                // descriptor. The file cannot be executed until that child calls exec.
                 Err(e) if e.kind() == ErrorKind::ExecutableFileBusy => thread::yield_now(),
                 Err(e) => panic!("{e}"),
             }

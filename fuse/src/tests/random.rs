@@ -277,8 +277,8 @@ impl Drop for StopWhenDropped<'_> {
     }
 }
 
-/// A target that uses a kernel mount, through descriptors of every kind that are randomly closed and
-/// reopened.
+/// Runs the test's operations through a kernel mount. It uses buffered, `O_DIRECT`, `O_APPEND` and write-only
+/// descriptors, and closes and reopens them at random.
 struct MountedFiles {
     /// The open descriptors of each file. Declared first so that they are closed before the unmount.
     open: [[Option<File>; 4]; 2],
@@ -432,8 +432,8 @@ fn a_mount_equals_a_byte_array_by_descriptors_of_every_kind() {
     compare(&mut target, &mut rng, 2000, BYTES_MAX);
 }
 
-/// Checks that no request blocks until another request is served, such as the write-back of mapped pages. The
-/// mount has only one thread here, so such a request would deadlock.
+/// Checks that serving one request never requires another request, such as a write-back of mapped pages, to
+/// be served first. The mount has only one thread here, so such a dependency would deadlock.
 #[test]
 fn one_thread_serves_descriptors_of_every_kind() {
     let mut rng = Rng::seeded(4);

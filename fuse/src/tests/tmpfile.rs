@@ -24,7 +24,8 @@ fn link(file: &File, to: &Path) -> Result<(), Errno> {
     linkat(file, "", CWD, to, AtFlags::EMPTY_PATH)
 }
 
-/// Links the file through `/proc/self/fd`, as programs do that lack the privilege for `AT_EMPTY_PATH`.
+/// Links the file through `/proc/self/fd`. Programs use this method if they lack the privilege for
+/// `AT_EMPTY_PATH`.
 fn link_by_proc(file: &File, to: &Path) -> Result<(), Errno> {
     linkat(CWD, format!("/proc/self/fd/{}", file.as_raw_fd()), CWD, to, AtFlags::SYMLINK_FOLLOW)
 }
@@ -146,7 +147,8 @@ fn unlinked_tmpfile_is_deleted_on_last_close() {
     assert!(fs::read_dir(live.mem()).expect("list").next().is_none());
 }
 
-/// Several threads link and unlink temporary files, some of whose directories are removed first.
+/// Several threads link and unlink temporary files. For some files, the directory in which they were created
+/// is removed first.
 #[test]
 fn linked_then_removed_tmpfiles_leak_nothing() {
     let mut live = LiveMount::with_backend("dev");

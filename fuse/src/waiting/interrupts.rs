@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use kos_types::caller::signal_masks;
 use kos_types::lock;
 
-/// Maximum number of remembered interrupts. An interrupt must be remembered because its request may not be in
-/// a wait list when it arrives. The request may not have been added yet, or may have been taken out for a
-/// recheck.
+/// Maximum number of interrupts that are remembered for later.
+///
+/// An interrupt can arrive while the interrupted request is not in any wait list. The request may not have
+/// been added yet, or may have been taken out briefly to check whether it can be answered.
 const INTERRUPTS_MAX: usize = 1024;
 /// How long an interrupt is remembered. This is enough for its request to enter or re-enter a wait list, even
 /// while the daemon restarts. Most interrupts simply expire, because their request was already answered.

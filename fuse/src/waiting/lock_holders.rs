@@ -5,8 +5,8 @@ use std::fs;
 
 use kos_types::Ino;
 
-/// Whether the process of `thread` has a descriptor of a kosfs file that `is_wanted` selects. Returns false
-/// if the process is not visible.
+/// Whether a process has a matching kosfs file open. `thread` is the ID of any thread of the process, and
+/// `is_wanted` decides which inodes match. Returns false if the process is not visible in /proc.
 pub(super) fn has_open(thread: u32, is_wanted: impl Fn(Ino) -> bool) -> bool {
     let Ok(descriptors) = fs::read_dir(format!("/proc/{thread}/fdinfo")) else { return false };
     // A descriptor that cannot be read has just been closed.

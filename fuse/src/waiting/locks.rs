@@ -55,8 +55,9 @@ impl MountLocks {
         }
     }
 
-    /// Reacquires the locks that programs held when the previous process was killed. Must run before other
-    /// mounts can take them. A handle whose lock is refused fails from then on.
+    /// Reacquires the file locks that programs held when the previous mount process was killed. This must run
+    /// before other mounts can take those locks. If a lock cannot be reacquired, later operations on its file
+    /// handle fail.
     pub(crate) fn recover<F: Fabric>(&self, fabric: &F) {
         let mut lost = Vec::new();
         for (ino, handle, held) in self.records.inherited() {
@@ -67,7 +68,8 @@ impl MountLocks {
                 lost.push((handle, ino));
             }
         }
-        // The owners stay registered, so that closing a handle releases the ranges that were restored.
+        // Mark these handles as having lost a lock, but keep their lock owners registered. Other locks of the
+        // same handle may have been restored, and closing the handle must release them.
         self.has_lost.fetch_or(!lost.is_empty(), Ordering::Relaxed);
         lock(&self.lost).extend(lost);
     }
@@ -91,8 +93,8 @@ impl MountLocks {
         Ok(())
     }
 
-    /// Fails if the process of `thread` has a file open whose lock was lost. Such a process must not open or
-    /// change any file, because the lost lock may have protected other files too.
+    /// Fails if the thread's process has lost a lock on one of its open files. Such a process must not open
+    /// or change any file, because the lost lock may have protected other files too.
     pub(crate) fn check_process(&self, thread: u32) -> Result<()> {
         if !self.has_lost.load(Ordering::Relaxed) {
             return Ok(());
@@ -104,7 +106,7 @@ impl MountLocks {
         Ok(())
     }
 
-    /// Whether a process may hold a POSIX lock on the file.
+    /// Whether the lock owner (a process) possibly holds a POSIX lock on the file.
     pub(crate) fn is_held_by(&self, ino: Ino, owner: u64) -> bool {
         lock(&self.owners).iter().any(|own| own.0 == ino && own.1 == owner && !own.3)
     }
@@ -162,8 +164,9 @@ impl MountLocks {
         let PendingLock { ino, handle, lock, .. } = waiter.target;
         self.records.record(fabric, (ino, handle), &lock, &answer);
         if answer == Ok(LockOutcome::Granted) {
-            // Register the lock's owner again, or the lock might never be released. The earlier registration
-            // is gone if the owner closed another descriptor of the file while waiting.
+            // Register the lock's owner again, so that closing the file releases the lock. Closing any
+            // descriptor of the file removes the registration, and the owner may have done that while this
+            // request waited.
             self.add_owner(ino, handle, &lock);
         }
         (waiter.deliver)(answer);
@@ -175,7 +178,8 @@ impl MountLocks {
         }
     }
 
-    /// Cancels a waiting request. Returns `refused`, unless a final non-blocking attempt gets the lock.
+    /// Cancels a waiting lock request, and then tries once more to get the lock without waiting. Returns
+    /// `Granted` if that succeeds. Otherwise returns the result that the caller passed in `refused`.
     fn cancel<F: Fabric>(
         fabric: &F,
         wanted: &PendingLock,

@@ -64,8 +64,10 @@ impl<T, A> WaitList<T, A> {
         None
     }
 
-    /// Removes an interrupted request and returns it, so that the caller can reply. A request is not found
-    /// while `recheck` has taken it out of the list. In that case, a later recheck detects the interrupt.
+    /// Removes an interrupted request from the list and returns it, so that the caller can reply.
+    ///
+    /// Returns `None` if the request is not in the list. That can happen because `recheck` takes requests out
+    /// temporarily. A later `recheck` then detects the interrupt.
     pub(crate) fn interrupt(&self, request: u64) -> Option<Waiter<T, A>> {
         let list = &mut lock(&self.state).list;
         let at = list.iter().position(|waiter| waiter.requester.request == request)?;
@@ -110,8 +112,11 @@ pub(crate) struct WaiterThread<W: WaitSource> {
 }
 
 impl<W: WaitSource> WaiterThread<W> {
-    /// Starts the thread. `changed` must wait until the node's change counter exceeds the given value or the
-    /// timeout passes, and return the counter.
+    /// Starts the thread.
+    ///
+    /// The callback `changed` receives the last seen value of the node's change counter, and a timeout. It
+    /// must block until the counter exceeds that value or the timeout passes, and then return the current
+    /// value.
     pub(crate) fn start<F: Fabric + 'static>(
         fabric: &Arc<F>,
         awaited: &Arc<W>,

@@ -65,7 +65,7 @@ pub(crate) struct Parameter {
     #[serde(rename = "type")]
     pub(crate) kind: Number,
     pub(crate) direction: Option<Direction>,
-    /// The dimensions of a file argument. The file must hold at least their product in elements.
+    /// The dimensions of a file argument. Their product is the minimum number of elements in the file.
     #[serde(default)]
     pub(crate) shape: Vec<Extent>,
 }

@@ -23,8 +23,8 @@ pub(crate) struct GridPart {
 }
 
 impl GridPart {
-    /// Returns this part's range of the `count` indices along the split axis. It can be empty if there are
-    /// more parts than indices.
+    /// Divides the block indices `0..count` of the split axis among the tasks, and returns this task's range.
+    /// The range can be empty if there are more tasks than indices.
     fn index_range(self, count: u64) -> Range<u64> {
         let begin = |index: u32| count * u64::from(index) / u64::from(self.count);
         begin(self.index)..begin(self.index + 1)
@@ -65,7 +65,8 @@ impl BlockSet {
         Self { first: below * indices.start, length, stride: below * grid[axis], count: length * above }
     }
 
-    /// Maps a range of positions within this set to ranges of linear block indices in the grid.
+    /// Converts positions within this set to linear block indices in the grid. Position 0 is the set's first
+    /// block. The set has gaps, so one range of positions can yield several ranges of indices.
     pub(crate) fn block_indices(self, blocks: Range<u64>) -> impl Iterator<Item = Range<u64>> {
         let mut at = blocks.start;
         std::iter::from_fn(move || {

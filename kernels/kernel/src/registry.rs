@@ -56,8 +56,8 @@ pub(crate) fn resolve_for_job(name: &str) -> Result<RegistryKernel, KernelError>
     let kernel = find(name)?;
     let name = name.split('@').next().unwrap_or(name);
     let version = format!("{name}@{}", kernel.version());
-    // Run the kernel even if archiving fails, which happens if the job's `writes` excludes the registry or
-    // the filesystem is full.
+    // Run the kernel even if archiving fails. It fails if the filesystem is full, or if the job's `writes`
+    // setting does not allow writing to the registry.
     let _ = kernel.archive(name, &version);
     let Some(link) = &link else { return Ok(kernel) };
     // Use a relative link, so that it resolves wherever kosfs is mounted.

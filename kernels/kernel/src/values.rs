@@ -167,7 +167,8 @@ impl KernelArguments {
         }
     }
 
-    /// Returns the size in bytes that the shape of parameter `at` requires, or `None` on overflow.
+    /// Returns the minimum file size in bytes for the parameter at index `at`, computed from its declared
+    /// shape. Returns `None` on overflow.
     pub(super) fn required_bytes(&self, parameters: &[Parameter], at: usize) -> Option<u64> {
         let extent = |extent: &Extent| match extent {
             Extent::Number(count) => Some(*count),
@@ -180,7 +181,7 @@ impl KernelArguments {
         shape.iter().try_fold(kind.bytes(), |product, next| product.checked_mul(extent(next)?))
     }
 
-    /// Returns the scalar argument `at` as an unsigned integer, for use as a dimension.
+    /// Returns the scalar argument at index `at` as an unsigned integer, for use as a dimension.
     pub(super) fn count(&self, at: usize) -> Option<u64> {
         // Narrower integers are zero-extended, so a negative value turns into a very large size.
         match self.all.get(at)? {
@@ -189,7 +190,7 @@ impl KernelArguments {
         }
     }
 
-    /// Returns the scalar argument `at`, for built-in kernels.
+    /// Returns the scalar argument at index `at`. Built-in kernels use this.
     pub(super) fn number<T: Element>(&self, at: usize) -> T {
         match self.all.get(at) {
             Some(ArgumentValue::Number(bytes)) => T::of(*bytes),
@@ -197,7 +198,7 @@ impl KernelArguments {
         }
     }
 
-    /// Returns the file argument `at` as a slice, for built-in kernels.
+    /// Returns the contents of the file argument at index `at`. Built-in kernels use this.
     pub(super) fn read<T: Element>(&self, at: usize) -> Result<&[T], KernelError> {
         let (pointer, length) = self.exclusive_slice::<T>(at)?;
         #[expect(unsafe_code, reason = "a mapped file is accessed as a slice")]
@@ -207,7 +208,8 @@ impl KernelArguments {
         Ok(unsafe { std::slice::from_raw_parts(pointer, length) })
     }
 
-    /// Returns the file argument `at` as a mutable slice. A kernel must call this at most once per argument.
+    /// Returns the contents of the file argument at index `at` as a mutable slice. A kernel must call this at
+    /// most once per argument.
     #[expect(clippy::mut_from_ref, reason = "each argument is a separate mapping")]
     pub(super) fn write<T: Element>(&self, at: usize) -> Result<&mut [T], KernelError> {
         let (pointer, length) = self.exclusive_slice::<T>(at)?;

@@ -69,9 +69,9 @@ pub fn send_command(socket: &Path, request: &str) -> io::Result<()> {
     exchange(socket, request, RESPONSE_TIMEOUT).map(drop)
 }
 
-/// Starts a thread that asks the GPU memory service to load files that have just been sealed (made
-/// immutable). Returns the queue to which the mount sends the inode numbers of those files. `state` is the
-/// node's data directory.
+/// Starts a thread that preloads files into GPU memory, and returns the thread's queue. The mount queues a
+/// file's inode number when the file is sealed (made immutable). The thread then asks the GPU memory service
+/// to load the file. `state` is the node's data directory.
 ///
 /// # Errors
 /// Fails if the thread cannot be started.

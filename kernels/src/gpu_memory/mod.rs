@@ -30,7 +30,8 @@ const CLIENTS_MAX: usize = 1024;
 const CLIENTS_PER_USER_MAX: usize = 512;
 /// The maximum number of GPU allocations. Each allocation holds a file descriptor.
 const ALLOCATIONS_MAX: usize = 16_384;
-/// The capacity of the preload queue. Files that do not fit are loaded on first use instead.
+/// The maximum number of files that wait to be preloaded into GPU memory. If the queue is full, a file is
+/// loaded on first use instead.
 const PRELOADS_MAX: usize = 4096;
 /// The stack size of the connection and forwarding threads, which only pass messages.
 const STACK_BYTES: usize = 256 << 10;

@@ -21,7 +21,8 @@ use crate::{Gpu, KERNEL};
 
 /// The fixed part of a request's timeout, which allows for CUDA's initialization.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The slowest transfer rate that timeouts allow for, including reads from other machines.
+/// The transfer rate that is assumed when computing a request's timeout. It is low enough to cover data that
+/// is read from other machines.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 20;
 /// How long a helper may take to exit after it has responded.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -111,8 +112,8 @@ impl GpuDevice {
         Ok(device_file)
     }
 
-    /// Waits for exclusive use of the GPU, for an operation that may take up to `limit`. Fails if an earlier
-    /// operation overruns its own deadline.
+    /// Waits for exclusive use of the GPU. `limit` is how long the caller may then use it. Fails if the GPU's
+    /// current user exceeds its own time limit.
     fn acquire(self: &Arc<Self>, limit: Duration) -> io::Result<GpuGuard> {
         let mut busy = lock(&self.busy);
         while let Some(until) = *busy {

@@ -91,8 +91,8 @@ impl Drop for ConnectionPermit {
 }
 
 impl GpuMemoryListener {
-    /// Starts the service's threads, which run until the process exits. The service uses at most `bytes` of
-    /// each GPU's memory.
+    /// Starts the service's threads, which run until the process exits. `bytes` is the most memory that the
+    /// service may use on each GPU.
     ///
     /// # Errors
     /// Fails if a thread cannot be started.

@@ -45,7 +45,7 @@ fn invalid(what: impl Into<String>) -> io::Error {
 }
 
 impl GpuMemoryService {
-    /// Creates a service that uses at most `bytes` of each GPU's memory.
+    /// Creates the service. `bytes` is the most memory that it may use on each GPU.
     pub(super) fn new(gpus: Vec<Gpu>, bytes: u64) -> Self {
         let budgets = gpus.iter().map(|gpu| if gpu.mem_bytes > 0 { bytes.min(gpu.mem_bytes) } else { bytes });
         let table = Mutex::new(AllocationTable::new(budgets, ALLOCATIONS_MAX));
@@ -113,8 +113,8 @@ impl GpuMemoryService {
         let is_it = |device: &Arc<GpuDevice>| device.gpu.uuid == name || device.gpu.minor.to_string() == name;
         match self.devices.iter().position(is_it) {
             Some(at) => Ok(at),
-            // The driver may not report a GPU's UUID before its first use. If there is only one GPU, accept
-            // any UUID for it.
+            // Accept any UUID if the node has only one GPU and that GPU's UUID is unknown. The driver may not
+            // report the UUID until the GPU has been used.
             None if name.starts_with(UUID_PREFIX)
                 && self.devices.len() == 1
                 && !self.devices[0].gpu.uuid.starts_with(UUID_PREFIX) =>
@@ -191,7 +191,8 @@ impl GpuMemoryService {
         Ok((format!("{text} {offset}"), memory))
     }
 
-    /// Returns GPU memory with the contents of a sealed file at `offset`, loading the file if necessary.
+    /// Returns GPU memory that holds a copy of a sealed file, loading the file if necessary. The copy starts
+    /// `offset` bytes into the memory.
     fn sealed_memory(
         &self,
         client: GpuClientId,

@@ -18,8 +18,8 @@ const ROOT_SOCKET_DIR: &str = "/run/kosfs";
 /// to reach it.
 const USER_SOCKET_DIR: &str = "gpu-memory";
 
-/// Returns the socket path for the node with the data directory `state`, whether or not the service is
-/// running. The caller must be the user who started the node.
+/// Returns the path of the service's socket, whether or not the service is running. `state` is the node's
+/// data directory. The caller must be the user who started the node.
 ///
 /// # Errors
 /// Fails if the data directory does not exist.
@@ -33,8 +33,8 @@ pub fn socket(state: &Path) -> io::Result<PathBuf> {
     Ok(dir.join("socket"))
 }
 
-/// Returns the contents of [`FILE`] for the node with the data directory `state`: the socket's path, or an
-/// empty string if there is no socket.
+/// Returns the contents of the control file [`FILE`]: the socket's path, or an empty string if there is no
+/// socket. `state` is the node's data directory.
 #[must_use]
 pub fn control_file_text(state: &Path) -> String {
     let socket = socket(state).ok().filter(|socket| socket.exists());

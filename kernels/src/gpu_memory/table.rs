@@ -237,8 +237,9 @@ impl<M: Clone> AllocationTable<M> {
         id
     }
 
-    /// Evicts idle allocations until `bytes` bytes and one table entry are free. Evicts nothing if that
-    /// cannot be achieved.
+    /// Makes room for one new allocation of the given size by evicting allocations that no client is using.
+    /// The new allocation needs both GPU memory and a table entry. Evicts nothing if enough room cannot be
+    /// made.
     fn evict(&mut self, gpu: usize, bytes: u64) -> Result<(), AllocationError> {
         let GpuBudget { budget, used, .. } = self.gpus[gpu];
         if bytes > budget {

@@ -54,8 +54,8 @@ pub(super) fn whole(file: &File) -> io::Result<impl Read + Seek> {
     Ok(MemberReader { file, member: (0, file.metadata()?.len()), at: 0 })
 }
 
-/// Returns whether `name` can be a layer or a metadata file. Other entries are not indexed, because a plain
-/// root filesystem has very many.
+/// Returns whether a tar entry with this name could be an image layer or a metadata file. Only such entries
+/// are indexed, because the tar file may instead be a whole root filesystem with a huge number of entries.
 fn is_image_member(name: &str) -> bool {
     !name.contains('/') || name.starts_with("blobs/") || name.ends_with("/layer.tar")
 }

@@ -39,8 +39,10 @@ pub(super) fn decompress<'a>(mut from: impl BufRead + 'a) -> io::Result<Box<dyn 
     })
 }
 
-/// Decodes all frames of a zstd stream, with a window of at most 128 MiB. `ruzstd`'s own reader stops after
-/// one frame, but `zstd:chunked` layers have a frame per file and skippable frames for their metadata.
+/// A reader that decodes all frames of a zstd stream. The decompression window is limited to 128 MiB.
+///
+/// The reader in the `ruzstd` crate is not enough, because it stops after one frame. Layers in the
+/// `zstd:chunked` format have one frame per file, and skippable frames for metadata.
 pub(super) struct ZstdReader<R> {
     from: R,
     frame: FrameDecoder,

@@ -92,7 +92,8 @@ impl ImageConfig {
         })
     }
 
-    /// Returns the configuration of a bare root filesystem, which is empty unless Apptainer built it.
+    /// Returns the configuration for an image that is only a root filesystem. The configuration is empty
+    /// unless Apptainer built the image.
     pub(crate) fn of_root(root: &OwnedFd) -> io::Result<Self> {
         match openat2(root, sif::EXEC, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT) {
             Ok(_) => Self::read(&sif::config()[..]),

@@ -42,8 +42,8 @@ impl Digest {
     }
 }
 
-/// Returns a reader that fails at the end of `from` if the data does not match `digest`. The caller must
-/// therefore read to the end.
+/// Wraps a reader so that its data is checked against `digest`. A mismatch is reported as a read error at the
+/// end of the stream, so the caller must read to the end.
 pub(super) fn verified<'a>(from: impl Read + 'a, digest: Option<&'a Digest>) -> Box<dyn Read + 'a> {
     match digest {
         Some(Digest::Sha256(expected)) => Box::new(Verifier { from, hasher: Sha256::default(), expected }),

@@ -27,8 +27,11 @@ const DEPTH_MAX: usize = 1024;
 /// The maximum number of attempts to resolve a path. `openat2` fails with EAGAIN if a link contains `..` and
 /// any process on the machine renames or mounts something during the lookup.
 const LOOKUPS_MAX: usize = 1000;
-/// The name prefix of a whiteout: an entry `.wh.NAME` deletes `NAME` from the lower layers. An entry named
-/// `OPAQUE` deletes everything that lower layers put in the same directory.
+/// The file name prefix of a whiteout, which is a layer's marker for a deleted file. An entry `.wh.NAME`
+/// deletes `NAME` from the lower layers.
+///
+/// The constant `OPAQUE` is the name of a special whiteout. It deletes everything that lower layers put in
+/// its directory.
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 
@@ -192,7 +195,7 @@ impl LayerWriter {
             if deleted.is_empty() || [".", ".."].iter().any(|dots| deleted == *dots) {
                 return Err(io::Error::other("a layer has a whiteout entry with an invalid name"));
             }
-            // Do not remove a replacement that this layer has already created.
+            // A whiteout deletes only files of lower layers. Keep the file if the current layer created it.
             let is_own = self.created.contains(&at.join(deleted));
             return if is_own { Ok(()) } else { remove(self.dir(at)?, deleted, 0) };
         }

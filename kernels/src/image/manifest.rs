@@ -75,7 +75,8 @@ struct Platform {
 }
 
 impl Manifest {
-    /// Returns `None` if the archive has no manifest, as in the output of `docker export`.
+    /// Reads the image's manifest. Returns `None` if the archive has none, as in the output of `docker
+    /// export`.
     pub(super) fn read(archive: &Archive<'_>) -> io::Result<Option<Self>> {
         if archive.is_layout_dir() {
             Self::read_oci(archive).map(Some)
@@ -128,7 +129,8 @@ impl Manifest {
     }
 }
 
-/// Selects the one entry of an index that this machine can run.
+/// Picks the image for this machine's platform from the entries of an OCI index. Exactly one image must
+/// match.
 fn select_platform(mut entries: Vec<Descriptor>) -> io::Result<Digest> {
     let architecture = host_architecture();
     let is_host =

@@ -29,7 +29,7 @@ pub(crate) use config::ImageConfig;
 /// same layout.
 pub(crate) const ROOT: &str = "rootfs";
 pub(crate) const CONFIG: &str = "config.json";
-/// The entry point of an OCI layout.
+/// The top-level index file of an image in the OCI layout format.
 pub(crate) const OCI_INDEX: &str = "index.json";
 /// The buffer size for reading a layer.
 const READ_BYTES: usize = 1 << 20;
@@ -97,7 +97,7 @@ fn extract_layers(source: &File, archive: &Archive<'_>, root: &Path) -> io::Resu
     Ok(config)
 }
 
-/// Builds an error that names the file of the image in which it occurred.
+/// Builds an error whose message starts with the name of the affected file.
 fn in_file(name: &str, why: impl std::fmt::Display) -> io::Error {
     io::Error::other(format!("{name}: {why}"))
 }

@@ -14,8 +14,8 @@ const HEADER_BYTES: usize = 128;
 const DESCRIPTOR_BYTES: usize = 585;
 /// The maximum number of object descriptors that are examined. Apptainer allocates 48.
 const DESCRIPTORS_MAX: u64 = 4096;
-/// The object type of a filesystem partition. The root partition also has the format `SQUASH` and the role
-/// `PRIMARY`.
+/// The SIF object type that marks a filesystem partition. The next two constants identify the root partition:
+/// its format is SquashFS, and its role is primary.
 const PARTITION: u64 = 0x4004;
 const SQUASH: u64 = 1;
 const PRIMARY: u64 = 2;

@@ -227,8 +227,10 @@ impl SquashFs<'_> {
         self.file.read_exact_at(&mut bytes, self.begin.saturating_add(at)).map(|()| bytes)
     }
 
-    /// Reads the block at offset `at`, which must decompress to between 1 and `max` bytes. `plain` is the bit
-    /// in `size` that marks it as uncompressed. Returns the data and the next block's offset.
+    /// Reads and decompresses the block at offset `at`. Returns the data and the offset of the next block.
+    ///
+    /// `size` is the block's raw size field. `plain` is the mask of the "uncompressed" flag within that
+    /// field. Fails if the data is empty or longer than `max` bytes.
     fn block(&self, at: u64, (size, plain): (u64, u64), max: u64) -> io::Result<(Vec<u8>, u64)> {
         let len = size & !plain;
         if len > max {
@@ -279,8 +281,8 @@ impl Read for MetadataReader<'_> {
 }
 
 impl SquashFileReader<'_> {
-    /// Reads the file's next block or tail fragment. `len` is the expected length, which is needed for sparse
-    /// blocks.
+    /// Reads the next block of the file's data. The last block may come from a fragment, which holds the
+    /// tails of several files. If the block is a hole, returns `len` zero bytes.
     fn next_block(&mut self, len: usize) -> io::Result<Vec<u8>> {
         let (squash, (index, at)) = (self.sizes.of, self.fragment);
         if self.left < squash.block_bytes && index != NO_FRAGMENT {

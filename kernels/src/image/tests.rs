@@ -203,7 +203,8 @@ fn nothing_is_written_outside() {
     fs::create_dir(&outside).expect("directory");
     symlink(&outside, &linked).expect("link");
     let target = outside.to_str().expect("text");
-    // The image contains a directory with the same path, so the links also resolve inside it.
+    // The layers contain links to a host directory outside the image. They also create a directory with the
+    // same path inside the image. Writes through the links must end up in that inner directory.
     let (up, inner) = ("../".repeat(6) + target, &target[1..]);
     for target in [target, &up] {
         let layers = [

@@ -24,8 +24,9 @@ const PREFIX: &str = "kos-jobs-";
 /// The number of name suffixes to try for the launcher's cgroup. The name contains the launcher's PID, but
 /// needs a suffix because launchers in other containers may have the same PID.
 const NAMES_MAX: u32 = 1000;
-/// The name of the child cgroup into which the systemd service's processes are moved. The service's cgroup
-/// must contain no processes before it can enable controllers for its children.
+/// The name of a child cgroup within the cgroup of the systemd service. The service's processes are moved
+/// into this child. That empties the service's cgroup, which is required before it can enable controllers for
+/// its children.
 const SERVICE: &str = "kosfs";
 /// The extended attributes with which systemd marks a cgroup as delegated to a service.
 const DELEGATE_XATTRS: [&str; 2] = ["trusted.delegate", "user.delegate"];
@@ -80,9 +81,11 @@ impl LauncherCgroups {
             if own.iter().any(|dir: &CgroupDir| dir.is_unified) {
                 break;
             }
-            // First try the cgroup that systemd has delegated, or else the current cgroup. The current cgroup
-            // may be unable to provide controllers: in v2, only the root cgroup can enable them for children
-            // while it contains processes. The root is therefore the fallback.
+            // Choose the parent of the launcher's cgroup, in this order:
+            // - The cgroup that systemd has delegated to this service.
+            // - This process's current cgroup, if it provides the needed controllers. In v2 it may not,
+            //   because a cgroup that contains processes cannot enable controllers for its children.
+            // - The root cgroup, which is exempt from that rule.
             let service = hierarchy.delegated_cgroup();
             let first = hierarchy.create_launcher_cgroup(service.as_deref().unwrap_or(&hierarchy.group)).ok();
             if first.as_ref().is_some_and(|dir| service.is_some() || dir.controllers.len() >= wanted) {
@@ -117,8 +120,8 @@ impl LauncherCgroups {
         for own in &self.dirs {
             let dir = CgroupDir { path: own.path.join(&name), ..own.clone() };
             let settings = dir.settings(task);
-            // Skip v1 hierarchies that have no limit to enforce, except for the memory controller, which also
-            // reports peak usage.
+            // Skip a v1 hierarchy if the task sets no limit in it. The memory hierarchy is never skipped,
+            // because it also measures peak usage.
             if settings.is_empty() && !dir.is_unified && !dir.controllers.contains(&"memory") {
                 continue;
             }
@@ -186,9 +189,11 @@ impl Hierarchy {
         Some(Self { group: mount.join(below), mount, is_unified, controllers })
     }
 
-    /// Returns the cgroup that systemd has delegated to this process's service, if any. Creating jobs under
-    /// it makes the service's limits apply to them too. The service's processes are moved to a leaf, so that
-    /// controllers can be enabled.
+    /// Returns the cgroup that systemd has delegated to this process's service, if any. Jobs are created
+    /// under that cgroup, so that the service's limits also apply to them.
+    ///
+    /// As a side effect, this moves the service's processes into a child cgroup. Controllers cannot be
+    /// enabled while the delegated cgroup itself contains processes.
     fn delegated_cgroup(&self) -> Option<PathBuf> {
         let is_delegated = |group: &Path| {
             group != self.mount
@@ -200,7 +205,7 @@ impl Hierarchy {
         moved.ok().map(|()| group.to_owned())
     }
 
-    /// Creates this launcher's cgroup under `at`, and enables the available controllers.
+    /// Creates this launcher's cgroup in the parent directory `at`, and enables the available controllers.
     fn create_launcher_cgroup(&self, at: &Path) -> io::Result<CgroupDir> {
         remove_stale(at)?;
         let (path, locked) = claim(at)?;
@@ -216,9 +221,9 @@ impl Hierarchy {
                 if set_controller(&path, '+').is_ok() {
                     controllers.push(control);
                 } else if !enabled.split_whitespace().any(|other| other == control) {
-                    // Disable the controller in the parent cgroup again. Linux allows some controllers to be
-                    // enabled in a cgroup that contains processes, but then no process can enter that
-                    // cgroup's children.
+                    // The controller is unusable in the new cgroup, so undo enabling it in the parent.
+                    // Leaving it enabled could do harm. If the parent contains processes, Linux would then
+                    // let no process enter the parent's child cgroups.
                     set_controller(at, '-')?;
                 }
             }
@@ -349,7 +354,7 @@ fn move_to_leaf(group: &Path) -> io::Result<()> {
     Err(io::Error::other(format!("{}: its processes cannot be moved", group.display())))
 }
 
-/// Creates and locks a uniquely named cgroup under `at`.
+/// Creates and locks a uniquely named cgroup in the parent directory `at`.
 fn claim(at: &Path) -> io::Result<(PathBuf, File)> {
     let pid = std::process::id();
     for nth in 0..NAMES_MAX {
@@ -378,7 +383,7 @@ fn lock(group: &Path) -> Option<File> {
     flock(&group, FlockOperation::NonBlockingLockExclusive).ok().map(|()| group)
 }
 
-/// Removes the cgroups under `at` whose launchers are no longer running.
+/// Removes the cgroups that dead launchers have left in the directory `at`.
 fn remove_stale(at: &Path) -> io::Result<()> {
     for entry in fs::read_dir(at)? {
         let entry = entry?;

@@ -22,8 +22,9 @@ const BYTES_MAX: u64 = 1 << 20;
 
 /// Bind-mounts the task's own `/etc/hosts`, if it needs one.
 pub(super) fn install(task: &Task) -> io::Result<()> {
-    // A task sees its image's `/etc/hosts` only if it has no network access. Otherwise the machine's
-    // `/etc/hosts` has already been mounted over it.
+    // Determine whether the current `/etc/hosts` comes from the container image. It does only if the task has
+    // no network access. For a task with network access, the machine's file has already been mounted over the
+    // image's.
     let is_from_image = task.image.is_some() && !task.network;
     if (task.hosts.is_empty() && !is_from_image) || !Path::new(HOSTS).is_file() {
         return Ok(());
@@ -50,7 +51,8 @@ fn names(line: &str) -> impl Iterator<Item = &str> {
     line.split('#').next().unwrap_or_default().split_whitespace().skip(1)
 }
 
-/// Returns a hosts file in which the lines in `ranks` replace the known entries for the same names.
+/// Adds the machines of a distributed job to a hosts file, and returns the new contents. `known` is the
+/// existing file, and `ranks` holds the lines to add. Existing lines for the same host names are dropped.
 fn with_ranks(known: &str, ranks: &[String]) -> String {
     let own: BTreeSet<&str> = ranks.iter().map(String::as_str).collect();
     let replaced: BTreeSet<&str> = own.iter().copied().flat_map(names).collect();

@@ -19,13 +19,15 @@ use super::{SandboxConfig, die_with_launcher, exit_child, fork, with_context};
 use crate::image::{CONFIG, ImageConfig, OCI_INDEX, ROOT, unpack};
 use crate::{Task, home, program};
 
-/// The cache of unpacked images, relative to the user's home. Each entry is named after the inode number and
-/// ctime of the image's archive, or of `index.json` for an OCI layout directory.
+/// The directory that caches unpacked images, relative to the user's home. Each entry's name consists of the
+/// inode number and ctime of the image's archive. If the image is an OCI layout directory, its `index.json`
+/// is used in place of the archive.
 const UNPACKED: &str = ".cache/kosfs-images";
 /// How long to wait for another job that is unpacking the same archive.
 const UNPACK_LOCK_TIMEOUT: Duration = Duration::from_secs(3600);
 const LOCK_POLL: Duration = Duration::from_millis(100);
-/// The address space limit of the unpacking process. It must fit the file names of a large image.
+/// The address space limit of the process that unpacks an image. It must be large enough to hold all file
+/// names of a large image in memory.
 const MEM_BYTES: u64 = 2 << 30;
 
 pub(super) struct OpenedImage {
@@ -133,8 +135,8 @@ fn unpack_in_child(
     }
 }
 
-/// Unpacks an archive into `dir` unless that directory exists. A lock on `version` serializes concurrent
-/// jobs, including jobs on other machines.
+/// Unpacks an image into `dir`, unless that directory exists. `version` is the image's archive or index file.
+/// It is locked, so that only one job on any machine unpacks the image at a time.
 fn unpack_once(source: &File, version: &File, dir: &Path) -> io::Result<()> {
     let began = Instant::now();
     loop {

@@ -16,7 +16,8 @@ use crate::program;
 /// The signal with which the launcher asks init to suspend the job. `THAW` resumes it.
 pub(super) const FREEZE: Signal = Signal::USR1;
 pub(super) const THAW: Signal = Signal::USR2;
-/// Asks init to signal the job's program. The signal number to forward is sent as the value of sigqueue(3).
+/// The signal that asks init to send another signal to the job's program. The number of that other signal is
+/// passed as the sigqueue(3) value.
 const FORWARD: Signal = Signal::HUP;
 const SIGNALS: [Signal; 5] = [Signal::TERM, FREEZE, THAW, FORWARD, Signal::CHILD];
 

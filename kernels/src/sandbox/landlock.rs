@@ -83,15 +83,17 @@ impl LandlockRuleset {
         let rules = Self::new()?;
         // The machine's files stay readable, except for `/dev` and the paths collected in this list.
         let mut denied = Vec::new();
-        // Deny the node's data directories if nothing else protects them. The full sandbox already hides
-        // them, and file permissions keep out users other than the launcher's.
+        // Deny the node's data directories if the task runs in the light sandbox as the launcher's user. No
+        // other task can reach them anyway: the full sandbox hides them, and file permissions keep out other
+        // users.
         if !is_full && runs_as_launcher_user(task) {
             denied.extend(sandbox_config.hidden.iter().cloned());
         }
         if task.has_path_restrictions() {
             denied.extend([sandbox_config.mount.clone(), mounts::KOS.into()]);
-            // Deny all other kosfs mounts too, unless the task runs in an image. The image's files are bind
-            // mounts from kosfs that must stay readable, and such a task sees no other kosfs mounts.
+            // Deny all other kosfs mounts too. Skip this for a task in a container image. The only other
+            // kosfs mounts that such a task sees are the bind-mounted files of its image, which must stay
+            // readable.
             if task.image.is_none() {
                 denied.extend(mounts::kosfs_mount_points()?);
             }
@@ -116,11 +118,12 @@ impl LandlockRuleset {
             with_context(&path.display().to_string(), rules.allow_file_or_dir(&at, rights))?;
         }
         if !task.gpus.is_empty() {
-            // Let GPU tasks write to `/proc`, because `cuInit` must open `/proc/self/task/TID/comm` with
-            // `O_TRUNC`. A rule for `/proc/self/task` alone does not cover child processes.
+            // Let GPU tasks write to all of `/proc`, because `cuInit` must open `/proc/self/task/TID/comm`
+            // with `O_TRUNC`. Allowing only `/proc/self/task` would not work for the task's child processes.
             //
-            // Root still gets only that narrower rule in the light sandbox, where it could otherwise change
-            // system settings. The full sandbox mounts those settings read-only.
+            // The exception is a task that runs as root in the light sandbox. It may write only to
+            // `/proc/self/task`, because it could otherwise change system settings. In the full sandbox,
+            // those settings are mounted read-only.
             let own = if task.uid == 0 && !is_full { "/proc/self/task" } else { "/proc" };
             rules.allow(own.as_ref(), READ | WRITE | TRUNCATE)?;
         }
@@ -167,8 +170,11 @@ impl LandlockRuleset {
         )
     }
 
-    /// Grants rights on a directory or a file, by trying the directory rights first. Checking the type with
-    /// `stat` could block on a stalled filesystem that the job does not need.
+    /// Grants rights on an open directory or file. It first tries to grant all of the rights. If that fails,
+    /// it grants only the rights that apply to files.
+    ///
+    /// This avoids calling `stat` to learn the type, which could block on a stalled filesystem that the job
+    /// does not even need.
     fn allow_file_or_dir(&self, at: &OwnedFd, rights: u64) -> io::Result<()> {
         self.allow_at(at, rights & self.all).or_else(|_| self.allow_at(at, rights & self.all & FILE_RIGHTS))
     }
@@ -183,8 +189,10 @@ impl LandlockRuleset {
         if added == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
-    /// Grants `rights` beneath `path`, except on the denied paths. Landlock has no deny rules, so each
-    /// sibling of a denied path is allowed individually, and siblings created later stay inaccessible.
+    /// Grants `rights` on everything under `path`, except for the denied paths.
+    ///
+    /// Landlock has no deny rules. To exclude a path, this therefore allows each of its siblings
+    /// individually. Siblings that are created later stay inaccessible.
     fn allow_except(&self, path: &Path, denied: &[PathBuf], rights: u64) -> io::Result<()> {
         if denied.iter().any(|denied| denied == path) {
             return Ok(());
@@ -195,8 +203,8 @@ impl LandlockRuleset {
         }
         for entry in fs::read_dir(path)? {
             let entry = entry?;
-            // Skip symbolic links, which may point to a denied path. A permitted target is allowed under its
-            // own path.
+            // Skip symbolic links, because they may point to a denied path. A link to an allowed path still
+            // works, because the target has its own rule.
             if !entry.file_type()?.is_symlink() {
                 self.allow_except(&entry.path(), denied, rights)?;
             }

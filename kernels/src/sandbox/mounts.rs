@@ -139,8 +139,8 @@ pub(super) fn covered() -> Vec<&'static str> {
     SCRATCH.into_iter().chain([RUN_DIR]).filter(|dir| Path::new(dir).exists()).collect()
 }
 
-/// Clones the mounts that must remain accessible after the tree has been made read-only and directories have
-/// been hidden.
+/// Clones the mounts that the job must still be able to use. The caller then makes the machine's filesystems
+/// read-only, hides some directories, and attaches these clones on top.
 fn preserved_mounts(
     sandbox_config: &SandboxConfig,
     task: Option<&Task>,
@@ -155,9 +155,9 @@ fn preserved_mounts(
     }
     match task.filter(|task| task.has_path_restrictions() && is_covered(&sandbox_config.mount)) {
         None => preserved.push(take(&sandbox_config.mount, true)?),
-        // Bind-mount only the paths in `reads` and `writes`, instead of all of kosfs. Landlock cannot protect
-        // the other paths here, because kosfs is mounted under a directory such as `/tmp`, to which the job
-        // has full access.
+        // Bind-mount only the paths in the task's `reads` and `writes`, instead of all of kosfs. In this case
+        // kosfs is mounted under a directory such as `/tmp`. Landlock gives the job full access to everything
+        // under that directory, so it cannot protect the rest of kosfs.
         Some(task) => {
             let reads = task.reads.iter().map(|path| (path, false));
             for (path, is_writable) in reads.chain(task.writes.iter().map(|path| (path, true))) {
@@ -212,7 +212,7 @@ struct DetachedMount {
 }
 
 impl DetachedMount {
-    /// Clones `path`, to be attached at `shown`.
+    /// Creates a detached bind mount of `path`. `shown` is the path at which the job will see it.
     fn clone_from_path(shown: &Path, path: &Path, is_writable: bool) -> io::Result<Self> {
         let at = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         Self::clone_from_fd(shown.to_owned(), &with_context(&path.display().to_string(), at)?, is_writable)
@@ -252,8 +252,8 @@ impl DetachedMount {
         if self.is_writable {
             return Ok(());
         }
-        // A remount replaces all flags, and unprivileged users may not clear `nosuid`, `nodev` or `noexec`,
-        // so repeat those flags.
+        // Include `nosuid` and `nodev`, and `noexec` if the mount has it. A remount clears every flag that it
+        // omits, and an unprivileged user may not clear these three.
         let mut flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
         if with_context(&name, fstatvfs(&self.tree))?.f_flag.contains(StatVfsMountFlags::NOEXEC) {
             flags |= MountFlags::NOEXEC;

@@ -1,7 +1,8 @@
 //! Connects to a service instance that runs in its own network namespace.
 //!
-//! Entering that namespace would require root. Instead, a helper process stays inside it and passes new TCP
-//! sockets out over a Unix socket, but only to processes of the launcher's user.
+//! Entering that namespace would require root. Instead, a helper process inside the namespace creates TCP
+//! sockets and passes them out over a Unix socket. The helper serves only processes that run as the
+//! launcher's user.
 #![expect(unsafe_code, reason = "the safe wrapper cannot represent a peer outside this PID namespace")]
 
 use std::io::{self, IoSlice, IoSliceMut};

@@ -1,7 +1,8 @@
 //! Makes a container image the root filesystem of a sandbox, without modifying the image.
 //!
-//! The new root is a tmpfs into which the image's entries are bind-mounted. If the image lacks a mount point
-//! that the sandbox needs, the directories above that point are recreated in the tmpfs in the same way.
+//! The new root is a tmpfs, and the image's top-level entries are bind-mounted into it. The sandbox may need
+//! a mount point that the image lacks. Each directory on the path to that mount point is then created in the
+//! tmpfs, and the image's entries in it are bind-mounted one by one.
 
 use std::ffi::OsStr;
 use std::io;
@@ -29,7 +30,8 @@ pub(super) type MountTarget<'a> = (&'a Path, FileType);
 /// Pivots this process's root to the image, and ensures that the given mount points exist.
 pub(super) fn pivot_to_image(image: &OwnedFd, task: &Task, targets: &[MountTarget<'_>]) -> io::Result<()> {
     let new = Path::new(SCRATCH[0]);
-    // The submitter owns and populates the new root, so that the image's file permissions apply.
+    // Make the job's submitter the owner of the new root. The root is filled with the submitter's
+    // permissions, so that the image's file permissions are enforced.
     mount_tmpfs(new, &format!("mode=755,size=16m,uid={},gid={}", task.uid, task.gid))?;
     let targets: Vec<_> =
         targets.iter().map(|&(path, kind)| (path.strip_prefix("/").unwrap_or(path), kind)).collect();
@@ -54,7 +56,8 @@ fn populate(from: &OwnedFd, to: &OwnedFd, targets: &[MountTarget<'_>]) -> io::Re
         }
         let at: Vec<_> = targets.iter().filter_map(|target| below(target, name)).collect();
         let added = match FileType::from_raw_mode(statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode) {
-            // This entry is itself a mount point, which is created after the loop.
+            // Skip this entry, because the sandbox needs its path as a mount point. Mount points are created
+            // after the loop.
             _ if at.iter().any(|(path, _)| path.as_os_str().is_empty()) => Ok(()),
             FileType::Directory if at.iter().all(|target| has_target(from, name, target)) => {
                 mkdirat(to, name, Mode::from_raw_mode(0o755))?;
@@ -71,7 +74,8 @@ fn populate(from: &OwnedFd, to: &OwnedFd, targets: &[MountTarget<'_>]) -> io::Re
     targets.iter().try_for_each(|target| create_target(to, target))
 }
 
-/// Returns the mount point relative to the entry `name`, or `None` if it is not at or below that entry.
+/// Strips the leading component `name` from a mount point's path. Returns `None` if the path does not start
+/// with that component.
 fn below<'a>(&(path, kind): &MountTarget<'a>, name: &OsStr) -> Option<MountTarget<'a>> {
     Some((path.strip_prefix(name).ok()?, kind))
 }

@@ -40,14 +40,15 @@ pub(super) fn kill(leader: Pid) {
     }
 }
 
-/// Kills all remaining processes of the session, and waits for its leader to exit. `leaders` is the number of
-/// other children that the launcher is expected to have.
+/// Kills all remaining processes of the session, and waits for the session leader to exit. `leaders` is the
+/// number of the launcher's other sandboxes, each of which is one child process of the launcher.
 pub(super) fn kill_remaining(leader: Pid, leaders: usize) -> io::Result<()> {
     // Ignore errors, because the process group may no longer exist.
     let _ = kill_process_group(leader, Signal::KILL);
     waitid(WaitId::Pid(leader), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
-    // Any surviving processes have been reparented to the launcher. If it has no extra children, skip the
-    // scan of `/proc`, which takes longer than most jobs.
+    // If any of the job's processes survived, the launcher has adopted them. If the launcher has only one
+    // child per sandbox, nothing survived. In that case skip the scan of `/proc`, which takes longer than
+    // most jobs.
     let children = fs::read_to_string("/proc/thread-self/children");
     if children.is_ok_and(|children| children.split_whitespace().count() <= leaders + 1) {
         return Ok(());

@@ -15,8 +15,8 @@ use crate::{Sandbox, Task};
 /// The maximum number of sandboxes that are prepared in advance. At most `SPARES_PER_KIND` of them have the
 /// same settings.
 ///
-/// Preparing them saves time because Linux waits for all CPUs when a process enters a cgroup. That wait is
-/// longer than many jobs.
+/// Sandboxes are prepared in advance because moving a process into a cgroup is slow. Linux must synchronize
+/// with all CPUs, which takes longer than many jobs run.
 pub(super) const SPARES_MAX: usize = 8;
 pub(super) const SPARES_PER_KIND: usize = 2;
 
@@ -34,9 +34,10 @@ pub(super) struct SpareKind {
 }
 
 impl SpareKind {
-    /// Returns the task's sandbox settings, or `None` if its sandbox cannot be prepared in advance. For
-    /// example, a task with `reads`, `writes` or network access needs mounts of files that may change before
-    /// the task starts.
+    /// Returns the task's sandbox settings, or `None` if its sandbox cannot be prepared in advance.
+    ///
+    /// For example, it returns `None` if the task sets `reads` or `writes`, or has network access. Such a
+    /// sandbox bind-mounts specific files, and those files could change before the task starts.
     pub(super) fn of(task: &Task, sandbox_config: &SandboxConfig) -> Option<Self> {
         let Task { uid, cpu_milli, mem_bytes, pids, .. } = *task;
         let is_plain = task.image.is_none() && task.service.is_none();

@@ -13,8 +13,8 @@ use crate::Task;
 /// and directories.
 const CONFINE: &str = "user.kos.confine";
 
-/// Makes the mount reject changes from this mount namespace, except under the task's own directory and its
-/// `writes`.
+/// Tells the kosfs mount to let the task change only its own directory and the paths in its `writes` setting.
+/// The restriction applies to all processes in the current mount namespace.
 pub(super) fn restrict(sandbox_config: &SandboxConfig, task: &Task) -> io::Result<()> {
     if !mounts::kosfs_mount_points()?.contains(&sandbox_config.mount) {
         return Ok(());

@@ -40,7 +40,8 @@ fn texts(at: *const *const c_char, count: c_int) -> Vec<String> {
     all.iter().copied().map(text).collect()
 }
 
-/// Runs the body of the API function `function`, unless the test injects a failure for this call.
+/// Runs `work` as the body of an NVRTC call, unless the test injects a failure. `function` is the call's
+/// name.
 fn api_call(function: &str, work: impl FnOnce() -> nvrtcResult) -> nvrtcResult {
     if should_fail(function) { NVRTC_ERROR_INTERNAL_ERROR } else { work() }
 }

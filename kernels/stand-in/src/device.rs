@@ -75,8 +75,8 @@ impl SimulatedGpu {
         if is_own { Some(libc::PROT_READ | libc::PROT_WRITE) } else { self.shared.protection(at, bytes) }
     }
 
-    /// Validates a copy. `inside` says whether the source and the destination are each expected to be GPU
-    /// memory.
+    /// Validates the address ranges of a copy. `inside[0]` is true if the source should be GPU memory, and
+    /// `inside[1]` if the destination should be.
     pub(crate) fn check(&self, (from, to): (usize, usize), inside: [bool; 2], bytes: usize) -> CUresult {
         let (from, to) = (self.protection(from, bytes), self.protection(to, bytes));
         let lets = |rights: Option<c_int>, right| rights.is_none_or(|rights| rights & right != 0);

@@ -14,11 +14,12 @@ use crate::{put, setting, should_fail};
 
 pub(crate) const NAME: &CStr = c"a stand-in for tests, which is no GPU";
 const FREE_BYTES: usize = 1 << 30;
-/// The size reported for every global variable, because `dlsym` provides none. The only variable that is
-/// looked up is `kos_part`, which holds two `uint3` values.
+/// The size that is reported for every global variable. It is fixed because `dlsym` does not return a
+/// symbol's size. The only variable that is ever looked up is `kos_part`, which holds two `uint3` values.
 const VARIABLE_BYTES: usize = 24;
 
-/// Runs the body of the API function `function`, unless the test injects a failure or simulates a lost GPU.
+/// Runs `work` as the body of a driver call, unless the test injects a failure or simulates a lost GPU.
+/// `function` is the call's name.
 pub(crate) fn api_call(function: &str, work: impl FnOnce(&mut SimulatedGpu) -> CUresult) -> CUresult {
     if setting::<PathBuf>("lost").is_some_and(|file| file.exists()) {
         return CUDA_ERROR_NO_DEVICE;
@@ -38,8 +39,8 @@ pub(crate) fn free_bytes() -> usize {
     setting("free").unwrap_or(FREE_BYTES)
 }
 
-/// Queues a copy on `stream`, or performs it immediately if there is no stream. `inside` says whether the
-/// source and the destination are each GPU memory.
+/// Queues a copy on `stream`, or performs it immediately if there is no stream. `inside[0]` is true if the
+/// source is GPU memory, and `inside[1]` if the destination is.
 fn copy(
     function: &str,
     stream: Option<*mut c_void>,
@@ -71,7 +72,8 @@ fn stream_index(stream: *mut c_void) -> usize {
 
 #[unsafe(no_mangle)]
 extern "C" fn cuInit(_flags: c_uint) -> CUresult {
-    // Fail if the thread's name cannot be opened for writing, as NVIDIA's driver does from version 570 on.
+    // Fail if `/proc/thread-self/comm` cannot be opened for writing. NVIDIA's driver fails in the same case,
+    // from version 570 on.
     if std::fs::File::create("/proc/thread-self/comm").is_err() {
         return CUDA_ERROR_OPERATING_SYSTEM;
     }

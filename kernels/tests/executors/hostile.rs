@@ -65,8 +65,8 @@ pub(crate) fn foreign_and_unlisted_files_are_denied(fixture: &ExecutorFixture) {
     }
 }
 
-/// A path in `reads` must not give access outside the mount, directly or through a link, or to a directory
-/// that the user cannot search.
+/// A job must not gain extra access by listing a path in `reads`. The test tries a path outside the mount, a
+/// link that leads outside, and a directory that the user cannot search.
 pub(crate) fn listed_paths_must_be_accessible_and_on_mount(fixture: &ExecutorFixture) {
     let state = fixture.dirs().state();
     let link = fixture.mount_path("way-out");

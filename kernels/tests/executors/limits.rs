@@ -97,8 +97,9 @@ pub(crate) fn gpu_task_can_name_threads_but_not_change_settings(fixture: &Execut
         true >> /proc/sys/kernel/shmmax || echo protected";
     let gpu = Gpu { minor: 100, uuid: "GPU-100".to_owned(), model: "none".to_owned(), mem_bytes: 0 };
     for uid in [crate::fixture::USER, 0] {
-        // Run a task without a GPU first, which makes the launcher prepare spare sandboxes. Root's GPU task
-        // must not use those sandboxes, because they lack the read-only mounts in `/proc`.
+        // Run a task without a GPU first, so that the launcher prepares sandboxes for later tasks. Those
+        // sandboxes do not mount the system settings in `/proc` read-only. A GPU task that runs as root must
+        // therefore not get one of them.
         for (gpu_count, expected) in [(0, "protected\n"), (1, "named\nprotected\n")] {
             let task = Task { uid, gpu_count, gpus: vec![gpu.clone()], ..fixture.script(script) };
             assert_eq!(fixture.output(&task), expected, "user {uid}");

@@ -63,8 +63,8 @@ mod rootless {
 
 /// Returns the launcher's PID. Its children are the running jobs and the spare sandboxes.
 fn launcher(fixture: &ExecutorFixture) -> Pid {
-    // This tag is unique to the launcher's command line. Its forked children share the tag, so pick the
-    // oldest match.
+    // Find the launcher by a tag in its command line. Its forked children have the same command line, so pick
+    // the oldest match.
     let tag = launcher_tag(fixture.dirs()).display().to_string();
     let found = Command::new("pgrep").args(["--oldest", "--full", &tag]).output().expect("pgrep");
     let pid = String::from_utf8_lossy(&found.stdout).trim().parse().expect("the launcher");
@@ -79,8 +79,8 @@ fn children(parent: Pid) -> Vec<Pid> {
         .collect()
 }
 
-/// Runs tasks until the launcher has spare sandboxes, and returns their PIDs. Retries are needed because any
-/// concurrent mount discards the spares.
+/// Runs tasks until the launcher has prepared spare sandboxes, and returns their PIDs. One task may not be
+/// enough, because the launcher discards its spares whenever another test mounts a filesystem.
 fn wait_for_spares(fixture: &ExecutorFixture, launcher: Pid) -> Vec<Pid> {
     let mut spares = Vec::new();
     wait_for("spare sandboxes", || {

@@ -84,7 +84,8 @@ impl Layout {
     }
 }
 
-/// Decompresses a chunk whose original length is `plain_len`, and fills `out` from its offset `from`.
+/// Decompresses a chunk and copies part of the result to `out`. `plain_len` is the chunk's uncompressed
+/// length. `from` is the offset in the uncompressed data at which the copy starts.
 fn unpack(packed: &[u8], plain_len: usize, from: usize, out: &mut [u8]) -> Result<()> {
     let mut whole = Vec::new();
     if packed.len() == plain_len {
@@ -108,8 +109,8 @@ fn unpack(packed: &[u8], plain_len: usize, from: usize, out: &mut [u8]) -> Resul
     Ok(())
 }
 
-/// Whether compressing `plain` bytes to `packed` bytes saves at least 1/16, which justifies decompressing on
-/// every read.
+/// Whether compression saves at least 1/16 of the size. A smaller saving is not worth decompressing on every
+/// read. `packed` is the compressed length, and `plain` is the original length.
 const fn is_worthwhile(packed: usize, plain: usize) -> bool {
     plain > 0 && packed <= plain - plain.div_ceil(16)
 }

@@ -239,8 +239,9 @@ pub fn decode_table(header: &ShardHeader, bytes: &[u8]) -> Result<Vec<u32>> {
     Ok(entries[..payload_len / BLOCK_BYTES].iter().map(|&e| u32::from_le_bytes(e)).collect())
 }
 
-/// Whether `payload_part`, which starts at block `first_block` of the payload, matches the checksums in
-/// `table`. Returns false if it is empty or does not consist of whole blocks.
+/// Whether a part of a shard's payload matches its block checksums. `table` holds the checksums of the whole
+/// payload, and `first_block` is the index of the part's first block. Returns false if the part is empty or
+/// does not consist of whole blocks.
 #[must_use]
 pub fn verify_blocks(payload_part: &[u8], first_block: usize, table: &[u32]) -> bool {
     let blocks = payload_part.len() / BLOCK_BYTES;

@@ -11,8 +11,8 @@ use reed_solomon_erasure::galois_8::ReedSolomon;
 use crate::compress::{self, Layout};
 use crate::shard::{HEADER_BYTES, PayloadChecksums};
 
-/// The number of bytes of each shard that are encoded in one step, called a *column*. A column must fit in
-/// the CPU cache, because encoding reads and rewrites the parity once for every data shard.
+/// Shards are encoded in steps, and each step handles this many bytes of every shard. A step's data must fit
+/// in the CPU cache, because encoding reads and rewrites the parity once for every data shard.
 const COLUMN_BYTES: usize = 64 << 10;
 
 /// The largest numbers of data and parity shards that a [`Geometry`] allows.
@@ -93,9 +93,10 @@ pub fn encode(geometry: Geometry, data: &[u8]) -> Result<Vec<Vec<u8>>> {
     Ok(shards.into_iter().map(<[u8]>::to_vec).collect())
 }
 
-/// Encodes a stripe into shards that are ready to store, each with its header and checksum table.
+/// Encodes a stripe into shards that are ready to store, each with its header and checksum table. `coded` is
+/// the stripe's data after optional compression.
 ///
-/// Full data shards borrow from `coded`. The parity shards and the padded data shards are built in the
+/// A data shard that needs no padding borrows directly from `coded`. All other shards are built in the
 /// scratch buffer, whose contents are overwritten.
 ///
 /// # Errors
@@ -129,9 +130,11 @@ pub struct FramedShard<'a> {
     pub table: Vec<u8>,
 }
 
-/// Returns the payloads of all shards. Full data shards borrow from `data`, and the others are built in
-/// `scratch`. The shards are encoded in slices of `COLUMN_BYTES`, and `each` is called with the shard index
-/// and the bytes of every finished slice.
+/// Encodes a stripe and returns the payloads of all its shards. A data shard that needs no padding borrows
+/// directly from `data`. All other shards are built in `scratch`.
+///
+/// Encoding proceeds in slices of `COLUMN_BYTES`. Every finished slice is passed to the callback `each`,
+/// along with its shard's index.
 fn encode_by_columns<'a>(
     geometry: Geometry,
     data: &'a [u8],
@@ -168,12 +171,15 @@ fn encode_by_columns<'a>(
     Ok(shards)
 }
 
-/// Reconstructs every missing element of `shards`, which is in index order. The present shards are trusted,
-/// so verify them first.
+/// Reconstructs the missing shards of a stripe in place. `shards` is ordered by shard index, with `None` for
+/// a missing shard. The caller must verify the other shards first, because this function trusts them.
 ///
 /// # Errors
-/// `Io` if fewer than k shards are present; `Invalid` unless `shards` has n elements and the present ones
-/// have the same non-zero length. After an error, `shards` is unchanged.
+/// - `Io` if fewer than k shards are present.
+/// - `Invalid` if `shards` does not have k + m elements, or if the present shards are empty or differ in
+///   length.
+///
+/// After an error, `shards` is unchanged.
 pub fn reconstruct(geometry: Geometry, shards: &mut [Option<Vec<u8>>]) -> Result<()> {
     if shards.len() != geometry.n() {
         return Err(invalid("reconstruct: wrong number of shards"));

@@ -160,7 +160,8 @@ fn empty_segment_is_deleted_unless_active() {
     assert_eq!(store.free(0, c), Ok(()));
     assert_eq!(store.segments(0), Ok(vec![usage(1, 0, 2, true)]));
     assert_eq!(store.free(0, c).map_err(|e| e.kind()), Err(Kind::Invalid), "freed twice");
-    // Segment 1 became empty while it was active, so it is deleted when the next segment starts.
+    // Segment 1 is empty, but was kept because appends still went to it. This append starts segment 2, so
+    // segment 1 is deleted.
     put(&store, 0, 4, 8);
     assert_eq!(dirs.segments(0), [2]);
     let odd = Location { offset: 1, ..c };

@@ -52,8 +52,8 @@ fn a_full_disk_takes_no_more_and_loses_nothing() {
     };
     assert_eq!(full.kind(), Kind::NoSpace);
     assert!(live.len() > 10);
-    // The tmpfs has 64 pages, and the lock file takes one. The failed append therefore wrote three of its
-    // four pages.
+    // The tmpfs has 64 pages. The lock file takes one, and the successful appends take 60. The failed append
+    // wrote into the last three pages, which must be free again.
     let free = store.usage().expect("usage").bytes_free;
     assert_eq!(free, 3 * BLOCK as u64, "the partial append is freed");
     for _ in 0..10 {

@@ -51,7 +51,7 @@ fn segments(dir: &Path) -> Vec<u64> {
     numbers
 }
 
-/// Returns `blocks` blocks of test data that is unique to `seed`.
+/// Returns the given number of blocks of test data. Each seed produces different data.
 fn bytes(seed: u64, blocks: usize) -> Vec<u8> {
     (0..blocks * BLOCK / 8).flat_map(|i| (seed << 32 | i as u64).to_le_bytes()).collect()
 }

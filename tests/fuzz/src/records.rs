@@ -29,8 +29,8 @@ pub(crate) fn run(data: &[u8]) {
     key(bytes);
 }
 
-/// Fuzzes the decoder of saved replies, with which the metadata answers a retried command. This stores
-/// `bytes` as a command's saved reply, and then retries that command.
+/// Fuzzes the decoder of saved replies. The metadata store saves a command's reply, so that a retry gets the
+/// same answer. This function stores the fuzzer's input as such a reply, and then retries the command.
 fn answer(bytes: &[u8]) {
     let mut tables = InMemoryMetadata::default();
     tables.write(initialise(Time::default()));

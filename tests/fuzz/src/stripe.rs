@@ -37,8 +37,8 @@ pub(crate) fn run(data: &[u8]) {
     assert!(found == data[at.min(data.len())..(at + len).min(data.len())]);
 }
 
-/// Tries to reconstruct from shards of unequal length or the wrong count. A failure must leave them
-/// unchanged.
+/// Calls `reconstruct` with the wrong number of shards, or with shards of unequal length. If the call fails,
+/// the shards must be unchanged.
 fn misfits(geometry: Geometry, lens: u64, count: u64) {
     let mut shards: Vec<Option<Vec<u8>>> = (0..count % 24)
         .map(|index| match lens >> (2 * index) & 3 {

@@ -63,8 +63,11 @@ impl Content {
         }
     }
 
-    /// Updates the size and the blocks that `change` affects to match `now`, the file's current contents.
-    /// Calling this for every unsynced change makes `self` equal to `now`. The blocks are shared, not copied.
+    /// Brings this older version of a file up to date for one change. `now` is the file's current contents.
+    /// This takes from it the file size and the blocks that the change affects. The blocks are shared, not
+    /// copied.
+    ///
+    /// Calling this for every unsynced change makes the two versions equal.
     pub(crate) fn adopt(&mut self, now: &Self, change: &ContentChange) {
         let old: Vec<u64> = self.blocks.range(change.blocks()).map(|(&block, _)| block).collect();
         old.into_iter().for_each(|block| drop(self.blocks.remove(&block)));

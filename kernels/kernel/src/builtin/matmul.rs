@@ -6,7 +6,8 @@ use crate::manifest::Direction::{In, Out};
 
 /// An element type that the `matrixmultiply` crate supports.
 pub(super) trait Factor: Element {
-    /// Computes the rows `c` of the product from the corresponding rows `a` and the whole matrix `b`.
+    /// Computes some rows of the product and stores them in `c`. `a` holds the same rows of the left matrix,
+    /// and `b` holds the whole right matrix.
     fn rows(a: &[Self], b: &[Self], c: &mut [Self], k: usize, n: usize);
 }
 

@@ -39,7 +39,8 @@ pub(crate) struct CompileCache {
 impl CompileCache {
     /// Opens the user's cache, or a temporary directory if that cache is unusable.
     pub(crate) fn open() -> io::Result<Self> {
-        // Prefer the mount, because files that a job writes elsewhere disappear when the job ends.
+        // Put the cache on the kosfs mount if possible, because files that a job writes elsewhere disappear
+        // when the job ends.
         let mount = std::env::var_os("KOS_MOUNT").map(|mount| Path::new(&mount).join("kernels"));
         let parent = mount.filter(|dir| dir.is_dir()).unwrap_or_else(|| FALLBACK_DIR.into());
         let (dir, unique) =

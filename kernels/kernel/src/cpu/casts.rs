@@ -6,8 +6,9 @@
 pub(super) const EMIT_IR_FLAGS: [&str; 7] =
     ["-fno-strict-float-cast-overflow", "-Xclang", "-disable-llvm-passes", "-S", "-emit-llvm", "-o", "-"];
 
-/// A sample declaration of a float-to-integer intrinsic. The code that `replace_intrinsics` generates for
-/// this sample is part of the cache key, so changing that code invalidates cached kernels.
+/// A sample input for `replace_intrinsics`. The output for this sample is hashed into the cache key of
+/// compiled kernels. If a new version of the function generates different code, kernels are therefore
+/// recompiled.
 pub(super) const EXAMPLE: &str = "declare i32 @llvm.fptosi.sat.i32.f32(float)";
 
 /// Replaces the conversion intrinsics in LLVM IR with functions that behave like a GPU's conversions.
@@ -34,7 +35,7 @@ fn definition(line: &str) -> Option<(&str, String, String)> {
         "f64" => "double",
         _ => return None,
     };
-    // Narrower integers saturate at 32 bits and are then truncated.
+    // For a target type of fewer than 32 bits, clamp the value to the 32-bit range and then truncate it.
     let wide = bits.max(32);
     let half = 1_i128 << (wide - 1);
     let (min, max) = if sign == "s" { (-half, half - 1) } else { (0, 2 * half - 1) };

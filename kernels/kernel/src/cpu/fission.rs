@@ -27,7 +27,8 @@ struct FissionScope<'a> {
     known: KnownVariables<'a>,
     /// The variables that all threads share, and that no thread may modify.
     shared: Vec<&'a str>,
-    /// The per-thread declarations with which each loop over the threads starts.
+    /// Declarations of per-thread variables. They are repeated at the top of every generated loop over the
+    /// block's threads.
     per_thread: String,
     /// Statements since the last barrier.
     pending: String,
@@ -47,8 +48,8 @@ impl<'a> LoopSplitter<'a, '_> {
         while at < range.end {
             let end = tokens.statement_end(at);
             if tokens.is_directive(at) {
-                // Drop a pragma that precedes a loop with a barrier, because after the split it would apply
-                // to a different statement.
+                // Keep the pragma only if the loop after it contains no barrier. A loop with a barrier gets
+                // split, and the pragma would then apply to the wrong statement.
                 if tokens.find(end..tokens.statement_end(end), BARRIER).is_none() {
                     writeln!(scope.pending, "\n{}", tokens.get(at)).ok()?;
                 }

@@ -89,6 +89,6 @@ pub(super) fn run(blocks: BlocksFn, arguments: &[*mut c_void], grid: [u32; 3], s
             }
         }
     });
-    // If no thread could be started, the blocks run here. Otherwise no work is left.
+    // Run any remaining blocks on this thread. Blocks remain only if no worker thread could be started.
     work();
 }

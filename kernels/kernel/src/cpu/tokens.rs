@@ -112,8 +112,8 @@ impl<'a> CppTokens<'a> {
         range.into_iter().find(|&at| self.get(at) == token)
     }
 
-    /// Returns the index of the first token in `range` that is one of `marks` and is not nested in brackets,
-    /// or the end of the range.
+    /// Searches `range` for any of the tokens in `marks`, skipping everything inside brackets. Returns the
+    /// index of the first match, or the end of the range if there is none.
     pub(crate) fn until(&self, mut range: Range<usize>, marks: &[&str]) -> usize {
         while range.start < range.end && !marks.contains(&self.get(range.start)) {
             range.start = self.close(range.start) + 1;

@@ -186,8 +186,8 @@ impl<'a> EntryFunction<'a> {
         Some(Self { first, parameters, names, body: open + 1..tokens.close(open) })
     }
 
-    /// Turns the kernel into a template whose parameter `kos_full` skips the bounds check. Returns `None` if
-    /// no bounds check is found.
+    /// Turns the kernel into a C++ template with the parameter `kos_full`. If that parameter is true, the
+    /// kernel skips its bounds check. Returns `None` if the kernel has no recognizable bounds check.
     fn guarded(&self, tokens: &CppTokens<'_>, mut edits: Vec<SourceEdit>) -> Option<String> {
         let BoundsCheck { before, condition, returns_early } =
             BoundsCheck::find(tokens, &self.names, self.body.clone())?;

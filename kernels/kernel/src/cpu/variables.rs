@@ -96,7 +96,7 @@ pub(super) fn is_modified(tokens: &CppTokens<'_>, mut part: Range<usize>, name: 
 pub(super) struct KnownVariables<'a> {
     /// Variables that have the same value in all threads of a block.
     pub(super) uniform: Vec<&'a str>,
-    /// Constants that differ between threads only through `threadIdx`.
+    /// Variables that never change, but depend on `threadIdx` and therefore differ between threads.
     pub(super) per_thread: Vec<&'a str>,
 }
 

@@ -108,7 +108,8 @@ pub(super) fn check_splittable(kernel: &RegistryKernel) -> Result<(), KernelErro
 /// limit.
 fn registers(block: [u32; 3]) -> Option<u32> {
     let threads: u32 = block.iter().product();
-    // Registers are allocated to four warps of 32 threads at a time, in multiples of eight per thread.
+    // Round as the GPU does when it allocates registers. It serves threads in groups of 128 (four warps), and
+    // gives each thread a multiple of eight registers.
     let threads = threads.next_multiple_of(128).max(128);
     Some(REGISTERS_PER_BLOCK / threads / 8 * 8).filter(|&count| count <= REGISTERS_PER_THREAD_MAX)
 }

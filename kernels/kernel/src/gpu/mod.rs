@@ -44,8 +44,8 @@ pub(super) fn run(
     wasm::refuse_fuel()?;
     let SubGrid { first, count, grid, is_part } = SubGrid::of(launch, kernel)?;
     if count.contains(&0) {
-        // This task has no blocks to run, because the grid is split among more tasks than it has blocks along
-        // the split axis.
+        // This task has no blocks to run. That happens if there are more tasks than blocks along the axis on
+        // which the grid is split.
         return Ok(true);
     }
     let stream = gpu.stream()?;

@@ -1,6 +1,6 @@
-//! `kos-kernel --gpu-memory`, the helper process that transfers data between a file and GPU memory that
-//! outlives the process. It receives one request from the GPU memory service on standard input, and sends one
-//! response.
+//! Implements `kos-kernel --gpu-memory`, a helper process of the GPU memory service. The helper copies data
+//! between a file and GPU memory. It reads one request from standard input and sends one response. The GPU
+//! memory stays allocated after the helper exits.
 
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -33,8 +33,8 @@ pub(super) struct NvrtcInput<'a> {
     pub(super) text: &'a str,
     /// The name of the kernel's entry function.
     pub(super) entry: &'a str,
-    /// The per-thread register limit. Without it, the compiler might use too many registers for a large block
-    /// to launch.
+    /// The maximum number of registers per thread. Without a limit, a block with many threads might need more
+    /// registers than the GPU has, and would fail to launch.
     pub(super) registers: Option<u32>,
 }
 

@@ -18,8 +18,8 @@ use super::packet;
 /// `BYTES_PER_SECOND`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND: usize = 64 << 20;
-/// The minimum size of a file that is requested from the GPU memory service. Uploading a smaller file
-/// directly takes less time than the service needs to start a load.
+/// Files below this size bypass the GPU memory service. Uploading them directly takes less time than the
+/// service needs to start a load.
 pub(super) const BYTES_MIN: usize = 32 << 20;
 
 /// A connection to the GPU memory service. Memory obtained through it stays resident while the connection is
@@ -56,8 +56,8 @@ impl GpuMemoryClient {
         }
     }
 
-    /// Maps a file's resident GPU memory. Returns `None` if the service declines, for example because the
-    /// file is not sealed or belongs to another user.
+    /// Asks the service for its copy of a file in GPU memory, and maps that copy. Returns `None` if the
+    /// service declines, for example because the file is not sealed or belongs to another user.
     ///
     /// The connection must not be reused after an error, because responses may no longer match requests.
     pub(super) fn acquire(

@@ -24,7 +24,8 @@ struct HostFile<'a> {
     /// The address at which the file is mapped in this process.
     host: usize,
     bytes: usize,
-    /// The number of leading bytes that the kernel only writes, and that therefore need no upload.
+    /// The length of the output-only region at the start of the file. The kernel never reads this region, so
+    /// it is not uploaded.
     write_only_bytes: usize,
     is_written: bool,
 }
@@ -49,8 +50,9 @@ impl GpuBacking {
 struct StagedFile<'a> {
     host_file: HostFile<'a>,
     backing: GpuBacking,
-    /// A second GPU buffer with the file's contents from before the launch, used to find the bytes that the
-    /// kernel changed. It exists only for a writable file of a kernel that is split among several tasks.
+    /// A second GPU buffer that keeps the file's contents from before the launch. Comparing the two buffers
+    /// shows which bytes the kernel changed. This is `Some` only if the file is writable and the launch is
+    /// split among several tasks.
     original: Option<DeviceBuffer>,
 }
 
@@ -184,8 +186,8 @@ impl<'a> StagedArguments<'a> {
     }
 }
 
-/// Requests the large read-only files from the GPU memory service. Returns the connection, and the memory
-/// obtained, keyed by device and inode number.
+/// Asks the GPU memory service for its copies of the large read-only files. Returns the connection to the
+/// service and a map of the copies that it provided. The map's key is a file's device and inode number.
 fn acquire_resident(
     stream: &CudaStream<'_>,
     host_files: &BTreeMap<(u64, u64), HostFile<'_>>,
@@ -224,15 +226,15 @@ fn files<'a>(parameters: &[Parameter], values: &'a KernelArguments) -> BTreeMap<
             all.entry(id).or_insert(HostFile { file, host, bytes, write_only_bytes: unread, is_written });
         host_file.write_only_bytes = host_file.write_only_bytes.min(unread);
         if is_written {
-            // Use this argument's descriptor and mapping, because another path to the same file may have been
-            // opened read-only.
+            // Switch to this argument's writable descriptor and mapping. An earlier argument may have opened
+            // the same file read-only under another path.
             (host_file.file, host_file.host, host_file.is_written) = (file, host, true);
         }
     }
     all
 }
 
-/// Writes to `to` the bytes of `new` that differ from `old`.
+/// Compares `new` with `old`, and copies each changed byte to the same offset in the destination `to`.
 fn copy_changes(new: &[u8], old: &[u8], to: *mut u8) {
     // Compare whole pages first, which is faster because most pages are unchanged.
     for (page, (new, old)) in new.chunks(PAGE_BYTES).zip(old.chunks(PAGE_BYTES)).enumerate() {

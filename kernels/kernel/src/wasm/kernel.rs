@@ -30,8 +30,8 @@ pub(crate) fn run(
 ) -> Result<(), KernelError> {
     let limits = WasmLimits::from_env()?;
     let blocks: u64 = grid.iter().map(|&extent| u64::from(extent)).product();
-    // Use one core if the job limits the number of instructions (`fuel`). The limit covers all blocks
-    // together, but each instance of the module counts separately.
+    // Use only one core if the job limits the number of instructions (`fuel`). Each core would count its
+    // instructions separately, but the limit must apply to the total.
     let cores = if limits.fuel.is_some() { 1 } else { cores().min(blocks as usize) };
     let (files, arguments) = arguments(manifest, values);
     let files_bytes = files.last().map_or(0, WasmFile::end);
@@ -125,7 +125,8 @@ struct WasmWorker {
 
 impl WasmWorker {
     fn call(&mut self, block: u64) -> wasmtime::Result<()> {
-        // This also works for 32-bit modules, because `ValRaw` stores 32-bit values zero-extended.
+        // Pass the block index as a `u64`. This also works for 32-bit modules, because `ValRaw` stores 32-bit
+        // values zero-extended.
         self.arguments[0] = ValRaw::u64(block);
         #[expect(unsafe_code, reason = "a checked call takes ten times as long, and blocks may be small")]
         // SAFETY: the function's type was checked to have exactly these parameters and no results.

@@ -1,8 +1,10 @@
-//! Runs WebAssembly with Wasmtime.
+//! Runs WebAssembly with Wasmtime. Compiled modules are cached per user. They run within the job's limits on
+//! memory and on executed instructions (fuel).
 //!
-//! Compiled modules are cached per user, and run within the job's fuel and memory limits. `kernel` runs
-//! compute kernels, which have no imports and see only the files that `memory` maps for them. `program` runs
-//! WASI programs, which see selected directories, and `batch` runs several of their tasks in one process.
+//! - `kernel` runs compute kernels. They have no imports, and see only their file arguments.
+//! - `memory` maps those files into a kernel's linear memory.
+//! - `program` runs WASI programs, which see selected directories.
+//! - `batch` runs several tasks of a WASI program in one process.
 
 mod batch;
 mod kernel;
@@ -54,8 +56,8 @@ impl WasmLimits {
         // Allow only one linear memory, because the size limit applies to each memory separately.
         config.wasm_multi_memory(false);
         if getrlimit(Resource::As).current.is_some() {
-            // Address space is limited, as in the light sandbox, so use explicit bounds checks instead of
-            // large guard areas.
+            // Use explicit bounds checks instead of large guard areas, because `RLIMIT_AS` limits this
+            // process's address space. The light sandbox sets that limit.
             config.memory_reservation(0).memory_reservation_for_growth(0).memory_guard_size(0);
         }
         if let Some(bytes) = files_bytes {

@@ -1,7 +1,8 @@
 //! Runs WebAssembly programs with WASI preview 1.
 //!
-//! A program can access the job's own directories and those in `reads` and `writes`, or the whole mount if
-//! neither key is set. It has no access to other files, the network or other processes.
+//! A program can access the job's own directories, and the directories in the job's `reads` and `writes`
+//! settings. If the job has neither setting, the program can access the whole mount. It has no access to
+//! other files, the network or other processes.
 
 use std::collections::BTreeMap;
 use std::env::{current_dir, var_os};
@@ -80,8 +81,8 @@ fn files(named: &[String]) -> Result<WasiFilesystemCtx, KernelError> {
     Ok(wasi.build().filesystem().clone())
 }
 
-/// Returns the directories to preopen, each under its host path, with their permissions. Relative paths
-/// resolve against the working directory.
+/// Returns the directories that the program may access, with their permissions. The program sees each
+/// directory under the same path as the host does. Relative paths resolve against the working directory.
 fn directories(named: &[String]) -> Result<BTreeMap<PathBuf, FsPerms>, KernelError> {
     let mut all = BTreeMap::new();
     for option in named {

@@ -209,7 +209,7 @@ fn resident_file_is_used_in_place() {
     let copy = format!("memory {whole} {bytes} sealed");
     for (number, (settings, response, is_resident, why)) in [
         ("", &*copy, true, ""),
-        // A resident file needs no further free GPU memory.
+        // This succeeds with almost no free GPU memory, because the service already has the file on the GPU.
         ("free=4", &copy, true, ""),
         ("", "error it is not sealed", false, ""),
         ("", &format!("memory {whole} {} sealed", bytes + 4), false, ""),

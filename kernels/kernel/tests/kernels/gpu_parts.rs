@@ -1,5 +1,5 @@
-//! Tests kernels that are split across GPUs. Each part works on its own copy of the files, and the parts
-//! write back concurrently.
+//! Tests kernel launches that are split among several tasks on GPUs. Each task works on its own copy of the
+//! files, and all tasks write their results back concurrently.
 
 use std::process::{Child, Command, Stdio};
 

@@ -1,5 +1,5 @@
-//! Tests the GPU backend on the simulated GPU in `kernels/stand-in`, which `kos-kernel` loads and calls in
-//! the same way as NVIDIA's libraries.
+//! Tests the GPU backend on the simulated GPU in `kernels/stand-in`. The simulator is a shared library that
+//! `kos-kernel` loads in place of NVIDIA's libraries.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -28,7 +28,7 @@ struct Saxpy {
 }
 
 impl Saxpy {
-    /// Installs the kernel, with `direction` as the direction of its parameter `y`.
+    /// Installs the kernel. `direction` declares whether the kernel reads the file `y`, writes it, or both.
     fn new(direction: &str, source: &str) -> Self {
         let mount = FakeMount::new();
         let y = format!("{direction} f32 y n");

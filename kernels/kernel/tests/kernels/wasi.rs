@@ -87,7 +87,8 @@ fn invalid_program_reports_reason() {
 fn tasks_of_a_batch_run_as_if_they_were_alone() {
     let mount = FakeMount::new();
     let mut command = command(&mount, include_str!("task.wat"), &["it.wasm"]);
-    // The tasks together need more than this fuel, which shows that the limit applies per task.
+    // This instruction limit (`KOS_FUEL`) is enough for one task but not for all 40. Success therefore shows
+    // that the limit applies per task.
     let bounds = [("KOS_TASK", "0"), ("KOS_TASK_STEP", "1"), ("KOS_TASK_LAST", "39"), ("KOS_FUEL", "200")];
     let done = command.env_clear().env("KOS_MOUNT", mount.path("")).envs(bounds).output().expect("them");
     let (stdout, stderr) = (String::from_utf8_lossy(&done.stdout), stderr_of(&done));
