@@ -1,7 +1,8 @@
-//! The committer, through which every metadata change passes, and the state that the metadata server shares
-//! with its background threads.
-//! The commands of concurrent callers form a group, and one group is applied at a time. `kos_core` computes
-//! the group's changes, and the committer writes them to the metadata store before it starts the next group.
+//! The committer, which applies every metadata change. This module also defines the state that the metadata
+//! server shares with its background threads.
+//!
+//! The committer collects the commands of concurrent callers into a group. `kos_core` computes the group's
+//! changes. The committer writes them to the metadata store before it starts the next group.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -65,11 +66,11 @@ pub(crate) struct NodeState {
     pub(crate) ids: StripeIdAllocator,
     /// A number that is unique to this start of the metadata server.
     pub(crate) term: u64,
-    /// How many disk stalls had occurred when the stripes were last fully checked for missing shards. The
-    /// value is `u64::MAX` while a disk is stalled.
+    /// The total count of disk stalls at the time of the last full check for missing shards. If the current
+    /// count differs, the stripes need another check. The value is `u64::MAX` while a disk is stalled.
     pub(crate) stalls_checked: AtomicU64,
-    /// Set to request the deletion of old metadata versions that were kept for snapshots and may no longer be
-    /// needed.
+    /// Set to request a cleanup of old metadata versions. Such versions are kept for snapshots, and can be
+    /// deleted once no snapshot needs them.
     pub(crate) prune: AtomicBool,
     /// Unlinked files whose deletion is incomplete and must be continued.
     pub(crate) partly_deleted: Mutex<Vec<Ino>>,
@@ -89,8 +90,8 @@ pub(crate) struct NodeState {
 pub(crate) struct Proposal {
     origin: Origin,
     op: Op,
-    /// Changes to the shard index, which records where on the disks each shard is stored. They are written
-    /// atomically with the operation.
+    /// The changes to the shard index, which are written atomically with the operation. The index records
+    /// where on the disks each shard is stored.
     index: IndexChanges,
     /// For each new stripe that the operation refers to, the nodes that store its shards.
     placed: Vec<(StripeId, Placement)>,
@@ -111,7 +112,8 @@ impl NodeState {
         self.propose_with(Origin::default(), op, Vec::new())
     }
 
-    /// Commits one operation, and writes the shard index changes `index` in the same batch.
+    /// Commits one operation, together with the given changes to the shard index. Both are written in one
+    /// batch.
     pub(crate) fn propose_with(&self, origin: Origin, op: Op, index: IndexChanges) -> Result<Reply> {
         self.apply(vec![Proposal { origin, op, index, placed: Vec::new() }])
             .pop()
@@ -135,8 +137,8 @@ impl NodeState {
         done.unwrap_or_else(|e| vec![Err(e); count])
     }
 
-    /// Applies `group` to the local metadata store. The whole group shares one database write, because each
-    /// write costs about as much time as computing the changes of a command.
+    /// Applies a group of commands to the local metadata store, in a single database write. Sharing the write
+    /// matters, because a write takes about as long as computing one command's changes.
     fn apply_locally(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
         // Refuse the commands if an earlier database write has timed out and is still pending. That write
         // could yet complete, and change the records that these commands read.
@@ -189,8 +191,8 @@ impl NodeState {
         ran.into_iter().map(end).collect()
     }
 
-    /// Returns the nodes that cache the sealed file `ino` in memory, each with its cached bytes. This
-    /// process's own cache comes first.
+    /// Lists the nodes that cache a sealed file in memory, as (node, bytes cached). This process's own cache
+    /// comes first.
     pub(crate) fn cache_holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
         let has_local_tier = !self.stripes.tiers().nodes.is_colocated();
         let own = (has_local_tier && self.sealed_cache.contains(ino))
@@ -200,8 +202,8 @@ impl NodeState {
         own.into_iter().chain(self.remote_sealed_caches.holders(ino)).collect()
     }
 
-    /// Deletes the stored replies to the embedded mount's requests. Replies are stored so that a retried
-    /// request is not applied twice, so call this only when the mount can no longer retry.
+    /// Deletes the stored replies to the embedded mount's requests. Call this only when that mount can no
+    /// longer retry a request. Without the stored reply, a retried request would be applied twice.
     pub(crate) fn forget_replies(&self) -> Result<()> {
         self.propose(Op::ForgetSession { session: SessionId::default() }).map(drop)
     }
@@ -246,8 +248,8 @@ impl NodeState {
         self.jobs_changed.increase();
     }
 
-    /// Reads the limits of the shares from the metadata, and passes them to the memory tier. A share is a
-    /// named part of the memory tier's capacity.
+    /// Reads the memory tier's quotas from the metadata, and applies them to the tier. Each quota limits one
+    /// *share*, a named part of the tier's capacity.
     pub(crate) fn update_memory_shares(&self) {
         let tiers = self.stripes.tiers();
         match tiers.ram_usage().and_then(|(_, total)| kos_core::shares(&*self.db, total)) {
@@ -296,8 +298,9 @@ impl NodeState {
         Ok((id, self.stripes.assign(id, policy)?))
     }
 
-    /// Frees `bytes` of the memory tier. Evicts only data that counts against the memory quota `share`, or
-    /// any data if `share` is `Share::NONE`.
+    /// Evicts data from the memory tier to free the given number of bytes. The `share` argument selects a
+    /// memory quota, and only data charged to that quota is evicted. `Share::NONE` allows any data to be
+    /// evicted.
     pub(crate) fn evict_from_memory(&self, share: Share, bytes: u64) -> Result<()> {
         eviction::make_space(&self.stripes, &self.sealed_cache, self, share, bytes)
     }
@@ -332,9 +335,11 @@ impl NodeState {
         durable.into_iter().map(end).collect()
     }
 
-    /// Moves a commit's inline data into a new stripe if the metadata store has no room for it. Inline data
-    /// consists of small writes, which are normally kept in the metadata store until a background thread
-    /// moves them into stripes. The data of a file of up to `INLINE_BYTES_MAX` bytes always stays inline.
+    /// Moves a commit's inline data into a new stripe if the metadata store has no room for it.
+    ///
+    /// Small writes are normally stored inline, that is, in the metadata store. A background thread moves
+    /// them into stripes later. A file no larger than `INLINE_BYTES_MAX` always stays inline, even if there
+    /// is no room.
     fn stripe_inline_data_if_full(&self, mut op: Op) -> Result<Op> {
         let Op::Commit { ino, stripes, extents, inline, size_min, .. } = &mut op else { return Ok(op) };
         let len = inline.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
@@ -386,8 +391,8 @@ impl NodeState {
     fn finish_stripes(&self, durable: &DurableStripes, reply: &Result<Reply>) {
         match reply {
             Ok(_) => self.stripes.committed(durable),
-            // Keep the stripes, because the command may have reached the disk despite the error, and would
-            // then take effect after a restart. If it did not, the next startup frees the stripes.
+            // Keep the stripes, because the command may have reached the disk despite the error. In that case
+            // the command takes effect after a restart. Otherwise the next startup frees the stripes.
             Err(e) if matches!(e.kind(), Kind::Io | Kind::NoSpace) => {}
             Err(_) => self.stripes.discard(durable),
         }

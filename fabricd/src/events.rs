@@ -19,13 +19,14 @@ use self::history::{EventHistory, EventTime, FileUpdate, PERIOD};
 /// How many bytes of the newest events the leader sends to the replicas, for use after a failover. The limit
 /// is small because every new event causes all of these bytes to be sent again.
 const REPLICATED_BYTES_MAX: usize = 64 << 10;
-/// How long [`EventLog::add`] waits for its event to reach the log file. The wait normally lets the event
-/// survive a crash that comes right after it. `add` does not wait if earlier events are still unwritten.
+/// How long [`EventLog::add`] waits for its event to be written to the log file. Waiting normally preserves
+/// the event even if the daemon crashes right afterwards. `add` does not wait if earlier events are still
+/// unwritten.
 const ADD_WAIT: Duration = Duration::from_millis(50);
 /// How long the last events may take to reach the file when the log is closed.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
-/// How often the thread that writes the log file retries a failed write, and logs how many events the rate
-/// limit has suppressed.
+/// The interval of the log writer's periodic work. Each time, it retries any failed write, and logs how many
+/// events the rate limit has suppressed.
 const TICK: Duration = Duration::from_secs(5);
 /// Kinds of events that are part of normal operation. All other kinds are logged as warnings.
 const ROUTINE: [&str; 13] = [
@@ -132,13 +133,14 @@ impl EventLog {
         lock(&self.0.state).history.text().into()
     }
 
-    /// The newest lines, for the next leader to [`inherit`](Self::inherit).
+    /// Returns the newest events, for sending to the replicas. The next leader adds them to its own log with
+    /// [`inherit`](Self::inherit).
     #[must_use]
     pub fn for_replicas(&self) -> String {
         lock(&self.0.state).history.tail(REPLICATED_BYTES_MAX).to_owned()
     }
 
-    /// Adds the events of earlier leaders that this log lacks.
+    /// Merges the events of earlier leaders into this log. Skips the events that are already present.
     pub fn inherit(&self, lines: &str) {
         lock(&self.0.state).history.merge(lines);
         self.0.changed.notify_all();

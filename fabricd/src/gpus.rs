@@ -30,7 +30,7 @@ pub fn find() -> Vec<Gpu> {
         return Vec::new();
     }
     if let Ok(known) = &queried {
-        // A lost GPU keeps its device file.
+        // Keep only the GPUs that respond to NVML. A GPU that has stopped responding still has a device file.
         minors.retain(|&minor| known.iter().any(|(gpu, _)| gpu.minor == minor));
     }
     let known = queried.unwrap_or_else(|e| {
@@ -42,7 +42,8 @@ pub fn find() -> Vec<Gpu> {
     minors.into_iter().filter_map(|minor| pick(&known, minor)).collect()
 }
 
-/// Queries NVML for all GPUs that respond, each with whether it is in MIG mode.
+/// Lists the GPUs that respond to NVML. Each GPU's flag is true if it is partitioned with Multi-Instance GPU
+/// (MIG) mode.
 fn query_nvml() -> Result<Vec<(Gpu, bool)>, NvmlError> {
     let library = Nvml::init()?;
     let gpu = |index| -> Result<_, NvmlError> {
@@ -64,7 +65,8 @@ fn query_nvml() -> Result<Vec<(Gpu, bool)>, NvmlError> {
     for index in 0..library.device_count()? {
         match gpu(index) {
             Ok(found) => all.push(found),
-            // An old library fails for every GPU, and says nothing about their health.
+            // These errors mean that the NVML library is too old, not that this GPU is faulty. Fail the whole
+            // query, because every GPU would get the same error.
             Err(e @ (NvmlError::FailedToLoadSymbol(_) | NvmlError::NotSupported)) => return Err(e),
             Err(e) => kos_types::log!("fabricd: the GPU with NVML index {index} will not be used: {e}"),
         }

@@ -7,12 +7,13 @@ use kos_types::limits::{BLOCK_BYTES, LIST_ENTRIES_MAX, NAME_BYTES_MAX, STRIPE_BY
 /// The maximum size of an encoded message, excluding its payload. It fits the longest directory listing, or a
 /// commit of a few hundred thousand extents.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// The maximum size of a frame's payload: one stripe, or a shard of the same size plus its header and
-/// checksums.
+/// The maximum size of a frame's payload. The largest payload is a shard that is as big as a whole stripe,
+/// plus the shard's header and checksums.
 pub const DATA_BYTES_MAX: usize = STRIPE_BYTES_MAX + 2 * BLOCK_BYTES;
 /// The default TCP port of a node.
 pub const PORT: u16 = 7660;
-/// The newest cluster version whose mount protocol this client supports.
+/// The version of the mount protocol that this client supports. It is expressed as the newest supported
+/// cluster version.
 pub const MOUNT_VERSION: u32 = 2;
 /// The maximum number of client mounts per metadata server. The daemon's embedded mount does not count.
 pub const MOUNTS_MAX: usize = 1000;
@@ -39,8 +40,8 @@ pub const CLIENT_CONNECTIONS_MAX: usize = 8;
 pub const FRAME_DEADLINE: Duration = Duration::from_secs(10);
 /// The time allowed for a response. It must cover a large sync on a slow disk.
 pub const RESPONSE_DEADLINE: Duration = Duration::from_secs(60);
-/// The capacity of a full-duplex connection's send queue. It holds all lease requests that a client can have
-/// pending, plus the leader's requests to give leases back (recalls).
+/// The maximum number of messages in a full-duplex connection's send queue. There is room for all of a
+/// client's pending lease requests, and for the leader's lease recalls.
 pub const SEND_QUEUE_MAX: usize = 4096;
 /// The maximum number of pending read lease requests per client. It covers two pages of a directory listing,
 /// and is far below the capacity of the send queue.
@@ -48,8 +49,8 @@ pub const READ_LEASE_REQUESTS_MAX: usize = 256;
 /// The maximum size of a client's metadata cache. It allows a few kilobytes per inode, enough for a small
 /// inline file.
 pub const METADATA_CACHE_BYTES_MAX: usize = 64 << 20;
-/// A client reserves space for future writes to a file only after this many bytes were written since the
-/// file's last flush. Small files therefore reserve no extra space.
+/// How many bytes a client must write to a file before it starts reserving space for future writes. The count
+/// restarts at each flush. Small files therefore reserve no extra space.
 pub const RESERVE_AHEAD_THRESHOLD: u64 = 64 << 10;
 /// The most space that a client reserves for future writes to one file. With this value, only one in 256
 /// writes of 4 KiB needs a reservation request. The cost is that other writers may run out of space this many
@@ -57,19 +58,17 @@ pub const RESERVE_AHEAD_THRESHOLD: u64 = 64 << 10;
 pub const RESERVE_AHEAD_MAX: u64 = 1 << 20;
 /// The maximum combined length of the mount point and source name that a client reports.
 pub const MOUNT_INFO_BYTES_MAX: usize = 8192;
-/// The maximum number of sealed files whose cached copies a client can borrow (hold open for direct reads) at
-/// once. Further files are opened without a cached copy. The limit exceeds the number of files that a node
-/// caches.
+/// The maximum number of cached sealed files that a client can hold open for direct reads. Further files are
+/// opened without their cached copies. The limit exceeds the number of files that a node caches.
 pub const LENT_FILES_MAX: usize = 8192;
-/// The maximum number of cached copies of sealed files that a client keeps open on its own machine. At two
-/// descriptors each, they use half of the usual open-file limit of 1,024.
+/// The maximum number of files that a client keeps open in the local node's sealed cache. Each needs two file
+/// descriptors, so together they use half of the usual open-file limit of 1,024.
 pub const OPEN_CACHE_ENTRIES_MAX: usize = 256;
 /// The maximum number of held file locks that a client lists when it connects. A new leader restores these
 /// locks before it grants locks to other clients. Any further locks are restored afterwards.
 pub const LOCKS_PER_MESSAGE_MAX: usize = 8192;
-/// The maximum number of simultaneous borrows of one sealed file's cached copy by one client. To borrow a
-/// copy is to hold it open for direct reads. A client needs only one borrow, but concurrent opens of the file
-/// each take another for a moment.
+/// The maximum number of references that one client can hold to the same cached copy of a sealed file. A
+/// client normally needs only one. However, each concurrent open of the file briefly takes another.
 pub const LENT_TIMES_MAX: u32 = 2 * CLIENT_CONNECTIONS_MAX as u32;
 /// The maximum number of nodes in a cluster. It bounds the leader's work for monitoring and messaging them.
 pub const NODES_MAX: usize = 64;

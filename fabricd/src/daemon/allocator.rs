@@ -1,14 +1,15 @@
 //! Returns freed heap memory to the operating system while no file data is being read or written. Under load
 //! the memory is retained, because faulting pages in again costs more than copying data into them.
 
-/// The number of polls without file I/O after which the heap is trimmed. The trim repeats at this interval,
-/// because metadata operations do not count as file I/O but also leave freed memory behind.
+/// The number of polls without file I/O after which the heap is trimmed. The trim repeats at this interval
+/// for as long as there is no file I/O. Metadata operations may continue during that time, and they also
+/// leave freed memory behind.
 const IDLE_POLLS: u32 = 5;
 
-/// The maximum number of arenas, the separate heaps among which glibc's malloc distributes threads. The
-/// default is eight per core. Each additional arena wastes a few megabytes, because `malloc_trim` releases
-/// the free space at the top of the main arena only. With fewer arenas, threads reuse each other's freed
-/// memory.
+/// The maximum number of arenas (separate heaps) in glibc's malloc. The default is eight per core.
+///
+/// Each extra arena wastes a few megabytes of free space at its top. `malloc_trim` releases that space only
+/// in the main arena. With fewer arenas, threads also reuse each other's freed memory.
 const ARENAS_MAX: i32 = 8;
 
 /// Limits the number of malloc arenas. Must be called before any thread is started.
@@ -29,15 +30,16 @@ pub(crate) struct AllocatorTrim {
 }
 
 impl AllocatorTrim {
-    /// Records one poll of the activity counter `work`, and returns whether the heap should be trimmed now.
+    /// Records one poll, and returns whether the heap should be trimmed now. The argument is the current
+    /// value of the file I/O counter.
     fn is_trim_due(&mut self, work: u64) -> bool {
         self.idle_polls = if work == self.seen { self.idle_polls % IDLE_POLLS + 1 } else { 0 };
         self.seen = work;
         self.idle_polls == IDLE_POLLS
     }
 
-    /// Polls the activity counter `work`, and trims the heap if the counter has not changed for `IDLE_POLLS`
-    /// polls.
+    /// Trims the heap if there has been no file I/O for `IDLE_POLLS` calls. The argument is the current value
+    /// of the file I/O counter.
     pub(crate) fn poll(&mut self, work: u64) {
         if self.is_trim_due(work) {
             #[expect(unsafe_code, reason = "no safe wrapper of malloc_trim")]

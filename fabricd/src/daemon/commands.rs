@@ -51,8 +51,8 @@ fn run_gpu_command(line: &str, drain: impl FnOnce(u32, bool) -> Result<()>) -> O
     Some(gpu.trim().parse().map_err(wrong).and_then(|minor| drain(minor, drains)))
 }
 
-/// Executes the commands written to the `ctl` file of the daemon's own node, whose data directory is `state`.
-/// `sync` makes all of the mount's writes durable.
+/// Executes the commands written to the `ctl` file of the daemon's own node. `state` is that node's data
+/// directory. The `sync` callback makes all of the mount's writes durable.
 pub(crate) fn run(
     (node, workers, state): (&MetadataServer, &Workers, &Path),
     bytes: &[u8],
@@ -99,7 +99,7 @@ fn run_global_command(node: &MetadataServer, line: &str, sync: &dyn Fn() -> Resu
     }
 }
 
-/// Executes the commands written to the `ctl` file of the agent `name`.
+/// Executes the commands written to an agent's `ctl` file.
 pub(crate) fn run_for_agent(
     node: &MetadataServer,
     workers: &Workers,
@@ -113,7 +113,7 @@ pub(crate) fn run_for_agent(
     })
 }
 
-/// Executes the commands written to the `ctl` file of the storage node `id`.
+/// Executes the commands written to a storage node's `ctl` file.
 pub(crate) fn run_for_node(
     (node, workers): (&MetadataServer, &Workers),
     id: NodeId,
@@ -121,9 +121,9 @@ pub(crate) fn run_for_node(
     sync: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     let drain = |drains| {
-        // Also drain the agent that is named after the host. Agents are normally named after their node ID.
-        // But on the machine that started the cluster, the agent keeps its standalone name, the host name,
-        // until it is idle.
+        // On the machine that started the cluster, drain the agent under its host name as well. In a cluster,
+        // agents are named after their node ID. This machine's agent was named after the host while the
+        // machine was standalone, and keeps that name until it is idle.
         let founder = node.storage_nodes().into_iter().find(|other| other.id == id && id == NodeId::FIRST);
         let host = founder
             .map(|founder| founder.host)

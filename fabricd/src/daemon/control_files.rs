@@ -47,9 +47,9 @@ pub(crate) struct DaemonView {
     pub(crate) leader_handle: Option<LeaderHandle>,
 }
 
-/// Returns a warning about stripes whose erasure code would not survive the loss of one data directory. This
-/// is not a health problem, because the file's owner chose the code. The warning appears only while no stripe
-/// needs repair.
+/// Returns a warning about stripes that would not survive the loss of one data directory. Such stripes do not
+/// make the health `degraded`, because the file's owner chose their erasure code. The warning is omitted
+/// while any stripe needs repair.
 fn exposure_warning(redundancy: Redundancy) -> Option<String> {
     let count = redundancy.exposed;
     (count > 0 && redundancy.is_full()).then(|| {
@@ -128,8 +128,12 @@ impl DaemonView {
         others
     }
 
-    /// Returns notices for the administrator about lagging replicas, an unfinished upgrade, active join
-    /// tokens, and old data that kosfs has moved to another directory instead of deleting it.
+    /// Returns notices for the administrator about:
+    ///
+    /// - lagging replicas;
+    /// - an unfinished upgrade;
+    /// - active join tokens;
+    /// - old data that kosfs has moved to another directory instead of deleting it.
     fn cluster_remarks(&self) -> Vec<String> {
         let Some(cluster_state) = self.cluster_state() else {
             let set_aside = kos_replication::set_aside::describe(&self.state);
@@ -321,8 +325,8 @@ impl DaemonView {
         why
     }
 
-    /// Makes the writes of all mounts durable. First has the other mounts flush their buffered writes, then
-    /// calls `sync`, which also covers the mount that issued the command.
+    /// Makes the writes of all mounts durable. First the other mounts flush their buffered writes. Then the
+    /// `sync` callback makes everything durable, including the writes of the mount that issued the command.
     fn sync_all(&self, sync: &dyn Fn() -> Result<()>) -> Result<()> {
         self.sessions.flush_all().and_then(|()| sync())
     }
@@ -388,7 +392,7 @@ impl DaemonView {
         format!("id 1\nhost {}\nstate up\npid {pid}\nhealth {health}\n", host())
     }
 
-    /// Renders the `status` file of the storage node `id`.
+    /// Renders a storage node's `status` file.
     fn storage_node_status(&self, id: NodeId) -> String {
         let Some(other) = self.storage_nodes().into_iter().find(|other| other.id == id) else {
             return String::new();
@@ -428,7 +432,7 @@ impl DaemonView {
         text
     }
 
-    /// Renders the `gpus` file of the storage node `id`. GPUs are known only if its machine runs an agent.
+    /// Renders a storage node's `gpus` file. The GPUs are known only if the node's machine runs an agent.
     fn storage_node_gpus(&self, id: NodeId) -> String {
         let name = id.name();
         // Errors are ignored, because a node that runs an older version does not report GPU usage.
@@ -436,7 +440,7 @@ impl DaemonView {
         machine::gpus(&self.workers, |worker| worker == name, &now.unwrap_or_default())
     }
 
-    /// Returns the control files of the storage node `id`, under `nodes/<dir>`.
+    /// Returns a storage node's control files, under `nodes/<dir>`.
     fn storage_node_files(self: &Arc<Self>, id: NodeId, dir: &str) -> [ControlFile; 6] {
         let file = |name: &str, make: Box<dyn Fn(&Self) -> String + Send + Sync>| {
             let view = Arc::clone(self);

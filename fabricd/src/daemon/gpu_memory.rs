@@ -1,5 +1,6 @@
-//! `fabricd gpu-memory`: the process that holds files in GPU memory for programs, and the supervisor that
-//! restarts it if it is killed. Both keep running across restarts and upgrades of the daemon.
+//! `fabricd gpu-memory`, which runs as two processes. The server holds files in GPU memory for programs. Its
+//! supervisor restarts the server if it is killed. Both keep running across restarts and upgrades of the
+//! daemon.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::process::CommandExt as _;
@@ -68,7 +69,8 @@ fn serve(args: &Args, failed: impl Fn(io::Error) -> Error) -> Result<()> {
     let (ends, ended) = mpsc::channel();
     watch_signals(ends)?;
     let listener = match listen(&socket(&args.state).map_err(&failed)?) {
-        // Another instance is already running, because two `kos` commands may each have started one.
+        // Exit without an error, because another instance is already running. This happens if two `kos`
+        // commands each start one.
         Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(()),
         listener => listener.map_err(&failed)?,
     };

@@ -37,8 +37,8 @@ const CERTIFICATES: &str = "tls";
 const ALL_VOTE_REPLICAS_MIN: usize = 3;
 /// The timeout for each step that the leader performs before it steps down.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// When a standalone node becomes a cluster member, a client mount takes over the daemon's embedded mount.
-/// The leader waits this long for that handover.
+/// How long the leader waits for a client mount to take over from the daemon's embedded mount. This handover
+/// happens when a standalone node becomes a cluster member.
 const MOUNT_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval at which the leader expires sessions, writes its status file, and sends the cluster files
 /// (keys and member list) to the replicas.
@@ -58,8 +58,8 @@ pub(super) struct Leadership {
     /// The modification times that the cluster files (keys and member list) had when they were last sent to
     /// the replicas.
     cluster_file_mtimes: Vec<Option<SystemTime>>,
-    /// The machines that were assigned a metadata replica when the cluster files (keys and member list) were
-    /// last sent. If the set changes, the files are sent again at once.
+    /// The machines with a metadata replica, as of the last time the leader sent out the cluster files (keys
+    /// and member list). If the set changes, the files are sent again at once.
     replicas: BTreeSet<NodeId>,
     /// The member list with which the metadata server was started.
     cluster: MemberList,
@@ -83,8 +83,8 @@ pub(super) struct LocalNode<'a> {
     pub(super) store: &'a ShardNode,
 }
 
-/// Installs the cluster files (keys and member list) from the previous leader into `dir`, with this machine's
-/// own TLS identity. Returns the updated member list.
+/// Installs the previous leader's cluster files (keys and member list) into `dir`. Adds this machine's own
+/// TLS key and certificate. Returns the updated member list.
 fn install_cluster_files(local: LocalNode<'_>, dir: &Path) -> io::Result<MemberList> {
     let LocalNode { state, member: own, replica, store, .. } = local;
     if let Ok(bundle) = replica.read_cluster_files() {
@@ -93,8 +93,8 @@ fn install_cluster_files(local: LocalNode<'_>, dir: &Path) -> io::Result<MemberL
             _ => cluster_files::unpack(&bundle, dir)?,
         }
     }
-    // Fail if the certificate authority is missing. Opening it would create a new authority, which no other
-    // machine trusts.
+    // Fail if the certificate authority's files are missing. Otherwise a new authority would be created, and
+    // no other machine would trust it.
     if !CertificateAuthority::exists_in(dir) {
         return Err(io::Error::other("this machine has not yet received the cluster's keys from a leader"));
     }
@@ -133,8 +133,9 @@ impl Leadership {
     ) -> Result<Self> {
         let LocalNode { state, mount, member: own, replica, store } = local;
         let (began, dir) = (Instant::now(), state.join(cluster_files::REPLICA_DIR));
-        // Read the previous leader's events from the bundle of files that it sent to this replica. There is
-        // no bundle if this machine was itself the previous leader, and then its log already has all events.
+        // Read the previous leader's events from the bundle of files that it sent to this machine. If this
+        // machine was itself the previous leader, there is no bundle, and the local event log is already
+        // complete.
         let events = replica
             .read_cluster_files()
             .map_or_else(|_| Ok(String::new()), |bundle| cluster_files::events(&bundle))?;
@@ -288,9 +289,11 @@ impl Leadership {
         self.needs_restart.load(Ordering::SeqCst)
     }
 
-    /// Checks whether the leader may resume granting leases and locks after a standalone node has become a
-    /// cluster member. Grants are paused until the local client mount has reclaimed the leases and locks of
-    /// the former embedded mount. The pause lasts at most `MOUNT_TAKEOVER_TIMEOUT`.
+    /// Resumes granting leases and locks once the local mount's handover has finished. Does not block.
+    ///
+    /// When a standalone node becomes a cluster member, a client mount replaces the daemon's embedded mount.
+    /// The leader pauses all grants until the new mount has reclaimed the old mount's leases and locks. The
+    /// pause lasts at most `MOUNT_TAKEOVER_TIMEOUT`.
     fn await_mount(&self) {
         if !self.view.sessions.is_resuming() {
             return;
@@ -331,9 +334,11 @@ impl Leadership {
         cluster_files::pack_with_events(&self.dir, self.view.node.events().for_replicas())
     }
 
-    /// Prepares this leader for shutdown. First lets mounts that are unmounting close their sessions, because
-    /// the next leader would otherwise wait for them. Then sends the latest cluster files (keys and member
-    /// list) to the replicas.
+    /// Prepares this leader for shutdown, in two steps:
+    ///
+    /// - Waits for clients that are unmounting to close their sessions. The next leader would otherwise wait
+    ///   for those clients.
+    /// - Sends the latest cluster files (keys and member list) to the replicas.
     pub(super) fn prepare_step_down(&self, replica: &Replica) {
         self.view.sessions.await_leaving(STEP_DOWN_TIMEOUT);
         match self.pack_cluster_files() {
@@ -368,9 +373,11 @@ impl Leadership {
     }
 }
 
-/// Tells `sessions` not to wait for the mounts on the previous leader's machine if `is_gone` reports that the
-/// machine is down or has rebooted. Returns `None` in that case, and otherwise returns `previous_leader` for
-/// a later check.
+/// Stops waiting for the mounts on the previous leader's machine if that machine is down or has rebooted. The
+/// `is_gone` callback checks this.
+///
+/// Returns `None` if the machine is gone. Otherwise returns `previous_leader` unchanged, so that the caller
+/// can check again later.
 fn fence_previous_mounts(
     previous_leader: Option<(NodeId, Vec<SessionId>)>,
     sessions: &Sessions,

@@ -21,8 +21,8 @@ const PERIOD: Duration = Duration::from_millis(500);
 struct LocalStatus {
     disks: Vec<DiskStatus>,
     copies: Vec<ReplicaStatusEntry>,
-    /// One line for each old metadata replica or shard directory that kosfs no longer uses, but has kept
-    /// under another name instead of deleting it.
+    /// One line for each old metadata replica or shard directory that was set aside. kosfs no longer uses
+    /// these directories, but has renamed them instead of deleting them.
     set_aside: Vec<String>,
 }
 
@@ -57,8 +57,8 @@ fn status(state: &Path, store: &ShardNode, replica: &Replica) -> LocalStatus {
     }
 }
 
-/// Calls `run`, and keeps `status.json` in the data directory `state` up to date until `run` returns. A
-/// separate thread writes the file, because the disk may hang.
+/// Runs the given closure, and meanwhile keeps the data directory's `status.json` up to date. A separate
+/// thread writes the file, because the disk may hang.
 pub(super) fn publish_while<T>(
     state: &Path,
     store: &ShardNode,

@@ -54,8 +54,8 @@ use super::{Args, agents};
 /// The marker file that `kos up --accept-loss` creates. It permits the daemon to start even though damage to
 /// the metadata has destroyed some changes.
 const ACCEPT_LOSS: &str = "accept-loss";
-/// The number of client connections that fit within `FILES_MIN` descriptors, enough for eight busy mounts.
-/// Each further connection needs two more descriptors.
+/// The number of client connections allowed at the lowest supported open-file limit, `FILES_MIN`. It is
+/// enough for eight busy mounts. A higher limit allows one more connection for every two descriptors.
 const CONNECTIONS_MIN: usize = 64;
 /// How long shutdown waits for exiting threads to release the metadata server.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -122,8 +122,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     view.sessions.resumes(resumes);
     let server = listen(&socket, remote, files, socket_host);
     view.sessions.listening();
-    // Flush the caches left from the previous daemon only now that the socket is listening. The flush may
-    // need leases that client mounts hold, and those mounts must reconnect before they can return them.
+    // Flush the caches inherited from the previous daemon. The socket must be listening first. The flush may
+    // need leases that client mounts hold, and those mounts must reconnect to give them back.
     mounted.flush_inherited_caches();
     view.sessions.resumes(false);
     let (flush, sessions) = (mounted.flusher(), Arc::clone(&view.sessions));
@@ -137,8 +137,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let was_gone = mounted.was_unmounted();
     let served = match &runner {
         // The mount inherited from the previous daemon has already been unmounted, so shut down without
-        // serving. Serving would tell the supervisor that startup succeeded, and it would then endlessly
-        // restart a daemon that fails during shutdown.
+        // serving.
+        //
+        // This avoids a restart loop if the shutdown keeps failing. Once a daemon starts serving, the
+        // supervisor restarts it after any failure.
         Ok(_) if was_gone => Ok(StopReason::Unmounted),
         Ok(_) => {
             view.workers.await_expected(AGENT_START_TIMEOUT);
@@ -205,8 +207,8 @@ fn mount(
         threads: if view.node.storage_nodes().is_empty() {
             std::thread::available_parallelism().map_or(4, |n| n.get().clamp(2, THREADS_MAX))
         } else {
-            // Use the maximum in a cluster, where the threads mostly wait for replication. Replicating a
-            // group of changes takes no longer than replicating one change, so more threads raise throughput.
+            // In a cluster, use the maximum number of FUSE threads, because they mostly wait for replication.
+            // Concurrent changes are replicated together in no extra time, so more threads raise throughput.
             THREADS_MAX
         },
         flags: MountFlags::empty(),
@@ -250,9 +252,11 @@ fn bind_port(addr: SocketAddr, events: &EventLog) -> Option<NetworkListener> {
     listener.ok().map(NetworkListener::OwnPort)
 }
 
-/// Starts serving mounts and agents on the Unix socket and, if `remote` is given, over the network. An
-/// existing socket file is replaced. It can only belong to a dead daemon, because this process holds the data
-/// directory's lock.
+/// Starts serving mounts and agents on the Unix socket. If `remote` is given, also serves them over the
+/// network.
+///
+/// An existing socket file is replaced. No running daemon can be using it, because this process holds the
+/// data directory's lock.
 fn listen(
     socket: &Path,
     remote: Option<(NetworkListener, Remote)>,
@@ -267,8 +271,13 @@ fn listen(
         .ok()
 }
 
-/// Disconnects the client mounts, then ends the embedded mount. Returns two results: `served` combined with
-/// any error from stopping `server`, and the result of flushing the embedded mount's writes.
+/// Disconnects the client mounts, then ends the embedded mount. The `served` argument is the result of the
+/// daemon's main loop.
+///
+/// Returns two results:
+///
+/// - The main loop's result. A success becomes an error if the RPC server fails to stop.
+/// - The result of flushing the embedded mount's writes.
 fn unmount(
     view: &DaemonView,
     mounted: Mounted,

@@ -45,7 +45,8 @@ impl Predecessor {
         Ok(())
     }
 
-    /// Returns whether the previous leader `node` is unreachable. Waits for the running probe, or starts one.
+    /// Returns whether the previous leader's machine is unreachable. Starts a probe if none is running, and
+    /// waits for the result.
     pub(super) fn is_unreachable(&mut self, store: &ShardNode, node: NodeId) -> io::Result<bool> {
         let probe = match (self.probe.take(), store.address(node).filter(|_| node != self.node_id)) {
             (Some((probed, probe)), _) if probed == node => probe,
@@ -66,9 +67,11 @@ fn spawn_probe(addr: SocketAddr) -> io::Result<JoinHandle<bool>> {
     thread::Builder::new().name("silent".into()).spawn(move || is_unreachable() && is_unreachable())
 }
 
-/// Reads from `dir` the previous leader's node ID and the sessions of the mounts on its machine. Those
-/// sessions were valid only as long as that node's time-limited right to act as the leader, so they have
-/// already expired.
+/// Returns the previous leader's node ID, and the sessions of the mounts on its machine. Both are read from a
+/// file in `dir`.
+///
+/// These sessions have already expired. A session on a leader's own machine ends together with that leader's
+/// leadership lease.
 pub(super) fn colocated_sessions(dir: &Path, term_start: TermStart) -> Option<(NodeId, Vec<SessionId>)> {
     let text = fs::read_to_string(dir.join(cluster_files::COLOCATED_SESSIONS)).ok()?;
     let numbers = text.split_whitespace().map(|word| word.parse::<u64>().ok()).collect::<Option<Vec<_>>>()?;

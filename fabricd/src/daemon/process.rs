@@ -6,9 +6,9 @@ use kos_types::{Error, Kind, Result};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// The lowest open-file limit with which the daemon starts. It exceeds the number of RocksDB table files and
-/// shard files that the daemon keeps open at most. The daemon must not run out of descriptors, because it
-/// treats a shard that it cannot open as damaged.
+/// The minimum open-file limit that the daemon requires. It leaves room for all the RocksDB table files and
+/// shard files that can be open at once. Running out of descriptors would be harmful, because a shard that
+/// cannot be opened is treated as damaged.
 pub(super) const FILES_MIN: u64 = 1024;
 
 /// The reason why the daemon stops serving.

@@ -16,8 +16,8 @@ pub(crate) struct ProgressLogger {
 }
 
 impl ProgressLogger {
-    /// Starts logging the progress of the operation named `what`. If the thread cannot be started, the
-    /// operation proceeds without progress messages.
+    /// Starts logging an operation's progress. The argument is the operation's name in the log. If the
+    /// logging thread cannot be started, the operation proceeds without progress messages.
     pub(crate) fn start(what: &'static str) -> Self {
         Self::watch(what, PERIOD, |line| kos_types::log!("fabricd: {line}"))
     }
@@ -46,7 +46,7 @@ impl ProgressLogger {
         Self { stages: Some(stages), thread }
     }
 
-    /// Sets the step that progress messages name from now on.
+    /// Records which step the operation is now waiting for. Later progress messages show this step.
     pub(crate) fn waits_for(&self, stage: impl Into<String>) {
         if let Some(stages) = &self.stages {
             // The send fails only if the progress thread could not be started.

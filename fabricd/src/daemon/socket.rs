@@ -81,8 +81,9 @@ impl RpcBackend for SocketHost {
             (WriteControl::Commands(run), None) => run(bytes, &|| self.node.sync()),
             (WriteControl::Commands(_), Some(_)) => Err(refused()),
             (WriteControl::Settings(write), Some(edit)) => write(edit, bytes),
-            // A mount that runs kosfs 0.1.0 specifies no `edit`, and each of its writes replaces the whole
-            // file. It sends `O_TRUNC` as an empty write, which is ignored for the scheduler's settings.
+            // A write without an edit mode comes from a mount of release 0.1.0, and replaces the whole file.
+            // Such a mount also sends an empty write when the file is opened with `O_TRUNC`. Ignore that
+            // write for the scheduler's settings, so that it does not erase them.
             (WriteControl::Settings(_), None) if bytes.is_empty() && file.starts_with("sched/") => Ok(()),
             (WriteControl::Settings(write), None) => {
                 write(SettingsEdit { appends: false, only_checks: false }, bytes)

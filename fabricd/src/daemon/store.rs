@@ -77,8 +77,9 @@ pub(crate) fn run(args: Args) -> Result<()> {
             Err(RecvTimeoutError::Timeout) if uses_raft(&data_dir) => {
                 return store.close_for_restart().and_then(|()| reexec());
             }
-            // A Raft cluster has contacted this node, so join it. A former leader must not join yet, because
-            // joining replaces its metadata, which `kos` has to compare or save first.
+            // A Raft cluster has contacted this node, so join that cluster. Joining replaces the node's
+            // metadata. A former leader therefore does not join here: `kos` must first compare or save its
+            // metadata.
             Err(RecvTimeoutError::Timeout) if store.is_met() && !migrate::was_leader(&data_dir) => {
                 return store
                     .close_for_restart()
@@ -141,7 +142,8 @@ fn run_cluster_node(args: Args, data_dir: &Path) -> Result<()> {
             role_loop(local, (&roles, &stop_receiver))
         })
     })?;
-    // This process has no mount. `role_loop` returns `StopReason::Unmounted` only to request a restart.
+    // Here `StopReason::Unmounted` means that `role_loop` wants a restart. The value is free for that
+    // purpose, because this process has no mount.
     let restarts = end == StopReason::Unmounted;
     let is_excluded = store.must_rejoin() || restarts;
     store.stop_replica();

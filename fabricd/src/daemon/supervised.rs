@@ -13,18 +13,20 @@ use super::progress::ProgressLogger;
 /// supervisor.
 #[derive(Debug, Default)]
 pub(crate) struct Supervised {
-    /// The connection through which the mount deposits its FUSE descriptors with the supervisor.
+    /// The connection over which the mount passes its FUSE descriptors to the supervisor. The supervisor
+    /// keeps them open while the daemon restarts.
     pub(crate) link: Option<Arc<SupervisorLink>>,
     /// The mount state inherited from the previous daemon.
     pub(crate) inherited: Inherited,
 }
 
 impl Supervised {
-    /// If `is_supervised` is set, connects to the supervisor and receives the inherited mount state.
+    /// Connects to the supervisor and receives the previous daemon's mount state. Does nothing if
+    /// `is_supervised` is false.
     ///
     /// # Errors
-    /// `Io` if the supervisor does not send its state. Startup must then fail, because a mount may exist and
-    /// must not be mounted over.
+    /// `Io` if the supervisor does not send the state. Startup must then fail, or the daemon might mount on
+    /// top of an existing mount.
     pub(crate) fn take(is_supervised: bool) -> Result<Self> {
         if !is_supervised {
             return Ok(Self::default());
@@ -57,10 +59,14 @@ impl Supervised {
     }
 }
 
-/// Flushes all buffered writes and exits without unmounting. Applications block until the next daemon takes
-/// over the mount. That daemon recovers any unflushed writes as it would after a crash.
-/// Client mounts are also told to flush and to stop buffering, because the next daemon may be a version that
-/// refuses their connections.
+/// Exits without unmounting, so that the next daemon can take over the mount. Applications block until it
+/// does.
+///
+/// First tries to flush all buffered writes. If any remain, the next daemon recovers them as it would after a
+/// crash.
+///
+/// Client mounts are also told to flush and to stop buffering. The next daemon may be a version that refuses
+/// their connections.
 pub(crate) fn hand_over(mounted: &Mounted, DaemonView { node, sessions, .. }: &DaemonView) -> ! {
     let ending = ProgressLogger::start("hand-over");
     // Have the client mounts flush, unless the metadata store has failed and needs a restart. The failed

@@ -80,8 +80,8 @@ impl EventHistory {
         }
     }
 
-    /// Ends each burst that began at least `age` ago, and logs how many of its events were suppressed. A
-    /// burst is the period over which the rate limit counts the events of one kind.
+    /// Closes the rate limit's counting windows (bursts) that have reached the given age. Each kind of event
+    /// has its own window. Logs how many events were suppressed in each closed window.
     pub(super) fn end_bursts(&mut self, now: EventTime, age: Duration) {
         let is_over = |burst: &Burst| now.instant.duration_since(burst.since) >= age;
         let ended: Vec<_> = self.bursts.extract_if(.., |_, burst| is_over(burst)).collect();
@@ -155,7 +155,7 @@ impl EventHistory {
     }
 }
 
-/// Returns a line's timestamp, or `None` for a torn line, which therefore sorts first.
+/// Returns a line's timestamp, or `None` if a partial write left the line without one. Such lines sort first.
 fn time(line: &str) -> Option<&str> {
     line.get(..TIME_BYTES).filter(|time| time.ends_with('Z'))
 }

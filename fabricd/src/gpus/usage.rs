@@ -58,7 +58,8 @@ fn query_nvml_with_timeout() -> UsageByGpu {
     received.unwrap_or_default()
 }
 
-/// Collects GPU usage from NVML and from the GPU memory process of the data directory `state`.
+/// Collects GPU usage from NVML and from this node's `fabricd gpu-memory` process. `state` is the node's data
+/// directory.
 fn collect_usage(state: &Path) -> UsageByGpu {
     let mut all = query_nvml_with_timeout();
     let tier = socket(state).ok().filter(|socket| socket.exists());
@@ -85,7 +86,7 @@ fn add(all: &mut UsageByGpu, gpu: gpu_memory::GpuMemoryStatus) {
 
 fn query_nvml() -> std::result::Result<UsageByGpu, NvmlError> {
     let library = Nvml::init()?;
-    // Omit a lost GPU, so that the others are still reported.
+    // Skip a GPU that does not respond, so that the others are still reported.
     let devices = (0..library.device_count()?).filter_map(|index| library.device_by_index(index).ok());
     Ok(devices.filter_map(|device| Some((device.minor_number().ok()?, device_usage(&device)))).collect())
 }
@@ -113,8 +114,8 @@ fn device_usage(device: &Device<'_>) -> GpuUsageReport {
     GpuUsageReport { numbers, lines: divided.into_iter().chain(programs).collect() }
 }
 
-/// If `drains` is true, evicts all files from the memory of GPU `minor`, and stops loading files into it. If
-/// `drains` is false, allows loading again.
+/// Drains a GPU: evicts all files from its memory, and stops loading files into it. If `drains` is false,
+/// allows loading again instead. The GPU is identified by its minor device number.
 ///
 /// # Errors
 /// `NotFound` if this machine runs no `fabricd gpu-memory` process, or the error that this process returns.

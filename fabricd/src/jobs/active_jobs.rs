@@ -89,8 +89,12 @@ impl ActiveJobs {
         }
     }
 
-    /// Returns the compute-kernel jobs that should be split into `parts` tasks: they leave the count to the
-    /// scheduler, have not started, and currently have a different count.
+    /// Returns the compute-kernel jobs whose task count should be changed to the value in `parts`. A job
+    /// qualifies if all of these are true:
+    ///
+    /// - It lets the scheduler choose its task count.
+    /// - It has not started.
+    /// - Its current task count is different.
     pub(super) fn to_divide(&self, parts: u32) -> Vec<JobId> {
         let is_candidate = |entry: &&ActiveJob| {
             let Job { state, tasks, .. } = entry.job;
@@ -157,8 +161,8 @@ impl ActiveJobs {
         }
         let workload = spec.kernel.as_mut().map(|kernel| {
             let device = kernel.choose(spec.gpus, |workload| memory.learned_ms(workload));
-            // If the CPU was chosen, store that choice. Otherwise keep the job's setting, and let
-            // `kos-kernel` check at run time whether it has a GPU.
+            // If the compute kernel should run on the CPU, record that in the job's specification. Otherwise
+            // leave the device setting unchanged. `kos-kernel` then checks at run time whether it has a GPU.
             if device == Device::Cpu {
                 kernel.device = device;
             }
@@ -177,8 +181,8 @@ impl ActiveJob {
         self.spec.checkpoint.map(|checkpoint| checkpoint.every_secs.saturating_mul(1000))
     }
 
-    /// Returns up to `max` tasks that are ready to start, and the time of the next pending retry. `max` does
-    /// not apply to a gang, whose tasks must start together.
+    /// Returns up to `max` tasks that are ready to start, and the time of the next pending retry. The limit
+    /// is ignored for a gang-scheduled job, because all of its tasks must start together.
     pub(super) fn queued(&self, now_ms: u64, max: usize) -> (Vec<u32>, Option<u64>) {
         let tasks = self.job.tasks;
         if !matches!(self.job.state, JobState::Ready | JobState::Running) || self.job.cancel {

@@ -17,8 +17,8 @@ use super::agent_protocol::{
 };
 use super::workers::{WorkerExecutor, Workers};
 
-/// Registers an agent from its first message ([`AgentInfo`]), and serves its connection until it closes.
-/// `lease_remaining` returns the time left on the leader's lease.
+/// Registers an agent from its first message ([`AgentInfo`]), and serves the connection until it closes. The
+/// `lease_remaining` callback returns the time left on this machine's leadership lease.
 ///
 /// # Errors
 /// If the agent is rejected, or the connection fails.
@@ -58,9 +58,9 @@ pub fn serve(
     // Close the outbox before the agent's attempts can be reassigned, so that the agent receives no further
     // commands.
     outbox.close();
-    // Choose when the wait for the agent to reconnect begins. After a timeout, count from the last message.
-    // Otherwise count from now, because the agent may have closed the connection while this process was
-    // paused.
+    // Start the grace period in which the agent may reconnect. If the connection timed out, the period counts
+    // from the agent's last message. Otherwise it counts from now, because the agent may have closed the
+    // connection while the leader's process was paused.
     let has_timed_out = served.as_ref().is_err_and(|e| e.kind() == Kind::TimedOut);
     workers.disconnected(id, if has_timed_out { last_contact } else { Instant::now() });
     served
@@ -91,10 +91,13 @@ fn register(workers: &Workers, connection: &AgentConnection, lease: Duration) ->
     Ok((id, outbox))
 }
 
-/// Executes tasks by sending commands to a connected agent. Dropping it tells a colocated agent to exit; a
-/// remote agent waits for the next leader instead.
+/// Executes tasks by sending commands to a connected agent.
 ///
-/// Only a few messages per task slot may be queued at a time, because a full outbox closes the connection.
+/// When this executor is dropped, an agent on the leader's machine is told to exit. A remote agent keeps
+/// running and waits for the next leader.
+///
+/// A full send queue closes the connection. Callers must therefore queue only a few messages for each task
+/// that the agent can run at once.
 struct AgentExecutor {
     outbox: AgentOutbox,
     is_remote: bool,

@@ -39,8 +39,8 @@ pub(crate) fn call_leader_at(
     round_trip(&tls, request)
 }
 
-/// Asks the leader, found through `host` (`HOST:PORT,…`), to revoke a machine's access. `state` must be the
-/// data directory of a storage node.
+/// Asks the leader to revoke a machine's access. The `host` argument lists the hosts through which to find
+/// the leader, as `HOST:PORT,…`. `state` must be the data directory of a storage node.
 ///
 /// # Errors
 /// `NotFound` if the leader does not know the machine; `Io`.
@@ -100,8 +100,8 @@ pub(crate) fn serve_revocation(
             cluster.members.retain(|member| member.id != node.0);
             cluster.write(state).map_err(failed)?;
         } else if !cluster.members.is_empty() {
-            // An empty member list would look as if it had been lost, so keep the last member listed and mark
-            // it as drained.
+            // Mark the last member as drained instead of removing it from the member list. An empty list
+            // would be mistaken for a lost list.
             let drained = fs::read_to_string(state.join(DRAINED)).unwrap_or_default();
             if drained.lines().all(|line| line != name) {
                 write(state, DRAINED, format!("{drained}{name}\n")).map_err(failed)?;

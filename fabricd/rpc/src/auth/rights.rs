@@ -1,7 +1,8 @@
-//! The permissions of guests: machines that may mount only one directory, or whose root user is not trusted.
+//! The permissions of guests. A guest is a machine with restricted access: it may mount only one directory,
+//! or its root user is not trusted.
 //!
-//! Each guest has a file in the CA's directory, named after the fingerprint of its certificate. Deleting the
-//! file revokes the guest's access.
+//! Each guest has a permissions file in the CA's directory. The file's name is the fingerprint of the guest's
+//! certificate. Deleting the file revokes the guest's access.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -47,7 +47,8 @@ pub(crate) enum PeerRole {
 impl PeerRole {
     /// Determines the role from the names in a certificate chain.
     pub(crate) fn from_chain(chain: &[CertificateDer<'_>]) -> Self {
-        // Try the node IDs in order. The search runs only for node certificates, so it ends at the node's ID.
+        // Find the node's ID by testing each possible ID against the certificate. Other kinds of certificates
+        // skip this search, so it always stops at a match.
         let mut nodes = (1..=u16::MAX).map(|node| Self::Node(NodeId(node)));
         match is_node(Some(chain)).then(|| nodes.find(|&node| has_role(Some(chain), node))).flatten() {
             Some(node) => node,
@@ -63,7 +64,8 @@ pub(crate) struct ServerConfig {
     state: PathBuf,
     protocols: Vec<Vec<u8>>,
     allow_anonymous: bool,
-    /// The cached rustls configuration, with the certificate file's mtime, which is used to detect a renewal.
+    /// The certificate file's mtime and the cached rustls configuration. A different mtime means that the
+    /// certificate was renewed.
     current: Mutex<(Option<SystemTime>, Arc<rustls::ServerConfig>)>,
     pub(crate) allowlist: Arc<Allowlist>,
 }
@@ -147,7 +149,8 @@ impl Identity {
     /// Returns the node ID in this machine's certificate, or `None` if it is not a node certificate.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
-        // `has_role` checks the node-specific name, so only this node's ID matches.
+        // Test each possible node ID against the certificate. Only one ID can match, because each node has
+        // its own DNS name.
         (1..=u16::MAX).map(NodeId).find(|&node| has_role(Some(&self.chain), PeerRole::Node(node)))
     }
 
@@ -165,8 +168,8 @@ impl Identity {
         self.build_server_config(protocols, false)
     }
 
-    /// Builds the leader's server configuration. It also accepts clients without a certificate, so that they
-    /// can join, and sends them the CA certificate.
+    /// Builds the leader's server configuration. Clients may connect without a certificate, because a joining
+    /// machine has none yet. The leader sends them the CA certificate.
     pub(crate) fn leader_server_config(&self, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>> {
         Allowlist::load(&self.state)?.become_leader()?;
         self.build_server_config(protocols, true)
@@ -213,8 +216,9 @@ impl Identity {
         let failed = |e: rustls::Error| invalid("TLS", e);
         let mut roots = Arc::clone(&self.roots);
         if !CertificateAuthority::exists_in(&self.state) {
-            // Trust only the newest CA key, because a revoked machine may know an older key. Only the leader,
-            // which has the authoritative allowlist, can safely accept older keys.
+            // This machine is not the leader, so trust only the newest CA key. A revoked machine may know an
+            // older key. The leader can safely accept older keys, because it checks peers against the
+            // authoritative allowlist.
             let mut newest = RootCertStore::empty();
             newest.add(self.root.clone()).map_err(failed)?;
             roots = Arc::new(newest);
@@ -314,8 +318,8 @@ impl TlsConnector {
         })
     }
 
-    /// Connects to `addr` and checks the peer against the allowlist. `connect_timeout` is the TCP connect timeout, and
-    /// `io_timeout` is the timeout passed to [`TlsStream::connect`].
+    /// Connects to `addr` and checks the peer against the allowlist. `connect_timeout` applies to the TCP
+    /// connect. `io_timeout` applies to the TLS handshake and to each later read and write.
     pub(crate) fn connect(
         &self,
         addr: SocketAddr,

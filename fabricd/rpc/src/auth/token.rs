@@ -19,12 +19,12 @@ use crate::auth::tls::{DIR, Identity, fingerprint};
 pub(crate) const TOKENS: &str = "tokens";
 /// How long a join token is valid.
 const TOKEN_LIFETIME: Duration = Duration::from_hours(24);
-/// The context string for deriving the rejoin secret from the CA key. A machine that has the CA key, such as
-/// a former leader, uses this secret instead of a token.
+/// The key derivation context for the rejoin secret. That secret is derived from the CA key. It lets a
+/// machine that has the CA key, such as a former leader, rejoin without a token.
 const REJOIN_CONTEXT: &str = "kosfs 2026-12-20 joining again";
 pub(crate) const TOKEN_PART_BYTES: usize = 16;
-/// The prefix of a token file's first line, `left = N of M`, which counts the remaining uses. A file without
-/// this line allows one use.
+/// The prefix of the first line in a token file. The line reads `left = N of M`, where N is the number of
+/// remaining uses. A file without this line allows one use.
 const LEFT: &str = "left = ";
 const OF: &str = " of ";
 
@@ -103,8 +103,10 @@ fn file_of(state: &Path, secret: [u8; TOKEN_PART_BYTES]) -> PathBuf {
 }
 
 impl JoinToken {
-    /// Creates a token for up to `joins` machines in the leader's data directory, and deletes expired tokens.
-    /// With `guest`, the machines join as guests with those permissions.
+    /// Creates a join token and stores it in the leader's data directory. Also deletes expired tokens.
+    ///
+    /// `joins` is the number of machines that may use the token. If `guest` is set, they join as guests with
+    /// those permissions.
     ///
     /// # Errors
     /// `Io`, or `Invalid` if the data directory has no TLS credentials.
@@ -119,7 +121,8 @@ impl JoinToken {
             match time_left(&old) {
                 Ok(Some(_)) => {}
                 Ok(None) => fs::remove_file(old).map_err(failed)?,
-                // The entry was the temporary file of a token that is being redeemed concurrently.
+                // Ignore a file that has disappeared. Redeeming a token briefly creates a temporary file in
+                // this directory.
                 Err(e) if e.kind() == ErrorKind::NotFound => {}
                 Err(e) => return Err(failed(e)),
             }
@@ -180,7 +183,8 @@ pub(crate) fn redeem(
     secret: [u8; TOKEN_PART_BYTES],
     is_node: bool,
 ) -> Result<Option<GuestRights>> {
-    // The rejoin secret is derived from the CA key, and has no token file.
+    // Admit a machine that proves it has the CA key. Its secret is derived from that key, so there is no
+    // token file to update.
     if rejoin_secret(state).is_ok_and(|own| own == secret) {
         return Ok(None);
     }

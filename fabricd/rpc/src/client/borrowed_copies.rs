@@ -1,5 +1,5 @@
-//! Tracks the cached copies of sealed (immutable) files that a client has borrowed. To *borrow* a copy is to
-//! hold a file descriptor for it, through which programs read it directly.
+//! Tracks which cached copies of sealed (immutable) files a client holds open. Such a copy is called
+//! *borrowed*. Programs read it directly through its file descriptor.
 //!
 //! The descriptor stays usable after the server that provided it has stopped. The client therefore reports
 //! its borrowed copies to the next server, which then keeps those files sealed. Copies opened from the local
@@ -18,8 +18,8 @@ struct BorrowedCopy {
     term: u64,
     /// True if the file may have been unsealed and modified since the copy was borrowed.
     stale: bool,
-    /// For a copy opened from the local node's cache, identifies the sealed version of the file that it
-    /// contains. `None` if the server passed the copy as a file descriptor.
+    /// The version of the sealed file that this copy contains. Set only if the client opened the copy from
+    /// the local node's cache. `None` if the server passed the copy as a file descriptor.
     local_seal: Option<Seal>,
 }
 
@@ -28,8 +28,8 @@ struct BorrowedCopy {
 pub(crate) struct BorrowedCopies(HashMap<Ino, BorrowedCopy>);
 
 impl BorrowedCopies {
-    /// Records that the client is about to request a file's cached copy from the leader of `term`. Returns
-    /// false if the client already holds copies of too many files.
+    /// Counts one more use of a file's cached copy. Call this before requesting the copy, and pass the
+    /// current leader's term. Returns false if the client already holds copies of too many files.
     pub(crate) fn begin(&mut self, ino: Ino, term: u64) -> bool {
         if self.0.len() >= LENT_FILES_MAX && !self.0.contains_key(&ino) {
             return false;
@@ -46,8 +46,9 @@ impl BorrowedCopies {
         }
     }
 
-    /// Undoes one `begin`, after the copy was closed or turned out to be unavailable. Returns true if the
-    /// server must be told about a returned copy.
+    /// Counts one less use of a file's cached copy. Called after the copy was closed, or turned out to be
+    /// unavailable. Returns true if the caller must notify the server. Copies from the local node's cache
+    /// need no notification.
     pub(crate) fn end(&mut self, ino: Ino) -> bool {
         let Some(loan) = self.0.get_mut(&ino) else { return true };
         let from_server = loan.local_seal.is_none();
@@ -58,22 +59,24 @@ impl BorrowedCopies {
         from_server
     }
 
-    /// Returns the files whose copies were borrowed from a server, and must be reported to a new server.
+    /// Lists the files whose cached copies came from a server. The client must send this list to any new
+    /// server.
     pub(crate) fn all(&self) -> Vec<Ino> {
         self.0.iter().filter(|(_, loan)| loan.local_seal.is_none()).map(|(&ino, _)| ino).collect()
     }
 
-    /// Marks the copies obtained from leaders of other terms as stale. The leader of `term` was unaware of
-    /// those copies for a while, so it may have allowed their files to be unsealed and modified. Copies
-    /// obtained in `term` stay valid, because that leader has tracked them throughout.
+    /// Marks the cached copies that came from previous leaders as stale. `term` is the current leader's term.
+    ///
+    /// The current leader did not know about those copies at first, so it may have let their files be
+    /// unsealed and modified. Its own copies stay valid, because it has tracked them from the start.
     pub(crate) fn invalidate_other_terms(&mut self, term: u64) {
         let from_server = self.0.values_mut().filter(|loan| loan.local_seal.is_none());
         from_server.filter(|loan| loan.term != term).for_each(|loan| loan.stale = true);
     }
 
-    /// Revalidates a copy from the local node's cache after its file was reopened in a new session. `seal`
-    /// identifies the file's current sealed version, and the copy is stale if it contains a different
-    /// version. One check is enough, because an open file cannot be unsealed.
+    /// Marks a copy from the local node's cache as stale if its version differs from `seal`, the file's
+    /// current version. Called after the file was reopened in a new session. No later check is needed,
+    /// because a sealed file cannot be made writable while it is open.
     pub(crate) fn reopened(&mut self, ino: Ino, seal: Option<Seal>) {
         if let Some(loan) = self.0.get_mut(&ino) {
             loan.stale |= loan.local_seal.is_some() && loan.local_seal != seal;

@@ -24,11 +24,11 @@ use crate::peer::server::CHECKSUMS_BYTES;
 use crate::protocol::message::{MountRequest, MountResponse, StripeLocations};
 use crate::transport::buffers::PayloadBufferPool;
 
-/// Stripes smaller than this are written through the leader, because requesting a placement would take longer
-/// than sending the data.
+/// The minimum stripe size for writing directly to the storage nodes. Smaller stripes are sent to the leader,
+/// which is faster than first asking it where to put the shards.
 const WRITE_MIN: usize = 256 << 10;
-/// The first read of a stripe goes through the leader if it is smaller than this, because locating the shards
-/// would take longer than the read.
+/// The minimum read size for reading directly from the storage nodes. It applies only to the first read of
+/// each stripe. A smaller read goes through the leader, which is faster than first locating the shards.
 const READ_MIN: usize = 64 << 10;
 /// The timeout for writing a shard to a node. It matches the timeout that the leader uses.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -37,11 +37,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The initial backoff after a failure of direct I/O. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_DOUBLINGS_MAX: u32 = 8;
-/// Sizes the cache of shard locations and checksums. The cache holds up to twice this many stripes (a newer
-/// and an older generation), at up to 8 KiB each.
+/// The number of stripes in one generation of the shard location cache. The cache has two generations, a
+/// newer and an older one. Each stripe's locations and checksums take up to 8 KiB.
 const STRIPE_CACHE_GENERATION: usize = 2048;
 
-/// Exponential backoff: the earliest time for the next attempt, and how often the delay has doubled.
+/// The state of an exponential backoff: (earliest time of the next attempt, number of times the delay has
+/// doubled).
 #[derive(Default)]
 struct Backoff(Mutex<(Option<Instant>, u32)>);
 
@@ -71,7 +72,8 @@ struct DirectIoNode {
 pub(super) struct DirectIo {
     clients: Mutex<HashMap<NodeId, Arc<DirectIoNode>>>,
     stripes: Cache<StripeId, Arc<LocatedStripe>>,
-    /// Stripes already read once through the leader. The next read locates their shards.
+    /// The stripes that have been read once, through the leader. A second read of such a stripe goes directly
+    /// to the storage nodes.
     read_once: Cache<StripeId, ()>,
     /// Buffers for computing parity shards.
     buffers: PayloadBufferPool,
@@ -104,8 +106,8 @@ impl DirectIo {
         let unreachable = |what: &str| Error::new(Kind::TimedOut, format!("node {}: {what}", id.0));
         let first = locator.last_leader_addr().ok_or_else(|| unreachable("no address"))?;
         let addr = addr.unwrap_or(first);
-        // Reject an address, such as a loopback address, that works only on the leader's machine while this
-        // mount runs elsewhere.
+        // Some node addresses, such as loopback addresses, work only on the leader's machine. Reject them if
+        // this mount runs on another machine.
         if is_host_local(addr.ip()) && !is_host_local(first.ip()) {
             return Err(unreachable("its address is reachable only from its own machine"));
         }
@@ -259,9 +261,9 @@ impl LocatedStripe {
     }
 
     fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
-        // Which shards hold the range depends on the compression layout, which is stored in every shard
-        // header. Start by assuming that the stripe is uncompressed, and fetch the headers of the shards that
-        // would then hold the range. If the assumption is right, no further headers are needed.
+        // Fetch the headers of the shards that would hold the range if the stripe were uncompressed. This is
+        // a guess, because compression changes where the data is stored. Any shard's header reveals the
+        // actual layout. If the guess is right, no further headers are needed.
         let pieces: Vec<ShardRange> = stripe::locate(self.geometry, self.len, at, out.len()).collect();
         self.fetch_checksums(&pieces)?;
         let first = pieces.first().ok_or_else(|| Error::new(Kind::Invalid, "read: outside the stripe"))?;
@@ -284,7 +286,8 @@ impl LocatedStripe {
         sums.ok_or_else(|| Error::new(Kind::Invalid, "read: no such shard"))
     }
 
-    /// Fetches, in parallel, the headers and checksums that `pieces` need and that are not cached yet.
+    /// Fetches the header and checksums of each shard in `pieces`, in parallel. Skips shards whose checksums
+    /// are already cached.
     fn fetch_checksums(&self, pieces: &[ShardRange]) -> Result<()> {
         let lacking =
             pieces.iter().map(|piece| piece.shard).filter(|&shard| self.checksums_of(shard).is_err());

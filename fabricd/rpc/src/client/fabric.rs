@@ -62,7 +62,8 @@ impl Fabric for Client {
 
     fn with_read_lease(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
         if self.metadata_cache.with(|cache, now| cache.needs_attr_fetch(now, attr)) {
-            // Fetch the attributes into the cache. If that fails, `act` is simply not called.
+            // Fetch the attributes into the cache. A failure can be ignored: the call below then finds
+            // nothing cached, and skips the `act` callback.
             drop(self.call(&MountRequest::Attr(attr.ino)));
         }
         self.metadata_cache.with_read_lease(attr, act);
@@ -177,8 +178,8 @@ impl fabric::Locks for Client {
     }
 
     fn set_lock(&self, ino: Ino, wanted: &FileLock, wait: Option<u64>) -> Result<LockOutcome> {
-        // Record an unlock locally first, so that the range is not restored on a new leader even if this
-        // request fails.
+        // For an unlock, update the client's own lock list before contacting the leader. Otherwise a failed
+        // request would leave the lock in the list, and the client would restore it after a failover.
         if wanted.kind.is_none() && !lock(&self.locks).release(ino, *wanted) {
             return Ok(LockOutcome::Granted);
         }
@@ -219,9 +220,10 @@ impl Client {
         let leased = *lock(&self.leased_session);
         let ask = || answer!(LockOutcome, self.call(request));
         let answer = match ask() {
-            // The leader has fenced (ended) this session. Report a lock as waiting, so that the mount retries
-            // it in its next session. Report an unlock as done, because it is sent again after the mount has
-            // reclaimed its locks.
+            // The leader has fenced (ended) this session.
+            //
+            // - For a lock request, return `Waiting`. The mount then retries it in the next session.
+            // - For an unlock, return success. The client resends it after reclaiming its locks.
             Err(e) if e.kind() == Kind::Fenced && matches!(request, MountRequest::SetLock(..)) => {
                 return Ok(if wanted.kind.is_some() { LockOutcome::Waiting } else { LockOutcome::Granted });
             }
@@ -276,7 +278,8 @@ impl fabric::SealedCacheAccess for Client {
     }
 
     fn prefetch_sealed(&self, ino: Ino) {
-        // The request is only a hint. If it fails, the file's second open triggers the caching.
+        // Ignore a failure, because prefetching is only a hint. The file is cached anyway when it is opened a
+        // second time.
         drop(self.call_once(&MountRequest::PrefetchSealed(ino)));
     }
 
@@ -306,8 +309,9 @@ impl fabric::SealedCacheAccess for Client {
         let asked =
             |open: &mut OpenFileCount| Some((open.seal?, std::mem::replace(&mut open.cache_requested, true)));
         let known = lock(&self.open_files).get_mut(&(ino, Access::Read)).and_then(asked);
-        // Do not use the cache for a file in a snapshot. Its `seal` refers to the live file's cache entry,
-        // and the live file can be unsealed even while the snapshot's file is open.
+        // Bypass the cache for a file in a snapshot, which is the case if `seal.ino` differs from `ino`. The
+        // cache entry belongs to the live file. Keeping the snapshot's file open does not prevent the live
+        // file from being unsealed.
         let known = known.filter(|(seal, _)| seal.ino == ino && self.sealed_cache.is_enabled());
         let Some((seal, asked)) = known else { return false };
         if !asked {
@@ -316,8 +320,9 @@ impl fabric::SealedCacheAccess for Client {
             drop(self.call_once(&MountRequest::BorrowCached(ino)));
         }
         let read = self.sealed_cache.read(seal, off, out);
-        // Discard the data if, during the read, the file was closed or a new session found that the file had
-        // been unsealed.
+        // Check that the file is still open and has the same sealed version, and discard the data if not. The
+        // file may have been closed during the read. The client may also have started a new session and found
+        // the file unsealed.
         let is_same = self.seal(ino) == Some(seal);
         if !is_same {
             self.sealed_cache.close(seal);

@@ -29,15 +29,18 @@ pub struct SessionHandoff {
 }
 
 impl Client {
-    /// Whether the server is reached over the network, in which case the session survives the loss of all
-    /// connections.
+    /// Whether the server is reached over the network. Only then does the session survive when all of the
+    /// client's connections close.
     #[must_use]
     pub fn is_remote(&self) -> bool {
         self.options.server.locator().is_some()
     }
 
-    /// Calls `act` with the state to hand over, and blocks new requests until it returns. Returns `None` if
-    /// the client's opens, locks and leases are not yet established with the current server.
+    /// Passes the client's session state to the `act` callback, for handing over to the next mount process.
+    /// New requests are blocked until the callback returns.
+    ///
+    /// Returns `None` if the client has not yet registered its open files, locks and leases with the current
+    /// server.
     pub fn with_handoff<R>(&self, act: impl FnOnce(SessionHandoff) -> R) -> Option<R> {
         let number = lock(&self.id);
         let had = (*lock(&self.session))?;
@@ -83,8 +86,8 @@ impl Client {
         client
     }
 
-    /// Closes the opens inherited from the previous process. Called after this process has reopened the files
-    /// that are still in use.
+    /// Tells the server to close the files that the previous mount process had open. Called after this
+    /// process has itself opened the files that are still in use.
     pub(super) fn close_inherited(&self) {
         let inherited = std::mem::take(&mut *lock(&self.inherited_opens));
         for (ino, access, times) in inherited {

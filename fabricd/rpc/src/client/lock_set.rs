@@ -1,6 +1,8 @@
-//! Tracks the file locks that a client holds. After a failover, the client *restores* them on the new leader.
-//! If the leader has fenced (ended) the client's session, the locks are *suspended* until the client has
-//! tried to *reclaim* them in a new session.
+//! Tracks the file locks that a client holds, so that it can get them back in two cases:
+//!
+//! - After a failover, the client *restores* its locks on the new leader.
+//! - After the leader has fenced (ended) its session, the client tries to *reclaim* its locks in a new
+//!   session. Until that attempt ends, the locks are *suspended*.
 
 use std::collections::BTreeMap;
 
@@ -12,34 +14,34 @@ use crate::limits::LOCKS_PER_MESSAGE_MAX;
 #[derive(Debug, Default)]
 pub(crate) struct LockSet {
     held: BTreeMap<Owner, Vec<FileLock>>,
-    /// The unlocks that the leader has not confirmed yet. Each owner maps to (its locks before those unlocks,
-    /// the unlocked ranges).
+    /// The unlocks that the leader has not confirmed yet. Each value is (the owner's locks before the
+    /// unlocks, the unlocked ranges).
     ///
-    /// The session may have been fenced before the unlock, while the owner still relied on the locks. These
-    /// locks must therefore be included when the client asks the leader to reclaim its locks.
+    /// If the session is lost, the client also tries to reclaim these earlier locks. The session may have
+    /// ended before the unlock, while the owner still relied on them.
     unconfirmed: BTreeMap<Owner, (Vec<FileLock>, Vec<FileLock>)>,
     suspension: Option<Suspension>,
 }
 
-/// A file, an owner of locks on it, and whether those are locks of flock(2).
+/// Identifies a lock owner on one file: (inode, owner ID, true for flock(2) locks).
 type Owner = (Ino, u64, bool);
 
 /// Locks, each with its file.
 type Locks = Vec<(Ino, FileLock)>;
 
-/// The state of the locks between the loss of a session and the end of the attempt to reclaim them.
+/// The locks of a lost session. This state is kept until the client has finished trying to reclaim them.
 #[derive(Debug, Default)]
 struct Suspension {
-    /// The lost session. `None` if a reconnect revealed the loss and the mount has not yet started to handle
-    /// it.
+    /// The ID of the lost session. A reconnect can detect the loss before the mount starts its recovery. The
+    /// ID is `None` during that interval.
     fenced: Option<SessionId>,
     /// The locks that were held when the session was lost.
     locks: Locks,
     /// Ranges that programs have unlocked since the session was lost. These unlocks are sent to the leader
     /// after it has granted the locks again.
     released: Locks,
-    /// True once the leader has decided whether the client gets its locks back. Only sending the postponed
-    /// unlocks then remains.
+    /// True once the leader has decided whether the client gets its locks back. The only remaining step is to
+    /// send the unlocks that programs made in the meantime.
     is_decided: bool,
     /// True if the client held any lock when the session was lost. Stays set after the leader's decision has
     /// emptied `locks`.
@@ -80,9 +82,9 @@ impl LockSet {
         self.held.iter().flat_map(|((ino, ..), locks)| locks.iter().map(|lock| (*ino, *lock))).collect()
     }
 
-    /// Marks all locks as suspended: their session was lost, so other clients may have acquired them. If
-    /// several sessions are lost in a row, the first `fenced` session is remembered as the holder of the
-    /// locks.
+    /// Marks all locks as suspended after their session was lost, because other clients may have acquired
+    /// them. The `fenced` argument is the ID of the lost session. If several sessions are lost in a row, only
+    /// the first ID is kept, because that session held the locks.
     pub(crate) fn suspend(&mut self, fenced: Option<SessionId>) {
         let mut released = Vec::new();
         for (owner, (before, ranges)) in std::mem::take(&mut self.unconfirmed) {
@@ -105,13 +107,14 @@ impl LockSet {
         self.suspension.is_some()
     }
 
-    /// Whether changes must wait, because a lock that protects them may be lost.
+    /// Whether the client held locks in a lost session and has not finished reclaiming them. Changes to files
+    /// must wait meanwhile, because they may rely on those locks.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.suspension.as_ref().is_some_and(|suspension| suspension.has_locks)
     }
 
-    /// Marks an owner's earlier unlocks as confirmed. Called when the leader grants a request of that owner,
-    /// which proves that the session outlived those unlocks.
+    /// Marks a lock owner's earlier unlocks as confirmed. Called when the leader grants any request from that
+    /// owner. The grant proves that the session was still valid at the time of those unlocks.
     pub(crate) fn confirm(&mut self, ino: Ino, lock: &FileLock) {
         self.unconfirmed.remove(&(ino, lock.owner, lock.flock));
     }
@@ -145,8 +148,8 @@ impl LockSet {
             suspension.released.push((ino, range));
         }
         if suspension.released.len() > LOCKS_PER_MESSAGE_MAX {
-            // There are too many unlocks to replay. Use a session ID that no leader knows, so that the
-            // reclaim fails and all locks are lost.
+            // Give up all locks, because too many unlocks are waiting to be sent. Recording an invalid
+            // session ID makes the leader refuse to give the locks back.
             (suspension.fenced, suspension.released) = (Some(SessionId(u64::MAX)), Vec::new());
         }
         false

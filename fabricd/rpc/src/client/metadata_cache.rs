@@ -1,9 +1,10 @@
 //! The client's cache of metadata responses from the leader.
 //!
-//! A response is cached only if the client already held the inode's [read lease](LeaseSpec::read_lease) when it sent the
-//! request, and is dropped when that lease ends. The cache requests a read lease after repeated misses, and
-//! backs off for inodes that change often. Requests never wait for a read lease: without one, they go to the
-//! leader.
+//! Caching a response requires a [read lease](LeaseSpec::read_lease) on its inode. The lease must have been
+//! granted before the request was sent. When the lease ends, the response is dropped.
+//!
+//! The cache requests a read lease after repeated misses, and backs off for inodes that change often.
+//! Requests never wait for a read lease: without one, they go to the leader.
 //!
 //! The cache has no clock and performs no I/O. The caller passes in the time and sends the queued messages.
 //! The module `cache_key` defines which responses can be cached.
@@ -27,13 +28,13 @@ use crate::protocol::message::MountResponse;
 /// The number of cache misses after which an inode's read lease is requested. An inode that is read only once
 /// needs no lease.
 const MISSES_MIN: u32 = 2;
-/// The maximum number of cache misses required before a read lease is requested. Inodes that change
-/// constantly reach this threshold. They are then rarely leased, so few of their changes have to wait for a
-/// lease recall.
+/// The upper limit on how many cache misses an inode needs before its read lease is requested. The required
+/// number grows for an inode that keeps changing. Such an inode is then rarely leased, so changes to it
+/// rarely wait for a lease recall.
 const MISSES_MAX: u32 = 256;
 /// The number of cache hits at which a read lease has repaid the cost of its messages.
 const BREAK_EVEN_HITS: u32 = 16;
-/// Request IDs from this value up to, but excluding, `u64::MAX` are reserved for read leases.
+/// The first request ID used for read leases. All IDs in `FIRST_REQUEST..u64::MAX` are reserved for them.
 const FIRST_REQUEST: u64 = 1 << 63;
 
 /// A logical clock that counts read lease grants. A response may be cached only if its request was sent after
@@ -67,7 +68,8 @@ struct LeasedInode {
 /// Whether the connected leader supports read leases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum ReadLeaseSupport {
-    /// There is no connection, or the leader does not recall read leases. Nothing may be cached.
+    /// Nothing may be cached. Either there is no connection, or the leader may change inodes without
+    /// recalling their read leases.
     #[default]
     Unavailable,
     /// Support is unknown, because the leader has not granted a read lease yet.
@@ -92,8 +94,8 @@ pub(crate) struct MetadataCache {
     pub(crate) outbox: Vec<ToLeader>,
     /// Files whose deferred close must now be sent to the leader.
     pub(crate) closable: Vec<Ino>,
-    /// Inodes whose read leases have ended, so that the caller must invalidate dependent caches. [`TREE`]
-    /// means all inodes.
+    /// The inodes whose read leases have ended. The caller must invalidate them in any other cache that
+    /// relies on those leases. The value [`TREE`] stands for all inodes.
     pub(crate) ended: Vec<Ino>,
 }
 
@@ -110,8 +112,8 @@ impl MetadataCache {
         self.support = if is_connected { ReadLeaseSupport::Unknown } else { ReadLeaseSupport::Unavailable };
     }
 
-    /// Disables caching until the next connection, because the leader may apply changes without sending
-    /// recalls on the current connection.
+    /// Disables caching until the client reconnects. Called when the client can no longer rely on the leader
+    /// to recall a read lease before changing the inode.
     pub(crate) fn disable(&mut self) {
         self.clear();
         self.support = ReadLeaseSupport::Unavailable;
@@ -136,13 +138,14 @@ impl MetadataCache {
         self.grant_counter
     }
 
-    /// Whether the inode's read lease has been held continuously since `from`.
+    /// Whether the client has held the inode's read lease without interruption. The `from` argument is the
+    /// logical time at which the period starts.
     fn is_held(&self, ino: Ino, from: GrantCounter) -> bool {
         matches!(self.inodes.get(&ino), Some(LeasedInode { lease: ReadLeaseState::Held { since }, .. }) if *since <= from)
     }
 
-    /// Whether read leases guarantee that neither the inode nor its inherited settings have changed since
-    /// `from`.
+    /// Whether the inode and its inherited settings are certain to be unchanged since the logical time in
+    /// `from`. This requires that the client has held the read leases on both ever since.
     pub(crate) fn is_unchanged(&mut self, now: u64, ino: Ino, from: GrantCounter) -> bool {
         let is_unchanged = self.is_live(now) && self.is_held(ino, from) && self.is_held(POLICIES, from);
         if is_unchanged {
@@ -152,9 +155,9 @@ impl MetadataCache {
         is_unchanged
     }
 
-    /// Counts a cache miss for the inode, and another for `POLICIES`, the pseudo-inode that stands for all
-    /// inherited settings. Enough misses make the cache request both read leases, which
-    /// [`Self::is_unchanged`] needs.
+    /// Counts one cache miss for the inode and one for `POLICIES`. `POLICIES` is a pseudo-inode that stands
+    /// for all inherited settings. After enough misses, the cache requests read leases on both.
+    /// [`Self::is_unchanged`] needs both leases.
     pub(crate) fn miss_with_policies(&mut self, now: u64, ino: Ino) {
         if self.is_live(now) && is_cacheable_inode(ino) {
             self.miss(ino);
@@ -175,8 +178,8 @@ impl MetadataCache {
             return self.is_unchanged(now, ino, sent_at).then_some(response);
         }
         if let Ok(MountResponse::Entries(entries)) = &mut response {
-            // The directory's read lease covers only the names, so each entry's attributes must be cached
-            // under the entry's own lease.
+            // Look up each directory entry's attributes separately in the cache. The directory's read lease
+            // protects only the names, not the attributes.
             for entry in entries {
                 entry.attr = self.attr(now, entry.attr.ino)?;
             }
@@ -193,14 +196,16 @@ impl MetadataCache {
         }
     }
 
-    /// Returns the session's remaining lifetime in microseconds, if the inode's cached attributes equal
-    /// `attr`.
+    /// Returns how many microseconds remain until the session expires. Returns `None` if the inode's
+    /// attributes are not cached, or differ from `attr`.
     pub(crate) fn time_left(&mut self, now: u64, attr: &Attr) -> Option<u64> {
         self.attr(now, attr.ino).filter(|cached| cached == attr).map(|_| self.valid_until - now)
     }
 
-    /// Counts a miss for a directory whose attributes were obtained outside this cache. Returns true if its
-    /// read lease is held but its attributes are not cached, so that the caller should fetch them.
+    /// Whether the caller should fetch a directory's attributes into this cache. That is the case if the
+    /// client holds the directory's read lease, but has not cached the attributes yet.
+    ///
+    /// Also counts a cache miss for the directory, because the caller got `attr` from elsewhere.
     pub(crate) fn needs_attr_fetch(&mut self, now: u64, attr: &Attr) -> bool {
         if attr.kind != FileKind::Dir
             || attr.nlink == 0
@@ -220,8 +225,8 @@ impl MetadataCache {
         }
     }
 
-    /// Caches a response if the inode's read lease has been held since `sent_at`, when the request was sent.
-    /// Otherwise counts a miss.
+    /// Caches a response, provided that the client has held the inode's read lease ever since it sent the
+    /// request. Otherwise counts a miss. `sent_at` is the logical time at which the request was sent.
     pub(crate) fn insert(
         &mut self,
         now: u64,
@@ -259,8 +264,8 @@ impl MetadataCache {
         self.evict(0);
     }
 
-    /// Makes the cache wait for more misses before it requests a read lease on an inode that this client has
-    /// just created. A new inode will probably change soon, which would end the lease.
+    /// Records that this client has just created the inode. The cache then waits for more misses than usual
+    /// before requesting its read lease. A new inode will probably change soon, which would end the lease.
     pub(crate) fn mark_created(&mut self, now: u64, ino: Ino) {
         if self.is_live(now) {
             self.inode(ino).miss_threshold = BREAK_EVEN_HITS;
@@ -278,9 +283,11 @@ impl MetadataCache {
         }
     }
 
-    /// Postpones reporting a file's close to the leader until the file's read lease ends, when the file is
-    /// added to [`Self::closable`]. Returns false if the close must be reported now. That is always so for a
-    /// sealed file, which cannot be unsealed while the leader counts it as open.
+    /// Tries to postpone reporting a file's close to the leader. When the file's read lease ends, the file is
+    /// added to [`Self::closable`], and the close must then be sent.
+    ///
+    /// Returns false if the close must be reported now. The close of a sealed file is never postponed,
+    /// because a file that counts as open cannot be unsealed.
     pub(crate) fn defer_close(&mut self, now: u64, ino: Ino) -> bool {
         let can_defer = self.attr(now, ino).is_some_and(|attr| !attr.sealed);
         if can_defer {
@@ -325,13 +332,14 @@ impl MetadataCache {
         self.outbox.push(ToLeader::Acquire { request, wants: vec![LeaseSpec::read_lease(ino)] });
     }
 
-    /// Evicts inodes that were not used recently, until the cache is within its byte limit and has space for
-    /// `more` inodes.
+    /// Evicts inodes that were not used recently, until the cache is within its limits. The `more` argument
+    /// is the number of new inodes to leave room for.
     fn evict(&mut self, more: usize) {
         while self.inodes.len() + more > READ_LEASES_MAX || self.bytes > METADATA_CACHE_BYTES_MAX {
             let Some(ino) = self.order.pop_front() else { return };
             let Some(inode) = self.inodes.get_mut(&ino) else { continue };
-            // An inode with a pending lease request is not evicted, because the grant needs its entry.
+            // Keep an inode that was used recently. Also keep an inode with a pending lease request, because
+            // the granted lease will be recorded in its cache entry.
             if std::mem::take(&mut inode.is_used) || inode.lease == ReadLeaseState::Requested {
                 self.order.push_back(ino);
             } else {
@@ -365,7 +373,8 @@ impl MetadataCache {
     }
 
     fn granted(&mut self, request: RequestId, grants: &[LeaseSpec]) {
-        // An unknown request ID means that all read leases were released after the request was sent.
+        // Ignore a grant for an unknown request. The client has released all read leases since it sent that
+        // request, including this lease.
         let Some(ino) = self.pending.remove(&request) else { return };
         if grants != [LeaseSpec::attr(ino, Mode::Shared)] {
             return self.disable();
@@ -376,8 +385,8 @@ impl MetadataCache {
         self.inode(ino).lease = ReadLeaseState::Held { since };
     }
 
-    /// Releases an inode's read lease, if held, and drops its cached responses. A pending request is
-    /// unaffected, because its grant will be a new lease.
+    /// Releases an inode's read lease and drops its cached responses. Does nothing if the lease has only been
+    /// requested so far, because that request will yield a new lease.
     fn release_lease(&mut self, ino: Ino) {
         let held = |inode: &&mut LeasedInode| matches!(inode.lease, ReadLeaseState::Held { .. });
         let Some(inode) = self.inodes.get_mut(&ino).filter(held) else { return };
@@ -404,8 +413,8 @@ impl MetadataCache {
 }
 
 impl LeasedInode {
-    /// Records that the read lease has ended or was refused. Unless the lease produced enough hits, the miss
-    /// threshold for the next request is quadrupled.
+    /// Records that the read lease has ended or was refused. If the lease produced too few cache hits, the
+    /// cache waits for four times as many misses before requesting it again.
     fn lease_ended(&mut self) {
         let was_worth = std::mem::take(&mut self.hits) >= BREAK_EVEN_HITS;
         self.miss_threshold = if was_worth { MISSES_MIN } else { (self.miss_threshold * 4).min(MISSES_MAX) };

@@ -77,8 +77,8 @@ pub struct Client {
     options: ClientOptions,
     /// The client's random ID. A new ID is chosen whenever the client requests a new session.
     id: Mutex<ClientId>,
-    /// The root directory's creation time, from the first connection. Used to detect that the server now
-    /// serves a different filesystem.
+    /// The root directory's creation time, as reported on the first connection. If a later connection reports
+    /// another time, the server is serving a different filesystem.
     root_btime: OnceLock<Time>,
     /// The current session. The server replaces it if the client was disconnected for too long.
     session: Mutex<Option<GrantedSession>>,
@@ -93,7 +93,7 @@ pub struct Client {
     /// The opens registered with the server, tracked so that they can be restored after a failover or
     /// restart.
     open_files: Mutex<HashMap<(Ino, Access), OpenFileCount>>,
-    /// The opens inherited from the mount's previous process, with their counts.
+    /// The files that the previous mount process had open, as (inode, access mode, open count).
     inherited_opens: Mutex<Vec<(Ino, Access, u32)>>,
     registration: Mutex<ServerRegistration>,
     registration_done: Condvar,
@@ -230,8 +230,8 @@ impl Client {
         answer!(Bytes, self.call_once(&MountRequest::Control(kos_types::calls::HISTORY.to_owned())))
     }
 
-    /// Sends the current leader the metrics samples that were read from an earlier leader's `sys/history`.
-    /// Does not wait for an unreachable leader.
+    /// Uploads an earlier leader's metrics samples to the current leader. `table` holds the samples, as read
+    /// from `sys/history`. Does not wait for an unreachable leader.
     ///
     /// # Errors
     /// `NotFound` from release 0.1.0; `NotPermitted` for guests; `Invalid` if `table` is malformed; `Io`.
@@ -305,8 +305,8 @@ impl Client {
         }
     }
 
-    /// Runs the retry loop for one request. If the request is sent but gets no response, `sent_in` records
-    /// the session in which that first happened.
+    /// Runs the retry loop for one request. The first time an attempt gets no response, its session is stored
+    /// in `sent_in`.
     fn exchange_in_session(
         &self,
         request: &MountRequest,
@@ -328,8 +328,8 @@ impl Client {
             else {
                 return Err(unreachable_error("a connection without a socket"));
             };
-            // Discard a connection that belongs to a previous session. It was in use when the session
-            // changed.
+            // Discard a connection that belongs to a previous session. Such a connection can remain if it was
+            // in use when the session changed.
             if lock(&self.session).is_none_or(|session| session.claim != *claim)
                 && Instant::now() < until + RESPONSE_DEADLINE
             {
@@ -341,9 +341,8 @@ impl Client {
                 lent.return_to_pool();
                 return Err(Error::new(Kind::Fenced, "the session ended during the request"));
             }
-            // Hold back a request that relies on leases or locks from another session. This can happen
-            // because a reconnect may start a new session before the mount learns that its old session has
-            // ended.
+            // Do not send the request if it relies on the leases or locks of an earlier session. The mount
+            // may not know yet that it has lost them, because a reconnect can start a new session first.
             let is_other = || lock(&self.leased_session).is_some_and(|leased| leased != claim.session);
             if request.needs_leases() && (is_other() || lock(&self.locks).is_in_doubt()) {
                 lent.return_to_pool();

@@ -1,7 +1,8 @@
 //! Tracks open files and defers closes.
 //!
-//! If a file was only read and the client holds its read lease, the client does not report the close to the
-//! leader. The next open then reuses the registered open, which saves two requests.
+//! The client postpones reporting a close if the file was only read and the client holds its read lease. The
+//! leader then still counts the file as open, so the next open need not be reported either. This saves two
+//! requests.
 
 use kos_types::{Access, Attr, Error, Ino, Kind, Result, Seal, lock};
 
@@ -18,8 +19,8 @@ pub(super) struct OpenFileCount {
     /// Identifies the sealed (immutable) version of the file, as reported at open. `None` if the file is not
     /// sealed.
     pub(super) seal: Option<Seal>,
-    /// True once a cached copy was requested, which tells the server that caching the file on this machine is
-    /// useful.
+    /// True once the client has requested a cached copy of the file. The request tells the server that the
+    /// file is worth caching on this machine.
     pub(super) cache_requested: bool,
 }
 
@@ -32,9 +33,9 @@ impl Client {
             MountResponse::Opened(attr, seal) => (attr, seal),
             other => return Err(unexpected(&other)),
         };
-        // Refuse the open if this mount still uses an outdated cached copy of the file. Check after the
-        // request, because the request may have reconnected to a new server, which can mark the copy as
-        // outdated.
+        // Refuse the open if this mount still uses an outdated cached copy of the file. This check must
+        // follow the open request. Sending that request may connect to a new server, and only then is the
+        // copy marked as outdated.
         if lock(&self.loans).is_stale(ino) {
             drop(self.call_once(&MountRequest::Close(ino, access)));
             let what = "open: the file is still open with passthrough from a lost session; close it first";

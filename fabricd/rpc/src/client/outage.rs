@@ -6,15 +6,16 @@ use kos_types::{caller, detection_time, lock};
 
 use super::Client;
 
-/// A mount that is stopping waits this long for the leader, whatever its `timeout=` says.
+/// How long a stopping mount waits for an unreachable leader, regardless of the `timeout=` mount option.
 const STOPPING_WAIT: Duration = Duration::from_secs(30);
-/// After the leader has been unreachable for this long, the connections of in-flight requests are closed, so
-/// that the requests retry on new connections.
+/// How long in-flight requests keep their connections while the leader is unreachable. The client then closes
+/// those connections, and retries the requests on new ones.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Outage {
-    /// When attempts to open the lease connection began to fail, or `None` if the leader is reachable.
+    /// When the leader became unreachable, or `None` if it is reachable. This is the time of the first failed
+    /// attempt to open the lease connection.
     since: Option<Instant>,
     stopping_since: Option<Instant>,
 }
@@ -34,13 +35,15 @@ impl Client {
         let since = *lock(&self.outage).since.get_or_insert(attempt);
         if since.elapsed() > detection_time(IN_FLIGHT_WAIT) {
             // Close the connections in use, so that their requests are retried. A network partition produces
-            // no socket error, so these requests would otherwise fail at the response timeout, which is much
-            // shorter than the mount's timeout.
+            // no socket error. The requests would therefore hit the response timeout and fail, although the
+            // mount's own timeout allows a much longer wait.
             lock(&self.pool).end_in_flight(|_| true);
         }
     }
 
-    /// Whether the calling thread's request should fail before its timeout.
+    /// Whether the current request should stop waiting for an unreachable leader before its timeout. That is
+    /// the case if the mount is stopping and has waited long enough, or if the caller has abandoned the
+    /// request.
     pub(super) fn should_give_up(&self) -> bool {
         let Outage { since: Some(since), stopping_since } = *lock(&self.outage) else { return false };
         stopping_since.is_some_and(|stopping| stopping.max(since).elapsed() > STOPPING_WAIT)

@@ -25,8 +25,9 @@ pub(super) struct ConnectionPool {
     pub(super) last_id: u64,
     /// The IDs of broken connections that have not yet been reported to the server.
     pub(super) broken: Vec<u64>,
-    /// Connections with IDs up to this value are closed instead of reused. This forces a new handshake, which
-    /// is the only way to tell the server about a broken connection or a new session.
+    /// Connections with IDs up to this value are closed instead of reused. This forces the client to open a
+    /// new connection. Only a new connection's handshake can tell the server about a broken connection or a
+    /// new session.
     retired_up_to: u64,
     /// The ID of the latest lease connection.
     pub(super) lease_connection: u64,
@@ -52,8 +53,8 @@ impl Client {
         pool.close_idle(|_| true);
     }
 
-    /// Records a broken connection. Requests sent on it may still be in transit, so the next handshake tells
-    /// the server to ignore them before anything is retried.
+    /// Records that a connection has broken. Requests sent on it may still be in transit. The next handshake
+    /// tells the server to ignore them, and no request is retried before then.
     pub(crate) fn mark_broken(&self, number: u64) {
         let mut pool = lock(&self.pool);
         pool.broken.push(number);
@@ -108,8 +109,9 @@ impl ConnectionPool {
         PooledConnection { client, id: number, connection: Some(connection) }
     }
 
-    /// Shuts down the connections in use whose leader term matches the predicate `which`. A server that has
-    /// lost power would never close them itself.
+    /// Shuts down selected connections that are in use. The predicate receives the term of each connection's
+    /// leader, and returns true to shut that connection down. This is needed because a server that has lost
+    /// power never closes its connections.
     pub(super) fn end_in_flight(&self, which: impl Fn(u64) -> bool) {
         for (_, stream) in self.in_use.values().filter(|(term, _)| which(*term)) {
             // The socket may already be closed.

@@ -20,8 +20,11 @@ pub(super) struct Proposals {
 }
 
 impl Client {
-    /// Proposes a metadata change. For a directory operation, `with` gives the directory whose attributes
-    /// should be returned, and the mode in which to open a created file.
+    /// Asks the leader to apply a metadata change.
+    ///
+    /// For a directory operation, the last argument can request extra work in the same round trip. It is a
+    /// pair of (directory, access mode). The leader returns that directory's attributes. If a mode is given,
+    /// it also opens the created file.
     pub(super) fn propose_with(&self, op: Op, with: Option<(Ino, Option<Access>)>) -> Result<DirOpReply> {
         let term = lock(&self.session).map(|session| session.term);
         let (numbers, with) = {

@@ -1,5 +1,8 @@
-//! Client-side recovery after a session was fenced. The client suspends its locks, and then asks the leader
-//! whether it can reclaim them and whether the files with buffered writes are unchanged.
+//! Client-side recovery after the leader has fenced (ended) a session. The client stops relying on its locks,
+//! and then asks the leader two questions:
+//!
+//! - Can the client have its locks back?
+//! - Are the files for which it has buffered writes unchanged?
 
 use kos_types::fabric::OnLocksLost;
 use kos_types::{Error, Kind, Op, Result, SessionId, lock};
@@ -9,11 +12,12 @@ use crate::limits::LOCKS_PER_MESSAGE_MAX;
 use crate::protocol::message::{MountRequest, MountResponse, SessionClaim};
 
 impl Client {
-    /// Called after the session was lost. Blocks all requests that rely on its leases or locks, and returns
-    /// its ID if this process had a session.
+    /// Blocks all requests that rely on the leases or locks of a lost session. Returns the lost session's ID,
+    /// or `None` if this process had no session.
     pub(super) fn suspend(&self) -> Option<SessionId> {
         let mut locks = lock(&self.locks);
-        // Session 0 never belongs to a client, so setting it blocks all requests that need leases.
+        // Block the requests that need leases. They are sent only in the session named by `leased_session`,
+        // and no client ever gets session ID 0.
         let lost = lock(&self.leased_session).replace(SessionId::default());
         let lost = lost.filter(|lost| *lost != SessionId::default());
         let fenced = lost.or_else(|| locks.fenced());
@@ -55,8 +59,9 @@ impl Client {
         Ok(())
     }
 
-    /// Asks the leader whether it applied a metadata change that got no response before its session was
-    /// fenced. The error `Fenced` means that the caller may retry the change under new leases.
+    /// Asks the leader for the outcome of a metadata change. Used when the session was fenced (ended) before
+    /// the response arrived. If this returns the error `Fenced`, the caller may acquire new leases and retry
+    /// the change.
     pub(super) fn resolve_fenced_proposal(
         &self,
         request: &MountRequest,
@@ -73,9 +78,9 @@ impl Client {
             }
             Ok(MountResponse::Done) => Err(not_applied()),
             Ok(answer) => Ok(answer),
-            // The outcome is unknown. A commit of written data may be retried anyway, because the mount first
-            // checks that the file is unchanged. A commit that punches holes has no such check, so it must
-            // fail.
+            // The outcome is unknown, but let the caller retry a commit that only writes data. This is safe
+            // because the mount checks that the file is unchanged before it retries. A commit that punches
+            // holes gets no such check, so it fails below.
             Err(_) if matches!(request.op(), Some(Op::Commit { holes, .. }) if holes.is_empty()) => {
                 Err(not_applied())
             }

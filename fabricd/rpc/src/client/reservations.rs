@@ -21,8 +21,8 @@ pub(super) struct WriteReservation {
     /// The bytes reserved in advance and not yet used.
     ahead: u64,
     since: GrantCounter,
-    /// The bytes reserved in advance that a change to the file or to a quota has invalidated. They still have
-    /// to be released.
+    /// Bytes that were reserved in advance but can no longer be used, because the file or a quota has
+    /// changed. They still have to be released.
     invalidated: u64,
     /// Disables advance reservations, because a quota applies or the leader has refused one.
     is_ahead_disabled: bool,
@@ -54,8 +54,9 @@ impl Client {
         reserve(0).inspect(|()| self.record_reservation(ino, bytes, (0, GrantCounter::default())))
     }
 
-    /// Whether a directory quota or a user quota may apply to the file. Quotas are enforced exactly, so they
-    /// rule out advance reservations. User quotas are attributes of the root directory.
+    /// Whether a directory quota or a user quota may apply to the file. If so, the client must not reserve
+    /// space in advance, because quotas are enforced exactly. User quotas are stored as extended attributes
+    /// of the root directory.
     fn may_have_quota(&self, ino: Ino) -> Result<bool> {
         match self.xattr(ino, USAGE) {
             Err(e) if e.kind() == Kind::NoAttr => Ok(self.xattrs(ROOT)?.iter().any(|name| is_quota(name))),
@@ -63,8 +64,10 @@ impl Client {
         }
     }
 
-    /// Tries to cover a write from the advance reservation, and returns `None` on success. Otherwise returns
-    /// how many extra bytes to reserve along with the write.
+    /// Tries to take the space for a write from the space reserved in advance. Returns `None` on success.
+    ///
+    /// `Some(n)` means that the caller must ask the leader for space. It should request the size of the
+    /// write, plus `n` bytes for future writes.
     fn use_reservation(&self, ino: Ino, bytes: u64) -> Option<u64> {
         let mut reservations = lock(&self.reservations);
         let Some(reservation) = reservations.get_mut(&ino) else { return Some(0) };
@@ -91,8 +94,9 @@ impl Client {
         })
     }
 
-    /// Records a reservation of `bytes` for a write, plus `more` bytes in advance. The record is removed when
-    /// the write is flushed or abandoned.
+    /// Records space that the leader has reserved for a file. `bytes` is the amount for the current write,
+    /// and `more` is the amount for future writes. The record is removed when the write is flushed or
+    /// abandoned.
     fn record_reservation(&self, ino: Ino, bytes: u64, (more, since): (u64, GrantCounter)) {
         let mut reservations = lock(&self.reservations);
         let reservation = reservations.entry(ino).or_default();

@@ -1,5 +1,5 @@
-//! Reads sealed files from the local node's in-memory cache, including entries that are still loading. A
-//! cache entry stays open for as long as its file is open.
+//! Reads sealed (immutable) files from the local node's in-memory cache. A file can be read while the node is
+//! still loading it into the cache. The cached copy stays open for as long as the sealed file is open.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -17,15 +17,17 @@ use crate::statedir::sealed_cache_paths;
 
 /// How long a cache miss is remembered before the cache directory is checked again.
 const MISS_TTL: Duration = Duration::from_millis(20);
-/// A read waits for a loading cache entry only if it starts at most this many bytes beyond the loaded part.
+/// The maximum distance, in bytes, between the cached part of a file and a read that waits for more. It
+/// applies while the node is still loading the file into its cache. A read that starts further ahead does not
+/// wait.
 const AHEAD_MAX: u64 = 64 << 20;
-/// The longest time that a read waits for a loading cache entry. It gives up sooner if loading makes no
-/// progress for `STALL_MAX`.
+/// The longest time that a read waits for the node to load the requested data into its cache. The read gives
+/// up sooner if loading makes no progress for `STALL_MAX`.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const STALL_MAX: Duration = Duration::from_secs(2);
-/// How long reads stop waiting for a loading cache entry after one such wait has timed out. Meanwhile they
-/// read from the stripes. The period is short because that data is transferred twice: once for the read, and
-/// once for the cache.
+/// The backoff after a read has timed out waiting for a file to load into the node's cache. During the
+/// backoff, reads fetch missing data from the stripes instead of waiting. The backoff is short because such
+/// data is transferred twice: once for the read, and once for the cache.
 const WAIT_BACKOFF: Duration = Duration::from_secs(1);
 /// How often a waiting read polls the loading progress. Loading one megabyte takes about this long.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -34,8 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 struct OpenCacheEntry {
     seal: Seal,
     bytes: File,
-    /// A file whose length is the number of bytes loaded so far. `None` if the entry was already complete
-    /// when opened.
+    /// The progress file. The node sets its length to the number of bytes loaded into the cache so far.
+    /// `None` if loading had already finished when this cache entry was opened.
     progress: Option<File>,
     /// Set after a wait has timed out. Until this time, reads do not wait for the entry to load.
     skip_wait_until: Mutex<Option<Instant>>,
@@ -59,15 +61,16 @@ impl OpenCacheEntry {
     fn open(dir: &Path, seal: Seal) -> Option<Self> {
         let new = |bytes, progress| Self { seal, bytes, progress, skip_wait_until: Mutex::default() };
         let growing = || {
-            // Make sure that the progress file and the data file belong to the same load. The node deletes
-            // the progress file before it reloads an entry, so open that file first and check afterwards that
-            // it still exists.
+            // Open the progress file, then the data file, and then check that the progress file still exists.
+            // This ensures that the two files belong together. If the node had restarted the load in between,
+            // it would have deleted the progress file.
             let progress = File::open(sealed_cache_paths::progress_path(dir, seal)).ok()?;
             let bytes = File::open(sealed_cache_paths::loading_path(dir, seal)).ok()?;
             let is_there = progress.metadata().is_ok_and(|metadata| metadata.nlink() > 0);
             is_there.then(|| new(bytes, Some(progress)))
         };
-        // Try the complete file twice, because loading may finish between the checks.
+        // Look for a fully loaded copy, then for a partly loaded copy, and then for a fully loaded copy
+        // again. Loading may finish between the first two lookups.
         let whole =
             || File::open(sealed_cache_paths::complete_path(dir, seal)).ok().map(|bytes| new(bytes, None));
         whole().or_else(growing).or_else(whole)
@@ -115,8 +118,8 @@ impl OpenCacheEntry {
             return Ok(false);
         }
         self.bytes.read_exact_at(out, off)?;
-        // Check the progress again: the node lowers it before discarding data, so this detects an eviction
-        // during the read.
+        // Check that the data was not evicted during the read. The node lowers the count of loaded bytes
+        // before it discards any data.
         Ok(self.loaded_bytes()? >= end)
     }
 }

@@ -22,7 +22,8 @@ use crate::transport::stream::Stream;
 
 /// The delay between connection attempts.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long a new connection waits for the session's first connection to start restoring the open files.
+/// How long other connections wait for the restore of the client's open files to start. The session's first
+/// connection performs the restore.
 const RESTORE_START_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A session that a server has granted to this client.
@@ -41,8 +42,8 @@ pub(super) struct ServerRegistration {
     /// The client ID and leader term for which the open files and locks were last restored.
     pub(super) server: Option<(ClientId, u64)>,
     is_restoring: bool,
-    /// The term of the last server to which the client sent its protocol version, and whether that server
-    /// accepted the message.
+    /// The outcome of the last attempt to announce the client's protocol version: (the server's term, whether
+    /// it accepted the message).
     version: Option<(u64, bool)>,
 }
 
@@ -101,7 +102,8 @@ pub(crate) fn open<M: Serialize>(
     let sent = preamble::send(&stream, protocol).and_then(|()| frame::send(&stream, &first, b""));
     match preamble::receive(&stream, Instant::now() + FRAME_DEADLINE).map_err(temporary)? {
         Preamble::Compatible(peer_protocol) if peer_protocol == protocol => Ok((stream, sent)),
-        // An overloaded server rejects the connection without reading which protocol the client wants.
+        // The server has replied with another protocol's preamble, which means that it is overloaded. An
+        // overloaded server rejects a connection without reading which protocol the client wants.
         Preamble::Compatible(_) => {
             Err(ConnectError::Temporary("the server is not accepting connections now".to_owned()))
         }
@@ -125,8 +127,8 @@ impl Client {
         session.ok_or_else(|| unreachable_error("no session"))
     }
 
-    /// Returns the current session and the leader's term, and marks the session as the holder of the mount's
-    /// leases. The caller must hold no leases from an earlier session.
+    /// Returns the current session and the leader's term. Also records that the mount's leases belong to this
+    /// session from now on. The caller must hold no leases from an earlier session.
     ///
     /// # Errors
     /// `Io` if the client has no session.
@@ -228,9 +230,9 @@ impl Client {
             }
             if before.is_some_and(|before| before.term != term) {
                 lock(&self.pool).end_in_flight(|other| other != term);
-                // The leader has changed, so disable the metadata cache now. The lease connection may notice
-                // the failover only later, and a new leader of an older version applies changes without
-                // waiting for this client to drop its cache.
+                // The leader has changed, so disable the metadata cache now. Waiting for the lease connection
+                // to notice the failover could be too late. If the new leader runs an older release, it
+                // applies changes without waiting for this client to drop its cache.
                 self.metadata_cache.with(|cache, _| cache.disable());
             }
         }
@@ -268,9 +270,11 @@ impl Client {
         Ok(is_understood)
     }
 
-    /// Ensures that the server knows this client's open files and locks. The session's first connection sends
-    /// them, while other connections wait. If the sending fails or never starts, the client picks a new ID.
-    /// The server then treats the next connection as a first connection again.
+    /// Ensures that the server knows this client's open files and locks. The client's first connection to the
+    /// server sends them, and its other connections wait for that.
+    ///
+    /// If the transfer fails or never starts, the client picks a new client ID. The server then sees the next
+    /// connection as the first one, so the transfer is tried again.
     fn ensure_registered(
         &self,
         stream: &Stream,
@@ -346,7 +350,8 @@ impl Client {
     /// Registers this client's locks with a server that does not know them. Abandons the session if the
     /// server refuses any lock.
     fn restore_locks(&self, stream: &Stream, client_id: ClientId) -> std::result::Result<(), String> {
-        // Hold the mutex throughout, so that a lock is not restored after its release.
+        // Hold the mutex until all file locks are restored. Otherwise a program could unlock a range, and
+        // this loop would then lock it again.
         let locks = lock(&self.locks);
         for (ino, held) in locks.all() {
             let request = encode(&MountRequest::RestoreLock(ino, held)).map_err(|e| e.to_string())?;

@@ -1,5 +1,6 @@
-//! Makes the metadata cache thread-safe, and connects it to the clock and the lease connection. Nothing here
-//! waits for a request, so the thread that receives a recall can acknowledge it immediately.
+//! Makes the metadata cache thread-safe, and connects it to the clock and the lease connection. No function
+//! here waits for a response from the leader. A lease recall can therefore always be acknowledged
+//! immediately.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -44,8 +45,8 @@ impl SharedMetadataCache {
     ) -> R {
         let closable = cache.closable.len();
         let result = act(cache, now());
-        // Notify the mount of ended read leases first, so that it invalidates its caches before the leader
-        // can change the inodes.
+        // Tell the mount which read leases have ended, before telling the leader. The mount must invalidate
+        // its caches before the leader can change those inodes.
         for ino in cache.ended.drain(..) {
             callback.iter().for_each(|callback| callback(ino));
         }
@@ -58,8 +59,8 @@ impl SharedMetadataCache {
         result
     }
 
-    /// Sets the lease connection after its `Hello` has been sent, or clears it after a disconnect. Both empty
-    /// the cache.
+    /// Sets or clears the lease connection, and empties the cache. Pass the connection once `Hello` has been
+    /// sent on it. Pass `None` after a disconnect.
     pub(crate) fn connected(&self, channel: Option<LeaseChannel>) {
         let mut state = lock(&self.state);
         let is_connected = channel.is_some();
@@ -80,9 +81,11 @@ impl SharedMetadataCache {
         }
     }
 
-    /// Waits up to `wait` for a file whose postponed close must now be reported to the leader. While the
-    /// leader may be unreachable, returns `None` and leaves the file queued, because a close request that
-    /// fails cannot be retried.
+    /// Returns the next file whose postponed close must be reported to the leader. Blocks until there is such
+    /// a file or the timeout expires.
+    ///
+    /// If the leader may be unreachable, returns `None` and leaves the file queued. The close would otherwise
+    /// be lost, because a failed close request cannot be retried.
     pub(crate) fn next_deferred_close(&self, wait: Duration) -> Option<Ino> {
         let is_due = |cache: &MetadataCache| !cache.closable.is_empty() && cache.is_live(now());
         let waited = self.closable.wait_timeout_while(lock(&self.state), wait, |(cache, ..)| !is_due(cache));

@@ -28,8 +28,8 @@ pub enum Address {
     Cluster(Arc<LeaderLocator>),
 }
 
-/// Whether an IP address is reachable only within one machine: a loopback address, or an address in the
-/// reserved range 240.0.0.0/4, which nodes in network namespaces use.
+/// Whether an IP address is reachable only within one machine. This is true for loopback addresses and for
+/// the reserved range 240.0.0.0/4. Nodes that run in network namespaces use that range.
 #[must_use]
 pub fn is_host_local(ip: IpAddr) -> bool {
     ip.is_loopback() || matches!(ip, IpAddr::V4(ip) if ip.octets()[0] >= 240)
@@ -54,8 +54,8 @@ impl Address {
         LeaderLocator::new(name, identity, PROTOCOL).map(Arc::new).map(Self::Cluster)
     }
 
-    /// Returns the address of the local node that owns `socket`. If the node belongs to a cluster, now or
-    /// later, the address refers to the cluster's leader.
+    /// Returns an address for the local node that listens on `socket`. While the node is standalone,
+    /// connections go to that socket. Once it belongs to a cluster, they go to the cluster's leader.
     ///
     /// # Errors
     /// `Invalid` if the node belongs to a cluster but has no valid certificate.
@@ -96,7 +96,8 @@ impl Address {
     }
 }
 
-/// Returns a leader locator if the data directory that contains `socket` belongs to a cluster.
+/// Returns a leader locator for the local node's cluster, or `None` if the node has not joined a cluster. The
+/// socket's parent directory is taken as the node's data directory.
 fn cluster_of(socket: &Path) -> Result<Option<Arc<LeaderLocator>>> {
     let state = socket.parent().unwrap_or(socket);
     let Some(joined) = JoinSettings::load(state)? else { return Ok(None) };

@@ -39,8 +39,8 @@ pub fn saved_leader_addr(state: &Path) -> Option<SocketAddr> {
     std::fs::read_to_string(state.join(LEADER_FILE)).ok()?.trim().parse().ok()
 }
 
-/// The file that lists the nodes that can be asked for the leader's address, one per line. Mount-only
-/// machines need it because they have no `nodes.toml`.
+/// The file that stores the cluster's node addresses, one per line. A mount-only machine asks these nodes
+/// where the leader is. It needs this file because it has no `nodes.toml`.
 const NODES_FILE: &str = "nodes-at";
 
 /// Saves the addresses of the cluster's nodes, if they have changed.

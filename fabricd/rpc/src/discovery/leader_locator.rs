@@ -21,8 +21,8 @@ use crate::statedir::cluster_files;
 use crate::transport::frame;
 use crate::transport::tls_stream::TlsStream;
 
-/// The TLS application protocol (ALPN) name for connections between mounts and the leader. It does not
-/// identify the message format, which the peers name in their first bytes after the handshake (the preamble).
+/// The TLS application protocol (ALPN) name for connections between mounts and the leader. The version of the
+/// message format is checked separately, right after the TLS handshake.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-mount/1";
 /// The timeout for a TCP connection to one address.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,8 +43,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the search for the leader skips an address after a failed TLS handshake. Such a failure suggests
 /// that an unrelated program listens there, or that the node is shutting down.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
-/// How long the search for the leader skips a node that has answered that it is not the leader. The delay is
-/// short because that node may just have won an election.
+/// How long the search for the leader skips a node that turned out to be a follower. The delay is short
+/// because that node may just have won an election.
 const FOLLOWER_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Locates the current leader of a cluster, and opens TLS connections to it.
@@ -142,8 +142,8 @@ impl LeaderLocator {
     /// Updates and saves the list of nodes that can be asked for the leader's address.
     pub(crate) fn set_nodes(&self, mut nodes: Vec<(NodeId, SocketAddr)>) {
         let is_remote = self.last_leader_addr().is_some_and(|leader| !is_host_local(leader.ip()));
-        // If the leader runs on another machine, drop the addresses that work only within that machine, such
-        // as loopback addresses. They would not reach the intended nodes from here.
+        // Some node addresses, such as loopback addresses, work only on the leader's machine. Drop them if
+        // this client runs on another machine.
         nodes.retain(|(_, addr)| !is_remote || !is_host_local(addr.ip()));
         let mut others = lock(&self.nodes);
         if *others == nodes {
@@ -292,8 +292,8 @@ impl LeaderLocator {
         }
     }
 
-    /// Runs one search step on its own thread, because any step may block for a long time. Returns 1, for the
-    /// caller's count of pending steps.
+    /// Runs one search step on its own thread, because any step may block for a long time. Returns the number
+    /// of steps started, which is always 1.
     fn spawn_step(
         self: &Arc<Self>,
         sender: &Sender<LeaderSearchEvent>,

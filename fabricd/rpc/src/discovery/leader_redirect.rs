@@ -1,7 +1,8 @@
 //! Redirects a joining machine to the leader.
 //!
-//! A joining machine has no certificate yet, so any node tells it the leader's address in plaintext. The
-//! reply need not be trusted, because the join token authenticates the leader.
+//! Any node can tell a joining machine the leader's address. The reply is in plaintext, because the machine
+//! has no certificate yet. This is safe because the machine then uses its join token to verify the leader's
+//! identity.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

@@ -1,6 +1,11 @@
-//! Finds the current leader. `leader_locator` tries the configured `hosts` and the addresses saved in
-//! `leader_hints`, and any node can point a joining machine to the leader (`leader_redirect`). Addresses are
-//! only hints: the TLS handshake proves which machine has answered.
+//! Finds the current leader.
+//!
+//! - `hosts` parses the configured host list.
+//! - `leader_hints` saves the last known addresses.
+//! - `leader_locator` searches for the leader, starting from both of those.
+//! - `leader_redirect` lets any node point a joining machine to the leader.
+//!
+//! Addresses are only hints: the TLS handshake proves which machine has answered.
 
 pub(crate) mod address;
 pub(crate) mod hosts;

@@ -110,8 +110,8 @@ impl ShardClient {
         })
     }
 
-    /// Marks this client as belonging to the leader of the given cluster and term. Its requests to remove
-    /// shards then carry a fencing token, with which the node recognizes and rejects outdated requests.
+    /// Records the cluster and term of the leader that uses this client. Requests to remove shards then carry
+    /// a fencing token. The node uses the token to reject outdated requests.
     #[must_use]
     pub fn with_leader(self, leadership: Option<ClusterTerm>) -> Self {
         Self { epochs: RemovalEpochs::new(leadership), ..self }
@@ -273,8 +273,9 @@ impl ShardClient {
         self.epochs.send(|epoch| self.remove(epoch, Removal::SetAside, shards, timeout))
     }
 
-    /// Makes the node reject any earlier request to remove shards that is still in transit. If such a request
-    /// may exist, this sends an empty removal request with a newer fencing token.
+    /// Ensures that no earlier request to remove shards can still take effect. If such a request may be in
+    /// transit, sends an empty removal request with a newer fencing token. The node then rejects all older
+    /// tokens.
     ///
     /// # Errors
     /// As [`Self::free`].
@@ -516,8 +517,8 @@ impl CacheChunkStream<'_> {
 }
 
 impl PendingShardResponse<'_> {
-    /// Waits up to `time`, and returns true if the response has started to arrive or the connection has
-    /// closed.
+    /// Waits for the response, for at most the given duration. Returns true if the response has started to
+    /// arrive or the connection has closed.
     #[must_use]
     pub fn wait(&self, time: Duration) -> bool {
         let socket = self.stream.socket();
@@ -526,7 +527,7 @@ impl PendingShardResponse<'_> {
         poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&time)).is_ok_and(|ready| ready > 0)
     }
 
-    /// Reads the response, with its payload into `out`. The connection returns to the pool unless reading
+    /// Reads the response, and stores its payload in `out`. The connection returns to the pool unless reading
     /// fails.
     fn response(self, out: &mut [u8]) -> Result<ShardResponse> {
         self.response_with(|_| out)

@@ -1,9 +1,10 @@
 //! Prevents a delayed request from removing shards that are needed again.
 //!
 //! A removal request that timed out may still reach the node later. Each request therefore carries a fencing
-//! token, called an epoch, which consists of the leader's cluster ID, its term and a counter called the
-//! round. The leader increments the round after a failed request. Once a node has accepted an epoch, it
-//! rejects requests with earlier epochs.
+//! token (`RemovalEpoch`). Once a node has accepted a token, it rejects requests with older tokens.
+//!
+//! A token consists of the cluster ID, the leader's term and a counter (`round`). The leader increments the
+//! counter after a failed request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock};
@@ -13,28 +14,29 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::message::RemovalEpoch;
 
-/// The cluster id and the term of a leader that Raft has elected.
+/// Identifies a leader elected through Raft: (cluster ID, term).
 pub type ClusterTerm = (u64, u64);
 
 /// Generates the fencing tokens for the leader's requests to remove shards from one node.
 pub(super) struct RemovalEpochs {
     leadership: Option<ClusterTerm>,
     round: AtomicU64,
-    /// The highest value of `round` that was sent in a request which succeeded.
+    /// The highest value of the `round` counter that the node has acknowledged.
     accepted: AtomicU64,
 }
 
 impl RemovalEpochs {
     pub(super) fn new(leadership: Option<ClusterTerm>) -> Self {
-        // Initialize the `round` counter from the monotonic clock, so that it never decreases within a term.
-        // It cannot start at zero, because the leader recreates its clients whenever the membership changes.
+        // Start the `round` counter at the monotonic clock's value. The counter must never decrease within a
+        // term. Starting at zero would break that rule, because the leader recreates this object whenever the
+        // membership changes.
         let now = clock_gettime(ClockId::Monotonic);
         let round = now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64;
         Self { leadership, round: AtomicU64::new(round), accepted: AtomicU64::new(0) }
     }
 
-    /// Calls `request` with the current fencing token. If the request fails, later requests get a newer
-    /// token, which supersedes the failed request.
+    /// Passes the current fencing token to the `request` callback. If the request fails, later requests get a
+    /// newer token. Once the node has seen that token, the failed request can no longer take effect.
     pub(super) fn send(&self, request: impl FnOnce(Option<RemovalEpoch>) -> Result<()>) -> Result<()> {
         let round = self.round.load(Ordering::SeqCst);
         let sent = request(self.leadership.map(|(cluster, term)| RemovalEpoch { cluster, term, round }));
@@ -46,9 +48,9 @@ impl RemovalEpochs {
         sent
     }
 
-    /// Whether an outdated removal request could still take effect, because the node has not yet accepted the
-    /// current fencing token. Outdated requests are those of earlier leaders, and this leader's failed
-    /// requests.
+    /// Whether the node has yet to acknowledge the current fencing token. Until it does, a delayed removal
+    /// request could still take effect. That request could come from an earlier leader, or be a failed
+    /// request of this leader.
     pub(super) fn needs_fence(&self) -> bool {
         self.leadership.is_some() && self.accepted.load(Ordering::SeqCst) < self.round.load(Ordering::SeqCst)
     }
@@ -60,8 +62,9 @@ impl RemovalEpochs {
 pub(super) struct RemovalFence(RwLock<Option<RemovalEpoch>>);
 
 impl RemovalFence {
-    /// Runs `remove`, unless this node has already accepted a newer fencing token than `epoch`. If `epoch` is
-    /// the newest so far, first waits for the removals that are still running with older tokens.
+    /// Runs a shard removal, unless its fencing token (`epoch`) is outdated. A token is outdated once this
+    /// node has accepted a newer one. Before accepting a new token, waits for the removals that are still
+    /// running under older tokens.
     pub(super) fn run(&self, epoch: RemovalEpoch, remove: impl FnOnce() -> Result<()>) -> Result<()> {
         let is_new = |latest: Option<RemovalEpoch>| {
             latest.is_none_or(|latest| {

@@ -68,8 +68,8 @@ pub(crate) enum ShardRequest {
     /// Describes the shards retained for `kos rescue`, with one line for each directory. Release 0.1.0
     /// rejects this request.
     ListSetAside,
-    /// Lists the unreadable shards on disks that are being drained, which a `List` request omits. Release
-    /// 0.1.0 rejects this request.
+    /// Lists the unreadable shards on disks that are being drained. A `List` request omits these shards.
+    /// Release 0.1.0 rejects this request.
     ListUnreadable,
 }
 
@@ -133,12 +133,13 @@ pub struct SealedCacheStatus {
 pub enum LegacyReplicaRequest {
     /// Returns the replica's current state.
     Status,
-    /// Replaces the replica with an empty one if the replica is out of date. The string describes the state
-    /// to compare the replica with.
+    /// Resets the replica to empty if it is out of date. The string describes the state that the replica is
+    /// expected to have.
     Begin(String),
     /// Applies the metadata changes in the request's payload.
     Write {
-        /// The sequence number that the replica's last change must have for these changes to apply.
+        /// The expected sequence number of the replica's last change. The new changes are applied only if it
+        /// matches.
         after: u64,
     },
     /// Makes the applied changes durable.
@@ -149,8 +150,8 @@ pub enum LegacyReplicaRequest {
         /// The sequence number of the replica's last change, or `None` if the replica is unusable.
         at: Option<u64>,
     },
-    /// Stores the cluster files in the request's payload, which a machine needs in order to take over as
-    /// leader.
+    /// Stores the cluster files, which are sent as the request's payload. A machine needs these files to take
+    /// over as leader.
     ClusterFiles,
     /// Closes the replica, because the leader is stopping.
     End,
@@ -170,7 +171,7 @@ pub enum LegacyReplicaRequest {
 pub struct LegacyReplicaState {
     /// The last state description that the leader stored with the replica.
     pub note: String,
-    /// The replica's local sequence number of its last change.
+    /// The sequence number of the replica's last change, in the replica's own numbering.
     pub last: u64,
     /// The replica refuses leaders with a term lower than this.
     pub promise: u64,

@@ -34,8 +34,8 @@ use crate::transport::tls_stream::TlsStream;
 /// The delay after a failed accept, for example when the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The payload size of a response to [`ShardRequest::Checksums`]: the shard header plus one block, which fits the
-/// checksums of the largest shard.
+/// The payload size of a response to [`ShardRequest::Checksums`]. The payload is the shard header plus one
+/// block of checksums. One block is enough even for the largest shard.
 pub(crate) const CHECKSUMS_BYTES: usize = HEADER_BYTES + BLOCK_BYTES;
 const _: () = assert!(shard::table_len(STRIPE_BYTES_MAX) == BLOCK_BYTES);
 
@@ -191,8 +191,8 @@ impl fmt::Debug for ShardServer {
     }
 }
 
-/// Starts serving shards to the cluster that `identity` belongs to. Connections meant for a leader in this
-/// process are passed on through `dispatch`.
+/// Starts a shard server with the given TLS credentials. If this process is also the leader, the two share
+/// the port. The server then uses `dispatch` to hand the leader its connections.
 ///
 /// # Errors
 /// `Invalid` if `identity` cannot be used for TLS; `Io`.
@@ -417,8 +417,10 @@ impl AlignedShardBuffer {
     }
 }
 
-/// Executes a request that mounts may make. The request's payload is the first `len` bytes of `data`. Returns
-/// the response and the length of its payload, which is also placed in `data`.
+/// Executes one of the requests that mounts are allowed to make.
+///
+/// On entry, the first `len` bytes of `data` hold the request's payload. On return, `data` holds the
+/// response's payload. Returns the response and the length of that payload.
 fn handle_mount_request<S: ShardIo + ?Sized>(
     shard_io: &S,
     request: ShardRequest,

@@ -33,8 +33,8 @@ const DEFERRED_CLOSE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The client-side handler for events on the lease connection.
 pub trait LeaseHandler: Send + Sync + 'static {
-    /// Called when `session` has a new connection to the leader of `term`. Returning false closes the
-    /// connection.
+    /// Called when a session's lease connection has been established. `term` is the connected leader's term.
+    /// Returning false closes the connection.
     fn connected(&self, session: SessionId, term: u64) -> bool;
 
     /// Called for each lease message that the leader sends to `session`.
@@ -47,15 +47,17 @@ pub trait LeaseHandler: Send + Sync + 'static {
     fn leaderless(&self);
 }
 
-/// Serves a client's lease connection until it closes. `may_answer` is called for each message, with the
-/// client's send time if present; returning false closes the connection.
+/// Serves a client's lease connection until it closes.
+///
+/// The `may_answer` callback runs for each message. It receives the message's send time, if the client
+/// included one. If it returns false, the connection is closed.
 pub(crate) fn serve<S: ClientSession>(
     session: &S,
     stream: &Stream,
     gate: &ConnectionGate,
     may_answer: &dyn Fn(Option<u64>) -> bool,
 ) -> io::Result<()> {
-    // Raise the priority of this thread, and thereby of the writer thread that it starts. Both handle session
+    // Raise this thread's priority. The writer thread started below inherits it. Both threads handle session
     // renewals, so a delay could make the session expire.
     kos_types::raise_thread_priority();
     let (outgoing, waiting) = SendQueue::new(stream);
@@ -125,9 +127,11 @@ impl LeaseLink {
         Ok(())
     }
 
-    /// Sets the session's expiry time, until which the metadata cache may be used. The unit is microseconds
-    /// of CLOCK_BOOTTIME, and 0 means no session. For a new session, call this only after sending `Hello`,
-    /// because that message ends all of the client's read leases.
+    /// Sets the session's expiry time, in microseconds of CLOCK_BOOTTIME. The metadata cache may be used
+    /// until then. 0 means that there is no session.
+    ///
+    /// For a new session, send `Hello` before calling this. That message ends all of the client's read
+    /// leases, so the cache must not be in use yet.
     pub fn valid_until(&self, micros: u64) {
         self.shared.client.metadata_cache.with(|cache, _| cache.set_valid_until(micros));
     }
@@ -185,8 +189,9 @@ impl LeaseLinkShared {
 
     /// Sends the file closes that the client has put off reporting to the leader.
     ///
-    /// This needs its own thread. The thread that receives lease recalls could deadlock while waiting for a
-    /// free connection, because every connection may be busy with a change that waits for another recall.
+    /// This runs on its own thread, because the thread that handles lease recalls could deadlock here.
+    /// Sending a close needs a free connection. All connections may be busy with metadata changes, and those
+    /// changes may be waiting for a recall to be handled.
     fn send_deferred_closes(&self) {
         while !self.stopping.load(Ordering::SeqCst) {
             let Some(ino) = self.client.metadata_cache.next_deferred_close(DEFERRED_CLOSE_INTERVAL) else {
@@ -217,7 +222,8 @@ impl LeaseLinkShared {
                 self.client.metadata_cache.connected(Some((Arc::clone(&outgoing), Epoch(*epoch))));
                 read_all(stream, idle_policy, |(epoch, message)| {
                     if *lock(&self.client.forfeited_session) == Some(session) {
-                        // The handler learns of the new session from the next connection.
+                        // Close the lease connection. The link then reconnects, and reports the new session
+                        // to the handler.
                         outgoing.close();
                     } else if !self.client.metadata_cache.with(|cache, _| cache.handle_message(&message)) {
                         self.client.close_idle_connections();

@@ -43,7 +43,8 @@ pub struct StripeLocations {
     pub geometry: Geometry,
     /// The length of the stripe's user data, or 0 if it has not been written yet.
     pub len: u64,
-    /// The node and address for each shard. An address of `None` means the leader that sent this response.
+    /// The node and address for each shard. The address is `None` if the shard is on the leader that sent
+    /// this response.
     pub nodes: Vec<(NodeId, Option<SocketAddr>)>,
 }
 
@@ -74,17 +75,15 @@ pub(crate) struct Welcome {
     /// True if the leader had no other connection from this client. The client must then register its open
     /// files and locks again.
     pub(crate) fresh: bool,
-    /// True if both of these conditions hold:
-    ///
-    /// - The client has resumed a session that it had with a previous leader.
-    /// - No file was unsealed (made writable again) before this leader learned which cached copies of sealed
-    ///   files the client holds open.
+    /// True if the client has resumed its session after a failover, and its cached copies of sealed files are
+    /// still valid. The copies count as valid if the new leader learned about them before it allowed any file
+    /// to be unsealed (made writable again).
     pub(crate) was_resumed: bool,
     /// The leader's term, which no other leader shares.
     pub(crate) term: u64,
     pub(crate) claim: SessionClaim,
-    /// The token with which a guest (a machine that may mount only one directory) later proves that it owns
-    /// the session. Cluster members are trusted, and get 0.
+    /// A token that a guest must present to resume this session. A guest is a machine that may mount only one
+    /// directory. Full members are trusted without a token, so they get 0.
     pub(crate) proof: u128,
     /// The root directory's creation time, which identifies the filesystem.
     pub(crate) root_btime: Time,
@@ -96,8 +95,9 @@ pub(crate) struct Welcome {
 /// A request from a mount to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MountRequest {
-    /// Applies a metadata change, at most once per sequence number `seq`. The client has received all replies
-    /// up to the sequence number `answered`.
+    /// Applies a metadata change. `seq` is the change's sequence number, and the leader applies each number
+    /// at most once. `answered` is a cumulative acknowledgement: the client has received all replies up to
+    /// that sequence number.
     Propose {
         seq: u64,
         answered: u64,
@@ -158,8 +158,8 @@ pub(crate) enum MountRequest {
     Open(Ino, Access, u32),
     Close(Ino, Access),
     PrefetchSealed(Ino),
-    /// Asks to read a sealed file's cached copy directly, until `ReturnCached`. If a copy exists, the
-    /// response passes its file descriptor.
+    /// Requests a sealed file's cached copy for direct reads. If a copy exists, the response passes its file
+    /// descriptor. The client sends `ReturnCached` when it has finished with the copy.
     BorrowCached(Ino),
     ReturnCached(Ino),
     Snapshots,
@@ -187,8 +187,8 @@ pub(crate) enum MountRequest {
     WriteControl(String, Vec<u8>),
     /// Ends the session after an unmount.
     Leave,
-    /// Restores a lock granted by a previous leader. Unlike a new lock request, it is not delayed after a
-    /// failover.
+    /// Restores a lock granted by a previous leader. After a failover, the leader delays new lock requests,
+    /// but handles this request at once.
     RestoreLock(Ino, FileLock),
     /// Like `Propose`, for an operation on an entry of `dir`. Also returns the directory's attributes, and
     /// optionally opens the created file. Older leaders reject it as invalid.
@@ -209,8 +209,9 @@ pub(crate) enum MountRequest {
     /// Reports that the mount has discarded buffered writes of a file, and why. The response is the file's
     /// path, or empty if the path is unknown.
     ReportLoss(Ino, String),
-    /// Asks whether a fenced session's change with the given sequence number was applied. The response is
-    /// `MountResponse::Reply` if it was, and `MountResponse::Done` if it was not.
+    /// Asks whether a metadata change was applied before its session was fenced. The fields are the session
+    /// and the change's sequence number. The response is `MountResponse::Reply` if the change was applied,
+    /// and `MountResponse::Done` if it was not.
     OutcomeOfFenced(SessionClaim, u64),
 }
 
@@ -223,9 +224,9 @@ impl MountRequest {
         }
     }
 
-    /// Whether the request is valid only in the session that holds the mount's leases. This is true for
-    /// changes to file contents or names, because another mount may get those leases once the session is
-    /// lost. It is also true for acquiring a lock.
+    /// Whether the request may be sent only in the session in which the mount acquired its leases. Once that
+    /// session is lost, another mount may get the leases. The restriction applies to changing file contents,
+    /// changing names and acquiring locks.
     pub(crate) const fn needs_leases(&self) -> bool {
         match self.op() {
             None => matches!(self, Self::SetLock(_, FileLock { kind: Some(_), .. }, _)),
@@ -248,11 +249,12 @@ impl MountRequest {
         )
     }
 
-    /// Whether the request changes the leader's state. Such a request must not run after the client has
-    /// abandoned the connection on which it was sent.
+    /// Whether the request changes the leader's state. The leader must not run such a request once the client
+    /// has abandoned its connection. A reconnecting client therefore waits for any such request that is still
+    /// running.
     ///
-    /// Returns false for taking a snapshot. A late duplicate of that request is harmless. It also waits for
-    /// mounts to flush, so it must not keep those mounts from reconnecting.
+    /// Taking a snapshot is an exception, and returns false. A snapshot waits for mounts to flush, so it must
+    /// not keep them from reconnecting. A late duplicate of that request is harmless.
     pub(crate) const fn has_side_effects(&self) -> bool {
         matches!(self.op(), Some(op) if !matches!(op, Op::TakeSnapshot { .. }))
             || self.changes_session_state()
@@ -335,8 +337,8 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     }
 }
 
-/// The size of the send timestamp that a client may append to requests once the leader has accepted
-/// [`MountRequest::Version`].
+/// The size of the optional timestamp at the end of a request, which says when the client sent it. A client
+/// may append the timestamp only after the leader has accepted [`MountRequest::Version`].
 pub(crate) const CLOCK_BYTES: usize = 8;
 
 /// Decodes a request, and the client's send timestamp if one is appended.
@@ -412,7 +414,8 @@ mod tests {
     #[test]
     fn invalid_geometries_are_rejected() {
         let good = encode(&MountRequest::WriteStripe(Policy::default())).expect("encodes");
-        // The two geometry bytes are followed by one byte each for compression, pin and share.
+        // Find the two bytes that encode the erasure code's geometry. Three bytes follow them: the
+        // compression, pin and share settings.
         let at = good.len() - 5;
         for (k, m) in [(0, 2), (17, 2), (4, 5), (255, 255)] {
             let mut bad = good.clone();

@@ -50,8 +50,10 @@ pub trait ClientSession: Fabric + 'static {
     /// `TimedOut`, or the errors of `propose`.
     fn prepare(&self, op: &Op, should_continue: &dyn Fn() -> bool) -> Result<Self::Prepared>;
 
-    /// Applies a [prepared](Self::prepare) operation like [`Fabric::propose`], at most once per sequence
-    /// number `seq`. The client has received all replies up to the sequence number `answered`.
+    /// Applies a [prepared](Self::prepare) operation, like [`Fabric::propose`].
+    ///
+    /// `seq` is the operation's sequence number, and each number is applied at most once. `answered` is a
+    /// cumulative acknowledgement: the client has received all replies up to that sequence number.
     ///
     /// # Errors
     /// The errors of `propose`, or `Fenced` if the session has ended.
@@ -64,8 +66,8 @@ pub trait ClientSession: Fabric + 'static {
     /// lost.
     fn lease_connected(&self, outbox: LeaseOutbox);
 
-    /// True if the client resumed this session after a failover, and did so before the new leader allowed any
-    /// file to be unsealed. The client's cached copies of sealed files are then still valid.
+    /// Whether the client's cached copies of sealed files are still valid after a failover. They are valid if
+    /// the client resumed this session before the new leader allowed any file to be unsealed.
     fn was_resumed(&self) -> bool;
 
     /// Whether the client is a guest, which may access only one directory.
@@ -94,8 +96,8 @@ pub trait ClientSession: Fabric + 'static {
     /// `NotFound` if the stripe was freed; `Unsupported` if no other node stores shards.
     fn find_stripe(&self, stripe: StripeId) -> Result<StripeLocations>;
 
-    /// Returns the key with which a network client can look up an open sealed file in the cache on the
-    /// client's machine. Returns `None` if the client must not use that cache.
+    /// Returns the cache key of an open sealed file. A network client uses the key to find the file in its
+    /// own machine's cache. Returns `None` if the client must not use that cache.
     fn local_cache_seal(&self, ino: Ino) -> Option<Seal>;
 
     /// Records that a request or a new connection has arrived, which shows that the client is alive.
@@ -104,15 +106,17 @@ pub trait ClientSession: Fabric + 'static {
     /// Records the newest cluster version that the client supports. The default is version 1.
     fn set_client_version(&self, version: u32);
 
-    /// Grants the client the locks that it held in the session `fenced`, unless another client has held a
-    /// conflicting lock since then. Returns true if all locks were granted.
+    /// Gives the client back the locks that it held in an earlier session. The `fenced` argument identifies
+    /// that session. The request is refused if another client has held a conflicting lock since then. Returns
+    /// true if all locks were granted.
     ///
     /// # Errors
     /// `Fenced` if the current session has also ended.
     fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool>;
 
-    /// Returns the reply to the metadata change that the session `fenced` sent with sequence number `seq`.
-    /// `None` means that the change was not applied and never will be.
+    /// Returns the reply to a metadata change from a session that has since been fenced. The arguments are
+    /// that session and the change's sequence number. `None` means that the change was not applied and never
+    /// will be.
     ///
     /// # Errors
     /// `Io` if the outcome is unknown.
@@ -124,9 +128,10 @@ pub trait ClientSession: Fabric + 'static {
 
 /// The backend of the RPC server, which provides sessions and control files, and serves job agents.
 pub trait RpcBackend: Send + Sync + 'static {
-    /// A client's session, which the server drops when the client's last connection closes. A network client
-    /// may still be running at that point. The backend must therefore retain the session's state until the
-    /// client unmounts or is fenced.
+    /// A handle to a client's session. The server drops the handle when the client's last connection closes.
+    ///
+    /// A network client may still be running at that point. The backend must therefore keep the session's
+    /// state after the drop, until the client unmounts or is fenced.
     type Session: ClientSession;
 
     /// Resumes the session in `claim`, or opens a new session if there is none or it has ended.
@@ -141,8 +146,8 @@ pub trait RpcBackend: Send + Sync + 'static {
         true
     }
 
-    /// Whether a failover to another machine is possible. If so, responses to local mounts also require a
-    /// leadership check.
+    /// Whether a failover to another machine is possible. If so, the server must check that it is still the
+    /// leader before responding, even to a local mount.
     fn can_fail_over(&self) -> bool {
         false
     }
@@ -153,9 +158,9 @@ pub trait RpcBackend: Send + Sync + 'static {
         true
     }
 
-    /// Whether the result of a read may be returned. The server must still be the [leader](Self::is_leader), and
-    /// the state that was read may have to be replicated first. If a client clock is given, [`Self::was_leader_at`]
-    /// must also hold.
+    /// Whether the result of a read may be sent to the client. The server must still be the
+    /// [leader](Self::is_leader). The backend may also require that the state that was read has been
+    /// replicated. If a client clock is given, [`Self::was_leader_at`] must return true as well.
     fn may_serve_read(&self, _clock: Option<ClientClock>) -> bool {
         self.is_leader()
     }

@@ -147,8 +147,8 @@ fn read_stripe(
     Ok(MountResponse::Data)
 }
 
-/// Returns `host` unless the client is a guest. Guests may not use control files, which expose and control
-/// the whole cluster.
+/// Returns the backend if the client is a full member, and an error if it is a guest. This keeps guests from
+/// using control files, which expose and control the whole cluster.
 fn require_member<'a, H: RpcBackend>(session: &H::Session, host: &'a H) -> Result<&'a H> {
     if session.is_guest() {
         return Err(Error::new(Kind::NotPermitted, "guests cannot access control files"));
@@ -156,8 +156,11 @@ fn require_member<'a, H: RpcBackend>(session: &H::Session, host: &'a H) -> Resul
     Ok(host)
 }
 
-/// Adds the directory's attributes and the requested open to the reply of an applied operation. Errors in
-/// these extras are ignored: the client then requests them separately and sees the error.
+/// Builds the response to a directory operation that has been applied. Adds the directory's attributes, and
+/// opens the created file if the client asked for that.
+///
+/// If either step fails, its result is left out. The client then sends a separate request for it, and gets
+/// the error that way.
 fn dir_op_response(
     session: &impl ClientSession,
     reply: Reply,

@@ -41,8 +41,8 @@ impl LeaderRegistration {
     }
 }
 
-/// Holds the leader's registration with the node's shared port. Without a registration, clients that want the
-/// leader can only ask for its address.
+/// The slot in which a leader registers to receive connections from the node's TCP port. While the slot is
+/// empty, the node serves no leader protocols. Clients can still ask it for the leader's address.
 #[derive(Default)]
 pub struct ListenerDispatch(Mutex<Option<LeaderRegistration>>);
 

@@ -69,7 +69,8 @@ pub(crate) struct RpcServerShared<H: RpcBackend> {
     pub(crate) buffers: PayloadBufferPool,
     /// The configuration for network clients, or `None` if only the Unix socket is served.
     pub(crate) remote: Option<Remote>,
-    /// The key for the tokens with which guests prove that they own a session.
+    /// The secret key for computing session tokens. A guest presents such a token to prove that it owns a
+    /// session.
     pub(crate) secret: [u8; 32],
     pub(crate) stopping: Arc<AtomicBool>,
     connections: Mutex<Vec<(OwnedFd, JoinHandle<()>)>>,
@@ -281,8 +282,8 @@ fn admit_or_log<H: RpcBackend>(shared: &Arc<RpcServerShared<H>>, incoming: Incom
     }
 }
 
-/// Receives connections from the node's shared port. The reference is weak, so that a slow TLS handshake
-/// cannot delay the server's shutdown.
+/// Receives connections from the node's shared port. It holds only a weak reference to the server, so that a
+/// slow TLS handshake cannot delay the server's shutdown.
 struct SharedPortAcceptor<H: RpcBackend>(Weak<RpcServerShared<H>>);
 
 impl<H: RpcBackend> listener_dispatch::LeaderAcceptor for SharedPortAcceptor<H> {
@@ -439,8 +440,8 @@ impl<H: RpcBackend> RpcServerShared<H> {
     fn end_connections(&self) -> Result<()> {
         let until = Instant::now() + RESPONSE_DEADLINE;
         for (socket, thread) in lock(&self.connections).drain(..) {
-            // Requests that have already arrived can still be read. An error means that the connection is
-            // already closed.
+            // Shut down the socket's read side. The connection's thread can still read the requests that have
+            // already arrived. Ignore an error, which means that the connection is already closed.
             _ = shutdown(&socket, Shutdown::Read);
             while !thread.is_finished() {
                 if Instant::now() > until {

@@ -33,8 +33,8 @@ use crate::transport::frame;
 use crate::transport::preamble::{self, ClientProtocol, Preamble};
 use crate::transport::stream::Stream;
 
-/// How long a reconnect waits for a request that is still running on the broken connection. After that, the
-/// client is told to retry later.
+/// How long the server delays a reconnecting client while a request from its old connection is still running.
+/// After that, the client is told to retry later.
 const GATE_SHUT_TIMEOUT: Duration = Duration::from_secs(2);
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -50,8 +50,8 @@ impl<S> Default for ConnectedMounts<S> {
     }
 }
 
-/// Fences a connection. Once the client reports the connection as broken, the gate is shut, so that requests
-/// delayed in the network cannot take effect.
+/// Controls whether a connection's requests may still take effect. The server shuts this gate when the client
+/// reports the connection as broken. That stops any requests that were delayed in the network.
 pub(crate) struct ConnectionGate {
     is_open: Mutex<bool>,
     stream: Stream,
@@ -102,7 +102,8 @@ impl<S> Drop for GateRegistration<'_, S> {
 }
 
 impl<S> ConnectedMounts<S> {
-    /// Registers a new connection, after fencing the connections that its client reports as broken.
+    /// Registers a new connection. First blocks further requests on the connections that the client reports
+    /// as broken.
     fn register(&self, hello: &Hello, stream: &Stream) -> Result<GateRegistration<'_, S>> {
         for &number in &hello.broken_connections {
             let lost = lock(&self.gates).get(&(hello.client, number)).cloned();
@@ -244,8 +245,8 @@ fn serve_mount<H: RpcBackend>(
         Ok(registration) => registration,
         Err(e) => return refuse(stream, &e),
     };
-    // The leader tracks each remote client's clock under an ID, derived here from the random client ID. The
-    // ID must not be 0, which stands for the leader's own clock and is used by local mounts.
+    // Derive the ID under which the leader tracks this client's clock. Set the lowest bit, so that the ID is
+    // never 0. ID 0 stands for the leader's own clock, which local mounts use.
     let client = hello.client.0 as u64 | 1;
     let clock =
         |sent: Option<u64>| sent.filter(|_| stream.is_remote()).map(|sent| ClientClock { client, sent });
@@ -308,9 +309,9 @@ fn serve_mount<H: RpcBackend>(
             );
             !is_aborted.get()
         };
-        // Recall leases before locking the connection's gate (`run_if_open`), to avoid a deadlock. The recall
-        // may wait for this same client to reconnect, and a reconnect needs that lock to fence the old
-        // connection.
+        // Recall leases before `run_if_open` takes this connection's mutex. The opposite order could
+        // deadlock. The recall may wait for this client to reconnect, and the reconnect needs the same mutex
+        // to disable the old connection.
         let prepared = op.map(|op| session.prepare(op, &should_continue)).transpose();
         if is_aborted.get() {
             // Close the connection without a response, so that the client retries with the next leader.

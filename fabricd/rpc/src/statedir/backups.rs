@@ -16,8 +16,8 @@ const DIR: &str = "backups";
 /// The file name prefix of a complete backup. An incomplete backup uses `PARTIAL_PREFIX`.
 const COMPLETE_PREFIX: &str = "tables-";
 const PARTIAL_PREFIX: &str = "draft-";
-/// The file name prefix of a backup from a history that a rollback abandoned. Such a backup is neither
-/// restored nor deleted automatically.
+/// The file name prefix of an abandoned backup. A backup is abandoned when the metadata is rolled back to an
+/// earlier state than the backup contains. Such a backup is neither restored nor deleted automatically.
 const ABANDONED_PREFIX: &str = "abandoned-";
 /// The interval between backups, in seconds.
 const HOUR: i64 = 3600;
@@ -66,7 +66,8 @@ impl Backup {
         utc(self.taken) + "Z"
     }
 
-    /// Whether this backup is later than `old` but has fewer commits, so the metadata was rolled back.
+    /// Whether the metadata was rolled back between the `old` backup and this one. That is the case if this
+    /// backup was taken later but contains fewer commits.
     const fn abandons(self, old: Self) -> bool {
         self.taken > old.taken && self.seq < old.seq
     }
@@ -93,8 +94,11 @@ fn names(state: &Path) -> io::Result<Vec<String>> {
     }
 }
 
-/// Whether the backup `next` should be taken: no existing backup is less than an hour old, and the metadata
-/// has changed. After a rollback, a backup is due at once.
+/// Whether it is time to take a backup. `all` lists the existing backups, and `next` describes the backup
+/// that would be taken.
+///
+/// A backup is due if the metadata has changed and there was no backup in the last hour. After a rollback, a
+/// backup is due at once.
 #[must_use]
 pub fn is_due(all: &[Backup], next: Backup) -> bool {
     // A backup dated in the future comes from a wrong clock, and does not count as recent.
@@ -158,7 +162,8 @@ fn append(state: &Path, chunk: BackupChunk, bytes: &[u8]) -> io::Result<()> {
 fn finalize(state: &Path, new: Backup) -> io::Result<()> {
     fs::rename(new.named(state, PARTIAL_PREFIX), new.path(state))?;
     let mut all = list(state)?;
-    // Abandoned backups would outrank the current ones, both in a restore and in the retention rules.
+    // Rename the backups whose commits a rollback has undone. Their higher sequence numbers would make them
+    // look newest, so a restore and the retention rules would prefer them.
     for old in all.extract_if(.., |old| new.abandons(*old)) {
         fs::rename(old.path(state), old.named(state, ABANDONED_PREFIX))?;
     }

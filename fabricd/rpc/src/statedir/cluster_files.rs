@@ -29,8 +29,8 @@ pub const SUPERSEDED_PREFIX: &str = "before-node-";
 /// The file that lists the drained nodes, one per line. Drained nodes get no data and no jobs.
 pub const DRAINED: &str = "drained";
 
-/// The file that lists the sessions of the mounts on the leader's own machine. These sessions expire when the
-/// leader's lease does. The file holds the term, the leader's node ID and the session IDs.
+/// The file that lists the sessions of the mounts on the leader's own machine. These sessions expire together
+/// with the leader's leadership lease. The file contains the term, the leader's node ID and the session IDs.
 pub const COLOCATED_SESSIONS: &str = "beside";
 
 /// The file with the settings under which this machine joined its cluster.
@@ -48,9 +48,11 @@ pub fn next_agent_file(number: u32) -> String {
 
 /// Marker files with which release 0.1.0 tracked its switch to Raft.
 const RETIRED_MARKERS: [&str; 2] = ["finished", "alike"];
-/// A marker file next to the metadata store, used while a standalone node becomes a cluster member. It exists
-/// until the machine's new client mount has taken over the buffered writes and locks of the daemon's embedded
-/// mount.
+/// A marker file that shows that a handoff between two mounts is unfinished. It is stored next to the
+/// metadata store.
+///
+/// When a standalone node becomes a cluster member, a client mount replaces the daemon's embedded mount. The
+/// file exists until the new mount has taken over the buffered writes and locks.
 pub const MOUNT_HANDOFF_PENDING: &str = "takes-over";
 /// A marker file that tells the node to start a new Raft cluster from the metadata store in the same
 /// directory. The file is either empty or contains the initial cluster state.
@@ -63,7 +65,7 @@ pub const REPLICA_DIR: &str = "first";
 /// modifications.
 pub const WATCHED_PATHS: [&str; 5] = [FILE, DRAINED, "tls", "tls/guests", "tls/tokens"];
 
-/// The name under which the leader's latest events are packed together with the cluster files. [`unpack`]
+/// The name of an extra entry in the packed cluster files, which holds the leader's latest events. [`unpack`]
 /// skips this entry. Release 0.1.0 writes the entry to disk as a file, but never reads that file.
 const EVENTS: &str = "inherited-events";
 
@@ -174,7 +176,8 @@ pub fn remove_leader_files(state: &Path) -> io::Result<()> {
             fs::remove_dir_all(entry.path())?;
         }
     }
-    // The member list goes last, because its presence shows that this function must run again.
+    // Remove the member list last. If this function is interrupted, the remaining list shows that it must run
+    // again.
     ignore_not_found(fs::remove_file(state.join(FILE)))
 }
 
@@ -188,8 +191,8 @@ pub fn member_list(bytes: &[u8]) -> Result<MemberList> {
     MemberList::parse(text).map_err(|e| Error::new(Kind::Invalid, format!("{FILE}: {e}")))
 }
 
-/// Returns the members listed in the cluster files that this node last received from a leader. Empty if it
-/// has received none.
+/// Returns the cluster's members, according to the last member list that a leader replicated to this node.
+/// Empty if the node has not received a list.
 pub(crate) fn replicated_members(state: &Path) -> Vec<MemberEntry> {
     let cluster =
         fs::read(state.join(REPLICA_DIR).join(CLUSTER_FILES)).ok().and_then(|bytes| member_list(&bytes).ok());

@@ -26,8 +26,8 @@ pub const PRIMARY_LINK: &str = "first-state";
 /// The number of shard directories on a node with a single data directory: one for each shard of the default
 /// erasure code.
 const SINGLE_DISK_SHARD_DIRS: usize = 6;
-/// The first word of the disk list file once a disk has been added or drained. Until then, the file has a
-/// simpler format that contains only paths.
+/// The keyword at the start of a disk list file in the extended format. The file switches to that format when
+/// a disk is first added or drained. Until then, it contains only paths.
 const CHANGES: &str = "changes";
 const DRAINING: &str = "leaves";
 const REMOVED: &str = "-";
@@ -82,9 +82,8 @@ impl Disks {
         Self { version: 0, all: dirs.iter().enumerate().map(disk).collect() }
     }
 
-    /// Returns the disks of a daemon that was started with the directories `given`. If disks have been added
-    /// or drained since the node was created, the list stored in the primary data directory overrides
-    /// `given`.
+    /// Returns the node's disks. Normally these are the daemon's startup directories, passed in `given`. If a
+    /// disk has ever been added or drained, the list stored in the primary data directory is used instead.
     ///
     /// # Errors
     /// If the stored list cannot be read.
@@ -180,7 +179,7 @@ impl Disks {
     /// # Errors
     /// If the list cannot be written.
     pub fn write_secondary(&self, other: &Path) -> io::Result<()> {
-        // Skip a disk that is not mounted, which the absence of the marker file reveals.
+        // Skip the disk if its marker file is missing, which means that the disk is not mounted.
         if !other.join(MARKER).exists() {
             return Ok(());
         }
@@ -276,8 +275,9 @@ impl Disks {
     }
 }
 
-/// Deletes a node's files from the removed data directory `dir`. `primary` is the node's primary data
-/// directory. The ownership markers are deleted last, so that an interrupted call can be repeated.
+/// Deletes a node's files from `dir`, a data directory that the node no longer uses. `primary` is the node's
+/// primary data directory. The files that identify the directory's owner are deleted last, so that an
+/// interrupted call can be repeated.
 ///
 /// # Errors
 /// If a file cannot be deleted.
@@ -305,7 +305,8 @@ fn path(line: &[u8]) -> PathBuf {
     OsString::from_vec(line.to_vec()).into()
 }
 
-/// Parses one line of a modified disk list: the shard directory IDs, an optional drain flag, and the path.
+/// Parses one disk's line in the disk list file. The line holds the shard directory IDs, an optional drain
+/// flag and the path. This format is used once a disk has been added or drained.
 fn parse_disk(line: &[u8]) -> Option<Disk> {
     let (words, dir) = line.split_at(line.iter().position(|byte| *byte == b'/')?);
     let mut words = str::from_utf8(words).ok()?.split_whitespace();

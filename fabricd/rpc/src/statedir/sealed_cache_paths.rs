@@ -1,7 +1,8 @@
-//! The file layout of a node's sealed cache, which mounts on the same machine read directly.
+//! The file layout of a node's cache of sealed (immutable) files. Mounts on the same machine read this cache
+//! directly.
 //!
-//! Each cache entry is a file in the memory tier. An entry that is still loading also has a progress file,
-//! whose length is the number of bytes loaded.
+//! Each cached copy is a file in the memory tier. While the node is loading a copy, it also keeps a progress
+//! file. It sets the progress file's length to the number of bytes loaded so far.
 
 use std::path::{Path, PathBuf};
 
@@ -29,13 +30,15 @@ pub fn complete_path(dir: &Path, seal: Seal) -> PathBuf {
     dir.join(name(seal))
 }
 
-/// Returns the path of a cache entry that is still loading. The file has its final length from the start.
+/// Returns the path of a sealed file's cached copy while the node is still loading it. The copy has its final
+/// length from the start.
 #[must_use]
 pub fn loading_path(dir: &Path, seal: Seal) -> PathBuf {
     dir.join(name(seal)).with_extension(LOADING)
 }
 
-/// Returns the path of a loading entry's progress file, whose length is the number of bytes loaded so far.
+/// Returns the path of the file that tracks how much of a sealed file has been cached. The node sets this
+/// progress file's length to the number of bytes loaded so far.
 #[must_use]
 pub fn progress_path(dir: &Path, seal: Seal) -> PathBuf {
     dir.join(name(seal)).with_extension(PROGRESS)

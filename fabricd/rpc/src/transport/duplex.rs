@@ -36,8 +36,8 @@ impl<M> SendQueue<M> {
     pub(crate) fn close(&self) {
         // The socket may already be closed.
         drop(self.stream.shutdown(std::net::Shutdown::Both));
-        // If the queue is full, the writer thread stops anyway when its next write to the closed socket
-        // fails.
+        // Tell the writer thread to stop. This fails if the queue is full, which is harmless: the thread then
+        // stops when it next writes to the closed socket.
         drop(self.queue.try_send(None));
     }
 }
@@ -56,7 +56,7 @@ pub(crate) fn write_all<M: Serialize>(stream: &Stream, waiting: &SendQueueReceiv
     }
 }
 
-/// How a reader treats a peer that sends nothing for the socket's read timeout.
+/// What a reader does when the socket's read timeout expires without any data from the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IdlePolicy {
     Allowed,

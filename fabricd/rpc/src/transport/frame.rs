@@ -40,7 +40,7 @@ impl FrameHeader {
     }
 }
 
-/// Reads exactly `out.len()` bytes, or fails with `TimedOut` after the deadline `until`.
+/// Reads exactly `out.len()` bytes. Fails with `TimedOut` if the deadline passes first.
 pub(crate) fn read_exact_until(mut stream: impl Read, mut out: &mut [u8], until: Instant) -> io::Result<()> {
     while !out.is_empty() {
         match stream.read(out) {
@@ -106,7 +106,8 @@ fn read_first(bytes: &mut [u8], mut read: impl FnMut(&mut [u8]) -> io::Result<us
     }
 }
 
-/// Reads the rest of the header, of which `first` bytes have arrived, and then the message.
+/// Reads the rest of the frame header, and then the message. The `first` argument is the number of header
+/// bytes that have already been read.
 fn receive_rest(
     mut stream: impl Read,
     (mut bytes, first): ([u8; HEADER_BYTES], usize),

@@ -1,7 +1,10 @@
-//! Moves framed messages between processes. `stream` hides whether a connection is a Unix socket or TLS,
-//! `preamble` checks that both ends use the same protocol, and `frame` delimits messages and bounds their
-//! size. `duplex` serves connections on which both ends send unprompted. The `tls_*` modules perform the
-//! handshake and encrypt records.
+//! Moves framed messages between processes.
+//!
+//! - `stream` hides whether a connection is a Unix socket or TLS.
+//! - `preamble` checks that both ends use the same protocol.
+//! - `frame` delimits messages and bounds their size.
+//! - `duplex` supports connections on which either end can send at any time.
+//! - The `tls_*` modules perform the handshake and encrypt records.
 
 pub(crate) mod buffers;
 pub(crate) mod duplex;

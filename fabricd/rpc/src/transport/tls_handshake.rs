@@ -86,7 +86,7 @@ impl Handshaker for UnbufferedServerConnection {
     }
 }
 
-/// Performs the TLS handshake, failing after the deadline `until`.
+/// Performs the TLS handshake. Fails if the deadline passes first.
 pub(crate) fn handshake(
     mut socket: &TcpStream,
     mut connection: impl Handshaker,
@@ -146,8 +146,8 @@ fn encode<Data>(mut data: EncodeTlsData<'_, Data>, outgoing: &mut Vec<u8>) -> io
     Ok(())
 }
 
-/// Reads exactly one record. Reading ahead could consume application data, which rustls does not process
-/// here.
+/// Reads exactly one TLS record. Reading further could consume application data. That data must stay in the
+/// socket, because rustls handles only the handshake.
 fn read_record(socket: &TcpStream, received: &mut Vec<u8>, until: Instant) -> io::Result<()> {
     let mut header = [0; HEADER_BYTES];
     frame::read_exact_until(socket, &mut header, until)?;

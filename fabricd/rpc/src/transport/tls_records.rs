@@ -1,6 +1,6 @@
-//! The TLS 1.3 record layer after the handshake, using the keys that rustls negotiated. It encrypts from and
-//! decrypts into the caller's buffers. It replaces the record layer of rustls, which would copy each byte two
-//! more times on both the sender and the receiver.
+//! Encrypts and decrypts TLS 1.3 records after the handshake, with the keys that rustls negotiated. This code
+//! works directly on the caller's buffers. The record layer of rustls would make two extra copies of each
+//! byte on the sender, and two more on the receiver.
 
 use std::io::{self, ErrorKind, IoSlice, Read};
 use std::net::TcpStream;
@@ -142,8 +142,8 @@ impl RecordEncryptor {
 /// The result of decrypting one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DecryptedRecord {
-    /// Application data, of which this many bytes were written to the caller's buffer. Data that did not fit
-    /// is available from `RecordDecryptor::take`.
+    /// Application data. The value is the number of bytes written to the caller's buffer. Data that did not
+    /// fit is available from `RecordDecryptor::take`.
     Data(usize),
     /// The peer has switched to its next key. If `update_requested` is set, this side must update its key
     /// too.

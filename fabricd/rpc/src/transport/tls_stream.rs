@@ -34,8 +34,8 @@ const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A TLS connection whose handshake is complete.
 pub(crate) struct TlsStream {
-    /// The TCP socket. It is shared with the `Allowlist` of permitted machines, which shuts the socket down
-    /// if the peer's access is revoked.
+    /// The TCP socket. The `Allowlist` also has a reference to it, in order to shut it down if the peer's
+    /// access is revoked.
     socket: Arc<TcpStream>,
     peer: Option<Vec<CertificateDer<'static>>>,
     protocol: Vec<u8>,
@@ -174,8 +174,8 @@ impl TlsStream {
         Ok(count)
     }
 
-    /// Writes all of `bytes` within a single write timeout. `write_all` cannot enforce that limit: a write
-    /// that times out after partial progress counts as a success, and the next write restarts the timeout.
+    /// Writes all of `bytes`, and applies the socket's write timeout to the whole operation. The standard
+    /// `write_all` could take much longer, because each partial write restarts the timeout.
     fn send(&self, mut bytes: &[u8]) -> io::Result<()> {
         let began = Instant::now();
         loop {

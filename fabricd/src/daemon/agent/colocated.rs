@@ -1,8 +1,10 @@
 //! Support for a colocated agent, which reaches the daemon on its own machine through a Unix socket.
-//! On a standalone node, the agent's tasks keep running while the daemon is down, as long as the mount
-//! exists. This is safe because no other machine could start the same tasks again. In a cluster, a new leader
-//! could do that. The agent then needs a lease (the leader's time-limited permission to run tasks), like any
-//! other agent.
+//!
+//! On a standalone node, tasks keep running while the daemon is down, as long as the mount exists. This is
+//! safe because no other machine could start the same tasks again.
+//!
+//! In a cluster, a new leader could start the same tasks elsewhere. A colocated agent in a cluster therefore
+//! needs a lease, like any other agent. The lease is the leader's time-limited permission to run tasks.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -34,17 +36,17 @@ impl ColocatedDaemon {
         &self.state
     }
 
-    /// Whether this machine is standalone, which means that no other machine could become the leader. The
-    /// stored member list is a reliable source for this, because a joining machine is added to the list
-    /// before it is able to lead.
+    /// Whether this machine is standalone, so that no other machine could become the leader. Checking the
+    /// stored member list is enough, because a machine must be on that list before it can lead.
     pub(super) fn is_standalone(&self) -> bool {
         let cluster = MemberList::load(&self.state);
         cluster.is_ok_and(|cluster| cluster.members.iter().all(|member| member.state.is_some()))
             && !self.state.join(cluster_files::JOINED).exists()
     }
 
-    /// While the daemon is down, checks without blocking that the mount still exists. An unanswered probe is
-    /// not an error, because a mount that is waiting for the next daemon answers no requests.
+    /// Checks that the mount still exists while the daemon is down. Does not block.
+    ///
+    /// An unanswered probe is not an error. A healthy mount answers no requests until the next daemon starts.
     ///
     /// # Errors
     /// `Stale` if the mount is gone, which means that running tasks have lost access to their files.

@@ -10,8 +10,8 @@ use fabricd::{gpus, machine};
 use kos_types::{Error, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// An agent's part of a machine whose cores, memory and GPUs are divided equally among `total` agents.
-/// `number` says which part, counting from 0.
+/// One agent's part of a shared machine. The cores, memory and GPUs are divided into equal parts. The `total`
+/// field is the count of parts, and the `number` field is this part's index, starting at 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MachineSlice {
     number: usize,
@@ -31,8 +31,9 @@ impl FromStr for MachineSlice {
 }
 
 impl MachineSlice {
-    /// Returns this slice's share of `all`. If the share would be empty and `any` is set, returns one item
-    /// that another slice also uses.
+    /// Returns the items, such as cores, that belong to this part of the machine. With fewer items than
+    /// parts, the result may be empty. Set the `any` flag to get one item in that case, shared with another
+    /// part.
     fn share<T: Clone>(self, all: &[T], any: bool) -> Vec<T> {
         let share = &all[all.len() * self.number / self.total..all.len() * (self.number + 1) / self.total];
         match all.get(self.number % all.len().max(1)) {
@@ -42,8 +43,8 @@ impl MachineSlice {
     }
 }
 
-/// Returns the agent's resources. With a `part`, returns only that slice of the machine, and pins the process
-/// to the slice's cores.
+/// Returns the resources that the agent offers to the scheduler. By default, that is the whole machine. If
+/// the agent is limited to a part of the machine, this also pins the process to that part's cores.
 pub(super) fn claim_resources(part: Option<MachineSlice>) -> Result<WorkerResources> {
     let Some(part) = part else { return Ok(whole_machine()) };
     let failed = |e: rustix::io::Errno| Error::io("cores", &e.into());

@@ -1,12 +1,16 @@
-//! `fabricd --agent`: the process that runs jobs on a machine. It connects to the leader, starts the assigned
-//! tasks through a launcher process, and reports their results. Each execution of a task is called an
-//! *attempt*. One event loop (`Agent::event_loop`) handles all messages.
+//! `fabricd --agent`: the process that runs jobs on a machine.
+//!
+//! The agent connects to the leader, starts the assigned tasks through a launcher process, and reports their
+//! results. Each execution of a task is called an *attempt*. One event loop (`Agent::event_loop`) handles all
+//! messages. On any error the agent stops all its tasks and exits, and is then restarted.
+//!
 //! In a cluster, tasks run only while the agent holds a *lease*, a time-limited permission from the leader.
-//! The launcher freezes the tasks when the lease expires, which works even if the agent itself is suspended.
-//! On any error the agent stops all its tasks and exits, and is then restarted.
-//! `colocated` supports agents that reach their daemon through a local socket, and `remote` supports agents
-//! that use the network. `mount_probe` and `output` check the mount that jobs write to, and `services`
-//! proxies connections to service instances.
+//! The launcher freezes the tasks when the lease expires. This works even if the agent itself is suspended.
+//!
+//! - `colocated` supports agents that reach their daemon through a local socket.
+//! - `remote` supports agents that use the network.
+//! - `mount_probe` and `output` check the mount that jobs write to.
+//! - `services` proxies connections to service instances.
 
 mod colocated;
 mod discover;
@@ -59,8 +63,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the agent waits for the mount to answer a probe, before and after a job.
 const MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long running tasks stay frozen after the agent's lease has expired. The agent then kills them, because
-/// they may hold resources outside kosfs that are needed when the leader runs the same tasks again.
+/// How long tasks stay frozen after the agent's lease has expired, before the agent kills them. Frozen tasks
+/// may hold resources outside kosfs. Those resources must be freed so that the leader can run the tasks
+/// again.
 const LAPSED_MAX: Duration = Duration::from_secs(20);
 
 /// Runs the jobs that the scheduler assigns to this machine.
@@ -128,11 +133,11 @@ enum AgentEvent {
 struct LeaderLink {
     connection: Arc<AgentConnection>,
     requested_at: Duration,
-    /// When the agent sent the registration or lease renewal request that the leader has not answered yet.
-    /// `None` if no request is unanswered.
+    /// When the agent sent its unanswered request to the leader, or `None` if there is no such request. The
+    /// request is either a registration or a lease renewal.
     awaiting_since: Option<Instant>,
-    /// Whether the leader supports services (long-running jobs that accept connections). If it does, the next
-    /// field, `serving`, holds the agent's last report to the leader about its service instances.
+    /// Whether the leader supports services, which are long-running jobs that accept connections. Only then
+    /// does the agent report on its service instances. The last report is kept in `serving`.
     has_services: bool,
     serving: Option<Serving>,
     /// Whether the leader has asked for reports of the jobs' resource usage.
@@ -184,8 +189,8 @@ struct RemoteDaemon {
 struct AssignedAttempt {
     began: Option<Instant>,
     ended: Option<Ended>,
-    /// How long the attempt's processes have been frozen in total, not counting a freeze that is still in
-    /// effect. `frozen_since` holds the start of such a freeze.
+    /// The total duration of this attempt's past freezes. If its processes are frozen right now, that time is
+    /// not included, and `frozen_since` says when it began.
     frozen_for: Duration,
     frozen_since: Option<Duration>,
 }
@@ -211,8 +216,8 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let (remote, next) = (args.remote_state_dir(), args.next.clone());
     let work = || {
         let ended = work(args);
-        // If `kos` has written a command line for a replacement agent to the `--next` file, execute it now.
-        // When `kos` stops the agent for good, it deletes that file first.
+        // Switch to a replacement agent if `kos` has written its command line to the `--next` file. This
+        // cannot undo a deliberate stop, because `kos` deletes that file before it stops the agent for good.
         next.as_deref().inspect(|file| successor::exec_if_present(file));
         ended
     };
@@ -266,7 +271,8 @@ fn work(args: Args) -> Result<()> {
     let mut words = vec![OsStr::new("launch"), args.mount.as_os_str()];
     words.extend(args.hidden.iter().map(|dir| dir.as_os_str()));
     let launcher = NativeExecutor::start("/proc/self/exe".as_ref(), &words, report)?;
-    // The launcher has inherited the lock, and holds it from now on.
+    // Close this process's descriptor of the agent's lock file. The launcher has inherited the descriptor, so
+    // the file stays locked.
     drop(lock);
     let measured = events.clone();
     measure::start(launcher.attempts(), move |in_use| measured.send(AgentEvent::Usage(in_use)).is_ok())?;
@@ -378,8 +384,8 @@ impl Agent {
                 }
                 Ok(AgentEvent::Signal) if self.is_remote() => return Ok(()),
                 Ok(AgentEvent::Signal) => return Err(Error::new(Kind::Io, "stopped by a signal")),
-                // Send no usage while a response is outstanding, because the leader may be stalled and not
-                // reading.
+                // Send the resource usage only if the leader has answered the last request. Otherwise the
+                // leader may be stalled and not reading its socket.
                 Ok(AgentEvent::Usage(in_use))
                     if self
                         .link
@@ -511,8 +517,8 @@ impl Agent {
         self.apply_lease()
     }
 
-    /// Extends the lease to `until` minus a safety margin, and passes it to the launcher. Never shortens the
-    /// lease.
+    /// Extends the agent's lease, and tells the launcher the new expiry time. A safety margin is subtracted
+    /// from the given time. The lease is never shortened.
     fn extend_lease(&mut self, until: Duration) -> Result<()> {
         self.lease_expiry = self.lease_expiry.max(until.saturating_sub(LEASE_MARGIN));
         self.apply_lease()
@@ -559,8 +565,9 @@ impl Agent {
                 link.awaiting_since = None;
                 let requested_at = link.requested_at;
                 self.extend_lease(requested_at + lease)?;
-                // Clear `lapsed` only if the new lease is still valid. Its duration counts from when the
-                // agent began to connect, so it may have run out while the agent searched for the leader.
+                // Clear the record of an expired lease (`lapsed`) only if the new lease is still valid. The
+                // new lease counts from when the agent began to connect. It may therefore have run out during
+                // the search for the leader.
                 self.lapsed = self.lapsed.filter(|_| self.lease_expiry < now() + LEASE_MARGIN);
                 self.disconnected_since = None;
                 if let DaemonLocation::Remote(remote) = &self.daemon {
@@ -573,8 +580,8 @@ impl Agent {
                 self.link.iter_mut().for_each(|link| link.awaiting_since = None);
                 self.extend_lease(at + lease)?;
                 // If the previous lease had expired, close the connection so that the agent registers again.
-                // The expiry froze the tasks, and the leader says which of them may resume only when an agent
-                // registers.
+                // The tasks were frozen at the expiry. Only the leader's response to a registration says
+                // which of them may resume.
                 if self.lapsed.is_some() && !lease.is_zero() {
                     self.link.iter().for_each(|link| link.connection.close());
                 }

@@ -17,8 +17,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 /// caused by a failover.
 const ERRORS_MAX: u32 = 2;
 const POLL: Duration = Duration::from_millis(1);
-/// A job starts without a new probe of the mount if a probe has succeeded within this time. This is safe
-/// because the mount is probed again when the job ends.
+/// How long a successful probe of the mount stays valid. A job that starts within this time needs no new
+/// probe. This is safe because the mount is probed again when the job ends.
 const FRESH: Duration = Duration::from_millis(100);
 /// `STATX_MNT_ID_UNIQUE`, which requests a mount ID that is never reused (Linux 6.8 and later).
 const MNT_ID_UNIQUE: StatxFlags = StatxFlags::from_bits_retain(0x4000);
@@ -41,7 +41,8 @@ impl MountMonitor {
         Self { dir, pending: None, last_success: None, errors: 0, jobs_mount: None }
     }
 
-    /// Probes the mount without blocking, unless it has responded within `PROBE_INTERVAL`.
+    /// Probes the mount without blocking. Skips the probe if the mount has responded within the last
+    /// `PROBE_INTERVAL`.
     ///
     /// # Errors
     /// `Io` if the mount is broken or hung, so that no job can run.
@@ -92,9 +93,10 @@ impl MountMonitor {
     /// If the mount on which the job started is dead or has been replaced.
     pub(super) fn after_job(&mut self, limit: Duration) -> Result<()> {
         if self.pending.is_some() {
-            // The pending probe may have been answered before the job ended, so collect its result here and
-            // start a new probe below. If it has no result yet, no new probe is needed: a dead mount would
-            // have failed it at once.
+            // Poll the probe that was started earlier.
+            //
+            // - If it has finished, its result may predate the job's end, so a new probe follows below.
+            // - If it is still waiting, no new probe is needed. A dead mount would have failed it at once.
             self.probe(Duration::ZERO)?;
         }
         if self.pending.is_none() {

@@ -12,17 +12,21 @@ use kos_types::Losses;
 /// leader is reachable.
 const FLUSH_TIMEOUT: Duration = Duration::from_mins(4);
 
-/// Flushes the mount, and returns the attempt's result for the leader. The result is normally `ended`, but
-/// becomes a failure if the flush fails or the mount has discarded any writes since the attempt `began`.
-/// Discarded writes fail every running attempt, because the mount does not know which process made them.
+/// Flushes the mount after a task has ended, and returns the result to report to the leader.
+///
+/// The task's own result is replaced by a failure in two cases:
+///
+/// - The flush fails.
+/// - The mount has discarded any writes since the task started. The mount does not know which process made
+///   those writes, so every task that was running fails.
 pub(super) fn verify(mount: &Path, began: Instant, ended: Ended) -> Ended {
     let Err(why) = flush(mount, began) else { return ended };
     Ended { exit: EXIT_LOST, reason: format!("{OUTPUT_LOST}: {why}"), ..ended }
 }
 
 fn flush(mount: &Path, began: Instant) -> Result<(), String> {
-    // Flush the mount with an fsync of its `sys` directory. An fsync of the root directory would also clear
-    // any pending error about lost writes, and the next `kos sync` must still report that error.
+    // Flush the mount by calling fsync on its `sys` directory. Do not use the root directory: an fsync there
+    // also clears any pending error about lost writes. The next `kos sync` must still report that error.
     match probe::fsync(&mount.join("sys"), FLUSH_TIMEOUT, |_waited| ()).map_err(|e| e.to_string())? {
         ProbeOutcome::Fuse => {}
         ProbeOutcome::Error(errno) => return Err(format!("cannot flush {}: {errno}", mount.display())),

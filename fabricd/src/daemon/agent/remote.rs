@@ -28,9 +28,10 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The suffix that Linux adds to the target of `/proc/self/exe` once the executable has been replaced.
 const DELETED_SUFFIX: &[u8] = b" (deleted)";
 
-/// Calls `setsid`, and runs `work` until SIGTERM arrives. If `work` fails, it has already stopped all tasks,
-/// and the agent restarts itself with `exec`. That keeps the PID unchanged, which `kos` needs in order to
-/// stop the agent.
+/// Runs the agent's main function, `work`, until SIGTERM arrives. First detaches the process with `setsid`.
+///
+/// If the function fails, the agent restarts itself with `exec`. All tasks have already been stopped by then.
+/// Using `exec` preserves the PID, which `kos` uses to stop the agent.
 pub(super) fn run_with_restart(state: &Path, work: impl FnOnce() -> Result<()>) -> Result<()> {
     // `setsid` fails harmlessly after a re-exec, because the process already leads its session.
     _ = rustix::process::setsid();

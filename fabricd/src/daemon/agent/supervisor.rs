@@ -1,5 +1,5 @@
-//! Supervises the daemon's local agents: keeps one agent of each name running, including agents started by an
-//! earlier daemon.
+//! Keeps the daemon's local agents running, with one process for each agent name. An agent that an earlier
+//! daemon started is left running, and is replaced when it exits.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -14,8 +14,8 @@ use fabricd::agent_lock;
 use kos_rpc::cluster_files;
 use kos_types::{Error, Result};
 
-/// An agent that runs for less than this time has exited quickly. After two quick exits in a row, the
-/// supervisor waits this long before it restarts the agent.
+/// The threshold and the delay for slowing down a restart loop. If an agent exits within this time of
+/// starting, twice in a row, the supervisor waits this long before restarting it.
 const QUICK_EXIT: Duration = Duration::from_secs(1);
 
 /// While this guard exists, agents that exit are restarted. Dropping it ends the restarts.
@@ -89,8 +89,8 @@ pub(crate) fn supervise(
     Ok(AgentSupervisor(is_stopped))
 }
 
-/// Builds the command that runs this executable as an agent, in its own process group so that it outlives the
-/// daemon.
+/// Builds the command that runs this executable as an agent. The agent gets its own process group, so that it
+/// can outlive the daemon.
 fn agent_command(args: &[OsString]) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("fabricd").args(args).stdin(Stdio::null()).process_group(0);

@@ -55,9 +55,9 @@ impl MetadataCacheKey {
         is_cacheable_inode(ino).then_some((ino, key))
     }
 
-    /// Returns the cache key for a directory's sharing settings. They are cached under the read lease on
-    /// `POLICIES`, the pseudo-inode that stands for all inherited settings. The directory's own read lease
-    /// would not last, because every file creation recalls it.
+    /// Returns the inode and key under which a directory's sharing settings are cached. The inode is always
+    /// `POLICIES`, a pseudo-inode that stands for all inherited settings. The directory's own inode is
+    /// unsuitable, because creating any file in the directory ends its read lease.
     pub(crate) fn sharing_in(dir: Ino) -> Option<(Ino, Self)> {
         is_cacheable_inode(dir).then_some((POLICIES, Self::SharingIn(dir)))
     }
@@ -71,8 +71,10 @@ pub(super) fn is_cacheable_inode(ino: Ino) -> bool {
     ino.view() == 0 && !lists_jobs
 }
 
-/// Whether a response stays valid until the read lease is recalled. The attributes of unlinked inodes and
-/// symbolic links do not, because the leader deletes unlinked inodes and job links without a recall.
+/// Whether a response may be cached. It must stay valid until the leader recalls the read lease.
+///
+/// This excludes the attributes of unlinked inodes and of symbolic links. The leader deletes unlinked inodes
+/// without a recall, and does the same for symbolic links to jobs.
 pub(super) fn is_cacheable_response(key: &MetadataCacheKey, response: &Result<MountResponse>) -> bool {
     match response {
         Ok(MountResponse::Attr(attr)) => attr.nlink > 0 && attr.kind != FileKind::Symlink,

@@ -22,8 +22,8 @@ fn attr(ino: Ino, size: u64) -> Attr {
     Attr { size, ..Attr::new(ino, FileKind::File, 0o644, Cred { uid: 0, gid: 0 }, Time::default()) }
 }
 
-/// Looks up a key, and on a miss offers `response` to the cache as the leader's response. Returns true on a
-/// hit.
+/// Looks up a key, and returns true on a hit. On a miss, passes `response` to the cache as if the leader had
+/// sent it.
 fn query(cache: &mut MetadataCache, (ino, key): (Ino, MetadataCacheKey), response: MountResponse) -> bool {
     let found = cache.get(NOW, ino, &key);
     if found.is_none() {

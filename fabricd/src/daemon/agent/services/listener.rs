@@ -11,9 +11,11 @@ use rustix::net::{
     AddressFamily, Shutdown, SocketFlags, SocketType, bind, listen, shutdown, socket_with, sockopt,
 };
 
-/// The maximum number of open connections. The limit applies once to all service ports together, and
-/// separately to the port for other agents. Further connections are closed immediately, because each
-/// connection costs a thread, two descriptors and buffers.
+/// The maximum number of open connections. Client connections to all service ports count against one such
+/// limit. Connections from other agents count against a second one.
+///
+/// Further connections are closed immediately, because each connection costs a thread, two descriptors and
+/// buffers.
 const CONNECTIONS_MAX: usize = 1000;
 const BACKLOG: i32 = 1024;
 /// The delay after a failure to accept a connection.
@@ -52,8 +54,8 @@ impl ServiceListener {
         if at.is_ipv6() {
             sockopt::set_ipv6_v6only(&socket, false)?;
         }
-        // All agents of a machine share a service's port through `SO_REUSEPORT`. The kernel does not let
-        // other users bind to it.
+        // Set `SO_REUSEPORT`, so that all agents on this machine can listen on the service's port. The kernel
+        // still prevents other users from binding to that port.
         if at.port() != 0 {
             sockopt::set_socket_reuseaddr(&socket, true)?;
             sockopt::set_socket_reuseport(&socket, true)?;

@@ -33,7 +33,7 @@ pub(super) struct ServiceProxy {
     table: Arc<RoutingTable>,
     /// The listener on each service's loopback port, or the error from opening it, keyed by port.
     frontends: BTreeMap<u16, io::Result<ServiceListener>>,
-    /// The gateway listener for other agents, and whether it is bound to loopback only.
+    /// The listener for connections from other agents. The flag is true if it is bound to loopback only.
     gateway: Option<(ServiceListener, bool)>,
     /// The number of open client connections on all service ports together. The next field counts the
     /// connections from other agents.
@@ -63,9 +63,10 @@ impl ServiceProxy {
         }
     }
 
-    /// Registers a service instance that is about to start on this agent, and starts its health checks. Also
-    /// sets `service.door`, the name of the socket through which the proxy connects into the instance's
-    /// sandbox.
+    /// Registers a service instance that is about to start on this agent, and starts its health checks.
+    ///
+    /// Also chooses a random socket name and stores it in `service.door`. The proxy uses that socket to reach
+    /// the instance inside its sandbox.
     pub(super) fn start(&self, attempt: Attempt, service: &mut ServiceEndpoint) -> Result<()> {
         service.door = format!("kosfs-{}", random_token()?);
         self.table.add(attempt, service.clone(), random_token()?);

@@ -1,8 +1,13 @@
-//! Proxies a connection to a service instance. The connection comes either from a client, at the service's
-//! address, or from another agent, at this agent's *gateway* port.
-//! An agent that connects to a gateway first sends the instance's secret token, which only agents know. The
-//! gateway replies with one byte once the instance has accepted the connection. The connecting agent reads no
-//! client data before that reply, so it can try another instance after a failure.
+//! Proxies a connection to a service instance. Clients connect to the service's address. Other agents connect
+//! to this agent's *gateway* port.
+//!
+//! A connection to the gateway starts with a handshake:
+//!
+//! - The connecting agent sends the instance's secret token, which only agents know.
+//! - The gateway replies with one byte once the instance has accepted the connection.
+//!
+//! The connecting agent reads nothing from its client until that reply arrives. If the handshake fails, it
+//! can therefore still try another instance.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

@@ -10,8 +10,8 @@ use rustix::io::Errno;
 
 /// The buffer size for each direction.
 const BUFFER_BYTES: usize = 64 << 10;
-/// A connection to a service instance that no longer exists is aborted after it has been idle for this long.
-/// The delay lets the last data that the instance sent arrive.
+/// The idle time after which a connection is aborted if its service instance no longer exists. The delay
+/// gives the instance's last data time to arrive.
 const IDLE_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
 /// One direction of a relayed connection.
@@ -74,8 +74,8 @@ impl<'a> Flow<'a> {
             match self.from.read(&mut self.buffer) {
                 Ok(0) => {
                     self.is_closed = true;
-                    // Pass the end of the stream on. An error is ignored: if the receiver is gone, the `Flow`
-                    // that reads from it will notice.
+                    // Forward the end-of-file to the receiver. Ignore an error: if the receiver is gone, the
+                    // relay notices that when it reads in the opposite direction.
                     let _ = self.to.shutdown(Shutdown::Write);
                 }
                 Ok(read) => self.pending = 0..read,
