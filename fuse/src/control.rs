@@ -41,8 +41,9 @@ pub struct ControlFile {
     pub live: bool,
     /// The handler for writes, which only the mount's owner may make. `None` makes the file read-only.
     pub write: Option<WriteControl>,
-    /// If set, this file's directory answers queries. Looking up a name that does not exist there yields an
-    /// unlisted file, and this function generates that file's contents from the name.
+    /// An optional query handler for this file's directory. With a handler, a lookup of any unknown name in
+    /// the directory yields a virtual file. The handler receives that name and returns the file's contents.
+    /// Such files do not appear in directory listings.
     pub query: Option<QueryControl>,
 }
 
@@ -86,8 +87,10 @@ pub struct SettingsEdit {
 impl SettingsEdit {
     const NAMES: [&str; 4] = ["replace", "append", "check-replace", "check-append"];
 
-    /// Returns the path under which a mount sends this edit to the leader, such as `sched/policy?append`. A
-    /// leader that runs release 0.1.0 does not know these paths, and answers "not found".
+    /// Returns the path that a mount uses to send this edit to the leader. It is the settings file's path
+    /// with a suffix for the kind of edit, such as `sched/policy?append`.
+    ///
+    /// A leader that runs release 0.1.0 does not know the suffixes, and answers "not found".
     #[must_use]
     pub fn path(self, file: &str) -> String {
         format!("{file}?{}", Self::NAMES[usize::from(self.appends) + 2 * usize::from(self.only_checks)])
@@ -122,8 +125,8 @@ enum ControlNode {
 struct SizeCache(Mutex<Option<(u64, Instant)>>);
 
 impl SizeCache {
-    /// If generating the contents takes at least this long, their size is cached for ten times the generation
-    /// time.
+    /// A control file counts as slow if generating its contents takes at least this long. Only a slow file's
+    /// size is cached. The cached size stays valid for ten times as long as the generation took.
     const SLOW: Duration = Duration::from_millis(5);
 
     fn generate(&self, file: &ControlFile) -> Vec<u8> {
@@ -155,13 +158,14 @@ pub(crate) struct ControlTree {
 }
 
 impl ControlTree {
-    /// Builds a tree that contains `snap`, `files`, and the directories of `TREES` for which `has` returns
-    /// true.
+    /// Builds the tree from the given control files, and adds the `snap/` directory. Each stored directory in
+    /// `TREES` is added to the root if the callback `has` reports that it exists.
     pub(crate) fn new(files: Vec<ControlFile>, mounted: Time, has: impl Fn(Ino) -> bool) -> Self {
         let trees = TREES.iter().filter(|&&(_, ino)| has(ino));
         let root = ControlNode::Dir(trees.map(|&(name, ino)| (name.to_owned(), ino)).collect());
         let owner = Cred { uid: geteuid().as_raw(), gid: getegid().as_raw() };
-        // `snap` must be added first to get the inode number `SNAP`. Its entries come from the node.
+        // Add the `snap/` directory first, so that it gets the inode number `SNAP`. It stays empty in this
+        // tree, because the node provides the list of snapshots.
         let mut nodes = vec![(MOUNT_ROOT, root)];
         insert(&mut nodes, 0, "snap", ControlNode::Dir(Vec::new()));
         let tree = Self {

@@ -1,9 +1,11 @@
 //! Request deadlines, and a lock with a timeout. Together they keep requests from waiting forever.
 //!
-//! Short operations need neither. Every call to the node (through `Fabric`) times out even if a disk hangs,
-//! and the mutexes of a file's state and of the mount's tables are held for at most three calls. A long
-//! operation, such as a flush, checks a [`Deadline`] between calls. A request that waits for a long operation
-//! gives up at the request's own deadline.
+//! A long operation, such as a flush, checks a [`Deadline`] between its calls to the node. A request that
+//! waits for such an operation gives up at the request's own deadline.
+//!
+//! Short operations need no deadline, because each call to the node (through `Fabric`) times out even if a
+//! disk hangs. That also bounds the wait for the ordinary mutexes on a file's state and the mount's tables,
+//! which are held for at most three such calls.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

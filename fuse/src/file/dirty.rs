@@ -164,9 +164,9 @@ impl DirtyRanges {
         }
     }
 
-    /// Adds the buffer `newer` at offset `off`, replacing any buffered bytes that it overlaps. No further
-    /// buffer is allocated. If the process crashes at any point, the next process still recovers the newer
-    /// bytes.
+    /// Inserts an existing buffer at file offset `off`, without allocating another. Its data replaces any
+    /// buffered bytes that it overlaps. If the process crashes during the insertion, recovery still finds the
+    /// inserted data.
     pub(crate) fn insert_buffer(&mut self, off: u64, mut newer: ArenaBuf) {
         if newer.is_empty() {
             return;
@@ -345,7 +345,8 @@ pub(super) mod tests {
     fn a_write_that_finds_no_buffer_changes_nothing() {
         let (owner, mut dirty) = (owner(), DirtyRanges::default());
         dirty.insert(&owner, 0, &[1; 200]).expect("room");
-        // Exhaust the pool with large buffers that touch only one page each.
+        // Exhaust the pool with large buffers. Each holds a single byte, so it uses only one page of real
+        // memory.
         let others = (0..).map_while(|at| ArenaBuf::new(&owner, at, &[2], STRIPE_BYTES_MAX).ok());
         let mut others: Vec<_> = others.collect();
         while let Ok(other) = ArenaBuf::new(&owner, 0, &[2], 1) {

@@ -11,8 +11,8 @@ use super::dirty::DirtyRanges;
 use super::open_file::{FlushData, OpenFile};
 use super::pack::{HOLE_BYTES, PackedStripe, pack};
 
-/// The largest flush that is stored inline in the metadata for files of the durability classes `memory` and
-/// `scratch`. These classes need no disk sync, so above this size it is faster to write a stripe to memory.
+/// The size limit for storing a flush's data inline in the metadata, for the durability classes `memory` and
+/// `scratch`. Above this size, writing a stripe to memory is faster, because these classes need no disk sync.
 const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
 /// Number of stripes that one flush encodes and writes in parallel.
 const PARALLEL_STRIPES: usize = 4;
@@ -76,9 +76,11 @@ pub(crate) fn flush<'a, F: Fabric>(
         let (same, other) = jobs.into_iter().partition(|job| job.policy == policy);
         jobs = other;
         let mut results = write(fabric, policy, &same.iter().collect::<Vec<_>>(), deadline);
-        // Write the files that failed with `Stale` once more, because the error can mean that the leader does
-        // not know one of their stripes. A restarted daemon forgets uncommitted stripes. Also, a stripe that
-        // several files share stays unknown if the commit that should have registered it was refused.
+        // Retry once for the files that failed with `Stale`, writing new stripes. The error can mean that the
+        // leader does not know one of the file's stripes, which happens in two cases:
+        // - The daemon restarted, and forgot its uncommitted stripes.
+        // - The stripe is shared with another file. That file's commit should have registered the stripe, but
+        //   was refused.
         let (stale, jobs): (Vec<usize>, Vec<&FileFlush<'_>>) =
             same.iter().enumerate().filter(|(at, _)| is_stale(&results[*at])).unzip();
         for (at, result) in stale.into_iter().zip(write(fabric, policy, &jobs, deadline)) {

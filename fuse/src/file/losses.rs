@@ -3,16 +3,17 @@
 //! Each loss is reported in three ways:
 //! - The next fsync of the file fails.
 //! - The next fsync of the mount's root, as issued by `kos sync`, fails.
-//! - The attribute [`kos_types::xattr::LOSSES`] lists the file's path, for `kos sync`, and the time of the
-//!   loss, for the job agent.
+//! - The extended attribute [`kos_types::xattr::LOSSES`] lists the file's path and the time of the loss. `kos
+//!   sync` uses the path, and the job agent uses the time.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Instant;
 
 use kos_types::{Error, Ino, Kind, Loss, Losses as Report, Result};
 
-/// The maximum number of files whose next fsync must fail because they lost writes. If more files lose
-/// writes, only the descriptors that were open at the time of the loss get an error.
+/// The maximum number of files that are remembered as having lost writes. The next fsync of a remembered file
+/// fails, on any descriptor. For a file beyond this limit, only the descriptors that were open at the time of
+/// the loss get an error.
 const UNSYNCED_MAX: usize = 1 << 20;
 /// Number of recent losses whose paths are recorded. The list must fit into one extended attribute of 64 KiB.
 const LISTED_MAX: usize = 100;
@@ -25,7 +26,8 @@ pub(crate) struct LossLog {
     /// The latest losses, oldest first.
     listed: VecDeque<(Instant, String)>,
     total: u64,
-    /// The values that `total` had at the last two fsyncs of the mount's root, the older value first.
+    /// The total number of losses as of each of the last two fsyncs of the mount's root. The older count
+    /// comes first.
     reported: (u64, u64),
 }
 

@@ -87,13 +87,16 @@ pub(crate) struct FileTable<F> {
     reap_queue: Mutex<Vec<Ino>>,
     /// Held while a batch of unlinked inodes is being freed.
     reaping: Mutex<()>,
-    /// The number of files that have been removed from `table`. If the count changes while a request fetches
-    /// a file's attributes, the request fetches them again, because the file may have been flushed and
-    /// removed in between.
+    /// Counts removals of files from `table`, so that a request can detect stale attributes.
+    ///
+    /// While a request fetches a file's attributes, the file may be flushed and removed. The fetched
+    /// attributes would then miss the flushed writes. The request therefore fetches them again if this count
+    /// has changed.
     evictions: AtomicU64,
     read_cache: ReadCache,
-    /// The number of times that this mount was fenced. Each fence *suspends* the write buffers, which keeps
-    /// them from being flushed. While the count is zero, requests need not check for suspended buffers.
+    /// The number of times that this mount was fenced, that is, lost its session with the leader. A fence
+    /// puts all buffered writes on hold. While the count is zero, requests can skip the check for writes on
+    /// hold.
     fences: AtomicU64,
     /// Held while the mount decides whether to keep or discard a file's buffered writes after a fence.
     resolving: TimedLock,
@@ -143,13 +146,16 @@ impl<F: Fabric> FileTable<F> {
         Arc::clone(self.table().entry(ino).or_insert_with(new))
     }
 
-    /// Registers a new descriptor. Returns the file, the descriptor's I/O mode, and the backing file if the
-    /// kernel is to read it directly (FUSE passthrough).
+    /// Registers a new descriptor. Returns the file, the descriptor's I/O mode, and the backing file for FUSE
+    /// passthrough, if any.
     ///
-    /// For a sealed file, `sealed` identifies the sealed contents and holds the file's attributes.
-    /// `cacheable` says whether the descriptor may use the page cache. `lend` asks the node for a cached copy
-    /// to use as the backing file. The backing file and the consistency mode are chosen at the first open,
-    /// and stay the same until the last close.
+    /// - `sealed` is set only for a sealed file. It holds the identity of the sealed contents and the file's
+    ///   attributes.
+    /// - `cacheable` says whether the descriptor may use the page cache.
+    /// - `lend` is a callback that asks the node for a cached copy to use as the backing file.
+    ///
+    /// The backing file and the consistency mode are chosen at the file's first open, and stay the same until
+    /// its last close.
     pub(crate) fn open(
         &self,
         (ino, sealed): (Ino, Option<(Seal, Attr)>),
@@ -206,9 +212,10 @@ impl<F: Fabric> FileTable<F> {
         self.find(ino).is_some_and(|file| file.state().opens.any_direct_writer())
     }
 
-    /// Returns the `Seal`, which identifies a sealed file's contents, as of the file's last open. The value
-    /// is recorded only while other mounts exist, because they could unseal the file, change it and seal it
-    /// again.
+    /// Returns the `Seal` that was recorded when a sealed file was last opened.
+    ///
+    /// A `Seal` identifies the file's contents. It reveals whether another mount has unsealed, changed and
+    /// resealed the file. It is therefore recorded only while other mounts exist.
     pub(crate) fn seal(&self, ino: Ino) -> Option<Seal> {
         self.find(ino)?.state().users.sealed.as_ref().map(|(seal, _)| *seal)
     }
@@ -330,8 +337,8 @@ impl<F: Fabric> FileTable<F> {
         self.get_or_insert(ino).read((&*self.fabric, Some(&self.read_cache)), off, out, self.deadline())
     }
 
-    /// Whether a write must first wait for a flush. `own` is the number of bytes that its file has buffered.
-    /// The wait throttles programs that write faster than the background flusher can flush.
+    /// Whether too much data is buffered, so that a write must wait for a flush. This throttles programs that
+    /// outpace the background flusher. `own` is the number of bytes buffered for the file being written.
     fn is_full(&self, own: usize) -> bool {
         self.dirty.load(Ordering::Relaxed) > DIRTY_BYTES_MAX || own > 2 * FLUSH_BYTES
     }
@@ -386,8 +393,9 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Whether all of a file's buffered writes came from running processes other than the process of
-    /// `thread`. Those processes will commit the writes when they close the file.
+    /// Whether only other processes wrote the file's buffered data, and all of them are still running.
+    /// `thread` identifies the calling process. If this returns true, the caller can leave the commit to
+    /// those processes, which commit when they close the file.
     pub(crate) fn is_written_by_others(&self, ino: Ino, thread: u32) -> bool {
         self.find(ino)
             .map(|file| file.state().writers.clone())
@@ -398,8 +406,8 @@ impl<F: Fabric> FileTable<F> {
         let file = self.get_or_insert(ino);
         if !file.is_overcommitted() {
             match self.write(ino, Some(off), data) {
-                // If only the quota is exceeded, the data will still be committed, so no error needs to be
-                // reported.
+                // Accept the data beyond the quota, and report no error. The commit will skip the quota
+                // check, so the data is not at risk.
                 Err(e) if e.kind() == Kind::QuotaExceeded => file.overcommit(e, false),
                 Err(e) if e.kind() == Kind::NoSpace => file.overcommit(e, true),
                 // The leader is unreachable, so buffer the data without reserving space for it.
@@ -428,9 +436,11 @@ impl<F: Fabric> FileTable<F> {
         match self.fabric.reserve(ino, bytes, bytes) {
             Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => {
                 self.reap();
-                // Flush and try again. A flush may free space, because buffered writes can need less space
-                // than they reserved, and uncommitted stripes are counted twice. Flush errors can be ignored
-                // here, because they are recorded for the affected files.
+                // Flush all files and try again. A flush can free space in two ways:
+                // - Buffered writes may need less space than they reserved.
+                // - A stripe's space is counted twice until the stripe is committed.
+                //
+                // Flush errors can be ignored here, because they are recorded for the affected files.
                 drop(self.flush_all(None));
                 let grows = off.map_or(Ok(bytes), |off| self.unmapped(ino, off, bytes))?;
                 self.fabric.reserve(ino, bytes, grows)
@@ -500,8 +510,8 @@ impl<F: Fabric> FileTable<F> {
         lock(&self.losses).add(ino, path);
     }
 
-    /// Returns the file's latest flush error, unless a descriptor has already reported it. `seen` is the
-    /// descriptor's count of reported errors, and is updated.
+    /// Returns the file's latest flush error, if the caller's descriptor has not reported it yet. `seen`
+    /// counts the errors that this descriptor has seen, and is updated.
     pub(crate) fn unseen_error(&self, ino: Ino, seen: &mut u64) -> Result<()> {
         self.find(ino).map_or(Ok(()), |file| file.unseen_error(seen))
     }
@@ -582,8 +592,8 @@ impl<F: Fabric> FileTable<F> {
         (to, to_off): (Ino, u64),
         len: u64,
     ) -> Result<()> {
-        // Flush the target as well as the source. If the clone starts beyond the target's committed size, the
-        // buffered bytes before it must be committed first.
+        // Flush the target as well as the source. The cloned range may start beyond the target's committed
+        // size. The target's buffered bytes at lower offsets must then be committed first.
         self.flush(from)?;
         self.flush(to)?;
         let op = Op::Clone { from, from_off, to, to_off, len };
@@ -593,8 +603,8 @@ impl<F: Fabric> FileTable<F> {
         Ok(())
     }
 
-    /// Queues an unlinked, unused inode to be freed within a second. Inodes are freed in batches, because
-    /// freeing one separately costs as much as unlinking it.
+    /// Queues an unlinked, unused inode to be freed within a second. Inodes are freed in batches, because a
+    /// separate operation for each inode would double the cost of deleting a file.
     pub(crate) fn queue_reap(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             self.release_buffered(ino, file.drop_buffer(self.deadline()));
@@ -631,8 +641,8 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Sends the leader a change that needs space or quota. If either is exhausted, frees the queued unlinked
-    /// inodes and retries.
+    /// Sends a metadata change to the leader. If the change fails for lack of space or quota, frees the
+    /// unlinked inodes that are queued for deletion, and retries once.
     pub(crate) fn propose(&self, op: Op) -> Result<Reply> {
         self.retry_after_reap(|| self.fabric.propose_once(op.clone(), exactly_once::request_id()))
     }

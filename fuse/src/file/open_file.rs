@@ -17,7 +17,8 @@ use super::state::{FileState, FileUsers, now};
 use crate::arena::{BufferOwner, InheritedBuffer, exactly_once};
 use crate::kernel_cache::Backing;
 
-/// Maximum attempts of a read that is restarted because of concurrent flushes or commits.
+/// The maximum number of attempts for one read. A read starts over if the file is flushed or committed while
+/// the read is running.
 const READ_TRIES: usize = 16;
 /// The number of attempts that a read makes without the file's flush lock. Later attempts take the lock,
 /// because on a busy machine concurrent flushes could otherwise force every attempt to restart.
@@ -105,8 +106,8 @@ impl OpenFile {
         if state.opens.any() { None } else { state.users.backing.take() }
     }
 
-    /// Records that an operation which might have sealed the file has finished, and wakes the opens that are
-    /// waiting for that operation.
+    /// Marks the end of an operation that may have sealed the file. Opens for writing wait during such an
+    /// operation, so this wakes them.
     pub(crate) fn end_sealing(&self) {
         let mut state = self.state();
         state.users.sealing = state.users.sealing.saturating_sub(1);
@@ -138,7 +139,8 @@ impl OpenFile {
             let flushes = self.state_after_truncate()?.flushes;
             let attr = fabric.attr(self.ino())?;
             let state = self.state_after_truncate()?;
-            // If a flush finished meanwhile, its changes may be in neither `attr` nor the buffer, so try
+            // Use the attributes only if no flush finished while they were being fetched. Otherwise the
+            // flushed writes could be missing from both the attributes and the buffer, so the loop tries
             // again.
             if state.flushes == flushes {
                 let attr = state.overlay(attr);
@@ -179,15 +181,16 @@ impl OpenFile {
         self.state().overcommit_error.is_some()
     }
 
-    /// Lets the file buffer data although its space reservation failed with `why`. Set `unreported` to make
-    /// the next open of the file fail with that error.
+    /// Lets the file buffer data although reserving space for it failed. `why` is the reservation's error. If
+    /// `unreported` is true, the next open of the file fails with that error.
     pub(crate) fn overcommit(&self, why: Error, unreported: bool) {
         let mut state = self.state();
         state.error_unreported |= unreported;
         state.overcommit_error = Some(why);
     }
 
-    /// Returns the space error that no program has seen yet, if any, and marks it as reported.
+    /// Fails if data was buffered despite a lack of space and no program has been told yet. The error is
+    /// returned only once.
     pub(crate) fn take_unreported_error(&self) -> Result<()> {
         let mut state = self.state();
         let unreported = std::mem::take(&mut state.error_unreported);
@@ -245,8 +248,8 @@ impl OpenFile {
         (len > 0 && fabric.read_cached(self.ino(), off, &mut out[..len])).then_some(len)
     }
 
-    /// Fetches one list of extents from the node, and reads the data that the list covers. Also returns true
-    /// if the list covered the whole read.
+    /// Fetches one batch of the file's extents from the node, and reads their data. The returned flag is
+    /// false if the batch covered only part of the requested range.
     fn read_extents<F: Fabric>(
         &self,
         (fabric, cache): (&F, Option<&ReadCache>),
@@ -416,8 +419,8 @@ impl OpenFile {
         let size_min = {
             let mut state = self.state();
             state.dirty.split_at(end)?;
-            // Commit the file size implied by buffered writes together with the hole. The hole may remove the
-            // buffered write that extended the file, and the file must not shrink.
+            // Commit the buffered file size in the same operation as the hole. A buffered write may have
+            // extended the file. If the hole removes that write, the file must still keep its size.
             size_min.max(state.size)
         };
         // Extend the file by giving a minimum size in the same command as the hole. Setting an exact size
@@ -465,10 +468,11 @@ impl OpenFile {
         Ok(before - state.dirty.bytes())
     }
 
-    /// Discards the buffer and records `why` for all open descriptors to report. Returns the number of bytes
-    /// discarded, or `None` if the file was clean.
+    /// Discards the buffered writes. Every open descriptor will report the given error. Returns the number of
+    /// bytes discarded, or `None` if the file was clean.
     pub(crate) fn discard(&self, why: &Error, deadline: Deadline) -> Option<usize> {
-        // Wait for any flush in progress, which returns uncommitted data to the buffer before it unlocks.
+        // Wait for any flush in progress. If that flush fails, it puts its data back into the buffer, and
+        // that data must be discarded too.
         let _no_flush = self.lock_flush(deadline);
         let mut state = self.state();
         if state.is_clean() {
@@ -496,7 +500,8 @@ impl OpenFile {
         bytes
     }
 
-    /// Returns the latest flush error if there have been more than `seen` errors, and updates `seen`.
+    /// Returns the latest flush error, if the caller has not seen it yet. `seen` counts the errors that the
+    /// caller has seen, and is updated.
     pub(crate) fn unseen_error(&self, seen: &mut u64) -> Result<()> {
         let state = self.state();
         let unseen = state.errors > *seen;
@@ -518,8 +523,8 @@ impl OpenFile {
     }
 }
 
-/// Returns the data without copying it, if `map` is a single extent of `len` bytes that one cache entry
-/// covers.
+/// Tries to serve a read from the cache without copying. This works only if a single extent covers the whole
+/// read, and a single cache entry holds its data.
 fn cached_slice(cache: &ReadCache, map: &ExtentMap, len: usize) -> Option<ReadData> {
     let [extent] = &map.extents[..] else { return None };
     let Source::Stripe(id, at) = extent.source else { return None };

@@ -10,7 +10,7 @@ pub(crate) enum OpenAccess {
     Read,
     /// Reading and writing, or appending.
     Write,
-    /// Writing that should bypass the page cache if possible, typically through a write-only descriptor.
+    /// Write access that should bypass the page cache if possible. This is typical of write-only descriptors.
     Stream,
 }
 
@@ -77,7 +77,7 @@ impl DescriptorCounts {
         }
     }
 
-    /// Whether the kernel may send writes that have not gone through its cache.
+    /// Whether any writable descriptor bypasses the page cache.
     pub(crate) const fn any_direct_writer(self) -> bool {
         self.direct_writers > 0
     }

@@ -30,7 +30,8 @@ pub(crate) struct PackedStripe<'a> {
 }
 
 impl PackedStripe<'_> {
-    /// Returns the extents that the file with index `file` has in this stripe, given the stripe's ID.
+    /// Returns one file's extents in this stripe. `file` is an index into the list of packed files, and
+    /// `stripe` is the ID that this stripe was given.
     pub(crate) fn extents(&self, file: usize, stripe: StripeId) -> impl Iterator<Item = ExtentPut> {
         let own = self.ranges.iter().filter(move |range| range.file == file);
         own.map(move |r| ExtentPut { off: r.off, len: r.len, stripe, at: r.at })
@@ -52,8 +53,8 @@ impl FlushPlan<'_> {
     }
 }
 
-/// Returns the longest prefix of `bytes` that consists only of hole blocks or only of data blocks, and
-/// whether it is a hole. `off` is the file offset of `bytes`.
+/// Returns the first run of `bytes`, and whether that run is a hole. A run is a sequence of blocks that are
+/// either all holes or all data. `off` is the file offset at which `bytes` starts.
 fn next_run(off: u64, bytes: &[u8]) -> (&[u8], bool) {
     let block = |at: usize| {
         let to_boundary = HOLE_BYTES - (off as usize + at) % HOLE_BYTES;

@@ -196,9 +196,9 @@ mod tests {
         assert!(cut_off > 1000 && cut_off_again > 100, "{cut_off} {cut_off_again}");
     }
 
-    /// Recovers the write buffers from the shared memory, and simulates a crash after `changes` writes to
-    /// that memory. If the recovery needs fewer writes, the crash comes at its end. Returns true if the
-    /// recovery completed.
+    /// Recovers the write buffers from shared memory, and simulates a crash during the recovery. `changes` is
+    /// the number of writes to shared memory that succeed before the crash. Returns true if the recovery
+    /// completed first.
     fn recover_and_die(memory: &OwnedFd, changes: usize) -> bool {
         let mut ended = false;
         kill::after(changes, || {

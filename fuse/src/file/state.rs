@@ -38,11 +38,12 @@ pub(crate) struct FileState {
     /// The latest flush error. `errors` counts all errors so far.
     pub(super) error: Option<Error>,
     pub(super) errors: u64,
-    /// True if buffered writes of this file were discarded. `error` then reports a real loss, and must not be
-    /// cleared after an outage.
+    /// True if buffered writes of this file were discarded. The `error` field is normally cleared when an
+    /// outage ends. This flag keeps it, so that the loss is still reported.
     pub(super) has_lost: bool,
-    /// Set if the buffered writes date from a session that was fenced, and names that session. The writes
-    /// must not be flushed while this is set, because another mount may have changed the file.
+    /// The session in which the buffered writes were made, if the mount has since lost that session (was
+    /// fenced). The writes must not be flushed while this is set, because another mount may have changed the
+    /// file.
     pub(super) suspended: Option<SessionId>,
     /// True if a file lock was released although the buffered writes could not be committed. If the mount is
     /// then fenced, it must discard the writes. Committing them late could change the file in the middle of
@@ -50,13 +51,14 @@ pub(crate) struct FileState {
     pub(super) missed_unlock: bool,
     /// The threads that wrote the buffered data.
     pub(crate) writers: Writers,
-    /// True if the last flush failed. The failure has been reported to the node, so further failures are not.
+    /// True if the last flush failed. This ensures that only the first of several consecutive failures is
+    /// reported to the node.
     pub(super) failing: bool,
     /// The space or quota error that was ignored in order to buffer some of the data. The mount ignores such
     /// errors for writes that it cannot refuse, such as the write-back of mapped pages.
     pub(super) overcommit_error: Option<Error>,
-    /// Whether the next open must fail with `overcommit_error`. An open reports the error because the program
-    /// that wrote the data may have exited.
+    /// Whether the next open of the file must fail with `overcommit_error`. The program that wrote the data
+    /// may have exited, so the error goes to the next program that opens the file.
     pub(super) error_unreported: bool,
     pub(crate) opens: DescriptorCounts,
     pub(crate) users: FileUsers,
@@ -67,7 +69,8 @@ pub(crate) struct FileState {
     pub(super) truncating: bool,
 }
 
-/// The state that a file's descriptors share, including the counts that opens and seal operations wait on.
+/// The state that all descriptors of a file share. It includes the counters through which opens and seal
+/// operations wait for each other.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FileUsers {
     /// Number of descriptors that are open for writing.
@@ -82,9 +85,10 @@ pub(crate) struct FileUsers {
     pub(crate) backing: Option<Backing>,
     /// The file's consistency mode at its first open.
     pub(crate) consistency: Consistency,
-    /// For a sealed file, the `Seal` that identified its contents at the last open, and its attributes at
-    /// that time. Recorded only while other mounts exist, because they could unseal the file, change it and
-    /// seal it again.
+    /// The `Seal` and attributes that a sealed file had when it was last opened.
+    ///
+    /// A `Seal` identifies the file's contents. It reveals whether another mount has unsealed, changed and
+    /// resealed the file. This field is therefore set only while other mounts exist.
     pub(crate) sealed: Option<(Seal, Attr)>,
 }
 

@@ -8,8 +8,8 @@ use kos_types::{Error, Fabric, Ino, Kind, Result, SessionId};
 use super::FileTable;
 
 impl<F: Fabric> FileTable<F> {
-    /// Stops all dirty files from being flushed, because the session `fenced` was fenced. A file that is
-    /// still suspended from an earlier fence stays associated with the earlier session.
+    /// Puts the buffered writes of all files on hold, because the mount has lost the given session. Each file
+    /// records the ID of that session. A file that is already on hold keeps the ID of the earlier session.
     pub(crate) fn suspend_all(&self, fenced: SessionId) {
         self.fences.fetch_add(1, Ordering::SeqCst);
         for file in self.known_files().into_iter().filter_map(|ino| self.find(ino)) {

@@ -1,9 +1,9 @@
-//! Tracks which threads wrote a file's buffered data, so that a process that wrote nothing can close the file
+//! Tracks which threads wrote a file's buffered data. A process that wrote nothing can then close the file
 //! without committing the data.
 //!
-//! This matters because every child process closes the descriptors that it inherited, and a commit waits for
-//! the leader. If those closes committed, a program with an open log file could not start any child while the
-//! leader is down, not even the command that restarts the leader.
+//! This matters while the leader is down, because a commit waits for the leader. Every child process closes
+//! the descriptors that it inherited. If those closes committed, a program with an open log file could not
+//! start any child, not even the command that restarts the leader.
 
 use std::path::Path;
 
@@ -28,13 +28,14 @@ impl Writers {
         self.0.clear();
     }
 
-    /// Whether all writer threads are still running, and none is in the same process as the thread `closer`.
-    /// Returns false if that cannot be determined.
+    /// Whether all writers are running threads of processes other than the one that is closing the file.
+    /// `closer` is the ID of the closing thread. Returns false if the answer cannot be determined.
     pub(super) fn are_others_than(&self, closer: u32) -> bool {
         let exists = |path: String| Path::new(&path).exists();
         let is_other = |&writer: &u32| {
-            // Check last that the writer still exists. In the opposite order, a thread of the closing process
-            // that exits between the two checks would look like a running thread of another process.
+            // The order matters: check first that the writer is not in the closing process, and then that it
+            // still exists. In the opposite order, a thread of the closing process could exit between the
+            // checks. It would then be mistaken for a running thread of another process.
             writer != closer
                 && !exists(format!("/proc/{closer}/task/{writer}"))
                 && exists(format!("/proc/{writer}"))

@@ -6,8 +6,8 @@ use super::Fs;
 use super::domain::{InodeDomain, virtual_inode_error};
 use crate::control::WriteControl;
 
-/// Whether `set` only truncates the file, as a shell redirection does. A new mtime and a request to clear the
-/// setuid bits are ignored, because the kernel may add both to a truncation.
+/// Whether a setattr request only truncates the file, as a shell redirection does. The request may also set
+/// the mtime or clear the setuid bits, because the kernel can add both to a truncation.
 pub(super) fn is_truncation(set: &SetAttr) -> bool {
     let SetAttr { size, mtime, kill_suidgid, .. } = *set;
     *set == SetAttr { size, mtime, kill_suidgid, ..SetAttr::default() }

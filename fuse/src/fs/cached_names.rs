@@ -1,5 +1,6 @@
-//! Caches directory entries under leases. Changing a directory requires an exclusive lease on its names, so a
-//! client mount may cache the entries and the directory's attributes until its shared lease is recalled.
+//! Lets a client mount cache a directory's entries and attributes while it holds a shared lease on the
+//! directory. Another mount needs an exclusive lease to change the directory, so the shared lease is recalled
+//! before any change.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,8 +12,9 @@ use super::Fs;
 use crate::jobs;
 use crate::leases::{DirVersion, OwnedName, whole_file};
 
-/// After repeated lookups of missing names, the mount caches a directory's complete listing if it has fewer
-/// entries than this. Fetching such a short listing costs only as much as a few lookups.
+/// The mount caches a directory's complete listing only if the directory has fewer entries than this. Such a
+/// short listing costs as much as a few lookups. It is fetched after repeated lookups of names that do not
+/// exist.
 const FULL_LISTING_MAX: usize = 256;
 
 /// The outcome of a lookup in a directory whose entries may be cached.
@@ -66,8 +68,8 @@ impl<F: Fabric> Fs<F> {
         for (dir, name) in names {
             match self.lookup((*dir, name)) {
                 Ok(attr) if attr.kind == FileKind::Dir => add(LeaseSpec::names(attr.ino, Mode::Exclusive)),
-                // A rename flushes a file before the file replaces another. Take a lease on the file, so that
-                // other mounts flush their writes to it too.
+                // A rename that replaces a file first flushes the source file. Take a lease on the file, so
+                // that other mounts flush their buffered writes too.
                 Ok(attr) if attr.kind == FileKind::File => add(whole_file(attr.ino, Mode::Shared)),
                 Ok(_) => {}
                 // The operation itself will report this error.
@@ -93,8 +95,8 @@ impl<F: Fabric> Fs<F> {
         (!self.leases.names.is_paused(Instant::now(), dir)).then(|| LeaseSpec::names(dir, Mode::Shared))
     }
 
-    /// Looks up a name. The name cache is used and filled only if `is_leased`, meaning that the caller holds
-    /// a shared lease on the directory.
+    /// Looks up a name. `is_leased` says whether the caller holds a shared lease on the directory. Without
+    /// that lease, the name cache is neither read nor filled.
     pub(crate) fn lookup_cached(&self, (dir, name): (Ino, &[u8]), is_leased: bool) -> Result<LookupOutcome> {
         let cache = &self.leases.names;
         match cache.target(dir, name).filter(|_| is_leased) {

@@ -19,9 +19,11 @@ pub(crate) struct Caller {
 const UNKNOWN: u32 = u32::MAX;
 /// The ID of the unprivileged user and group `nobody`, used if the caller cannot be identified.
 const NOBODY: u32 = 65534;
-/// If one of these programs submits a job, the job inherits the program's environment, which is the invoking
-/// user's current environment. Shells and interpreters are not listed, because /proc shows only the
-/// environment with which they started, and they may have changed it since.
+/// The programs whose environment a job inherits when they submit it.
+///
+/// The environment is read from /proc, which shows it as it was when the program started. For these tools,
+/// that is the user's current environment. Shells and interpreters are not listed, because they may have
+/// changed their environment since they started.
 const COPY_TOOLS: &[&str] = &["kos", "sbatch", "cp", "mv", "ln", "install", "rsync", "dd", "tee"];
 
 impl Caller {
@@ -50,9 +52,11 @@ impl Caller {
         Submitter { uid: cred.uid, gid: cred.gid, groups, cwd, env: self.environment(&status, cred.uid) }
     }
 
-    /// Returns the environment for a job that this caller submits. The result is empty unless the caller is
-    /// one of `COPY_TOOLS` and all of its user IDs equal `uid`. Without the check of the IDs, a user could
-    /// inject variables into another user's job through a setuid program.
+    /// Returns the environment for a job that this caller submits. The job inherits the caller's environment
+    /// if both of these conditions hold, and otherwise the result is empty:
+    /// - The caller is one of `COPY_TOOLS`.
+    /// - All of the caller's user IDs equal `uid`. This keeps a user from injecting variables into another
+    ///   user's job through a setuid program.
     fn environment(self, status: &str, uid: u32) -> Vec<u8> {
         let is_copier = status.lines().find_map(|line| line.strip_prefix("Name:\t"));
         let is_copier = is_copier.is_some_and(|name| COPY_TOOLS.contains(&name));

@@ -44,9 +44,13 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Writes at `off`, or appends if `off` is `None`, and returns the offset written. An append finds the
-    /// end of the file under the file's lock, because the kernel's cached size may be stale. `kill_suidgid` clears
-    /// setuid and setgid, which the kernel requests for unprivileged writers.
+    /// Writes at `off`, or appends if `off` is `None`. Returns the offset at which the data was written.
+    ///
+    /// For an append, the mount finds the end of the file itself, under the file's state lock, because the
+    /// kernel's cached size may be stale.
+    ///
+    /// If `kill_suidgid` is true, the setuid and setgid bits are cleared. The kernel requests that for
+    /// unprivileged writers.
     pub(crate) fn write(&self, ino: Ino, off: Option<u64>, data: &[u8], kill_suidgid: bool) -> Result<u64> {
         match InodeDomain::of(ino) {
             InodeDomain::Stored | InodeDomain::Snapshot => {
@@ -81,9 +85,9 @@ impl<F: Fabric> Fs<F> {
         })
     }
 
-    /// Runs `change`, which modifies a file's contents. Beforehand, removes the privileges that a write
-    /// revokes, such as the setuid bit. If the file is being submitted as a job, it is afterwards marked to
-    /// be validated again.
+    /// Wraps a change to a file's contents in the steps that every such change needs:
+    /// - Before the change, removes the privileges that a write revokes, such as the setuid bit.
+    /// - After the change, marks the file for another validation if it is being submitted as a job.
     fn change_bytes<T>(&self, ino: Ino, kill_suidgid: bool, change: impl FnOnce() -> Result<T>) -> Result<T> {
         self.remove_privileges(ino, kill_suidgid)?;
         let changed = change()?;
@@ -139,10 +143,11 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Returns the offset of the next data (if `data`) or hole at or after `off`, or `None` if there is none.
+    /// Implements `SEEK_DATA` if `data` is true, and otherwise `SEEK_HOLE`. Returns the first matching offset
+    /// at or after `off`, or `None` if there is none.
     pub(crate) fn seek(&self, ino: Ino, off: u64, data: bool) -> Result<Option<u64>> {
-        // Fail for virtual files, which makes cp(1) fall back to reading them normally. cp searches these
-        // files for holes because they report zero blocks.
+        // Virtual files report zero blocks, so cp(1) takes them for sparse files and searches for holes. Fail
+        // that search, which makes cp read them normally.
         if !InodeDomain::of(ino).is_stored() {
             return Err(Error::new(Kind::Unsupported, "lseek: not supported on generated files"));
         }

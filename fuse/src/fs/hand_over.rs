@@ -22,8 +22,11 @@ fn busy(why: &str) -> Error {
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Pauses modifying requests and calls `exec` with the serialized state, to replace this process. Retries
-    /// on `Busy` for up to `timeout`. Returns only on failure, with the reason.
+    /// Replaces this process with a new binary. Pauses the requests that modify the filesystem, and passes
+    /// the serialized state to the callback `exec`. An attempt that fails with `Busy` is repeated until the
+    /// timeout.
+    ///
+    /// On success, this function does not return.
     pub(crate) fn hand_over(&self, timeout: Duration, exec: &dyn Fn(String) -> Error) -> Error {
         let (until, sweeps) = (Instant::now() + timeout, &self.leases.sweeps);
         sweeps.revoke(|times, now| {

@@ -10,9 +10,12 @@ use kos_types::{Ino, lock};
 use crate::arena::{Arena, ArenaSlot, SlotTable, exactly_once};
 use crate::file::IoMode;
 
-/// The number of 64-bit words in a handle's record in shared memory. The words hold the handle number, the
-/// inode, the open flags with the I/O mode, the ID of the request that opened the handle, and the ID of the
-/// passthrough backing file.
+/// The number of 64-bit words in a handle's record in shared memory. In order, they hold:
+/// - the handle number
+/// - the inode number
+/// - the open flags and the I/O mode
+/// - the ID of the request that opened the handle
+/// - the ID of the passthrough backing file
 const WORDS: usize = 5;
 /// Bit position of the I/O mode in a record's flags word, above the open(2) flags.
 const IO_MODE_SHIFT: u32 = 32;
@@ -40,8 +43,8 @@ pub(crate) struct StoredHandle {
     pub(crate) ino: Ino,
     pub(crate) io_mode: IoMode,
     pub(crate) writes: bool,
-    /// Number of the file's flush errors that this handle has reported, or that occurred before it was
-    /// opened.
+    /// The number of the file's flush errors that this handle need not report. Either it has reported them
+    /// already, or they occurred before it was opened.
     pub(crate) errors_seen: u64,
     /// The flags passed to open(2).
     pub(crate) flags: i32,
@@ -128,8 +131,9 @@ impl Handles {
         Some(gone.handle)
     }
 
-    /// Returns the handle, if any, that the mount's previous process opened for `request`. Call this when the
-    /// kernel resends the request after a crash, which means that the kernel never received the handle.
+    /// Returns the handle, if any, that the previous mount process opened for the given request ID. Call this
+    /// when a request is replayed after a crash. Such a request was never answered, so the kernel does not
+    /// know the handle.
     pub(crate) fn take_inherited(&self, request: u64) -> Option<u64> {
         lock(&self.inherited).remove(&request)
     }

@@ -1,5 +1,5 @@
-//! Maintains `jobs/rejected/`, which holds the most recently rejected job file of each name, and the reason
-//! in `NAME.error`.
+//! Maintains `jobs/rejected/`. A rejected job file is stored there as `NAME`, and the reason for the
+//! rejection as `NAME.error`. Only the latest rejection of each name is kept.
 
 use kos_types::{Cred, Fabric, FileKind, Ino, JOBS, JOBS_REJECTED, Kind, Op, Result, Submitter, limits};
 

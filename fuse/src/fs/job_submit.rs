@@ -56,11 +56,12 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Prepares a lookup in `jobs/`. If a job file with this name was just closed, waits until its submission
-    /// is complete.
+    /// Runs before a lookup in `jobs/`. If a job file with this name was just closed, waits until its
+    /// submission is complete.
     ///
-    /// Submission removes the file, but copy tools still set its attributes by name after closing it. If
-    /// `thread` is doing that, returns the file's former attributes, so that the lookup succeeds.
+    /// Submission removes the file, but a copy tool may still look it up to set its attributes. For such a
+    /// lookup, returns the file's former attributes, so that the tool does not fail. Otherwise returns
+    /// `None`.
     pub(crate) fn job_before_lookup(&self, (parent, name): Name<'_>, thread: u32) -> Option<Attr> {
         if parent != JOBS {
             return None;
@@ -84,12 +85,11 @@ impl<F: Fabric> Fs<F> {
         self.submissions.await_closing(|leaving, _| leaving == ino);
     }
 
-    /// Intercepts a GETATTR for a job file that was just submitted and removed, but whose name the kernel
-    /// still caches.
-    ///
-    /// While a copy tool is setting the file's attributes, returns the file's former attributes. Otherwise
-    /// fails with `Stale`, which makes the kernel repeat the lookup. Returns `None` if the file was not just
-    /// submitted, or is still open.
+    /// Runs before a GETATTR. Submission removes a job file, but the kernel may still reach the file through
+    /// a cached name. The result is:
+    /// - `None` if the file was not just submitted, or is still open. The GETATTR proceeds normally.
+    /// - The file's former attributes, if a copy tool is setting attributes on it.
+    /// - Otherwise the error `Stale`, which makes the kernel repeat the lookup.
     pub(crate) fn job_before_getattr(&self, ino: Ino) -> Result<Option<Attr>> {
         self.await_submission(ino);
         if !self.submissions.recent.has(ino) || self.is_open(ino) {
@@ -183,9 +183,10 @@ impl<F: Fabric> Fs<F> {
         dropped.written = !is_empty;
         dropped.verdict = before.map_or(SubmitVerdict::None, |job| SubmitVerdict::Accepted(job.id));
         if writers.is_empty() && dropped.verdict != SubmitVerdict::None {
-            // The previous process was killed during the file's last close, so complete the submission now.
-            // This applies only to a file that was already accepted as a job. Another mount may still be
-            // writing any other file.
+            // The file was accepted as a job and has no writers, so the previous process was killed during
+            // its last close. Complete the submission now.
+            //
+            // A file that was not accepted yet is left alone, because another mount may still be writing it.
             self.finish_submission(ino, &mut dropped);
         }
         Ok(())
@@ -220,9 +221,10 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Called before an unlink. If the file has already been accepted as a job, withdraws the job. If this
-    /// process is killed between the withdrawal and the unlink, the file is submitted again instead of being
-    /// lost.
+    /// Runs before an unlink. If the file has already been accepted as a job, withdraws the job.
+    ///
+    /// The withdrawal comes first for crash safety. If this process is killed before the unlink, the file
+    /// still exists and is submitted again.
     pub(crate) fn job_unlinking(&self, (parent, name): Name<'_>) {
         if parent != JOBS {
             return;

@@ -1,8 +1,9 @@
-//! Chooses the TTLs for which the kernel may cache names and attributes while other mounts exist.
+//! Chooses how long the kernel may cache names and attributes (their TTL) while other mounts exist. A reply
+//! gets a nonzero TTL only while the mount holds the inode's read lease.
 //!
-//! A reply gets a TTL only while the mount holds the inode's read lease. With `default_permissions`, every
-//! path walk needs the attributes of each directory on the path. By delaying those attributes, the mount can
-//! stop walks from using stale names.
+//! The mount can also keep the kernel from using a cached name that has become stale. With the mount option
+//! `default_permissions`, the kernel needs a directory's attributes before it resolves a name there. The
+//! mount delays its reply to that GETATTR until the stale name is gone.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -13,15 +14,16 @@ use super::{Fs, InodeDomain, Name};
 use crate::leases::{TTL_MAX, TtlTracker, UnleasedName};
 
 impl<F: Fabric> Fs<F> {
-    /// Whether the kernel may cache this inode's metadata only while the mount holds a read lease on the
-    /// inode. Only client mounts take read leases.
+    /// Whether the mount needs a read lease on this inode before it lets the kernel cache the inode's
+    /// metadata. Only client mounts take read leases.
     fn uses_leased_ttls(&self, ino: Ino) -> bool {
         self.is_client_mount && InodeDomain::of(ino).is_shared()
     }
 
-    /// Whether to enable READDIRPLUS, which returns attributes with each directory entry. Client mounts
-    /// disable it. They could not let the kernel cache those attributes, which would still replace attributes
-    /// that the kernel had validly cached.
+    /// Whether to enable READDIRPLUS, which returns attributes with each directory entry.
+    ///
+    /// Client mounts disable it, because they would have to send those attributes with a TTL of zero. The
+    /// kernel would then replace its valid cached attributes with attributes that expire immediately.
     pub(crate) const fn uses_readdirplus(&self) -> bool {
         !self.is_client_mount
     }
@@ -56,8 +58,9 @@ impl<F: Fabric> Fs<F> {
     /// not apply to the inode. `size_accepted` is true if the kernel will update its cached file size from
     /// the reply.
     ///
-    /// Only attributes from GETATTR may be cached. Other replies can describe an inode that the kernel has
-    /// not set up yet, and the kernel would ignore an invalidation of such an inode.
+    /// Attributes in other replies get no TTL, because they could not be invalidated reliably. Such a reply
+    /// can describe an inode that the kernel has not set up yet, and the kernel ignores invalidations of
+    /// unknown inodes.
     pub(crate) fn attr_ttl(&self, attr: &Attr, thread: u32, size_accepted: bool) -> Option<Duration> {
         // Do not let the kernel cache the attributes of files with `release` or `eventual` consistency. Their
         // contents are not leased, so this mount would not learn of other mounts' buffered writes.
@@ -80,8 +83,8 @@ impl<F: Fabric> Fs<F> {
             return TTL_MAX;
         }
         self.note_entry_reply((dir, name), attr);
-        // Do not let the kernel cache the name if the mount must first extend the kernel's cached file size.
-        // The reply is then delayed until another thread has sent that notification.
+        // Give the name no TTL if this reply will be delayed. That is the case if `size_accepted` is false:
+        // another thread must first notify the kernel of the larger file size.
         let may = size_accepted && self.expires_names.load(Ordering::Relaxed);
         self.grant_ttl((attr, size_accepted), thread, |ttls, now| {
             // Check the name cache again, because the directory's lease may have been recalled since the
@@ -95,8 +98,11 @@ impl<F: Fabric> Fs<F> {
         matches!(self.leases.names.target(dir, name), Some(Some((known, _))) if known == ino)
     }
 
-    /// Records that a reply is about to tell the kernel that `name` refers to a directory. If the kernel has
-    /// cached the directory under another name, the kernel moves that cache entry, with its TTL, to `name`.
+    /// Keeps track of the kernel's cached names when a reply resolves a name to a directory. Call this before
+    /// sending the reply.
+    ///
+    /// The kernel may have cached the same directory under an old name. It then moves that cache entry, with
+    /// its TTL, to the name in the reply.
     pub(crate) fn note_entry_reply(&self, name: Name<'_>, attr: &Attr) {
         if attr.kind == FileKind::Dir && self.uses_leased_ttls(name.0) {
             self.leases.sweeps.revoke(|ttls, now| ttls.note_entry(now, name, attr));
@@ -158,9 +164,10 @@ impl<F: Fabric> Fs<F> {
         for loose in all {
             let is_current = match loose.ino {
                 Some(ino) if self.is_name_cached((dir.ino, &loose.name), ino) => true,
-                // Ask the leader whether the name is really stale, to avoid a needless invalidation. The
-                // kernel may still be processing a reply about this name, so the name would have to be
-                // invalidated as if it were deleted. That would also unmount anything mounted on it.
+                // Ask the leader whether the name is really stale, because a needless invalidation would do
+                // harm here. The kernel may still be processing a reply about this name, so expiring the name
+                // is not enough. It would have to be reported as deleted, which also unmounts anything
+                // mounted on it.
                 Some(ino) if loose.has_reply_in_flight => match self.fabric.lookup(dir.ino, &loose.name) {
                     Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
                     found => found?.ino == ino,

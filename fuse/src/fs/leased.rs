@@ -45,7 +45,8 @@ impl<F: Fabric> Fs<F> {
         self.acquire(wants(), run);
     }
 
-    /// Acquires `wants` and then calls `run`, for callers that already know that other mounts exist.
+    /// Acquires the given leases and then calls `run`. Unlike `with_leases`, this assumes that other mounts
+    /// exist.
     pub(crate) fn acquire(
         self: &Arc<Self>,
         wants: Vec<LeaseSpec>,
@@ -56,8 +57,9 @@ impl<F: Fabric> Fs<F> {
         self.acquire_holding_pages(wants, HeldPages::Nothing, None, run);
     }
 
-    /// Acquires `wants` and then calls `run`. `holds` describes the pages that the kernel keeps locked while
-    /// the request waits, and `range` the bytes that the request may add to the page cache.
+    /// Acquires the given leases and then calls `run`, for a request that may use the page cache.
+    /// - `holds` describes the pages that the kernel keeps locked while the request waits.
+    /// - `range` is the byte range that the request may add to the page cache.
     pub(crate) fn acquire_holding_pages(
         self: &Arc<Self>,
         mut wants: Vec<LeaseSpec>,
@@ -99,8 +101,8 @@ impl<F: Fabric> Fs<F> {
         leases.with_leases(&wants, holds, REQUEST_TIMEOUT, Box::new(run));
     }
 
-    /// Returns a lease request for the stripes that cover a range, or for the whole file if it uses the page
-    /// cache.
+    /// Returns the lease that is needed to access a byte range. It normally covers the stripes that the range
+    /// touches. If the file uses the page cache, it covers the whole file.
     fn range_lease(&self, ino: Ino, (off, len): OffsetLen, mode: Mode) -> LeaseSpec {
         if self.files.is_cached(ino) { whole_file(ino, mode) } else { LeaseSpec::data(ino, off, len, mode) }
     }
@@ -117,8 +119,8 @@ impl<F: Fabric> Fs<F> {
     {
         let mode = self.leases.page_fill_mode(ino);
         let want = self.range_lease(ino, touched.range, mode);
-        // A read that spans several stripes may be failed to break a deadlock. The kernel then requests each
-        // page separately.
+        // Describe the pages that the kernel has locked for this read. If they span several stripes, the
+        // mount is allowed to fail the read to break a deadlock. The kernel then retries one page at a time.
         let holds = match want.span {
             _ if !touched.locks_pages => HeldPages::Nothing,
             span if span == Span::ALL || span.is_one_stripe() => HeldPages::Pages(to_span(touched.range)),
@@ -204,18 +206,22 @@ impl<F: Fabric> Fs<F> {
         Ok(is_inside || want.span.end == u64::MAX && want.span.start <= size)
     }
 
-    /// Drops the cached pages of an append if the kernel cached the data at `off`, but the mount wrote it at
-    /// a different offset, `at`. The pages are dropped later, because the kernel keeps them locked until the
-    /// mount has replied to the write.
+    /// Drops appended data from the page cache if the kernel cached it at the wrong offset. `off` is the
+    /// offset that the kernel assumed, and `at` is where the mount really wrote the data.
+    ///
+    /// The invalidation is only queued here, because the kernel keeps the pages locked until the mount
+    /// replies to the write.
     pub(crate) fn invalidate_misplaced_append(&self, ino: Ino, (off, len): OffsetLen, at: u64) {
         if at != off && self.files.is_cached(ino) {
             self.leases.pages.invalidate_later(ino, (off, len));
         }
     }
 
-    /// Updates the kernel's caches after an append that bypassed the page cache, and then calls `then`. The
-    /// file's pages are invalidated and its cached size is extended. Otherwise, descriptors that use the page
-    /// cache would still see the old end of the file.
+    /// Invalidates a file's cached pages and extends the kernel's cached file size. The callback `then` runs
+    /// afterwards.
+    ///
+    /// Call this after an append that bypassed the page cache. Descriptors that use the page cache would
+    /// otherwise still see the old end of the file.
     pub(crate) fn after_direct_append(self: &Arc<Self>, ino: Ino, then: impl FnOnce() + Send + 'static)
     where
         F: 'static,

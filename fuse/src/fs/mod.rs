@@ -56,8 +56,9 @@ use crate::waiting::{InterruptTracker, JobWaiters, MountLocks};
 
 const SUID_SGID: u32 = 0o6000;
 
-/// How long the kernel may cache names and attributes while this is the only mount. It bounds how stale a
-/// block count can be after a background flush, and how long a joining mount waits for the caches to expire.
+/// How long the kernel may cache names and attributes while this is the only mount. A file's block count can
+/// be stale for this long after a background flush. A second mount may also have to wait this long for the
+/// caches to expire before it can join.
 pub(crate) const TTL: Duration = Duration::from_secs(1);
 
 /// Parses the [`USAGE`] attribute into `(used, limit)` pairs, first for bytes and then for inodes.
@@ -105,9 +106,9 @@ pub(crate) struct Fs<F> {
     pub(crate) interrupts: Arc<InterruptTracker>,
     pub(crate) confined: ConfinedJobs,
     pub(crate) pause: Arc<RequestPause>,
-    /// Read-locked while an unlinked inode moves from `kernel_inodes` to the queue of inodes to free. A
-    /// handover to a new process takes the write lock, so that it finds each such inode in one of the two
-    /// places.
+    /// Keeps a handover to a new process from missing an unlinked inode. Such an inode moves from
+    /// `kernel_inodes` to the queue of inodes to free, and is briefly in neither. The move holds the read
+    /// lock, and the handover takes the write lock.
     forgetting: RwLock<()>,
     /// Whether write-only descriptors may bypass the page cache. This needs a kernel that can mmap direct-I/O
     /// files and does not split 1 MiB writes.
@@ -204,9 +205,11 @@ impl<F: Fabric> Fs<F> {
         if self.has_volatile_attrs(attr) || self.fabric.shared() { Duration::ZERO } else { TTL }
     }
 
-    /// Whether a file's attributes can change without the kernel noticing. This applies to virtual files and
-    /// to job files that were just submitted. It also applies to setuid and setgid files, because the kernel
-    /// does not refresh the mode after a write has cleared those bits.
+    /// Whether a file's attributes can change without the kernel noticing. This is true for:
+    /// - Virtual files.
+    /// - Job files that were just submitted.
+    /// - Setuid and setgid files. A write can clear those bits, and the kernel does not refresh the mode
+    ///   afterwards.
     fn has_volatile_attrs(&self, attr: &Attr) -> bool {
         let changes = attr.mode & SUID_SGID != 0 || !InodeDomain::of(attr.ino).is_stored();
         attr.kind == FileKind::File && changes || self.submissions.recent.has(attr.ino)
@@ -219,7 +222,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Handles a FORGET of `times` lookups, and frees the inode if it is now unlinked and unused.
+    /// Handles a FORGET by subtracting `times` from the inode's lookup count. Frees the inode if it is now
+    /// unlinked and unused.
     pub(crate) fn forget(&self, ino: Ino, times: u64) {
         let _moving = self.forgetting.read().unwrap_or_else(PoisonError::into_inner);
         if self.kernel_inodes.forget(ino, times) {
@@ -227,8 +231,9 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Handles a FORGET that the mount's previous process received but did not finish. Only an unlinked file
-    /// is forgotten, because the kernel may have looked up any other file again since.
+    /// Replays a FORGET that the previous mount process received but did not finish. This has an effect only
+    /// if the file is unlinked and closed. A file that still has a name is left alone, because the kernel may
+    /// have looked it up again since.
     pub(crate) fn forget_orphan(&self, ino: Ino) {
         if self.kernel_inodes.is_orphan(ino) && !self.is_open(ino) {
             self.forget(ino, u64::MAX);
@@ -255,8 +260,8 @@ impl<F: Fabric> Fs<F> {
         self.files.reap();
     }
 
-    /// Returns the space usage for statfs(2). This is the usage of the whole storage pool, unless a quota
-    /// applies to `at`.
+    /// Returns the space usage for statfs(2). If a quota applies to the given inode, this is the quota's
+    /// usage. Otherwise it is the usage of the whole storage pool.
     pub(crate) fn usage(&self, at: Ino) -> Result<SpaceUsage> {
         self.files.reap();
         let pool = self.fabric.usage()?;

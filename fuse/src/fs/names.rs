@@ -24,8 +24,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Handles lookups of `.` and `..`, which the kernel sends to resolve an exported file handle whose inode
-    /// it no longer caches. Returns `None` for other names.
+    /// Handles lookups of `.` and `..`, and returns `None` for other names. The kernel sends these lookups to
+    /// resolve an exported (NFS) file handle when it no longer has the inode cached.
     pub(crate) fn lookup_for_export(&self, (ino, name): Name<'_>) -> Option<Result<Attr>> {
         match name {
             b"." => Some(self.attr(ino)),
@@ -34,8 +34,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// If a name in a virtual directory refers to a stored directory, as `mem` in the mount's root does,
-    /// returns the stored directory's inode.
+    /// Resolves a name that leads from a virtual directory to a stored directory, such as `mem` in the
+    /// mount's root. Returns `None` for all other names.
     pub(crate) fn control_target(&self, (parent, name): Name<'_>) -> Option<Ino> {
         let found =
             if InodeDomain::of(parent).is_stored() { None } else { self.control.lookup(parent, name).ok() };
@@ -87,10 +87,11 @@ impl<F: Fabric> Fs<F> {
         changed
     }
 
-    /// Creates a file for `O_TMPFILE`. Unless the file is linked later, it is freed like an unlinked file.
+    /// Creates an unnamed file for `O_TMPFILE`.
     ///
-    /// To make that happen, the caller must pass the returned attributes to [`Fs::unlinked`]. It must do so
-    /// after incrementing the inode's lookup count, or after the request has failed.
+    /// The caller must pass the returned attributes to [`Fs::unlinked`], so that the file is freed if it
+    /// never gets a name. Make that call after incrementing the inode's lookup count, or after the request
+    /// has failed.
     pub(crate) fn create_tmpfile(
         &self,
         parent: Ino,
@@ -196,8 +197,8 @@ impl<F: Fabric> Fs<F> {
 
     /// Takes a snapshot. Buffered writes are flushed first, so that the snapshot includes them.
     fn take_snapshot(&self, name: &[u8]) -> Result<Attr> {
-        // Only the embedded mount writes back its mapped pages here. A client mount does so when the leader
-        // asks it to flush for the snapshot.
+        // Write back mapped pages, so that the snapshot includes them. A client mount skips this step here,
+        // because the leader will ask it to flush for the snapshot.
         if !self.is_client_mount {
             self.write_back_mappings();
         }

@@ -50,12 +50,14 @@ impl<F: Fabric> Fs<F> {
         register: RegisterBacking<'_>,
     ) -> Result<((u64, CacheMode), Attr)> {
         self.files.find(ino).map_or(Ok(()), |file| file.take_unreported_error())?;
-        // Decide whether the descriptor bypasses the page cache (FUSE direct I/O). O_DIRECT and O_APPEND
-        // alone are no reason to bypass it: the kernel keeps the page cache coherent with such descriptors,
-        // but not with FUSE direct I/O.
+        // Decide whether the descriptor bypasses the page cache (FUSE direct I/O).
         //
-        // While other mounts exist, the kernel's cached file size may be stale. Only sealed files, and files
-        // with `release` or `eventual` consistency, use the page cache then.
+        // While this is the only mount, O_DIRECT and O_APPEND do not by themselves select FUSE direct I/O.
+        // The kernel keeps the page cache coherent when it handles these flags itself, and would not do so
+        // with FUSE direct I/O.
+        //
+        // While other mounts exist, most files bypass the page cache, because the kernel's cached file size
+        // may be stale. The exceptions are sealed files, and files with `release` or `eventual` consistency.
         let shared = self.fabric.shared();
         let appends = flags & libc::O_APPEND != 0;
         let access = match flags & libc::O_ACCMODE {

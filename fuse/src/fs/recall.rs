@@ -28,12 +28,12 @@ pub(crate) struct MountCache<F> {
     pub(crate) kernel: Arc<dyn KernelCache>,
 }
 
-/// Whether a recall should give up on a flush and discard the file's buffered writes. The flush has been
-/// failing for `waited`, most recently with `error`.
+/// Whether a lease recall should stop retrying a flush and discard the file's buffered writes. `waited` is
+/// how long the flush has been failing, and `error` is its latest error.
 ///
-/// If the error indicates an outage and `can_await_fence` is set, the recall never gives up. The leader will
-/// eventually fence this mount, which unblocks the mount that is waiting for the lease, and leaves the writes
-/// buffered.
+/// Normally the recall gives up after `FLUSH_RETRY_LIMIT`. During an outage it keeps retrying if
+/// `can_await_fence` is set, because the leader will eventually fence this mount. The fence frees the lease
+/// for the waiting mount, and the writes stay buffered.
 fn should_discard(error: Kind, waited: Duration, can_await_fence: bool) -> bool {
     let is_outage = matches!(error, Kind::Io | Kind::TimedOut | Kind::Busy);
     waited > FLUSH_RETRY_LIMIT && !(is_outage && can_await_fence)
@@ -102,8 +102,11 @@ impl<F: Fabric> MountCache<F> {
 }
 
 impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
-    /// A file that uses the page cache is leased as a whole. A cached write keeps its pages locked until the
-    /// reply and may span two lease ranges, so two mounts with one range each could deadlock.
+    /// Whether the file must be leased as a whole instead of by range. This is true during crash recovery,
+    /// and for files that use the page cache.
+    ///
+    /// A write through the page cache keeps its pages locked until the reply, and may span two lease ranges.
+    /// Two mounts that each held one of the ranges could deadlock.
     fn needs_whole_file_lease(&self, ino: Ino) -> bool {
         self.fs.leases.recovery.try_read().is_err() || self.fs.files.is_cached(ino)
     }
@@ -143,9 +146,10 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         let start = (Instant::now(), self.fs.files.fences());
         for ino in self.files(ino) {
             self.fs.files.forget_size(ino);
-            // Drop no pages when a shared lease is recalled from a file that is open for writing. Such a file
-            // caches pages only under an exclusive lease, so there is nothing to drop. The attempt could also
-            // deadlock with a request that has locked a page and is waiting for the exclusive lease.
+            // Skip the page invalidation if the recalled lease is shared and the file is open for writing.
+            // Such a file caches pages only under an exclusive lease, so there is nothing to drop. An
+            // invalidation could also deadlock with a request that has locked a page and is waiting for the
+            // exclusive lease.
             let is_written = mode == Mode::Shared && self.fs.leases.page_fill_mode(ino) == Mode::Exclusive;
             if is_written || self.fs.pages_survive_recall(ino) {
                 if let Err(e) = self.kernel.invalidate_attributes(ino) {
@@ -170,9 +174,11 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
 
     fn freeze(&self) {
         self.await_recovery();
-        // A client mount leaves locked pages in the cache, but the embedded mount drops all pages. The daemon
-        // may have to hand over to another process, and could not exit while one of its threads is still
-        // blocked in an invalidation.
+        // A client mount drops only the pages that no request has locked. It uses background threads, which
+        // can stay blocked if a request locks a page meanwhile.
+        //
+        // The daemon's embedded mount waits until all pages are dropped instead. A blocked thread would keep
+        // the daemon from exiting when it hands over to another process.
         let leases = self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_client_mount);
         let Some(leases) = leases else { return self.clear_all_caches() };
         let kernel = Arc::clone(&self.kernel);
@@ -227,8 +233,8 @@ impl<F: Fabric> KernelCache for TrackedCaches<F> {
 }
 
 /// The background threads for cache invalidation, which stop when this value is dropped:
-/// - `lease-watch` lets requests that are waiting for a lease run if their locked pages block an
-///   invalidation.
+/// - `lease-watch` breaks deadlocks. A request that waits for a lease can block an invalidation with its
+///   locked pages. This thread lets such a request run.
 /// - `pages` invalidates pages for reasons other than a recall.
 /// - `sweeps`, on client mounts only, removes stale names from the kernel's cache.
 pub(crate) struct CacheThreads {

@@ -42,11 +42,11 @@ pub(crate) fn should_retry<T>(result: &Result<T>, attempts: u32) -> bool {
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Puts all buffered writes on hold after the session `fenced` was lost. If `fenced` is `None`, the
-    /// writes cannot be reclaimed and are discarded instead.
+    /// Puts all buffered writes on hold after the mount has lost its session. The argument is the ID of that
+    /// session. Without an ID, the writes cannot be recovered later, so they are discarded instead.
     ///
-    /// The caller must first invalidate the page cache, so that the buffers include all writes to memory
-    /// mappings.
+    /// The caller must first invalidate the page cache. That makes the kernel write back dirty mapped pages
+    /// into the buffers.
     pub(super) fn suspend(&self, fenced: Option<kos_types::SessionId>) {
         match fenced {
             Some(fenced) => self.files.suspend_all(fenced),
@@ -68,8 +68,8 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Upgrades each lease in `wants` to an exclusive lease on the whole file, if that file's buffered writes
-    /// are on hold after a fence. Returns true if any lease was upgraded.
+    /// Adjusts lease requests for files whose buffered writes are on hold after a fence. Such a file needs an
+    /// exclusive lease on the whole file. Returns true if any request was changed.
     pub(super) fn widen_for_suspended(&self, wants: &mut [LeaseSpec]) -> bool {
         let mut was_narrow = false;
         for want in wants.iter_mut().filter(|want| want.lane == Lane::Data) {
@@ -81,8 +81,8 @@ impl<F: Fabric> Fs<F> {
         was_narrow
     }
 
-    /// For each file in `held` whose buffered writes are on hold after a fence, decides whether to keep or
-    /// discard the writes. The caller must hold exclusive leases on those files.
+    /// Decides whether to keep or discard the buffered writes that were put on hold by a fence. This covers
+    /// only the files of the given leases, which the caller must hold in exclusive mode.
     pub(super) fn resolve_suspended(&self, held: &[LeaseSpec]) -> Result<()> {
         let files = held.iter().filter(|want| want.lane == Lane::Data);
         files.into_iter().try_for_each(|want| self.files.resolve(want.ino))

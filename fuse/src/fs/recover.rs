@@ -27,8 +27,8 @@ impl<F: Fabric> Fs<F> {
         drop(backings);
         self.fabric.reopened();
         self.locks.recover(&*self.fabric);
-        // Only the embedded mount restores the jobs' write restrictions from the metadata. The records
-        // identify jobs by mount namespace IDs, which are valid only on the daemon's machine.
+        // Restore the jobs' write restrictions from the metadata. Client mounts skip this, because the
+        // records identify jobs by mount namespace IDs, which are valid only on the daemon's machine.
         if !self.is_client_mount {
             self.confined.recover(&*self.fabric)?;
         }
@@ -94,8 +94,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Closes the handle that the previous process opened for request `unique` but never returned to the
-    /// kernel.
+    /// Closes the handle, if any, that the previous process opened for a request that it never answered.
+    /// `unique` is the request's ID.
     pub(crate) fn close_unreturned_handle(&self, unique: u64) {
         if let Some(handle) = self.handles.take_inherited(unique) {
             self.release(handle);

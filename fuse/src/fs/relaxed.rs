@@ -11,7 +11,8 @@ use super::{Fs, InodeDomain};
 use crate::kernel_cache::{CacheMode, KernelCache};
 use crate::leases::KernelNotification;
 
-/// For each file, its times and size when its pages were last known to be current.
+/// The mtime, ctime and size of each file at the last check. If they change, the file's cached pages may be
+/// stale.
 pub(crate) type FileVersions = HashMap<Ino, (Time, Time, u64)>;
 
 impl<F: Fabric> Fs<F> {
@@ -52,12 +53,14 @@ impl<F: Fabric> Fs<F> {
         CacheMode::Invalidate
     }
 
-    /// Commits a file's buffered writes, if necessary, at a close or before an unlock. The embedded mount
-    /// commits only files with `release` consistency, and only while other mounts exist.
+    /// Commits a file's buffered writes, if necessary, at a close or before an unlock.
     ///
-    /// A client mount always commits, because it can be fenced. Without the commit, a closed file's data
-    /// would be lost if this machine failed. The writes could also be committed late, in the middle of the
-    /// next lock holder's transaction.
+    /// The embedded mount commits only files with `release` consistency, and only while other mounts exist.
+    ///
+    /// A client mount always commits, for two reasons:
+    /// - A closed file's buffered data would be lost if this machine failed.
+    /// - If the mount is fenced, the writes could be committed late, in the middle of the next lock holder's
+    ///   transaction.
     pub(crate) fn commit_on_release(&self, ino: Ino) -> Result<()> {
         if self.is_client_mount || self.fabric.shared() && self.consistency(ino) == Consistency::Release {
             return self.commit(ino);

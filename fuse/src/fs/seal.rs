@@ -74,9 +74,10 @@ impl<F: Fabric> Fs<F> {
         self.leases.notify_then(ino, KernelNotification::Invalidate, Box::new(then));
     }
 
-    /// Whether a file's pages may stay cached when its lease is recalled. The pages must have been read while
-    /// the file was sealed. If the file is open, it must also still be sealed. A closed file needs no such
-    /// check, because the next open detects stale pages.
+    /// Whether a file's pages may stay cached when its lease is recalled. Both of these conditions must hold:
+    /// - The pages were read while the file was sealed.
+    /// - The file is still sealed, or it is not open. A closed file is safe, because the next open detects
+    ///   stale pages.
     pub(crate) fn pages_survive_recall(&self, ino: Ino) -> bool {
         self.kernel_inodes.is_sealed(ino) && (self.files.seal(ino).is_some() || !self.is_open(ino))
     }
@@ -181,8 +182,8 @@ impl<F: Fabric> Fs<F> {
     }
 
     pub(crate) fn remove_seal(&self, ino: Ino) -> Result<()> {
-        // Wait for the RELEASE of any descriptor that was just closed. That close(2) came first, so the
-        // attribute's old value must still apply to it.
+        // Let a recent close(2) finish before removing the attribute, because the attribute decides whether
+        // that close seals the file. A close finishes when the kernel's RELEASE request arrives.
         self.await_release(ino);
         self.propose_retrying_in_use(&Op::RemoveXattr { ino, name: SEAL.to_vec() })
     }
@@ -201,8 +202,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Returns true if the file should be sealed now that its last writer on this mount has closed it. In
-    /// that case, first commits the file's buffered writes.
+    /// Checks whether the file is set to be sealed on close. If so, commits its buffered writes and returns
+    /// true. Called when the last writer on this mount closes the file.
     fn prepare_seal_on_close(&self, ino: Ino) -> bool {
         let asked = self.fabric.sharing(ino).map(|sharing| sharing.seal_on_close);
         match asked.and_then(|seals| if seals { self.files.flush(ino).map(|()| true) } else { Ok(false) }) {

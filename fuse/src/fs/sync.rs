@@ -73,8 +73,8 @@ impl<F: Fabric> Fs<F> {
     /// Handles fsync(2) of a directory. Namespace changes are not buffered, so a stored directory needs only
     /// a metadata sync.
     ///
-    /// On the mount's root, all mounts are flushed. That case must not run on a thread that serves requests,
-    /// because the other mounts' flushes may need those threads.
+    /// An fsync of the mount's root flushes all mounts. Do not make that call on a thread that serves FUSE
+    /// requests, because the other mounts' flushes may depend on this mount serving requests.
     pub(crate) fn fsync_dir(&self, ino: Ino) -> Result<()> {
         let flushed = if InodeDomain::of(ino).is_stored() { Ok(()) } else { self.flush_all_mounts() };
         self.await_submissions();

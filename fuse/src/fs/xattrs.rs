@@ -8,9 +8,11 @@ use super::domain::InodeDomain;
 use super::{Fs, is_privileged};
 use crate::arena::exactly_once;
 
-/// Fails if a user other than root changes an attribute that can pin files in memory. `user.kos.type` counts
-/// too, because some types imply pinning. Pinned files take memory from all other users, so root decides
-/// where pinning applies, and can limit it with a quota.
+/// Checks that only root changes the attributes that can pin files in memory. These are the pin attribute and
+/// `user.kos.type`, because some types imply pinning.
+///
+/// Pinned files take memory from all other users. Root therefore decides where pinning applies, and can limit
+/// it with a quota.
 fn may_pin(name: &[u8], user: u32) -> Result<()> {
     if matches!(name, PIN | TYPE) && !is_privileged(user) {
         return Err(Error::new(

@@ -14,11 +14,12 @@ use kos_types::{Error, Fabric, Ino, JOBS, Kind, Op, Result, XattrMode, lock};
 
 use crate::control;
 
-/// The attribute of the mount's root that a job's first process sets to confine itself and its descendants.
-/// The value lists the inode numbers of the files and directories that they may change.
+/// The extended attribute through which a job confines itself. The job's first process sets it on the mount's
+/// root. The value lists the inode numbers of the files and directories that this process and its descendants
+/// may change.
 pub(crate) const CONFINE: &[u8] = b"user.kos.confine";
-/// The prefix of the attributes on `jobs/` that record confined jobs, so that confinement survives a restart
-/// of the mount.
+/// The name prefix of the extended attributes that record confined jobs. They are stored on the `jobs/`
+/// directory, so that confinement survives a restart of the mount.
 const XATTR_PREFIX: &str = "trusted.kosfs.confined.";
 /// Maximum number of writable files and directories that one job may list.
 const WRITABLE_MAX: usize = 1024;
@@ -63,8 +64,8 @@ impl ConfinedJob {
         Some(Self { root_pid, writable: numbers.map(|ino| ino.map(Ino)).collect::<Option<_>>()? })
     }
 
-    /// Whether the job's first process still runs in `namespace`. Both are checked, because PIDs and
-    /// namespace IDs are reused.
+    /// Whether the job's first process is still running in the given mount namespace. Neither the PID nor the
+    /// namespace ID is enough alone, because the kernel reuses both.
     fn is_alive(&self, namespace: u64) -> bool {
         self::namespace(self.root_pid) == Some(namespace)
     }

@@ -1,10 +1,13 @@
 //! The mount's state and rules for jobs. The file operations that use them are in the `fs` module.
 //!
-//! A user submits a job by writing a file into `jobs/`. `tree` defines which files are accepted: a job file
-//! must belong to its submitter and be writable by nobody else. `submissions` tracks the file until its last close,
-//! and `recent` for a few seconds afterwards. `files` and `status` generate the virtual files in a job's
-//! directory. For running jobs, `confined` restricts attribute changes, and `outputs` protects output files
-//! from truncation.
+//! A user submits a job by writing a file into `jobs/`. The submodules are:
+//! - `tree`: decides which files are accepted. A job file must belong to its submitter and be writable by
+//!   nobody else.
+//! - `submissions`: tracks a job file until its last close.
+//! - `recent`: remembers the file for a few seconds after that.
+//! - `files` and `status`: generate the virtual files in a job's directory.
+//! - `confined`: restricts which attributes a running job may change.
+//! - `outputs`: protects a running job's output files from truncation.
 
 mod confined;
 mod files;

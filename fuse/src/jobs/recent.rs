@@ -40,8 +40,8 @@ const SETTERS: &[libc::c_long] = &[
     452,
     463,
 ];
-/// How long to wait for a thread to block after it has sent a request. /proc shows its system call only once
-/// it is blocked.
+/// How long to wait for a calling thread to go to sleep after it has sent a FUSE request. The mount needs to
+/// know the thread's system call, and /proc shows that only for a sleeping thread.
 const ASLEEP_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_micros(50);
 
@@ -136,8 +136,8 @@ impl RecentSubmissions {
         self.files().is_some_and(|files| files.all.get(&ino).is_some_and(SubmittedFile::is_recent))
     }
 
-    /// Returns the attributes of the file just submitted under `name`, but only if `thread` is looking it up
-    /// to set attributes.
+    /// Returns the former attributes of a job file that was just submitted under this name. Returns `None`
+    /// unless the calling thread is in a system call that sets attributes, such as chmod(2).
     pub(crate) fn lookup_for_setattr(&self, name: &[u8], thread: u32) -> Option<Attr> {
         let ino = *self.files()?.names.get(name)?;
         if !sets_attributes(thread) {
@@ -158,8 +158,9 @@ impl RecentSubmissions {
             .map(|file| file.attr.clone())
     }
 
-    /// Ignores a setattr on a submitted file, and returns its former attributes. Returns `None` for other
-    /// files, and for a truncation, which needs an existing file.
+    /// Pretends to apply a setattr to a job file that was just submitted and removed, and returns the file's
+    /// former attributes. Returns `None` for any other file. Also returns `None` for a truncation, which
+    /// needs the file to exist.
     pub(crate) fn set(&self, ino: Ino, set: &SetAttr) -> Option<Attr> {
         let mut files = self.files()?;
         let file = files.all.get_mut(&ino).filter(|file| file.is_recent() && set.size.is_none())?;

@@ -21,8 +21,8 @@ pub fn jobs_table(jobs: &[(Job, String)]) -> String {
     rows(jobs.iter().rev().map(|(job, why)| (job, [("why", quoted(why))])))
 }
 
-/// Formats search results like `jobs_table`, but in the given order and with a `why_kind` column, which
-/// `kind` derives from the waiting reason.
+/// Formats search results like `jobs_table`, but keeps the given order and adds a `why_kind` column. The
+/// callback `kind` computes that column from the reason why the job is waiting.
 #[must_use]
 pub fn search_table(jobs: &[(Job, String)], kind: fn(&str) -> Option<&'static str>) -> String {
     let more = |why| [("why", quoted(why)), ("why_kind", quoted(kind(why).unwrap_or("")))];

@@ -13,8 +13,8 @@ use crate::file::RELEASE_WAIT_MAX;
 /// Maximum number of submissions in progress.
 const SUBMISSIONS_MAX: usize = 4096;
 
-/// The maximum number of entries in `PendingSubmissions::foreign`, which remembers job files that another
-/// mount created and this mount has looked up.
+/// The maximum length of `PendingSubmissions::foreign`. That list remembers recent lookups of job files that
+/// another mount created.
 const FOREIGN_MAX: usize = 64;
 
 /// The result of the latest validation of a job file.
@@ -77,9 +77,10 @@ impl PendingSubmissions {
         self.snapshot().iter().any(|(_, submission)| !lock(submission).writers.is_empty())
     }
 
-    /// Fails with `Busy` if the table has no room for another submission. A full table is first cleared of
-    /// the submissions that another mount has completed. These are the entries without writers for which
-    /// `is_gone` returns true.
+    /// Fails with `Busy` if the table has no room for another submission.
+    ///
+    /// If the table is full, this first removes the submissions that another mount has completed. An entry is
+    /// removed if it has no writers and the callback `is_gone` reports that its file is gone.
     pub(crate) fn check_capacity(&self, is_gone: impl Fn(Ino) -> bool) -> Result<()> {
         if self.count.load(Ordering::Relaxed) >= SUBMISSIONS_MAX {
             for (ino, submission) in self.snapshot() {
@@ -149,9 +150,12 @@ impl PendingSubmissions {
         }
     }
 
-    /// Waits for the RELEASE of the closed job files that `wanted` selects. close(2) returns before the
-    /// RELEASE arrives, but a program may expect the name to be free and the job to be started. The wait
-    /// times out if a duplicate descriptor is still open.
+    /// Waits until the submissions of recently closed job files are complete. The callback `wanted` selects
+    /// the files.
+    ///
+    /// A submission completes at the kernel's RELEASE request, which arrives after close(2) has returned. By
+    /// then, the program may already expect the name to be free and the job to be started. If a duplicate
+    /// descriptor is still open, no RELEASE arrives and the wait times out.
     pub(crate) fn await_closing(&self, wanted: impl Fn(Ino, &[u8]) -> bool) {
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
@@ -210,8 +214,8 @@ mod tests {
             let guard = lock(&closing);
             let check = scope.spawn(|| table.check_capacity(|ino| ino == Ino(1)));
             let start = Instant::now();
-            // Wait until the capacity check has taken its reference to the submission, the third one, and has
-            // unlocked the table.
+            // Wait until the capacity check has copied the table and unlocked it. The copy raises the
+            // submission's reference count to 3.
             while Arc::strong_count(&closing) < 3 || table.all.try_lock().is_err() {
                 assert!(start.elapsed() < Duration::from_secs(60), "the table stays locked");
                 thread::yield_now();

@@ -59,7 +59,8 @@ pub(crate) fn check_name(name: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a file may run as `submitter`, who must own it and be its only possible writer.
+/// Checks that a job file may run as the submitting user. That user must own the file, and no other user may
+/// have write access to it.
 pub(crate) fn check_file(attr: &Attr, submitter: &Submitter) -> Result<()> {
     if attr.uid != submitter.uid {
         return Err(not_permitted("the file belongs to another user: copy it instead"));
@@ -67,8 +68,8 @@ pub(crate) fn check_file(attr: &Attr, submitter: &Submitter) -> Result<()> {
     if attr.kind != FileKind::File || attr.mode & SUID_SGID != 0 {
         return Err(not_permitted("a job file must be a regular file without the setuid and setgid bits"));
     }
-    // A group with the same ID as the user is taken to be that user's private group, which distributions
-    // create by default.
+    // Allow group write access if the file's group ID equals its owner's user ID. Such a group is assumed to
+    // be the user's private group, which distributions create by default.
     let by_others = if attr.gid == attr.uid { 0o002 } else { WRITABLE_BY_OTHERS };
     if attr.mode & by_others != 0 {
         return Err(not_permitted("other users can write to the job file: run chmod go-w on it"));

@@ -58,7 +58,7 @@ impl SoleMountGate {
         (!shared()).then_some(guard)
     }
 
-    /// Wait for all requests that began before leases were needed.
+    /// Waits for all requests that are running without leases to finish.
     pub(crate) fn drain(&self, timeout: Duration) -> Result<()> {
         let until = Instant::now() + timeout;
         for slot in &self.slots {

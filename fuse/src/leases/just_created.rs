@@ -20,8 +20,8 @@ impl JustCreated {
         }
     }
 
-    /// Returns the file's initial attributes if `thread` created the file. The attributes are forgotten no
-    /// matter which thread asks, because that thread may modify the file next.
+    /// Removes the file's remembered attributes, and returns them if the calling thread created the file. A
+    /// call from any other thread removes them too, because that thread may be about to modify the file.
     pub(crate) fn take(&self, ino: Ino, thread: u32) -> Option<Attr> {
         lock(&self.0).remove(&ino).filter(|(maker, _)| *maker == thread).map(|(_, attr)| attr)
     }

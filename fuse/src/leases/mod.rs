@@ -47,16 +47,18 @@ struct WriterCounts {
 /// A mount's lease client, and the caches that its leases protect.
 #[derive(Default)]
 pub(crate) struct LeaseState {
-    /// The lease client. The reference is weak because the client holds the mount in order to handle recalls.
+    /// The lease client. The reference is weak to avoid a cycle: the client has a strong reference to the
+    /// mount, which it needs to handle recalls.
     pub(crate) client: OnceLock<Weak<dyn Leases>>,
     pub(crate) gate: SoleMountGate,
     pub(crate) pages: Arc<PageInvalidator>,
     pub(crate) names: NameCache,
     pub(crate) just_created: JustCreated,
     pub(crate) sweeps: Arc<DentrySweeper>,
-    /// Inodes that are open for writing. The mount takes an exclusive lease even to read their data into the
-    /// page cache, because getting that lease later is not safe. A memory mapping modifies cached pages
-    /// without sending a request, and a write keeps its pages locked while it waits for a lease.
+    /// The inodes that are open for writing. For these, even a read into the page cache takes an exclusive
+    /// lease. Waiting until the first write to take that lease would be unsafe:
+    /// - A memory mapping modifies cached pages without sending a request.
+    /// - A write keeps its pages locked while it waits for a lease.
     writable: Mutex<HashMap<Ino, WriterCounts>>,
     /// Number of files that `commit_suspended` is still working on. That function reacquires leases to commit
     /// the writes that were buffered when the mount lost its session. It starts no new pass until this count
@@ -128,9 +130,9 @@ impl LeaseState {
         lock(&self.writable).contains_key(&ino)
     }
 
-    /// Whether the caller should request a write-back, because a memory mapping may have dirtied pages of the
-    /// file. Always false on a mount without a lease client, which lacks the thread that triggers the
-    /// write-back.
+    /// Whether a memory mapping may have dirtied pages of the file, so that the caller should request a
+    /// write-back. Always false if the mount has no lease client, because such a mount has no thread to
+    /// trigger the write-back.
     pub(crate) fn may_have_dirty_pages(&self, ino: Ino) -> bool {
         self.client.get().is_some()
             && lock(&self.writable).get(&ino).is_some_and(|counts| counts.mappable > 0)

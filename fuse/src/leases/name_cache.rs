@@ -17,7 +17,8 @@ const NAMES_MAX: usize = 65_536;
 /// answers further lookups from it. This pays off because programs that create files or search for modules
 /// tend to look up many more such names.
 const MISSES_BEFORE_LISTING: u32 = 4;
-/// Number of cache hits that make a lease worth the cost of its recall.
+/// A directory's lease counts as useful if it served at least this many cache hits before it was recalled.
+/// With fewer hits, the recall costs more than the cache saved.
 const USEFUL_HITS: u32 = 16;
 /// Caching of a directory is paused if its lease is recalled twice within this time, each time with too few
 /// hits.
@@ -35,8 +36,8 @@ pub(crate) type OwnedName = (Ino, Vec<u8>);
 /// The inode and file type that a name refers to, or `None` if the name does not exist.
 pub(crate) type NameTarget = Option<(Ino, FileKind)>;
 
-/// The version of a directory's cache before a query to the leader. The response is cached only if the
-/// version is unchanged.
+/// A directory and the version of its cached state, noted before a query to the leader. If the version
+/// changes during the query, the response may be stale and is not cached.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DirVersion(Ino, u64);
 
@@ -45,8 +46,10 @@ pub(crate) struct DirVersion(Ino, u64);
 struct CachedDir {
     version: u64,
     attr: Option<Attr>,
-    /// The cached entries. `Some(None)` is a name known to be missing, and `None` a name whose state is
-    /// unknown.
+    /// The cached entries. Each value is one of:
+    /// - `Some(Some(_))`: the name exists.
+    /// - `Some(None)`: the name is known not to exist.
+    /// - `None`: the name's state is unknown.
     names: HashMap<Vec<u8>, Option<NameTarget>>,
     /// Whether `names` is a complete listing, so that any other name is known to be missing.
     is_complete: bool,
@@ -84,7 +87,7 @@ impl NameCacheState {
         self.dirs.remove(&dir).inspect(|gone| self.names -= gone.names.len())
     }
 
-    /// Updates a cached directory, unless its version has changed.
+    /// Updates a directory's cached state, but only if that state still has the given version.
     fn change<R>(
         &mut self,
         DirVersion(dir, version): DirVersion,
@@ -130,7 +133,7 @@ impl NameCache {
         self.state().dirs.get(&dir)?.attr.clone()
     }
 
-    /// Whether anything of a directory is cached.
+    /// Whether the cache has a record for this directory.
     pub(crate) fn has(&self, dir: Ino) -> bool {
         self.state().dirs.contains_key(&dir)
     }

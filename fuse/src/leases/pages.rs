@@ -18,11 +18,12 @@ use crate::kernel_cache::KernelCache;
 /// An invalidation that takes this long is assumed to be blocked by a request. It normally takes microseconds
 /// per page.
 pub(crate) const BLOCKED_AFTER: Duration = Duration::from_millis(5);
-/// Maximum number of ranges per file that are remembered for invalidation. Beyond it, the whole file is
-/// invalidated instead.
+/// The maximum number of ranges per file that are queued for invalidation. With more ranges, the whole file
+/// is invalidated instead.
 ///
-/// The limit equals the number of requests that can wait for leases, so all their ranges fit. Each round of
-/// invalidation therefore covers less than the previous round.
+/// The limit equals the maximum number of requests that can wait for leases, so the ranges of those requests
+/// always fit. A repeated invalidation therefore never falls back to the whole file, and each round covers
+/// less than the previous round.
 const RANGES_MAX: usize = 1024;
 /// The wake-up interval of idle threads.
 const IDLE: Duration = Duration::from_secs(1);
@@ -31,10 +32,11 @@ const IDLE: Duration = Duration::from_secs(1);
 pub(crate) type OffsetLen = (u64, u64);
 const WHOLE: OffsetLen = (0, 0);
 
-/// The chunk size for invalidating pages that programs read back in during a lease recall.
+/// Programs can read pages back into the cache while a lease recall invalidates them. Those pages are
+/// invalidated again, in chunks of this size.
 ///
-/// Chunks ensure that repeated invalidation ends. While the kernel writes back a chunk's last page, a program
-/// can read only the earlier pages again. Each round therefore leaves fewer pages to invalidate.
+/// Chunks ensure that the repetition ends. While the kernel writes back a chunk's last page, a program can
+/// reread only the pages before it. Each round therefore leaves fewer pages to invalidate.
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Converts an offset and length into a span.
@@ -87,16 +89,17 @@ fn wait_for<'a>(
 
 #[derive(Debug)]
 struct InvalidationRound {
-    /// The recall that this invalidation serves, if any, and the recalls that are queued behind it for the
-    /// same inode.
+    /// The lease recalls that are waiting for this invalidation. These are the recall that started it, if
+    /// any, and later recalls for the same inode.
     recalls: Vec<GrantId>,
     /// The start time and range of the kernel call in progress.
     since: Option<(Instant, Span)>,
     /// Whether the watcher thread is currently starting requests to unblock this invalidation. `running` does
     /// not count these requests yet.
     admitting: bool,
-    /// Number of requests that were started to unblock the invalidation and have not finished. Negative if
-    /// some finish before they are counted.
+    /// The number of unfinished requests that were allowed to run because their locked pages blocked the
+    /// invalidation. Requests are counted only after they start, so a fast request can make the count briefly
+    /// negative.
     running: i64,
     /// The ranges that requests accessed during this round, which must be invalidated again.
     ranges: Vec<OffsetLen>,
@@ -158,8 +161,8 @@ impl PageInvalidator {
             kernel.invalidate_range(ino, off, len)
         };
         let mut result = invalidate(all);
-        // Repeat for pages that were filled meanwhile. Pages outside `all` are covered by other leases and
-        // can stay.
+        // Invalidate again any pages that requests filled meanwhile. Pages outside the requested range can
+        // stay, because other leases cover them.
         loop {
             let touched = self.end(ino);
             if result.is_err() || touched.is_empty() {
@@ -292,9 +295,10 @@ impl PageInvalidator {
         waiting.into_iter().for_each(|(.., then)| then());
     }
 
-    /// Watches for blocked invalidations until [`Self::stop`] is called. For each blocked invalidation it
-    /// calls `admit`, which must start the waiting requests that have locked the pages, and return how many
-    /// it started.
+    /// Watches for blocked invalidations until [`Self::stop`] is called.
+    ///
+    /// An invalidation blocks if a request has locked its pages and is waiting for a lease. The callback
+    /// `admit` must then let such requests run, and return their number.
     pub(crate) fn watch(&self, admit: impl Fn(&[GrantId], Ino, Span) -> usize) {
         let mut state = self.state();
         while !state.stopping {
@@ -349,8 +353,8 @@ mod tests {
         assert_eq!(chunks(vec![WHOLE], SPAN).map(|piece| to_range(piece).1).sum::<u64>(), 24 * PAGE);
     }
 
-    /// A mock kernel with slow write-back, during which a program can reread every page of the range except
-    /// the last.
+    /// A mock kernel with slow write-back. While it invalidates a range, a program can reread every page of
+    /// the range except the last.
     struct SlowKernel<'a> {
         pages: &'a PageInvalidator,
         rounds: AtomicU32,

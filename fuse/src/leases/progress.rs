@@ -9,19 +9,23 @@ use std::fs;
 
 use super::ttls::UnconfirmedReply;
 
-/// A thread that has used this many clock ticks of CPU time has certainly processed its reply. A count of two
-/// guarantees at least one full tick, which is far more time than the processing takes.
+/// A thread has certainly processed its reply once its CPU time has grown by this many clock ticks. An
+/// increase of one could be only a fraction of a tick. Two guarantee a full tick, which is far longer than
+/// the processing takes.
 const TICKS: u64 = 2;
 
-/// The CPU time, in clock ticks, of each thread when it was first seen runnable after its reply.
+/// A baseline CPU time, in clock ticks, for each thread that may not have processed its reply yet. The
+/// baseline is taken when the thread is first seen runnable.
 #[derive(Default)]
 pub(super) struct ThreadProgress(HashMap<UnconfirmedReply, u64>);
 
-/// Returns a thread's CPU time in ticks if it is runnable. A reply wakes its thread, so a thread that is
-/// asleep or has exited has already processed the reply.
+/// Returns a thread's CPU time in clock ticks, or `None` if the thread is asleep or has exited.
+///
+/// `None` proves that the thread has processed its reply. The reply woke the thread, so it must have run
+/// since.
 fn ticks_if_runnable(thread: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
-    // Parse from the end of the thread's name, which may contain any character.
+    // Skip past the thread's name before splitting the fields, because the name may contain any character.
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
     let (user, system) = (fields.get(11)?.parse::<u64>().ok()?, fields.get(12)?.parse::<u64>().ok()?);
     (fields[0] == "R").then_some(user + system)

@@ -1,9 +1,10 @@
 //! Invalidates the kernel's cached attributes and names when [`TtlTracker`] finds that they may be stale.
 //!
 //! Invalidating attributes never blocks, so it happens before the mount acknowledges a lease recall.
-//! Invalidating names, called a *sweep*, needs the directory's lock, whose holder may be blocked
-//! indefinitely. Each directory is therefore swept by a separate thread. Only path walks through that
-//! directory wait, until the sweep finishes or the names expire.
+//!
+//! Invalidating a directory's names is called a *sweep*. A sweep needs the kernel's lock on the directory,
+//! and may wait for it indefinitely. Each sweep therefore runs on its own thread. Path walks through that
+//! directory wait until the sweep finishes or the names expire. Other directories are not affected.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -22,8 +23,11 @@ use crate::kernel_cache::KernelCache;
 pub(crate) const SWEEPER: &str = "sweep";
 /// Maximum number of directories whose entries are invalidated concurrently.
 const SWEEPS_MAX: usize = 64;
-/// The number of path walks through cached names that have no lease, after which the names are invalidated.
-/// Each such walk costs a GETATTR, and this many cost about as much as the invalidation.
+/// The number of path walks after which cached names without a lease are invalidated, even if they are still
+/// correct.
+///
+/// While the kernel caches such names, each walk through their directory costs a GETATTR. This many GETATTRs
+/// cost about as much as one invalidation.
 const WALKS_PER_SWEEP: u32 = 16;
 /// How often to check whether the names that block a path walk have expired.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -60,7 +64,8 @@ impl DentrySweeper {
         lock(&self.state)
     }
 
-    /// Sets the target of invalidations. Passing `None` makes [`Self::run`] return.
+    /// Sets the interface through which invalidations are sent to the kernel. Passing `None` makes
+    /// [`Self::run`] return.
     pub(crate) fn set_kernel(&self, kernel: Option<Arc<dyn KernelCache>>) {
         self.state().kernel = kernel;
         self.changed.notify_all();
@@ -71,8 +76,9 @@ impl DentrySweeper {
         act(&mut self.state().ttls, Instant::now())
     }
 
-    /// Calls `act` on the TTL tracker, and invalidates the attributes of the inodes that it returns. Both
-    /// happen under one lock, so later callers can rely on the kernel having been notified.
+    /// Updates the TTL tracker through the callback `act`. The callback returns inodes, and this invalidates
+    /// their attributes in the kernel. One lock covers both steps, so no other thread sees the update before
+    /// the kernel has been notified.
     pub(crate) fn revoke<I: IntoIterator<Item = Ino>>(
         &self,
         act: impl FnOnce(&mut TtlTracker, Instant) -> I,
@@ -89,7 +95,8 @@ impl DentrySweeper {
         }
     }
 
-    /// Delays the reply `then` until the given stale names have been invalidated or have expired.
+    /// Delays a reply until the given stale names have been invalidated or have expired. The callback `then`
+    /// sends the reply.
     pub(crate) fn reply_after_sweep(
         &self,
         (dir, thread): (Ino, u32),
@@ -104,9 +111,10 @@ impl DentrySweeper {
         }
     }
 
-    /// Schedules the invalidation of the names in `dir` that the kernel caches without a lease. Doing this
-    /// early avoids waiting for the next path walk, which might hold the directory's lock and so block the
-    /// invalidation.
+    /// Schedules the invalidation of the names in `dir` that the kernel caches without a lease.
+    ///
+    /// The next path walk would trigger the invalidation anyway. However, that walk might hold the kernel's
+    /// lock on the directory, which would block the invalidation.
     pub(crate) fn schedule(&self, dir: Ino) {
         let state = &mut *self.state();
         if state.ttls.has_unleased(dir) && !state.sweeping.contains(&dir) {
@@ -119,9 +127,11 @@ impl DentrySweeper {
         }
     }
 
-    /// Records that a path walk checked the names that the kernel caches in `dir` without a lease, and found
-    /// them valid. While such names exist, the kernel may not cache the directory's attributes, so each walk
-    /// costs a GETATTR. After many walks, the names are therefore invalidated although they are valid.
+    /// Counts a path walk that found no stale names in `dir`. After `WALKS_PER_SWEEP` such walks, invalidates
+    /// the names that the kernel caches there without a lease.
+    ///
+    /// Those names are still correct, but they are costly. While they exist, the kernel may not cache the
+    /// directory's attributes, so each walk needs a GETATTR.
     pub(crate) fn note_valid_walk(&self, dir: Ino) {
         let mut state = self.state();
         state.valid_walks = (state.valid_walks + 1) % WALKS_PER_SWEEP;
@@ -154,8 +164,9 @@ impl DentrySweeper {
                     && state.sweeping.insert(walk.dir)
                 {
                     let wanted: HashSet<&[u8]> = walk.stale.iter().map(|loose| &loose.name[..]).collect();
-                    // Fetch the names' current records instead of using the walk's older copies. After the
-                    // invalidation, a record is removed only if its serial number still matches.
+                    // Fetch the current records of the names, because the walk's copies may have outdated
+                    // serial numbers. With an outdated number, the record would not be removed after the
+                    // invalidation.
                     let mut names = state.ttls.unleased(now, walk.dir);
                     names.retain(|loose| wanted.contains(&loose.name[..]));
                     if !self.spawn_sweep(Arc::clone(&kernel), walk.dir, names) {

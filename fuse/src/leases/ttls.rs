@@ -1,12 +1,14 @@
-//! Decides which replies the kernel may cache while other mounts exist, by giving them a cache timeout (TTL).
-//! It also decides what to invalidate when a read lease, the permission to cache an inode's metadata, ends.
-//! This module does no I/O and reads no clock.
+//! Decides which replies the kernel may cache while other mounts exist. Such a reply gets a cache timeout
+//! (TTL).
 //!
-//! The kernel processes a reply, and starts its TTL, only when the requesting thread runs again. The mount
-//! learns of that from the thread's next request, or by inspecting the thread in /proc.
+//! A TTL requires a *read lease*, which is the leader's permission to cache an inode's metadata. When a read
+//! lease ends, this module decides what to invalidate. A name is *unleased* if the kernel may still cache it
+//! although its read lease has ended.
 //!
-//! A name is *unleased* if the kernel may still cache it although its read lease has ended. The design is in
-//! docs/design/leases.md.
+//! A TTL does not start when the reply is sent. It starts when the requesting thread runs again and processes
+//! the reply. The mount learns of that from the thread's next request, or by inspecting the thread in /proc.
+//!
+//! This module does no I/O and reads no clock. The design is in docs/design/leases.md.
 
 #[cfg(test)]
 mod tests;
@@ -24,21 +26,25 @@ use super::OwnedName;
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(1);
 /// A safety margin on TTL expiry, because the kernel measures time in clock ticks.
 const MARGIN: Duration = Duration::from_millis(100);
-/// If a thread sends no request for this long after a reply, the mount checks in /proc whether the thread has
-/// processed the reply. The reply has certainly reached the kernel by then, because a mount that stalled for
-/// this long would have lost its session.
+/// How long the mount waits after a reply before it checks in /proc whether the calling thread has processed
+/// it. The check is needed only if the thread sends no further request.
+///
+/// The check assumes that the reply has reached the kernel. That is certain after this time, because a mount
+/// that stalled for so long would have lost its session.
 const INSPECT_AFTER: Duration = Duration::from_secs(5);
-/// After this mount modifies a directory, the kernel may not cache the directory's names for this long.
-/// Cached names could be hard to invalidate, because that needs the directory's lock, which every modifying
-/// thread holds.
+/// After this mount modifies a directory, names in that directory get no TTL for this long.
+///
+/// Names in a busy directory are hard to invalidate. An invalidation needs the kernel's lock on the
+/// directory, and each modification holds that lock.
 const QUIET: Duration = Duration::from_secs(5);
 /// Limit on the tracked threads, inodes and names, each counted separately. Untracked items get no TTL.
 const ENTRIES_MAX: usize = 65_536;
-/// Limit on the replies about one name that the kernel may not have processed yet.
+/// The maximum number of in-flight replies per name. A reply is in flight until the kernel is known to have
+/// processed it.
 const IN_FLIGHT_MAX: usize = 256;
-/// Limits how many names a path walk validates in one directory. This concerns names that the kernel still
-/// caches after their read lease has ended. If a directory has more, they are invalidated without being
-/// checked.
+/// The maximum number of unleased names per directory that are checked for staleness during a path walk. A
+/// name is unleased if the kernel still caches it after its read lease has ended. If a directory has more
+/// such names, all of them are invalidated without a check.
 const COMPARED_MAX: usize = 16;
 
 /// Identifies a version of an inode's attributes: ctime, mode, owner, group and size. An ACL change shows in
@@ -49,7 +55,8 @@ const fn version(attr: &Attr) -> AttrVersion {
     (attr.ctime, attr.mode, attr.uid, attr.gid, attr.size)
 }
 
-/// When a reply was sent and, once known, a time by which the kernel had processed it.
+/// The timing of a reply: when it was sent, and an upper bound on when the kernel processed it. The bound is
+/// filled in once it is known.
 #[derive(Debug, Clone)]
 struct SentReply {
     sent: Instant,
@@ -76,12 +83,14 @@ struct SentInode {
     version: AttrVersion,
     /// The sequence number of the first reply that carried this version.
     since: u64,
-    /// A reply that, once processed, proves that the kernel has accepted this version. It answers a request
-    /// that started after the version was first sent.
+    /// The reply that will confirm that the kernel has accepted this version of the attributes. The
+    /// confirmation takes effect when the kernel has processed the reply.
     ///
-    /// Earlier replies prove nothing. The kernel ignores a reply if an invalidation arrived after the
-    /// request, and keeps checking permissions against its old attributes. To avoid further invalidations,
-    /// the inode gets no TTL until the kernel has processed this reply.
+    /// Sending a version once is not enough. If an invalidation arrives during a request, the kernel ignores
+    /// the attributes in the reply, and keeps checking permissions against the old attributes. The confirming
+    /// reply must therefore answer a request that started after the version was first sent.
+    ///
+    /// Until the confirmation, the inode gets no TTL, so no further invalidation is needed.
     confirmation: Option<SentReply>,
     has_ttl: bool,
 }
@@ -97,11 +106,14 @@ impl SentInode {
 #[derive(Debug, Clone)]
 struct KernelDentry {
     ino: Ino,
-    /// The sequence number at which this record was created. `serial` is the sequence number of the record's
-    /// last change, and reveals whether the record changed while the name was being invalidated.
+    /// The sequence number at which this record was created.
+    ///
+    /// The next field, `serial`, is the sequence number of the record's last change. It reveals whether the
+    /// record changed while the name was being invalidated.
     created: u64,
     serial: u64,
-    /// A time by which the kernel had processed all replies except those in `in_flight`.
+    /// An upper bound on when the kernel last processed a reply about this name. It does not cover the
+    /// replies that are still in `in_flight`.
     processed: Instant,
     in_flight: Vec<SentReply>,
     /// Whether, after a rename, the kernel may map this name to an inode other than `ino`.
@@ -175,7 +187,8 @@ impl TtlTracker {
         due.map(|(&thread, &(_, count))| UnconfirmedReply { thread, sequence: count }).collect()
     }
 
-    /// Records that a thread has processed the given reply, unless it has received a newer one since.
+    /// Records that a thread has processed the given reply. Does nothing if the thread has been sent a newer
+    /// reply since.
     pub(super) fn confirm(
         &mut self,
         now: Instant,
@@ -186,9 +199,11 @@ impl TtlTracker {
         }
     }
 
-    /// Records a reply that sends `attr` to `thread`. `confirms` says whether the reply can prove that the
-    /// kernel has accepted these attributes. It must be false if a notification about the inode is sent
-    /// before the reply.
+    /// Records that a reply with these attributes is being sent to the given thread.
+    ///
+    /// If `confirms` is true, the reply may later count as proof that the kernel has accepted the attributes.
+    /// Pass false if a notification about the inode will precede the reply, because the kernel may then
+    /// ignore them.
     pub(crate) fn note_reply(&mut self, now: Instant, thread: u32, attr: &Attr, confirms: bool) {
         let before = self.note_request(now, thread);
         self.sequence += 1;
@@ -241,9 +256,9 @@ impl TtlTracker {
     pub(crate) fn grant_entry_ttl(&mut self, now: Instant, thread: u32, key: OwnedName, ino: Ino) -> bool {
         let Some((reply, _)) = self.threads.get(&thread).cloned() else { return false };
         let is_loose = self.is_unleased(&key);
-        // Grant the TTL only if the kernel is known to have the inode's current attributes. If the reply
-        // changed the cached file size, the kernel would wait for the file's pages before processing the
-        // reply.
+        // Grant the TTL only if the kernel is known to have the inode's current attributes. Otherwise the
+        // reply might change the cached file size. The kernel would then wait for the file's pages, which
+        // would delay the start of the TTL.
         let is_proved = self.inodes.get(&ino).is_some_and(SentInode::is_confirmed);
         let is_full = self.names.len() >= ENTRIES_MAX || self.is_handing_over;
         if is_loose || !is_proved || self.was_recently_changed(now, key.0) || is_full {
@@ -292,9 +307,11 @@ impl TtlTracker {
         std::mem::take(&mut self.inodes.get_mut(&ino)?.has_ttl).then_some(ino)
     }
 
-    /// Records that the kernel caches a name without a read lease. From now on, every path walk through the
-    /// directory must send GETATTR, which lets the mount check the name. Returns the directory if the caller
-    /// must invalidate its attributes to force that GETATTR.
+    /// Records that the kernel still caches a name although its read lease has ended.
+    ///
+    /// The mount must now check the name at every path walk through the directory. It sees a walk only if the
+    /// kernel sends a GETATTR for the directory. If the kernel may have the directory's attributes cached,
+    /// this returns the directory, and the caller must invalidate them.
     fn mark_unleased(&mut self, now: Instant, (dir, name): OwnedName) -> Option<Ino> {
         self.names.get(&(dir, name.clone())).filter(|known| !known.has_expired(now))?;
         self.unleased.entry(dir).or_default().insert(name);
@@ -311,8 +328,8 @@ impl TtlTracker {
         self.unleased.get(dir).is_some_and(|unleased| unleased.contains(name))
     }
 
-    /// Records a rename, in which the kernel moves the cached entry `from` and its TTL to `to`. Returns the
-    /// target directory if its attributes must be invalidated.
+    /// Records a rename. The kernel moves its cached entry, with the remaining TTL, from the old name to the
+    /// new name. Returns the target directory if its attributes must be invalidated.
     #[must_use]
     pub(crate) fn note_rename(&mut self, now: Instant, from: &OwnedName, to: OwnedName) -> Option<Ino> {
         let old = self.names.get(from).filter(|old| !old.has_expired(now))?.clone();

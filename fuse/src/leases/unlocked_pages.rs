@@ -14,8 +14,8 @@ use crate::parallel::run_parallel;
 
 /// The page size. A request locks whole pages even if it covers only part of one.
 const PAGE: u64 = 4096;
-/// Maximum passes over pages that were locked. A request that outlasts all passes is assumed to be waiting
-/// for the leader.
+/// The maximum number of invalidation passes. Each pass retries the pages that were locked in the previous
+/// pass. If a request keeps its pages locked through all passes, it is assumed to be waiting for the leader.
 const PASSES_MAX: usize = 10;
 /// The time limit for the invalidation, which must finish before the leader grants the leases to another
 /// mount.
@@ -42,7 +42,8 @@ fn split_locked(pieces: &[FileSpan], held: impl Fn(Ino) -> Vec<Span>) -> (Vec<Fi
     (all_held, all_free)
 }
 
-/// Calls `drop` on all ranges of `files`, except the pages that `held` reports as locked by requests.
+/// Invalidates the cached pages of the given files, except for pages that requests have locked. The callback
+/// `held` returns a file's locked ranges, and the callback `drop` invalidates one range.
 pub(crate) fn invalidate_unlocked(
     files: &[Ino],
     held: impl Fn(Ino) -> Vec<Span>,

@@ -69,8 +69,8 @@ fn attach_by_syscall(
     options: &MountOptions,
     read_bytes_max: u32,
 ) -> std::result::Result<OwnedFd, (String, io::Error)> {
-    // Prefer the mount type `fuseblk`, to which the kernel forwards sync(2) as a SYNCFS request. The fuser
-    // backend is excluded because it cannot handle SYNCFS.
+    // Prefer the mount type `fuseblk`, because the kernel forwards sync(2) to such mounts as a SYNCFS
+    // request. Do not use it with the `fuser` backend, which cannot handle SYNCFS.
     if geteuid().is_root() && options.backend != FuseBackendKind::Fuser && loop_device::kernel_forwards_sync()
     {
         match attach_as(options, read_bytes_max, loop_device::mount) {
@@ -232,9 +232,10 @@ fn detach_by_helper(program: &Path, dir: &Path, lazy: bool) -> io::Result<()> {
     })
 }
 
-/// Aborts a FUSE connection through the fusectl filesystem. This does not depend on where the connection is
-/// mounted. For root, this creates a private, detached fusectl mount. Other users need fusectl to be mounted
-/// already.
+/// Aborts the FUSE connection with the given number, wherever it is mounted.
+///
+/// This uses the fusectl filesystem. If the caller is root, a private, detached fusectl mount is created for
+/// the purpose. For other users, fusectl must already be mounted.
 ///
 /// # Errors
 /// `ENOENT` if the connection has already ended.
@@ -242,8 +243,8 @@ pub(crate) fn abort(connection: u32) -> io::Result<()> {
     AbortHandle::open(connection)?.abort()
 }
 
-/// An open `abort` file of a FUSE connection. Unlike a connection number, which the kernel reuses, it can
-/// never refer to another mount.
+/// The open `abort` file of a FUSE connection in the fusectl filesystem. The open file always refers to the
+/// same connection. A connection number is less safe, because the kernel may reuse it for another mount.
 #[derive(Debug)]
 pub(super) struct AbortHandle(OwnedFd);
 

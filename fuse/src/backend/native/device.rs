@@ -31,8 +31,11 @@ pub(super) struct Channel {
 pub(super) struct Channels {
     primary: Arc<Channel>,
     others: Mutex<Vec<Arc<Channel>>>,
-    /// Cancellable requests whose caller received a non-fatal signal. The mount checks periodically whether
-    /// these callers are being killed, because the kernel sends an INTERRUPT only for the first signal.
+    /// The request ID and calling thread of each cancellable request whose caller received a non-fatal
+    /// signal.
+    ///
+    /// A fatal signal may still follow, but the kernel sends an INTERRUPT only for the first signal. The
+    /// mount therefore checks periodically whether these callers are being killed.
     signalled: Mutex<Vec<(u64, u32)>>,
     /// Requests that the previous process left unanswered, each with the channel that delivered it.
     inherited: Mutex<Vec<(Arc<Channel>, InheritedRequest)>>,
@@ -68,9 +71,10 @@ impl Channels {
         [Arc::clone(&self.primary)].into_iter().chain(others.iter().cloned()).collect()
     }
 
-    /// Recovers the requests that the previous process left in `buffers`. Each request for which the kernel
-    /// still expects a reply is queued for replay. FORGET requests have no reply, and are returned for the
-    /// caller to apply.
+    /// Recovers the requests that the previous mount process left in shared memory. A request is queued for
+    /// replay if the kernel still waits for its reply.
+    ///
+    /// Returns the FORGET requests, which never get a reply. The caller must apply them.
     pub(super) fn inherit(&self, buffers: Vec<InheritedBuffer>) -> Vec<InheritedRequest> {
         let all = self.all();
         // Deduplicate by ID, because a request can be both in a thread's read buffer and in a saved copy.
@@ -94,8 +98,10 @@ impl Channels {
         lock(&self.inherited).pop()
     }
 
-    /// Fails a request with `errno` on behalf of the thread that serves it, trying every descriptor. Returns
-    /// `NotFound` if the request was already answered.
+    /// Sends an error reply to a request that another thread is still serving. Only the descriptor that
+    /// delivered the request accepts the reply, so each descriptor is tried in turn.
+    ///
+    /// Returns `NotFound` if the request was already answered.
     pub(super) fn fail_request(&self, unique: u64, errno: i32) -> io::Result<()> {
         let text = OutHeader::error(unique, errno).encode();
         let mut result = Err(io::ErrorKind::NotFound.into());
@@ -136,7 +142,8 @@ impl Channels {
     }
 }
 
-/// Whether an opcode has no side effects, so that its request can be cancelled while it is still running.
+/// Whether a request with this opcode may be cancelled while it is running. Only requests without side
+/// effects may be cancelled.
 pub(super) const fn is_cancellable(op: u32) -> bool {
     matches!(
         op,
@@ -188,9 +195,10 @@ impl Channel {
     /// Whether the kernel is still waiting for a reply to request `unique` on this channel. As a side effect,
     /// this check makes the kernel resend the INTERRUPT of an interrupted request.
     fn is_pending_in_kernel(&self, unique: u64) -> bool {
-        // Pretend to answer an INTERRUPT of the request with EAGAIN. The kernel then looks the request up
-        // without completing it. If the request is pending, the write either succeeds or, if there was no
-        // interrupt, fails with EINVAL.
+        // Probe for the request by pretending to answer its INTERRUPT with EAGAIN. The kernel then looks the
+        // request up, but does not complete it. Two results mean that the request is pending:
+        // - Success, if the request was interrupted.
+        // - EINVAL, if it was not interrupted.
         let probe = OutHeader::error(unique | INTERRUPT_BIT, libc::EAGAIN).encode();
         matches!(rustix::io::write(&self.device, &probe), Ok(_) | Err(Errno::INVAL))
     }

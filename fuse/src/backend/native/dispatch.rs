@@ -27,8 +27,9 @@ const GET_FLAGS: u32 = libc::FS_IOC_GETFLAGS as u32;
 const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
 const GET_XFLAGS: u32 = opcode::read::<[u32; 7]>(b'X', 31) as u32;
 
-/// The most bytes that one COPY_FILE_RANGE copies, because the count in its reply has only 32 bits. The limit
-/// is a multiple of the block size, so the program's next call stays aligned.
+/// The maximum number of bytes that one COPY_FILE_RANGE copies. A limit is needed because the byte count in
+/// the reply has only 32 bits. The limit is a multiple of the block size, so the program's next call stays
+/// aligned.
 const COPY_MAX: u64 = 1 << 30;
 
 /// Routes the requests of one connection to their handlers.
@@ -157,7 +158,8 @@ impl<F: Fabric + 'static> FuseDispatcher<F> {
                 all.tmpfile(node, (mode, umask), flags, context, opened(reply));
             }
             Operation::Read { fh, off, size, lock_owner, .. } => {
-                // The kernel sends a lock owner for direct reads, but not for reads that fill the page cache.
+                // A read without a lock owner fills the page cache. The kernel sends a lock owner only for
+                // direct reads.
                 all.read((node, fh), (off, size), lock_owner.is_none(), context, reply);
             }
             Operation::Write { fh, off, data, flags, cache, kill_suidgid, .. } => {

@@ -51,8 +51,8 @@ use super::{BACKGROUND_MAX, FuseBackend, PAGE_BYTES, WRITE_BYTES_MAX};
 use crate::fs::Fs;
 use crate::kernel_cache::{Backing, KernelCache};
 
-/// A readahead limit above anything that the kernel offers. The actual readahead is set through sysfs after
-/// mounting.
+/// The readahead limit to request in the INIT handshake. It is deliberately higher than any value that the
+/// kernel offers. The actual readahead is set through sysfs after mounting.
 const MAX_READAHEAD: u32 = 1 << 30;
 /// How long to wait for INIT, which the kernel sends immediately at mount time.
 const HANDSHAKE_SECONDS: i64 = 10;
@@ -78,7 +78,8 @@ const WANTED: [(u64, &str); 16] = [
     (flag::INIT_EXT, "extended INIT flags"),
 ];
 
-/// The initial number of entries per ring. A ring can grow to `ENTRIES_MAX`.
+/// The initial number of entries in each io_uring queue. An entry holds one request. A queue can grow to
+/// `ENTRIES_MAX` entries.
 const DEPTH: usize = 4;
 const ENTRIES_MAX: usize = 512;
 /// Minimum number of pool threads for io_uring requests that may block.
@@ -200,8 +201,8 @@ impl<F: Fabric + 'static, const RING: bool> FuseBackend<F> for NativeBackend<F, 
         };
         let deferred = Arc::<DeferredQueue>::default();
         let router = Arc::new(RingRouter { dispatch: OnceLock::new(), deferred: Arc::clone(&deferred) });
-        // Create the rings before the handshake, because a failure after agreeing to io_uring could hang the
-        // mount.
+        // Create the rings before the INIT handshake. Once the handshake has enabled io_uring, a failure to
+        // create them could hang the mount.
         let prepared = if RING { prepare(&wanted, &router) } else { None };
         if prepared.is_some() {
             wanted.flags |= flag::OVER_IO_URING;
@@ -269,9 +270,10 @@ impl<F: Fabric + 'static, const RING: bool> FuseBackend<F> for NativeBackend<F, 
         forgets.iter().for_each(|forget| self.dispatch.replay_forget(forget));
     }
 
-    /// Returns the descriptors that another process needs to take over the connection. With io_uring the list
-    /// is empty, which prevents a takeover. A takeover would be unsafe, because a request can be lost if it
-    /// arrives while an io_uring thread is being killed.
+    /// Returns the descriptors that another process needs to take over the connection.
+    ///
+    /// With io_uring, returns an empty list to prevent a takeover. A takeover could lose a request that
+    /// arrives while the old process's io_uring thread is being killed.
     fn devices(&self) -> Vec<Arc<OwnedFd>> {
         if self.ring.is_some() {
             return Vec::new();

@@ -1,9 +1,9 @@
-//! Registers cached copies of sealed (immutable) files with the kernel as passthrough backing files, which
-//! the kernel reads without involving the mount process.
+//! Manages backing files for FUSE passthrough. A backing file is a cached copy of a sealed (immutable) file.
+//! Once the copy is registered, the kernel reads it without involving the mount process.
 //!
-//! Each backing file is recorded in shared memory before it is registered, and the record is removed only
-//! after it is unregistered. A restarted process can therefore find all registrations of a crashed process.
-//! This matters because a file stays sealed for as long as the kernel holds its copy.
+//! A file stays sealed for as long as the kernel holds its copy, so a restarted process must be able to find
+//! all registrations of a crashed process. Each backing file therefore has a record in shared memory. The
+//! record is written before the file is registered, and removed after the file is unregistered.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,8 +20,11 @@ use crate::arena::kill;
 use crate::arena::{Arena, ArenaSlot, SlotTable};
 use crate::kernel_cache::Backing;
 
-/// The flag that marks a backing file's record while the kernel has not assigned its ID yet. The low bits of
-/// the record then hold a previously assigned ID, which is a lower bound for the new ID.
+/// A flag in a backing file's shared-memory record. It means that the file is still being registered, so its
+/// ID is not known yet.
+///
+/// The low 32 bits of such a record hold the ID of an earlier backing file. IDs increase, so this tells crash
+/// recovery where to start searching for the unknown ID.
 const PENDING: u64 = 1 << 32;
 
 /// The passthrough backing files of one connection.
@@ -83,10 +86,11 @@ impl BackingFiles {
         Ok(self.backing(id, slot))
     }
 
-    /// Returns the backing files that the previous process registered, by ID. Files that it was still
-    /// registering when it crashed are unregistered instead. Call this before any new registration.
+    /// Returns the backing files that the previous process registered, keyed by ID. If a crash interrupted a
+    /// registration, that file is unregistered and not returned. Call this before any new registration.
     ///
-    /// `any` is an arbitrary file, which is registered briefly to learn the kernel's next ID.
+    /// The argument can be any file. It is registered briefly, only to learn which ID the kernel assigns
+    /// next.
     pub(super) fn inherited(self: &Arc<Self>, any: impl AsFd) -> HashMap<u32, Backing> {
         let (pending, known): (Vec<_>, Vec<_>) =
             self.slots.occupied().into_iter().partition(|(_, [word])| word & PENDING != 0);

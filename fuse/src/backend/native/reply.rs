@@ -38,7 +38,8 @@ impl SharedReply {
 /// The transport through which a reply must be sent.
 #[derive(Debug)]
 enum ReplyTransport {
-    /// /dev/fuse. `cancellable` says whether the channel lists the request as cancellable.
+    /// The reply is written to /dev/fuse. If `cancellable` is set, another thread may cancel the request and
+    /// reply first.
     Device { channel: Arc<Channel>, cancellable: bool, unanswered: Arc<Unanswered> },
     /// An io_uring entry.
     Ring(RingReply),
@@ -55,9 +56,9 @@ pub(super) struct NativeReply {
 }
 
 impl NativeReply {
-    /// Creates a reply for a request from /dev/fuse. `cancellable` says whether the request was registered
-    /// with `Channel::add_pending`. `unanswered`, the request's crash-recovery state, is kept until the reply
-    /// is sent.
+    /// Creates a reply for a request from /dev/fuse.
+    /// - `cancellable` must be true if the request was registered with `Channel::add_pending`.
+    /// - `unanswered` holds the request's crash-recovery state, and is kept until the reply is sent.
     pub(super) fn to(
         channel: &Arc<Channel>,
         unique: u64,
@@ -111,7 +112,7 @@ impl NativeReply {
         }
     }
 
-    /// Calls `fill` with a buffer of `len` bytes, and replies with the data that it read.
+    /// Replies to a read. The callback `fill` receives a buffer of `len` bytes and produces the data to send.
     pub(super) fn fill(mut self, len: usize, fill: impl FnOnce(&mut [u8]) -> FuseResult<ReadData>) {
         let mut timed = self.timed.take();
         let fill = |out: &mut [u8]| {

@@ -1,27 +1,36 @@
 //! The io_uring transport for FUSE, which transfers requests and replies without interpreting them.
 //!
-//! The kernel requires one queue for every possible CPU. Each queue (`queue`) has a pinned thread, an
-//! io_uring (`submission`) and *entries*, which are buffers that hold one request and then its reply
-//! (`memory`). Any thread may produce a reply (`reply`), but only the queue's thread *commits* it, that is,
-//! submits it to the kernel. A request is *parked* if its handler has returned and the reply will come later.
+//! The kernel requires one queue for every possible CPU. Each queue has a pinned thread and its own io_uring.
+//! This module uses three terms:
+//!
+//! - An *entry* is a set of buffers in a queue. It holds one request, and then that request's reply.
+//! - To *commit* a reply is to submit it to the kernel. Any thread may produce a reply, but only the queue's
+//!   thread commits it.
+//! - A request is *parked* if its handler has returned and the reply will come later.
+//!
+//! `queue` runs the event loop, `submission` wraps the io_uring, `memory` holds an entry's buffers, and
+//! `reply` passes replies to the queue's thread.
 //!
 //! The kernel (fs/fuse/dev_uring.c, since Linux 6.14) imposes these constraints:
 //!
 //! - FORGET, INTERRUPT, INIT and notifications still use /dev/fuse, so the caller must keep reading it.
-//! - After an INIT reply with `FUSE_OVER_IO_URING`, no request arrives until every queue has an entry or a
-//!   registration fails. [`Ring::prepare`] therefore does as much setup as possible before that reply.
-//! - Only a failed registration makes the kernel fall back to /dev/fuse. If [`PreparedRing::start`] fails, it
-//!   therefore submits an invalid registration. Entries that were already registered stay unused. If the
-//!   invalid registration does not reach the kernel, [`RingStartError`] has `usable` set to false.
-//! - A queue counts as ready once it has an entry, even if its thread has exited. If a running queue fails,
+//! - After an INIT reply with `FUSE_OVER_IO_URING`, the kernel holds back all requests. It resumes when every
+//!   queue has registered an entry, or when a registration fails. [`Ring::prepare`] therefore does as much
+//!   setup as possible before that reply.
+//! - Only a failed registration makes the kernel fall back to /dev/fuse. After an error,
+//!   [`PreparedRing::start`] therefore submits an invalid registration on purpose. Entries that were already
+//!   registered stay unused. If the invalid registration does not reach the kernel, [`RingStartError`] has
+//!   `usable` set to false.
+//! - The kernel keeps using a queue even after the queue's thread has exited. If a running queue fails,
 //!   requests from its CPU hang, and the caller must end the connection.
-//! - A request occupies its entry until the reply. Without a free entry, new requests wait in the kernel,
-//!   which deadlocks if a parked request depends on them. Entries are therefore added while requests are
+//! - A request occupies its entry until the reply. Without a free entry, new requests wait in the kernel.
+//!   That is a deadlock if a parked request depends on them. Entries are therefore added while requests are
 //!   parked ([`RingReply::may_park`]).
-//! - The kernel delivers a waiting request only at a commit, and not when an entry is added. If all received
-//!   requests are parked, the queue therefore triggers a dummy request (a zero-length RETRIEVE) and commits
-//!   its reply. The dummy request needs a regular file from an earlier request, and a thread that runs on the
-//!   queue's CPU. If either is missing, the waiting requests are delayed until the queue's next request or
+//! - Adding an entry does not make the kernel deliver a request that is already waiting. Only a commit does.
+//!   If all received requests are parked, the queue has nothing to commit. It then triggers a dummy request
+//!   (a zero-length RETRIEVE) and commits the reply to that.
+//! - The dummy request must name a regular file known from an earlier request, and must be triggered from the
+//!   queue's CPU. If that is impossible, the waiting requests are delayed until the queue's next request or
 //!   reply.
 //! - An entry can be withdrawn only by closing the ring or the connection.
 //! - If registering an additional entry fails, the kernel clears the connection's io_uring flag. The queues
@@ -81,13 +90,13 @@ pub(super) trait RingHandler: Send + Sync + 'static {
 /// The buffer size and entry counts of each queue.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RingConfig {
-    /// The size of an entry's payload buffer. The kernel requires at least `max_write`, `max_pages` pages and
-    /// 8 KiB.
+    /// The size of the buffer for one request's or reply's payload. The kernel requires at least the largest
+    /// of three sizes: `max_write` bytes, `max_pages` pages, and 8 KiB.
     pub(super) payload_bytes: usize,
     /// The initial number of entries per queue, which must be at least 1. Each entry holds one request.
     pub(super) depth: usize,
-    /// The maximum number of entries per queue. A queue adds entries while requests that wait for a later
-    /// reply occupy the existing entries.
+    /// The maximum number of entries per queue. A request occupies an entry until it is answered, so a queue
+    /// adds entries when replies are delayed.
     pub(super) entries_max: usize,
 }
 
@@ -106,7 +115,7 @@ pub(super) struct PreparedRing {
     ended: Receiver<io::Result<()>>,
 }
 
-/// Queues that take the requests of a connection, until it ends.
+/// The running io_uring queues of a FUSE connection. They serve requests until the connection ends.
 pub(super) struct Ring {
     queues: Vec<QueueThread>,
     ended: Receiver<io::Result<()>>,
@@ -129,8 +138,8 @@ enum QueueCommand {
 }
 
 impl Ring {
-    /// Creates the threads, rings and buffers. Call this before replying to INIT with `FUSE_OVER_IO_URING`,
-    /// after which a failure could hang the mount.
+    /// Creates the threads, rings and buffers. Call this before the INIT reply enables `FUSE_OVER_IO_URING`.
+    /// A setup failure after that reply could hang the mount.
     ///
     /// # Errors
     /// Fails if io_uring is unavailable (ENOSYS, EPERM), or if threads, descriptors or memory run out.
@@ -269,8 +278,8 @@ fn run<H: RingHandler>(
 ) -> io::Result<()> {
     pin(usize::from(number));
     let made = RingQueue::new(number, config, handler, mailbox);
-    // Errors from sending a report are ignored. They mean that the command channel is closed too, so this
-    // thread exits anyway.
+    // Ignore errors when sending results to the thread that set up the queues. If that receiver is gone, the
+    // command channel is closed too, so this thread exits anyway.
     let mut queue = match made {
         Ok(queue) => {
             let _ = prepared.send(Ok(()));
@@ -301,7 +310,7 @@ fn pin(processor: usize) {
     }
 }
 
-/// How many processors a list like `0-3,6` has.
+/// Counts the CPUs in a list such as `0-3,6`.
 fn count_cpus(list: &str) -> Option<u16> {
     let mut count = 0u16;
     for range in list.trim().split(',') {

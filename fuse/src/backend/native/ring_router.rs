@@ -12,8 +12,8 @@ use super::reply::NativeReply;
 use super::ring::{RingHandler, RingReply};
 use crate::backend::protocol::{HEADER_BYTES, InHeader, opcode};
 
-/// The handler for io_uring requests. `dispatch` is set later, because the rings must exist before the INIT
-/// handshake.
+/// The handler for io_uring requests. It is created with the rings, before the INIT handshake. The `dispatch`
+/// field depends on the handshake's result, so it is set afterwards.
 pub(super) struct RingRouter<F> {
     pub(super) dispatch: OnceLock<Arc<FuseDispatcher<F>>>,
     pub(super) deferred: Arc<DeferredQueue>,
@@ -65,8 +65,8 @@ impl<F: Fabric + 'static> RingHandler for RingRouter<F> {
             || may_block(header.opcode)
             || header.opcode == opcode::SETLKW
             || header.opcode == opcode::READ && fs.is_wait(Ino(header.node));
-        // If the queue is full, fail a request that may wait with EAGAIN. A close is the exception: it is
-        // never retried, so it runs on this thread instead.
+        // A full queue has no room for another waiting request, so reply with EAGAIN. FLUSH and RELEASE are
+        // exempt, because a close is never retried. They run on this thread instead.
         let closes = matches!(header.opcode, opcode::FLUSH | opcode::RELEASE);
         if may_wait && !closes && !answer.may_park() {
             return answer.error(libc::EAGAIN);

@@ -18,7 +18,8 @@ use super::threads::{PoolWorker, ThreadPool};
 use super::unanswered::{RequestBuffer, Unanswered};
 use crate::backend::protocol::{HEADER_BYTES, InHeader, Negotiated, Operation, decode, opcode, split};
 
-/// Serves /dev/fuse until the connection ends, with `threads` threads but at least one per descriptor.
+/// Serves /dev/fuse until the connection ends. Starts the requested number of threads, or one thread per
+/// descriptor if that is more.
 pub(super) fn serve_device<F: Fabric + 'static>(
     dispatch: &Arc<FuseDispatcher<F>>,
     channels: &Arc<Channels>,
@@ -34,8 +35,8 @@ pub(super) fn serve_device<F: Fabric + 'static>(
     ThreadPool::run("fuse", threads, serve)
 }
 
-/// Starts a pool of `threads` threads for the io_uring requests that may block. The pool grows while all its
-/// threads are blocked.
+/// Starts the thread pool for io_uring requests that may block. `threads` is its initial size. The pool grows
+/// while all its threads are blocked.
 pub(super) fn serve_deferred<F: Fabric + 'static>(
     deferred: &Arc<DeferredQueue>,
     threads: usize,
@@ -98,8 +99,9 @@ fn serve_channel<F: Fabric + 'static>(
     }
 }
 
-/// Whether a request can safely be executed again by a process that takes over the mount, even if this
-/// process has partly executed it. Other requests are paused before a handover.
+/// Whether a request is safe to execute again after it was partly executed. Such a request may keep running
+/// while the mount is handed over to a new process, which replays it. All other requests are paused before
+/// the handover.
 fn is_replay_safe(header: &InHeader, request: &[u8], negotiated: &Negotiated) -> bool {
     match header.opcode {
         // Among writes, only the write-back of mapped pages counts as safe. It must not be paused for a

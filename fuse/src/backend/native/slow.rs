@@ -1,20 +1,21 @@
-//! Tracks which requests were recently slow, by inode and opcode. An io_uring thread passes further requests
-//! of that kind to the thread pool. Serving them itself would delay all other programs on its CPU.
+//! Tracks which combinations of inode and opcode were recently slow. Further requests with such a combination
+//! run on the thread pool. On the io_uring thread, they would delay all other programs on the same CPU.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::backend::protocol::InHeader;
 
-/// The threshold for a slow request: above any in-memory operation, and below the latency of most disks.
+/// A request that takes this long counts as slow. The value is longer than any in-memory operation, and
+/// shorter than the latency of most disks.
 const SLOW: Duration = Duration::from_millis(1);
-/// Number of consecutive fast requests after which a slow operation moves from the thread pool back to the
-/// io_uring thread.
+/// After a slow request, requests with the same inode and opcode run on the thread pool. They return to the
+/// io_uring thread once this many in a row have been fast.
 const FAST_STREAK: u8 = 8;
 /// The size of the hash table. Operations that collide are treated as slow together.
 const SLOTS: usize = 256;
 
-/// For each inode and operation, whether it was slow.
+/// A hash table that records which combinations of inode and opcode were recently slow.
 #[derive(Debug)]
 pub(super) struct SlowRequests([AtomicU8; SLOTS]);
 

@@ -1,5 +1,5 @@
-//! A thread pool that grows while all its threads are blocked, so that requests that wait for a disk or
-//! another process do not stall the rest. The pool does not interpret requests.
+//! A thread pool that adds threads while all existing threads are blocked. A request that waits for a disk or
+//! another process therefore does not stall other requests. The pool does not interpret requests.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,13 +25,13 @@ struct ProgressCounter(AtomicU64);
 /// The initial value of a thread's progress counter: even, meaning idle, and nonzero.
 const INITIAL_COUNT: u64 = 2;
 
-/// Whether a thread with this count waits for a request.
+/// Whether a thread's progress counter shows that the thread is idle.
 const fn is_idle(count: u64) -> bool {
     count > 0 && count.is_multiple_of(2)
 }
 
 enum PoolEvent {
-    /// A request started while monitoring was suspended.
+    /// A request has started, so the suspended checks for blocked threads must resume.
     RequestStarted,
     ThreadExited(io::Result<()>),
 }
@@ -69,8 +69,8 @@ impl PoolWorker {
     /// thread survives and the request fails with EIO.
     pub(super) fn serve(&mut self, request: impl FnOnce()) -> bool {
         let slot = &self.pool.slots[self.slot].0;
-        // `SeqCst` ensures that either this thread sees `unwatched`, or the monitor sees the new count before
-        // it sleeps.
+        // The monitor thread must not sleep through this request. With `SeqCst`, either the monitor sees the
+        // new count and stays awake, or this thread sees `unwatched` and wakes it.
         slot.store(self.count + 1, Ordering::SeqCst);
         if self.pool.unwatched.load(Ordering::SeqCst) && self.pool.unwatched.swap(false, Ordering::SeqCst) {
             // The send fails only after the connection has ended.
@@ -84,8 +84,8 @@ impl PoolWorker {
 }
 
 impl ThreadPool {
-    /// Runs `serve` on `threads` threads, adds threads while all are blocked, and returns when all have
-    /// exited.
+    /// Runs `serve` on each thread of a new pool, and returns when all threads have exited. `threads` is the
+    /// pool's initial size. The pool grows while all its threads are blocked.
     ///
     /// # Errors
     /// The first error of any thread, or a failure to start one of the initial threads.
@@ -144,10 +144,11 @@ impl ThreadPool {
         self.slots.iter().map(|slot| slot.0.load(Ordering::SeqCst)).collect()
     }
 
-    /// Returns a slot for a new thread if all threads have been blocked since the last check.
+    /// Checks whether the pool must grow. If all threads have been blocked since the last check, returns a
+    /// free slot for a new thread.
     ///
-    /// This also suspends the checks when they are pointless, that is, when no thread has made progress and
-    /// none is to be added. The next request resumes them.
+    /// If nothing has changed since the last check and no thread will be added, this suspends the periodic
+    /// checks. They resume when the next request starts.
     fn check_blocked(&self, seen: &mut Vec<u64>) -> Option<usize> {
         let now = self.counts();
         let before = std::mem::replace(seen, now);

@@ -14,7 +14,8 @@ const PAGE_BYTES: usize = 4096;
 
 /// The position of the opcode in a request's header.
 const OPCODE: Range<usize> = 4..8;
-/// Overwrites the opcode of a processed FORGET, so that it is not replayed.
+/// The value that replaces a FORGET's opcode in the buffer once the request is processed. It prevents a
+/// replay after a crash.
 const DONE: u32 = 0;
 
 /// Whether an opcode is FORGET or BATCH_FORGET, which take no reply.
@@ -38,8 +39,8 @@ impl RequestBuffer {
         // slower to an unaligned destination.
         let head = HEADER_BYTES + args_bytes(opcode::WRITE, negotiated);
         let offset = head.wrapping_neg() % PAGE_BYTES;
-        // Touch all pages now. A process that is being killed cannot fault pages in, and the kernel fails any
-        // request that it cannot copy.
+        // Fault in all pages of the buffer now. Page faults fail while this process is being killed. The
+        // kernel could then not copy a request into the buffer, and would fail that request.
         let pages = vec![0; offset + negotiated.buffer_bytes()];
         Ok(Self { buf: ArenaBuf::for_request(buffers, offset, &pages)?, offset })
     }
@@ -48,8 +49,10 @@ impl RequestBuffer {
         &mut self.buf.bytes()[self.offset..]
     }
 
-    /// Marks a FORGET in this buffer as processed, so that it is not replayed after a crash. Other requests
-    /// need no mark, because the kernel knows whether they were answered. A FORGET has no reply.
+    /// If the buffer holds a FORGET, marks it as processed so that it is not replayed after a crash.
+    ///
+    /// For other requests, recovery asks the kernel whether they were answered. That does not work for a
+    /// FORGET, which never gets a reply.
     pub(super) fn done(&mut self, opcode: u32) {
         if is_forget(opcode) {
             self.bytes()[OPCODE].fill(0);
@@ -57,8 +60,10 @@ impl RequestBuffer {
     }
 }
 
-/// The state that is kept until a request is answered. If the reply is delayed, this holds a copy of the
-/// request for replay after a crash, because the thread that read the request reuses its buffer.
+/// The crash-recovery state of a request, kept until the request is answered.
+///
+/// If the reply is delayed, this holds a copy of the request for replay. The original is overwritten when the
+/// serving thread reads its next request.
 #[derive(Debug, Default)]
 pub(super) struct Unanswered {
     saved: Mutex<Option<ArenaBuf>>,

@@ -6,13 +6,14 @@ use super::cursor::{Cursor, Fault, Malformed};
 const HEAD_BYTES: u32 = 8;
 /// The size of each extension is a multiple of this.
 const ALIGNMENT: u32 = 8;
-/// The extension type for supplementary groups. A lower type value means that the extension holds that many
-/// security contexts.
+/// The extension type for supplementary groups. Types 0 to 31 all denote a list of security contexts, and the
+/// type value is the length of that list.
 const GROUPS: u32 = 32;
 
-/// Parses the extensions in the last `bytes` bytes of `payload`. Returns the payload without them, and the
-/// group ID if they contain one. That ID is the caller's supplementary group that matches the parent
-/// directory's group.
+/// Splits the extensions off the end of `payload` and parses them. `bytes` is their total length.
+///
+/// Returns the remaining payload and an optional group ID. The kernel sends the parent directory's group ID
+/// if it is one of the caller's supplementary groups.
 pub(super) fn split_off(payload: &[u8], bytes: u32) -> Result<(&[u8], Option<u32>), Malformed> {
     let short = Malformed::new("payload with extensions", Fault::Short);
     let at = payload.len().checked_sub(bytes as usize).ok_or(short)?;

@@ -139,7 +139,7 @@ pub(crate) struct Negotiated {
     pub(crate) flags: u64,
     /// The maximum write size, in bytes.
     pub(crate) max_write: u32,
-    /// Bytes the kernel reads ahead at most.
+    /// The kernel's maximum readahead, in bytes.
     pub(crate) max_readahead: u32,
     /// Maximum pages per request. The kernel may apply a lower limit of its own.
     pub(crate) max_pages: u16,
@@ -203,7 +203,7 @@ pub(crate) enum InitVersionError {
     /// The kernel has a newer major version. Replying with these bytes makes it resend INIT in the supported
     /// version.
     Newer(Vec<u8>),
-    /// The kernel's major and minor version, which are older than [`MINOR_MIN`] allows.
+    /// The kernel's protocol is too old (see [`MINOR_MIN`]). The fields are its major and minor version.
     Older(u32, u32),
 }
 
@@ -269,8 +269,8 @@ fn encode_reply(negotiated: &Negotiated, wanted: &InitConfig) -> Vec<u8> {
         .u32(negotiated.minor)
         .u32(negotiated.max_readahead)
         .u32((negotiated.flags & FIRST_WORD) as u32);
-    // Set the congestion threshold too. Otherwise it would stay at three quarters of the kernel's default
-    // limit.
+    // Set the limit on background requests, and set the congestion threshold to three quarters of it. The
+    // kernel would otherwise keep the threshold that belongs to its default limit.
     out.u16(wanted.max_background).u16(wanted.max_background / 4 * 3);
     out.u32(negotiated.max_write).u32(wanted.time_gran.max(1));
     out.u16(negotiated.max_pages).u16(0);

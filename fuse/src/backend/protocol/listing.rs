@@ -40,8 +40,10 @@ impl<'b> DirentWriter<'b> {
         self.put(FixedReply::new(), name)
     }
 
-    /// Adds a READDIRPLUS entry, or returns true if the buffer is full. The kernel counts a lookup of the
-    /// inode, except for "." and "..". Without `entry`, only the name is sent.
+    /// Adds a READDIRPLUS entry. Returns true, without adding it, if the buffer is full.
+    ///
+    /// If `entry` is `None`, only the name is sent. Otherwise the kernel increments the inode's lookup count,
+    /// except for "." and "..".
     #[must_use]
     pub(crate) fn add_plus(&mut self, name: &FuseDirent<'_>, entry: Option<&EntryOut>) -> bool {
         let mut head = FixedReply::new();

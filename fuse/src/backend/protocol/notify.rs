@@ -19,8 +19,8 @@ mod code {
 /// [`HAS_EXPIRE_ONLY`](super::flag::HAS_EXPIRE_ONLY).
 pub(crate) const EXPIRE_ONLY: u32 = 1 << 0;
 
-/// Invalidates an inode's attributes, and `len` cached bytes from offset `off`. A `len` of 0 means to the end
-/// of the file, and a negative `off` means no pages.
+/// Invalidates an inode's cached attributes, and `len` bytes of its page cache starting at `off`. If `len` is
+/// 0, the range extends to the end of the file. If `off` is negative, only the attributes are invalidated.
 pub(crate) fn inval_inode(ino: u64, off: i64, len: i64) -> Vec<u8> {
     message(code::INVAL_INODE, &[&ino.to_ne_bytes(), &off.to_ne_bytes(), &len.to_ne_bytes()])
 }

@@ -49,7 +49,8 @@ pub(crate) enum Operation<'a> {
         new_name: &'a [u8],
         flags: u32,
     },
-    /// Creates `name` in the header's directory as a hard link to `node`.
+    /// Creates a hard link to the inode `node`. The request header identifies the directory that receives the
+    /// new name.
     Link {
         node: u64,
         name: &'a [u8],
@@ -66,8 +67,8 @@ pub(crate) enum Operation<'a> {
         lock_owner: Option<u64>,
         flags: i32,
     },
-    /// If `cache` is set, this is write-back from the page cache, and `fh` may be any writable handle of the
-    /// file.
+    /// Writes data to a file. If `cache` is set, the kernel is writing back pages from the page cache, and
+    /// `fh` may be any writable handle of the file.
     Write {
         fh: u64,
         off: u64,
@@ -148,8 +149,8 @@ pub(crate) enum Operation<'a> {
         kill_suidgid: bool,
         group: Option<u32>,
     },
-    /// The caller of request `unique` received a signal. Takes no reply, except EAGAIN to make the kernel
-    /// resend the interrupt.
+    /// The caller of a pending request received a signal. `unique` is that request's ID. An INTERRUPT needs
+    /// no reply, but replying with EAGAIN makes the kernel send it again.
     Interrupt {
         unique: u64,
     },
@@ -191,7 +192,8 @@ pub(crate) enum Operation<'a> {
         off: i64,
         whence: i32,
     },
-    /// The reply is encoded with [`copied`](super::reply::copied) if `is_64` is set, and otherwise with
+    /// Copies a byte range between files. If `is_64` is set, encode the reply with
+    /// [`copied`](super::reply::copied), which has a 64-bit count. Otherwise use
     /// [`write`](super::reply::write).
     CopyFileRange {
         fh_in: u64,
@@ -246,7 +248,7 @@ pub(crate) struct Setattr {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimeSet {
     Now,
-    /// Seconds since 1970, and nanoseconds, below 10^9.
+    /// An explicit time, as seconds since 1970 and nanoseconds. The nanoseconds are less than 10^9.
     At(i64, u32),
 }
 

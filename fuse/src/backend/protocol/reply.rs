@@ -13,14 +13,15 @@ pub(crate) const OUT_HEADER_BYTES: usize = 16;
 pub(crate) struct OutHeader {
     /// The message length, including this header.
     pub(crate) len: u32,
-    /// 0, or a negated errno, in which case no body follows. In a notification, the notification code.
+    /// In a reply, this is 0 for success or a negated errno. An error reply has no body. In a notification,
+    /// this field holds the notification code instead.
     pub(crate) error: i32,
     /// The ID of the request, or 0 in a notification.
     pub(crate) unique: u64,
 }
 
 impl OutHeader {
-    /// Returns the header of a successful reply with `body` bytes.
+    /// Returns the header of a successful reply. `body` is the length of the reply's body in bytes.
     pub(crate) const fn success(unique: u64, body: usize) -> Self {
         Self { len: (OUT_HEADER_BYTES + body) as u32, error: 0, unique }
     }
@@ -80,7 +81,7 @@ pub(crate) struct FuseAttr {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryOut {
     pub(crate) attr: FuseAttr,
-    /// Differs between inodes that had the same number.
+    /// The generation number, which distinguishes inodes that reuse the same inode number.
     pub(crate) generation: u64,
     /// How long the kernel may cache the name.
     pub(crate) entry_ttl: Duration,
@@ -174,8 +175,8 @@ pub(crate) fn xflags(flags: u32) -> FixedReply {
     out
 }
 
-/// Encodes the reply to GETLK: the conflicting lock with an inclusive `end`, or the kind F_UNLCK if there is
-/// none.
+/// Encodes the reply to GETLK, which describes the conflicting lock. `end` is the lock's last byte. If no
+/// lock conflicts, `kind` must be F_UNLCK.
 pub(crate) fn lock(start: u64, end: u64, kind: i32, pid: u32) -> FixedReply {
     let mut out = FixedReply::new();
     out.u64(start).u64(end).i32(kind).u32(pid);

@@ -8,8 +8,8 @@ pub(crate) const HEADERS_BYTES: usize = 288;
 /// Offset in the header buffer of the request's [`InHeader`](super::InHeader), which the reply's
 /// [`OutHeader`](super::OutHeader) overwrites.
 pub(crate) const IN_OUT_AT: usize = 0;
-/// Offset in the header buffer of the request's fixed arguments. A reply puts its whole body in the payload
-/// instead.
+/// The offset of the request's fixed arguments in the header buffer. Replies do not use this area, because
+/// their whole body goes into the payload buffer.
 pub(crate) const OP_IN_AT: usize = 128;
 /// The size of each of the areas at `IN_OUT_AT` and `OP_IN_AT`.
 pub(crate) const PART_BYTES: usize = 128;
@@ -23,7 +23,8 @@ pub(crate) const ENTRY_BYTES: usize = 32;
 pub(crate) const REGISTER: u32 = 1;
 /// The io_uring command that sends an entry's reply and fetches the next request.
 pub(crate) const COMMIT_AND_FETCH: u32 = 2;
-/// The encoded size of a [`command`], which starts the 80-byte command area of a 128-byte SQE.
+/// The encoded size of a [`command`]. It is stored at the start of the 80-byte command area of a 128-byte
+/// SQE.
 pub(crate) const COMMAND_BYTES: usize = 24;
 
 /// Describes the request or reply that a queue entry holds.

@@ -1,9 +1,14 @@
 //! The request handlers that all FUSE backends share.
 //!
 //! A handler acquires the leases that its request needs, calls [`Fs`], and passes the result to a reply
-//! callback (`replies`). If a lease is not available, the request is parked and another thread replies later,
-//! so that serving threads do not block. `names` handles namespace requests and `writing` handles writes and
-//! fsync. `retrying` repeats changes that a fence interrupted, and `timeouts` times out requests that hang.
+//! callback. If a lease is not available yet, the handler returns without blocking, and another thread
+//! replies later.
+//!
+//! - `replies` defines the reply callbacks.
+//! - `names` handles namespace requests.
+//! - `writing` handles writes and fsync.
+//! - `retrying` repeats a change that failed because the mount was fenced (lost its session with the leader).
+//! - `timeouts` fails requests that hang.
 
 mod names;
 mod replies;
@@ -137,8 +142,10 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         self.fs.exactly_once(context.unique)
     }
 
-    /// Like `exactly_once`, for a request that opens a file. If the kernel has resent the request after a
-    /// crash, first closes the handle that the crashed process opened but never returned to the kernel.
+    /// The variant of `exactly_once` for a request that opens a file.
+    ///
+    /// If the request is being replayed after a crash, the crashed process may already have opened a handle
+    /// for it. The kernel never received that handle, so this closes it first.
     fn exactly_once_open(&self, context: RequestContext) -> exactly_once::TrackedRequest {
         self.fs.close_unreturned_handle(context.unique);
         self.exactly_once(context)
@@ -177,8 +184,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let want = || vec![whole_file(node, Mode::Shared)];
         self.fs.with_leases(want, move |fs, leased| {
             match leased.and_then(|()| fs.attr(node)) {
-                // The leader may have become unreachable during the request, so check again whether the mount
-                // can reply without the leader. It can for a sealed file that is open in passthrough mode.
+                // The leader may have become unreachable during the request, so try again to answer from
+                // local state. That works for a sealed file that is open in passthrough mode.
                 Err(e) => {
                     reply_with_size(fs, attributes(fs, fs.attr_while_disconnected(node).ok_or(e)), reply)
                 }
@@ -251,7 +258,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             }
             if appends && let Ok((handle, caching)) = &mut opened {
                 fs.outputs.add(*handle);
-                // Bypass the page cache, where the kernel would store the appended data at the wrong offset.
+                // Writes through this handle are turned into appends, which the kernel does not know. Bypass
+                // the page cache, because the kernel would cache the data at the wrong offset.
                 *caching = CacheMode::Direct;
             }
             unless_fenced(opened, reply, |reply, opened| match map_errno(opened) {
@@ -287,8 +295,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 let wanted = out.len();
                 let read = map_errno(leased.and_then(|()| fs.read(node, handle, off, out)))?;
                 if read.len() < wanted {
-                    // Record the file size that the kernel will infer, because it takes a short read to mean
-                    // that the file ends here.
+                    // The kernel treats a short read as the end of the file. Record the file size that it
+                    // will infer.
                     fs.kernel_inodes.note_size(node, off + read.len() as u64);
                 }
                 Ok(read)
@@ -406,8 +414,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             if let Err(e) = self.fs.locks.check(handle) {
                 return reply(Err(errno(&e)));
             }
-            // Commit the file's buffered writes first. The read lock may replace a write lock, which lets
-            // other mounts lock and read the file.
+            // Commit the file's buffered writes first, because this request may downgrade a write lock to a
+            // read lock. Other mounts can then lock and read the file.
             if wanted.kind == Some(LockKind::Read) && self.fs.locks.locked_through(handle).is_some() {
                 self.fs.commit_before_unlock(node);
             }
@@ -513,9 +521,11 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         };
         let (timeout, once) = (self.start_timeout(context), self.exactly_once(context));
         let (name, value) = (name.to_vec(), value.to_vec());
-        // Setting an ACL can change a directory's mode, so take the lease under which mounts cache a
-        // directory's entries and attributes. To seal a file, also lease its contents, which makes other
-        // mounts commit their buffered writes first.
+        // Take the lease on the inode's directory entries. That lease also covers a directory's cached mode,
+        // which setting an ACL can change.
+        //
+        // When sealing a file, take the lease on its contents too. This makes other mounts commit their
+        // buffered writes first.
         let mut want = vec![LeaseSpec::names(node, Mode::Exclusive)];
         want.extend((name == xattr::SEAL).then(|| whole_file(node, Mode::Exclusive)));
         let is_quota = xattr::is_quota(&name);
@@ -683,9 +693,11 @@ fn with_attribute_leases<F: Fabric + 'static>(fs: &Arc<Fs<F>>, node: Ino, resize
     }
     let mut wants = vec![whole_file(node, Mode::Exclusive)];
     let holds = if resizes {
-        // Allow this request to fail if it blocks a recall. The kernel suspends write-back during a size
-        // change, so two mounts that both have dirty pages and resize the file would deadlock. Instead, one
-        // mount's request fails with EINTR, which programs retry.
+        // Allow this request to fail with EINTR if it blocks a lease recall. Programs retry after EINTR.
+        //
+        // This prevents a deadlock when two mounts with dirty pages resize the same file. Each needs the
+        // other to write back its pages and return its lease, but the kernel suspends write-back during a
+        // size change.
         HeldPages::AcrossLeases(Span::ALL)
     } else {
         // The inode may be a directory. Mounts cache a directory's attributes under the lease on its entries,

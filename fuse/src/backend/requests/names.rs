@@ -161,9 +161,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
             let linked = leased.and_then(|()| fs.link(node, (dir, &name), context.caller));
-            // Keep `once` alive until the reply is sent, which may have to wait for another lease. If the
-            // process crashes before then, the kernel resends the request, and the link must not be created
-            // twice.
+            // Keep the exactly-once record (`once`) until the reply is sent. The reply may have to wait for
+            // another lease. If the process crashes during that wait, the request is replayed, and the record
+            // prevents a second link.
             let once = once.clone();
             unless_fenced(linked, reply, |reply, linked| {
                 leased_entry(fs, dir, linked, move |found| {
@@ -264,7 +264,7 @@ const fn access(flags: i32) -> Access {
     if is_write_access(flags) { Access::Write } else { Access::Read }
 }
 
-/// A handle, how the kernel caches its file, and the file's attributes.
+/// The result of an open: the file handle, the kernel's caching mode for it, and the file's attributes.
 type OpenedFile = ((u64, CacheMode), Attr);
 
 /// Opens a file that was just created. `is_open` is true if the create request has already registered the
@@ -324,7 +324,7 @@ fn leased_entry<F: Fabric + 'static>(
     reply_under_lease(fs, dir, None, whole_file(file, Mode::Shared), reply);
 }
 
-/// Acquires the lease `want`, and replies with a directory entry for its inode.
+/// Acquires the given lease, and replies with a directory entry for the leased inode.
 fn reply_under_lease<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
     dir: Ino,

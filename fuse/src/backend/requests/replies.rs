@@ -21,7 +21,7 @@ impl<T, R: FnOnce(FuseResult<T>) + Send + 'static> ReplyFn<T> for R {}
 
 /// The reply to a read. The backend supplies the buffer, so that the data need not be copied again.
 pub(crate) trait ReadReply: Send + 'static {
-    /// Calls `fill` with a buffer of `len` bytes, and replies with the data that it read.
+    /// Sends the reply. The callback `fill` receives a buffer of `len` bytes and produces the data to send.
     fn fill(self, len: usize, fill: impl FnOnce(&mut [u8]) -> FuseResult<ReadData>);
 }
 
@@ -190,9 +190,11 @@ pub(super) fn lock_result(answer: Result<LockOutcome, Error>) -> FuseResult<()> 
     }
 }
 
-/// Replies with a directory listing. If `leased` is given, it lists the files whose attributes the mount has
-/// leased, and the reply stops before the first regular file that is not among them. The first entry is
-/// always included.
+/// Replies with a directory listing.
+///
+/// `leased` optionally lists the files for which the mount holds a lease on the attributes. The reply then
+/// ends just before the first regular file without such a lease. As an exception, the first entry is always
+/// included, because an empty reply would mean the end of the directory.
 pub(super) fn listing<F: Fabric, L: DirReply>(
     fs: &Fs<F>,
     mut reply: L,
@@ -205,8 +207,9 @@ pub(super) fn listing<F: Fabric, L: DirReply>(
     let result = fs.list(dir, after, L::IS_PLUS, |entry| {
         let file = L::IS_PLUS && entry.attr.kind == FileKind::File;
         if file {
-            // It does not matter here whether the kernel accepts the size, because a program that uses the
-            // size requests the attributes again.
+            // Record the size that is reported to the kernel. The kernel may not update its cached size from
+            // this reply. That is harmless here, because a program that uses the size requests the attributes
+            // again.
             fs.kernel_inodes.note_size(entry.attr.ino, entry.attr.size);
         }
         if file && !first && leased.as_ref().is_some_and(|leased| !leased.contains(&entry.attr.ino)) {

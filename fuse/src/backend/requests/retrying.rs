@@ -33,8 +33,10 @@ pub(super) fn name_leases<F: Fabric + 'static>(
     move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| fs.with_name_leases(dirs, names, run)
 }
 
-/// Sends the reply to a request by calling `answer`. If `result` says that the mount was fenced, sends
-/// nothing and returns `reply`, so that the caller can retry the request.
+/// Replies to a request, unless it failed because the mount was fenced.
+///
+/// Normally this passes `reply` and `result` to the callback `answer`, and returns `None`. After a fence, it
+/// returns the unused `reply`, so that the caller can retry the request.
 pub(super) fn unless_fenced<T, R>(
     result: Result<T>,
     reply: R,

@@ -1,6 +1,8 @@
-//! A last-resort timeout for requests. An append to the metadata log on a hung disk cannot be interrupted,
-//! and so outlasts every other timeout. A separate thread fails such a request with `ETIMEDOUT`, so that the
-//! program can continue. The kernel ignores the blocked thread's later reply.
+//! A last-resort timeout for requests.
+//!
+//! A thread that appends to the metadata log on a hung disk cannot be interrupted, so no other timeout can
+//! end its request. A separate thread replies to such a request with `ETIMEDOUT`, which lets the program
+//! continue. If the blocked thread replies later, the kernel ignores that reply.
 
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
@@ -20,7 +22,7 @@ type RunningRequests = Mutex<Vec<(u64, Instant)>>;
 /// Times out the hung requests of one mount.
 pub(super) struct RequestTimeouts(Arc<RunningRequests>);
 
-/// Keeps a request under the timeout until this guard is dropped.
+/// A request's running timeout. Dropping this guard cancels the timeout.
 pub(super) struct TimeoutGuard(Arc<RunningRequests>, u64);
 
 impl RequestTimeouts {

@@ -12,8 +12,8 @@ const NAMES: usize = 2;
 const THREADS: usize = 4;
 const STEP: Duration = Duration::from_millis(10);
 const STEPS: u32 = 6000;
-/// The time limit for one simulated call. It allows for every thread ahead of the call to stall and to wait
-/// for a TTL to expire.
+/// The time limit for one simulated call. It covers the worst case, in which every thread queued before the
+/// call stalls and also waits for a TTL to expire.
 const DEADLINE: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,8 +53,8 @@ enum WalkStep {
     Getattr(u32),
     Attr(u32, u32, bool, Vec<UnleasedName>),
     Name,
-    /// A pending LOOKUP, with the ID of the dentry that it revalidates. Without a dentry, the thread holds
-    /// the directory's lock in shared mode.
+    /// A pending LOOKUP. If it revalidates a cached dentry, the value is that dentry's ID. Otherwise the
+    /// value is `None`, and the thread holds the directory's lock in shared mode.
     Lookup(Option<u32>),
     Entry(Option<u32>, Ino, bool),
     Lock,

@@ -19,11 +19,12 @@ const IOVECS_AT: usize = 320;
 /// Number of `iovec`s per entry: one for the headers and one for the payload.
 pub(super) const IOVECS: u32 = 2;
 const PAGE_BYTES: usize = 4096;
-/// Offset of the payload, in the middle of the page after the headers.
+/// The offset of the payload buffer in an entry's memory. The headers occupy the first page, and the payload
+/// starts in the middle of the second page.
 ///
-/// A CPU copies at half speed if the destination is slightly above the source, modulo the page size.
-/// Application buffers start at or just after a page boundary, so a mid-page payload avoids this in both
-/// directions.
+/// This placement keeps copies fast. A CPU copies at half speed if the destination's offset within its page
+/// is slightly higher than the source's. Application buffers start at or just after a page boundary, so they
+/// are about half a page away from the payload, for both reads and writes.
 const PAYLOAD_AT: usize = PAGE_BYTES + PAGE_BYTES / 2;
 
 /// The header and payload buffers of one io_uring queue entry. They hold a request first, and are then reused

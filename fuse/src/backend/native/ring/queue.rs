@@ -12,18 +12,19 @@ use super::reply::{Mailbox, ReplySlot};
 use super::submission::{self, QueueUring, RingEvent, RingWait};
 use super::{RingConfig, RingHandler};
 
-/// The number of entries to keep free while any request is parked (waiting for a later reply). A parked
-/// request may depend on new requests, which need free entries to arrive. For example, it may wait for a
-/// lease recall, which in turn waits for the kernel's write-back requests.
+/// The number of queue entries to keep free while any request is waiting for a delayed reply.
+///
+/// Each new request needs a free entry, and the delayed reply may depend on new requests. For example, the
+/// reply may wait for a lease recall, which cannot finish until the kernel's write-back requests arrive.
 const FREE_ENTRIES_MIN: usize = 16;
 /// The number of entries reserved for requests that are answered immediately. They let a queue at its maximum
 /// size keep serving while all other entries hold waiting requests.
 const RESERVE: usize = 2;
-/// Limits the search in [`RingQueue::nudge`], which needs a cached file to trigger a dummy request. It tries
-/// the inodes of at most this many unanswered requests.
+/// The maximum number of unanswered requests that [`RingQueue::nudge`] examines in its search for a file that
+/// the kernel has cached. It needs such a file to trigger a dummy request.
 const TRIES: usize = 8;
-/// An idle queue releases the memory of a payload buffer only if more than this many bytes of the buffer were
-/// used.
+/// The threshold for releasing a payload buffer's memory when the queue is idle. A buffer keeps its memory if
+/// no more than this many bytes were used.
 const TOUCHED_BYTES: usize = 64 << 10;
 /// How long a queue must be idle before it releases the memory of the entries that it added under load.
 const IDLE: Duration = Duration::from_secs(1);
@@ -37,11 +38,14 @@ pub(super) struct RingQueue<H> {
     entries: Vec<QueueEntry>,
     /// Number of entries that the kernel holds for new requests.
     free: usize,
-    /// Number of free entries for which the kernel has looked for a waiting request and found none. If this
-    /// is nonzero, no request is waiting in the kernel. The kernel looks when an entry's reply is submitted,
-    /// but not when a new entry is registered.
+    /// The number of free entries that were returned to the kernel with a reply.
+    ///
+    /// On each reply, the kernel refills the entry if a request is waiting. A nonzero count therefore proves
+    /// that no request is waiting. Entries added to a running queue prove nothing and are not counted,
+    /// because the kernel does not check for waiting requests when an entry is registered.
     fetching: usize,
-    /// Number of dummy requests triggered by [`Self::nudge`]. `nudged` is set until the next request arrives.
+    /// The number of dummy requests that [`Self::nudge`] has triggered. The flag `nudged` is true from each
+    /// trigger until the next request arrives.
     nudges: u64,
     nudged: bool,
     /// A regular file that was recently read or written. [`Self::nudge`] needs a cached file to trigger a
@@ -51,7 +55,8 @@ pub(super) struct RingQueue<H> {
     parked: usize,
     /// The current limit on entries, which is lowered if adding an entry fails.
     entries_max: usize,
-    /// Number of additional entries whose payload memory should be released when the queue is idle.
+    /// The number of entries that have payload memory to release once the queue is idle. Only entries added
+    /// under load are counted.
     touched: usize,
     // Scratch vectors, which are reused to avoid allocations.
     events: Vec<RingEvent>,
@@ -127,14 +132,15 @@ impl<H: RingHandler> RingQueue<H> {
     pub(super) fn register(&mut self, device: Arc<OwnedFd>) -> io::Result<()> {
         self.submission.open(&device, self.mailbox.wake_fd())?;
         self.device = Some(device);
-        // No request can be waiting in the kernel before the first entry is registered, so this entry counts
-        // as having checked for one.
+        // A nonzero `fetching` count means that no request is waiting in the kernel. That is always true when
+        // the first entry is registered, so count this entry.
         self.entries[0].fetching = true;
         self.fetching += 1;
         self.register_entry(0)?;
         self.submission.submit()?;
-        // Look for an error among the completions, because the kernel rejects a registration immediately. A
-        // successful completion is a request, which can arrive already if all other queues are registered.
+        // Check whether the kernel rejected the registration, which it reports immediately as a failed
+        // completion. There may also be a successful completion. That is a first request, which can arrive as
+        // soon as all queues are registered.
         self.submission.events(&mut self.events)?;
         let refused = self.events.iter().find_map(|event| match event {
             RingEvent::Entry { result, .. } if *result < 0 => Some(-result),
@@ -200,8 +206,10 @@ impl<H: RingHandler> RingQueue<H> {
                 self.on_completion(index, result)?;
             }
         }
-        // Keep the empty vector for reuse. The loop may have caused new completions by filling the submission
-        // queue, which forces a submit. They are collected after the next `io_uring_enter`.
+        // Keep the empty vector for reuse.
+        //
+        // New completions may already exist, because the loop above submits early if the submission queue
+        // fills up. They are collected after the next `io_uring_enter`.
         self.events = events;
         Ok(())
     }
@@ -309,10 +317,11 @@ impl<H: RingHandler> RingQueue<H> {
         Ok(())
     }
 
-    /// Makes the kernel deliver the requests that it is holding back, when this queue has no reply to send.
+    /// Makes the kernel deliver requests that had to wait because no entry was free.
     ///
-    /// The kernel delivers such a request only when it receives a reply, and not when a new entry is
-    /// registered. This function therefore triggers a dummy request, whose reply restarts the delivery.
+    /// Adding entries is not enough: the kernel delivers a waiting request only when it receives a reply. If
+    /// the queue has no reply to send, this function triggers a dummy request. The reply to the dummy request
+    /// restarts the delivery.
     fn nudge(&mut self) -> io::Result<()> {
         let Some(device) =
             self.device.as_ref().filter(|_| self.fetching == 0 && self.free > 0 && !self.nudged)
@@ -324,8 +333,8 @@ impl<H: RingHandler> RingQueue<H> {
         self.nudges += 1;
         self.nudged = true;
         // The dummy request must name a file that the kernel has cached. Prefer the file of an unanswered
-        // request. That request holds the file open, which matters because this thread must not drop the last
-        // reference to an inode.
+        // request, because that request keeps the file open. With any other file, this thread might drop the
+        // kernel's last reference to the inode, which it must avoid.
         let parked =
             self.entries.iter().filter(|entry| entry.owner == EntryOwner::Process).map(|entry| entry.node);
         let mut nodes = parked.take(TRIES).chain(self.file);

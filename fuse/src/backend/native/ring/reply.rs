@@ -24,7 +24,7 @@ const PARKED: u8 = 1;
 /// after the handler returns.
 const ANSWERED: u8 = 2;
 
-/// One entry of a queue, and its answer.
+/// The buffers of one io_uring queue entry, together with the reply to the entry's current request.
 #[derive(Debug)]
 pub(super) struct ReplySlot {
     index: u32,
@@ -114,9 +114,10 @@ pub(in super::super) struct RingReply {
 }
 
 impl RingReply {
-    /// Whether the request may be parked, that is, answered after its handler has returned. If not,
-    /// [`RingHandler::handle`](super::RingHandler::handle) must reply before it returns. The queue is then
-    /// almost out of entries, and parking another request could deadlock it.
+    /// Whether the reply may be sent after [`RingHandler::handle`](super::RingHandler::handle) has returned.
+    ///
+    /// This is false when the queue is almost out of entries, because one more delayed reply could deadlock
+    /// the queue. The handler must then reply before it returns.
     pub(in super::super) fn may_park(&self) -> bool {
         self.may_park
     }
@@ -171,8 +172,8 @@ impl RingReply {
             };
         }
         #[expect(unsafe_code, reason = "writes into memory that is shared with the kernel")]
-        // SAFETY: This process owns the entry until this reply, the only one for the request, is consumed.
-        // The payload buffer is not borrowed, because the request has no payload.
+        // SAFETY: This process owns the entry until `self` is consumed, and `self` is the request's only
+        // reply handle. The payload buffer is not borrowed, because the request has no payload.
         let filled = unsafe { slot.buffers.with_payload(len, fill) };
         self.complete(|answer| {
             answer.kind = match filled {
@@ -202,14 +203,14 @@ impl fmt::Debug for RingReply {
     }
 }
 
-/// Tells an io_uring queue's thread which requests other threads have answered. It holds at most one item per
-/// queue entry.
+/// A list through which other threads tell an io_uring queue's thread that replies are ready. Each queue
+/// entry appears in the list at most once.
 #[derive(Debug)]
 pub(super) struct Mailbox {
     answered: Mutex<Vec<u32>>,
     /// Whether anything was posted since the queue's thread last checked.
     any: AtomicBool,
-    /// The queue's thread waits for the kernel, or is about to.
+    /// Whether the queue's thread is sleeping in `io_uring_enter`, or is about to.
     asleep: AtomicBool,
     ended: AtomicBool,
     wake_fd: OwnedFd,
@@ -257,8 +258,8 @@ impl Mailbox {
     /// Announces that the queue's thread is about to sleep. Returns false if a reply or a shutdown is
     /// pending, in which case the thread must stay awake.
     pub(super) fn sleep(&self) -> bool {
-        // Store before loading, so that either this thread sees a concurrent post or the poster sees
-        // `asleep`.
+        // Set `asleep` before checking for posted replies, so that no wake-up is lost. If another thread
+        // posts a reply concurrently, either this thread sees the reply or the other thread sees `asleep`.
         self.asleep.store(true, Ordering::SeqCst);
         !self.any.load(Ordering::SeqCst)
     }
@@ -267,7 +268,7 @@ impl Mailbox {
         self.asleep.store(false, Ordering::SeqCst);
     }
 
-    /// Swaps `empty` with the indices of the entries answered so far.
+    /// Moves the indices of the answered entries into the given vector, which must be empty.
     pub(super) fn take(&self, empty: &mut Vec<u32>) {
         if self.any.swap(false, Ordering::SeqCst) {
             mem::swap(&mut *lock(&self.answered), empty);

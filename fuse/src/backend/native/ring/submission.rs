@@ -14,7 +14,8 @@ use crate::backend::protocol::ring::{COMMAND_BYTES, COMMIT_AND_FETCH, REGISTER, 
 
 /// The size of the submission queue. A full queue is submitted early.
 const SUBMISSIONS: u32 = 64;
-/// The `user_data` of the poll on the wake-up eventfd. Entries use their index as `user_data`.
+/// The `user_data` tag that identifies completions of the poll on the wake-up eventfd. Completions for a
+/// queue entry are tagged with the entry's index instead.
 const WAKE: u64 = u64::MAX;
 /// The `user_data` of the deliberately invalid registration that makes the kernel fall back to /dev/fuse.
 const INVALID_REGISTRATION: u64 = u64::MAX - 1;
@@ -49,7 +50,8 @@ pub(super) struct QueueUring {
 }
 
 impl QueueUring {
-    /// Creates the ring for queue number `queue`, sized for up to `entries` entries.
+    /// Creates the io_uring for one FUSE queue. `queue` is the queue's number, and `entries` is the most
+    /// entries that it can have.
     ///
     /// # Errors
     /// ENOSYS, EPERM or ENOMEM if the kernel cannot create a ring.
@@ -129,9 +131,9 @@ impl QueueUring {
             self.submit()?;
         }
         #[expect(unsafe_code, reason = "memory that an SQE refers to must stay valid")]
-        // SAFETY: All SQEs are built in this file. A poll refers to no memory. A command refers to an entry's
-        // memory, which the kernel accesses only during this thread's `io_uring_enter` calls, while the queue
-        // keeps its entries alive.
+        // SAFETY: All SQEs are built in this file, and each is a poll or a FUSE command. A poll refers to no
+        // memory. A command refers to an entry's memory. The kernel accesses that memory only during this
+        // thread's `io_uring_enter` calls, and the queue keeps its entries alive during those calls.
         let pushed = unsafe { self.ring.submission().push(&sqe) };
         pushed.map_err(|_| io::Error::other("the io_uring submission queue accepts no entries"))
     }

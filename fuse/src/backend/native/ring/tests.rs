@@ -73,7 +73,8 @@ fn attributes_have_payloads_both_ways() {
     let mounted = RingMount::ring(SHAPE);
     let path = mounted.path("f1");
     let run = run_on_cpu(processors()[0], move || {
-        // Cover both `owned` and `fill` for a request with a payload, each with a short and a long reply.
+        // Test both reply methods, `RingReply::owned` and `RingReply::fill`, on a request that has a payload.
+        // Each method sends a short and a long reply.
         for (name, len) in
             [("user.owned", 300), ("user.fill", 300), ("user.owned", 60_000), ("user.fill", 60_000)]
         {
@@ -165,7 +166,7 @@ fn parked_requests_do_not_block_others() {
     mounted.end();
 }
 
-/// Replies from another thread race with the queue's thread going to sleep.
+/// No reply may be lost if another thread posts it just as the queue's thread goes to sleep.
 #[test]
 fn cross_thread_replies_are_not_lost() {
     if !uring_available() {

@@ -90,7 +90,7 @@ fn statx_reply_matches_struct_statx() {
     assert_eq!((u64_at(stat, 0x20), u64_at(stat, 0x28), u64_at(stat, 0x30)), (11, 4097, 16));
     let times = [0x40, 0x50, 0x60, 0x70].map(|at| (u64_at(stat, at), u32_at(stat, at + 8)));
     assert_eq!(times, [(u64::MAX, 101), (4, 104), (3, 103), (2, 102)]);
-    // makedev(0x456, 0x12378), as the kernel puts it into 32 bits.
+    // The sample's 32-bit device number must be split into major 0x456 and minor 0x12378.
     assert_eq!((u32_at(stat, 0x80), u32_at(stat, 0x84)), (0x456, 0x12378));
     assert!(stat[0x88..].iter().all(|byte| *byte == 0));
 

@@ -61,7 +61,7 @@ pub(super) struct TestFiles {
 }
 
 pub(super) enum ParkedIo {
-    /// A read, whose reply repeats the page number in every byte.
+    /// A read. Each byte of the reply holds the number of the page that the byte belongs to.
     Read {
         off: u64,
         len: usize,
