@@ -40,7 +40,8 @@ pub fn cpu() -> String {
         (Ok(info), Ok(load)) => (info, load),
         (Err(e), _) | (_, Err(e)) => return e,
     };
-    // Cores that this process may use: a container or taskset may give it fewer than there are.
+    // Count the cores that this process may use. A container or `taskset` may restrict it to some of the
+    // machine's cores.
     let usable = std::thread::available_parallelism().map_or(0, usize::from);
     let cores = info.lines().filter(|line| line.starts_with("processor")).count();
     let load = load.split(' ').take(3).collect::<Vec<_>>().join(" ");
@@ -57,7 +58,8 @@ pub fn names(dir: &str) -> Vec<String> {
     names
 }
 
-/// Returns the name and path of each entry of `dir` that consists of `prefix` and a number, such as `node0`.
+/// Lists the entries of `dir` whose names are `prefix` followed by a number, such as `node0`. Returns each
+/// entry's name and path.
 fn numbered_entries(dir: &str, prefix: &str) -> impl Iterator<Item = (String, PathBuf)> {
     let is_one =
         move |name: &String| name.strip_prefix(prefix).is_some_and(|rest| rest.parse::<u32>().is_ok());
@@ -116,7 +118,8 @@ fn device(dir: &Path) -> io::Result<String> {
     let dev = fs::metadata(dir)?.dev();
     let number = format!("{}:{}", major(dev), minor(dev));
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    // Fields: id, parent, major:minor, root, directory, options, optional ones, `-`, type, source.
+    // Each `mountinfo` line has these fields: ID, parent ID, major:minor, root, mount point, options,
+    // optional fields, `-`, filesystem type and source.
     let source = mounts.lines().find_map(|line| {
         let (mount, filesystem) = line.split_once(" - ")?;
         (mount.split(' ').nth(2)? == number).then(|| filesystem.split(' ').nth(1).map(str::to_owned))?
@@ -153,9 +156,11 @@ pub fn disks(shard_dirs: Vec<ShardDirUsage>) -> String {
     text
 }
 
-/// Renders the `gpus` control file, with one paragraph for each GPU of the workers that `includes_worker`
-/// selects. `usage` is the output of `gpus::usage_text`, whose figures are added to each GPU's paragraph.
-/// GPUs that appear only in `usage` are listed last.
+/// Renders the `gpus` control file, with one paragraph per GPU.
+///
+/// `includes_worker` selects the workers whose GPUs are listed. `usage` holds the current GPU usage, as
+/// formatted by `gpus::usage_text`. These figures are added to each GPU's paragraph. GPUs that appear only in
+/// `usage` are listed last.
 #[must_use]
 pub fn gpus(workers: &Workers, includes_worker: impl Fn(&str) -> bool, usage: &str) -> String {
     let mut text = String::new();

@@ -116,8 +116,9 @@ pub(crate) fn main() -> ExitCode {
     exit_with(run(&args))
 }
 
-/// Replaces `given`, the data directories from the command line, with the list that is stored in the first
-/// data directory. The command line can be outdated, because disks can be added and removed at run time.
+/// Updates the list of data directories. On entry, `given` holds the directories from the command line. They
+/// are replaced with the list that is stored in the first of them. The command line can be outdated, because
+/// disks can be added and removed at run time.
 fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
     // Canonicalize the paths, so that they match the stored list.
     for dir in given.iter_mut().skip(1) {
@@ -126,8 +127,9 @@ fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
     }
     let disks = Disks::load(given).map_err(|e| Error::io("the list of data directories", &e))?;
     *given = disks.dirs();
-    // Skip a disk that is being removed and no longer has its `PRIMARY_LINK` file. Either the disk is already
-    // detached, or the previous daemon cleared it and was killed before it could update the list.
+    // Leave out disks whose removal is nearly complete. Such a disk is marked for removal in the list, and
+    // its `PRIMARY_LINK` file is gone. Either it is already detached, or the previous daemon emptied it and
+    // was killed before it could update the list.
     given.retain(|dir| disks.find(dir).is_some_and(Disk::is_active) || dir.join(PRIMARY_LINK).exists());
     Ok(())
 }
@@ -151,9 +153,11 @@ fn exit_with(how: Result<()>) -> ExitCode {
     signal_hook::low_level::exit(how.is_err().into())
 }
 
-/// If this formerly standalone node has become part of a cluster, replaces this process with `kos go-on`.
-/// That command takes over the mount that the supervisor has kept alive, and connects the mount to the
-/// cluster's leader. Returns `Ok` if the node is still standalone.
+/// Switches to cluster mode if this standalone node has since become part of a cluster. Returns `Ok` if the
+/// node is still standalone.
+///
+/// The switch replaces this process with `kos go-on`. That command takes over the mount, which the supervisor
+/// has kept alive, and connects it to the cluster's leader.
 fn exec_cluster_mount(args: &Args) -> Result<()> {
     let Some(state) = args.state.first() else { return Ok(()) };
     if !state.join(cluster_files::JOINED).exists() && !MemberList::load(state)?.spans_machines() {

@@ -33,15 +33,16 @@ use crate::storage::shards;
 
 /// The directory in which the restored metadata is built before it is renamed into place.
 pub(crate) const DRAFT: &str = "meta.of-backup";
-/// Keys that a restore deletes, because they describe the database from which the backup was taken. `h` holds
-/// that database's replication history, and `l` records which node's shards it indexes.
+/// Database keys that a restore deletes, because they apply only to the machine on which the backup was
+/// taken. The key `h` holds the replication history. The key `l` records which node the shard index belongs
+/// to.
 const REPLICA_LOCAL_KEYS: [&[u8]; 2] = [b"h", b"l"];
-/// A restore advances the ID counters, because shards and programs may still use IDs that were issued after
-/// the backup. How far it advances them depends on the elapsed time, taken as the backup's age plus
-/// `SECS_MIN`, but at most `SECS_MAX` (twelve days).
+/// These constants determine how many IDs a restore skips. IDs issued after the backup must not be issued
+/// again, because shards and programs may still use them.
 ///
-/// For each second, the restore skips 131,072 commit numbers and one batch of stripe IDs (the range that a
-/// leader reserves at a time).
+/// The restore takes the backup's age in seconds, adds `SECS_MIN`, and caps the result at `SECS_MAX` (twelve
+/// days). For each of those seconds, it skips 131,072 commit numbers and one batch of stripe IDs. A batch is
+/// the range of IDs that a leader reserves at a time.
 const SECS_MIN: u64 = 1024;
 const SECS_MAX: u64 = 1 << 20;
 const SECS_PER_START: u64 = 8;
@@ -162,8 +163,8 @@ impl RestoreTarget {
     }
 }
 
-/// Returns the metadata changes that advance the ID counters past all IDs which may have been issued in the
-/// `age` seconds since the backup.
+/// Returns metadata changes that advance the ID counters, so that no ID issued since the backup is issued
+/// again. `age` is the backup's age in seconds.
 fn skip_numbers(tables: &OfflineMetadata, age: u64) -> Result<Changes> {
     let secs = age.saturating_add(SECS_MIN).min(SECS_MAX);
     let state = read::state(tables)?;
@@ -234,7 +235,8 @@ fn restore_cluster_files(dir: &Path, files: &[Pair], backup: Backup) -> io::Resu
         let secs = changed.and_then(|changed| changed.duration_since(UNIX_EPOCH).ok());
         secs.is_some_and(|secs| secs.as_secs().cast_signed() > backup.taken)
     };
-    // A former leader stores the cluster files individually instead of as one bundle.
+    // Detect whether this machine was the leader. A follower stores the cluster files in one archive,
+    // `CLUSTER_FILES`. A leader stores them as separate files, whose ages must be checked individually.
     let has_led = dir.join(RAFT_STATE_FILE).exists() && !dir.join(cluster_files::CLUSTER_FILES).exists();
     let has_cluster_files = is_newer(&cluster_files::CLUSTER_FILES)
         || has_led && cluster_files::WATCHED_PATHS.iter().any(is_newer);

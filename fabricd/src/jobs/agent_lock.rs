@@ -1,8 +1,9 @@
-//! A lock file in the data directory that shows whether a job agent on this machine, or any of its tasks, is
-//! still alive.
+//! A lock file in the data directory for each job agent on this machine. The file is locked as long as the
+//! agent or any of its tasks is alive.
 //!
-//! The launcher, the process that starts the agent's tasks, holds the lock until it exits. A restarted daemon
-//! can therefore tell for certain whether tasks may still be running, however long the daemon was down.
+//! The agent starts its tasks through a helper process, the launcher. The launcher keeps the file locked
+//! until it exits. A restarted daemon can therefore tell for certain whether tasks may still be running,
+//! however long the daemon was down.
 
 use std::fs::File;
 use std::io;
@@ -14,7 +15,8 @@ use kos_types::{Error, Result};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
 
-/// How long an agent retries the lock, because a process that merely checks the lock also holds it briefly.
+/// How long an agent keeps trying to acquire its lock file. It must retry because other processes test the
+/// lock by briefly acquiring it.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
 
@@ -35,8 +37,11 @@ fn try_lock(file: &File, how: FlockOperation) -> Result<bool> {
     }
 }
 
-/// Acquires the lock with an inheritable descriptor, so that the next child process and its descendants hold
-/// it until they exit. Returns `None` if another agent with this name holds it.
+/// Locks the lock file of the agent called `name`. Returns `None` if another agent with this name holds the
+/// lock.
+///
+/// The next child process inherits the returned descriptor. The file then stays locked until that child and
+/// its descendants have exited.
 ///
 /// # Errors
 /// `Io`.

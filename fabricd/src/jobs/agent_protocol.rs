@@ -25,17 +25,20 @@ pub const OUTPUT_LOST: &str = "its output may be incomplete";
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// An agent starts stopping its tasks this long before its lease expires.
 pub const LEASE_MARGIN: Duration = Duration::from_millis(500);
-/// The leader drops the connection of a colocated agent that sends nothing for this long.
+/// Idle timeout for an agent on the leader's machine. If the agent sends nothing for this long, the leader
+/// drops the connection.
 const COLOCATED_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long an agent on another machine may run its tasks without renewing its lease.
+/// How long an agent on a machine other than the leader's may run its tasks without renewing its lease.
 ///
-/// The value lets a dead machine's jobs restart elsewhere within ten seconds, even if that machine was the
-/// leader. A failover takes two seconds, and the new leader then waits for one lease period.
+/// The goal is to restart a dead machine's jobs elsewhere within ten seconds, even if the dead machine was
+/// the leader. In that case, electing a new leader takes two seconds. The new leader then waits this long for
+/// the old leases to expire.
 const REMOTE_LEASE: Duration = Duration::from_secs(7);
-/// How long the lease of an agent on the leader's machine outlasts the leader's lease.
+/// Extra lease time for an agent on the leader's machine. The agent's lease ends this long after the leader's
+/// own lease.
 const COLOCATED_GRACE: Duration = Duration::from_secs(4);
-/// The lease of an agent on the leader's machine is the time left on the leader's lease plus
-/// `COLOCATED_GRACE`. This constant caps the first term.
+/// Limits the lease of an agent on the leader's machine. That agent gets a lease of `min(time left on the
+/// leader's lease, LEADER_LEASE_MAX) + COLOCATED_GRACE`.
 const LEADER_LEASE_MAX: Duration = Duration::from_secs(3);
 
 /// Returns how long an agent may send nothing before its connection counts as lost.
@@ -113,8 +116,8 @@ pub struct AgentInfo {
     /// Whether the agent flushes its mount before it reports an exit, and detects lost output itself.
     #[serde(default)]
     pub verifies_output: bool,
-    /// The attempts that are running or whose results are not confirmed yet, each with the time that it has
-    /// spent frozen.
+    /// The attempts that are running, and the finished attempts whose results the leader has not acknowledged
+    /// yet. The duration is how long the attempt has been frozen in total.
     pub running: Vec<(Attempt, Duration)>,
 }
 
@@ -153,7 +156,8 @@ pub struct Serving {
     /// The gateway port through which other agents reach this agent's instances. `None` if it runs no
     /// instance.
     pub gate: Option<u16>,
-    /// The local instances, each with its health and the secret token that the gateway requires for it.
+    /// The service instances that this agent runs. Each entry has the instance's health and a secret token.
+    /// The agent's gateway forwards a connection to the instance only if it presents that token.
     pub copies: Vec<(Attempt, InstanceHealth, String)>,
     /// The service ports on which the agent failed to listen, each with the error.
     pub deaf: Vec<(u16, String)>,
@@ -204,9 +208,11 @@ pub type LeaderMessageResult = kos_rpc::AgentResponse<LeaderMessage>;
 /// A message from the leader to a registered agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaderMessage {
-    /// Accepts the registration, with a lease of this length that counts from the agent's connection attempt.
+    /// Accepts the agent's registration, and carries the length of its first lease. The lease counts from the
+    /// moment when the agent began to connect.
     Welcome(Duration),
-    /// Renews the lease. Carries the timestamp of the agent's request, and the lease's length from that time.
+    /// Renews the agent's lease. The first field echoes the timestamp in the agent's `Renew` request. The
+    /// second field is the length of the lease, counted from that timestamp.
     Renewed(Duration, Duration),
     /// Starts an attempt of a task.
     Start(Box<Task>),
@@ -280,10 +286,12 @@ mod tests {
     #[test]
     fn no_lease_outlives_the_wait_of_the_next_leader() {
         for lease_remaining in [1, 500, 3000, 9000].map(Duration::from_millis) {
-            // Remote agent: the next leader may start immediately after the renewal, on any machine.
+            // A remote agent's whole lease must fit within the next leader's wait. That leader may start, on
+            // any machine, immediately after the lease was renewed.
             assert!(lease(true, lease_remaining) <= takeover_wait(true));
-            // Colocated agent: a leader on another machine starts only after `lease_remaining`. A leader on the
-            // same machine checks the agent's lock instead.
+            // An agent on the leader's machine may get a lease that is longer than the wait by
+            // `lease_remaining`, because no other machine can become the leader before then. A new leader on
+            // the same machine checks the agent's lock file instead of waiting.
             assert!(lease(false, lease_remaining) <= lease_remaining + takeover_wait(false));
         }
         assert_eq!([true, false].map(|is_remote| lease(is_remote, Duration::ZERO)), [Duration::ZERO; 2]);

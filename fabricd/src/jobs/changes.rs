@@ -6,7 +6,8 @@ use std::sync::{Mutex, MutexGuard};
 use kos_core::{Changes, keys};
 use kos_types::{JobId, lock};
 
-/// Identifies a job's record or, with a task index, the record of one of its tasks.
+/// Identifies a metadata record. `(job, None)` is the job's own record, and `(job, Some(index))` is the
+/// record of one of its tasks.
 pub(crate) type JobRecordKey = (JobId, Option<u32>);
 
 /// The set of changed job and task records. `None` means that any record may have changed.

@@ -28,8 +28,8 @@ type LookupKey = (String, u32, u32, Vec<u32>);
 #[derive(Clone, Copy, Default)]
 struct CachedBytes {
     actual: u64,
-    /// The cached bytes plus half of the bytes still being prefetched, because a task can read those as they
-    /// arrive.
+    /// The byte count that the scheduler uses for placement: the cached bytes, plus half of the bytes that
+    /// are still being prefetched. The latter count in part because a task can read them as they arrive.
     weighted: u64,
 }
 
@@ -86,8 +86,8 @@ pub(super) struct InputLocator {
     lookups: RefCell<HashMap<LookupKey, Arc<InputPath>>>,
     /// The time of the last prefetch request. Cached byte counts from before that time are stale.
     last_prefetch: Cell<Instant>,
-    /// The prefetches requested since the given time, so that the tasks of one job do not repeat the same
-    /// request.
+    /// Recently requested prefetches, as (job, node) pairs, and the time when this set was last cleared. The
+    /// set keeps the tasks of one job from repeating the same request.
     requested: RefCell<(Instant, HashSet<(JobId, NodeId)>)>,
     observed: RefCell<Option<ObservedPrefetch>>,
 }
@@ -190,8 +190,9 @@ impl InputLocator {
         parts
     }
 
-    /// Returns the scheduler's locality data for `machine`: the input bytes that it caches, and the remaining
-    /// bytes if they would fit.
+    /// Returns two byte counts for the scheduler. `cached` is how much of the job's input the machine already
+    /// caches. `cacheable` is the size of the remaining input, or 0 if that would not fit in the machine's
+    /// cache.
     pub(super) fn locality(&self, data: &JobInputs, machine: NodeId) -> CachedInput {
         let there = data.cached_on(machine).weighted;
         let rest = data.size() - there;
@@ -216,8 +217,8 @@ impl InputLocator {
         copies.min((total / 100 * LOW_WATERMARK).saturating_sub(used + tiers.pinned_reservation()))
     }
 
-    /// Returns the node ID that represents the machine of `node`. All nodes on this machine map to
-    /// `NodeId::FIRST`.
+    /// Maps a node ID to an ID for the node's machine. All nodes on the local machine map to `NodeId::FIRST`.
+    /// Any other node maps to its own ID.
     pub(super) fn machine(&self, node: NodeId) -> NodeId {
         let mut others = self.node.stripes.tiers().nodes.all().iter();
         let is_local = others.any(|other| other.is_local && other.client.node() == node);
@@ -248,9 +249,9 @@ impl InputLocator {
         self.observed.borrow_mut().get_or_insert(observed);
     }
 
-    /// Measures the prefetch that is being observed to estimate the transfer rate. Returns the bytes
-    /// transferred and the milliseconds elapsed since the last sample. Returns `None` if no sample is due, or
-    /// the prefetch is no longer running.
+    /// Samples the progress of one running prefetch, so that the caller can estimate the transfer rate.
+    /// Returns the bytes transferred and the milliseconds elapsed since the last sample. Returns `None` if it
+    /// is too early for a sample, or if the prefetch is no longer running.
     pub(super) fn sample_prefetch(&self) -> Option<(u64, u64)> {
         let mut observed = self.observed.borrow_mut();
         let ObservedPrefetch { files, machine, cached, since } = observed.as_mut()?;
@@ -261,7 +262,8 @@ impl InputLocator {
         let now = self.cached_by_machine(files).get(machine).map_or(0, |part| part.actual);
         let new = now.saturating_sub(*cached);
         (*cached, *since) = (now, Instant::now());
-        // The prefetch is complete or is queued behind others, so this sample would understate the rate.
+        // Discard the sample and stop observing this prefetch. It has finished or is queued behind other
+        // prefetches, so the sample would understate the transfer rate.
         if new == 0 || now >= files.iter().map(|(_, size)| size).sum() {
             *observed = None;
             return None;

@@ -45,7 +45,8 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// UID, and whether the task ran on another machine.
 type Flush = Box<dyn Fn(u32, bool) -> Result<()> + Send>;
 
-/// A callback that returns whether a mount on the given node was fenced within the given time.
+/// A callback that checks whether a mount on the given node was recently fenced (barred from writing). The
+/// duration says how far back to look.
 type WasFenced = Box<dyn Fn(NodeId, Duration) -> bool + Send>;
 
 /// The settings and callbacks with which the job runner starts.
@@ -104,8 +105,8 @@ impl Runner {
                     thread::sleep(PERIOD);
                     PERIOD
                 });
-                // A round examines every active job. Pause for as long as it took, so that a long queue does
-                // not monopolize a core.
+                // After a slow round, sleep for as long as the round took, up to `PERIOD`. Each round
+                // examines every active job, so a long job queue would otherwise keep a core fully busy.
                 if took > SLOW_ROUND {
                     thread::sleep(took.min(PERIOD));
                 }

@@ -59,8 +59,8 @@ impl Ranks {
         self.common(set);
     }
 
-    /// Sets the PyTorch and Slurm variables of one rank. Each rank is presented as a separate node, because
-    /// it sees only its own GPUs.
+    /// Sets the PyTorch and Slurm environment variables for one rank of a distributed job. The variables
+    /// describe each rank as running on a node of its own, because a rank sees only its own GPUs.
     pub(super) fn variables(&self, job: &Job, rank: u32, mut set: impl FnMut(&str, String)) {
         let count = self.members.len();
         let mut all = |names: &[&str], value: &dyn ToString| {

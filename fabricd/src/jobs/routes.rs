@@ -1,4 +1,5 @@
-//! Sends the routes to service instances to the agents, when the routes change or an agent connects.
+//! Distributes the service routing table, which tells agents how to reach each service instance. The table is
+//! sent when it changes and when an agent connects.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -6,8 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use super::agent_protocol::{RouteState, Routes};
 use super::workers::Worker;
 
-/// The routes that were last published, with addresses as seen from this machine, and the workers that
-/// received them.
+/// The service routing table that was sent last, and the workers that received it. Its addresses are those
+/// through which this machine reaches the instances.
 #[derive(Default)]
 pub(super) struct PublishedRoutes {
     routes: Routes,
@@ -26,8 +27,8 @@ pub(super) fn gateway_addr(worker: &Worker, port: u16) -> SocketAddr {
 }
 
 impl PublishedRoutes {
-    /// Sends `routes` to each worker that does not have them. A new worker receives even an empty list,
-    /// because it may still have routes from an earlier leader.
+    /// Sends the routing table to all workers if it has changed, and otherwise only to newly connected
+    /// workers. Even an empty table is sent, because a worker may still have routes from an earlier leader.
     pub(super) fn publish(&mut self, routes: Routes, workers: &[Worker]) {
         let is_new = routes != self.routes;
         for worker in workers.iter().filter(|worker| is_new || !self.workers.contains(&worker.id)) {

@@ -22,9 +22,11 @@ use crate::committer::NodeState;
 use crate::jobs::agent_protocol::{EXIT_LOST, OUTPUT_LOST, idle_timeout, takeover_wait};
 use crate::jobs::workers::{Worker, WorkerEvent, Workers};
 
-/// The longest time for which a mount buffers a write before committing it. If a mount was fenced (barred
-/// from writing) within this time before a task ended, the task's output may be lost. The runner checks this
-/// only for agents of release 0.1.0, which do not verify their output.
+/// The longest time for which a mount buffers a write before committing it.
+///
+/// When a task ends, the runner looks back this far to see whether the task's mount was fenced (barred from
+/// writing). If so, some output may be lost. Only agents of release 0.1.0 need this check, because newer
+/// agents detect lost output themselves.
 const WRITE_BUFFER_AGE_MAX: Duration = Duration::from_secs(15);
 
 /// The exit status of a task that could not be started, following the shell convention.
@@ -36,8 +38,8 @@ const SHUTDOWN_POLL: Duration = Duration::from_millis(5);
 /// If the wall clock gets this far ahead of the runner's monotonic clock, the runner treats the difference as
 /// a clock jump.
 const DRIFT_MS: u64 = 1000;
-/// Limits the queued tasks of one job that are passed to the scheduler. The limit is the number of cores in
-/// the cluster plus this value.
+/// In each round, the scheduler sees at most `cores + QUEUE_LOOKAHEAD` queued tasks of each job, where
+/// `cores` is the number of cores in the cluster.
 const QUEUE_LOOKAHEAD: usize = 8;
 
 /// Identifies a task by its job and its index.
@@ -55,10 +57,11 @@ struct DisconnectedAttempt {
     run: ActiveAttempt,
     worker: String,
     since: Instant,
-    /// When the worker's lease has expired and the attempt counts as lost. Used only if the worker has no
-    /// lock file on this machine.
+    /// The time at which the worker's lease expires. After that, the attempt counts as lost. If the worker
+    /// has a lock file on this machine, the runner checks that lock instead of this deadline.
     until: Instant,
-    /// True if an earlier leader started the attempt. Only its worker then knows how long it was frozen.
+    /// True if an earlier leader started the attempt. In that case this leader does not know how long the
+    /// attempt has been frozen; only the worker does.
     is_inherited: bool,
 }
 
@@ -83,8 +86,8 @@ pub(super) struct RunnerState {
     /// The results that still have to be recorded in the metadata, oldest first.
     outcomes: VecDeque<AttemptOutcome>,
     began: Instant,
-    /// The wall-clock time of `began`, in milliseconds since 1970. The runner adds monotonic time to it, so
-    /// its clock never goes backwards.
+    /// The same moment as `began`, but as wall-clock time in milliseconds since 1970. The runner computes the
+    /// current time as this value plus the time elapsed since `began`, so its clock never goes backwards.
     began_ms: u64,
 }
 
@@ -148,7 +151,8 @@ impl RunnerState {
         }
     }
 
-    /// Wait until jobs or workers have changed since `seen`, at most `max`.
+    /// Waits for a change to the jobs or workers, with `max` as the timeout. `seen` is the value of the
+    /// change counter that the caller saw last. Returns the counter's current value.
     pub(super) fn wait(&self, seen: u64, max: Duration) -> u64 {
         self.node.jobs_changed.wait(seen, max)
     }
@@ -196,8 +200,8 @@ impl RunnerState {
         .inspect_err(|_| self.node.changed_jobs.mark_all())
     }
 
-    /// Reconciles a newly connected worker's attempts: adopts the attempts that are still assigned to it, and
-    /// kills the rest.
+    /// Handles the attempts that a newly connected worker reports as running. If an attempt is still assigned
+    /// to that worker, the runner tracks it again. All other reported attempts are killed.
     fn on_worker_joined(&mut self, worker_id: u64, running: &[(Attempt, Duration)]) {
         let Some(worker) = self.workers().get(worker_id) else { return };
         let name = &worker.info.name;
@@ -221,16 +225,19 @@ impl RunnerState {
                 stop(&worker, attempt, AttemptCommand::Force);
             }
         }
-        // If the agent is on this machine, mark the attempts that it did not report as lost. It holds the
-        // agent lock file, which proves that the tasks of any earlier agent with this name have ended. On
-        // another machine, such tasks may still be stopping.
+        // Some attempts may be assigned to this agent but missing from its report. If the agent is on this
+        // machine, mark them as lost now. The agent could acquire its lock file only after all tasks of its
+        // predecessor had ended. A remote agent gives no such proof, so its old tasks may still be stopping.
         if !worker.is_remote {
             self.mark_lost(|run| run.worker == *name);
         }
     }
 
-    /// Marks the attempts of disconnected workers as lost once the worker's lock is free or its lease has
-    /// expired. Returns when to poll again, if any lock is still held.
+    /// Marks the attempts of a disconnected worker as lost once they can no longer be running. If the worker
+    /// has a lock file on this machine, that is when the file is unlocked. Otherwise it is when the worker's
+    /// lease expires.
+    ///
+    /// If any of those files is still locked, returns the time at which to check again.
     fn expire_disconnected(&mut self) -> Option<u64> {
         let now = Instant::now();
         let workers: BTreeSet<String> = self.disconnected.values().map(|run| run.worker.clone()).collect();
@@ -352,7 +359,8 @@ impl RunnerState {
                     AttemptCommand::Freeze
                 }
                 AttemptAction::Resume => {
-                    // The attempt stays frozen until the scheduler has capacity to thaw it.
+                    // Only clear the pause flag. The scheduler thaws the attempt later, when there is
+                    // capacity for it.
                     run.paused = false;
                     continue;
                 }
@@ -426,8 +434,9 @@ impl RunnerState {
                     continue;
                 }
                 if run.paused || run.terminate_sent_ms.is_some() {
-                    // A paused or terminating task is not scheduled, but its resources stay reserved. A
-                    // paused task releases only its cores.
+                    // Leave a paused or terminating task out of scheduling, and subtract its resources from
+                    // the worker's capacity instead. A paused task keeps its memory and GPUs, but its cores
+                    // are free for other tasks.
                     let (mut need, capacity) = (entry.request.need, &mut nodes[node].capacity);
                     need.cpus = if run.paused { 0 } else { need.cpus };
                     capacity.mem_bytes = capacity.mem_bytes.saturating_sub(need.mem_bytes);
@@ -513,8 +522,8 @@ impl RunnerState {
         if started.is_empty() {
             return logged;
         }
-        // Sync the start records before running anything, so that a power cut cannot erase the record of an
-        // attempt that had side effects.
+        // Make the records of these starts durable before launching the attempts. Otherwise an attempt could
+        // run and have side effects, and a power cut could then erase the record that it ever started.
         let synced = self.node.sync();
         for (job, index, worker) in &started {
             let attempt = Attempt { job: job.id.0, task: *index, number: job.attempt };
@@ -561,7 +570,7 @@ impl RunnerState {
         held_back
     }
 
-    /// Freezes an attempt in favour of other tasks if `freezes` is set, and otherwise thaws it.
+    /// Freezes an attempt so that other tasks can run. If `freezes` is false, thaws the attempt instead.
     fn freeze_or_thaw(&mut self, id: TaskKey, freezes: bool, now_ms: u64) {
         let Some(assigned) = self.runs.get_mut(&id) else { return };
         assigned.run.set_frozen(freezes, now_ms);
@@ -589,8 +598,8 @@ impl RunnerState {
         let (Some(worker), Some(entry)) = (self.workers().get(worker), self.active.jobs.get(&id)) else {
             return Ok(None);
         };
-        // Tasks must make their first start in index order. If the scheduler chose a later task, start the
-        // job's next unstarted task instead.
+        // A job's tasks must start in index order, except for retries. If the scheduler's choice would skip a
+        // task that has never run, start that task instead.
         let index = index.min(entry.job.tasks.started);
         let run = run((id, index), self.now_ms(), entry);
         let (inputs, node) = (self.inputs.resolve(&entry.job, &entry.spec), worker.node());
@@ -622,7 +631,8 @@ impl RunnerState {
             let ended = Ended { attempt, exit: EXIT_CANNOT_RUN, reason, usage };
             return self.workers().report(worker.id, ExecutorEvent::Ended(ended));
         }
-        // A failure to send the task below is ignored, because a lost worker is reported as a separate event.
+        // Build the task and send it to the worker. A send error is ignored, because the loss of a worker is
+        // reported as a separate event.
         let submitter_env = submitter_env.ok().flatten().unwrap_or_default();
         let target = (&*worker.info, crate::committer::now());
         let ranks = entry.spec.ranks.as_ref().map(|_| {
@@ -637,8 +647,8 @@ impl RunnerState {
     /// Records the pending results of attempts in the metadata. After an error, the remaining results are
     /// retried in the next round.
     fn record_outcomes(&mut self) -> Result<()> {
-        // A recorded result promises that the task's output is stored, so flush first. One flush covers all
-        // attempts of a user.
+        // Flush a task's buffered writes before recording its result, because a recorded result guarantees
+        // that the output is stored. One flush covers all attempts of the same user.
         let mut flushed = BTreeMap::new();
         while let Some(over) = self.outcomes.front().cloned() {
             match over {
@@ -689,8 +699,8 @@ impl RunnerState {
                 Ok(()) if run.terminate_sent_ms.is_some() && run.is_timed_out(self.now_ms()) => {
                     (exit, EndCause::TimeLimit, "its time was over".to_owned())
                 }
-                // The exit status does not matter: a preempted task that saves its state and exits with 0 is
-                // not finished.
+                // Record the attempt as preempted, whatever its exit status. A preempted task may save its
+                // state and exit with 0, although it is not finished.
                 Ok(()) if run.is_preempted => {
                     (exit, EndCause::Preempted, "it was preempted by other jobs".to_owned())
                 }

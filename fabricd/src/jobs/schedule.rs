@@ -116,8 +116,8 @@ impl Schedule {
         round
     }
 
-    /// Whether a task of `job` would have started in the last round if the tasks in `without` had not
-    /// existed.
+    /// Simulates the last scheduling round with some tasks removed, and returns whether a task of this job
+    /// would then have started. `without` lists the tasks to remove.
     pub(super) fn would_start(&self, job: JobId, without: &[(JobId, u32)]) -> bool {
         let mut items = self.items();
         items.retain(|item| !without.contains(&(item.request.job, item.index)));
@@ -127,7 +127,8 @@ impl Schedule {
         starts.any(|decision| items[decision.item].request.job == job)
     }
 
-    /// Advances the scheduler's clock by a jump of `ms`, without counting that time as usage.
+    /// Moves the scheduler's clock forward by `ms` milliseconds after a clock jump. The skipped time does not
+    /// count as resource usage.
     pub(super) const fn skip(&mut self, ms: u64) {
         self.now_ms += ms;
         self.memory.skip(ms);
@@ -192,8 +193,8 @@ impl Schedule {
         sched::why(&self.policy, &self.memory, self.now_ms, &items, &self.nodes, items.len() - 1)
     }
 
-    /// Returns the category and the text of the reason for each job that was waiting in the last round,
-    /// sorted by job ID.
+    /// Explains why each waiting job of the last round could not run. Returns (job ID, category of the
+    /// reason, message), sorted by job ID.
     pub(crate) fn reasons_of_jobs(&self) -> Vec<(JobId, &'static str, String)> {
         let waiting = self.tasks.iter().filter(|task| !matches!(task.state, SchedState::Running { .. }));
         let jobs: BTreeSet<_> =
@@ -231,7 +232,8 @@ impl Schedule {
         last.max(self.retries.keys().next_back().copied()).unwrap_or(JobId(0))
     }
 
-    /// Returns the waiting jobs in scheduling order. Each has its name and its reason for waiting, separated by a tab.
+    /// Returns the waiting jobs in scheduling order. Each job's string holds its name, a tab, and the reason
+    /// why it is waiting.
     pub(crate) fn queue(&self) -> Vec<(JobId, String)> {
         let mut last = None::<JobId>;
         let waits = |task: &ScheduledTask| !matches!(task.state, SchedState::Running { .. });

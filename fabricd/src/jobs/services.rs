@@ -23,7 +23,8 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a draining instance may keep its open connections before it is stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a new instance waits for free resources before old instances are drained to free some.
+/// During a rolling update, how long an instance of the new version waits for free resources. After that,
+/// instances of the old version are drained to make room.
 const CAPACITY_WAIT: Duration = Duration::from_secs(3);
 
 /// An attempt of a service, as the runner knows it.
@@ -57,8 +58,8 @@ pub(super) enum InstanceStopReason {
 
 /// The state of one service instance that persists between scheduling rounds.
 struct InstanceState {
-    /// The health that the agent has reported, unchanged from `since` on. `None` if it is unknown or the
-    /// instance is frozen.
+    /// The instance's health as its agent last reported it, or `None` if the health is unknown or the
+    /// instance is frozen. `since` is when this value last changed.
     health: Option<InstanceHealth>,
     since: Instant,
     draining_since: Option<Instant>,
@@ -70,10 +71,10 @@ struct RollingUpdate {
     /// The minimum number of old instances that must stay stopped, because the new version needs their
     /// resources.
     displaced: usize,
-    /// The number of healthy new instances at the time when old instances were last drained to free
-    /// resources.
+    /// How many instances of the new version were healthy when old instances were last drained to make room.
+    /// No more are drained for that purpose until the healthy count exceeds this value.
     healthy_at_last_drain: Option<usize>,
-    /// Since when the next new instance has been waiting for resources.
+    /// When the next instance of the new version began to wait for resources.
     since: Instant,
 }
 
@@ -86,7 +87,8 @@ pub(super) struct ServiceManager {
     published: PublishedRoutes,
 }
 
-/// The versions of one service, oldest first: the jobs that share its port, each with its instances.
+/// The versions of one service, oldest first, each with its instances. Each version is a separate job, and
+/// all of them use the same service port.
 type ServiceVersions<'a> = Vec<(&'a ActiveJob, Vec<Instance>)>;
 
 /// Returns an instance's health and route according to its agent's last report, or `None` without a report.
@@ -205,9 +207,11 @@ impl ServiceManager {
         over
     }
 
-    /// Chooses old service instances to stop so that the next instance of the new version, `job`, can start.
-    /// Returns the smallest sufficient set of instances on one worker. Returns nothing unless a lack of
-    /// resources is the only obstacle.
+    /// Chooses old instances of a service to stop, to make room for one more instance of the new version.
+    /// `job` is the new version's job.
+    ///
+    /// Returns the fewest instances on a single worker that free enough resources. Returns an empty list if
+    /// resources are not the problem, or not the only one.
     fn free_capacity<'a>(
         &mut self,
         (job, healthy): (JobId, usize),
@@ -270,7 +274,7 @@ impl ServiceManager {
         }
     }
 
-    /// How many tasks of a job may begin now, if it is a service.
+    /// Returns how many more instances of a service may start now, or `None` if the job is not a service.
     pub(super) fn may_start(&self, job: JobId) -> Option<usize> {
         self.may_start.get(&job).copied()
     }
@@ -280,8 +284,9 @@ impl ServiceManager {
         self.instances.get(&attempt)?.stop_reason
     }
 
-    /// Returns the cause and the reason to record for an attempt's exit. For a service instance, this adds
-    /// what the worker does not know, such as a replacement or a failed health check.
+    /// Returns the cause and the message to record for an attempt's exit. The worker does not know why the
+    /// runner stopped a service instance, so this function fills that in. For example, the instance was
+    /// replaced or failed its health check.
     pub(super) fn why_ended(
         &self,
         attempt: Attempt,
@@ -300,7 +305,8 @@ impl ServiceManager {
                 EndCause::Exited,
                 format!("it did not pass its health check within {} minutes", STARTUP_TIMEOUT.as_secs() / 60),
             ),
-            // A non-empty reason marks the attempt as failed, so the instance is restarted.
+            // A service must keep running, so treat even exit status 0 as a failure. Returning a non-empty
+            // reason marks the attempt as failed, and the instance is then restarted.
             None if stays && exit == 0 && reason.is_empty() => {
                 (EndCause::Exited, "the program exited, but a service must keep running".to_owned())
             }

@@ -10,17 +10,19 @@ use kos_types::{Job, Time};
 
 use crate::jobs::agent_protocol::AgentInfo;
 
-/// A bash wrapper that runs a program and also copies its stdout and stderr to files. Its arguments are the
-/// two files, an optional signal for job steps, whether to truncate each file, whether the files are
-/// optional, and the command.
+/// A bash wrapper that runs a program and copies its stdout and stderr to files. Its arguments are:
 ///
-/// - A file that cannot be created fails the attempt before the program starts, unless it is optional.
-/// - If both files are the same, stderr is merged into stdout, because two pipes would lose the order of
-///   writes.
-/// - Signals are forwarded to the program, except that the signal for steps goes to the processes that `srun`
-///   started.
-/// - If leftover child processes keep the output open, the wrapper waits at most five seconds.
-/// - It runs with `bash -p`, so that the submitter's shell settings affect only the program.
+/// - `$1` and `$2`: the files for stdout and stderr.
+/// - `$3`: a signal to forward to the processes that `srun` started. It may be empty. Other signals are
+///   forwarded to the program.
+/// - `$4` and `$5`: whether to truncate each file.
+/// - `$6`: whether the files are optional. If a required file cannot be created, the attempt fails before the
+///   program starts.
+/// - The remaining arguments: the program's command line.
+///
+/// If both files are the same, stderr is merged into stdout, because two pipes would lose the order of
+/// writes. If leftover child processes keep the output open, the wrapper waits at most five seconds. The
+/// wrapper runs with `bash -p`, so that the submitter's shell settings affect only the program.
 const OUTPUT_WRAPPER: &str = r#"kos_out=$1 kos_err=$2 kos_steps=$3
 mkdir -p -- "$(dirname -- "$kos_out")" "$(dirname -- "$kos_err")"
 prepare() { [ -p "$1" ] || if [ "$2" = true ]; then : > "$1"; else : >> "$1"; fi; }
@@ -48,7 +50,8 @@ exit "$status""#;
 /// The environment variable that defines `srun` as a bash function. Having the mount's `bin/` first in `PATH`
 /// is not enough, because a login shell resets `PATH`.
 const SRUN_FUNCTION: (&str, &str) = ("BASH_FUNC_srun%%", r#"() { "$KOS_MOUNT"/bin/srun "$@"; }"#);
-/// The other Slurm commands that a bash script gets as functions, so that they work without `kos slurm`.
+/// The Slurm commands, besides `srun`, that are defined as bash functions in a job's environment. A bash
+/// script can therefore use them even if nobody has installed them with `kos slurm`.
 const COMMANDS: [&str; 6] = ["sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol"];
 /// The name reported as both the Slurm cluster and its only partition.
 const CLUSTER: &str = "kos";
@@ -165,15 +168,17 @@ pub(super) fn output_wrapper(
     // another task of this job.
     let is_fresh = attempt.number == 1 && spec.slurm.as_ref().is_some_and(|slurm| !slurm.appends);
     let is_alone = spec.array.batches() == 1 || spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
-    // Find out whether tasks share a file by expanding its pattern for a second task. Use the task number
-    // plus ten, because `%b` (the number's last digit) repeats every ten tasks. The job ID differs only in an
-    // array job, where each task has a separate ID.
+    // Check whether several tasks write to the same file: expand the file name pattern for a second task, and
+    // compare the names. The second task's number is higher by ten. This catches `%b`, which expands to the
+    // last digit of the task number. In an array job, the second task also gets a different job ID, because
+    // each array task has its own.
     let (id, task) = (of.id + u64::from(job.reserved_ids), of.task.map(|task| task.wrapping_add(10)));
     let other = PatternValues { id, task, ..of };
     let truncates =
         [output, error].map(|pattern| is_fresh && (is_alone || fill(pattern, &of) != fill(pattern, &other)));
-    // `sbatch` names a default file even in a directory that the sandbox cannot write. The user did not ask for that
-    // file, and the job's `stdout` has the same text.
+    // Let the job run even if its default output file cannot be created. `sbatch` may place that file in a
+    // directory that the sandbox cannot write. The user did not ask for the file, and the job's `stdout` file
+    // has the same text.
     let is_optional = output == error
         && ["slurm-%j.out", "slurm-%A_%a.out"].iter().any(|name| Path::new(output).ends_with(name));
     ["/bin/bash", "-pc", OUTPUT_WRAPPER, "printer"]

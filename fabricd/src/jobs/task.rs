@@ -17,8 +17,10 @@ use crate::jobs::agent_protocol::AgentInfo;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The bash wrapper that starts an actor, a long-running job that answers messages. The wrapper runs in
-/// `work/`, locks the actor's state file, and feeds the program the unanswered messages from `inbox`. Each
-/// line of stdout answers one message, so the line count shows where to resume.
+/// `work/`, locks the actor's state file, and feeds the program the unanswered messages from `inbox`.
+///
+/// The program prints one line for each message. After a restart, the number of output lines therefore tells
+/// the wrapper how many messages to skip.
 const ACTOR_WRAPPER: &str = r#"exec 9>>"$KOS_STATE" || exit 1
 flock -w 60 9 || { echo "actor: another process holds $KOS_STATE" >&2; exit 75; }
 exec "$@" < <(exec tail -s 0.05 -f -n "+$(($(wc -l < ../stdout) + 1))" ../inbox 9>&-)"#;
@@ -41,8 +43,8 @@ pub(super) fn build_task(
     let is_restricted = !(spec.reads.is_empty() && spec.writes.is_empty());
     let work = dir.join("work");
     let user = JobUser::lookup(job.submitter.uid, mount);
-    // A job that lists its `reads` or `writes` can access no other part of the mount, so its home is its work
-    // directory.
+    // A restricted job uses its work directory as its home. Such a job declares paths in `reads` or `writes`,
+    // and cannot access the rest of the mount.
     let (user_home, is_made) = if is_restricted { (work.clone(), false) } else { user.home(mount) };
     // Slurm scripts expect to start in the directory from which they were submitted.
     let submitted = Path::new(OsStr::from_bytes(&job.submitter.cwd));
@@ -65,7 +67,8 @@ pub(super) fn build_task(
         path: path.into(),
         home: user.home(mount).0,
         program_at: spec.command.as_ref().is_some_and(Vec::is_empty).then_some(wrapper.len()),
-        // Only a command starts in the image's working directory. A script starts in `work/`.
+        // A job that specifies `command` starts in the container image's working directory. A job that is a
+        // script starts in `work/`.
         begins_there: spec.command.is_some(),
     });
     let begins_steps = attempt.task > 0 && spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);

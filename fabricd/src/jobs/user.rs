@@ -22,8 +22,8 @@ impl JobUser {
         Self { name, home, uid }
     }
 
-    /// Returns the home directory for the user's jobs, and whether it is the substitute `home/<uid>` rather
-    /// than the user's real home.
+    /// Returns the home directory for the user's jobs. This is the user's real home if that is under the
+    /// mount, and `home/<uid>` in the mount otherwise. The flag is true in the second case.
     pub(super) fn home(&self, mount: &Path) -> (PathBuf, bool) {
         let made = || mount.join("home").join(self.uid.to_string());
         self.home.clone().map_or_else(|| (made(), true), |home| (home, false))

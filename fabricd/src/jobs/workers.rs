@@ -31,8 +31,8 @@ pub(super) const RANKS: &str = "ranks";
 pub(super) const SERVICES: &str = "services";
 /// The maximum number of agents on the daemon's own machine.
 pub const AGENTS_MAX: usize = 32;
-/// The maximum number of connected workers: the colocated agents, plus one per other machine. Each costs a
-/// connection and a thread.
+/// The maximum number of connected workers. It allows for all agents on this machine, plus one agent on every
+/// other machine. Each worker costs a connection and a thread.
 const WORKERS_MAX: usize = AGENTS_MAX + NODES_MAX;
 /// A binary counts as completely installed once it has not been modified for this long.
 const INSTALL_SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -45,7 +45,8 @@ pub(crate) trait WorkerExecutor: Executor {
 
 /// An event for the job runner. The first field of each variant is the worker's ID.
 pub(crate) enum WorkerEvent {
-    /// The worker has connected with these attempts, each with the time that it has spent frozen.
+    /// The worker has connected. The list holds the attempts that it was already running, each with the total
+    /// time for which it has been frozen.
     Joined(u64, Vec<(Attempt, Duration)>),
     /// The worker has reported an event, such as the exit of an attempt.
     Event(u64, ExecutorEvent),
@@ -126,10 +127,11 @@ pub struct Workers {
     table: Mutex<WorkerTable>,
     /// The daemon's primary data directory.
     state: PathBuf,
-    /// The names of the colocated agents, which are listed in the status even while they are down.
+    /// The names of the agents that the daemon starts on its own machine. The status lists them even while
+    /// they are down.
     expected: Vec<String>,
-    /// True if this daemon took over the embedded mount from the previous daemon process. Tasks that were
-    /// already running on that mount can then continue.
+    /// True if this daemon took over the FUSE mount from the previous daemon process. Tasks that were already
+    /// using that mount can then keep running.
     resumes: bool,
     /// Set once the `kos-kernel` binary has been found on this machine.
     has_kernels: AtomicBool,
@@ -142,7 +144,7 @@ impl fmt::Debug for Workers {
 }
 
 impl WorkerTable {
-    /// Whether the worker is drained, by its own name or by the name of its node.
+    /// Whether the drain list contains the worker's name or the name of the worker's node.
     fn is_draining(&self, worker: &Worker) -> bool {
         let node = worker.info.labels.get("node");
         self.drained.contains(&worker.info.name) || node.is_some_and(|node| self.drained.contains(node))
@@ -304,8 +306,8 @@ impl Workers {
         ids.into_iter().zip(nodes).collect()
     }
 
-    /// Whether `kos-kernel` is installed on this machine. The check repeats until the binary is found,
-    /// because a first build may finish `kos-kernel` after the daemon has started.
+    /// Whether `kos-kernel` is installed on this machine. Only a positive result is cached, because the
+    /// binary may still be being built when the daemon first starts.
     fn has_kernels(&self) -> bool {
         let is_there = || {
             let program = std::env::current_exe().ok()?.with_file_name(KERNEL);
@@ -358,7 +360,8 @@ impl Workers {
     /// still alive.
     pub(crate) fn stop_colocated(&self) -> bool {
         let ended: Vec<_> = self.table().connected.extract_if(.., |_, worker| !worker.is_remote).collect();
-        // Dropping a worker sends its exit command, which must happen outside the lock.
+        // Drop the workers only now that the table is unlocked, because dropping a `Worker` sends the exit
+        // command to its agent.
         drop(ended);
         self.expected.iter().any(|name| self.is_alive(name) == Some(true))
     }
@@ -381,14 +384,14 @@ impl Workers {
         })
     }
 
-    /// Whether a worker gets no new attempts.
+    /// Whether the named worker is drained, which means that it is assigned no new attempts.
     #[must_use]
     pub fn is_drained(&self, name: &str) -> bool {
         self.table().drained.contains(name)
     }
 
-    /// Stops assigning new attempts to a worker or, if `drains` is false, resumes. The setting survives
-    /// restarts.
+    /// Drains a worker, so that it is assigned no new attempts. If `drains` is false, returns the worker to
+    /// normal use. The setting survives restarts.
     ///
     /// # Errors
     /// `Io` if the setting cannot be saved.

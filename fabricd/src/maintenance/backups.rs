@@ -36,8 +36,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long shutdown waits for the backup's I/O thread to notice that it was cancelled.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the directory that holds the backups. If `state` is the replica subdirectory of a cluster member,
-/// this is the member's data directory. Otherwise it is `state` itself.
+/// Returns the data directory under which backups are stored. Normally that is `state` itself. On a cluster
+/// member, `state` may be the subdirectory that holds the metadata replica; its parent is then returned.
 fn backup_root(state: &Path) -> &Path {
     state
         .parent()
@@ -196,8 +196,8 @@ fn write(db: &MetadataStore, state: &Path, backup: Backup, token: &Weak<()>) -> 
     })
 }
 
-/// Returns the names and contents of the cluster files that another machine needs, in addition to the
-/// metadata, to restore the cluster from a backup. A standalone node has none.
+/// Returns the names and contents of the cluster configuration files to include in a backup. Another machine
+/// needs them, along with the metadata, to restore the cluster. A standalone node has no such files.
 fn cluster_files_to_back_up(state: &Path) -> Result<Vec<Pair>> {
     if MemberList::load(state)?.members.is_empty() {
         return Ok(Vec::new());
@@ -219,8 +219,8 @@ fn shutdown_error() -> Error {
     Error::new(Kind::TimedOut, "backup: the node is stopping")
 }
 
-/// Runs the disk I/O in `act` on a detached thread, so that a hung disk cannot block shutdown. `act` receives
-/// a weak reference as a cancellation token, and should stop when `Weak::upgrade` fails.
+/// Calls `act`, which does disk I/O, on a detached thread, so that a hung disk cannot block shutdown. `act`
+/// receives a weak reference as a cancellation token, and should stop when `Weak::upgrade` fails.
 fn run_detached<T: Send + 'static>(
     stop: &Stop,
     act: impl FnOnce(&Weak<()>) -> Result<T> + Send + 'static,

@@ -1,8 +1,11 @@
-//! Compaction: rewrites extents into fewer, larger stripes. An extent qualifies if it is small, if most of
-//! its stripe is dead, or if its stripe no longer matches the file's storage policy.
+//! Compaction: rewrites extents into fewer, larger stripes. An extent is rewritten in any of these cases:
 //!
-//! Compaction takes no lease. If a file changes during the rewrite, the commit fails and the next pass tries
-//! again.
+//! - It is small.
+//! - Most of the data in its stripe is no longer referenced.
+//! - Its stripe no longer matches the file's storage policy.
+//!
+//! Compaction takes no lease on the file, so mounts can keep writing. If the file changes during the rewrite,
+//! compaction's commit fails and the next pass tries again.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -31,7 +34,8 @@ const BYTES_PER_SEC: u64 = 64 << 20;
 const BYTES_PER_SEC_MANUAL: u64 = 512 << 20;
 /// Extents smaller than this are merged with adjacent extents.
 const SMALL_BYTES: u64 = 256 << 10;
-/// Maximum number of stripes whose live bytes one pass counts, which bounds its memory.
+/// A compaction pass counts how many bytes of each stripe are still in use. It tracks at most this many
+/// stripes, to limit its memory use.
 const STRIPES_MAX: usize = 256 << 10;
 /// Number of extents that the scan reads between two pauses.
 const EXTENTS_MAX: usize = 1024;
@@ -64,14 +68,17 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 struct ExtentRun {
     extents: Vec<ExtentPut>,
     bytes: u64,
-    /// At least one extent must be rewritten even if it has no neighbour to merge with.
+    /// True if any of these extents must be rewritten for a reason other than being small. The rewrite then
+    /// happens even if there is only one extent.
     due: bool,
 }
 
 impl ExtentRun {
-    /// Adds the file's next extent to the run if the extent is small or must be rewritten (`due`). Any other
-    /// extent ends the run, as does a gap or reaching the maximum stripe size. If a run has ended and is
-    /// worth rewriting, returns its extents.
+    /// Processes the file's next extent. The extent is collected if it is small, or if `due` says that it
+    /// must be rewritten.
+    ///
+    /// The current run of collected extents ends at an extent that is not collected, at a gap, or at the
+    /// maximum stripe size. Returns the run that has just ended, if it is worth rewriting.
     fn add(&mut self, put: ExtentPut, due: bool) -> Option<Vec<ExtentPut>> {
         let joins = self.extents.last().is_none_or(|last| last.off + last.len == put.off)
             && self.bytes + put.len <= STRIPE_BYTES_MAX as u64;
@@ -95,9 +102,9 @@ struct CompactionPass<'a> {
     node: &'a NodeState,
     stop: &'a Stop,
     rate: u64,
-    /// True once this pass has had to write a stripe with the fallback erasure code 2+2, because too few
-    /// nodes accepted shards. The pass then stops rewriting stripes just to change their erasure code, which
-    /// would be wasted work.
+    /// Set when too few nodes accepted shards, so that this pass had to write a stripe with the fallback
+    /// erasure code 2+2. From then on, the pass skips rewrites whose only purpose is to change the erasure
+    /// code. They would be wasted work.
     is_degraded: Cell<bool>,
 }
 
@@ -109,16 +116,17 @@ impl CompactionPass<'_> {
         }
         let mut used = HashMap::new();
         let counted = self.for_each_extent(|_, _, put, stripe| {
-            // A stripe that a single extent covers completely has no dead bytes, so it needs no entry.
+            // Count the used bytes of each stripe. Skip a stripe that a single extent covers completely,
+            // because all of its bytes are in use.
             let whole = put.len == stripe.len && stripe.refs == 1;
             if !whole && (used.len() < STRIPES_MAX || used.contains_key(&put.stripe)) {
                 *used.entry(put.stripe).or_insert(0) += put.len;
             }
             Ok(true)
         })?;
-        // Move inline extents (small writes stored in the metadata) into stripes first. Otherwise they would
-        // separate extents that could be merged. The scan above has also queued the inline extents from
-        // before the last restart.
+        // First move inline extents (small writes stored in the metadata) into stripes. An inline extent
+        // between two other extents would keep them from being merged. This includes inline extents from
+        // before the last restart, because the scan above has queued them again.
         destage(self.node, true);
         // Data in a manual snapshot is not rewritten, because it would then be stored twice. Automatic
         // snapshots are ignored here, because they are deleted when their space is needed.
@@ -137,9 +145,10 @@ impl CompactionPass<'_> {
                     file = self.node.policies.of(&*self.node.db, ino).map(|policy| Some((ino, policy)))?;
                 }
                 let Some((_, policy)) = file else { return Ok(should_continue) };
-                // After the metadata was rolled back, for example by `kos recover`, the discarded metadata
-                // may still reference this stripe. A rewrite would free the stripe, and `kos rescue` could no
-                // longer read it. So rewrite it only if that is urgent.
+                // Leave alone the stripes that predate a metadata rollback, such as `kos recover`. The
+                // discarded metadata may still reference them, and a rewrite would free data that `kos
+                // rescue` needs. The exception is an urgent rewrite, which applies a user's setting or adds
+                // fault tolerance.
                 let is_held = last_shared.is_some_and(|last| put.stripe.batch() <= last)
                     && !is_recoding_urgent(stripe.policy, policy, domains);
                 // Rewriting an extent that a snapshot references would store its data twice.
@@ -156,9 +165,11 @@ impl CompactionPass<'_> {
         Ok(done && self.rewrite_run(file, run.end())?)
     }
 
-    /// Whether a stripe must be rewritten because its policy (`stored`) differs from its file's current
-    /// policy (`wanted`). While a member is down, new writes use a fallback erasure code. That temporary
-    /// difference does not count.
+    /// Whether a stripe must be rewritten to match its file's storage policy. `stored` is the policy with
+    /// which the stripe was written, and `wanted` is the file's current policy.
+    ///
+    /// While a cluster member is down, the current policy temporarily uses a fallback erasure code. That
+    /// alone causes no rewrite.
     fn needs_recoding(&self, stored: Policy, wanted: Policy) -> bool {
         if (Policy { geometry: wanted.geometry, ..stored }) != wanted {
             return true;
@@ -186,9 +197,9 @@ impl CompactionPass<'_> {
                 let record = ExtentRecord::decode(value)?;
                 let (ino, off) = (Ino(keys::field(key, 1)), keys::field(key, 9));
                 let ExtentLocation::Stripe(id, at) = record.location else {
-                    // This extent's data is stored inline in the metadata. Unless the file is small enough to
-                    // stay inline, queue the extent to be moved into a stripe. It may be missing from that
-                    // queue, which a restart empties.
+                    // This extent's data is stored inline in the metadata. Queue it to be moved into a
+                    // stripe, unless the file is small enough to stay inline. The original write already
+                    // queued it, but the queue does not survive a restart.
                     if off + record.len > INLINE_BYTES_MAX as u64 {
                         self.node.staged.record(ino, off, record.len);
                     }
@@ -218,8 +229,8 @@ impl CompactionPass<'_> {
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale | Kind::NotFound) => {
                 counters.compact_conflicts.fetch_add(1, Ordering::Relaxed)
             }
-            // Pinned data has filled the memory tier or this file's share of it. Other files can still be
-            // compacted.
+            // Skip this file and continue with the others. It is pinned to memory, and pinned data has filled
+            // the memory tier or the portion of the tier that the file may use.
             Err(e) if e.kind() == Kind::NoSpace && policy.pin == Pin::Ram => {
                 counters.compact_failed.fetch_add(1, Ordering::Relaxed)
             }

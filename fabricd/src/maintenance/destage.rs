@@ -122,7 +122,8 @@ impl StripeBuilder {
     }
 
     fn add(&mut self, policy: Policy, (ino, off): (Ino, u64), record: ExtentRecord) {
-        // Skip an extent that is not inline. It has replaced the inline data since the range was queued.
+        // Skip the extent if it is not inline. In that case, the inline data was replaced after this range
+        // was queued.
         let ExtentLocation::Inline(bytes) = record.location else { return };
         self.policy = policy;
         self.extents.push(StagedExtent {

@@ -72,8 +72,9 @@ impl DiskOwner for NodeState {
     }
 }
 
-/// Starts the worker that watches the disk list. `disks` is the list with which the node started. `copied`
-/// lists the directories that get metadata mirrors; the worker keeps it up to date.
+/// Starts the worker that watches the disk list. `disks` is the list with which the node started. `copied` is
+/// the shared list of directories that should hold a metadata mirror. The worker updates `copied` when disks
+/// are added or removed.
 pub(crate) fn start<O: DiskOwner>(
     node: &Arc<O>,
     disks: Disks,
@@ -195,7 +196,8 @@ impl<O: DiskOwner> DiskListWatcher<O> {
         }
     }
 
-    /// Completes a drain: closes and clears the data directory once the shard index no longer references it.
+    /// Finishes removing a draining disk, if the shard index shows no shards left on it. Closes the disk's
+    /// data directory and clears it.
     fn finish_drain(&mut self, first_dir: &Path, disk: &Disk) -> Result<()> {
         let node = Arc::clone(&self.node);
         let (tiers, db, events) = node.parts();
@@ -211,8 +213,8 @@ impl<O: DiskOwner> DiskListWatcher<O> {
             self.last_index_scan = Some(Instant::now());
             return Ok(());
         }
-        // Take two locks: the lock file excludes other changes to the disk list, and the mutex excludes the
-        // creation of metadata mirrors. If either is busy, try again in a later round.
+        // Take two locks. The lock file prevents concurrent changes to the disk list. The mutex prevents
+        // metadata mirrors from being created meanwhile. If either is busy, try again in a later round.
         let path = first_dir.join(disks::LOCK);
         let lock = File::options().create(true).truncate(false).write(true).open(&path);
         let lock = lock.map_err(|e| Error::io(disks::LOCK, &e))?;
@@ -278,7 +280,8 @@ pub(crate) fn status(tiers: &Tiers, db: &MetadataStore) -> Vec<DiskStatus> {
     dirs.into_iter().map(status).collect()
 }
 
-/// Reads the disk list. Returns `None` if its file is missing or is still the version `seen`.
+/// Reads the disk list. Returns `None` if the file is missing or unchanged. `seen` identifies the version of
+/// the file that was read last.
 fn read(first_dir: &Path, seen: Option<FileId>) -> io::Result<Option<(FileId, Option<Disks>)>> {
     let file = match fs::metadata(first_dir.join(disks::LIST)) {
         // There is no list if the node was never started with `kos up`.

@@ -11,11 +11,12 @@ use kos_types::{Op, Origin, Reply, Result, lock};
 use crate::committer::{NodeState, now};
 use crate::sync::thread::Worker;
 
-/// Interval between collection rounds. A dead stripe is freed in the next round; a read that still refers to
-/// it fails with `NotFound` and fetches the file's extents again.
+/// Interval between garbage collection rounds. A stripe that loses its last reference is freed in the next
+/// round. If a reader still uses the stripe, it gets `NotFound` and fetches the file's extents again.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Upper bound on the seconds that a commit takes to be applied. Each scan for garbage overlaps the previous
-/// scan by this much, so that it does not miss a slow commit.
+/// The longest time, in seconds, that applying a commit is assumed to take. Garbage entries are scanned by
+/// timestamp, and a slow commit can add an entry whose timestamp was already scanned. Each scan therefore
+/// overlaps the previous scan by this much.
 const COMMIT_SECS_MAX: u64 = 120;
 /// Maximum number of stripes that one metadata command frees.
 const STRIPES_MAX: usize = 1024;
@@ -35,9 +36,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             }
             // If the clock is before 1970, nothing is collected until the clock is set.
             let before = u64::try_from(now().secs).unwrap_or(0);
-            // Normally, skip the garbage entries dated before `swept`: they are already deleted, and scanning
-            // over deleted entries is slow. If the clock was set back, new entries may have such dates, so
-            // start again from zero.
+            // `swept` is the timestamp at which the scan starts. Older garbage entries are already deleted,
+            // and scanning over deleted entries is slow. Reset it to zero if the clock was set back, because
+            // new entries may then have older timestamps.
             swept = if before < swept { 0 } else { swept };
             match collect(&node, (swept, before)) {
                 Ok(()) => swept = before.saturating_sub(COMMIT_SECS_MAX),
@@ -47,8 +48,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Continues deleting large files. Each takes several commands, so that other metadata changes can run in
-/// between.
+/// Continues deleting large files that are only partly deleted. Such a deletion is split into several
+/// metadata commands, so that other changes can run in between.
 fn reap(node: &NodeState) -> Result<()> {
     loop {
         let next = lock(&node.partly_deleted).pop();
@@ -58,8 +59,8 @@ fn reap(node: &NodeState) -> Result<()> {
     }
 }
 
-/// Deletes old versions of metadata records that no snapshot references. This work is done only once after
-/// startup, and again after a snapshot is deleted; other calls do nothing.
+/// Deletes old versions of metadata records that no snapshot references. Does nothing unless the `node.prune`
+/// flag is set. The flag is set at startup and whenever a snapshot is deleted.
 pub(crate) fn prune(node: &NodeState) -> Result<()> {
     // Take the lock before checking the flag, so that a concurrent caller waits until pruning has finished.
     let _one_at_a_time = node.gc_lock.acquire(|| node.db.check())?;
@@ -79,7 +80,8 @@ pub(crate) fn prune(node: &NodeState) -> Result<()> {
     }
 }
 
-/// Frees the stripes that became unreferenced within `when`, a half-open range of Unix seconds.
+/// Frees the stripes that lost their last reference during a period. `when` gives the period's start
+/// (inclusive) and end (exclusive) in Unix seconds.
 pub(crate) fn collect(node: &NodeState, when: (u64, u64)) -> Result<()> {
     let _one_at_a_time = node.gc_lock.acquire(|| node.db.check())?;
     loop {

@@ -23,7 +23,8 @@ const GRACE: Duration = Duration::from_mins(1);
 struct DirStallState {
     stall_count: u64,
     is_stalled: bool,
-    /// The directory has exceeded the grace period, and its stripes are queued for rebuilding.
+    /// True if the directory has been stalled for longer than `GRACE`, so that its shards are queued for
+    /// rebuilding elsewhere.
     is_out: bool,
 }
 
@@ -62,8 +63,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Returns the tracked state for each directory in `statuses`. `dirs` and `all` are from the previous round,
-/// and are matched by path because disks can be added and removed.
+/// Carries each directory's stall state over from the previous round, and returns the states in the order of
+/// `statuses`. `dirs` holds the previous round's paths, and `all` holds their states. Directories are matched
+/// by path, because disks can be added and removed between rounds.
 fn carry_over(dirs: &[PathBuf], all: &[DirStallState], statuses: &[ShardDirStatus]) -> Vec<DirStallState> {
     let seen = |status: &ShardDirStatus| {
         let before = dirs.iter().position(|dir| *dir == status.dir).and_then(|at| all.get(at).copied());

@@ -24,8 +24,8 @@ const DRAIN_LIST_LOAD_TIME: Duration = Duration::from_secs(3);
 /// shards, such as a shard that a mount delivered after the leader had abandoned the write.
 const RECONCILE_INTERVAL: Duration = Duration::from_hours(24);
 
-/// Limits the cost of scanning for stripes that reference a draining node: the pause after a scan is this
-/// many times the scan's duration.
+/// While a node drains, the leader repeatedly scans for stripes that still have shards on it. To limit the
+/// cost, each scan is followed by a pause of the scan's duration multiplied by this factor.
 const SEARCH_PAUSE_TIMES: u32 = 10;
 
 /// Starts one monitor per remote node. `port` is where the leader accepts connections from other machines.
@@ -86,7 +86,8 @@ impl<'a> NodeMonitor<'a> {
             was_drained: false,
             stall_reported: false,
             knows_leader: false,
-            // The node may have freed or lost shards before this leader started.
+            // Start by comparing the node's shards with the metadata. The node may have freed or lost shards
+            // before this leader started.
             must_reconcile: true,
             reconciled_at: Instant::now(),
             started: Instant::now(),
@@ -110,7 +111,7 @@ impl<'a> NodeMonitor<'a> {
         let was_reachable = self.node.is_reachable();
         match self.node.poll() {
             NodeHealthEvent::None => {}
-            // A fully drained node is expected to disappear.
+            // Ignore the loss of a fully drained node, because it is expected to be switched off.
             NodeHealthEvent::Unreachable | NodeHealthEvent::Out if self.node.is_removable() => {}
             NodeHealthEvent::Returned => {
                 self.log_event("is reachable");
@@ -123,7 +124,7 @@ impl<'a> NodeMonitor<'a> {
             }
         }
         self.became_unreachable |= was_reachable && !self.node.is_reachable();
-        // The default erasure code depends on the number of nodes that take shards.
+        // Update the default erasure code, which depends on how many nodes currently accept new shards.
         self.state.policies.set_default_geometry(self.state.stripes.tiers().geometry_now());
         let is_stalled = self.node.is_disk_stalled();
         if !std::mem::replace(&mut self.stall_reported, is_stalled) && is_stalled {
@@ -172,8 +173,8 @@ impl<'a> NodeMonitor<'a> {
         }
     }
 
-    /// Reassesses stripes after the node's state has changed, which queues missing shards for rebuilding and
-    /// badly placed shards for moving.
+    /// Rechecks the redundancy of stripes after the node's state has changed. Missing shards are queued for
+    /// rebuilding, and badly placed shards are queued for moving.
     fn reassess(&mut self, stop: &Stop) {
         if self.must_reassess || self.became_unreachable {
             let (all, node) = (self.must_reassess, self.node.client.node());

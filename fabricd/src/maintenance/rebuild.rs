@@ -51,7 +51,8 @@ fn recount_lost(node: &NodeState) -> Result<()> {
     Ok(())
 }
 
-/// Works through the repair queue until only stripes that cannot be repaired now remain.
+/// Repairs the queued stripes. Returns when the queue is empty, or when none of the remaining stripes can be
+/// repaired at the moment.
 fn round(node: &NodeState, stop: &Stop, reported: &mut Redundancy) {
     let defects = &node.stripes.defects;
     let mut failure = None;
@@ -97,8 +98,8 @@ fn round(node: &NodeState, stop: &Stop, reported: &mut Redundancy) {
     }
 }
 
-/// Whether a round's outcome deserves an event. Progress is always reported, but an unchanged failure only
-/// once.
+/// Whether to log an event for a repair round. True if the redundancy counts changed during the round, or
+/// differ from the last report. A failure that repeats is thus reported only once.
 fn should_report(reported: Redundancy, before: Redundancy, now: Redundancy) -> bool {
     now != reported || now != before
 }

@@ -14,9 +14,11 @@ use crate::sync::thread::Worker;
 const PERIOD: Duration = Duration::from_millis(20);
 /// Interval between status requests to a node whose assignments have not changed.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between checks for a slow node in a fetch chain, in which each node copies a file from the
-/// previous node. The interval is long for two reasons: one lost packet can make a node look slow for a
-/// second, and moving a node within the chain restarts its transfer.
+/// Interval between checks for a slow node in a fetch chain. In a fetch chain, each node copies a file from
+/// the previous node.
+///
+/// The interval is long for two reasons. One lost packet can make a node look slow for a second. Also, moving
+/// a slow node to another place in the chain restarts its transfer.
 const SLOW_NODE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const HOUR: Duration = Duration::from_hours(1);
 

@@ -20,13 +20,13 @@ use crate::sync::thread::{Stop, Worker};
 
 /// Interval between checks for files that are waiting to be cached.
 const PERIOD: Duration = Duration::from_millis(50);
-/// Pause between the steps of a copy. A sleep of zero only checks for shutdown.
+/// Pause between the steps of a copy. It is zero because the sleep call is used only to check for shutdown.
 const STEP: Duration = Duration::ZERO;
 /// How long this node may delay caching a file while other machines are fetching that file. It waits because
 /// both transfers would read the same shards over the same network links.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Size of the part of a cached copy that is mapped at once, a multiple of the huge page size. It is limited
-/// because mapped pages count towards the process's memory.
+/// How many bytes of a cache file are memory-mapped at a time while it is filled. The value is a multiple of
+/// the huge page size. It is limited because mapped pages count towards the process's memory use.
 const WINDOW: u64 = 32 << 20;
 /// Number of verified stripes that stay in memory while a file is copied. After small writes, a file's
 /// extents alternate between several stripes. Without this cache, each extent would require reading and
@@ -80,8 +80,8 @@ fn copy(node: &NodeState, stop: &Stop, ino: Ino, may_evict: bool) -> Result<()> 
     made
 }
 
-/// Ensures that a cache entry of `bytes` fits, evicting other entries if that is allowed. The cache may use
-/// at most half of the memory tier, and never causes shards to spill to disk.
+/// Makes room for a new cache entry whose size is `bytes`. Other entries are evicted only if `may_evict` is
+/// set. The cache may use at most half of the memory tier, and never so much that shards would spill to disk.
 fn make_space(node: &NodeState, bytes: u64, may_evict: bool) -> Result<()> {
     let missing = || -> Result<u64> {
         let (used, total) = node.stripes.tiers().ram_usage()?;
@@ -188,7 +188,8 @@ fn fill(node: &NodeState, stop: &Stop, (ino, size, dense): (Ino, u64, bool), to:
     Ok(())
 }
 
-/// Copies one extent into the mapping `to`, which begins at offset `start` of the file.
+/// Copies one extent's data into the memory-mapped cache file. `to` is the mapping, and `start` is the file
+/// offset at which the mapping begins.
 fn fill_extent(
     node: &NodeState,
     stripes: &mut VerifiedStripeCache,

@@ -61,9 +61,11 @@ pub(crate) fn space(dir: &Path) -> io::Result<SpaceLevel> {
     ))
 }
 
-/// On a standalone node, starts a worker that deletes expired set-aside data, which restoring a backup has
-/// kept for `kos rescue`. Returns `None` if there is no such data. Also returns `None` in a cluster, where
-/// each shard node runs this worker itself.
+/// Starts the worker that deletes expired set-aside data on a standalone node. Restoring a backup sets the
+/// replaced data aside, so that `kos rescue` can still read it.
+///
+/// Returns `None` if there is no such data. Also returns `None` in a cluster, where each shard node runs this
+/// worker itself.
 pub(crate) fn start_expiry(state: &NodeState, dir: &Path) -> Result<Option<Worker>> {
     if state.db.is_elected()
         || set_aside::list(dir).map_err(|e| Error::io("list set-aside data", &e))?.is_empty()
@@ -87,9 +89,11 @@ pub(crate) fn expire_in(dirs: Vec<PathBuf>, events: Arc<EventLog>) -> Result<Wor
     })
 }
 
-/// Checks each item that `dir` keeps for `kos rescue`, oldest first. Warns if the item will expire soon, and
-/// deletes it if it has expired. A full disk makes items expire early, so free space is measured again for
-/// each item to avoid deleting more than necessary.
+/// Expires the data that is kept in `dir` for `kos rescue`, oldest item first. Warns about items that will
+/// expire soon, and deletes expired items.
+///
+/// Items expire early when the disk is full. Free space is measured again before each item, so that no more
+/// is deleted than necessary.
 fn expire(dir: &Path, events: &EventLog) -> io::Result<()> {
     for item in set_aside::list(dir)? {
         let (now, space, path) = (set_aside::now(), space(dir)?, item.path.display());

@@ -1,5 +1,5 @@
-//! Takes automatic snapshots. Space that only these snapshots use is reported as free: they are deleted,
-//! oldest first, before a write would fail for lack of space.
+//! Takes automatic snapshots. If a write would fail for lack of space, these snapshots are deleted first,
+//! starting with the oldest. Space that only they use is therefore reported as free.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +25,9 @@ const FIRST_CHECK_DELAY: Duration = Duration::from_mins(5);
 /// the interval grows to `MEASURE_DIVISOR` times the measurement's duration.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 const MEASURE_DIVISOR: u32 = 100;
-/// Automatic snapshots are deleted when less than 1/`LOW_SPACE_DIVISOR` of the pool is free. They are kept if
-/// deleting all of them would free less than 1/`MIN_GAIN_DIVISOR` of the pool.
+/// Automatic snapshots are deleted to make room when both of these are true:
+/// - Less than 1/`LOW_SPACE_DIVISOR` of the storage pool is free.
+/// - Deleting all of them would free at least 1/`MIN_GAIN_DIVISOR` of the pool.
 const LOW_SPACE_DIVISOR: u64 = 10;
 const MIN_GAIN_DIVISOR: u64 = 100;
 
@@ -37,8 +38,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         while stop.sleep(PERIOD) {
             let rules_changed = node.snapshots.rules_changed.swap(false, Ordering::Relaxed);
             // Delay the next snapshot after the retention rules change, because the user may still be
-            // appending rules with `>>`. Taking a snapshot now would delete the older snapshots that the
-            // incomplete rules do not retain.
+            // appending rules with `>>`. Taking a snapshot also deletes the snapshots that no rule retains.
+            // With incomplete rules, that could delete too many.
             if rules_changed && !auto_snapshots::names(&*node.db).is_ok_and(|names| names.is_empty()) {
                 next_check = Instant::now() + FIRST_CHECK_DELAY;
             } else if rules_changed || Instant::now() >= next_check {
@@ -80,7 +81,8 @@ fn take_if_due(node: &NodeState, last: Option<Instant>) -> Result<bool> {
     }
     destage::destage(node, true);
     if node.snapshots.rules_changed.load(Ordering::Relaxed) {
-        // The retention rules changed during the flush.
+        // Skip this snapshot, because the retention rules changed during the flush and may still be
+        // incomplete.
         return Ok(false);
     }
     let Reply::Snapshot(taken) = node.propose(Op::TakeDueSnapshot)? else { return Ok(false) };
@@ -101,8 +103,9 @@ fn maintain_free_space(node: &NodeState) -> Result<()> {
     Ok(())
 }
 
-/// Returns the bytes that each deletion would free if the automatic snapshots were deleted one by one, oldest
-/// first. The key `n` stands for the `n`th deletion. With `Pin::Ram`, counts only pinned data.
+/// Computes how much space would be freed by deleting the automatic snapshots one by one, oldest first. In
+/// the result, key `n` maps to the bytes that the `n`th deletion frees. With `Pin::Ram`, only data that is
+/// pinned in memory counts.
 fn reclaimable_bytes(node: &NodeState, pin: Pin) -> Result<BTreeMap<usize, u64>> {
     let held = auto_snapshots::reclaimable_space(&*node.db)?;
     let inline = held.inline.into_iter().filter(|_| pin == Pin::None);

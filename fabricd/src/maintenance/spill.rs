@@ -61,9 +61,10 @@ fn round(node: &NodeState, stop: &Stop, last_event: &mut Option<Instant>) -> Res
     shares_result
 }
 
-/// Moves the data of a share (a named portion of the memory tier) to disk until its usage falls to the low
-/// watermark. `Share::NONE` means the whole tier. Returns false, and does nothing, unless usage is above the
-/// high watermark.
+/// Moves data from memory to disk if usage is above the high watermark, and continues until usage falls to
+/// the low watermark. Returns false if usage was not above the high watermark.
+///
+/// It works on one share, which is a named portion of the memory tier. Pass `Share::NONE` for the whole tier.
 fn shrink(
     node: &NodeState,
     stop: &Stop,
@@ -96,13 +97,13 @@ fn shrink(
     Ok(true)
 }
 
-/// Promotes stripes that are pinned, or were recently read from disk, into memory until usage reaches the low
-/// watermark.
+/// Moves stripes from disk back into memory if they are pinned or were recently read. Stops when memory usage
+/// has risen to the low watermark.
 fn promote(node: &NodeState, stop: &Stop) -> Result<()> {
     loop {
         let (used, total) = node.stripes.tiers().ram_usage()?;
         let low = total / 100 * LOW_WATERMARK;
-        // Memory that is reserved for buffered writes to pinned files is not available.
+        // Count memory as used if it is reserved for buffered writes to pinned files.
         let used = used + node.stripes.tiers().pinned_reservation();
         let Some(id) = (used < low).then(|| node.stripes.lru.take_promotions(1)) else { break };
         if id.is_empty() {

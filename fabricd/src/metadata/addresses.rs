@@ -1,5 +1,6 @@
-//! The candidate addresses of a replica's peers. They are tracked outside the cluster state, which cannot be
-//! updated until a quorum of machines has found each other.
+//! Tracks the addresses at which the other cluster machines might be reached. The replicated cluster state is
+//! not enough for this. Updating it needs a quorum, and machines must find each other before they can form a
+//! quorum.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -22,7 +23,8 @@ impl PeerAddresses {
         candidates.truncate(ADDRESSES_MAX);
     }
 
-    /// Adds an address that a third party has reported for `node`, as the last choice.
+    /// Adds a possible address for `node`, to be tried last. It is used for addresses that did not come from
+    /// that node itself.
     pub(super) fn add_candidate(&mut self, node: NodeId, addr: SocketAddr) {
         let candidates = self.0.entry(node).or_default();
         if candidates.len() < ADDRESSES_MAX && !candidates.contains(&addr) {

@@ -21,15 +21,16 @@ use super::options::options;
 
 /// The header line of a backup. Increment its number whenever the format changes.
 const HEADER: &[u8] = b"kosfs tables, format 1\n";
-/// A block is compressed once its records reach this size, so it can be larger by one record.
+/// The target size of a block before compression. A block ends with the record that reaches this size, so it
+/// can be slightly larger.
 const BLOCK_BYTES: usize = 1 << 20;
 /// The largest block that a reader accepts. It is far above `BLOCK_BYTES` plus the largest record.
 const BLOCK_BYTES_MAX: usize = 64 << 20;
 /// The size at which the buffered output is passed to the caller as one chunk.
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// Streams a backup of a consistent snapshot of `db`, and of `files` (name and contents). `emit` receives
-/// each chunk, and whether it is the last.
+/// Streams a backup. It contains a consistent snapshot of `db`, and the extra files given as (name, contents)
+/// pairs. `emit` is called with each chunk of output, and with a flag that marks the last chunk.
 pub(crate) fn write(
     db: &MetadataStore,
     files: &[Pair],
@@ -62,7 +63,8 @@ fn add(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     }
 }
 
-/// Compresses `records`, appends it with its header to `chunk`, and clears it.
+/// Compresses the `records` buffer into one block, appends the block and its header to `chunk`, and empties
+/// the buffer.
 fn pack(records: &mut Vec<u8>, chunk: &mut Vec<u8>) {
     let packed = block::compress(records);
     for number in [records.len() as u32, packed.len() as u32, checksum(&packed)] {
@@ -132,16 +134,17 @@ pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
         pairs.iter().for_each(|(key, value)| batch.put(key, value));
         tables.write_opt(batch, &unlogged).map_err(db::io("metadata: cannot restore the backup"))?;
     }
-    // Require the end of the file here, so that a zeroed block is not mistaken for the end marker.
+    // Check that the file ends after the end marker. A block that corruption has zeroed also looks like the
+    // end marker.
     if from.read(&mut [0]).map_err(failed)? > 0 {
         return Err(failed(damaged()));
     }
     Ok((tables, files))
 }
 
-/// Gives a restored database a new random epoch, an ID that only up-to-date mirrors share. If a disk with an
-/// old mirror reappears, that mirror is then detected as diverged, and does not replace the restored
-/// metadata.
+/// Gives a restored database a new random epoch ID. Mirrors are compared by these IDs at startup. If a disk
+/// with an old mirror reappears, that mirror lacks the new ID. It then counts as diverged, and does not
+/// replace the restored metadata.
 pub(crate) fn assign_new_epoch(dir: &Path) -> Result<()> {
     let mut epoch = [0; 8];
     getrandom(&mut epoch, GetRandomFlags::empty()).map_err(|e| Error::io("metadata: epoch", &e.into()))?;

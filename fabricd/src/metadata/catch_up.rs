@@ -8,8 +8,8 @@ use rocksdb::DB;
 use super::epochs::Epochs;
 use super::mirror::MirrorDb;
 
-/// Returns the consecutive write batches after sequence number `last`, up to `DATA_BYTES_MAX`. Returns
-/// nothing if the write-ahead log no longer reaches back that far.
+/// Reads the write batches that follow the sequence number `last` from the write-ahead log. `DATA_BYTES_MAX`
+/// limits their total size. Returns an empty list if the log no longer reaches back that far.
 fn batches_after(db: &DB, mut last: u64) -> Vec<Vec<u8>> {
     let (mut bytes, mut found) = (0, Vec::new());
     let Ok(changes) = db.get_updates_since(last) else { return found };
@@ -24,8 +24,9 @@ fn batches_after(db: &DB, mut last: u64) -> Vec<Vec<u8>> {
     found
 }
 
-/// Replays the log of `newest` into `target`, whose last sequence number is `last`. Returns the new last
-/// sequence number, or `None` if the log does not go back far enough.
+/// Brings the lagging database `target` up to date by replaying the newest mirror's log. `last` is the
+/// target's current sequence number. Returns its new sequence number, or `None` if the log does not go back
+/// far enough.
 pub(crate) fn catch_up(
     target: &mut MirrorDb,
     (epochs, mut last): (&Epochs, u64),
@@ -72,7 +73,8 @@ mod tests {
     fn lagging_database_catches_up_from_mirror_log() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().expect("directory"));
         let mut newest = MirrorDb::open(other.path()).expect("opens");
-        // Simulate a mirror whose creation used extra sequence numbers, which gives it an offset.
+        // Write two extra batches to the mirror, so that its sequence numbers are offset from the primary's.
+        // Creating a real mirror has the same effect.
         newest.write(&[change(100), change(101)]).expect("writes");
         newest.write(&(0..50).map(change).collect::<Vec<_>>()).expect("writes");
         // A mirror retains its log even after a flush.

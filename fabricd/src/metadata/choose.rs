@@ -12,8 +12,8 @@ pub(crate) struct MirrorCandidate {
     /// The mirror's directory.
     pub(crate) dir: PathBuf,
     pub(crate) epochs: Epochs,
-    /// The position of the mirror's last change, comparable across mirrors, or the error that makes the
-    /// mirror unusable.
+    /// How far this mirror has got in the history of changes. Unlike raw RocksDB sequence numbers, positions
+    /// can be compared between mirrors. Holds an error if the mirror is unusable.
     pub(crate) position: Result<u64>,
 }
 

@@ -35,8 +35,9 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for exchanging addresses with one peer.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval between attempts to contact peers that have not responded yet. It is short during the first
-/// `STARTUP_PERIOD`, because a cluster that restarts as a whole waits for this discovery.
+/// The intervals between attempts to contact peers that have not responded yet. The fast interval applies for
+/// `STARTUP_PERIOD` after startup, and the slow one afterwards. Speed matters at first, because after a full
+/// restart the cluster cannot work until its machines have found each other.
 const DISCOVERY_INTERVAL_FAST: Duration = Duration::from_millis(300);
 const DISCOVERY_INTERVAL_SLOW: Duration = Duration::from_secs(5);
 const STARTUP_PERIOD: Duration = Duration::from_secs(60);
@@ -139,9 +140,9 @@ impl PeerConnections {
 }
 
 impl PeerConnections {
-    /// Asks the peers whether `kos recover` restarted the cluster while this machine was off, and if so
-    /// resets this machine's Raft state. With its old state, a machine that used to be the only voter would
-    /// elect itself again.
+    /// Asks the peers whether `kos recover` restarted the cluster while this machine was off. If so, resets
+    /// this machine's Raft state. The old state might list this machine as the only voter, in which case it
+    /// would wrongly elect itself as the leader.
     fn check_for_successor(&self, dir: &Path) -> Result<()> {
         let Some(cluster_state) = read_cluster_state(dir)? else { return Ok(()) };
         *lock(&self.clusters) = cluster_state.cluster_ids();
@@ -204,7 +205,8 @@ fn discover_peers(peers: &Weak<PeerConnections>) {
     while let Some(peers) = peers.upgrade() {
         let cluster_state = peers.cluster_state();
         for (node, _) in cluster_state.iter().flat_map(|cluster_state| cluster_state.current_machines()) {
-            // Called for its side effect, which adds the addresses from the cluster state to the candidates.
+            // The result is not needed. The call copies the node's address from the cluster state into the
+            // list of addresses to try.
             _ = peers.address(node);
         }
         let candidates = lock(&peers.addresses).all().map(|(_, addr)| addr).collect::<BTreeSet<_>>();

@@ -40,8 +40,9 @@ use read::in_memory;
 
 /// The subdirectory in which RocksDB archives old write-ahead logs.
 const LOG_ARCHIVE: &str = "archive";
-/// With less free space than this, the next log append may fail: other writers share the disk, and RocksDB
-/// allocates about 70 MiB at a time.
+/// The metadata disk counts as nearly full when it has less free space than this. The next append to the
+/// write-ahead log may then fail, because other writers share the disk and RocksDB allocates about 70 MiB at
+/// a time.
 const NEARLY_FULL_BYTES: u64 = 256 << 20;
 /// The number of records copied to a new mirror in one step, during which writes are blocked.
 const MIRROR_COPY_BATCH: usize = 512;
@@ -55,7 +56,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The size of the test file that checks whether the disk accepts writes.
 const TRIAL_BYTES: usize = 1 << 20;
 
-/// Permission to start a sync. If the disk is nearly full, it also blocks writes until it is dropped.
+/// Proof that a metadata sync may start. If the disk is nearly full, the permit holds the write lock, so that
+/// no writes happen until the permit is dropped.
 pub(crate) struct SyncPermit {
     _write_guard: Option<TimedLockGuard>,
 }
@@ -63,10 +65,10 @@ pub(crate) struct SyncPermit {
 /// Selects the thread that appends a change to the log. The append blocks if the disk hangs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteThread {
-    /// The calling thread, unless the disk has been slow. For a small change, switching threads costs more
-    /// than the append.
+    /// Append on the calling thread, because a thread switch costs more than a small append. If the disk has
+    /// been slow, `DiskQueue` is used instead.
     Caller,
-    /// A thread of the disk's queue, so that the caller can time out.
+    /// Append on one of the disk's I/O threads, so that the caller can stop waiting after a timeout.
     DiskQueue,
 }
 
@@ -83,11 +85,13 @@ pub(crate) struct MetadataStore {
     mirror_queues: DiskQueues,
     /// Read options that fail instead of accessing the disk.
     in_memory: ReadOptions,
-    /// The mirrors that were dropped, with the errors, until they are reported as events.
+    /// Mirrors that were taken out of use after an error, each with that error. They stay in this list until
+    /// they are reported in the event log.
     dropped_mirrors: Mutex<Vec<(PathBuf, Error)>>,
 }
 
-/// The part of the store that is shared with disk operations, which can outlive a caller that has timed out.
+/// The part of the metadata store that is shared with the disk I/O threads. It is reference-counted because
+/// an operation keeps running after its caller has timed out.
 struct MetadataStoreInner {
     db: DbHandle,
     /// The replication handle, if this machine is the leader of a cluster.
@@ -98,8 +102,8 @@ struct MetadataStoreInner {
     record_cache: RecordCache,
     extent_cache: ExtentCache,
     overwrite_cache: OverwriteCache,
-    /// Set if a write has failed or the next may fail. Cleared, under the write lock, when a test write
-    /// succeeds.
+    /// Set if a write has failed, or if there is reason to expect the next write to fail. It is cleared,
+    /// under the write lock, when a test write succeeds.
     write_failed: AtomicBool,
     /// Set once a read has found corruption.
     damaged: AtomicBool,
@@ -113,8 +117,8 @@ struct MetadataStoreInner {
     late_write_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
-/// The underlying RocksDB database: either opened by this store, with its sync marker, or shared with
-/// replication.
+/// The underlying RocksDB database. A standalone node opens the database itself, and uses a `SyncMarker` to
+/// record how far it is synced. In a cluster, the database is shared with the replication layer.
 enum DbHandle {
     Standalone(DB, SyncMarker),
     /// The database of the local replica, on the leader of a cluster.
@@ -133,7 +137,8 @@ impl Deref for DbHandle {
 }
 
 impl DbHandle {
-    /// Records that all changes up to `upto` are durable. A replicated database records this itself.
+    /// Records that all changes up to the sequence number `upto` are durable. Does nothing in a cluster,
+    /// where the replication layer keeps that record.
     fn mark_durable(&self, upto: u64) {
         if let Self::Standalone(_, marker) = self {
             marker.advance(upto);
@@ -145,7 +150,8 @@ impl MetadataStoreInner {
     fn append(&self, changes: Vec<Change>) -> Result<()> {
         let (mut batch, mut files) = (WriteBatch::default(), Vec::new());
         for (key, value) in &changes {
-            // The keys of one file are adjacent, so comparing with the previous inode removes duplicates.
+            // Collect the inodes that the changes affect. The keys of one file are adjacent, so comparing
+            // with the previous inode is enough to avoid duplicates.
             files.extend(keys::file_of(key).filter(|ino| files.last() != Some(ino)));
             match value {
                 Some(value) => batch.put(key, value),
@@ -212,7 +218,8 @@ impl MetadataStore {
         }
         let db = DB::open(&options(), dir).map_err(io("metadata: open"))?;
         let dir_file = File::open(dir).map_err(|e| Error::io("metadata: directory", &e))?;
-        // On opening, RocksDB flushes the replayed log to a table file, so all changes are durable.
+        // Mark all existing changes as durable. They are, because opening the database made RocksDB replay
+        // its log and flush the result to an SST file.
         let marker = SyncMarker::create(dir, db.latest_sequence_number())?;
         Ok(Self::from_parts(dir, dir_file, DbHandle::Standalone(db, marker), mirrors, None))
     }
@@ -312,8 +319,8 @@ impl MetadataStore {
         self.append(by, guard, changes).map(drop)
     }
 
-    /// Appends `changes` to the log, and returns the write lock `guard`. After a timeout, the lock stays held
-    /// until the append actually finishes.
+    /// Appends `changes` to the write-ahead log. Takes over the write lock (`guard`), and gives it back on
+    /// success. After a timeout, the lock stays held until the append actually finishes.
     fn append(&self, by: WriteThread, guard: TimedLockGuard, changes: Vec<Change>) -> Result<TimedLockGuard> {
         if by == WriteThread::Caller && !self.queues.is_slow() {
             let _seen = self.queues.inline_io();
@@ -350,14 +357,14 @@ impl MetadataStore {
         Ok(guard)
     }
 
-    /// Checks that a sync is safe now, and returns the permit for [`Self::sync`].
+    /// Checks that the store accepts writes, and returns the permit that [`Self::sync`] requires.
     ///
-    /// If the disk is nearly full, the permit blocks writes until the sync ends. Otherwise a log append could
-    /// fail for lack of space just before the sync. RocksDB can recover from the failed append by starting a
-    /// new log, but treats a sync of the failed log as fatal.
+    /// If the disk is nearly full, the permit blocks writes until the sync ends. Otherwise a write to the log
+    /// could fail for lack of space just before the sync. RocksDB can recover from such a write by starting a
+    /// new log. But syncing the old log after that failure is a fatal error.
     ///
     /// # Errors
-    /// While the store accepts no writes.
+    /// Fails while the store accepts no writes.
     pub(crate) fn begin_sync(&self) -> Result<SyncPermit> {
         let guard = self.lock_writable()?;
         let free = fstatvfs(&self.dir_file).map(|vfs| vfs.f_bavail.saturating_mul(vfs.f_frsize));
@@ -442,10 +449,11 @@ impl MetadataStore {
             .map_or(Ok(()), |leader| leader.await_replication_for(clock, detection_time(CONFIRM_TIMEOUT)))
     }
 
-    /// Waits until it is certain that this machine still led when a client sent a message.
+    /// Waits for confirmation that this machine was still the leader when a client sent its message. `clock`
+    /// gives the time of sending.
     ///
     /// # Errors
-    /// `Io` or `TimedOut` if another machine may lead.
+    /// `Io` or `TimedOut` if another machine may be the leader.
     pub(crate) fn confirm_leadership_at(&self, clock: ClientClock) -> Result<()> {
         self.inner
             .leader
@@ -453,9 +461,12 @@ impl MetadataStore {
             .map_or(Ok(()), |leader| leader.confirm_leadership(clock, detection_time(CONFIRM_TIMEOUT)))
     }
 
-    /// Syncs if too many changes are unsynced. After a power cut, the node advances its ID counters by a
-    /// fixed amount, to skip any IDs that the lost changes had allocated. If more changes were lost than that
-    /// amount covers, IDs could be reused.
+    /// Syncs if more than `UNSYNCED_MAX` changes are unsynced. This prevents IDs from being reused after a
+    /// power cut.
+    ///
+    /// A power cut loses the unsynced changes, including the record of which IDs they allocated. At the next
+    /// start, the node therefore skips a fixed number of IDs. That is enough only if the number of lost
+    /// changes is limited.
     pub(crate) fn limit_unsynced(&self) -> Result<()> {
         let unsynced = self.inner.db.latest_sequence_number() - self.inner.durable.load(Ordering::SeqCst);
         if unsynced > UNSYNCED_MAX { self.sync_now() } else { Ok(()) }
@@ -575,13 +586,15 @@ impl MetadataStore {
         done
     }
 
-    /// Copies all records to a new mirror in batches. Concurrent writes are already being forwarded to the
-    /// mirror. If such a write reaches a key first, the copy harmlessly writes the key's current value again.
+    /// Copies all records to a new mirror in batches. Meanwhile, new writes are also forwarded to the mirror.
+    /// A key may thus reach the mirror twice, which is harmless because this function always copies the key's
+    /// current value.
     fn copy_all(&self, mirror: &Arc<Mirror>, should_continue: impl Fn() -> bool) -> Result<bool> {
         let (mut from, end) = (Vec::new(), [u8::MAX]);
         while should_continue() {
             mirror.await_queue_space(DISK_WRITE_TIMEOUT)?;
-            // Read the batch into the cache first, so that writers are not blocked during disk reads.
+            // Read the records once before taking the write lock, to load them into RocksDB's cache. The
+            // second read, under the lock, then does not make writers wait for the disk.
             self.scan(&from, &end, MIRROR_COPY_BATCH)?;
             let _write_guard = self.write_lock.acquire(|| self.check())?;
             let pairs = self.scan(&from, &end, MIRROR_COPY_BATCH)?;
@@ -594,9 +607,9 @@ impl MetadataStore {
                 }
                 _ => {
                     let last = mirror.drain(DISK_WRITE_TIMEOUT)?;
-                    // Sync the primary before marking the mirror as complete. The two logs match only from
-                    // this point on, so a primary that lost earlier changes in a power cut could not catch up
-                    // from the mirror's log.
+                    // Sync the primary before marking the mirror as complete. After a power cut, the primary
+                    // recovers lost changes by replaying the mirror's log. That works only for changes made
+                    // after this point, because the two logs differ before it.
                     self.inner.db.flush_wal(true).map_err(io("metadata: sync"))?;
                     self.inner.mirrors.complete(mirror, self.inner.db.latest_sequence_number(), last)?;
                     return Ok(true);
@@ -609,7 +622,8 @@ impl MetadataStore {
     /// Flushes the database and closes its mirrors. The next start then does not depend on the write-ahead log.
     pub(crate) fn close(&self) {
         if self.inner.leader.is_some() {
-            // Replication owns this database, which stays open under the next leader.
+            // In a cluster, leave the database open. The replication layer owns it, and keeps using it after
+            // this machine stops being the leader.
             return;
         }
         // If the flush fails, as on a full disk, the log remains and is replayed at the next start.
@@ -629,7 +643,8 @@ impl MetadataStore {
     }
 }
 
-/// Combines a command's metadata changes and the shard index changes `more` into one batch.
+/// Combines two sets of changes into one batch. `changes` comes from a metadata command, and `more` holds
+/// changes to the shard index.
 pub(crate) fn join(changes: Changes, more: Vec<Change>) -> Vec<Change> {
     changes.into_iter().chain(more).collect()
 }

@@ -12,12 +12,14 @@ use serde::{Deserialize, Serialize};
 
 /// The epoch file. It is stored in the database directory, so that it moves with the database.
 const NAME: &str = "KOSFS-EPOCHS";
-/// The number of recent epochs retained. A mirror that has missed more is treated as diverged.
+/// How many recent epoch IDs each mirror keeps in its list. If a mirror has missed more epochs than this, its
+/// last ID is in no other list, and it is treated as diverged.
 const EPOCHS_MAX: usize = 1024;
 
-/// The list of epochs that one metadata mirror took part in, stored in a file. An epoch is a period with an
-/// unchanged set of in-sync mirrors. A database without this file counts as complete, and as older than any
-/// database that has the file.
+/// The contents of a metadata mirror's epoch file. An epoch is a period during which the set of in-sync
+/// mirrors stays the same. The file lists the epochs in which this mirror was in sync.
+///
+/// If a database has no epoch file, it is assumed to be complete, but older than any database that has one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Epochs {
     /// The random IDs of the epochs that this mirror took part in, oldest first.
@@ -40,7 +42,7 @@ pub(crate) struct Epochs {
     pub(crate) before: Vec<u16>,
 }
 
-/// Deletes the epoch file, so that the database counts as complete and without mirrors.
+/// Deletes the epoch file. The database is then treated as a complete database that has no mirrors.
 pub(crate) fn forget(dir: &Path) -> io::Result<()> {
     ignore_not_found(fs::remove_file(dir.join(NAME)))
 }
@@ -78,8 +80,8 @@ impl Epochs {
         Self { all, ..self.clone() }
     }
 
-    /// Whether this mirror took part in the latest epoch of `other`. If so, `other` is equally recent or
-    /// stale, but has not diverged.
+    /// Whether this mirror's list of epoch IDs contains the other mirror's latest ID. If so, the two have not
+    /// diverged: the other mirror is in the same epoch or is merely behind.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         other.all.last().is_none_or(|last| self.all.contains(last))
     }

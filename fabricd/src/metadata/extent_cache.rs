@@ -11,16 +11,17 @@ use kos_types::{Extent, ExtentMap, Ino, Result, Source, lock};
 
 use super::lookups::InFlightLookups;
 
-/// The sizes of the aligned file ranges (*windows*) for which maps are cached. A window covers few stripes,
-/// so loading it costs no more than a few reads. The smaller size is used where a large window has too many
-/// extents.
+/// The cache stores one extent map per *window*, which is an aligned range of a file. These are the two
+/// window sizes. The smaller size is used where a large window would have too many extents.
+///
+/// A window covers only a few stripes, so loading its map costs no more than a few reads.
 const WINDOW_BYTES: [u64; 2] = [64 << 20, 4 << 20];
 /// The maximum number of extents in a cached map.
 const EXTENTS_MAX: usize = 256;
 /// The cache's capacity in extents, about 3 MiB. The whole cache is cleared when it is full.
 const CAPACITY: usize = 64 << 10;
-/// After a file range is found uncacheable, this many lookups in it bypass the cache before caching is tried
-/// again.
+/// When a file range turns out to be uncacheable, this many further lookups in that range bypass the cache.
+/// After that, caching is tried again.
 const BYPASS_COUNT: u32 = 256;
 
 /// A cache of extent maps, keyed by file and by aligned byte range.
@@ -66,7 +67,8 @@ impl ExtentCacheState {
         };
     }
 
-    /// Returns whether a lookup should bypass this window, and counts the bypass.
+    /// Returns true if this file range was recently found uncacheable, so that the lookup should skip the
+    /// cache. In that case, also decrements the range's count of remaining bypasses.
     fn should_bypass(&mut self, ino: Ino, window: Window) -> bool {
         match self.bypassed.get_mut(&(ino, window)) {
             Some(left @ 1..) => {
@@ -128,7 +130,8 @@ impl ExtentCache {
                 state.insert(ino, window, whole.clone());
             }
             drop(state);
-            // An uncacheable map is not used for the result either, because it may be truncated before `off`.
+            // Answer from the loaded map only if it was fit for caching. Otherwise the map may be truncated,
+            // and may end before the requested offset.
             if let Some(map) = whole {
                 return Ok(cut(&map, off, off + len));
             }
@@ -136,7 +139,8 @@ impl ExtentCache {
         look_up(off, len)
     }
 
-    /// Runs `act`, which modifies `files`. Their maps are evicted first, and are not cached while it runs.
+    /// Calls `act`, which modifies the given files. Evicts their extent maps from the cache first, and keeps
+    /// them out of the cache until `act` returns.
     pub(crate) fn change<T>(&self, files: &[Ino], act: impl FnOnce() -> T) -> T {
         if files.is_empty() {
             return act();

@@ -29,8 +29,10 @@ impl GroupSync {
         self.state().failed
     }
 
-    /// Waits for a flush that starts after this call, and runs `ready` and `flush` itself if no other thread
-    /// does. An error from `ready` is returned, but does not count as a failed flush.
+    /// Waits for a flush that starts after this call. If no other thread starts one, this thread does so: it
+    /// calls `ready` to prepare, and then `flush`.
+    ///
+    /// A failed flush makes all later calls fail. An error from `ready` fails only this call.
     pub(crate) fn run<T>(
         &self,
         ready: impl Fn() -> Result<T>,
@@ -62,8 +64,8 @@ impl GroupSync {
             state.busy = false;
             match &result {
                 Err(_) if !begun => {}
-                // A flush that timed out has neither succeeded nor failed, so the other waiters need a new
-                // one.
+                // Treat a flush that timed out as if it had never started. Its outcome is unknown, so the
+                // other waiting threads need a new flush.
                 Err(e) if e.kind() == Kind::TimedOut => state.begun = state.ended,
                 other => {
                     state.ended = state.begun;

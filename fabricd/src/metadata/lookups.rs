@@ -6,7 +6,7 @@ use kos_types::Ino;
 
 #[derive(Default)]
 pub(super) struct InFlightLookups {
-    /// Files that are being changed, once for each change.
+    /// The files that are being changed. A file is listed once for each change in progress.
     changing: Vec<Ino>,
     /// The lookups in progress, by ID. A lookup is removed from the map if its file changes.
     in_flight: HashMap<u64, Ino>,
@@ -14,8 +14,8 @@ pub(super) struct InFlightLookups {
 }
 
 impl InFlightLookups {
-    /// Registers a lookup in `ino`, and returns its ID. Returns `None` while the file is being changed,
-    /// because the result must not be cached.
+    /// Registers the start of a lookup for the file `ino`, and returns an ID to pass to `end`. Returns `None`
+    /// if the file is being changed, in which case the lookup's result must not be cached.
     pub(super) fn begin(&mut self, ino: Ino) -> Option<u64> {
         if self.changing.contains(&ino) {
             return None;

@@ -23,7 +23,8 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// may hang.
 pub(crate) struct Mirror {
     pub(crate) dir: PathBuf,
-    /// True once the mirror is complete, so that syncs wait for it.
+    /// True once all existing records have been copied to the mirror. From then on, every metadata sync also
+    /// waits for this mirror.
     is_in_sync: AtomicBool,
     shared: Arc<MirrorShared>,
 }
@@ -41,7 +42,8 @@ struct MirrorShared {
 struct MirrorQueue {
     waiting: Vec<Vec<u8>>,
     bytes: usize,
-    /// Counts of batches: enqueued, applied, requested to be synced, and synced.
+    /// Running totals of write batches. This field and the next three count the batches that were queued,
+    /// applied to the mirror, covered by a sync request, and synced.
     enqueued: u64,
     applied: u64,
     sync_requested: u64,

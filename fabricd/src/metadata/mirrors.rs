@@ -22,15 +22,17 @@ pub(crate) struct MirrorSet {
     removal_lock: Mutex<()>,
 }
 
-/// Empties `dir` for a new mirror. An existing mirror there is deleted only if it has not diverged from the
-/// primary database, which `epochs` describes.
+/// Empties `dir` to make room for a new mirror. `epochs` is the primary database's history. It is used to
+/// check that an old mirror in `dir` has not diverged from the primary, and so is safe to delete.
 ///
 /// # Errors
-/// `Io`, also if the existing mirror has diverged, which can happen if its disk has only just reappeared.
+/// `Io` if the disk fails or the old mirror has diverged. The latter can happen if the mirror's disk has only
+/// just reappeared.
 pub(crate) fn prepare_mirror_dir(dir: &Path, epochs: &Epochs) -> Result<()> {
     let there = Epochs::read(dir);
-    // If an existing database's epoch file is unreadable, keep the database for rescue instead of deleting
-    // it. Without that file, nothing proves that the primary has all its changes.
+    // If the directory holds a database with an unreadable epoch file, keep that database for `kos rescue`
+    // instead of deleting it. It may contain changes that the primary lacks, and only the epoch file could
+    // rule that out.
     if there.is_err()
         && dir.join("CURRENT").exists()
         && let Some(parent) = dir.parent()
@@ -54,8 +56,8 @@ pub(crate) fn clear(dir: &Path, epochs: &Epochs) -> Result<()> {
     let io = |e| Error::io("metadata: cannot create a mirror", &e);
     match std::fs::remove_dir_all(dir) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(io(e)),
-        // `create_dir` fails if the parent is missing, which indicates an unmounted disk. `make_dir` then
-        // makes the new directory durable.
+        // Call `create_dir` first, because it fails if the parent directory is missing. That is intended: a
+        // missing parent indicates an unmounted disk. `make_dir` then makes the new directory durable.
         _ => std::fs::create_dir(dir).and_then(|()| make_dir(dir)).map_err(io)?,
     }
     Epochs { unfinished: true, ..epochs.clone() }.write(dir)
@@ -72,7 +74,8 @@ fn epoch() -> Result<u64> {
 }
 
 impl MirrorSet {
-    /// `mirrors` are the mirrors that are up to date with the database in `own`, each with its sequence offset.
+    /// Creates the set for the primary database in the directory `own`. The given mirrors must be up to date.
+    /// Each is paired with the offset of its sequence numbers (`Epochs::offset`).
     pub(crate) fn new(own: PathBuf, epochs: Epochs, mirrors: Vec<(Arc<Mirror>, i64)>) -> Self {
         Self {
             primary_dir: own,
@@ -110,8 +113,8 @@ impl MirrorSet {
         self.all().iter().for_each(|(mirror, _)| mirror.enqueue(batch.to_vec()));
     }
 
-    /// Marks all mirrors as failed. Called after a failed write, which may be in the primary's log although
-    /// no mirror has it.
+    /// Marks all mirrors as failed. Called when a write to the primary database fails. That write may still
+    /// have reached the primary's log, but was not forwarded, so the mirrors may no longer match.
     pub(crate) fn fail_all(&self, why: &Error) {
         self.all().iter().for_each(|(mirror, _)| mirror.fail(why.clone()));
     }
@@ -122,12 +125,12 @@ impl MirrorSet {
         in_sync.map(|(mirror, _)| (Arc::clone(mirror), mirror.begin_sync())).collect()
     }
 
-    /// Waits for the mirrors' syncs. A mirror that fails is dropped, and its removal is durable before this
-    /// returns. Returns the dropped mirrors with their errors.
+    /// Waits until the mirrors have synced. A mirror that fails is removed from the set, and the removal is
+    /// durable before this returns. Returns the removed mirrors with their errors.
     ///
     /// # Errors
-    /// `Io` if the removal cannot be recorded, so that a stale mirror could later be mistaken for an
-    /// up-to-date one.
+    /// `Io` if a removal cannot be recorded. Without that record, the stale mirror could later be mistaken
+    /// for an up-to-date one.
     pub(crate) fn end_sync(&self, syncing: PendingSyncs) -> Result<Vec<(PathBuf, Error)>> {
         let wait = |(mirror, upto): (Arc<Mirror>, u64)| {
             let failed = mirror.await_sync(upto, DISK_SYNC_TIMEOUT).err()?;
@@ -153,8 +156,9 @@ impl MirrorSet {
             let _one_at_a_time = lock(&self.removal_lock);
             let is_lost = |one: &Arc<Mirror>| lost.iter().any(|(mirror, _)| Arc::ptr_eq(mirror, one));
             if self.all().iter().any(|(mirror, _)| is_lost(mirror)) {
-                // Record the new epoch, which marks the lost mirrors as stale, before removing them from the
-                // list. Until that record exists, a sync must not succeed without the lost mirrors.
+                // First record on disk that the lost mirrors are stale, by starting a new epoch. Only then
+                // remove them from the list. In the other order, a concurrent sync could succeed without
+                // these mirrors while they still look up to date on disk.
                 let begun = self.begin_epoch_without(&is_lost);
                 self.set(|all| all.retain(|(mirror, _)| !is_lost(mirror)));
                 // Wake any other threads that are waiting for these mirrors to sync.
@@ -195,16 +199,16 @@ impl MirrorSet {
         });
     }
 
-    /// Marks a new mirror as in sync. `changes` and `last` are the sequence numbers of the same state in the
-    /// primary and in the mirror.
+    /// Marks a new mirror as in sync. `changes` is the primary's sequence number, and `last` is the mirror's.
+    /// Both must be read at a moment when the two databases have the same contents.
     pub(crate) fn complete(&self, mirror: &Arc<Mirror>, changes: u64, last: u64) -> Result<()> {
         let offset = lock(&self.epochs).position(changes).wrapping_sub(last).cast_signed();
         mirror.mark_in_sync();
         self.set(|all| {
             all.iter_mut().filter(|(one, _)| Arc::ptr_eq(one, mirror)).for_each(|(_, own)| *own = offset);
         });
-        // Earlier syncs did not wait for this mirror, so sync it now to cover everything that they
-        // acknowledged.
+        // Sync the new mirror now. Earlier syncs did not wait for it, so changes that were reported as
+        // durable may not be on its disk yet.
         mirror.await_sync(mirror.begin_sync(), DISK_SYNC_TIMEOUT)?;
         self.begin_epoch()
     }

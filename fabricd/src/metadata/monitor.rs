@@ -93,8 +93,9 @@ impl MetadataMonitor {
                 self.health.restart.store(true, Ordering::Relaxed);
             }
             if let Some(problem) = problem {
-                // A full disk is reported separately and RocksDB recovers from it, so report this error only
-                // if it persists with a working disk.
+                // Publish the problem, but normally leave out a "disk full" error. A full disk is reported
+                // elsewhere, and RocksDB recovers once there is space. Publish that error only if it persists
+                // although the disk accepts writes again.
                 *lock(&self.health.problem) = Some(problem).filter(|text| lasts || !text.contains(DISK_FULL));
             } else if tried.is_none_or(|tried| tried.elapsed() >= scaled_timeout(RETRY)) {
                 let serves = self.health.is_serving();
@@ -121,8 +122,8 @@ impl MetadataMonitor {
         })
     }
 
-    /// Whether a restarted daemon would find usable metadata. Marks a damaged primary, so that the restart
-    /// chooses a mirror.
+    /// Returns whether a restarted daemon would find usable metadata. As a side effect, marks the primary
+    /// database if it is damaged, so that the next start uses a mirror instead.
     fn restart_would_help(&self) -> bool {
         if self.db.is_damaged() {
             return abandon_damaged_primary(&self.db);
@@ -148,8 +149,8 @@ impl MetadataMonitor {
     }
 }
 
-/// If the primary database is damaged and has a mirror, marks it so that the next start uses the mirror.
-/// Returns whether it was marked.
+/// If the primary database is damaged and an in-sync mirror exists, marks the primary as damaged on disk. The
+/// next start then uses the mirror. Returns whether the primary was marked.
 pub(crate) fn abandon_damaged_primary(db: &MetadataStore) -> bool {
     db.is_damaged() && !db.in_sync_copies().is_empty() && inspect::mark_damaged(db.dir()).is_ok()
 }

@@ -92,8 +92,8 @@ pub(crate) fn open(state: &[PathBuf], accepts_loss: bool, report: impl Fn(&str))
     MetadataStore::open(primary, copies)
 }
 
-/// Inspects all directories in parallel. With several directories, a directory whose disk hangs is treated as
-/// empty. But if no other directory has metadata, the timeout is returned as an error.
+/// Inspects all metadata directories in parallel. If one of several directories times out because its disk
+/// hangs, it is treated as empty. The timeout is an error only if no other directory has metadata.
 fn inspect_all(dirs: &[PathBuf]) -> Result<Vec<Option<InspectedMirror>>> {
     if let [only] = dirs {
         return Ok(vec![inspect(only.clone())]);

@@ -12,16 +12,17 @@ const WRITE_BUFFER_BYTES: usize = 32 << 20;
 const FILTER_RATIO: f64 = 0.01;
 /// The maximum total size of the write-ahead logs, which bounds the replay at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
-/// How long a mirror retains obsolete logs. After a power cut, they can restore changes that the kernel had
-/// not yet written back from the primary's log.
+/// How long a mirror keeps write-ahead logs that it no longer needs itself. A power cut can lose the end of
+/// the primary database's log. The primary then recovers those changes from the mirror's logs.
 const MIRROR_LOG_SECONDS: u64 = 60;
 /// The age and size limits of a replica's retained logs. A follower that has missed more needs a full resync.
 const REPLICA_LOG_SECONDS: u64 = 2 * 3600;
 const REPLICA_LOG_MIB: u64 = 512;
 /// The maximum number of open SST files.
 const FILES_MAX: i32 = 256;
-/// An SST file is compacted if half of this many consecutive entries are tombstones. Otherwise a seek in a
-/// queue-like key range would scan every entry that was ever deleted from it.
+/// RocksDB examines each SST file through a sliding window of this many entries. If half of the entries in a
+/// window are tombstones, it compacts the file. Without this, a seek in a key range that is used as a queue
+/// would scan every entry ever deleted from that range.
 const DELETIONS_WINDOW: usize = 1024;
 
 /// Returns the options for a primary database.
@@ -61,8 +62,9 @@ fn options_with(cache_bytes: usize) -> Options {
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_cache(&Cache::new_lru_cache(cache_bytes));
     blocks.set_bloom_filter(10.0, false);
-    // Partition the index and the filter. The whole filter of a file with half a million names does not fit
-    // into one cache shard, and would be read again for every lookup.
+    // Split each SST file's index and Bloom filter into partitions. For an SST file with half a million
+    // directory entries, the whole filter would not fit in one shard of the block cache. It would then be
+    // read again for every lookup.
     blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     blocks.set_partition_filters(true);
     blocks.set_metadata_block_size(4096);

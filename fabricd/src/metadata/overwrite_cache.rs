@@ -21,8 +21,8 @@ pub(super) const EXTENTS_MAX: usize = 4096;
 const BYTES_MAX: usize = 32 << 20;
 /// The estimated memory overhead per cached extent, in addition to its key and value.
 const OVERHEAD: usize = 64;
-/// The number of lookups that bypass the cache for a file with too many extents, before its extents are
-/// counted again.
+/// If a file has too many extents to be cached, this many lookups bypass the cache. After that, the file's
+/// extents are counted again.
 const BYPASS_COUNT: u32 = 256;
 
 /// The encoded extent records of one file, ordered by key.
@@ -76,7 +76,8 @@ pub(super) enum OverwriteLookup<T> {
 
 enum CachedExtents {
     Extents(ExtentRecords),
-    /// The file has too many extents. Holds the number of lookups left before they are counted again.
+    /// The file has too many extents to be cached. The number says how many more lookups bypass the cache
+    /// before the extents are counted again.
     TooMany(u32),
 }
 
@@ -115,7 +116,8 @@ impl OverwriteCacheState {
     }
 }
 
-/// The updated cache entries of files whose changes are being written.
+/// Entries that are taken out of the cache while a write to the database is in progress. They already include
+/// that write's changes.
 pub(super) struct PendingExtents(HashMap<Ino, CachedExtents>);
 
 #[derive(Default)]
@@ -138,8 +140,11 @@ impl OverwriteCache {
         }
     }
 
-    /// Loads the extents of `ino` into the cache, and runs `look_up` on them. `scan` must return up to
-    /// [`EXTENTS_MAX`] + 1 extents. Returns `None` if the file has too many or is being changed.
+    /// Loads the extents of `ino` into the cache, and runs `look_up` on them. Returns `None` if the file has
+    /// too many extents or is being changed.
+    ///
+    /// `scan` reads the extents from the database. Its limit must be [`EXTENTS_MAX`] + 1, so that a file with
+    /// too many extents can be detected.
     ///
     /// # Errors
     /// The errors of `scan`.
@@ -190,8 +195,8 @@ impl OverwriteCache {
         PendingExtents(changing)
     }
 
-    /// Finishes a write. Returns the entries to the cache if it succeeded, and otherwise drops them because
-    /// the stored state is unknown.
+    /// Finishes a write. If the write succeeded, puts the updated entries back into the cache. If it failed,
+    /// drops them, because the database may or may not contain the changes.
     pub(super) fn end_write(
         &self,
         files: &[Ino],

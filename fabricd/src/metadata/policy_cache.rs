@@ -11,15 +11,17 @@ use kos_types::{
 
 /// The number of cache partitions, each with its own lock.
 const PARTITIONS: usize = 16;
-/// Each cache partition holds up to twice this many inodes (a newer and an older generation). The whole
-/// cache, about 6 MiB, covers as many files as a busy mount buffers.
+/// The number of inodes in one generation of a cache partition. Each partition has two generations, a newer
+/// and an older one. The whole cache takes about 6 MiB, and has room for all files with buffered writes on a
+/// busy mount.
 const GENERATION: usize = 4096;
 
 /// One independently locked partition of the policy cache.
 struct PolicyPartition {
     /// Each inode's effective policy attributes, including the inherited ones.
     effective: GenerationalCache<Ino, PolicySettings>,
-    /// Counts invalidations, so that a value which was read before an invalidation is not cached.
+    /// The number of invalidations so far. A lookup compares this count before and after reading the
+    /// metadata, and caches its result only if the count is unchanged.
     invalidations: u64,
 }
 
@@ -94,16 +96,17 @@ impl PolicyCache {
                 Some(up) => at = up,
                 None => {
                     let Some(dir) = read::tmpfile_dir(tables, at)? else { break };
-                    // An unnamed file inherits from the directory in which it was created. Do not cache it,
-                    // because removing that directory would not invalidate the entry.
+                    // An unnamed (`O_TMPFILE`) file inherits its policy from the directory in which it was
+                    // created. Do not cache the file's policy, because removing that directory would not
+                    // invalidate the cache entry.
                     path.pop();
                     uncached = own;
                     at = dir;
                 }
             }
         }
-        // An inode's policy depends on its ancestors, so stop caching at the first ancestor that may have
-        // changed meanwhile.
+        // Walk back down, computing and caching each inode's policy. If an inode may have changed since it
+        // was read, cache neither that inode nor the inodes below it, which inherit from it.
         let mut is_valid = true;
         for (ino, seen, own) in path.into_iter().rev() {
             above = own.or(above);
@@ -257,8 +260,8 @@ mod tests {
             mode: XattrMode::Any,
         });
         fs.check(&all);
-        // A hard-linked file inherits from the older directory, then from the remaining one, and finally from
-        // none.
+        // A file with hard links in two directories inherits its policy from the older directory. When one
+        // link is removed, it inherits from the remaining directory. With no links left, it inherits nothing.
         fs.set_class(ROOT, "disk");
         let (first, second) = (fs.make(ROOT, "a", FileKind::Dir), fs.make(ROOT, "b", FileKind::Dir));
         fs.set_class(first, "memory");

@@ -12,8 +12,8 @@ use kos_types::{GenerationalCache, Result, lock};
 /// The number of separately locked partitions, which limits contention because every command and lookup uses
 /// this cache.
 const PARTITIONS: usize = 16;
-/// Each cache partition holds up to twice this many records (a newer and an older generation). The whole
-/// cache needs about 8 MiB.
+/// The number of records in one generation of a cache partition. Each partition has two generations, a newer
+/// and an older one. The whole cache needs about 8 MiB.
 const GENERATION: usize = 1024;
 /// The largest value that is cached. Larger values are inline file data.
 const VALUE_MAX: usize = 512;
@@ -61,9 +61,9 @@ impl RecordCache {
         let value = look_up()?;
         if changes.is_multiple_of(2) && is_cacheable(&value) {
             let mut part = self.partition(key);
-            // Cache the value only if no write has started since the read. A write that starts after this
-            // check is harmless: it needs this partition's lock to evict the key, and so removes the value
-            // afterwards.
+            // Cache the value only if no write has started since the read. A write may still start just after
+            // this check, but that is harmless. The write waits for the partition lock that is held here, and
+            // then evicts the value.
             if self.changes.load(Ordering::SeqCst) == changes {
                 part.insert(key.to_vec(), value.clone());
             }

@@ -70,9 +70,11 @@ fn with_replica<T>(
     .map(Some)
 }
 
-/// Runs the startup checks for a machine that will listen at `addr`. Prepares to restart the cluster with
-/// this machine as the leader if `kos recover` has requested that, or if a rollback leaves no other way to
-/// elect a leader.
+/// Runs a cluster member's startup checks. `addr` is the address on which the machine will listen.
+///
+/// In two cases, also prepares to restart the cluster with this machine as the leader:
+/// - `kos recover` has requested it.
+/// - This machine's disk was rolled back to an older state, and no other machine can be elected.
 pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Result<()> {
     let dir = state.join(cluster_files::REPLICA_DIR);
     let prepared = with_replica(state, identity, |replica, cluster_state| {
@@ -106,8 +108,9 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             }
             return reset_raft_state(replica.dir).map_err(failed);
         }
-        // Refuse to start if the leader was rolled back to an older state. The leader may have accepted new
-        // writes since then, so only the user can decide which machine's changes to keep.
+        // Refuse to start if the current leader was rolled back to an older state, for example from a disk
+        // image. This machine then has changes that the leader lacks, and the leader may have accepted new
+        // writes since. Only the user can decide which changes to keep.
         if let Some(leader) = peers.iter().find(|peer| peer.was_rolled_back(cluster_state, &position)) {
             let name = leader.node.name();
             let why = format!(
@@ -117,9 +120,9 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             );
             return Err(Error::new(Kind::Stale, why));
         }
-        // Take this replica out of use if the cluster was rolled back and has reused the term of the
-        // replica's last change. Changes are identified by term and sequence number, so the leader would not
-        // notice that this replica holds different changes.
+        // Take this replica out of use if its history conflicts with the cluster's. That happens if the
+        // cluster was rolled back and then reused the election term of this replica's last change. The leader
+        // would not notice the conflict, because it compares changes only by term and sequence number.
         if peers.iter().any(ReplicaSummary::is_in_sync) {
             let own = replica.summary(cluster_state.clone())?;
             let conflicts = |peer: &ReplicaSummary| {
@@ -184,9 +187,9 @@ fn serve_request(replica: &OfflineReplica<'_>, own: &ReplicaSummary, peers: &[Re
         }
         return Err(Error::new(Kind::TimedOut, "`kos recover` was interrupted; run it again"));
     }
-    // `kos recover` has exited, but it may already have replaced the replica with a backup, recognizable by
-    // term 0. If no peer has a usable replica, carry out the request anyway, because the cluster cannot start
-    // from the backup otherwise.
+    // `kos recover` has exited, so its request is normally dropped. The exception is when the command has
+    // already restored this replica from a backup, and no peer has a usable replica. Carrying out the request
+    // is then the only way to start the cluster. A restored replica is recognized by its term of 0.
     if own.is_usable() && own.last.term == 0 && newest(peers).is_none() {
         return commit(replica, own, own, peers);
     }
@@ -194,8 +197,8 @@ fn serve_request(replica: &OfflineReplica<'_>, own: &ReplicaSummary, peers: &[Re
     Ok(())
 }
 
-/// Returns the replica of node `name`, which `kos recover` told the user that it would use. Fails if that
-/// replica is no longer the newest reachable replica.
+/// Returns the replica from which to recover. `kos recover` has already told the user which node's replica it
+/// will use, and `name` is that node's name. Fails if that replica is no longer the newest reachable one.
 fn announced_source<'a>(
     name: &str,
     own: &'a ReplicaSummary,
@@ -239,9 +242,9 @@ fn commit(
     source: &ReplicaSummary,
     peers: &[ReplicaSummary],
 ) -> Result<()> {
-    // Derive the new cluster state from the machine that has seen the latest `kos recover`, which may not be
-    // `source`. A peer joins the new cluster only if the new state lists the peer's cluster ID among its
-    // earlier IDs.
+    // Base the new cluster state on the state of whichever machine has seen the latest `kos recover`. That
+    // machine is not necessarily `source`. Each recovery changes the cluster ID, and the state lists all
+    // earlier IDs. The list must be complete, because a peer joins only if it finds its own cluster ID there.
     let latest = peers.iter().chain([source]).max_by_key(|one| one.cluster_state.term(0)).unwrap_or(source);
     let mut cluster_state = latest.cluster_state.clone();
     let terms = peers

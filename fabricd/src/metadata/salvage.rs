@@ -14,12 +14,12 @@ use super::options::options;
 
 /// The size of the write batches in which records are copied.
 const BATCH_BYTES: usize = 4 << 20;
-/// The search for the end of a damaged block considers at least this many leading bytes of a key. They cover
-/// the table prefix, two numbers and the start of a name.
+/// To skip a damaged block, the salvage seeks to trial keys until it finds where the block ends. This is the
+/// minimum length of a trial key. It is enough for a key's table prefix, two numbers and the start of a name.
 const KEY_BYTES_MIN: usize = 24;
 
-/// Replaces the database in `dir` with a copy of its readable records, if any are unreadable. The damaged
-/// original is retained as `meta.damaged`, with a number appended if that name is taken.
+/// Repairs the database in `dir` if it has unreadable records, by replacing it with a copy of the readable
+/// ones. The damaged original is kept as `meta.damaged`, with a number appended if that name is taken.
 pub(crate) fn salvage(dir: &Path, report: impl Fn(&str)) -> Result<()> {
     unmark(dir)?;
     let tables = match DB::open(&options(), dir) {
@@ -112,7 +112,8 @@ fn copy_readable(tables: &DB, new: &Path) -> Result<u64> {
     Ok(damaged)
 }
 
-/// Searches for the first key of `len` bytes after `from` for which `is_past` holds.
+/// Returns the smallest key that is greater than `from` and satisfies `is_past`. Only keys that are exactly
+/// `len` bytes long are considered.
 fn first_key_past(from: &[u8], len: usize, is_past: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let qualifies = |key: &[u8]| key > from && is_past(key);
     // Binary search: start from the highest key, and clear each bit in turn if the result still qualifies.

@@ -75,8 +75,8 @@ impl StagedState {
         }
     }
 
-    /// Accounts for a clone of `len` bytes. The parts that are stored inline in the source are now also
-    /// inline in the destination.
+    /// Updates the tracking after a byte range was cloned from one file to another. The parts that are stored
+    /// inline in the source are now also inline in the destination.
     fn clone_range(&mut self, (from, from_off): (Ino, u64), (to, to_off): (Ino, u64), len: u64) {
         let end = from_off + len;
         let shared = self.ranges.range((from, self.range_start(from, from_off))..(from, end));
@@ -90,8 +90,8 @@ impl StagedState {
     }
 }
 
-/// The inline ranges that one pass moves into stripes, as sorted (inode, offset, length). `bytes` is how much
-/// they count against the limit on inline data.
+/// The inline data that one pass moves from the metadata into stripes. `ranges` is a sorted list of (inode,
+/// offset, length). `bytes` is the amount that these ranges count towards `BYTES_MAX`.
 #[derive(Debug, Default)]
 pub(crate) struct DestageBatch {
     pub(crate) ranges: Vec<(Ino, u64, u64)>,

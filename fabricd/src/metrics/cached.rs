@@ -9,11 +9,12 @@ use kos_types::{Result, lock};
 
 /// A value that took less than this to compute is recomputed for every reader.
 const QUICK: Duration = Duration::from_millis(10);
-/// After a slow computation, the next background refresh waits this many times as long as the computation
-/// took. This limits the time spent on refreshes.
+/// Limits the time spent on background refreshes. The next refresh is due after the last computation's
+/// duration multiplied by this factor.
 const REFRESH_DIVISOR: u32 = 20;
-/// How long a cached value stays usable after its refresh was due. A value that nobody reads is not
-/// refreshed, so it can exceed this limit. The next reader then waits for a new computation.
+/// How overdue a cached value's refresh may be before the value is no longer used. The next reader then waits
+/// for a new computation. Values become overdue when nobody reads them, because unread values are not
+/// refreshed.
 const STALE_MAX: Duration = Duration::from_mins(1);
 
 struct CachedValue<T> {
@@ -48,8 +49,8 @@ impl<S, T> CachedStatistic<S, T> {
         Ok(Arc::clone(&last.insert(self.compute(source)?).value))
     }
 
-    /// Recomputes the value if the cached value has been read and a refresh is due. An error clears the
-    /// cache, so that the next reader retries and sees the error.
+    /// Recomputes the cached value if a refresh is due and someone has read the value since the last refresh.
+    /// An error clears the cache, so that the next reader repeats the computation and sees the error.
     pub(super) fn refresh(&self, source: &S) {
         let is_due =
             lock(&self.last).as_ref().is_some_and(|last| last.at.elapsed() >= last.took * REFRESH_DIVISOR);

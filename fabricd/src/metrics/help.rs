@@ -65,8 +65,8 @@ pub fn metric_header(name: &str, kind: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Compares `DESCRIPTIONS` with the manual. The console's tests check the output of a real node, but miss
-    /// the metrics that appear only with a GPU or during a rebuild.
+    /// Checks that every metric in the manual has an entry in `DESCRIPTIONS`. The web console's tests check a
+    /// real node's output, but that output lacks the metrics that appear only with a GPU or during a rebuild.
     #[test]
     fn every_metric_in_the_manual_has_a_help_line() {
         let manual = include_str!("../../../docs/reference/metrics.md");

@@ -110,9 +110,11 @@ impl JobIndex {
             .insert(id, IndexedJob { state, uid, name, ended, dir, is_public: job::is_public(tables, dir) });
     }
 
-    /// Checks whether the next `SCAN` private jobs have become visible to all users. Visibility depends on
-    /// the permissions of the job's directory. It must be polled, because a `chmod` does not change the job's
-    /// record.
+    /// Checks whether private jobs have become visible to all users. Each call examines the next batch of up
+    /// to `SCAN` jobs.
+    ///
+    /// Visibility depends on the permissions of the job's directory. Polling is necessary because a `chmod`
+    /// does not change the job's record, so the index is not notified.
     fn recheck_private<T: MetadataRead>(&mut self, tables: &T) {
         let from = JobId(std::mem::take(&mut self.recheck_cursor));
         let private = self.jobs.range_mut((Excluded(from), Unbounded)).filter(|(_, entry)| !entry.is_public);
@@ -158,7 +160,8 @@ impl JobIndex {
         Ok(found)
     }
 
-    /// Renders the number of jobs in each state, and for each category of waiting reason, as TOML.
+    /// Renders job counts as TOML: all jobs by state, and the waiting jobs by the kind of reason for which
+    /// they wait.
     pub(super) fn counts(&self, reasons: &WaitReasons, now: i64) -> String {
         let (mut states, mut kinds) = ([0; JobState::ALL.len()], BTreeMap::<_, u64>::new());
         let (mut done, mut failed) = (0, 0);

@@ -14,8 +14,8 @@ use crate::storage::location::TierId;
 use crate::storage::reservations::coded;
 use crate::storage::shards;
 
-/// Byte counts for one share, a named part of the memory tier's capacity. `shared` counts the cached copies
-/// of sealed files, and the other fields count shards.
+/// Byte counts for one share, which is a named part of the memory tier's capacity. The field `shared` is the
+/// size of the cached copies of sealed files. The other fields are sizes of shards.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ShareBytes {
     stored: u64,

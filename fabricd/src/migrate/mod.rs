@@ -1,12 +1,16 @@
-//! Prepares metadata that was written without Raft to become the initial state of a Raft cluster.
+//! Prepares metadata that was written without Raft to become the initial state of a Raft cluster. The
+//! metadata has one of two sources:
 //!
-//! The metadata comes from a standalone node that another machine has just joined, or from a *legacy* cluster,
-//! which release 0.1.0 and earlier builds ran with their own replication protocol. A legacy cluster has several
-//! replicas, and all of them are replaced by the one that starts the Raft cluster. That replica must therefore be
-//! the newest: `peers` asks the other machines for their positions, and `verdict` compares them.
+//! - A standalone node that another machine has just joined.
+//! - A *legacy* cluster. Release 0.1.0 and earlier builds used their own replication protocol instead of
+//!   Raft.
 //!
-//! Nothing changes on disk before the verdict, and every step can be repeated after a crash. `kos` commits the
-//! migration of a standalone layout by writing `joined.toml`.
+//! A legacy cluster has several replicas. A single replica starts the Raft cluster and overwrites the others,
+//! so it must be the newest. To check that, `peers` asks the other machines how recent their replicas are,
+//! and `verdict` compares the answers.
+//!
+//! Nothing changes on disk before that check, and every step can be repeated after a crash. On a standalone
+//! node, the migration becomes final when `kos` writes `joined.toml`.
 
 mod peers;
 mod verdict;
@@ -27,11 +31,11 @@ pub use self::verdict::Proof;
 use self::verdict::{LegacyReplica, PeerReport, Verdict};
 use crate::metadata;
 
-/// How long the migration waits for a quorum of machines, which may still be starting. It is below the 40
-/// seconds after which the supervisor rolls an upgrade back.
+/// How long the migration waits for a quorum of machines, which may still be starting. It must be less than
+/// 40 seconds, because the supervisor rolls an upgrade back after that time.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the migration waits for unreachable machines although enough others have answered. An unreachable
-/// machine may have become the leader through `kos recover`.
+/// How long the migration waits for the remaining machines even if a quorum has answered. Their answers
+/// matter because `kos recover` may have made one of them the leader.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(200);
 
@@ -42,8 +46,8 @@ pub fn was_leader(state: &Path) -> bool {
     state.join(cluster_files::REPLICA_DIR).join(LEADER_MARKER).exists()
 }
 
-/// Prepares the metadata in these data directories to start a Raft cluster. If another machine has become the
-/// leader, records that this machine was replaced instead.
+/// Prepares the metadata in these data directories to start a Raft cluster. If another machine has already
+/// become the leader, only records that this machine is no longer the leader.
 ///
 /// # Errors
 /// `Busy` if too few machines answer; `Stale` if another machine has newer metadata; `Io`.

@@ -98,10 +98,11 @@ pub fn enlist_peers(state: &Path) -> Result<()> {
     if !dir.join(cluster_files::BOOTSTRAP).exists() || kos_replication::has_raft_state(&dir) {
         return Ok(());
     }
-    // Announce the placeholder cluster ID 0, which no real cluster has.
+    // Send each peer an announcement, which tells it that the cluster now uses Raft. The announcement must
+    // name a cluster ID, so use the placeholder 0, which no real cluster has.
     //
-    // The responses are ignored. A node that is not yet a member returns an error even though it joins, and
-    // the leader will contact unreachable nodes again later.
+    // Ignore the responses. A node that is not yet a Raft member returns an error, but still acts on the
+    // announcement. The leader will contact unreachable nodes again later.
     let greeting = PeerAnnouncement { clusters: vec![0], machines: Vec::new() };
     ask_peers(state, &archived_cluster(&dir)?.members, |client| {
         client.exchange_peers(greeting.clone(), ENLIST_TIMEOUT)

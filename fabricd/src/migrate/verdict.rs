@@ -1,7 +1,8 @@
 //! Decides, without I/O, whether a replica from a pre-Raft cluster is the newest of that cluster.
 //!
-//! A pre-Raft leader needed the votes of more than half of the voters. So if at least half of the voters know
-//! of no term later than this replica's, no other machine can have been elected.
+//! A pre-Raft leader needed the votes of more than half of the voters. It is therefore enough to ask half of
+//! them. If another leader was elected after this replica was written, at least one of those asked voted in
+//! that election.
 
 use kos_types::NodeId;
 
@@ -41,13 +42,14 @@ pub(super) enum Verdict {
     Newest,
     /// Another machine has become the leader since this replica was written.
     Replaced,
-    /// The given peer has more changes of the same term, for example because the local machine lost power.
+    /// The given peer's replica is from the same election term, but has more changes. This can happen if the
+    /// local machine lost power.
     Behind(NodeId),
     NoQuorum,
 }
 
-/// Returns the ID of the node that stood for election in a pre-Raft term. The ID is stored in the term's low
-/// 16 bits.
+/// Returns the ID of the node that started an election under the pre-Raft protocol. That protocol stored the
+/// candidate's ID in the low 16 bits of the term number.
 fn candidate(term: u64) -> u16 {
     (term as u16).max(NodeId::FIRST.0)
 }
@@ -67,8 +69,9 @@ pub(super) fn decide(
         }
     }
     let term = own.epochs.life;
-    // When the user accepts data loss, ignore incomplete replicas. The local metadata may come from a backup,
-    // which has no term, so even an unusable replica would otherwise appear newer.
+    // If the user accepts data loss, ignore the peers' incomplete replicas. The local metadata may have been
+    // restored from a backup, and then has no election term. Any peer's replica would look newer, even an
+    // unusable one.
     let counts = |replica: &LegacyReplica| proof != Proof::None || !replica.epochs.unfinished;
     if replicas.iter().any(|(_, replica)| replica.epochs.life > term && counts(replica)) {
         return Verdict::Replaced;
@@ -83,8 +86,8 @@ pub(super) fn decide(
     }
     let answers = |id: u16| id == node.0 || replicas.iter().any(|(peer, _)| peer.0 == id);
     let has_half = |voters: &[u16]| 2 * voters.iter().filter(|id| answers(**id)).count() >= voters.len();
-    // If a peer has voted in a later term, that term's candidate must answer too. An unreachable candidate
-    // may have won the election.
+    // If a peer has voted in a later election, also require an answer from that election's candidate. A
+    // candidate that does not answer may have won.
     let is_settled =
         replicas.iter().all(|(_, replica)| replica.promise <= term || answers(candidate(replica.promise)));
     let has_quorum = has_half(&own.epochs.voters) && has_half(&own.epochs.before) && is_settled;

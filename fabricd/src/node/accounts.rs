@@ -6,7 +6,7 @@ use kos_types::Result;
 
 use super::MetadataServer;
 
-/// The maximum number of users, and of trees, that `sys/usage` lists.
+/// `sys/usage` lists at most this many users, and at most this many directory trees.
 const ACCOUNTS_MAX: usize = 1000;
 
 /// The storage usage of one user, or of one directory tree with a quota.

@@ -7,7 +7,8 @@ use crate::maintenance::disks;
 use crate::status::DiskStatus;
 
 impl MetadataServer {
-    /// Whether disks were added or set to drain, and the scan for shards to move has not finished.
+    /// Whether a change to the disks is still being processed. True after a disk is added or set to drain,
+    /// until the scan for shards to move has finished.
     #[must_use]
     pub fn has_disk_changes(&self) -> bool {
         self.state.stripes.tiers().disks_changed.load(Ordering::SeqCst)

@@ -20,9 +20,11 @@ use crate::storage::reservations::coded;
 const USERS_MAX: usize = 100_000;
 
 impl MetadataServer {
-    /// Selects the metadata in which to look up `ino`. The inode number of a file in a snapshot includes a
-    /// tag that identifies the snapshot. Returns the metadata as of that snapshot (or the live metadata if
-    /// there is no tag), and the inode number with the tag removed.
+    /// Returns the version of the metadata that contains `ino`, and the inode number to look up there.
+    ///
+    /// For a live file, these are the current metadata and `ino` itself. For a file in a snapshot, the inode
+    /// number includes a tag that identifies the snapshot. The result is then the snapshot's metadata, and
+    /// the number without the tag.
     fn resolve_view(&self, ino: Ino) -> Result<(SnapshotView<'_, MetadataStore>, Ino)> {
         Ok((SnapshotView::for_inode(&*self.state.db, ino)?, ino.in_view(0)))
     }

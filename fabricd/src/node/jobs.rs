@@ -49,8 +49,8 @@ impl MetadataServer {
         self.state.propose(Op::Job(JobOp::Policy(policy.to_owned()))).map(drop)
     }
 
-    /// Returns the current scheduling policy in the format of [`Self::set_sched_policy`], or a comment with the
-    /// error if it cannot be read.
+    /// Returns the current scheduling policy, in the format that [`Self::set_sched_policy`] accepts. If the
+    /// policy cannot be read, returns the error as a `#` comment line.
     #[must_use]
     pub fn sched_policy(&self) -> String {
         // Read the policy from the metadata rather than from the scheduler, which picks up a change only when
@@ -74,8 +74,8 @@ impl MetadataServer {
         job::quotas_text(&*self.state.db)
     }
 
-    /// Validates `start`, the part of a new `sched/quotas` file that has been written so far. Unlike
-    /// [`Self::set_quotas`], this stores nothing.
+    /// Validates a new `sched/quotas` file while it is still being written. `start` is the text written so
+    /// far. Unlike [`Self::set_quotas`], this stores nothing.
     ///
     /// # Errors
     /// `Invalid`, naming the bad line.
@@ -93,8 +93,8 @@ impl MetadataServer {
         self.state.propose(Op::Job(JobOp::Quotas(text))).map(drop)
     }
 
-    /// Returns the current job quotas, with numeric IDs instead of names, or a comment with the error if they
-    /// cannot be read.
+    /// Returns the current job quotas, with numeric IDs instead of user and group names. If the quotas cannot
+    /// be read, returns the error as a `#` comment line.
     #[must_use]
     pub fn quotas(&self) -> String {
         job::quotas_text(&*self.state.db).unwrap_or_else(|e| format!("# {e}\n"))

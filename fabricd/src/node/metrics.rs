@@ -75,14 +75,14 @@ impl MetadataServer {
         or_error_comment(self.metrics.running(&self.state, workers))
     }
 
-    /// Renders the number of jobs in each state, and for each reason for waiting.
+    /// Renders job counts: all jobs by state, and the waiting jobs by their reason for waiting.
     #[must_use]
     pub fn job_counts(&self) -> String {
         or_error_comment(self.metrics.counts(&self.state))
     }
 
-    /// Returns the jobs that match the [`JobListFilter`] text and are visible to all users, each with its reason for
-    /// waiting, if any.
+    /// Returns the jobs that match `filter`, which is parsed as a [`JobListFilter`]. Only jobs that all users
+    /// may see are included. A waiting job is paired with its reason for waiting.
     ///
     /// # Errors
     /// `Invalid` if the filter cannot be parsed, or `Io`.

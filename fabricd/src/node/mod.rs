@@ -50,9 +50,9 @@ use crate::sync::thread::Worker;
 /// The settings with which a metadata server or a shard store is opened.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
-    /// The data directories, each of which holds the complete metadata. If there are several, each is also
-    /// one target for placing shards. The first directory may contain a list of disks that names further data
-    /// directories.
+    /// The data directories. Each holds the complete metadata. If there are several, shard placement treats
+    /// each as one disk. The node may have further data directories, which are listed in a file in the first
+    /// directory.
     pub data_dirs: Vec<PathBuf>,
     /// The size of the memory tier in bytes. If it is 0, files of the classes `memory` and `scratch` are
     /// stored on disk.
@@ -85,7 +85,7 @@ pub struct StorageNodeInfo {
     pub rack: Option<String>,
     /// Whether the node responds to the leader.
     pub is_reachable: bool,
-    /// If the node is down, since when and why.
+    /// When and why the node went down, or `None` if it is up.
     pub outage: Option<NodeOutage>,
     /// Whether the node responds, but its disk is stalled.
     pub is_stalled: bool,
@@ -148,8 +148,9 @@ impl MetadataServer {
         &self.state.events
     }
 
-    /// Frees all unreferenced stripes now, including the stripes of deleted snapshots. It also frees stripes
-    /// that the background collector would postpone because the system clock was set back.
+    /// Frees all unreferenced stripes now, including the stripes of deleted snapshots. Unlike the background
+    /// collector, it also frees stripes whose deletion time is in the future because the system clock was set
+    /// back.
     ///
     /// # Errors
     /// `Io`. The background garbage collector then retries.
@@ -218,7 +219,8 @@ impl MetadataServer {
         statuses.iter().filter(|status| status.stalled_since.is_some()).count()
     }
 
-    /// Whether all disks respond again after a stall, but the check for missing shards has not finished.
+    /// Whether the check for missing shards is still pending after a disk stall. False as long as any disk is
+    /// still stalled.
     #[must_use]
     pub fn has_unchecked_disk(&self) -> bool {
         let statuses = self.state.stripes.tiers().statuses();
@@ -265,8 +267,8 @@ impl MetadataServer {
         self.state.stripes.tiers().nodes.describe(node, part)
     }
 
-    /// If `drains` is true, tells `node` to evict all files from the memory of GPU `minor`. If `drains` is
-    /// false, lets it load files into that GPU again.
+    /// Drains a GPU on `node`, which evicts all files from the GPU's memory. If `drains` is false, allows
+    /// files to be loaded into the GPU again. `minor` is the GPU's minor device number.
     ///
     /// # Errors
     /// `TimedOut` if the node does not respond, or the node's error.
@@ -326,14 +328,14 @@ impl MetadataServer {
         (!self.nodes().is_standalone()).then(|| self.failure_margin().unwrap_or(0))
     }
 
-    /// Whether the reachable nodes are known to hold enough shards of every stripe.
+    /// Whether every stripe is known to be readable from the nodes that are reachable now.
     #[must_use]
     pub fn tolerates_unreachable_nodes(&self) -> bool {
         self.failure_margin().is_some()
     }
 
     /// Returns how many more nodes can fail without data loss, in addition to the nodes that are unreachable
-    /// now. Returns `None` if too many nodes may be unreachable already.
+    /// now. Returns `None` if some data may already be unreadable.
     fn failure_margin(&self) -> Option<usize> {
         let (stripes, tiers) = (&self.state.stripes, self.state.stripes.tiers());
         if tiers.nodes.has_unreconciled() || stripes.defects.counts().exposed > 0 {
@@ -350,8 +352,8 @@ impl MetadataServer {
         };
         let whole = spare(all);
         let old = stripes.defects.nodes_spare().map_or(whole, |spare| whole.min(spare.into()));
-        // Subtract the unreachable nodes from the margin. Their shards cannot be read, but `old` does not
-        // count those shards as missing yet.
+        // `old` is the number of node failures that the stripes can survive, assuming that the shards on
+        // unreachable nodes are still available. They are not, so subtract the number of unreachable nodes.
         Some(old.checked_sub(all.saturating_sub(live.remote_nodes))?.min(spare(live.remote_nodes)))
     }
 
@@ -424,9 +426,9 @@ impl MetadataServer {
         self.state.term
     }
 
-    /// Returns the mount sessions recorded in the metadata, each with its epoch and whether it has ended. The
-    /// epoch is a generation number that lets the server reject a session's requests from before it was
-    /// fenced.
+    /// Returns the mount sessions that are recorded in the metadata, as (ID, epoch, has ended). A session's
+    /// epoch increases each time the session is fenced. The server rejects requests that carry an older
+    /// epoch.
     ///
     /// # Errors
     /// `Io`.

@@ -60,8 +60,8 @@ pub struct TermStart {
     pub unreachable: Option<NodeId>,
 }
 
-/// Determines which recent metadata changes may have been lost. Lost changes may have allocated IDs, so the
-/// result decides how many IDs startup skips to avoid reusing one.
+/// Determines which recent metadata changes may have been lost before this start. Such changes may have
+/// allocated IDs, which must not be issued again. Startup uses the result to decide how many IDs to skip.
 fn possible_loss(options: &NodeOptions, db: &MetadataStore) -> MetadataLoss {
     match options {
         NodeOptions { accepts_loss: true, .. } => MetadataLoss::Any,
@@ -222,8 +222,8 @@ impl MetadataServer {
                 }
             }
         }
-        // Mounts that have survived a failover may still be writing job files. Set `resumes` in that case
-        // too, so that those unfinished submissions stay valid.
+        // Tell the job system whether any mounts have survived this restart or failover. Such mounts may
+        // still be writing job files, and `resumes` keeps those unfinished submissions valid.
         let has_mounts =
             elected.is_some() && read::sessions(&*state.db)?.iter().any(|(.., has_ended)| !has_ended);
         state.propose(Op::Job(JobOp::Open { resumes: options.resumes || has_mounts }))?;

@@ -30,8 +30,8 @@ impl MetadataServer {
         self.state.remote_sealed_caches.begin_unseal(ino, self.nodes())
     }
 
-    /// Called when a file has been sealed (made immutable). Has the nodes that its `user.kos.near` attribute
-    /// names load it into their caches.
+    /// Starts prefetching a file that has just been sealed (made immutable). The file's `user.kos.near`
+    /// attribute says which nodes should load it into their caches.
     pub(crate) fn on_sealed(&self, ino: Ino) {
         if self.has_remote_caches() {
             log_cache_error(self.state.remote_sealed_caches.prefetch_file(

@@ -20,9 +20,9 @@ impl MetadataServer {
     /// # Errors
     /// `Unsupported` if no other node stores shards, `Busy` or `Io`.
     pub fn assign_stripe(&self, policy: Policy) -> Result<StripeLocations> {
-        // Before choosing nodes, update which nodes have a lagging metadata replica. The writing mount may
-        // just have waited for such a node during a commit, and should not have to wait for it again when it
-        // stores shards.
+        // Before choosing nodes, mark those whose metadata replica is lagging, which may indicate a hung
+        // disk. Such a node may just have delayed the mount's commit. It should not also delay the mount's
+        // shard writes.
         self.note_lagging_replicas();
         let (stripe, nodes) = self.state.assign_stripe(policy)?;
         let nodes = nodes.into_iter().map(|node| self.with_address(node)).collect();

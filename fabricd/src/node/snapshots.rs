@@ -12,14 +12,14 @@ use crate::maintenance::snapshots;
 use crate::storage::reservations::coded;
 use crate::storage::snapshots::FlushMounts;
 
-/// After snapshots were deleted to make room for a write, how long the write's space reservation waits for
-/// the other nodes to report the freed space.
+/// How long a write waits for free space after snapshots were deleted to make room for it. The space becomes
+/// usable only when the other nodes have reported it as free.
 const SPACE_REPORT_WAIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(100);
 
 impl MetadataServer {
-    /// Returns the rules for taking and retaining automatic snapshots, one per line, or a comment with the
-    /// error if they cannot be read.
+    /// Returns the rules for taking and retaining automatic snapshots, one per line. If the rules cannot be
+    /// read, returns the error as a `#` comment line.
     #[must_use]
     pub fn snapshot_rules(&self) -> String {
         auto_snapshots::rules(&*self.state.db).unwrap_or_else(|e| format!("# {e}\n"))
@@ -56,7 +56,8 @@ impl MetadataServer {
         self.state.stripes.user_bytes(self.state.snapshots.reclaimable_bytes.load(Ordering::Relaxed))
     }
 
-    /// Deletes automatic snapshots to free space for `bytes` of the file `ino`, then retries `reserve`.
+    /// Deletes automatic snapshots to make room for a write, and then retries the space reservation by
+    /// calling `reserve`. `ino` is the file being written, and `bytes` is the space that it needs.
     pub(super) fn reserve_by_deleting_snapshots(
         &self,
         (ino, bytes): (Ino, u64),

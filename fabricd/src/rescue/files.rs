@@ -59,7 +59,8 @@ pub(super) struct RescueCopier<'a> {
     last_progress: Cell<Instant>,
 }
 
-/// The paths of a file's copy when it is complete, while it is being written, and if it is partly lost.
+/// The three possible destination paths of a rescued file. The file is written to `part`. It is then renamed
+/// to `whole` if all data was recovered, or to `damaged` if some was lost.
 struct EntryPaths {
     whole: PathBuf,
     part: PathBuf,
@@ -67,7 +68,8 @@ struct EntryPaths {
 }
 
 impl EntryPaths {
-    /// Removes the damaged copy that an earlier run with fewer data directories may have left.
+    /// Removes the `.damaged` version of this file, if any. An earlier rescue may have left one because it
+    /// was given fewer data directories.
     fn remove_damaged(&self) -> Result<()> {
         ignore_not_found(fs::remove_file(&self.damaged)).map_err(path_error(&self.damaged))
     }
@@ -105,7 +107,8 @@ impl<'a> RescueCopier<'a> {
         Ok(Self { tables, shards, to, log, report, links, counts, last_progress })
     }
 
-    /// Copies the tree below `top` into the subdirectory `name` of the destination.
+    /// Copies a directory tree into a subdirectory of the rescue destination. `top` is the tree's root inode,
+    /// and `name` is the subdirectory's name.
     pub(super) fn copy_tree(
         &mut self,
         tables: &SnapshotView<'_, OfflineMetadata>,

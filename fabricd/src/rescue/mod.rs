@@ -24,9 +24,11 @@ use self::shards::ScannedShards;
 
 /// The root inode of each directory tree, with its name below the mount point.
 const TREES: [(&str, Ino); 4] = [("mem", ROOT), ("home", HOMES), ("jobs", JOBS), ("kernels", KERNELS)];
-/// Subdirectories that the scan skips, because they hold neither shards nor usable metadata. `mnt` may also
-/// be a dead mount point. `DRAFT` holds the half-built metadata of an interrupted restore, which would
-/// wrongly look newer than any replica.
+/// Subdirectories that the scan skips, because they hold neither shards nor usable metadata. Two of them
+/// would also cause harm:
+/// - `mnt` may be a dead mount point.
+/// - `DRAFT` holds the half-built metadata of an interrupted restore, which would wrongly look newer than any
+///   replica.
 const SKIPPED_DIRS: [&str; 4] = ["mnt", "log", "tls", crate::restore::DRAFT];
 /// Maximum depth of the scan below a data directory.
 const DEPTH_MAX: usize = 8;
@@ -114,9 +116,9 @@ fn copy(
     let newest = |dirs: &[PathBuf]| {
         if options.from_backup { Ok(None) } else { offline_metadata::newest(dirs, to, log) }
     };
-    // Use a set-aside replica (one that the cluster has discarded) only if there is no other metadata. It
-    // must not compete by sequence number, because its discarded commits could make it look newer than the
-    // current metadata.
+    // Use a set-aside replica, which the cluster has discarded, only if there is no other metadata. Simply
+    // choosing the highest sequence number would be wrong, because the discarded commits could make that
+    // replica look newest.
     let tables = match offline_metadata::or_backup(newest(&found.databases)?, found.backups, to, log)? {
         None => newest(&set_aside)?,
         current => current,

@@ -1,5 +1,6 @@
-//! Chooses names for temporary and damaged files that differ from all names in the directory being rescued.
-//! Every run chooses the same names, so that it can replace what an earlier run left.
+//! Generates names for the temporary files and partly recovered files that a rescue creates. A generated name
+//! never collides with a user's file in the same directory. Every run generates the same names, so that it
+//! can replace what an earlier run left.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -36,8 +37,9 @@ impl ReservedNames {
         self.unused(name, DAMAGED_SUFFIX, ino)
     }
 
-    /// Joins `stem` and `suffix`. If the result is taken or too long, adds the inode number, which keeps
-    /// shortened names distinct.
+    /// Returns an unused file name made of `stem` and `suffix`. If the plain name is taken or too long,
+    /// appends the inode number and a counter, and shortens the stem to fit. The inode number keeps two files
+    /// distinct even if their shortened stems are equal.
     fn unused(&self, stem: &[u8], suffix: &str, ino: Ino) -> OsString {
         let (mut name, mut attempt) = ([stem, suffix.as_bytes()].concat(), 0_u64);
         while name.len() > NAME_BYTES_MAX || self.0.contains(&name) {

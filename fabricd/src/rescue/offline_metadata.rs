@@ -73,8 +73,8 @@ fn is_unfinished(dir: &Path) -> bool {
         .is_some_and(|all| all["unfinished"] == true)
 }
 
-/// Opens the newest metadata store among `dirs`, preferring complete ones. If none can be opened, salvages a
-/// damaged store in `scratch`.
+/// Opens the newest metadata store among `dirs`, preferring complete stores. If none can be opened, copies a
+/// damaged store to the `scratch` directory and repairs the copy.
 pub(super) fn newest(
     dirs: &[PathBuf],
     scratch: &Path,
@@ -115,8 +115,8 @@ pub(super) fn newest(
     Ok(None)
 }
 
-/// Unpacks, in `scratch`, the newest intact backup that is newer than the surviving metadata. If there is no
-/// such backup, returns the surviving metadata.
+/// Chooses between the surviving metadata and the backups. If the newest intact backup is more recent,
+/// unpacks it in the `scratch` directory and returns it. Otherwise returns the surviving metadata.
 pub(super) fn or_backup(
     surviving: Option<OfflineMetadata>,
     mut backups: Vec<(Backup, PathBuf)>,

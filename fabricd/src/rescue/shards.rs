@@ -20,7 +20,8 @@ use rustix::io::Errno;
 /// Number of decoded stripes to cache. Neighbouring files in a directory often share a stripe.
 const CACHED: usize = 8;
 
-/// The position of a shard that the scan found. It takes only 24 bytes, because there may be millions.
+/// The position of a shard that the scan found. This struct is kept to 24 bytes, because there may be
+/// millions of shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ScannedShard {
     stripe: u64,
@@ -87,8 +88,9 @@ impl ScannedShards {
             .map(|entries| StripeId(entries[0].stripe))
     }
 
-    /// Returns the file, offset and length of a shard. The payload's hash is verified only in case of doubt:
-    /// if the scan found several copies, or found the only copy after a damaged region.
+    /// Returns the file, offset and length of a shard. Normally only the shard's header is checked. Its data
+    /// is also verified against its hash if the scan found several copies, or if the shard follows a damaged
+    /// region of the file.
     pub(crate) fn locate(&self, id: StripeId, index: u8, record: &Stripe) -> Option<SegmentRange<'_>> {
         self.choose(id, index, |header, entry| header_matches(header, entry, record))
     }

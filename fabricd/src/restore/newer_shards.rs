@@ -13,9 +13,9 @@ use crate::rescue::offline_metadata::OfflineMetadata;
 use crate::rescue::shards::ScannedShards;
 use crate::storage::shards;
 
-/// Preserves every shard of `found` that the restored index does not list, by linking or copying it into a
-/// directory under `state` where `kos rescue` can find it. Fails if a read error may have hidden a shard from
-/// the scan.
+/// Saves the shards that exist on disk but are missing from the restored index. `found` is the result of
+/// scanning the disks. The shards are linked or copied into a subdirectory of `state`, where `kos rescue` can
+/// find them. Fails if a read error may have hidden a shard from the scan.
 pub(super) fn set_aside(
     tables: &OfflineMetadata,
     found: &ScannedShards,
@@ -68,8 +68,9 @@ fn copy(segment: &Path, ranges: &[(u64, u64)], to: &Path) -> io::Result<()> {
     let mut end = 0;
     for &(offset, len) in ranges {
         from.seek(SeekFrom::Start(offset))?;
-        // Seek to each shard's position explicitly. The previous shard may be truncated, and this shard must
-        // still start where the previous header implies.
+        // Seek to the offset at which this shard belongs in the output file. If the previous shard was
+        // truncated, fewer bytes were copied than its header states. A later scan relies on the stated length
+        // to find this shard.
         to.seek(SeekFrom::Start(end))?;
         io::copy(&mut (&from).take(len), &mut to)?;
         end += len;

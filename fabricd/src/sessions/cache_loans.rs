@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, HashMap};
 use kos_rpc::limits::{LENT_FILES_MAX, LENT_TIMES_MAX};
 use kos_types::Ino;
 
-/// For each session and sealed file, the number of *loans*: descriptors for the file's cached copy that the
-/// session has received and not yet returned.
+/// Counts the open loans for each session and sealed file. A loan begins when a session receives a file
+/// descriptor for the file's cached copy. It ends when the session returns that descriptor.
 #[derive(Debug, Default)]
 pub(crate) struct CacheLoans(BTreeMap<u64, HashMap<Ino, u32>>);
 

@@ -15,8 +15,9 @@ use kos_types::{
 
 use super::Session;
 
-/// How often, in microseconds, a busy session tells the lease server that its mount is alive. Reporting every
-/// request would cause contention on the lease server's mutex, which renewals need too.
+/// The minimum interval, in microseconds, at which a session tells the lease server that its mount is alive.
+/// Doing so for every request would cause contention on the lease server's mutex, and would delay lease
+/// renewals.
 const ACTIVITY_INTERVAL: u64 = 100_000;
 
 impl ClientSession for Session {

@@ -174,8 +174,9 @@ impl fabric::Files for Session {
             let mut table = lock(&self.sessions.table);
             *table.opens.entry(ino).or_default().entry(self.number).or_default().of(access) += 1;
         }
-        // Read the attributes only after the open is registered. From then on the inode cannot be freed, and
-        // a file that was opened for writing cannot be sealed.
+        // Register the open first, and read the attributes afterwards. Once the open is registered, the inode
+        // cannot be freed, and a file that is open for writing cannot be sealed. Neither can therefore happen
+        // between this check and the reply.
         self.untrack_tmpfile(ino);
         let attr = self.sessions.node.attr(ino).and_then(|attr| attr.check_open(access));
         // Report a file that is being unsealed as not sealed, so that the mount does not cache it.

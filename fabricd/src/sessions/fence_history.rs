@@ -34,16 +34,18 @@ impl FenceHistory {
         }
     }
 
-    /// Records that the mount of `session` has reconnected from `node`. If the session was fenced while its
-    /// node was unknown, the fence now counts for `node`.
+    /// Records that a session's mount has reconnected, which reveals the node that it runs on. If the session
+    /// was fenced while its node was unknown, that fence is now attributed to the node.
     pub(super) fn returned(&mut self, session: SessionId, node: Option<NodeId>, now: Instant) {
         if self.unknown.remove(&session) {
             self.add(node, now);
         }
     }
 
-    /// Whether a mount on `node` was fenced within the last `time`. If no mount is connected from `node`, a
-    /// fenced mount on an unknown node counts too, because that mount may have been on `node`.
+    /// Whether a mount on `node` was recently fenced. `time` says how far back to look.
+    ///
+    /// The leader does not always know on which node a fenced mount ran. Such a mount is assumed to have run
+    /// on `node`, unless a mount is currently connected from there.
     pub(super) fn was_fenced_within(
         &self,
         node: NodeId,

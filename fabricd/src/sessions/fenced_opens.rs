@@ -21,8 +21,9 @@ struct FencedSession {
     since: Instant,
     /// When the mount reconnected, or when a new mount took its place.
     returned: Option<Instant>,
-    /// The last time at which any machine was unreachable. If the leader does not know the mount's machine,
-    /// it assumes that the mount was unable to reconnect until this time.
+    /// The last time at which any machine in the cluster was unreachable. It is used if the leader does not
+    /// know where the fenced mount runs. The mount may be on the unreachable machine, so it is not expected
+    /// to have reconnected before this time.
     last_outage: Instant,
 }
 
@@ -57,9 +58,11 @@ impl FencedOpens {
         }
     }
 
-    /// Handles a mount that has just connected. If the mount is the successor of a fenced session, that
-    /// session's files are kept for only `REOPEN_TIMEOUT` longer. A mount is the successor if it names the
-    /// session in `claimed`, or if it has the same machine and mount point.
+    /// Checks whether a newly connected mount replaces a fenced session. If so, the mount has
+    /// `REOPEN_TIMEOUT` from now to reopen that session's files.
+    ///
+    /// A mount replaces a session if it presents the session's ID (`claimed`), or if it has the same machine
+    /// and mount point.
     pub(super) fn joined(&mut self, mount: &MountDescription, claimed: Option<SessionId>, now: Instant) {
         let is_same_machine = |other: &MountDescription| {
             let ip = |mount: &MountDescription| mount.addr.map(|addr| addr.ip());
@@ -82,8 +85,8 @@ impl FencedOpens {
         is_open
     }
 
-    /// Forgets the sessions that can no longer reopen their files. Returns the files whose deferred deletion
-    /// must be reconsidered.
+    /// Forgets the fenced sessions whose time to reopen their files has run out. If there were any, returns
+    /// all files whose deletion was deferred. The caller must check again whether each file can be deleted.
     pub(super) fn expire(&mut self, now: Instant, is_any_machine_down: bool) -> HashSet<Ino> {
         let before = self.sessions.len();
         self.sessions.retain(|_, fenced| {

@@ -15,7 +15,8 @@ use crate::sync::change_counter::ChangeCounter;
 #[derive(Debug)]
 pub(crate) struct FileLockManager {
     table: Mutex<LockTable>,
-    /// The persistent session id of each mount that has requested a lock. Lock order: after `table`.
+    /// The persistent session id of each mount that has requested a file lock. If both mutexes are needed,
+    /// lock `table` before this one.
     holders: Mutex<HashMap<u64, SessionId>>,
     /// The record of recent lock grants, which decides whether a fenced mount may reclaim its locks. Lock
     /// this mutex after `table`, so that grants and releases are recorded in the order in which they
@@ -67,8 +68,8 @@ impl FileLockManager {
         u64::try_from(time.saturating_duration_since(self.started).as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Grants a returning mount either all the locks of its fenced session or none of them. Returns true if
-    /// they were granted.
+    /// Restores the file locks that a reconnected mount held before it was fenced. Either all of them are
+    /// restored or none. Returns true if they were restored.
     pub(crate) fn reclaim(
         &self,
         fenced: SessionId,
@@ -137,15 +138,17 @@ impl FileLockManager {
             return Ok(LockOutcome::Granted);
         }
         let waiter = wait.map(|request| LockWaiter { session: SessionId(mount), request });
-        // A repeated request that is still waiting keeps its position in the queue. If it was granted in the
-        // meantime, it is simply granted again below.
+        // A mount repeats a blocking lock request until it is granted. If the request is already queued,
+        // leave it at its place in the queue. If it was granted in the meantime, the code below simply grants
+        // it again.
         if waiter.is_some_and(|waiter| table.is_waiting(waiter)) {
             return Ok(LockOutcome::Waiting);
         }
         kos_types::lock(&self.holders).insert(mount, session);
         let (answer, woken) = table.set(ino, wanted, waiter);
-        // Record only this request's grant in `reclaims`, and not the grants to the `woken` waiters. Each
-        // waiter repeats its request before its program continues, and its grant is recorded then.
+        // Add this grant to the lock history (`reclaims`). The call above may also have granted locks to
+        // waiting requests (`woken`), but those are recorded later. Each waiting mount repeats its request
+        // before its program continues, and so reaches this line itself.
         if answer == LockOutcome::Granted {
             self.reclaims().granted(ino, *lock);
         }

@@ -14,9 +14,9 @@ use kos_types::{SetAttr, Source, StripeId, xattr};
 use super::Session;
 use crate::node::MetadataServer;
 
-/// The maximum number of stripe ids in each of a guest's sets of readable and written stripes. If an id is
-/// evicted from the readable set, the guest must fetch the file's extents again before it can read the
-/// stripe.
+/// For each guest mount, the leader remembers which stripes it may read and which stripes it has written.
+/// This is the capacity of each of the two sets. If a stripe is evicted from the readable set, the guest must
+/// fetch the file's extents again before it can read that stripe.
 const STRIPES_MAX: usize = 32 << 10;
 /// The uid and gid that replace 0 when an untrusted root creates a file (root squash).
 const NOBODY: u32 = 65534;
@@ -51,7 +51,8 @@ impl GuestScope {
         Ok(ino.view() == 0 && node.is_below(self.dir, ino)?)
     }
 
-    /// Fails unless `ino` is within the guest's scope and the guest has the access `need`.
+    /// Checks that `ino` is in the part of the filesystem that the guest may use, and that the guest has the
+    /// required kind of access to it.
     fn check(&self, session: &Session, ino: Ino, need: RequiredAccess) -> Result<()> {
         let node = &session.sessions.node;
         // Skip the path check for files that the guest has open. An open file may have been unlinked, and
@@ -109,7 +110,9 @@ impl GuestScope {
         {
             return Err(refused());
         }
-        // Write access is enough to remove `security.*`, because every write clears a file's capabilities.
+        // Write access is enough for `user.*` attributes, and for removing `security.*` attributes. The
+        // latter must be allowed because every write to a file removes the file's capabilities, which are
+        // stored there.
         let is_any = name.starts_with(b"user.") || name.starts_with(b"security.");
         Ok(if is_any { RequiredAccess::Write } else { RequiredAccess::Own })
     }
@@ -127,8 +130,9 @@ impl GuestScope {
         Ok(())
     }
 
-    /// Checks that the guest may perform `op`, and returns it with root squash applied. The match is
-    /// exhaustive so that every new operation needs a decision here.
+    /// Checks that the guest may perform `op`, and returns the operation with root squash applied. The
+    /// `match` has no wildcard arm, so that adding an operation forces a decision on whether guests may use
+    /// it.
     fn authorize(&self, session: &Session, mut op: Op) -> Result<Op> {
         let mut need = RequiredAccess::Write;
         match &mut op {
@@ -177,7 +181,7 @@ impl GuestScope {
 
 /// Access checks for guests. For any other session they succeed immediately.
 impl Session {
-    /// Fails if the session is a guest that lacks the access `need` to `ino`.
+    /// If the session belongs to a guest, checks that the guest has the required kind of access to `ino`.
     pub(super) fn check_access(&self, ino: Ino, need: RequiredAccess) -> Result<()> {
         self.guest_scope.as_ref().map_or(Ok(()), |scope| scope.check(self, ino, need))
     }
@@ -211,8 +215,9 @@ impl Session {
         Ok(attr)
     }
 
-    /// Returns true if the session may list all of `dir`. Returns false for an ancestor of a guest's
-    /// directory, whose entries must be filtered.
+    /// Returns true if the session may see every entry of `dir`. Returns false if the session is a guest and
+    /// `dir` is above the directory to which the guest is restricted. The caller must then filter the
+    /// entries.
     pub(super) fn may_list(&self, dir: Ino) -> Result<bool> {
         let Some(scope) = &self.guest_scope else { return Ok(true) };
         if scope.contains(&self.sessions.node, dir)? {
@@ -269,7 +274,8 @@ impl Session {
         }
     }
 
-    /// Whether a lease message requests or claims leases only on inodes that the session may see.
+    /// Whether the session may send this lease message. It may request or claim leases only on inodes that
+    /// are visible to it.
     pub(super) fn is_lease_message_allowed(&self, message: &ToLeader) -> bool {
         match message {
             ToLeader::Hello { held: wants, .. } | ToLeader::Acquire { wants, .. }

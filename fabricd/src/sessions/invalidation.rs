@@ -11,11 +11,13 @@ use kos_types::{Attr, Error, Fabric as _, FileKind, Ino, JobId, JobOp, Kind, Op,
 
 use super::{RECALL_TIMEOUT, Session, Sessions};
 
-/// How many times the leader recalls read leases for one operation. The recall is repeated if the operation's
-/// names have come to refer to other inodes in the meantime.
+/// The maximum number of rounds of read lease recalls for one operation. While the leader waits for a recall,
+/// a file name in the operation can come to refer to another inode. The leases on that inode then need
+/// another round.
 const TRIES: usize = 4;
 
-/// Turns a failed lookup into `None` if the operation itself will report the same error.
+/// Converts lookup errors such as `NotFound` into `None`. They can be ignored here, because the operation
+/// fails with the same error when it is applied.
 fn found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotDir | Kind::NameTooLong) => {
@@ -68,7 +70,8 @@ impl Sessions {
         })
     }
 
-    /// Returns a job's directory and the inodes on the first page of its listing.
+    /// Returns the inodes of a job's directory and of the entries in it. Only the first page of the directory
+    /// listing is read.
     fn job_inodes(&self, id: JobId) -> Result<Vec<Ino>> {
         let Some(job) = found(self.node.job(id))? else { return Ok(Vec::new()) };
         let entries = found(self.node.list(job.dir, 0, LIST_ENTRIES_MAX))?.unwrap_or_default();
@@ -112,10 +115,10 @@ impl Session {
         Ok(changes)
     }
 
-    /// Whether the session may get read leases, which let its mount cache metadata. Guests never get them,
-    /// because the leader must check a guest's access on every request. While the metadata disk is stalled,
-    /// no session gets them, because a change that has timed out could still take effect and make the cache
-    /// stale.
+    /// Whether the session may get read leases, which let its mount cache metadata. It may not in two cases:
+    /// - The session is a guest. The leader must check a guest's access on every request.
+    /// - The metadata disk is stalled. A change that has timed out could still take effect later, and would
+    ///   make the mount's cache stale.
     pub(super) fn may_get_read_leases(&self) -> bool {
         !self.is_guest() && !self.sessions.node.is_metadata_disk_stalled()
     }

@@ -20,12 +20,14 @@ use super::{MountDescription, PersistedSession, RETAINED_SESSIONS_MAX, Session, 
 const READER: SessionId = SessionId(u64::MAX);
 
 impl Sessions {
-    /// Registers a mount that has connected. The mount resumes the session `claim` if that session is still
-    /// valid, and gets a new session otherwise. The call waits until the embedded mount has switched to using
-    /// leases.
+    /// Registers a mount that has connected. Waits until the embedded mount, which runs inside this process,
+    /// has switched to using leases.
     ///
-    /// `lent` lists the sealed files whose cached copies the mount has open, and `locks` lists its file
-    /// locks. The mount may have obtained both from an earlier daemon. `rights` is set for a guest.
+    /// - `claim` is the mount's previous session. The mount resumes it if it is still valid, and otherwise
+    ///   gets a new session.
+    /// - `lent` lists the sealed files whose cached copies the mount has open.
+    /// - `locks` lists the mount's file locks. Both lists may date from an earlier daemon process.
+    /// - `rights` is set if the mount is a guest.
     ///
     /// # Errors
     /// `Busy` if there are too many mounts; any error from flushing the embedded mount.
@@ -78,8 +80,9 @@ impl Sessions {
         persisted.orphans.clear();
         let was_resumed = std::mem::take(&mut persisted.awaited) && !persisted.ended;
         if is_rejoining {
-            // Free no unlinked files for a while. The `Session` of the mount's old connections closes its
-            // files when it ends, which may happen before the mount has reopened them.
+            // Pause the freeing of unlinked files, to give the reconnected mount time to reopen them. The
+            // mount's previous `Session` object closes all its files when it ends. If that happened before
+            // the reopen, unlinked files would be freed while still in use.
             table.retain_orphans_for(RECONNECT_GRACE);
         }
         drop(table);
@@ -118,8 +121,8 @@ impl Sessions {
             && let Some(local) = local
             && let Err(e) = (local.write_back)()
         {
-            // Switch leases off again. This is safe because no other mount has joined, so whatever the
-            // embedded mount has cached under a lease remains valid without the lease.
+            // The write-back failed, so return to working without leases. This is safe because no other mount
+            // has joined. Anything that the embedded mount has cached under a lease therefore stays valid.
             self.shared.store(false, Ordering::SeqCst);
             return Err(e);
         }

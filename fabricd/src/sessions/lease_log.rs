@@ -60,8 +60,9 @@ impl SessionStore for LeaseLog {
                 let is_awaited =
                     lock(&self.table).persisted.get(&session).is_some_and(|persisted| persisted.awaited);
                 let mut description = String::new();
-                // Keep unlinked files for longer if the mount may be remote. In a cluster with elections,
-                // that includes any mount that never connected to this leader.
+                // Delay freeing unlinked files, because the fenced mount may return and reopen them. Use the
+                // longer delay if the mount may be on another machine. In a Raft cluster, that is possible
+                // even for a mount that never connected to this leader.
                 if fenced.is_some() || self.node.is_elected() {
                     lock(&self.table).retain_orphans_for(UNLINKED_GRACE);
                 } else if is_awaited {

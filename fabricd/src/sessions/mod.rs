@@ -65,9 +65,9 @@ const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for flushing all mounts before the daemon is replaced. It is long enough for an unresponsive mount
 /// to be fenced, and shorter than the supervisor's timeout.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the leader keeps the session of a disconnected mount, counted from the disconnect or from the
-/// daemon's start. No mount retries a request for this long, even with the largest value of the mount option
-/// `timeout=`.
+/// How long the leader keeps the session of a disconnected mount. The time counts from the disconnect, or
+/// from the daemon's start for a session of an earlier daemon. It is longer than any mount keeps retrying a
+/// request, even with the largest value of the mount option `timeout=`.
 pub const SESSION_RETENTION: Duration = Duration::from_secs(3660);
 /// Maximum number of sessions that are retained for disconnected clients. Beyond it, the sessions that have
 /// been disconnected longest end early.
@@ -148,14 +148,15 @@ struct PersistedSession {
     users: u32,
     /// The mount's ID in the lock table. All `Session` objects with this session id share the ID.
     lock_holder: u64,
-    /// The time at which the session expires if `users` is zero.
+    /// When the session expires. It applies only while no `Session` object uses the session (`users` is
+    /// zero).
     expires_at: Instant,
     ended: bool,
     /// The session was fenced. It is retained even after it has ended, because its mount may return and ask
     /// for the outcome of its last commands.
     is_fenced: bool,
-    /// The session dates from an earlier daemon, and its mount has not yet reconnected to report the locks
-    /// and cached copies that it holds.
+    /// True while this daemon waits for the session's mount to reconnect after a restart or failover. Until
+    /// then, the daemon does not know which file locks and cached copies the mount holds.
     awaited: bool,
     /// Unlinked files that the session's mount had open when it disconnected.
     orphans: UnnamedFiles,
@@ -200,16 +201,18 @@ pub struct Sessions {
     /// The number of mounts that have announced their unmount but are still connected.
     leaving: AtomicUsize,
     leases: Arc<LeaseServer>,
-    /// Whether mounts need leases. They do while a client mount is connected or may reconnect with leases,
-    /// and whenever a failover is possible.
+    /// Whether mounts must hold leases in order to cache data. True in any of these cases:
+    /// - A client mount is connected.
+    /// - A disconnected client mount may return with its leases.
+    /// - A failover to another leader is possible.
     shared: AtomicBool,
     /// Serializes joins, because the first join switches the node to using leases.
     joining: Mutex<()>,
     embedded: Mutex<Option<Arc<EmbeddedMountHooks>>>,
     locks: Arc<FileLockManager>,
     remote: RemoteSessions,
-    /// This machine's mount has inherited buffered writes and locks from its previous process, and is still
-    /// restoring them.
+    /// True while this machine's mount is recovering from a restart of its process. During that time it
+    /// restores the buffered writes and file locks of the previous process.
     resumes: AtomicBool,
 }
 
@@ -228,14 +231,15 @@ pub struct Session {
     lock_holder: u64,
     /// When the lease server was last told that this mount is alive, in units of `ACTIVITY_INTERVAL`.
     last_active_interval: AtomicU64,
-    /// The session id and epoch that are attached to this mount's metadata changes. The embedded mount's
-    /// changes count as the node's own.
+    /// The session id and epoch that are attached to this mount's metadata changes. The embedded mount uses
+    /// the default value, which attributes its changes to the server itself.
     origin: Origin,
     /// The mount is on another machine.
     is_remote_mount: bool,
     leaving: AtomicBool,
     /// True if the mount has resumed this session after a restart or failover. The mount's cached copies of
-    /// sealed files are then still valid, because the leader unseals no file while it waits for a session.
+    /// sealed files are then still valid. No file can have been unsealed meanwhile, because the leader
+    /// refuses that while it waits for a mount to reconnect.
     was_resumed: bool,
     /// The bytes reserved for a client mount's buffered writes, by inode. They are released when the session
     /// ends.
@@ -313,15 +317,15 @@ impl Sessions {
         Ok(sessions)
     }
 
-    /// Returns the sessions of mounts on the leader's machine whose leases are valid only while this machine
-    /// is the leader.
+    /// Returns the colocated sessions. Their mounts run on the leader's machine, and their leases end when
+    /// this machine stops being the leader.
     #[must_use]
     pub fn colocated(&self) -> Vec<SessionId> {
         self.leases.colocated_sessions()
     }
 
-    /// Tells the lease server that `sessions` were colocated with the previous leader, whose machine is now
-    /// unreachable.
+    /// Tells the lease server that the mounts of these sessions are unreachable. They ran on the previous
+    /// leader's machine, which no longer responds.
     pub fn mark_unreachable(&self, sessions: Vec<SessionId>) {
         self.leases.mark_unreachable(sessions);
     }
@@ -455,8 +459,8 @@ impl Sessions {
         lock(&self.table).unreachable_mounts.list()
     }
 
-    /// Whether a mount on the machine of `node` was fenced within the last `time`, and may therefore have
-    /// lost buffered writes.
+    /// Whether a mount on the given node's machine was recently fenced, and may therefore have lost buffered
+    /// writes. `time` says how far back to look.
     #[must_use]
     pub fn was_fenced_within(&self, node: NodeId, time: Duration) -> bool {
         let table = lock(&self.table);
@@ -491,8 +495,9 @@ impl Sessions {
         self.leases.is_recovering()
     }
 
-    /// Closes one of a session's opens of `ino`, or all of them if `access` is `None`. The last close of an
-    /// unlinked inode frees it.
+    /// Records that a session has closed `ino`. `access` is the mode of the handle that was closed, and
+    /// `None` closes all of the session's handles for the file. The last close of an unlinked inode frees the
+    /// inode.
     fn close(&self, session: u64, ino: Ino, access: Option<Access>) {
         let table = &mut *lock(&self.table);
         let Some(opens) = table.opens.get_mut(&ino) else { return };

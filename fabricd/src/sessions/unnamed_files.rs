@@ -30,8 +30,8 @@ impl UnnamedFiles {
 }
 
 impl Sessions {
-    /// Whether the leader must keep all unlinked inodes for now. It must while a mount whose open files it
-    /// does not know may still reconnect.
+    /// Whether the leader must keep all unlinked inodes for now. This is the case while it waits for a mount
+    /// to reconnect, and does not know which files that mount has open.
     pub(super) fn retains_orphans(&self, table: &SessionTable, now: Instant) -> bool {
         self.in_grace_period() || table.retain_orphans_until.is_some_and(|until| now < until)
     }
@@ -53,8 +53,8 @@ impl Sessions {
         may_return
     }
 
-    /// Frees the unlinked inodes that were kept after a startup or a fence in case a mount reopened them.
-    /// Does nothing until the time for reopening has passed.
+    /// Frees the unlinked inodes whose deletion was deferred. After a startup or a fence, such inodes are
+    /// kept for a while so that mounts can reopen them. Does nothing until that period is over.
     pub(super) fn reap_deferred(&self, now: Instant) -> Result<()> {
         let is_any_machine_down =
             self.node.storage_nodes().iter().any(|other| !other.is_reachable && !other.is_drained);
@@ -98,8 +98,8 @@ impl Sessions {
         sessions.into_iter().try_for_each(|session| self.reap_orphans_of(session, before, now))
     }
 
-    /// Frees the unlinked files that a session had open when it disconnected, if it disconnected no later
-    /// than `before`. After an error, the next call frees the remaining files.
+    /// Frees the unlinked files that a session had open when it disconnected. `before` is a cutoff time:
+    /// files from a later disconnect are kept. After an error, the next call frees the remaining files.
     pub(super) fn reap_orphans_of(&self, session: SessionId, before: Instant, now: Instant) -> Result<()> {
         let next = || {
             let table = lock(&self.table);

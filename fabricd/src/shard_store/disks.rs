@@ -40,7 +40,8 @@ pub(super) struct MigrationState {
     balance_checked_at: Option<Instant>,
     /// The shard directories whose loss has been signalled to the leader.
     lost: Vec<PathBuf>,
-    /// When the last pass ended, if it had to leave unreadable shards on a draining disk.
+    /// Set if the last pass could not empty a draining disk because some shards were unreadable. Holds the
+    /// time at which that pass ended.
     stuck_at: Option<Instant>,
 }
 
@@ -111,8 +112,9 @@ impl ShardNodeState {
         Ok(uneven.map(|(from, to)| (from, Some(to))))
     }
 
-    /// Moves the next batch of shards out of the directories `from`, scanning the index after the entry
-    /// `after`. Returns the last entry scanned, or `None` at the end of the index.
+    /// Moves one batch of shards to other disks. `from` lists the source directories, and `after` is the
+    /// index entry at which the previous batch ended. Returns the last entry scanned, or `None` at the end of
+    /// the index.
     fn step(
         &self,
         from: &[usize],

@@ -28,8 +28,8 @@ const FILE: &str = "generation";
 /// The first byte of the keys under which the shard index stores generation numbers. The rest of the key is
 /// the number of the shard directory.
 const TABLE: u8 = b'g';
-/// Interval at which the generation number of a modified directory is incremented. If the index is rolled
-/// back by less than this time, the rollback may go undetected.
+/// Interval at which a shard directory's generation number is incremented, if the directory has changed. An
+/// outdated shard index may go undetected if it is behind by less than this interval.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for reading the generations at startup. It is long enough for a sleeping disk to spin up.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
@@ -91,7 +91,8 @@ fn write(dir: &Path, generation: u64) -> io::Result<()> {
 
 /// Increments the generations of the shard directories while the node runs.
 pub(super) struct GenerationUpdater {
-    /// Each directory's write count and shard bytes at its last increment, used to detect modifications.
+    /// For each shard directory, its write count and its total shard bytes when its generation was last
+    /// incremented. If either value differs now, the directory has been modified.
     appended: BTreeMap<usize, (u64, u64)>,
     /// The threads that are still writing a generation file, at most one per directory.
     writes: BTreeMap<usize, JoinHandle<()>>,
@@ -138,8 +139,8 @@ impl GenerationUpdater {
     }
 }
 
-/// Starts a worker that calls `raise` periodically and at shutdown. `places` is the usage of the shard
-/// directories before any write.
+/// Starts a worker that calls `raise` periodically and at shutdown. `places` holds each shard directory's
+/// usage counters from before the first write. They are the baseline for detecting changes.
 pub(super) fn start(
     places: &[ShardDirUsage],
     raise: impl Fn(&mut GenerationUpdater) -> Result<()> + Send + 'static,

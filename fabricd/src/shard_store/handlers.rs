@@ -77,8 +77,8 @@ impl ShardIo for ShardNodeState {
         )?;
         let is_pinned = new.tier == TierId::Memory && durability.1 == Pin::Ram;
         let record = if is_pinned { new.encode_pinned() } else { new.encode() };
-        // Sync the replacement before the index points to it. The old shard may be the last good copy, so one
-        // of the two must survive a power failure.
+        // If the new shard replaces a shard on disk, sync it before the index points to it. Otherwise a power
+        // failure could lose both versions, and the old one may have been the last good copy.
         let replaces_durable =
             self.shards.locate(name.0, name.1)?.is_some_and(|old| old.tier == TierId::Disk);
         if replaces_durable && new.tier == TierId::Disk {
@@ -249,9 +249,9 @@ impl ShardStore for ShardNodeState {
 
     fn exchange_peers(&self, peer: &PeerAnnouncement) -> Result<PeerAnnouncement> {
         self.replica_and_peers().map(|(_, peers)| peers.exchange_announcement(peer)).inspect_err(|_| {
-            // This machine has no Raft replica yet. If the sender names a cluster ID, remember that the
-            // cluster now uses Raft. A sender without one is only probing whether this release supports the
-            // protocol.
+            // The exchange failed because this machine has no Raft replica yet. If the announcement names a
+            // cluster ID, remember that the cluster now uses Raft. An announcement without an ID is only a
+            // probe for whether this release supports Raft.
             self.is_met.fetch_or(!peer.clusters.is_empty(), Ordering::Relaxed);
         })
     }

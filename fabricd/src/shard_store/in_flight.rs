@@ -1,5 +1,6 @@
 //! Tracks the shard writes in progress on a node. The leader polls the age of the oldest write to detect a
-//! stalled disk. It cannot measure this itself, because mounts also send shards directly to the nodes.
+//! stalled disk. The node must do the tracking, because the leader does not see the shards that mounts send
+//! directly to the node.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};

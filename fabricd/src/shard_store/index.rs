@@ -85,8 +85,9 @@ fn rebuild(
 ) -> Result<usize> {
     let (mut locks, mut segments) = (Vec::new(), BTreeMap::new());
     for (tier, place, dir) in shard_dirs(options, first)? {
-        // A missing lock file suggests an unmounted disk. An index rebuilt without that disk would cause its
-        // shards to be deleted once it is mounted again.
+        // Fail if the directory's lock file is missing, which suggests that its disk is not mounted. The
+        // rebuilt index would lack that disk's shards, so they would be deleted as garbage once the disk is
+        // mounted again.
         let path = dir.join("lock");
         let lock = File::open(&path).map_err(|e| {
             Error::new(
@@ -167,7 +168,8 @@ fn check_mark(db: &MetadataStore, options: &NodeOptions) -> Result<()> {
     }
 }
 
-/// Returns the disks that the first data directory records, or else the configured disks.
+/// Returns the disk list that is stored in the first data directory. If there is none, returns the disks
+/// given in `options`.
 pub(super) fn disk_list(options: &NodeOptions) -> Result<Disks> {
     let Some(first) = options.data_dirs.first() else { return Ok(Disks::default()) };
     let listed = Disks::read(first).map_err(|e| Error::io("cannot read the list of disks", &e))?;

@@ -4,9 +4,11 @@ use kos_core::cluster::ClusterState;
 use kos_rpc::RemovalEpoch;
 use kos_types::{Error, Kind, Result};
 
-/// Fails if the fencing token `epoch` comes from another cluster or from a deposed leader. `record` is the
-/// cluster state as this node knows it. While the node is still joining, `record` is `None` and the check
-/// fails too.
+/// Checks that a request to remove shards comes from the current leader. `epoch` is the request's fencing
+/// token, and `record` is the cluster state as this node knows it.
+///
+/// Fails if the token is from another cluster or from a deposed leader. Also fails if `record` is `None`,
+/// which means that this node is still joining.
 pub(super) fn check(epoch: RemovalEpoch, record: Option<&ClusterState>) -> Result<()> {
     match record {
         None => Err(refusal("this node has not joined the cluster yet")),

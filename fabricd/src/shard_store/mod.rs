@@ -68,15 +68,15 @@ struct ShardNodeState {
     /// Requests that write or free shards take this lock shared. Background moves (spill, drain, rebalance)
     /// take it exclusively.
     move_lock: RwLock<()>,
-    /// Makes looking up and changing an index entry atomic. A retried request can race with the original, and
-    /// freeing a location twice could destroy other shards.
+    /// Held while an index entry is read and then changed, to make the two steps atomic. Without it, a
+    /// request and its retry could both free the same location. The second free could destroy other shards.
     index_lock: Mutex<()>,
     owed: InFlightWrites,
     unreadable: UnreadableShards,
     /// The stripes that have unpinned shards in memory, which may be spilled to disk.
     lru: Lru,
-    /// Changes whenever shards may have been lost, such as after a restart or a disk failure. The leader then
-    /// reconciles the node's shards.
+    /// A counter that changes whenever this node may have lost shards, such as after a restart or a disk
+    /// failure. When the leader sees a new value, it compares the node's shards with the metadata.
     generation: AtomicU64,
     /// This machine's metadata replica and its peer connections, once replication has started.
     member: RwLock<Option<(Arc<Replica>, Arc<PeerConnections>)>>,
@@ -94,7 +94,7 @@ pub struct ShardNode {
     inner: Arc<ShardNodeState>,
     workers: Vec<Worker>,
     server: Option<ShardServer>,
-    /// If this process is also the leader, hands it the incoming connections that are meant for the leader.
+    /// Forwards incoming connections that are meant for the leader, if the leader runs in this process.
     listener_dispatch: Arc<ListenerDispatch>,
 }
 

@@ -14,14 +14,15 @@ use crate::metadata::overwrite_cache::{self, ExtentRecords, OverwriteLookup};
 /// The timeout for a disk read. It is as long as for a write, because there is no other source to fall back
 /// on.
 const READ_TIMEOUT: Duration = DISK_WRITE_TIMEOUT;
-/// The number of tombstones and overwritten keys that an extent search may skip before the file's extents are
-/// loaded into `OverwriteCache` instead.
+/// Limits how many deleted or overwritten keys RocksDB may skip while it searches a file's extents. If a
+/// search exceeds the limit, the file's extents are loaded into `OverwriteCache` and searched there.
 const SKIPPED_MAX: u64 = 32;
 /// The text in RocksDB's error when a search exceeds `SKIPPED_MAX`.
 const SKIPPED: &str = "internal keys skipped";
 
 impl MetadataStore {
-    /// Runs `read` against cached data on this thread, and repeats it on a disk thread if it needs the disk.
+    /// Runs the query `read`, first on this thread and using only data in memory. If the query needs the
+    /// disk, runs it again on a disk I/O thread.
     fn read<T: Send + 'static>(
         &self,
         step: &'static str,
@@ -34,8 +35,9 @@ impl MetadataStore {
         self.read_from_disk(step, move |db| read(db, ReadOptions::default()))
     }
 
-    /// Runs a range query between `from` and `to`. For the extents of a heavily overwritten file, `in_cache`
-    /// answers from the cached extents; otherwise `in_db` queries RocksDB.
+    /// Runs a query over the key range between `from` and `to`. The caller supplies two versions of the
+    /// query. `in_db` searches RocksDB, and is the usual choice. `in_cache` searches `OverwriteCache`, and is
+    /// used for the extents of a heavily overwritten file.
     fn search<T: Send + 'static>(
         &self,
         step: &'static str,

@@ -1,5 +1,6 @@
-//! Fills a cache entry from another node's cache. That node may still be fetching the file itself, so nodes
-//! form a pipelined chain. Blocks that are in this node's own shards are read locally.
+//! Copies a sealed file into this node's cache from another node's cache. The source node may still be
+//! fetching the file itself, so the nodes form a pipelined chain. Blocks that this node already stores in its
+//! shards are read locally instead.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -24,8 +25,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before requesting a block again that the source node did not have yet.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-/// Size of the part of a cache entry that is mapped at once, a multiple of the huge page size. It is limited
-/// because mapped pages count towards the process's memory.
+/// How many bytes of a cache file are memory-mapped at a time while it is filled. The value is a multiple of
+/// the huge page size. It is limited because mapped pages count towards the process's memory use.
 const WINDOW: u64 = 32 << 20;
 
 /// The part of a cache entry that is currently mapped for writing.
@@ -72,8 +73,9 @@ pub(super) fn fetch(
         if stop.is_set() { Err(ends()) } else { Ok(()) }
     };
     let mut window = MappedWindow { partial, start: 0, map: None };
-    // Allow only one request in flight until the source has delivered a block. With several in flight,
-    // retrying a block that the source does not have yet would reorder the blocks.
+    // Send one request at a time until the source node has delivered its first block. The source may not have
+    // the data yet, in which case a request must be retried. With several requests in flight, such retries
+    // would put the blocks out of order.
     let mut max = 1;
     let (mut in_flight, mut last_progress) = (VecDeque::<(u64, usize)>::new(), Instant::now());
     loop {
