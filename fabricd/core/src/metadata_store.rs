@@ -72,8 +72,8 @@ impl MetadataRead for InMemoryMetadata {
     }
 }
 
-/// A metadata store with unwritten changes layered on top. It holds the changes of one command, which are
-/// dropped if the command fails, or of a group of commands that are written together.
+/// A metadata store with unwritten changes layered on top. The changes come either from one command, or from
+/// a group of commands that are written together. If a command fails, its overlay is dropped.
 #[derive(Debug)]
 pub struct Overlay<'a, T> {
     base: &'a T,
@@ -143,7 +143,8 @@ impl<T: MetadataRead> MetadataRead for Overlay<'_, T> {
     fn scan(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<Pair>> {
         let range = (Bound::Included(from), Bound::Excluded(to));
         let changed: Vec<_> = self.changes.range::<[u8], _>(range).collect();
-        // Each deletion can hide one base pair, so ask for that many more.
+        // Read one extra record from the underlying store for each change in the overlay, because each change
+        // may delete one of the records.
         let base = self.base.scan(from, to, max.saturating_add(changed.len()))?;
         let mut merged: BTreeMap<Vec<u8>, Vec<u8>> = base.into_iter().collect();
         for (key, value) in changed {

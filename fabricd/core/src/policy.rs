@@ -17,8 +17,8 @@ pub use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, NEAR, PIN, SEA
 /// The maximum number of ancestors searched. A path of `PATH_MAX` bytes cannot have more.
 pub const DEPTH_MAX: usize = 4096;
 
-/// Returns the defaults of the memory type `name`. A memory type is a named set of storage settings, which
-/// `sched/quotas` defines and a file selects with `user.kos.type`.
+/// Looks up a memory type by name, and returns its settings. A memory type is a named set of storage
+/// defaults. The types are defined in `sched/quotas`, and a file selects its type with `user.kos.type`.
 ///
 /// # Errors
 /// `Invalid` if there is no such type.
@@ -63,7 +63,8 @@ impl PolicySettings {
             compress: setting(COMPRESS)?.map(|v| compress(&v)).transpose()?,
             pin: setting(PIN)?.map(|v| pin(&v)).transpose()?.or(preset.pin),
             share: preset.share.map(|name| quotas::share_number(tables, &name)).transpose()?,
-            // Any value other than `on-close`, such as 0, overrides an inherited `on-close`.
+            // Any value other than `on-close`, such as 0, turns sealing on close off, even if an ancestor
+            // turns it on.
             seal_on_close: setting(SEAL)?.map(|v| v == ON_CLOSE),
             on_gpu: setting(TIER)?.map(|v| on_gpu(&v)).transpose()?,
             consistency: setting(CONSISTENCY)?.map(|v| consistency(&v)).transpose()?,
@@ -109,8 +110,8 @@ impl PolicySettings {
             Class::Scratch => Geometry::new(u8::try_from(geometry.k()).unwrap_or(1), 0)?,
             Class::Disk | Class::Memory => geometry,
         };
-        // Data of class `disk` is never in the memory tier, so it can be neither pinned there nor charged to
-        // a share (a named portion) of that tier.
+        // Ignore the `pin` and `share` settings for data of class `disk`. Both apply only to the memory tier,
+        // and such data is never stored there.
         let (pin, share) = if class == Class::Disk { Default::default() } else { (self.pin, self.share) };
         Ok(Policy {
             class,
@@ -126,7 +127,8 @@ impl PolicySettings {
     pub fn sharing(self) -> Sharing {
         let on_gpu = self.on_gpu.unwrap_or_default();
         Sharing {
-            // Only sealed files can be cached in GPU memory, so the GPU tier implies sealing on close.
+            // Files in the GPU tier are sealed on close by default, because only sealed files can be cached
+            // in GPU memory.
             seal_on_close: self.seal_on_close.unwrap_or(on_gpu),
             on_gpu,
             consistency: self.consistency.unwrap_or_default(),
@@ -152,8 +154,8 @@ pub fn effective_settings<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Polic
     Ok(setting)
 }
 
-/// Returns the directory from which `ino` inherits: a directory that links to it or, for an unnamed file, the
-/// directory in which it was created.
+/// Returns the directory from which `ino` inherits its settings. This is normally a directory that links to
+/// the inode. An unnamed file inherits from the directory in which it was created.
 fn inherits_from<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     match read::any_parent(tables, ino)? {
         None => read::tmpfile_dir(tables, ino),
@@ -161,8 +163,8 @@ fn inherits_from<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     }
 }
 
-/// Returns the storage policy for new stripes of `ino`, with the default erasure code of a node that has one
-/// data directory.
+/// Returns the storage policy for new stripes of `ino`. If no attribute sets an erasure code, uses
+/// `Geometry::DEFAULT`, which is the default for a node with one data directory.
 ///
 /// # Errors
 /// As for [`effective_settings`].
@@ -173,7 +175,7 @@ pub fn of<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Policy> {
 /// The nodes that should cache a sealed file, as set by `user.kos.near`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum CachePlacement {
-    /// The nodes on whose machines the file is opened repeatedly.
+    /// A node caches the file if programs on that node's machine open it repeatedly.
     #[default]
     Readers,
     /// Every node caches the file.
@@ -183,7 +185,8 @@ pub enum CachePlacement {
 }
 
 impl CachePlacement {
-    /// Returns true if `node` should cache the file even if its machine does not read it.
+    /// Returns true if `node` should cache the file even when no program on that node's machine reads the
+    /// file.
     #[must_use]
     pub fn includes(&self, node: NodeId) -> bool {
         match self {

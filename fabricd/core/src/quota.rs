@@ -18,8 +18,8 @@ use crate::{MetadataRead, keys, read};
 
 /// The attribute that sets a directory's quota, with a value such as `bytes=10G inodes=1000`.
 pub const QUOTA: &[u8] = b"trusted.kos.quota";
-/// The prefix of the root directory's attributes that set user quotas. The full name is this prefix plus the
-/// numeric user ID.
+/// The name prefix of the attributes that set user quotas. The numeric user ID follows the prefix. These
+/// attributes are set on the root directory.
 pub const USER_QUOTA: &[u8] = b"trusted.kos.quota.uid.";
 /// The reserved attribute prefix. Unknown names with this prefix are rejected.
 pub(crate) const PREFIX: &[u8] = b"trusted.kos.";
@@ -55,8 +55,8 @@ pub fn parse(value: &[u8]) -> Result<(u64, u64)> {
     Ok((bytes.unwrap_or(u64::MAX), inodes.unwrap_or(u64::MAX)))
 }
 
-/// Sets the quota for attribute `name`, or removes it if `value` is `None`. Returns false if `name` is not a
-/// quota attribute.
+/// Updates a quota when its extended attribute changes. A `value` of `None` removes the quota. Returns false
+/// if `name` is not the name of a quota attribute.
 pub(crate) fn set<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     ino: Ino,
@@ -114,8 +114,9 @@ fn put<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, usage: &QuotaUsa
     }
 }
 
-/// Reassigns `top` and its descendants from the quota of directory `from` to the quota of directory `to`. A
-/// subdirectory with a quota of its own keeps that quota, which becomes nested in the quota of `to`.
+/// Moves the subtree rooted at `top` from one directory quota to another. `from` and `to` are the directories
+/// on which the old and the new quota are set. A subdirectory with its own quota keeps it, and that quota
+/// becomes nested in the new quota.
 fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Result<()> {
     let mut left = WALK_MAX;
     let mut found = vec![top];
@@ -165,8 +166,9 @@ fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) ->
     Ok(())
 }
 
-/// Nests the quota of directory `dir` in the quota of directory `to`. The usage of `dir` moves from the old
-/// enclosing quotas to the new enclosing quotas.
+/// Moves the quota of directory `dir` under a different enclosing quota. `to` is the directory on which the
+/// new enclosing quota is set. The usage of `dir` is subtracted from all old enclosing quotas, and added to
+/// all new ones.
 fn reparent<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<()> {
     let mut moved = usage(&txn.tables, Account::Tree(dir))?.unwrap_or_default();
     let (mut out, mut into) = (Vec::new(), Vec::new());
@@ -184,7 +186,8 @@ fn reparent<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<
     Ok(())
 }
 
-/// Reassigns an inode that is being renamed into `parent` to the directory quota that applies to `parent`.
+/// Updates the quota accounting when an inode is renamed into the directory `parent`. From then on, the inode
+/// counts against the same directory quota as `parent`.
 pub(crate) fn move_into<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> Result<()> {
     let (inode, to) = (txn.inode(ino)?, txn.inode(parent)?.tree);
     let is_tree = inode.tree == ino;

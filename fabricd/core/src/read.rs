@@ -157,7 +157,8 @@ pub fn parent<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Ino> {
     Ok(any_parent(tables, ino)?.unwrap_or(ino))
 }
 
-/// Returns up to `max` directory entries that follow readdir position `after`, in order.
+/// Returns up to `max` directory entries in readdir order. `after` is the readdir position at which to
+/// resume; the entry at that position is not included.
 ///
 /// # Errors
 /// `Stale` if the inode no longer exists, or `NotDir` if it is not a directory.
@@ -298,9 +299,9 @@ pub fn overlapping<T: MetadataRead>(
     };
     loop {
         let found = starting(tables, ino, from.unwrap_or(off), end, max)?;
-        // Check that the scan starts with the extent that covers `off`, and retry otherwise. Between the
-        // lookup of `from` and the scan, a concurrent commit may have shortened that extent or merged it into
-        // an earlier extent.
+        // If an extent covered `off` before the scan, the scan's first result must still cover `off`.
+        // Otherwise, retry: a concurrent commit has shortened that extent or merged it into an earlier
+        // extent.
         if from.is_none() || found.first().is_some_and(covers) {
             return Ok(found);
         }
@@ -308,8 +309,9 @@ pub fn overlapping<T: MetadataRead>(
     }
 }
 
-/// Returns the last extent that starts at or before `upto`, with its offset. Ignores extents that start too
-/// early to reach `off`.
+/// Returns the last extent that starts at or before offset `upto`, together with its file offset. The search
+/// goes back only one maximum stripe length from `off`, because an extent that starts earlier cannot reach
+/// `off`.
 fn last_extent<T: MetadataRead>(
     tables: &T,
     ino: Ino,
@@ -415,8 +417,8 @@ pub fn sessions<T: MetadataRead>(tables: &T) -> Result<Vec<(SessionId, u64, bool
     }
 }
 
-/// Returns up to `max` stripes that became garbage within the Unix times `from..before`, oldest first, as
-/// `(time, ID, record)`.
+/// Returns up to `max` unreferenced stripes, oldest first, as `(time, ID, record)`. The time is the Unix time
+/// at which the stripe lost its last reference. Only stripes with a time in `from..before` are returned.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.

@@ -85,8 +85,8 @@ pub(crate) fn put_time(out: &mut Vec<u8>, time: Time) {
 /// The metadata format marker: the bytes "kos" and a version, which increases with each incompatible layout
 /// change.
 const FORMAT: u64 = 0x6b6f_7300_0000_0005;
-/// The format marker that replaces `FORMAT` once any shard is stored on a node other than the first. It makes
-/// kosfs versions without cluster support reject the metadata.
+/// The format marker of a cluster's metadata. It replaces `FORMAT` once any shard is stored on a node other
+/// than `NodeId::FIRST`. Versions of kosfs without cluster support reject this marker.
 const CLUSTER_FORMAT: u64 = FORMAT + 1;
 
 /// The state machine's global counters, which every command updates.
@@ -94,8 +94,8 @@ const CLUSTER_FORMAT: u64 = FORMAT + 1;
 pub struct StateRecord {
     /// Sequence number of the last commit.
     pub seq: Seq,
-    /// The number of the newest batch. A batch is a range of stripe IDs that is opened for allocation as a
-    /// unit.
+    /// The number of the newest batch of stripe IDs. Stripe IDs are made available for allocation in numbered
+    /// ranges, called batches.
     pub batch: u64,
     /// The number of existing inodes.
     pub inodes: u64,
@@ -108,11 +108,11 @@ pub struct StateRecord {
     pub session: u64,
     /// True if shards have ever been stored on a node other than `NodeId::FIRST`.
     pub is_cluster: bool,
-    /// True after a clean shutdown, which guarantees that these counters cover every allocated ID. `None` if
-    /// an older kosfs version wrote the record.
+    /// True after a clean shutdown. The counters in this record are then up to date, so no higher ID has been
+    /// handed out. `None` if an older kosfs version wrote the record.
     pub is_clean: Option<bool>,
-    /// Set for a period after a mount was fenced, during which commands record which files they change (see
-    /// [`crate::fences`]). This field is encoded only if `is_clean` is not `None`.
+    /// The current period of change tracking, if any. For a while after a mount is fenced, commands record
+    /// which files they change (see [`crate::fences`]). This field is encoded only if `is_clean` is `Some`.
     pub tracking: Option<TrackingPeriod>,
 }
 
@@ -291,8 +291,8 @@ pub struct ExtentRecord {
 }
 
 impl ExtentRecord {
-    /// Returns the sub-extent of `len` bytes that starts `skip` bytes into this extent, with `birth` as its
-    /// sequence number.
+    /// Returns a part of this extent. `skip` is the part's offset within the extent, and `len` is its length.
+    /// The new record gets the sequence number `birth`.
     #[must_use]
     pub fn slice(&self, birth: Seq, skip: u64, len: u64) -> Self {
         let location = match &self.location {
@@ -466,7 +466,7 @@ impl SnapshotRecord {
 pub struct SessionRecord {
     /// The fencing epoch. Fencing raises it, and commands with another epoch are rejected.
     pub epoch: u64,
-    /// The command number up to which the client has received all replies.
+    /// The client has received the replies to all its commands up to and including this command number.
     pub answered: u64,
     /// True if the session has ended and may submit no more commands.
     pub ended: bool,

@@ -1,5 +1,5 @@
-//! Permission checks for mounts whose machine's root user is not trusted. That user can impersonate any other
-//! user, so the mount is allowed whatever some non-root user could do.
+//! Permission checks for a mount on a machine where root is not trusted. Root on that machine can impersonate
+//! any other user. An operation is therefore allowed if at least one non-root user could perform it.
 
 use kos_types::Attr;
 
@@ -17,8 +17,8 @@ pub enum RequiredAccess {
     Own,
 }
 
-/// Returns true if some non-root user has this access, or could gain it by changing the mode of an inode that
-/// they own.
+/// Returns true if at least one non-root user has the required access. A non-root owner always counts,
+/// because an owner can change the inode's mode.
 #[must_use]
 pub const fn non_root_may(attr: &Attr, need: RequiredAccess) -> bool {
     let of_group = if attr.gid == 0 { 0 } else { attr.mode >> 3 };
@@ -32,7 +32,8 @@ pub const fn non_root_may(attr: &Attr, need: RequiredAccess) -> bool {
         }
 }
 
-/// Returns true if some non-root user may remove the entry for `named` from `dir`.
+/// Returns true if at least one non-root user may remove an entry from the directory `dir`. `named` holds the
+/// attributes of the inode that the entry refers to.
 #[must_use]
 pub const fn non_root_may_remove(dir: &Attr, named: &Attr) -> bool {
     const STICKY: u32 = 0o1000;

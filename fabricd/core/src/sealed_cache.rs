@@ -1,9 +1,10 @@
-//! The leader's plan for the sealed cache: which nodes hold a complete copy of each sealed file in RAM, and
-//! where each fetches it from.
+//! The leader's planner for caching sealed (immutable) files. It decides which nodes keep a complete copy of
+//! a file in RAM, and where each node fetches its copy from.
 //!
-//! A node gets a cache entry if the file is opened repeatedly on its machine, or if caching is requested
-//! explicitly. A full node evicts its least valuable entries. Nodes that fetch the same file at the same time
-//! form a `chain` in which each feeds the next, so the file's shards are read only once.
+//! A node caches a file if the file is opened repeatedly on that node's machine, or if caching is requested
+//! explicitly. When a node's cache is full, the least valuable files are evicted. Nodes that fetch the same
+//! file at the same time form a chain, in which each node passes the data to the next (see `chain`). The
+//! file's shards are then read only once.
 
 mod chain;
 
@@ -50,15 +51,18 @@ pub enum CacheReason {
     Requested,
 }
 
-/// How valuable a cache entry is. The lowest value is evicted first. Entries compare first by the reason for
-/// caching, and then by the file's opens per cached copy, in thousandths.
+/// How valuable a cache entry is. The entry with the lowest value is evicted first. The first field is the
+/// reason for caching. The second field breaks ties: it is `1000 * opens of the file / cached copies of the
+/// file`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct CachePriority(CacheReason, u64);
 
 impl CachePriority {
-    /// Returns true if an entry with this priority should be evicted for an entry with priority `new`. If
-    /// both are cached for the same reason, `new` must be higher by a margin. Without the margin, files that
-    /// are read in a cycle would keep evicting each other, because their open counts are nearly equal.
+    /// Returns true if an entry with this priority should be evicted to make room for an entry with priority
+    /// `new`.
+    ///
+    /// If both have the same `CacheReason`, the new priority must be higher by a margin. Files that are read
+    /// in a cycle have nearly equal open counts, and without the margin they would keep evicting each other.
     const fn yields_to(self, new: Self) -> bool {
         match (self.0, new.0) {
             (CacheReason::Opened, CacheReason::Requested) => true,
@@ -82,8 +86,9 @@ struct TrackedFile {
 struct PlannedEntry {
     reason: CacheReason,
     from: Option<NodeId>,
-    /// The bytes that the node had fetched at the last call of [`SealedCachePlanner::demote_slow_nodes`].
-    /// `gained` is the number of bytes that it fetched between the last two calls.
+    /// How many bytes of the file the node had fetched at the last speed check
+    /// ([`SealedCachePlanner::demote_slow_nodes`]). The next field, `gained`, is the increase between the
+    /// last two checks.
     fetched: u64,
     gained: u64,
     slow_checks: u8,
@@ -121,8 +126,8 @@ impl NodeCache {
 }
 
 impl TrackedFile {
-    /// Returns the priority of an entry if `others` other nodes also cache the file. Duplicates count for
-    /// less, so that the nodes together cache more distinct files.
+    /// Returns the priority of one cached copy of this file. `others` is the number of other nodes that cache
+    /// the file. Each further copy lowers the priority, so that the nodes together cache more distinct files.
     fn priority(&self, reason: CacheReason, others: usize) -> CachePriority {
         CachePriority(
             reason,
@@ -137,7 +142,7 @@ impl TrackedFile {
 }
 
 impl SealedCachePlanner {
-    /// Returns the length of the file's prefix that `node` has cached.
+    /// Returns how many bytes of the file `node` has cached, counted from the start of the file.
     fn cached_bytes(&self, node: NodeId, seal: Seal) -> u64 {
         self.nodes.get(&node).and_then(|node| node.cached.get(&seal)).copied().unwrap_or(0)
     }
@@ -158,8 +163,8 @@ impl SealedCachePlanner {
         self.files.entry(file.seal.ino).or_insert_with(new)
     }
 
-    /// Counts an open of `file`, which is now open on the machines of the nodes `at`. Returns true if this
-    /// assigned new cache entries.
+    /// Counts an open of `file`. `at` lists the nodes whose machines now have the file open. Once the file
+    /// has been opened often enough, it is assigned to their caches. Returns true if any assignment is new.
     pub fn opened(&mut self, file: CacheableFile, at: &[NodeId]) -> bool {
         let tracked = self.track(file);
         tracked.opens = tracked.opens.saturating_add(1);
@@ -253,8 +258,9 @@ impl SealedCachePlanner {
     /// identifies one version of a sealed file.
     pub fn on_report(&mut self, node: NodeId, capacity: u64, cached: &[(Seal, u64)]) -> Vec<Seal> {
         let cached: BTreeMap<Seal, u64> = cached.iter().copied().collect();
-        // A node that was unreachable still has its cache entries, but this planner has forgotten them.
-        // Return them all as unknown, so that the caller registers them again with `adopt`.
+        // Detect a node that returns after being unreachable. The node still has its cached files, but the
+        // planner has forgotten them. Return all of them as unknown, so that the caller registers them again
+        // with `adopt`.
         let is_back = !self.nodes.contains_key(&node);
         let is_known = |seal: &&Seal| !is_back && self.files.contains_key(&seal.ino);
         let unknown = cached.keys().filter(|seal| !is_known(seal)).copied().collect();
@@ -338,8 +344,8 @@ impl SealedCachePlanner {
         })
     }
 
-    /// Returns the nodes that report data of a file, each with its cached bytes, whether or not the file is
-    /// still assigned to them.
+    /// Returns each node that reports having cached data of this file, with the number of bytes cached. This
+    /// includes nodes to which the file is no longer assigned.
     #[must_use]
     pub fn holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
         let of = |node: &NodeCache| {

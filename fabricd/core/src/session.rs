@@ -71,10 +71,11 @@ pub(crate) fn store_reply<T: MetadataRead>(
     Ok(())
 }
 
-/// The final outcome of a fenced session's command: its reply if it was applied, or `None` if it never will be.
+/// Finds out whether a command from a fenced session was applied. Returns the command's reply if so. Returns
+/// `None` if the command was not applied and never will be.
 ///
 /// # Errors
-/// `Io` if the outcome is unknown, because the session is still alive or has been forgotten.
+/// `Io` if the outcome is unknown, because the session is still alive or has been deleted.
 pub fn outcome_of_fenced<T: MetadataRead>(
     tables: &T,
     (id, epoch): (SessionId, u64),
@@ -85,9 +86,12 @@ pub fn outcome_of_fenced<T: MetadataRead>(
             tables.get(&keys::session(id))?.map(|bytes| SessionRecord::decode(&bytes)).transpose()?;
         Ok(session.is_some_and(|session| (session.ended || session.epoch != epoch) && session.answered < seq))
     };
-    // A missing reply proves that the command was not applied only if `is_final` holds both before and after
-    // the read. The first check is needed because the command can still be applied until the session is
-    // fenced. The second is needed because deleting a session also deletes its replies.
+    // Call `is_final` both before and after reading the reply. Only if both calls return true does a missing
+    // reply prove that the command was not applied:
+    // - Before the read, the session must already be fenced. Otherwise the command could still be applied
+    //   after the read.
+    // - After the read, the session must still exist. Otherwise the reply could have been deleted with the
+    //   session.
     let (was_final, reply) = (is_final()?, tables.get(&keys::reply(id, seq))?);
     match reply {
         Some(bytes) => decode_reply(&bytes).map(Some),
@@ -107,8 +111,8 @@ fn request_tag(once: IdempotencyKey) -> [u8; 16] {
     name
 }
 
-/// Returns the stored reply if this request was already applied. Such requests come from the embedded mount,
-/// which runs inside the daemon.
+/// Looks up a request by its idempotency key, and returns the stored reply if the request was already
+/// applied. These keys are used by the embedded mount, which runs inside the daemon.
 fn stored_reply<T: MetadataRead>(txn: &Txn<'_, T>, once: IdempotencyKey) -> Result<Option<Reply>> {
     let stored = txn.tables.get(&once_key(once))?;
     let matching = stored.as_deref().and_then(|stored| stored.strip_prefix(&request_tag(once)));
@@ -146,8 +150,9 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Repl
         }
         Op::FenceSession { session: id } => {
             let mut session = known(txn, id)?;
-            // Record only the first time that the session is fenced. Overwriting the record later would hide
-            // the file changes that other clients have made since that first time.
+            // Record only the session's first fence. The record is used to find the files that other clients
+            // have changed since the fence. Overwriting it at a later fence would hide the changes in
+            // between.
             if session.epoch == 1 {
                 fences::record_fence(txn, id)?;
             }
@@ -165,8 +170,8 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Repl
     }
 }
 
-/// Deletes up to `max` stored replies numbered `from..=upto`. Returns the number up to which all are now
-/// deleted.
+/// Deletes up to `max` of a session's stored replies, with command numbers in `from..=upto`. Returns the
+/// command number that the deletion has reached, which is `upto` if the whole range is done.
 fn delete_replies<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     id: SessionId,

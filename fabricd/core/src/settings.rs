@@ -8,7 +8,8 @@ use toml::de::DeTable;
 use crate::job::sched::{NEEDS_END, NEEDS_RESOURCES, Quotas, SchedulingPolicy};
 use crate::{MetadataRead, auto_snapshots, keys};
 
-/// Substrings that identify errors which later lines of the file could still resolve.
+/// Substrings of the error messages to ignore in a partly written file. These errors report something
+/// missing, which a later line could still supply.
 const INCOMPLETE: [&str; 3] = [NEEDS_RESOURCES, NEEDS_END, "in [shares]"];
 
 /// Returns the scheduling policy as it was written, without defaults filled in.
@@ -27,7 +28,8 @@ pub fn check_policy(start: &str) -> Result<()> {
     check_toml(start, |text| SchedulingPolicy::parse(text).map(drop))
 }
 
-/// Validates a partly written `sched/quotas`. `numbered` replaces user and group names with their IDs.
+/// Validates a partly written `sched/quotas`. The callback `numbered` must replace the user and group names
+/// in a text with their IDs.
 ///
 /// # Errors
 /// `Invalid`, with the invalid line.

@@ -19,7 +19,7 @@ pub struct SnapshotUsage {
     pub taken: Time,
     /// True if the snapshot was taken by the schedule rather than by a user.
     pub is_automatic: bool,
-    /// The bytes that this snapshot references and no live file does.
+    /// The bytes of data that are in this snapshot but not in any live file.
     pub bytes: u64,
     /// The part of `bytes` that no other snapshot references.
     pub exclusive_bytes: u64,
@@ -38,7 +38,8 @@ pub fn usage_by_snapshot<T: MetadataRead>(tables: &T) -> Result<(Vec<SnapshotUsa
         return Ok((Vec::new(), 0));
     }
     all.sort_unstable_by_key(|(record, _)| record.seq);
-    // Bytes of data, keyed by the half-open range of snapshot indexes that reference the data.
+    // Byte totals, grouped by which snapshots contain the data. The key `(first, end)` stands for the
+    // snapshots `all[first..end]`.
     let mut spans = BTreeMap::<(usize, usize), u64>::new();
     let mut stripes = BTreeMap::<StripeId, (u32, Option<(usize, usize)>)>::new();
     auto_snapshots::for_each_history_extent(tables, |live_range, location| {

@@ -105,8 +105,8 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
         let mut from = from.to_vec();
         while out.len() < max && from.as_slice() < to {
             let page = self.tables.scan(&from, to, SCAN_BATCH)?;
-            // Add the snapshot's records that have since been overwritten or deleted. Read them from the
-            // history table, for the same key range as this page of live records.
+            // The page of live records lacks the records that were overwritten or deleted after the snapshot.
+            // Read those from the history table, for the same key range as the page.
             let mut next = to.to_vec();
             if page.len() == SCAN_BATCH
                 && let Some((key, _)) = page.last()
@@ -142,7 +142,8 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
 }
 
 impl<T: MetadataRead + ?Sized> SnapshotView<'_, T> {
-    /// Returns the snapshot's records with `from <= key < to` that have since been overwritten or deleted.
+    /// Returns the snapshot's records with `from <= key < to` from the history table. That table holds the
+    /// records that were overwritten or deleted after the snapshot.
     fn scan_history(&self, from: &[u8], to: &[u8]) -> Result<Vec<Pair>> {
         let (mut at, end) = (keys::history(from, Seq(0)), keys::history(to, Seq(0)));
         let mut out = Vec::new();

@@ -27,7 +27,7 @@ pub(crate) struct Txn<'a, T> {
     /// Usage changes that are not charged yet. They arise when a directory that has a quota moves from one
     /// enclosing quota to another.
     pub(crate) moved: BTreeMap<Account, Charge>,
-    /// True if this command's usage is charged but may exceed quotas.
+    /// True if this command may exceed quotas. Its usage is still counted.
     pub(crate) ignores_quotas: bool,
 }
 
@@ -40,7 +40,8 @@ impl<T: MetadataRead> Txn<'_, T> {
         read::inode(&self.tables, ino)
     }
 
-    /// Returns directory `ino`, checking that it has not been removed, so that entries may be added.
+    /// Returns directory `ino` so that the caller can add an entry to it. Fails if the directory has been
+    /// removed.
     pub(crate) fn live_dir(&self, ino: Ino) -> Result<Inode> {
         let dir = self.inode(ino)?;
         if dir.attr.kind != FileKind::Dir {
@@ -66,9 +67,11 @@ impl<T: MetadataRead> Txn<'_, T> {
 }
 
 impl<T> Txn<'_, T> {
-    /// Returns true if a live record that was written at sequence number `birth` is also part of a snapshot.
+    /// Returns true if a live record is also part of a snapshot. `birth` is the sequence number at which the
+    /// record was written.
+    ///
     /// When such a record is overwritten, its old value is preserved in the history table. A preserved extent
-    /// keeps its stripe reference.
+    /// still counts as a reference to its stripe.
     pub(crate) fn is_in_snapshot(&self, birth: Seq) -> bool {
         self.state.snapshot.is_some_and(|newest| birth <= newest)
     }

@@ -48,9 +48,11 @@ pub fn accounts<T: MetadataRead>(tables: &T, inode: &Inode) -> Result<Vec<Accoun
     Ok(out)
 }
 
-/// Returns `(used, limit)` first for bytes and then for inodes, or `None` if no directory quota applies to
-/// `ino`. If several directory quotas apply, each pair comes from the quota with the least room left.
-/// `growth` returns an account's uncommitted bytes, which count as used.
+/// Returns the tightest directory quotas that apply to `ino`, as `[(bytes used, byte limit), (inodes used,
+/// inode limit)]`. Each pair comes from the quota with the least of that resource left. Returns `None` if no
+/// directory quota applies.
+///
+/// The callback `growth` must return an account's uncommitted bytes. They count as used.
 ///
 /// # Errors
 /// `Io`, or `Stale` if the inode no longer exists.
@@ -75,8 +77,8 @@ pub fn tightest<T: MetadataRead>(
     Ok(bytes.zip(inodes).map(|(bytes, inodes)| [bytes, inodes]))
 }
 
-/// Appends the account of the quota directory `tree` to `out`, followed by the accounts of all enclosing
-/// quotas.
+/// Appends to `out` the account of a directory quota, followed by the accounts of all enclosing quotas.
+/// `tree` is the directory on which the innermost quota is set.
 pub(crate) fn trees<T: MetadataRead>(tables: &T, mut tree: Ino, out: &mut Vec<Account>) -> Result<()> {
     for _ in 0..NESTED_MAX {
         if tree == Ino(0) {

@@ -19,8 +19,8 @@ use kos_types::{Error, Ino, Kind, Result, SessionId, caller, lock};
 
 use crate::{SLEEP_MAX, now, sleep_time};
 
-/// The number of threads that run requests which had to wait for leases. A few threads suffice, because a
-/// request reaches them only after its wait is over.
+/// The number of threads that run waiting requests once their leases are granted. A few threads suffice,
+/// because a request occupies no thread while it waits.
 const REQUEST_THREADS: usize = 4;
 /// The number of threads that handle recalls. There are several so that one slow flush does not delay other
 /// recalls.
@@ -127,7 +127,7 @@ struct GrantedRequest {
     admitted: Option<Ino>,
 }
 
-/// The guard that keeps a running request's leases in use until it is dropped.
+/// A guard that marks a running request's leases as in use. Dropping the guard ends that use.
 struct RequestLeaseGuard {
     shared: Arc<LeaseClientShared>,
     /// The running request, or `None` after it has ended.
@@ -255,9 +255,9 @@ impl LeaseClient {
         if let ToClient::Recall { ino, lane: Lane::Data, span, .. } = &mut message
             && self.shared.cache.needs_whole_file_lease(*ino)
         {
-            // Widen the recall, so that the mount gives up its leases on the whole file. The leader will
-            // believe that the mount still holds the ranges that it did not recall. This is safe: if the
-            // leader recalls those ranges later, the mount acknowledges immediately.
+            // Widen the recall to the whole file. The mount then gives up more ranges than the leader asked
+            // for, and the leader still lists those ranges as leased. This is safe: if the leader recalls
+            // them later, the mount acknowledges immediately.
             *span = Span::ALL;
         }
         self.shared.step(LeaseInput::Message { epoch, message });
@@ -278,15 +278,16 @@ impl LeaseClient {
         self.shared.step(LeaseInput::Disconnected);
     }
 
-    /// Calls `act` with the session and its leases, for handing them to another process. The leases cannot
-    /// change until `act` returns. Returns `None` without calling `act` if the session may have expired.
+    /// Passes the session and its leases to the callback `act`, which can hand them to another process. The
+    /// leases cannot change while the callback runs. If the session may have expired, skips the callback and
+    /// returns `None`.
     pub fn with_handoff<R>(&self, act: impl FnOnce(LeaseHandoff) -> R) -> Option<R> {
         let state = lock(&self.shared.state);
         state.client.holdings().map(act)
     }
 
-    /// Reports that no leader is running. The mount's leases stay valid, because a leader that starts later
-    /// grants no leases for one session lifetime.
+    /// Reports that no leader is running, which keeps the mount's leases valid. This is safe because a new
+    /// leader waits up to one session lifetime for existing mounts before it grants any lease.
     pub fn leaderless(&self) {
         let at = now();
         self.shared.step(LeaseInput::Leaderless { at });
@@ -319,7 +320,8 @@ impl LeaseClientShared {
                 LeaseOutput::TimedOut { request } if !state.client.is_connected() => (request, Err(Kind::Io)),
                 LeaseOutput::TimedOut { request } => (request, Err(Kind::TimedOut)),
                 LeaseOutput::Busy { request } => (request, Err(Kind::Busy)),
-                // `RequestLeaseGuard::finish` reports the lost leases to the request.
+                // Nothing to do here. The request learns from `RequestLeaseGuard::finish` that it has lost
+                // its leases.
                 LeaseOutput::Lost { .. } => continue,
                 LeaseOutput::Flush { recall, ino, lane, span } => {
                     self.recall_tasks(state, RecallTask::Flush(recall, ino, lane, span));
@@ -514,11 +516,12 @@ impl Drop for LeaseClient {
         ] {
             wake.notify_all();
         }
-        // Fail waiting requests before joining the threads. Their leases will never be granted, and a recall
-        // thread may be blocked on their pages.
+        // Fail the waiting requests, because their leases will never be granted. Do this before joining the
+        // threads, because a recall thread may be waiting for pages that those requests have locked.
         self.shared.fail_waiting_requests();
         let own = thread::current().id();
-        // The last reference may be dropped on one of these threads, which cannot join itself.
+        // Skip the current thread, because a thread cannot join itself. This code runs on one of the client's
+        // own threads if that thread drops the last reference to the client.
         for thread in self.threads.drain(..).filter(|other| other.thread().id() != own) {
             if thread.join().is_err() {
                 kos_types::log!("kos-lease: a thread panicked");

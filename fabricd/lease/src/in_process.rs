@@ -17,7 +17,8 @@ use crate::{LeaseClient, LeaseClientTransport, LeaseServer, OpenedSession, now};
 /// The session ID of the embedded mount. This session is not recorded in the metadata.
 const IN_PROCESS_SESSION: SessionId = SessionId(0);
 const EPOCH: Epoch = Epoch(1);
-/// Disables the client's own renewals, because `deliver` renews the session.
+/// Limits with a renewal interval so long that the lease client never sends a renewal. The function `deliver`
+/// renews the session instead.
 const LIMITS: LeaseLimits = LeaseLimits { renew: u64::MAX / 2, ..LeaseLimits::DEFAULT };
 /// The interval between session renewals.
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
@@ -70,8 +71,8 @@ pub fn start_in_process_client(
     Ok(client)
 }
 
-/// Forwards the server's messages to the client, and renews the session while no other machine can become the
-/// leader. Once leadership is uncertain, the client behaves as if disconnected.
+/// Forwards the lease server's messages to the client. Also renews the client's session for as long as this
+/// machine is certain to be the leader. After that, the client behaves as if it were disconnected.
 fn deliver(
     client: &Weak<LeaseClient>,
     server: &LeaseServer,
@@ -99,8 +100,8 @@ fn deliver(
             _ => {}
         }
         was_leader = is_leader;
-        // Simulate a response to a renewal. The timestamp is chosen so that the session expires at `until`,
-        // when another machine could become the leader.
+        // Renew the session by faking the leader's response. Choose the timestamp so that the session expires
+        // as soon as another machine could become the leader (the time `until`).
         client.receive(EPOCH, ToClient::Renewed { sent: until.saturating_sub(LIMITS.ttl), alone: false });
     }
 }

@@ -19,7 +19,7 @@ const STORE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often `recall_all` checks whether its recalls have completed.
 const RECALL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How often a change that waits for recalls checks whether it should give up.
+/// While a metadata change waits for recalls, it checks at this interval whether to give up.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A callback that sends a message to one session. It must preserve message order and must not block.
@@ -39,14 +39,14 @@ pub trait SessionStore: Send + Sync + 'static {
     /// As [`Self::fence`].
     fn close(&self, session: SessionId) -> Result<()>;
 
-    /// Returns the time for which no other machine can become the leader. While this is zero, the clock that
-    /// expires sessions stops, because the mounts may have no leader with which to renew their sessions.
+    /// Returns how much longer this machine is certain to be the leader. While the result is zero, sessions
+    /// do not age, because the mounts may have no leader with which to renew them.
     fn leads_for(&self) -> Duration {
         Duration::MAX
     }
 
-    /// Returns the factor by which to slow down the clock that expires sessions. The factor exceeds 1 while
-    /// the leader is overloaded, because the leader may then be late in reading renewals that were sent on
+    /// Returns the factor by which sessions age more slowly than real time. The factor exceeds 1 while the
+    /// leader is overloaded. An overloaded leader may read a renewal late even though the mount sent it on
     /// time.
     fn slowdown(&self) -> u32 {
         1
@@ -65,9 +65,11 @@ impl LeaseClock {
         Self { time: seen, seen }
     }
 
-    /// Advances the clock, given the current system time `seen`. Updates normally occur at least once per
-    /// [`SLEEP_MAX`]. A longer gap means that the process was paused and could not receive renewals, so the excess
-    /// is not counted. The clock runs `slowdown` times more slowly than the system clock.
+    /// Advances the lease clock. `seen` is the current system time.
+    ///
+    /// The elapsed time is capped at [`SLEEP_MAX`], and then divided by `slowdown`. Updates normally come at
+    /// least once per `SLEEP_MAX`. A longer gap means that the process was paused and could not receive
+    /// renewals, so that gap must not make sessions expire.
     fn advance(&mut self, seen: u64, leads: bool, slowdown: u32) -> u64 {
         if leads {
             self.time += (seen - self.seen).min(SLEEP_MAX.as_micros() as u64) / u64::from(slowdown.max(1));
@@ -126,7 +128,7 @@ impl fmt::Debug for ChangeGuard {
 }
 
 impl ChangeGuard {
-    /// Whether acquiring this guard had to wait for a session to give up its read leases.
+    /// Returns true if the caller had to wait for read leases to be returned before it got this guard.
     #[must_use]
     pub const fn has_waited(&self) -> bool {
         self.has_waited
@@ -183,8 +185,8 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Listening);
     }
 
-    /// Sets whether this machine's mount still has buffered writes from its previous process. Other mounts
-    /// are granted no leases until those writes are committed.
+    /// Reports whether a restarted mount on this machine still has buffered writes from before its restart.
+    /// Other mounts are granted no leases until those writes are committed.
     pub fn set_resuming(&self, resumes: bool) {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Resuming(resumes));
     }
@@ -199,7 +201,8 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::OpenedInProcess { session, epoch });
     }
 
-    /// Returns the time, on the clock of [`now`], before which no other machine can become the leader.
+    /// Returns the earliest time at which another machine could become the leader. The time is on the same
+    /// clock as [`now`].
     pub(crate) fn leads_until(&self) -> u64 {
         let micros = u64::try_from(self.shared.log.leads_for().as_micros()).unwrap_or(u64::MAX);
         now().saturating_add(micros)
@@ -211,9 +214,11 @@ impl LeaseServer {
         lock(&self.shared.state).table.has_others()
     }
 
-    /// Whether the leader is still waiting for mounts after a restart or failover. It waits until every
-    /// session of the previous leader has reported its leases or expired. It also waits until this machine's
-    /// mount has committed the writes of its previous process (see [`Self::set_resuming`]).
+    /// Returns true while the leader is still waiting for mounts after a restart or failover. The wait ends
+    /// when both of these are true:
+    /// - Every session of the previous leader has reported its leases or expired.
+    /// - This machine's mount has committed the writes that it buffered before its restart (see
+    ///   [`Self::set_resuming`]).
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         lock(&self.shared.state).table.is_recovering()
@@ -240,8 +245,9 @@ impl LeaseServer {
                 if state.is_replaced {
                     return Err(Error::new(Kind::TimedOut, "leases: another machine leads"));
                 }
-                // A leader that is shutting down (`retire`) does not wait for disconnected mounts. Those
-                // mounts keep their buffered writes, and send them to the next leader.
+                // Normally, start the recall only after the previous leader's mounts have reconnected. During
+                // a shutdown (`retire`), start at once. Disconnected mounts then keep their buffered writes,
+                // and send them to the next leader.
                 if since.is_none() && (retire || !state.table.is_recovering()) {
                     self.shared.step(&mut state, LeaseEvent::RecallAll { retire });
                     since = Some(state.table.poll_recalls(None).1);
@@ -323,8 +329,8 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::SupportsFlush(session));
     }
 
-    /// Returns the sessions of mounts on the leader's machine, which expire before another machine can become
-    /// the leader.
+    /// Returns sessions of mounts on the leader's machine. Each returned session will expire before another
+    /// machine can become the leader.
     #[must_use]
     pub fn colocated_sessions(&self) -> Vec<SessionId> {
         lock(&self.shared.state).table.colocated_sessions(self.shared.now())
@@ -353,8 +359,8 @@ impl LeaseServerShared {
         self.now_and_leadership_left().0
     }
 
-    /// Returns the lease clock's current time, and the time for which no other machine can become the leader,
-    /// both in microseconds.
+    /// Returns the lease clock's current time, and how much longer this machine is certain to be the leader.
+    /// Both are in microseconds.
     fn now_and_leadership_left(&self) -> (u64, u64) {
         let (leads_for, slowdown) = (self.log.leads_for(), self.log.slowdown());
         let time = lock(&self.clock).advance(now(), !leads_for.is_zero(), slowdown);

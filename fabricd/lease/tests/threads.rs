@@ -109,7 +109,8 @@ impl Mount {
 
     fn client(&self) -> Arc<LeaseClient> {
         loop {
-            // The lease client may open its first session before `Mount::start` has stored the client.
+            // Wait until `Mount::start` has stored the lease client. The client's own thread can get here
+            // earlier, when it opens its first session.
             match self.client.get() {
                 Some(client) => return Arc::clone(client),
                 None => thread::sleep(Duration::from_millis(1)),
@@ -163,8 +164,8 @@ impl Mount {
 
     /// Commits a counter, unless the session has been fenced.
     fn commit(&self, ino: Ino) {
-        // Read the session before the value, so that a lost session's value is never committed in the next
-        // session.
+        // Read the session ID before the counter's value. In the opposite order, a value from a lost session
+        // could be committed under the ID of the next session.
         let Some(session) = *self.session.lock().expect("session") else { return };
         while self.is_partitioned.load(Ordering::SeqCst) {
             thread::sleep(Duration::from_millis(5));

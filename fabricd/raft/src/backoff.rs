@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-/// After casting a vote, a machine starts no election for this long. The delay doubles after each failed
-/// election. This initial value is below the shortest election timeout, so a failover on fast disks is not
-/// delayed.
+/// The initial delay between casting a vote and starting an election. The delay doubles after each failed
+/// election. It starts below the shortest election timeout, so it does not slow down a failover on fast
+/// disks.
 const INITIAL_ELECTION_DELAY: u64 = 500_000;
 /// The maximum number of times that the election delay doubles, which caps it at 8 s.
 const ELECTION_DOUBLINGS: u32 = 4;
-/// An election counts as successful if no newer term starts for a while after this machine's vote: the
-/// current election delay plus this time.
+/// How long after the end of the election delay a term must last for its election to count as successful. If
+/// this machine votes in a newer term before then, the election counts as failed.
 const STABLE: u64 = 3_000_000;
 /// How long an overloaded machine waits for a message from the leader before it may start an election. The
 /// wait is this value times `overload_factor - 1`.
@@ -40,8 +40,8 @@ impl ElectionBackoff {
         self.leader_contact = now;
     }
 
-    /// Returns true if this machine may start an election now. An overloaded machine waits longer for the
-    /// leader, because the leader's heartbeats may have arrived and only be waiting for a local CPU.
+    /// Returns true if this machine may start an election now. An overloaded machine waits longer, because it
+    /// may have received heartbeats from the leader without having had the CPU time to process them.
     pub(crate) const fn allows_election(&self, now: u64, overload_factor: u32) -> bool {
         now >= self.until && now >= self.leader_contact + (overload_factor as u64 - 1) * OVERLOAD_DELAY
     }
@@ -75,7 +75,8 @@ impl AdaptiveTimeout {
 mod tests {
     use super::*;
 
-    /// Votes in a new term as soon as the backoff allows it, after `pause`. Returns the next wait in milliseconds.
+    /// Waits until the backoff allows an election, waits another `pause` microseconds, and votes in a new
+    /// term. Returns the resulting election delay in milliseconds.
     fn elect(backoff: &mut ElectionBackoff, pause: u64) -> u64 {
         let now = backoff.until + pause;
         assert!(backoff.allows_election(now, 1));

@@ -1,5 +1,5 @@
-//! The checksum of `raft.json`: a last JSON field with the BLAKE3 hash of all bytes before that field. Release 0.1.0 ignores the
-//! field and writes files without it.
+//! The checksum of `raft.json`. It is stored as the last JSON field, and is the BLAKE3 hash of all bytes
+//! before that field. Release 0.1.0 ignores the field and writes files without it.
 
 const FIELD: &[u8] = br#","checksum":""#;
 const END: &[u8] = br#""}"#;

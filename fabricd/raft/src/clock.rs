@@ -1,5 +1,5 @@
 //! A clock for Raft that keeps counting while the machine is suspended (`CLOCK_BOOTTIME`). Tokio's clock
-//! stops, so a resumed leader would mistake an expired lease for a valid one.
+//! stops during a suspend. With that clock, a resumed leader would treat its expired lease as still valid.
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -97,9 +97,9 @@ impl AsyncRuntime for BootClockRuntime {
         TokioRuntime::sleep(moment - BootInstant::now())
     }
 
-    /// Raises every timeout to at least `DISK_TIMEOUT`. openraft uses this function to abandon calls to
-    /// peers, and its values are too short for slow machines. [`crate::network`] sets the effective timeouts
-    /// for those calls.
+    /// Runs `future` with a timeout of at least `DISK_TIMEOUT`. openraft uses this function for calls to
+    /// peers, but asks for timeouts that are too short for slow machines. The timeouts that really limit
+    /// those calls are set in [`crate::network`].
     fn timeout<R, F: Future<Output = R> + OptionalSend>(time: Duration, future: F) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(time.max(DISK_TIMEOUT), future)
     }

@@ -31,8 +31,8 @@ fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
 /// write renames to `raft.json`.
 struct StoredFiles {
     current: Option<Vec<u8>>,
-    /// The contents of the temporary file `raft.json.next`, if that file is complete and supersedes
-    /// `current`.
+    /// The contents of the temporary file `raft.json.next`. `None` if that file is missing, incomplete or
+    /// outdated.
     draft: Option<Vec<u8>>,
 }
 
@@ -90,11 +90,11 @@ impl StateFileWriter {
         Ok(())
     }
 
-    /// Cleans up a draft (temporary file) that an earlier write left behind: renames it to `raft.json` if it
-    /// is valid, and deletes it otherwise.
+    /// Cleans up a temporary file that an earlier write left behind. A valid file is renamed to `raft.json`,
+    /// and an invalid file is deleted.
     ///
-    /// Returns true if `raft.json` has a checksum. Only then would readers accept the next draft in place of
-    /// `raft.json`.
+    /// Returns true if `raft.json` has a checksum. The caller needs to know this, because readers ignore the
+    /// temporary file if `raft.json` has no checksum.
     fn resolve_draft(&self, dir: &File) -> io::Result<bool> {
         let (found, path) = (StoredFiles::in_dir(&self.dir)?, self.dir.join(DRAFT));
         if path.exists() {

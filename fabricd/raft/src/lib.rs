@@ -47,14 +47,16 @@ pub trait RaftTransport: Send + Sync + 'static {
 #[derive(Debug, Clone)]
 pub enum RaftEvent {
     /// A committed entry was applied or rejected. The fields are the entry and the resulting cluster state.
-    /// The entry is `None` if the whole state was loaded at once, from a Raft snapshot or at the creation of
-    /// the cluster.
+    ///
+    /// This event is also sent when the whole state is loaded from a Raft snapshot, and when the cluster is
+    /// created. The entry is then `None`.
     Applied(Option<ClusterEntry>, Arc<ClusterState>),
     /// This machine was elected in the given Raft term. It may not have applied all committed entries yet.
     Elected(u64),
     /// This machine is no longer the leader.
     Deposed,
-    /// A quorum has acknowledged a message that this leader sent at the given time, on the clock of [`now`].
+    /// A quorum has acknowledged a message from this leader. The field is the time at which the message was
+    /// sent, as returned by [`now`].
     QuorumAck(u64),
     /// Raft has failed for the given reason, and cannot continue until the process restarts.
     Failed(String),

@@ -52,8 +52,8 @@ pub(crate) struct RaftLog {
     state: Arc<Mutex<PersistentState>>,
     /// Counts modifications of `state`. Incremented only while `state` is locked.
     changes: Arc<AtomicU64>,
-    /// The file writer (`None` once the log is closed), and the value of `changes` at the last write. Must be
-    /// locked before `state`.
+    /// The file writer, and the value that the counter `changes` had at the last write. The writer is `None`
+    /// once the log is closed. Lock this mutex before `state`.
     writer: Arc<Mutex<(Option<StateFileWriter>, u64)>>,
     /// The vote and the last entry on disk.
     durable: Arc<Mutex<(Option<Vote>, Option<LogId>)>>,
@@ -87,8 +87,8 @@ impl RaftLog {
             state: Arc::new(Mutex::new(state)),
             changes: Arc::new(AtomicU64::new(1)),
             writer: Arc::new(Mutex::new((Some(StateFileWriter::new(dir)), 0))),
-            // Nothing counts as durable yet, because the state may have been read from a temporary file that
-            // a killed process never synced.
+            // Treat no vote or entry as durable until the first write. The state may have been read from a
+            // temporary file whose writer was killed before it could sync.
             durable: Arc::default(),
             backoff: Arc::default(),
         }
@@ -139,9 +139,11 @@ impl RaftLog {
         spawn_blocking(move || log.write()).await.map_err(io::Error::other)?
     }
 
-    /// Raises `awaited_term`, which the log must reach before this machine may start an election, to at least
-    /// `term`. Then calls `act` with true if the log has reached `awaited_term`. The log does not change
-    /// while `act` runs.
+    /// Checks whether the log is recent enough for this machine to start an election, and passes the answer
+    /// to the callback `act`. The log cannot change while the callback runs.
+    ///
+    /// The log is recent enough once it has reached `awaited_term`. This call first raises `awaited_term` to
+    /// `term`, if `term` is higher.
     pub(crate) fn check_term(&self, term: u64, act: impl FnOnce(bool)) {
         let mut state = lock(&self.state);
         state.awaited_term = state.awaited_term.max(term);
@@ -162,7 +164,8 @@ impl RaftLog {
     }
 }
 
-/// Whether `dir` contains Raft state, even an empty state that is waiting for a leader.
+/// Whether `dir` contains a Raft state file. The empty state of a machine that is waiting for a leader also
+/// counts.
 #[must_use]
 pub fn has_raft_state(dir: &Path) -> bool {
     dir.join(RAFT_STATE_FILE).exists()
@@ -211,7 +214,8 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // The commit index is only saved with the next write. If it is lost, the leader sends it again.
+        // Update the commit index only in memory, and let the next write save it. If a crash loses the index,
+        // the leader sends it again.
         self.modify(|state| state.committed = committed);
         Ok(())
     }

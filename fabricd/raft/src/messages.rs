@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::BootClockRuntime;
 
-/// The payload of a Raft log entry. The content is opaque text, so an older kosfs version can store any
-/// entry. That version stops only when it has to apply an entry that it cannot parse.
+/// The payload of a Raft log entry. Raft treats the content as opaque text, so an older kosfs version can
+/// store entries that it does not understand. It fails only when it has to apply such an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum RaftCommand {
@@ -38,8 +38,8 @@ impl RaftCommand {
     }
 }
 
-/// The result of applying an entry: the node ID of the machine that it admitted, if any, or the reason why it
-/// was rejected.
+/// The result of applying an entry. If the entry added a machine to the cluster, `Ok` holds that machine's
+/// node ID. `Err` says why the entry was rejected.
 pub(crate) type ApplyOutcome = std::result::Result<Option<NodeId>, (Kind, String)>;
 
 openraft::declare_raft_types!(

@@ -22,8 +22,8 @@ use crate::backoff::{AdaptiveTimeout, ElectionBackoff};
 use crate::clock::now;
 use crate::messages::{RaftMessage, Snapshot, Types, Vote, decode, encode};
 
-/// The timeout for calls that wait for the peer's disk. It can be long, because a late vote still counts
-/// unless its election was abandoned.
+/// The timeout for calls in which the peer must write to its disk, such as vote requests. A long timeout is
+/// useful, because a late vote still counts as long as the election is running.
 pub(crate) const DISK_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Clone)]

@@ -30,8 +30,9 @@ use crate::state::{ClusterStateMachine, SharedClusterState, read};
 
 /// The minimum election timeout in milliseconds. The maximum is [`ELECTION_HOLDOFF`].
 const ELECTION_TIMEOUT_MIN_MS: u64 = 600;
-/// openraft's quorum-loss probe interval in milliseconds. The probe handles a one-way network failure, in
-/// which the leader's messages arrive but the responses do not. It lets the followers replace that leader.
+/// The interval of openraft's quorum-loss probe, in milliseconds. The probe is for one-way network failures,
+/// in which the followers hear the leader but the leader does not hear them. It allows the followers to
+/// replace such a leader.
 const QUORUM_LOSS_PROBE_MS: u64 = 2000;
 /// The number of log entries retained after a snapshot, so that lagging followers can catch up from the log.
 const ENTRIES_RETAINED: u64 = 1000;
@@ -39,8 +40,8 @@ const ENTRIES_RETAINED: u64 = 1000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay before retrying a proposal that reached no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// A short wait, used when a newly elected leader retries a proposal and when a follower awaits openraft's
-/// reply to a heartbeat.
+/// A short wait with two uses. A new leader pauses this long before it retries a proposal. A follower waits
+/// this long for openraft to answer a heartbeat.
 const SHORT_WAIT: Duration = Duration::from_millis(5);
 
 pub(crate) type Core = openraft::Raft<Types, ClusterStateMachine>;
@@ -55,9 +56,9 @@ pub struct Raft {
     cluster_state: SharedClusterState,
     network: Network,
     events: Sender<RaftEvent>,
-    /// The node refuses to vote until this time (microseconds of [`now`]). Just before it restarted, it may
-    /// have acknowledged a heartbeat, which promises the leader that it will not elect another leader for a
-    /// while.
+    /// After a restart, the node refuses to vote until this time (in microseconds, see [`now`]). By
+    /// acknowledging a heartbeat, a node promises not to elect another leader for a while. The node may have
+    /// made that promise just before it restarted.
     no_vote_until: u64,
     /// True while a membership change is in progress.
     is_changing_membership: Arc<AtomicBool>,
@@ -228,9 +229,9 @@ impl Raft {
         let (core, change) = (self.core(), RaftCommand::entry(entry)?);
         let term = self.leader_term();
         self.runtime().spawn(async move {
-            // A new leader rejects proposals until a quorum has acknowledged it, so retry as long as this
-            // machine leads the same term. Giving up needs no error, because the caller learns of a lost
-            // leadership through a `RaftEvent`.
+            // Retry while this machine is the leader of the same term, because a new leader rejects proposals
+            // until a quorum has acknowledged it. If the leadership is lost, stop without an error. The
+            // caller learns of the loss through a `RaftEvent`.
             while term.is_some() && leader_term(&core.metrics().borrow_watched()) == term {
                 match core.client_write(change.clone()).await {
                     Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
@@ -243,9 +244,11 @@ impl Raft {
         Ok(())
     }
 
-    /// Starts one step of a membership change. The goal is that `voters` vote, and that the other machines in
-    /// `all` are learners, which receive the log without voting. Call this repeatedly on the leader. It also
+    /// Starts the next step towards the desired Raft membership. Call this repeatedly on the leader. It also
     /// completes a change that a previous leader left unfinished.
+    ///
+    /// `all` is the desired set of members, and `voters` is the subset that should vote. The other members
+    /// become learners, which receive the log without voting.
     pub fn reconcile_membership(&self, voters: &BTreeSet<NodeId>, all: &BTreeSet<NodeId>) {
         let numbers = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| u64::from(node.0)).collect();
         let (voters, all): (BTreeSet<u64>, BTreeSet<u64>) = (numbers(voters), numbers(all));
@@ -342,8 +345,8 @@ impl Raft {
         });
     }
 
-    /// Starts transferring the leadership to `to` in the background. If `to` is this machine, forces a new
-    /// term instead.
+    /// Starts transferring the leadership to another machine in the background. If the target `to` is this
+    /// machine itself, forces a new term instead.
     pub fn transfer_leadership(&self, to: NodeId) {
         if to == self.node_id {
             return self.restart();
@@ -430,9 +433,11 @@ fn encode_response<T: Serialize, E: fmt::Display>(response: std::result::Result<
 
 /// Handles a leader's append request, which may be just a heartbeat.
 ///
-/// openraft answers only once all earlier entries are on disk, so a slow disk could make the leader's lease
-/// expire. To avoid that, this function answers a heartbeat itself if the heartbeat depends on no unwritten
-/// entry. It does so as soon as openraft has reset the election timer.
+/// openraft answers a request only once all earlier entries are on disk. A slow disk could thus delay
+/// heartbeat responses until the leader's lease expires. This function therefore answers a heartbeat itself
+/// if both of these are true:
+/// - The vote and the log entry that the heartbeat refers to are already on disk.
+/// - openraft has accepted the heartbeat and reset its election timer.
 async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>) -> Result<Vec<u8>> {
     let vote = request.vote;
     let needs_no_write = request.entries.is_empty() && log.is_durable(vote, request.prev_log_id);
@@ -441,9 +446,10 @@ async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>
         if let Ok(response) = timeout(SHORT_WAIT, &mut response).await {
             return encode_response(response);
         }
-        // Find out whether openraft has accepted the heartbeat, without waiting for its response. It handles
-        // requests in order, so this query runs after the heartbeat. It rejects a heartbeat only if it has a
-        // higher vote, so an unchanged vote proves acceptance.
+        // Check whether openraft has accepted the heartbeat, by comparing openraft's current vote with the
+        // vote in the heartbeat. Equal votes prove acceptance, because openraft rejects a heartbeat only if
+        // its own vote is higher. openraft handles requests in order, so it has seen the heartbeat before
+        // this query.
         if core.with_raft_state(move |state| *state.vote_ref() == vote).await.map_err(failed)? {
             return encode(&AppendEntriesResponse::<Types>::Success);
         }
@@ -484,12 +490,14 @@ fn voter_sets(core: &Core) -> Vec<BTreeSet<u64>> {
     core.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
 }
 
-/// Enables elections after a startup delay. This node may have acknowledged a heartbeat just before it
-/// restarted, and the delay lets the resulting lease of the leader expire. A sole voter skips the delay and
-/// elects itself immediately.
+/// Enables elections after a startup delay. A sole voter skips the delay and elects itself immediately.
+///
+/// Just before it restarted, this node may have extended the leader's lease by acknowledging a heartbeat. The
+/// delay lets that lease expire.
 async fn enable_elections(core: Core, node_id: NodeId, log: RaftLog) {
     if is_sole_voter(&core, node_id) {
-        // If the node has just learned of other voters, they refuse this election, which is harmless.
+        // Start an election. If this node has just stopped being the only voter, the other voters refuse the
+        // election, which is harmless.
         _ = core.trigger().elect(false).await;
     } else {
         tokio::time::sleep(Duration::from_micros(ELECTION_HOLDOFF)).await;
@@ -526,9 +534,9 @@ async fn report_events(core: Core, events: Sender<RaftEvent>) {
         }
         if metrics.changed().await.is_err() {
             let how = metrics.borrow_watched().running_state.clone();
-            // openraft has exited. Treat anything but `Stopped` as a failure, because `running_state` is
-            // still `Ok` after a panic. Ignore a failed send, because the event receiver may already be gone
-            // during shutdown.
+            // openraft has exited. Only `Fatal::Stopped` means a normal exit. Even `Ok` is a failure, because
+            // a panic leaves `running_state` at `Ok`. Ignore a failed send, because the receiver may already
+            // be gone during shutdown.
             _ = events.send(match how {
                 Err(Fatal::Stopped) => RaftEvent::Deposed,
                 other => RaftEvent::Failed(format!("{other:?}")),

@@ -1,10 +1,9 @@
 //! Keeps a machine from electing itself while it is catching up on old log entries.
 //!
-//! A machine that was restored from a disk image receives the missing entries in several messages. After one
-//! of them, the newest membership in its log may be an outdated one in which this machine is the only voter.
-//! openraft elects a sole voter at once, so the machine would lead with an old state. To prevent that, a
-//! machine that receives such a membership starts no election until its log has reached the sending leader's
-//! term.
+//! A machine that was restored from a disk image receives its missing entries in several messages. An old
+//! entry may name this machine as the only voter, while the entry that adds the other voters has not arrived
+//! yet. openraft elects a sole voter at once, so the machine would lead with an old state. To prevent that, a
+//! machine that receives such an entry suspends elections until its log has reached the leader's term.
 
 use kos_types::NodeId;
 use openraft::EntryPayload;
@@ -14,9 +13,11 @@ use crate::log::RaftLog;
 use crate::messages::RaftMessage;
 use crate::raft::Core;
 
-/// Suspends elections if `message` makes this machine the only voter while its log is behind the sender's
-/// term. That membership may be outdated, and the machine would otherwise elect itself. Call this before Raft
-/// handles the message.
+/// Keeps this machine from electing itself because of an outdated membership. Call this before Raft handles
+/// `message`.
+///
+/// If the message names this machine as the only voter, elections are suspended until the local log has
+/// reached the sender's term.
 pub(crate) fn guard(core: &Core, log: &RaftLog, own: NodeId, message: &RaftMessage) {
     let alone = [u64::from(own.0)];
     let (vote, is_only_voter) = match message {

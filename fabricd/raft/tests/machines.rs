@@ -191,7 +191,8 @@ fn committed_state_survives_restart_of_all_nodes() {
         assert!(machine.raft().cluster_state().is_some(), "it is read before anybody answers");
     }
     leader(&mut machines, None);
-    // The last entries are applied again once a leader reports them as committed.
+    // A restarted machine reapplies its newest log entries only after a leader reports them as committed, so
+    // wait for that.
     wait("the same record", || machines.iter().all(|machine| machine.raft().cluster_state() == before));
 }
 

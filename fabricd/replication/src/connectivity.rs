@@ -1,5 +1,6 @@
-//! Handles partial network partitions: if the leader cannot reach a machine, it transfers the leadership to a
-//! replica that can, provided that the replica also reaches all machines that the leader does.
+//! Handles partial network partitions. If the leader cannot reach some machine, it looks for a
+//! better-connected replica and transfers the leadership to it. That replica must reach all machines that the
+//! leader reaches, and at least one more.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -73,18 +74,19 @@ impl ReplicaInner {
         spawned.map(drop).map_err(|e| Error::io("metadata: thread", &e))
     }
 
-    /// Returns the candidate `better`, or `None` if the previous search found no candidate. In that case, the
-    /// candidate counts only when the next search also finds one.
+    /// Decides whether to act on the result of a search for a better-connected leader. Returns the candidate
+    /// that the search found (`better`), unless the previous search found none. After an unsuccessful search,
+    /// a transfer thus needs two successful searches in a row.
     ///
-    /// The delay avoids needless transfers. A machine that returns from an outage becomes reachable for its
-    /// peers at slightly different times, so a peer can briefly appear better connected than the leader.
+    /// This avoids needless transfers. A machine that returns from an outage becomes reachable for its peers
+    /// at slightly different times, so a peer can briefly appear better connected than the leader.
     fn confirmed(&self, better: Option<NodeId>) -> Option<NodeId> {
         let may_be_returning = self.found_no_better.swap(better.is_none(), Ordering::SeqCst);
         better.filter(|_| !may_be_returning)
     }
 
-    /// Returns a machine of `others` that reaches every machine that this leader reaches, and at least one
-    /// that the leader does not.
+    /// Searches the candidates in `others` for a machine that is better connected than this leader. It must
+    /// reach all machines that the leader reaches, and at least one more.
     fn find_better_leader(
         &self,
         others: &[NodeId],

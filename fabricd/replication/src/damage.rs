@@ -13,15 +13,17 @@ use kos_types::NodeId;
 
 use crate::replica::{Replica, ReplicaInner};
 
-/// A file in the directory of a damaged replica. It makes the next start replace the replica.
+/// The name of the file that marks a replica's directory as damaged. The daemon replaces a marked replica at
+/// its next start.
 pub(crate) const DAMAGE_MARKER: &str = "KOSFS-RESYNC";
 /// The time between two scrubs.
 const SCRUB_INTERVAL: Duration = Duration::from_hours(6);
 /// The number of records that a scrub reads between two pauses.
 const RECORDS: usize = 4096;
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a leader with a damaged replica waits for another replica to catch up. The wait is bounded
-/// because a replica that needs a full resync cannot get it from a damaged source.
+/// How long a leader with a damaged replica waits for another replica to catch up. The wait needs a limit,
+/// because the other replica may never catch up: it may need a full resync, which the damaged leader cannot
+/// provide.
 const CATCH_UP: Duration = Duration::from_secs(60);
 const IDLE: Duration = Duration::from_secs(1);
 
@@ -41,9 +43,11 @@ impl ReplicaInner {
         self.replica_db().is_ok_and(|tables| tables.is_damaged()) && has_source()
     }
 
-    /// Whether this replica is damaged and a machine with an intact replica is about to take over. For up to
-    /// `CATCH_UP`, a reachable replica counts even if it is not in sync yet, as happens after a restart of
-    /// the whole cluster.
+    /// Returns true if the local replica is damaged, and another machine is expected to take over.
+    ///
+    /// Normally that machine's replica must be in sync. For the period `CATCH_UP` after the damage was found,
+    /// any reachable replica is enough. This gives replicas time to get in sync, for example after a restart
+    /// of the whole cluster.
     pub(crate) fn awaits_intact_replica(&self) -> bool {
         let Some(found) = self.replica_db().ok().and_then(|tables| tables.damaged_since()) else {
             return false;
@@ -60,7 +64,8 @@ impl ReplicaInner {
     }
 }
 
-/// Reads the whole replica at the start, every six hours, and after a failed compaction, until `stop` is disconnected.
+/// Scrubs the replica by reading all of it. A scrub runs at startup, every six hours, and after a failed
+/// compaction. Returns when the channel `stop` is disconnected.
 pub fn scrub(replica: &Replica, stop: &Receiver<()>) {
     let (mut next, mut began, mut errors) = (Some(Vec::new()), Instant::now(), 0);
     while stop.recv_timeout(if next.is_some() { PAUSE } else { IDLE }) == Err(RecvTimeoutError::Timeout) {

@@ -20,8 +20,8 @@ use crate::replica::{POLL_INTERVAL, RELEASE_TIMEOUT, ReplicaInner};
 use crate::summary::WireSummary;
 use crate::{Lineage, ReplicaDb, SyncMarker, offline, resync, set_aside};
 
-/// The file that holds the ID of the boot in which the replica was last known to be up to date. If the boot
-/// ID has changed, a power cut may have lost changes that were only in memory.
+/// The file that stores the kernel's boot ID from when the replica was last known to be up to date. A
+/// different current boot ID means that the machine has rebooted, so unsynced changes may have been lost.
 const BOOT_ID_FILE: &str = "sure-since";
 /// Written instead of the boot ID at a clean shutdown. All changes are then on disk, so a reboot loses
 /// nothing.
@@ -105,9 +105,10 @@ impl ReplicaInner {
                 ReplicationResponse::Raft(self.raft().handle_message(&message)?)
             }
             ReplicationMessage::Replicate { term, request } => {
-                // `followed_at` is updated below only if this replica has reached `settled`, the last change
-                // that the leader may have acknowledged. A leader that is not serving yet sends `u64::MAX`,
-                // which no replica reaches.
+                // `settled` is the number of the last change that the leader may have acknowledged to a
+                // client. If this replica has that change after the request, it is up to date, and the time
+                // is recorded in `followed_at`. A leader that is not serving yet sends `u64::MAX`, so that no
+                // time is recorded.
                 let settled = if let ReplicationRequest::Append { acknowledged: settled, .. } = request {
                     settled
                 } else {
@@ -177,9 +178,9 @@ impl ReplicaInner {
         let lineage = tables
             .lineage()
             .or_else(|e| if tables.is_damaged() { Ok(Lineage::default()) } else { Err(e) })?;
-        // List the old replicas that are kept for rescue only after reading the current replica. A resync
-        // moves the old replica to that list before it installs the new replica. With this order, the summary
-        // reports the old replica in at least one of the two places, even during a resync.
+        // List the old replicas that are kept for rescue. This must come after reading the current replica,
+        // because a concurrent resync may move the current replica to this list. In the opposite order, the
+        // summary could miss that replica in both places.
         let items = set_aside::list(&self.dir).map_err(|e| Error::io("list set-aside data", &e))?;
         let report = WireSummary {
             lineage,
@@ -201,8 +202,8 @@ impl ReplicaInner {
         Ok((ReplicationResponse::Summary(report), cluster_files))
     }
 
-    /// Records that the write-ahead log no longer contains the change that follows `after`. A replica that
-    /// ends at `after` therefore needs a resync.
+    /// Records that the write-ahead log no longer contains change number `after + 1`. A replica that needs
+    /// this change cannot catch up from the log, and needs a resync.
     pub(crate) fn mark_log_truncated(&self, after: u64) {
         lock(&self.state).replica.set_log_start(after + 2);
     }
@@ -252,16 +253,16 @@ impl ReplicaInner {
         }
     }
 
-    /// Downloads the replica of `source` into a directory next to the local replica. Returns which changes of
-    /// each term the download contains.
+    /// Downloads a copy of the replica on machine `source` into a directory next to the local replica.
+    /// Returns the copy's term history, which lists the changes that it has from each term.
     fn download_from(&self, source: NodeId) -> Result<TermHistory> {
         offline::download(&self.dir, &self.options, |message| {
             self.call(source, message, &[], RELEASE_TIMEOUT)
         })
     }
 
-    /// Closes the local replica and replaces it with the downloaded replica. `new` says which changes of each
-    /// term the download contains.
+    /// Closes the local replica and replaces it with the downloaded replica. The argument is the downloaded
+    /// replica's term history, which lists the changes that it has from each term.
     fn swap_in_download(&self, new: &TermHistory) -> Result<()> {
         let last = lock(&self.state).replica.progress().last;
         let (_, lineage) = ReplicaDb::last_change_in(&resync::download_dir(&self.dir), &self.options)?;

@@ -96,18 +96,18 @@ impl LeaderHandle {
         self.cluster_state().is_none_or(has_replica) || self.0.raft().is_voter(node)
     }
 
-    /// Writes `batch` to the local replica and starts replicating it. `write` performs the local write, and
-    /// must write exactly the batch that it is given.
+    /// Writes `batch` to the local replica and starts replicating it. The caller supplies the callback
+    /// `write` for the local write. The callback must write exactly the batch that it is given.
     ///
     /// # Errors
-    /// `Io` if this machine is no longer the leader, or the error of `write`.
+    /// `Io` if this machine is no longer the leader, or the callback's error.
     pub fn write(&self, batch: WriteBatch, write: impl FnOnce(WriteBatch) -> Result<()>) -> Result<()> {
         self.0.write(self.1, batch, write)
     }
 
-    /// Waits until all in-sync replicas have every change written so far, so that results shown to a client
-    /// survive a failover. With `on_disk`, waits until the replicas have synced the changes, which then also
-    /// survive a power cut on all machines.
+    /// Waits until all in-sync replicas have every change written so far. The changes then survive a
+    /// failover. If `on_disk` is true, also waits until the replicas have synced the changes. The changes
+    /// then survive even a power cut on all machines.
     ///
     /// # Errors
     /// `Io` if this machine may no longer be the leader, or `TimedOut`. The caller must then not show its
@@ -122,8 +122,10 @@ impl LeaderHandle {
     }
 
     /// Waits until all in-sync replicas have every change written so far, though not necessarily on disk.
-    /// Called before replying to a client. The leader compares the client's `clock` with its own clock to
-    /// detect a pause, during which the leader's lease may have expired unnoticed.
+    /// Call this before replying to a client.
+    ///
+    /// `clock` is the timestamp of the client's request. The leader uses it to detect that its own clock was
+    /// paused. During such a pause, the leader's lease may have expired unnoticed.
     ///
     /// # Errors
     /// As [`Self::await_replication`].
@@ -140,11 +142,11 @@ impl LeaderHandle {
         self.0.await_replication(self.1, ReplyCondition::Leadership, Some(clock), limit)
     }
 
-    /// Returns the time left on the leader's lease, during which already replicated data can be served
+    /// Returns the time left on the leader's lease. During that time, the leader can serve replicated data
     /// without contacting other machines.
     ///
     /// Returns zero if the local replica is damaged and another replica can take over. Clients then retry
-    /// with the next leader, and never see the read error.
+    /// with the next leader, instead of getting a read error from the damaged replica.
     #[must_use]
     pub fn lease_remaining(&self) -> Duration {
         if self.0.awaits_intact_replica() {
@@ -223,8 +225,8 @@ impl ReplicaInner {
     /// change records where each earlier term ended.
     pub(crate) fn start_term(&self, term: u64, terms: u64, is_lossy: bool) {
         let history = lock(&self.state).replica.history().clone();
-        // Refuse to lead with a replica that has lost its data. The new term would make the empty replica
-        // look newest, and it would overwrite the intact replicas.
+        // Refuse to lead with a replica that has lost its data. Starting a term would give this empty replica
+        // the newest term of all replicas. The intact replicas would then be overwritten with the empty one.
         if history.last().number == 0 && !lock(&self.state).replica.progress().is_up_to_date {
             let why = "this machine's replica is empty, and no machine with a replica answers; start those machines, or run `kos recover`";
             return self.announce_role(ReplicaRole::Failed(why.to_owned()));
@@ -240,8 +242,9 @@ impl ReplicaInner {
             Ok(()) => self.announce_role(ReplicaRole::Leader { term, terms_elapsed: terms, is_lossy }),
             Err(e) => {
                 kos_types::log!("kos-replication: cannot start a term as the leader: {e}");
-                // If this machine is still the leader, it steps down so that another can take over. If the
-                // write failed only because it was deposed, it stays an in-sync follower.
+                // The term could not be started. If this machine is still the leader, step down so that
+                // another machine can take over. If this machine was deposed in the meantime, do nothing, so
+                // that it stays an in-sync follower.
                 let mut state = lock(&self.state);
                 if state.leader_of(term).is_some() {
                     state.replica.begin_shutdown();
@@ -250,15 +253,17 @@ impl ReplicaInner {
         }
     }
 
-    /// Takes the write lock and reserves `count` sequence numbers. Waits while the leader accepts no changes,
-    /// as during a leadership transfer, and fails if the term ends. Returns the lock, the replication request
-    /// and the previous sequence number.
+    /// Prepares a write: takes the write lock and reserves `count` sequence numbers. Returns the lock guard,
+    /// the request for the replicas, and the last sequence number before the reserved range.
+    ///
+    /// Waits if the leader is not accepting changes, for example during a leadership transfer. Fails if the
+    /// term ends.
     fn begin_change(&self, term: u64, count: u64) -> Result<(MutexGuard<'_, ()>, ReplicationRequest, u64)> {
         let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
-            // Check the term before taking `write_lock`, to avoid a deadlock. After a change of leader, a
-            // resync may hold that lock while it waits for threads such as this one to release the old
-            // database.
+            // Check that this machine still leads before taking `write_lock`, to avoid a deadlock. On a
+            // deposed leader, a resync may hold that lock while it waits for this thread to drop its
+            // reference to the old database.
             lock(&self.state).leader_of(term).ok_or_else(not_leader_error)?;
             let write_guard = lock(&self.write_lock);
             {
@@ -400,8 +405,8 @@ impl ReplicaInner {
         }
     }
 
-    /// Handles a new cluster state: starts or ends this machine's leadership if the committed `entry` names a
-    /// leader, and passes the replica sets to the leader state machine.
+    /// Handles a new cluster state. If the committed entry names a leader, this machine starts or stops
+    /// leading accordingly. The leader state machine is then told which replicas exist and which are in sync.
     fn on_cluster_state(&self, entry: Option<ClusterEntry>, cluster_state: &ClusterState) {
         let mut state = lock(&self.state);
         let is_own = |state: &ReplicationState, term: u64| {
@@ -422,8 +427,9 @@ impl ReplicaInner {
         let (replicas, in_sync) = (cluster_state.copies.clone(), cluster_state.in_sync.clone());
         self.step_leader_locked(&mut state, LeaderEvent::ReplicaSets { replicas, in_sync, is_decided });
         drop(state);
-        // In a newly bootstrapped cluster, the election can come before the first cluster state, which is
-        // needed to compute the term. Handle that election now.
+        // Handle an election that this machine won before it had a cluster state, as can happen in a new
+        // cluster. The election could not be handled earlier, because computing the term requires the cluster
+        // state.
         if entry.is_none()
             && let Some(raft) = self.raft().leader_term()
         {
@@ -462,8 +468,8 @@ impl ReplicaInner {
             if let Err(e) = self.search_better_leader(&all, &unreachable_for(missed)) {
                 kos_types::log!("kos-replication: {e}");
             }
-            // How leadership is transferred depends on the set of voters, so transfer only if no membership
-            // change is pending.
+            // Transfer the leadership only if no membership change is pending, because the method of transfer
+            // depends on the set of voters.
             let is_settled = replicas == cluster_state.copies && voters == current;
             let can_lead = |node: &NodeId| {
                 self.queues.has_cluster_files(*node) && (current.len() == 1 || current.contains(node))

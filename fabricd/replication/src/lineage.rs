@@ -1,11 +1,16 @@
-//! Decides whether a replica's extra changes, which the leader lacks, are safe to drop. They are safe to drop
-//! if they were never acknowledged. But a leader whose disk was restored from an old image can also lack
-//! acknowledged changes.
+//! Decides whether a replica may drop changes that the leader lacks.
 //!
-//! A *lineage* is a run of terms in which each new leader provably had every acknowledged change. A leader
-//! that was an up-to-date follower moments ago has that proof, and continues the lineage. Any other leader
-//! starts a new lineage with the first change of its term. A replica's extra changes are certain to be
-//! unacknowledged only if the replica and the leader have the same lineage.
+//! Normally such changes were never acknowledged to a client, so dropping them is safe. The exception is a
+//! leader whose disk was restored from an old image. That leader can also lack acknowledged changes.
+//!
+//! Lineages tell the two cases apart. A *lineage* is a series of terms in which no acknowledged change can
+//! have been lost:
+//! - A new leader that was an up-to-date follower moments ago has every acknowledged change. It continues the
+//!   current lineage.
+//! - Any other new leader starts a new lineage, with the first change of its term.
+//!
+//! A replica's extra changes are certain to be unacknowledged only if the replica and the leader have the
+//! same lineage.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -19,19 +24,21 @@ use crate::messages::{ReplicationMessage, ReplicationResponse};
 /// The database key under which the lineage is stored. Release 0.1.0 replicates this key but does not read
 /// it.
 pub(crate) const KEY: &[u8] = b"u";
-/// The reason shown to the user when a replaced replica is kept for rescue because it may hold acknowledged
-/// changes that the cluster lacks.
+/// The text that tells the user why a replaced replica was kept for rescue. It is used if the replica may
+/// hold acknowledged changes that the cluster lacks.
 pub(crate) const ABANDONED: &str = "a metadata replica with changes that the cluster does not have";
-/// A new leader is trusted to have every acknowledged change if it was an up-to-date follower at most this
-/// many microseconds ago. The period is longer than a failover. It is too short for the other machines to
-/// have accepted more changes, stopped, and been restored from older disk images.
+/// How recently a new leader must have been an up-to-date follower, in microseconds. Within this period, it
+/// is trusted to have every acknowledged change.
+///
+/// The period is long enough for a normal failover. It is too short for a rollback, in which the other
+/// machines accept more changes, stop, and are restored from older disk images.
 const FOLLOWED_WITHIN: u64 = 30_000_000;
 /// The timeout for requesting a peer's replica summary.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Identifies a run of terms in which no leader can have been rolled back to older metadata. A new lineage
-/// starts whenever a leader cannot prove that it has every acknowledged change. The default value means that
-/// this has never happened.
+/// A marker for detecting that a leader was rolled back to older metadata. A new leader keeps the current
+/// value if it can prove that it has every acknowledged change. Otherwise it creates a new value. The default
+/// value means that no leader has created one yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lineage {
     /// The term that started the lineage.
@@ -42,8 +49,11 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// Returns a new lineage for the leader of `term`, or `None` if the leader continues the current lineage
-    /// because it was recently an up-to-date follower (at `followed_at`). Times are in microseconds.
+    /// Decides whether the new leader of `term` must start a new lineage, and returns that lineage if so.
+    /// Returns `None` if the leader was recently an up-to-date follower, and can therefore continue the
+    /// current lineage.
+    ///
+    /// `followed_at` is the last time at which it was such a follower. Times are in microseconds.
     pub(crate) fn for_leader(term: u64, followed_at: Option<u64>, now: u64) -> Option<Self> {
         let is_verified = followed_at.is_some_and(|at| now <= at + FOLLOWED_WITHIN);
         let id = UNIX_EPOCH.elapsed().map_or(1, |since| since.as_nanos() as u64);
@@ -59,24 +69,27 @@ impl Lineage {
         Self { term: field(0), id: field(8) }
     }
 
-    /// Detects a term number that two leaders used, as can happen after a rollback. `last` and `other` are
-    /// another replica's last change and lineage. Returns true if that change is in the term that started
-    /// this lineage, although the two lineages differ.
+    /// Returns true if two different leaders have used the same term number, as can happen after a rollback.
+    ///
+    /// The arguments describe another replica: `last` is its last change, and `other` is its lineage. All
+    /// changes from the term that started `self` should have the lineage `self`. If the other replica's last
+    /// change has that term but a different lineage, another leader wrote it.
     #[must_use]
     pub fn reuses_term_of(self, last: LogPosition, other: Self) -> bool {
         self != Self::default() && self != other && self.term == last.term
     }
 }
 
-/// Whether a replica whose last change is `old` may hold acknowledged changes that another replica lacks.
-/// `new` lists the changes of that other replica.
+/// Returns true if the first replica may hold acknowledged changes that the second replica lacks. The first
+/// argument gives the first replica's last change and lineage. The second argument gives the second replica's
+/// history of changes and lineage.
 pub(crate) fn was_abandoned(
     (old, old_lineage): (LogPosition, Lineage),
     (new, lineage): (&TermHistory, Lineage),
 ) -> bool {
-    // Differing lineages show that a leader may have been rolled back, but leaders of release 0.1.0 do not
-    // record lineages. If such a leader has lost its replica, the only sign is that it has far fewer changes,
-    // so check for that too.
+    // Suspect that the leader was rolled back if the lineages differ, or if the new replica has fewer than
+    // half as many changes as the old replica. The second test is for release 0.1.0, which records no
+    // lineages. It is the only way to notice that a leader of that release has lost its replica.
     let is_unproven = old_lineage != lineage || new.last().number < old.number / 2;
     old.number > 0 && (!new.contains(old) && is_unproven || lineage.reuses_term_of(old, old_lineage))
 }
@@ -119,12 +132,15 @@ impl LeaderHandle {
                 // The machine rejected the request, so it runs release 0.1.0. That release does not keep
                 // diverged replicas.
                 Err(e) if e.kind() == Kind::Invalid => Divergence::None,
-                // Any other failure leaves the question open. For example, a machine without a cluster state
-                // cannot answer, but may just have moved a diverged replica away.
+                // After any other failure, the machine may or may not hold diverged changes. For example, it
+                // cannot answer while it has no cluster state, yet it may just have set a diverged replica
+                // aside for rescue.
                 _ => Divergence::Unknown,
             }
         };
-        // A drained machine may hold a set-aside replica too, but it may also be switched off for good.
+        // Check all members, and also the drained machines that are reachable. A drained machine may still
+        // keep an old replica for rescue. An unreachable drained machine is skipped, because it may be
+        // switched off permanently.
         let members = record.current_machines().filter(|(node, machine)| {
             machine.state == MachineRole::Member
                 || machine.state == MachineRole::Drained && !is_unreachable(*node)

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::summary::WireSummary;
 
-/// The maximum payload of one message. Only a single change that is larger may exceed it.
+/// The maximum payload size of one message. A change is never split, so a single larger change exceeds this
+/// limit.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
 /// A message together with the identity of its sender.
@@ -42,7 +43,8 @@ pub(crate) enum ReplicationMessage {
     StoreClusterFiles,
     /// Asks which of these machines the receiver can reach.
     ProbePeers(Vec<NodeId>),
-    /// Asks for the newest cluster version that the machine supports. Version 1 rejects this message as invalid.
+    /// Asks for the newest cluster version that the machine supports. A machine that supports only version 1
+    /// rejects this message as invalid.
     Version,
     /// Requests a summary of the receiver's replica. Release 0.1.0 rejects this message.
     Summary,
@@ -54,8 +56,9 @@ pub(crate) enum ReplicationResponse {
     Has(ReplicaProgress),
     /// The request was rejected, because the receiver knows a leader of this later term.
     Replaced(u64),
-    /// The response to `ReplicationMessage::Fetch`: the request that the caller must apply to catch up, and the
-    /// responder's status. The payload holds the changes.
+    /// The response to `ReplicationMessage::Fetch`. The caller catches up by executing the first field on its
+    /// own replica, with the changes from the payload. The second field is the progress of the responder's
+    /// replica.
     Next(ReplicationRequest, ReplicaProgress),
     Files(Vec<(String, u64)>),
     Done,

@@ -125,16 +125,18 @@ impl OfflineReplica<'_> {
         self.dir.join(METADATA_DIR).join(damage::DAMAGE_MARKER).exists()
     }
 
-    /// If the local replica is damaged and one of `peers` has a replacement, moves the local replica away so
-    /// that it will be resynced. Without a replacement, the damaged replica stays in use: its damage marker
-    /// is removed, and the next scrub finds the damage again.
+    /// Takes a damaged local replica out of use, if one of `peers` has an intact replica. The damaged replica
+    /// is moved away, and a resync later replaces it.
+    ///
+    /// If no peer has a replacement, the damaged replica stays in use. Its damage marker is removed, and the
+    /// next scrub will find the damage again.
     ///
     /// # Errors
     /// `Io`.
     pub fn replace_if_damaged(&self, cluster_state: &ClusterState, peers: &[ReplicaSummary]) -> Result<()> {
-        // If this machine is about to join a cluster that `kos recover` created, check the replica even if it
-        // is not marked as damaged. Joining resets the local cluster state, and without that state the
-        // machine cannot ask its peers for a replacement.
+        // Normally only a replica that is marked as damaged is examined. But always examine the replica
+        // before joining a cluster that `kos recover` created. Joining resets the local cluster state, and
+        // the machine then cannot ask its peers for a replacement.
         let joins_successor = peers.iter().any(|peer| peer.cluster_state.id != cluster_state.id);
         if !self.is_damaged() && !joins_successor {
             return Ok(());
@@ -165,8 +167,8 @@ impl OfflineReplica<'_> {
         self.set_aside(crate::lineage::ABANDONED)
     }
 
-    /// Replaces the local replica, which `own` describes, with a download of the replica of `source`. If the
-    /// old replica may have changes that the download lacks, it is kept for `kos rescue`.
+    /// Replaces the local replica with a copy downloaded from machine `source`. `own` is the summary of the
+    /// local replica. The local replica is kept for `kos rescue` if it may have changes that the copy lacks.
     ///
     /// # Errors
     /// `TimedOut` or `Io`; the old replica then stays in place.
@@ -175,9 +177,10 @@ impl OfflineReplica<'_> {
         let history =
             download(self.dir, self.options, |message| self.call(source, message, RELEASE_TIMEOUT))?;
         let (_, lineage) = ReplicaDb::last_change_in(&resync::download_dir(self.dir), self.options)?;
-        // The download normally has all local changes if it includes the term and number of the last local
-        // change. That test is unreliable in two cases: damage may hide later local changes, or two leaders
-        // may have used the same term number.
+        // Check that the download has all local changes, by looking for the last local change in it. Do not
+        // trust a match in two cases:
+        // - The local replica is damaged, so it may have later changes that cannot be read.
+        // - Two leaders have used the same term number, so the match may be a different change.
         let is_contained =
             own.is_usable() && history.contains(own.last) && !lineage.reuses_term_of(own.last, own.lineage);
         resync::swap_in_download(
@@ -187,8 +190,8 @@ impl OfflineReplica<'_> {
     }
 }
 
-/// Downloads another machine's replica into a subdirectory of `dir`, and verifies it. Returns which changes
-/// of each term the download contains.
+/// Downloads a copy of another machine's replica into a subdirectory of `dir`, and verifies it. Returns the
+/// copy's term history, which lists the changes that it has from each term.
 pub(crate) fn download(
     dir: &Path,
     options: &Options,

@@ -93,7 +93,8 @@ impl PeerQueues {
         _ = queue.send(job);
     }
 
-    /// Queues the cluster files `bytes` for each of `nodes` that does not have this version yet.
+    /// Queues a delivery of the cluster files (keys and member list) to each of `nodes`. `bytes` holds the
+    /// packed files. Nodes that already have these exact bytes are skipped.
     pub(crate) fn send_cluster_files(&self, bytes: &[u8], nodes: &BTreeSet<NodeId>) {
         let lack: Vec<NodeId> = {
             let mut delivered = lock(&self.deliveries);

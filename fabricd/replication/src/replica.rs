@@ -27,8 +27,8 @@ use crate::{ReplicaDb, ReplicationTransport, resync};
 
 /// The interval between timer ticks of the replication thread.
 const TICK: Duration = Duration::from_micros(HEARTBEAT);
-/// The timeout for waits around a change of leader or a resync, such as for other threads to release the
-/// database.
+/// The general timeout for waits during a change of leader or a resync. For example, a resync waits this long
+/// for other threads to stop using the old database.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -46,9 +46,9 @@ pub struct ReplicaConfig {
     /// True if this machine creates the cluster. Its existing database then becomes the first replica, even
     /// if that database has never been replicated.
     pub bootstraps: bool,
-    /// Packs the cluster files (keys and member list) in the given directory into an archive, for a peer that
-    /// runs `kos recover`. This is needed on the most recent leader, which stores them as separate files.
-    /// Fails with `NotFound` if the files do not exist.
+    /// A function that packs the cluster files (keys and member list) from a directory into an archive. A
+    /// peer that runs `kos recover` asks for this archive. The most recent leader has to build it, because a
+    /// leader stores the files unpacked. The function fails with `NotFound` if the files do not exist.
     pub pack_cluster_files: fn(&Path) -> io::Result<Vec<u8>>,
 }
 
@@ -85,7 +85,8 @@ pub(crate) struct ReplicationState {
     /// The term in which Raft elected this machine.
     pub(crate) elected: Option<u64>,
     pub(crate) leader_since: u64,
-    /// The last time at which this machine, as a follower, had every change that its leader had acknowledged.
+    /// The last time at which this machine was an up-to-date follower. Up to date means that it had every
+    /// change that the leader had acknowledged.
     pub(crate) followed_at: Option<u64>,
     /// Channels that wake the threads waiting for replication, keyed by wait ID.
     pub(crate) waiters: BTreeMap<u64, SyncSender<()>>,
@@ -109,7 +110,8 @@ pub(crate) struct ReplicaInner {
     pub(crate) queues: PeerQueues,
     /// True while a thread searches for a better-connected machine to take over the leadership.
     pub(crate) is_searching: AtomicBool,
-    /// True if a machine was unreachable, but the previous search found no better-connected leader.
+    /// True if the previous search for a better-connected leader found no candidate. The leader runs such
+    /// searches while it cannot reach some machine.
     pub(crate) found_no_better: AtomicBool,
     pub(crate) versions: Mutex<crate::upgrade::PeerVersions>,
     roles: Mutex<Sender<ReplicaRole>>,
@@ -238,7 +240,7 @@ impl Replica {
         self.0.replica_db()
     }
 
-    /// Whether this machine's replica is damaged and another machine has one in sync.
+    /// Whether this machine's replica is damaged and another machine has an in-sync replica.
     #[must_use]
     pub fn needs_resync(&self) -> bool {
         self.0.needs_resync()
@@ -250,14 +252,15 @@ impl Replica {
         LeaderHandle(Arc::clone(&self.0), term)
     }
 
-    /// Whether `node` is known to have rebooted or lost power since this machine's previous leadership ended.
+    /// Whether `node` is known to have rebooted or lost power. This machine forgets all known reboots
+    /// whenever it stops being the leader.
     #[must_use]
     pub fn has_rebooted(&self, node: NodeId) -> bool {
         lock(&self.0.state).rebooted.contains(&node)
     }
 
-    /// Sends the cluster files (keys and member list), which any future leader needs, to the replicas that
-    /// lack this version. Does not wait.
+    /// Starts sending the cluster files (keys and member list) to the replicas that lack this version,
+    /// without waiting. A machine needs these files to become the leader.
     pub fn send_cluster_files(&self, bytes: &[u8]) {
         self.0.queues.send_cluster_files(
             bytes,
@@ -301,8 +304,8 @@ impl Replica {
             let leads = lock(&self.0.state).leader.is_some();
             let waits = |cluster_state: Arc<ClusterState>| {
                 let is_last = cluster_state.in_sync.len() < 2;
-                // If only one other replica remains, wait until this machine has lost its vote, so that the
-                // other has a quorum alone.
+                // If only one in-sync replica remains, wait until this machine has been removed from the Raft
+                // voters. The remaining machine can then form a quorum alone.
                 let votes = || {
                     !cluster_state.in_sync.contains(&self.0.node_id)
                         && self.voters().contains(&self.0.node_id)

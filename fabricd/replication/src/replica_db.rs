@@ -22,7 +22,8 @@ const HISTORY_KEY: &[u8] = b"h";
 /// disk is slow, because it is scanned from its start.
 const RECENT_BYTES: usize = 32 << 20;
 
-/// A cache of the latest write batches, each with the sequence number that precedes it.
+/// A cache of the latest write batches. Each batch is stored with the database's sequence number from just
+/// before the batch was written.
 #[derive(Default)]
 struct RecentBatches {
     changes: VecDeque<(u64, Vec<u8>)>,
@@ -105,8 +106,9 @@ impl ReplicaDb {
         Ok(Lineage::decode(stored.map_err(io("metadata: lineage"))?.as_deref()))
     }
 
-    /// Turns a database that has never been replicated into a replica, by durably assigning all its changes
-    /// to term 0. Without this record, the next start would replace the database with an empty replica.
+    /// Turns a database that has never been replicated into a replica. It durably writes a term history that
+    /// assigns all existing changes to term 0. A database without a term history would be replaced by an
+    /// empty replica at the next start.
     pub(crate) fn begin_history(&self) -> Result<TermHistory> {
         self.db
             .write(Self::term_start_batch(&TermHistory::default(), 0, None)?)
@@ -133,7 +135,8 @@ impl ReplicaDb {
         self.damaged_since.get().copied()
     }
 
-    /// Checks the blocks of at most `count` records, starting at key `from`. Returns the next key, or `None` at the end.
+    /// Checks for corruption by reading up to `count` records, starting at key `from`. Returns the key at
+    /// which to continue, or `None` at the end of the database.
     pub(crate) fn verify(&self, from: &[u8], count: usize) -> Result<Option<Vec<u8>>> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
@@ -171,8 +174,8 @@ impl ReplicaDb {
         self.db.latest_sequence_number()
     }
 
-    /// Returns which changes of which terms the database contains, or `None` if it has data but has never
-    /// been replicated.
+    /// Returns the term history, which lists the changes that the database has from each term. Returns `None`
+    /// if the database has data but has never been replicated.
     pub(crate) fn history(&self) -> Result<Option<TermHistory>> {
         let Some(bytes) =
             self.db.get(HISTORY_KEY).inspect_err(|e| self.note_error(e)).map_err(io("metadata: history"))?
@@ -200,8 +203,8 @@ impl ReplicaDb {
         Ok(batch)
     }
 
-    /// Appends replicated write batches. Fails without writing unless they end exactly at sequence number
-    /// `upto`.
+    /// Appends replicated write batches. The last batch must end exactly at sequence number `upto`. Otherwise
+    /// the call fails and writes nothing.
     pub(crate) fn append(&self, changes: &[&[u8]], upto: u64) -> Result<()> {
         let batches: Vec<_> = changes.iter().map(|change| WriteBatch::from_data(change)).collect();
         let count: u64 = batches.iter().map(|batch| batch.len() as u64).sum();
@@ -221,8 +224,8 @@ impl ReplicaDb {
         Ok(())
     }
 
-    /// Caches a batch that was written after sequence number `after`, evicting the oldest batches if the
-    /// cache is full.
+    /// Adds a write batch to the cache, and evicts the oldest batches if the cache is full. `after` is the
+    /// database's sequence number from just before the batch was written.
     pub(crate) fn cache_batch(&self, after: u64, change: Vec<u8>) {
         let RecentBatches { changes, bytes } = &mut *lock(&self.recent);
         *bytes += change.len();
@@ -232,9 +235,9 @@ impl ReplicaDb {
         }
     }
 
-    /// Packs the changes after sequence number `number` into one message payload, stopping at `upto`. Returns
-    /// the payload and its last sequence number. The payload is empty if the log no longer goes back that
-    /// far.
+    /// Packs changes into one message payload, from sequence number `number + 1` to at most `upto`. Returns
+    /// the payload and the sequence number of its last change. The payload is empty if the log no longer has
+    /// the first of these changes.
     pub(crate) fn changes_after(&self, number: u64, upto: u64) -> Result<(Vec<u8>, u64)> {
         let (mut data, mut last) = (Vec::new(), number);
         let mut add = |change: &[u8], data: &mut Vec<u8>| {
@@ -257,7 +260,8 @@ impl ReplicaDb {
         let Ok(log) = self.db.get_updates_since(number) else { return Ok((data, last)) };
         let mut next = number + 1;
         for change in log {
-            // A read error marks the end of the log, where a write may be in progress.
+            // Treat a read error as the end of the log, because the last record may be only partly written
+            // yet.
             let Ok((first, batch)) = change else { break };
             if first != next || !add(batch.data(), &mut data) {
                 break;

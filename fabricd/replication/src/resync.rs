@@ -31,14 +31,14 @@ fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Returns the path of the replica's database in `dir`, after completing or discarding a resync that a crash
-/// interrupted.
+/// Completes or discards a resync that was interrupted by a crash, if there is one. Returns the path of the
+/// replica's database in `dir`.
 pub(crate) fn recover_db_dir(dir: &Path) -> Result<PathBuf> {
     let tables = dir.join(METADATA_DIR);
     let recover = || {
         fs::create_dir_all(dir)?;
-        // The crash came between the two renames of the swap. The swap starts only after the download is
-        // complete, so finishing it is safe.
+        // Finish an interrupted swap: the old database was renamed to `OLD`, but the download in `NEW` has
+        // not taken its place yet. This is safe, because a swap starts only after the download is complete.
         if !tables.exists() && dir.join(OLD).exists() && dir.join(NEW).exists() {
             fs::rename(dir.join(NEW), &tables)?;
             sync(dir)?;

@@ -16,8 +16,8 @@ use kos_types::state_files::METADATA_DIR;
 /// [`METADATA_DIR`].
 pub const SHARDS: &str = "shards";
 const INFIX: &str = ".before-";
-/// The file that says why a directory is kept for rescue. A directory without this file comes from an earlier
-/// release, which retained such directories permanently, so it is never deleted.
+/// The name of the file that says why a directory is kept for rescue. A directory without this file is never
+/// deleted, because it comes from an earlier release that kept such directories permanently.
 const REASON: &str = "KOSFS-SET-ASIDE";
 /// The file that holds the time at which the expiry warning was given.
 const WARNED: &str = "KOSFS-WARNED";
@@ -26,8 +26,8 @@ const RETENTION: u64 = 7 * DAY;
 /// The minimum number of seconds between the expiry warning and a deletion caused by a full disk.
 const NOTICE_WHEN_FULL: u64 = 60;
 const LOW_BYTES: u64 = 10 << 30;
-/// A disk with less free space than this counts as full. The margin is above the 64 MiB at which a node
-/// refuses new shards.
+/// A disk with less free space than this counts as full. The threshold is reached before the node starts
+/// refusing new shards, which happens at 64 MiB of free space.
 const FULL_BYTES: u64 = 256 << 20;
 
 /// A directory with a replica or with shards that the cluster no longer uses, kept for a limited time for
@@ -112,9 +112,10 @@ pub fn list(dir: &Path) -> io::Result<Vec<SetAsideItem>> {
     Ok(items)
 }
 
-/// Describes all data that a node keeps for rescue, one line per directory. Searches the node's first data
-/// directory, `state`, and its subdirectory `replica_dir`. Anything found directly in `state` dates from when
-/// the node was standalone.
+/// Describes all data that a node keeps for rescue, one line per directory. It searches two places:
+/// - `state`, which is the node's first data directory. Data found there is from when the node was
+///   standalone.
+/// - The subdirectory of `state` that `replica_dir` names.
 #[must_use]
 pub fn describe_all(state: &Path, replica_dir: &str) -> Vec<String> {
     [describe(state), describe(&state.join(replica_dir))].concat()
@@ -157,8 +158,9 @@ fn unused_path(dir: &Path, kind: &str) -> PathBuf {
 /// If the replica cannot be moved.
 pub fn replica(dir: &Path, from: &Path, reason: &str) -> io::Result<PathBuf> {
     let path = unused_path(dir, METADATA_DIR);
-    // Write the reason file before the rename, because `list` ignores a directory without it. If the replica
-    // were not listed, the leader would free the shards that only this replica references.
+    // Write the reason file before the rename, so that `list` finds the replica as soon as it has moved.
+    // `list` ignores directories without that file. The leader would not know about an unlisted replica, and
+    // would free the shards that only this replica references.
     atomic_file::write(from, REASON, reason)?;
     fs::rename(from, &path)?;
     File::open(dir)?.sync_all()?;
@@ -184,7 +186,8 @@ pub fn shard_dir(dir: &Path) -> io::Result<PathBuf> {
 }
 
 impl SetAsideItem {
-    /// The time at which the item expires if the disk has space.
+    /// Returns the time at which this directory is due for deletion. A full disk can cause an earlier
+    /// deletion.
     #[must_use]
     pub fn expires(&self) -> u64 {
         (self.since + RETENTION).max(self.warned.map_or(0, |warned| warned + DAY))

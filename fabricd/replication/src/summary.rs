@@ -60,15 +60,18 @@ impl ReplicaSummary {
         self.is_usable() && self.cluster_state.in_sync.contains(&self.node)
     }
 
-    /// Returns a sort key that is higher for a more recent cluster state. The key starts with the cluster's
-    /// base term, because `kos recover` raises that term but restarts the Raft log.
+    /// Returns a sort key that is higher for a more recent cluster state. The Raft log index alone is not
+    /// enough, because `kos recover` restarts the log. The key therefore starts with the cluster's term
+    /// offset, which every `kos recover` raises.
     const fn state_version(&self) -> (u64, u64) {
         (self.cluster_state.term(0), self.position.applied)
     }
 
-    /// Whether one of `peers` has an in-sync replica that can replace this replica. The peer's own claim is
-    /// not enough, because a peer that was cut off still believes that it is in sync. The most recent cluster
-    /// state of any machine must also list the peer as in sync.
+    /// Whether one of `peers` has an in-sync replica that can replace this replica.
+    ///
+    /// The peer must be listed as in sync both in its own cluster state and in the newest cluster state among
+    /// all the summaries. Its own state is not enough, because a peer that was cut off still believes that it
+    /// is in sync.
     pub(crate) fn has_substitute(&self, peers: &[Self]) -> bool {
         let latest = peers.iter().chain([self]).max_by_key(|one| one.state_version()).unwrap_or(self);
         peers.iter().any(|peer| peer.is_in_sync() && latest.cluster_state.in_sync.contains(&peer.node))
@@ -82,11 +85,12 @@ impl ReplicaSummary {
         is_related && !theirs.contains(&own.id) && !ours.contains(&self.cluster_state.id)
     }
 
-    /// Whether this peer's summary proves that machine `own` was rolled back, for example to an old disk
-    /// image, and would elect itself leader. `cluster_state` and `position` describe `own`.
+    /// Returns true if this summary from a peer proves that the local machine was rolled back, for example to
+    /// an old disk image. All three arguments describe the local machine.
     ///
-    /// The proof applies if `own` believes that it is the only Raft voter. Nothing commits without the only
-    /// voter, so a peer can be ahead of `own` only if `own` has lost entries.
+    /// The check applies only if the local machine believes that it is the only Raft voter, and would
+    /// therefore elect itself. No entry can commit without the only voter. So if the peer is ahead, the local
+    /// machine must have lost entries.
     #[must_use]
     pub fn proves_rollback(
         &self,

@@ -1,8 +1,9 @@
-//! A marker file that records how far the database's write-ahead log has been synced. Changes missing before
-//! that point indicate corruption, whereas changes missing after it can result from a power cut.
+//! A marker file that records how far the database's write-ahead log has been synced. It distinguishes
+//! corruption from a power cut. A power cut can lose only changes after the recorded position, so a missing
+//! earlier change means corruption.
 //!
-//! The marker itself is never synced. It only names changes that are already durable, so an outdated marker
-//! is still correct.
+//! The marker itself is never synced. An outdated marker is harmless, because all changes up to its position
+//! are still durable.
 
 use std::fs::{self, File};
 use std::io;

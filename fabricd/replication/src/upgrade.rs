@@ -3,9 +3,9 @@
 //! The leader polls the machines for their versions, because a machine that was downgraded to version 1 does
 //! not announce the downgrade.
 //!
-//! The leader checks all machines and mounts before it proposes the new version. These checks cannot be part
-//! of `ClusterState::apply`: that function must behave exactly as in version 1, which checks only the
-//! machines with replicas.
+//! The leader checks all machines and mounts before it proposes the new version. `ClusterState::apply` checks
+//! only the machines with replicas. It cannot be made stricter, because it must behave exactly as it does in
+//! version 1.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -30,13 +30,15 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct PeerVersions {
     /// The newest version supported by each machine that responded to the last poll.
     machines: BTreeMap<NodeId, u32>,
-    /// The version of the oldest connected mount, if any was reported.
+    /// The cluster version supported by the connected mount with the oldest software. `None` if no version
+    /// was reported.
     oldest_mount: Option<u32>,
     polled: Option<Instant>,
     is_polling: bool,
 }
 
-/// The progress of an upgrade in which the cluster version is still lower than the leader's binary supports.
+/// The status of a pending upgrade. An upgrade is pending while the leader's binary supports a higher cluster
+/// version than the cluster uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingUpgrade {
     /// Machines that do not support the next version.
@@ -83,10 +85,11 @@ impl LeaderHandle {
         lock(&self.0.versions).oldest_mount = Some(version);
     }
 
-    /// Raises the cluster version now, unless it is the newest.
+    /// Raises the cluster version now. Does nothing if the cluster already has the newest version.
     ///
     /// # Errors
-    /// `Busy` if a machine or a mount is older, or a machine does not answer; `TimedOut` without a quorum.
+    /// `Busy` if a machine or a mount does not support the next version, or if a machine does not answer.
+    /// `TimedOut` if there is no quorum.
     pub fn finalize_upgrade(&self) -> Result<()> {
         self.0.upgrade(true)
     }
@@ -133,7 +136,8 @@ impl ReplicaInner {
         }
     }
 
-    /// Polls all machines and commits their versions. Then raises the cluster version if that is requested or due.
+    /// Asks all machines which version they support, and records the answers in the cluster state. Then
+    /// raises the cluster version, if `is_requested` is true or the automatic upgrade is due.
     fn upgrade(&self, is_requested: bool) -> Result<()> {
         let Some(cluster_state) =
             self.cluster_state().filter(|cluster_state| cluster_state.version < VERSION)

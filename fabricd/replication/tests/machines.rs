@@ -79,7 +79,8 @@ impl TestMachine {
 
     fn start(&mut self, switch: &Arc<Switch>) {
         let mut started = None;
-        // A request to the previous instance may still be running and holding the database open.
+        // Retry the start until the database is free. A request to this machine's previous `Replica` may
+        // still be running, which keeps the database open.
         wait("the database to be closed", || {
             let config = ReplicaConfig {
                 node_id: self.node,
@@ -372,8 +373,8 @@ fn leader_with_paused_clock_distrusts_its_lease() {
     let clock = |sent| ClientClock { client: 7, sent };
     lead.confirm_leadership(clock(0), LIMIT).expect("it leads");
     lock(&switch.cut_off).insert(machines[first].node);
-    // An hour has passed on the client's clock but almost no time on the leader's, so the leader's lease
-    // still appears valid to the leader.
+    // Simulate a leader whose clock was paused. The client's clock has advanced by an hour, while the
+    // leader's own clock says that its lease is still valid.
     let (later, limit) = (clock(3_600_000_000), Duration::from_millis(500));
     assert!(lead.await_replication_for(Some(later), limit).is_err(), "it answers a read");
     assert!(lead.confirm_leadership(later, limit).is_err(), "it renews a session");

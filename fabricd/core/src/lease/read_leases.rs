@@ -1,8 +1,8 @@
 //! Read leases, which let a mount cache the leader's responses about an inode.
 //!
-//! A request for a read lease is granted or refused immediately. The leader recalls an inode's read leases
-//! itself before it changes the inode, whichever mount asked for the change. Read leases end with their
-//! connection, so a new leader has none to recover.
+//! The leader grants or refuses a read lease immediately. Before it changes an inode, it recalls all read
+//! leases on that inode, including any held by the mount that asked for the change. A mount loses its read
+//! leases when its connection ends, so a new leader has none to recover.
 
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -26,11 +26,13 @@ pub(super) struct ReadLeaseTable {
 }
 
 impl LeaseTable {
-    /// Returns true if no mount can still be caching `inodes`. The leader may then apply the change that it
-    /// announced with [`LeaseEvent::BeginChange`](super::LeaseEvent::BeginChange).
+    /// Returns true if the leader may now change `inodes`, because no mount can still be caching them. The
+    /// change must first be announced with [`LeaseEvent::BeginChange`](super::LeaseEvent::BeginChange).
     ///
-    /// A change normally also waits until the previous leader's sessions have reconnected or expired. Changes
-    /// during startup skip that wait, because mounts cannot reconnect until startup is complete.
+    /// Two conditions must be met:
+    /// - No mount has a read lease on any of the inodes.
+    /// - Every session of the previous leader has reconnected or expired. This condition is skipped during
+    ///   startup, because mounts cannot reconnect until startup is complete.
     #[must_use]
     pub fn may_change(&self, inodes: &[Ino]) -> bool {
         let is_leased = |&ino: &Ino| self.read_leases.held.is_held(ino);
@@ -91,8 +93,9 @@ impl LeaseTable {
         }
     }
 
-    /// Recalls all read leases at the start of a shutdown. The leader makes its final metadata changes after
-    /// it has stopped receiving messages, when it could no longer complete a recall.
+    /// Recalls all read leases at the start of a shutdown. Later in the shutdown, the leader stops receiving
+    /// messages and then makes its final metadata changes. A recall could not complete at that point, because
+    /// the leader would not receive the acknowledgement.
     pub(super) fn recall_read_leases(&mut self, now: u64) {
         let holders = self.sessions.iter().filter(|(_, state)| state.read_leases > 0);
         for session in holders.map(|(&session, _)| session).collect::<Vec<_>>() {

@@ -1,8 +1,9 @@
-//! Stores the most common leases as single bits.
+//! Stores the most common leases compactly, as one bit per session.
 //!
-//! Most leases are shared, cover a whole lane (lease category) of an inode, and are never recalled. Such a
-//! lease is expanded to a full range record only when it has to be recalled. Within one lane, a session has
-//! either a bit or range records, never both.
+//! An inode's leases are divided into categories, called *lanes*. Most leases are shared, cover a whole lane,
+//! and are never recalled. One bit is enough to record such a lease. The bit is converted to a full
+//! `LeaseRange` record when the lease has to be recalled. For one lane of an inode, a session has either a
+//! bit or `LeaseRange` records, never both.
 
 use alloc::vec::Vec;
 
@@ -17,7 +18,8 @@ use super::{Lane, LeaseSpec, Mode, Span};
 pub(super) type LaneKey = (Ino, Lane);
 
 impl LeaseTable {
-    /// Records that `session` holds a lease, as a bit if possible. The caller has checked for conflicts.
+    /// Records that `session` holds the lease `want`. If possible, the lease is stored compactly, as one bit
+    /// in `self.readers`. The caller must have checked for conflicts.
     pub(super) fn record_lease(&mut self, now: u64, session: SessionId, want: &LeaseSpec) {
         let (key, hold) = ((want.ino, want.lane), self.limits.min_hold);
         let own = |p: &LeaseRange| p.owner == session && p.lane == want.lane;
@@ -35,8 +37,9 @@ impl LeaseTable {
         }
     }
 
-    /// Converts the shared leases that could conflict with `want` from their compact form, one bit per
-    /// session, into `LeaseRange` records that can be recalled.
+    /// Prepares for recalling the shared leases that could conflict with the requested lease `want`. Shared
+    /// leases are normally stored as one bit per session. A recall needs a full `LeaseRange` record, so this
+    /// converts the bits to records.
     pub(super) fn expand_conflicting(&mut self, want: &LeaseSpec) {
         if want.mode == Mode::Exclusive {
             let key = (want.ino, want.lane);

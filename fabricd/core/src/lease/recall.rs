@@ -35,7 +35,7 @@ impl MountLeaseState {
     pub(super) fn recall(&mut self, id: GrantId, ino: Ino, lane: Lane, span: Span) {
         let Some(owner) = self.session.as_ref().map(|s| s.id) else { return };
         if self.recalls.contains_key(&id) {
-            // The leader has resent this recall on a new connection.
+            // Ignore the duplicate. The leader resends unacknowledged recalls on each new connection.
             return;
         }
         if let Some(ranges) = self.held.get_mut(&ino) {
@@ -72,7 +72,8 @@ impl MountLeaseState {
             return;
         }
         let Some(mode) = ranges().filter(|p| p.recall == Some(id)).map(|p| p.mode).max() else {
-            // The lease was already returned, or its grant never arrived.
+            // Acknowledge immediately, because the mount does not have the lease. Either it has already
+            // returned the lease, or the grant never arrived.
             return self.acknowledge(id);
         };
         recall.mode = mode;

@@ -31,7 +31,8 @@ type Tick = u64;
 #[derive(Debug, Default)]
 struct Grants {
     latest: Tick,
-    /// Grants made at or before this logical time may have been dropped from `locks`.
+    /// The logical time up to which `locks` may be incomplete, because old grants were dropped. The bound is
+    /// inclusive.
     forgotten: Tick,
     locks: Vec<(Tick, FileLock)>,
 }
@@ -43,11 +44,12 @@ pub struct Reclaims {
     tick: Tick,
     /// Each fenced session's deadline for reclaiming its locks, in microseconds on the caller's clock.
     fenced: BTreeMap<SessionId, u64>,
-    /// When the leader released each session's locks. For a session without an entry, the release is assumed
-    /// to precede all of this leader's grants.
+    /// The logical time at which the leader released each session's locks. A session without an entry is
+    /// assumed to have lost its locks before this leader granted any lock.
     released: BTreeMap<SessionId, Tick>,
     locked: BTreeMap<Ino, Grants>,
-    /// Grants made at or before this logical time may have been dropped from `locked`.
+    /// The logical time up to which the map `locked` may be incomplete, because old grants were dropped. The
+    /// bound is inclusive.
     grants_forgotten: Tick,
 }
 
@@ -56,7 +58,7 @@ fn conflicts(one: &FileLock, other: &FileLock) -> bool {
     is_exclusive && one.flock == other.flock && one.start < other.end && other.start < one.end
 }
 
-/// Removes the older half of a map, and returns the newest tick that was removed.
+/// Removes the older half of a map's entries. Returns the logical time of the newest removed entry.
 fn forget_older_half<V>(map: &mut BTreeMap<Ino, V>, tick_of: impl Fn(&V) -> Tick) -> Tick {
     let mut ticks: Vec<Tick> = map.values().map(&tick_of).collect();
     let half = ticks.len() / 2;
@@ -108,11 +110,12 @@ impl Reclaims {
         }
     }
 
-    /// Records that the leader has released all locks of a session, although the programs that held them did
-    /// not unlock.
+    /// Records that the leader has forcibly released all locks of a session, without the owning programs
+    /// unlocking them.
     pub fn released(&mut self, session: SessionId) {
-        // For a fenced session, keep the time of the first release. Only grants after the recorded time count
-        // as conflicts, so a later time could hide a conflict.
+        // If a fenced session already has a release time, do not overwrite it. When the session reclaims a
+        // lock, the leader looks for conflicting grants since that time. With a later time, the leader could
+        // miss such a grant.
         if self.is_fenced(session) && self.released.contains_key(&session) {
             return;
         }
@@ -123,16 +126,16 @@ impl Reclaims {
         }
     }
 
-    /// Returns true if it is certain that no conflicting lock was granted since the fenced session lost
-    /// `lock`.
+    /// Checks whether a conflicting lock was granted after the fenced session lost `lock`. Returns true if
+    /// there was certainly none.
     #[must_use]
     pub fn is_uncontended(&self, session: SessionId, ino: Ino, lock: &FileLock) -> bool {
         let since = self.released.get(&session).copied().unwrap_or(0);
         self.is_fenced(session) && self.is_uncontended_since(since, ino, lock)
     }
 
-    /// Returns true if this leader has released the session's locks, and may since have granted a lock that
-    /// conflicts with `lock`.
+    /// Returns true if the session may have lost `lock` to another owner. This means that this leader
+    /// released the session's locks, and may have granted a conflicting lock afterwards.
     #[must_use]
     pub fn was_taken(&self, session: SessionId, ino: Ino, lock: &FileLock) -> bool {
         self.released.get(&session).is_some_and(|&since| !self.is_uncontended_since(since, ino, lock))

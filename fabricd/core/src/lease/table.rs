@@ -19,8 +19,8 @@ use super::{Epoch, GrantId, Lane, LeaseLimits, LeaseSpec, RequestId, TREE, ToCli
 pub enum Locality {
     /// The mount is on the leader's machine, and no failover is possible.
     Standalone,
-    /// The mount is on an elected leader's machine, so the mount and the leader may fail together. The
-    /// mount's session is valid only for as long as no other leader can be elected.
+    /// The mount is on the same machine as an elected leader, so the two may fail together. The mount's
+    /// session is kept short enough to expire before another leader can be elected.
     Colocated,
     /// The mount is on another machine. Its session lasts for [`LeaseLimits::ttl_remote`].
     Remote,
@@ -63,8 +63,9 @@ pub enum LeaseEvent {
         /// granted no more.
         retire: bool,
     },
-    /// Stops granting leases to client mounts, because a new leader is about to take over. The leases that
-    /// they already hold stay valid. A later `RecallAll` skips the embedded mount.
+    /// Stops granting leases to client mounts, because a new leader is about to take over. Their existing
+    /// leases stay valid. After this event, `RecallAll` no longer affects the embedded mount, which runs in
+    /// the leader's process.
     StopGranting,
     /// The leader has started accepting connections, so the previous leader's sessions can reconnect.
     Listening,
@@ -79,9 +80,9 @@ pub enum LeaseEvent {
     /// The previous leader's machine is down, and these sessions belonged to mounts on that machine. Each
     /// session expires immediately, unless its mount has contacted this leader.
     MachineDown(Vec<SessionId>),
-    /// Sets whether a mount on the leader's machine still has buffered writes that it inherited from its
-    /// previous process. No lease protects those writes, so other mounts are granted no leases while the flag
-    /// is set.
+    /// Reports whether a restarted mount on the leader's machine still has buffered writes from before its
+    /// restart. No lease protects those writes, so other mounts are granted no leases while the value is
+    /// true.
     Resuming(bool),
     /// The leader is about to change these inodes. Their read leases are recalled, and no new ones are
     /// granted. See [`LeaseTable::may_change`].
@@ -95,8 +96,8 @@ pub enum LeaseEvent {
 /// An action that the leader must carry out. Actions must be handled in the order in which they are returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseAction {
-    /// Send a message to a session. Before sending, confirm that this node was still the leader at the time
-    /// of the event that produced the message. Do not resend the message if the connection breaks.
+    /// Send a message to a session. First confirm that this node was still the leader when the table produced
+    /// the message. Do not resend the message if the connection breaks.
     Send {
         session: SessionId,
         /// The session epoch to which the message is addressed.
@@ -110,8 +111,8 @@ pub enum LeaseAction {
         /// The epoch to invalidate.
         epoch: Epoch,
     },
-    /// Close a fenced session in the metadata. The session's lifetime has passed, so its mount no longer uses
-    /// cached data, and future leaders need not wait for the mount.
+    /// Close a fenced session in the metadata, so that future leaders do not wait for it to reconnect. This
+    /// is safe because the session has expired, so its mount has stopped using cached data.
     Close {
         session: SessionId,
         /// The session's epoch after the fence.
@@ -138,19 +139,22 @@ enum SessionStatus {
 pub(super) struct LeaseSession {
     epoch: Epoch,
     state: SessionStatus,
-    /// True if the session may hold leases from a previous leader that it has not reported.
+    /// True until the session has told this leader which leases it holds from a previous leader. False if the
+    /// session cannot hold such leases.
     has_unreported_leases: bool,
     /// The time at which the session expires, or `NEVER` for the embedded mount.
     expires: u64,
-    /// The latest time to which `LeaseTable::postpone_expiry` may move `expires`. The first request after a
-    /// renewal sets this limit, and the next renewal clears it.
+    /// The upper limit for postponing `expires`. Each request from the mount postpones the expiry, up to this
+    /// time (see `LeaseTable::postpone_expiry`). Renewing the session clears the limit, and the next request
+    /// sets a new limit.
     postponement_limit: Option<u64>,
     /// If the mount is on the leader's machine, the time at which it first connected to this leader.
     pub(super) colocated_since: Option<u64>,
     /// The maximum lifetime that a renewal gives this session.
     ttl: u64,
     pub(super) bit: SessionBit,
-    /// The number of leases that the session holds, counting both range records and bits in `LeaseTable::readers`.
+    /// The number of leases that the session holds. It includes the shared leases that are stored compactly
+    /// in `LeaseTable::readers`.
     pub(super) leases: usize,
     /// The last shared lease that was evicted. The next round-robin eviction continues after it.
     pub(super) eviction_cursor: (Ino, Lane),
@@ -164,8 +168,8 @@ pub(super) struct LeaseSession {
 #[derive(Debug, Default)]
 pub(super) struct InodeLeases {
     pub(super) ranges: LeaseRanges,
-    /// The queued requests that need a lease on this inode, identified by their position in the order of
-    /// arrival.
+    /// The queued requests that need a lease on this inode. Requests are numbered in order of arrival, and
+    /// this set holds their numbers.
     pub(super) waiting: BTreeSet<u64>,
 }
 
@@ -198,10 +202,11 @@ pub struct LeaseTable {
     pub(super) to_recheck: BTreeSet<u64>,
     /// True if the leader is stepping down. It then grants leases only to the embedded mount.
     pub(super) retired: bool,
-    /// True while a mount on the leader's machine commits writes that it inherited from its previous process.
-    /// Meanwhile, only embedded and colocated mounts are granted leases.
+    /// True while a restarted mount on the leader's machine commits the writes that it buffered before its
+    /// restart. Meanwhile, only embedded mounts and mounts with `Locality::Colocated` are granted leases.
     pub(super) is_resuming: bool,
-    /// Timers for deferred recalls: the time at which a lease's minimum hold time ends, and its inode.
+    /// Timers for deferred recalls. A mount may keep a new lease for a minimum time before the lease is
+    /// recalled. Each entry holds the end of that time and the lease's inode.
     pub(super) hold_timers: BTreeSet<(u64, Ino)>,
     /// The remaining time during which no other leader can be elected.
     leader_lease_left: u64,
@@ -209,9 +214,11 @@ pub struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Creates the table of a new leader. `logged` lists the sessions that are stored in the metadata when
-    /// the leader takes over, including fenced sessions that were not closed or reopened. The table grants no
-    /// lease until each of these sessions has reported its leases or expired.
+    /// Creates the lease table of a new leader.
+    ///
+    /// Pass the sessions that are stored in the metadata as `logged`. Include fenced sessions, unless they
+    /// were closed or reopened. The table grants no lease until each of these sessions has reported its
+    /// leases or expired.
     #[must_use]
     pub fn new(
         now: u64,
@@ -324,11 +331,12 @@ impl LeaseTable {
         core::mem::take(&mut self.out)
     }
 
-    /// Delays the fencing of a session, because a request has shown that the session's mount is alive. Unlike
-    /// a renewal, this does not let the mount use its leases for longer.
+    /// Postpones the time at which the leader fences a session. Call this when a request shows that the
+    /// session's mount is alive. Unlike a renewal, this does not let the mount use its leases for longer.
     ///
-    /// Between two renewals, the delays add up to at most [`LeaseLimits::recall`]. Without this limit, a
-    /// mount whose connection for lease messages is stuck could block other mounts forever.
+    /// Between two renewals, the total postponement is at most [`LeaseLimits::recall`]. The limit matters if
+    /// a mount still sends requests, but its connection for lease messages is stuck. Such a mount could
+    /// otherwise block other mounts forever.
     pub fn postpone_expiry(&mut self, now: u64, session: SessionId, epoch: Epoch) {
         if let Some(entry) = self.sessions.get_mut(&session).filter(|entry| entry.epoch == epoch)
             && matches!(entry.state, SessionStatus::Unclaimed | SessionStatus::Live)
@@ -354,9 +362,9 @@ impl LeaseTable {
         self.leader_lease_left = time;
     }
 
-    /// Returns the sessions of mounts on this machine that are certain to expire before another leader can be
-    /// elected. After a failover, the new leader may end these sessions as soon as it knows that this machine
-    /// is down.
+    /// Returns sessions of mounts on this machine. A session is included only if it is certain to expire
+    /// before another leader can be elected. After a failover, the new leader may therefore end these
+    /// sessions as soon as it knows that this machine is down.
     #[must_use]
     pub fn colocated_sessions(&self, now: u64) -> Vec<SessionId> {
         let time = self.limits.ttl + self.limits.margin;
@@ -370,9 +378,11 @@ impl LeaseTable {
         self.sessions.values().any(|session| session.expires != NEVER)
     }
 
-    /// Checks whether all recalls with IDs up to `since` have been acknowledged. On the first call, pass
-    /// `None` to cover all recalls sent so far. Returns the result, and the ID to pass as `since` in later
-    /// calls.
+    /// Checks whether a set of recalls has been acknowledged. Returns `(all acknowledged, last ID of the
+    /// set)`.
+    ///
+    /// On the first call, pass `None` to select all recalls sent so far. On later calls, pass the returned
+    /// ID, so that newer recalls are ignored.
     #[must_use]
     pub fn poll_recalls(&self, since: Option<GrantId>) -> (bool, GrantId) {
         let last = since.unwrap_or(self.last);
@@ -394,8 +404,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns true while a mount may have buffered writes that no lease in this table covers, as after a
-    /// restart or failover.
+    /// Returns true while the leader may not know about all buffered writes, as after a restart or failover.
+    /// During that time, a mount can have buffered writes without a matching lease in this table.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.is_resuming || self.has_unreported_leases()
@@ -457,8 +467,8 @@ impl LeaseTable {
         match message {
             ToLeader::Hello { sent, held } => {
                 if entry.state == SessionStatus::Unclaimed && !self.claim(now, session, &held) {
-                    // The reported leases conflict with another session's, so the two reports cannot both be
-                    // correct.
+                    // Fence the session, because it has reported leases that conflict with another session's
+                    // leases. The two sessions cannot both be right.
                     return self.fence(session);
                 }
                 self.release_read_lease(session, TREE);
@@ -495,13 +505,13 @@ impl LeaseTable {
     fn renew(&mut self, now: u64, session: SessionId, sent: u64) {
         let alone = self.sessions.len() == 1;
         if let Some(entry) = self.sessions.get_mut(&session).filter(|entry| entry.expires != NEVER) {
-            // Never move the expiry earlier: the mount may miss this response and still rely on a previous,
-            // longer lifetime.
+            // Never move the expiry earlier. If the response to this renewal is lost, the mount still relies
+            // on the previous expiry time.
             entry.expires = entry.expires.max(now + entry.ttl + self.limits.margin);
             entry.postponement_limit = None;
             let term = entry.colocated_since.map_or(entry.ttl, |_| entry.ttl.min(self.leader_lease_left));
-            // Backdate the timestamp in the response to shorten the session's lifetime. This works with
-            // mounts of every version, because they all compute the expiry as the timestamp plus `ttl`.
+            // Mounts of every version compute their session's expiry as the response's timestamp plus
+            // `limits.ttl`. To grant a shorter lifetime, move that timestamp back by the difference.
             let less = self.limits.ttl - term;
             self.send(session, ToClient::Renewed { sent: sent.saturating_sub(less), alone });
         }

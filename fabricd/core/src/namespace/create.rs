@@ -11,8 +11,8 @@ use crate::record::Inode;
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, read};
 
-/// An inode's number is its creating commit's sequence number plus this offset. Lower numbers are reserved
-/// for built-in inodes.
+/// The offset for new inode numbers. A new inode's number is this offset plus the sequence number of the
+/// command that creates it. Lower numbers are reserved for built-in inodes.
 const INO_BASE: u64 = 16;
 
 /// The parameters of an inode to create.
@@ -48,8 +48,9 @@ pub(crate) fn create<T: MetadataRead>(
     Ok(txn.put_inode(inode))
 }
 
-/// Creates a file without a name, as for `O_TMPFILE`. Like an unlinked file, it is recorded as an orphan (an
-/// inode with no name). To tell the two cases apart, this file's orphan record stores `parent`.
+/// Creates a file without a name, as for `O_TMPFILE`. The file gets an orphan record, like every inode
+/// without a name. This record stores the directory `parent`. An unlinked file's orphan record stores no
+/// directory, so the two cases can be told apart.
 pub(crate) fn create_unnamed<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
@@ -64,8 +65,8 @@ pub(crate) fn create_unnamed<T: MetadataRead>(
     Ok(txn.put_inode(inode))
 }
 
-/// Creates the whiteout for `RENAME_WHITEOUT`: a character device 0:0 with mode 0, at the name and readdir
-/// position that the rename has vacated.
+/// Creates the whiteout for `RENAME_WHITEOUT`. A whiteout is a character device 0:0 with mode 0. It takes
+/// over the renamed file's old name and readdir position.
 pub(super) fn put_whiteout<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     (parent, name): Name<'_>,

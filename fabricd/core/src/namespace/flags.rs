@@ -12,7 +12,8 @@ fn refuse(attr: &Attr, flags: u32) -> Result<()> {
     Err(Error::new(Kind::NotPermitted, "the file is immutable or append-only; see lsattr and chattr"))
 }
 
-/// Checks that entries may be added to a directory, which only the immutable flag forbids.
+/// Fails if the directory is immutable. This is the check for adding an entry, which an append-only directory
+/// allows.
 pub(super) fn check_not_immutable(dir: &Attr) -> Result<()> {
     refuse(dir, IMMUTABLE)
 }
@@ -32,7 +33,7 @@ pub(super) fn check_setattr(attr: &Attr, set: &SetAttr) -> Result<()> {
     if changes { check_modifiable(attr) } else { check_not_immutable(attr) }
 }
 
-/// Replaces an inode's flags. `letters` contains `i` for immutable and `a` for append-only.
+/// Replaces an inode's flags. Each flag is given as a letter: `i` for immutable and `a` for append-only.
 pub(super) fn set<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, letters: &[u8]) -> Result<()> {
     let mut inode = txn.inode(ino)?;
     let mut flags = 0;

@@ -27,8 +27,8 @@ use crate::record::{Dentry, Inode};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, read};
 
-/// A readdir position is a sequence number times this step, which leaves the lowest positions free for `.`
-/// and `..`.
+/// The spacing between readdir positions. A new entry's position is the command's sequence number times this
+/// value. The lowest positions thus stay free for `.` and `..`.
 const COOKIE_STEP: u64 = 16;
 
 pub(crate) fn check_name(name: &[u8]) -> Result<()> {

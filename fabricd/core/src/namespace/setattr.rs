@@ -32,8 +32,8 @@ pub(crate) fn set_attr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, set: &Se
     let chown = set.uid.is_some() || set.gid.is_some();
     attr.uid = set.uid.unwrap_or(attr.uid);
     attr.gid = set.gid.unwrap_or(attr.gid);
-    // chown(2) clears the setuid and setgid bits, except on directories. A write clears them if the kernel
-    // requests it.
+    // Clear the setuid and setgid bits after chown(2), or when the kernel asks for it after a write.
+    // Directories keep both bits.
     if (chown || set.kill_suidgid) && attr.kind != FileKind::Dir {
         attr.mode &= !SETUID;
         if attr.mode & GROUP_EXEC != 0 {

@@ -48,8 +48,9 @@ pub(crate) fn set_xattr<T: MetadataRead>(
     if name == policy::SEAL {
         let seals = attributes::seals(inode.attr.kind, value)?;
         if seals && inode.attr.sealed {
-            // The file is already sealed, so do not rewrite the attribute. Rewriting would change the
-            // attribute record's sequence number, which identifies the file's cached copies.
+            // The file is already sealed, so leave the attribute as it is. Cached copies of a sealed file are
+            // identified by the sequence number of this attribute's record. Rewriting the record would change
+            // that number.
             txn.put_inode(inode);
             return Ok(());
         }

@@ -156,8 +156,8 @@ impl Quotas {
         self.memory.get(name).cloned()
     }
 
-    /// Returns the name and size in bytes of each share (a named portion of the memory tier), if the whole
-    /// tier has `tier_bytes`.
+    /// Returns the name and the size in bytes of each share. A share is a named portion of the memory tier.
+    /// `tier_bytes` is the size of the whole tier.
     pub fn shares(&self, tier_bytes: u64) -> impl Iterator<Item = (&str, u64)> {
         let total = i64::try_from(tier_bytes).unwrap_or(i64::MAX);
         // The cast is safe because limits are never negative.
@@ -274,8 +274,8 @@ impl Quota {
 }
 
 impl QuotaLimit {
-    /// Returns the absolute limit, given the total. Percentages are rounded up, so that a small one still
-    /// lets a task run.
+    /// Converts the limit to an absolute amount. A percentage refers to `total`. The result is rounded up, so
+    /// that a small percentage still lets a task run.
     fn of(self, total: i64) -> i64 {
         match self {
             Self::Count(count) => count,
@@ -287,7 +287,8 @@ impl QuotaLimit {
     }
 }
 
-/// Parses a limit: a number, a percentage such as `"50%"`, or, if `is_bytes`, a size such as `"16G"`.
+/// Parses a limit, which is a number or a percentage such as `"50%"`. If `is_bytes` is true, a size such as
+/// `"16G"` is also accepted.
 fn limits(key: &str, is_bytes: bool, value: &DeValue<'_>) -> ParseResult<QuotaLimit> {
     let Some(text) = value.as_str() else {
         return number(key, value, 0..=u32::MAX).map(|count| QuotaLimit::Count(count.into()));
@@ -320,8 +321,8 @@ fn member(name: &str) -> ParseResult<Option<u32>> {
 /// Replaces user and group names in `text` with their numeric IDs, and keeps the names as comments. The
 /// result means the same on every node, even if a name is later reassigned.
 ///
-/// `number` receives the table (`users` or `groups`) and the name. Names that it cannot resolve are left for
-/// [`Quotas::parse`] to reject.
+/// The callback `number` looks up an ID, given the table (`users` or `groups`) and the name. If it finds
+/// none, the name stays in the text, and [`Quotas::parse`] later rejects it.
 #[must_use]
 pub fn with_numeric_ids(text: &str, number: impl Fn(&str, &str) -> Option<u32>) -> String {
     let mut text = text.to_string();

@@ -45,10 +45,11 @@ pub(crate) fn assign_numbers<T: MetadataRead>(tables: &mut Overlay<'_, T>, quota
     Ok(())
 }
 
-/// Returns the number, name and size in bytes of each current share, for a memory tier of `tier_bytes`.
+/// Returns `(share number, name, size in bytes)` for each configured share of the memory tier. `tier_bytes`
+/// is the size of the whole tier.
 ///
 /// # Errors
-/// `Io`, or `Invalid` if only another kosfs version can parse `sched/quotas`.
+/// `Io`, or `Invalid` if another kosfs version has stored a `sched/quotas` that this version cannot parse.
 pub fn shares<T: MetadataRead>(tables: &T, tier_bytes: u64) -> Result<Vec<(Share, String, u64)>> {
     let quotas = quotas(tables)?;
     let numbered = |(name, bytes): (&str, u64)| Ok((share_number(tables, name)?, name.to_string(), bytes));

@@ -12,7 +12,7 @@ use toml::de::DeValue;
 /// A parsed value, or an error message to which the caller adds the line number.
 pub(crate) type ParseResult<T> = Result<T, String>;
 
-/// Builds an error that names the line containing byte offset `at` of `text`.
+/// Builds a parse error that includes a line number. `at` is the byte offset of the problem in `text`.
 pub(crate) fn error_at(text: &str, at: usize, why: &str) -> Error {
     let line = 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count();
     Error::new(Kind::Invalid, format!("line {line}: {why}"))
@@ -36,8 +36,8 @@ pub(crate) fn number(key: &str, value: &DeValue<'_>, range: RangeInclusive<u32>)
     within.ok_or_else(|| format!("{key}: expected a number from {} to {}", range.start(), range.end()))
 }
 
-/// Parses a duration of at least `least` milliseconds: `"100ms"`, `"5s"`, `"10m"`, `"2h"`, `"1d"`, or a
-/// number of seconds.
+/// Parses a duration into milliseconds. Accepts `"100ms"`, `"5s"`, `"10m"`, `"2h"`, `"1d"`, or a number of
+/// seconds. `least` is the shortest allowed duration, in milliseconds.
 pub(crate) fn millis(key: &str, value: &DeValue<'_>, least: u64) -> ParseResult<u64> {
     let wrong = || {
         format!(

@@ -7,9 +7,9 @@ use kos_types::{Ino, NodeId};
 
 use super::{CacheableFile, SealedCachePlanner, TrackedFile};
 
-/// Nodes that fetch the same file form a chain, in which each node fetches from the one before. A node moves
-/// to the end of the chain after this many consecutive checks find it at less than half the speed of the node
-/// before it.
+/// The number of consecutive speed checks that a node must fail before it moves to the end of its fetch
+/// chain. In such a chain, each node fetches the file from the previous node. A node fails a check if it
+/// fetches at less than half the previous node's speed.
 const SLOW_MAX: u8 = 2;
 
 impl TrackedFile {
@@ -53,16 +53,16 @@ impl SealedCachePlanner {
             .entries
             .keys()
             .filter(|&&other| !busy.contains(&other) && !tracked.is_fed_by(other, node));
-        // On a tie, `max_by_key` picks the last node. The chain of nodes that fetch from each other therefore
-        // grows at its end.
+        // Fetch from the available peer that has cached the most bytes. On a tie, `max_by_key` picks the last
+        // peer, so the new node joins the end of the fetch chain.
         let from = free.max_by_key(|&&other| self.cached_bytes(other, seal)).copied();
         if let Some(entry) = self.files.get_mut(&ino).and_then(|tracked| tracked.entries.get_mut(&node)) {
             entry.from = from;
         }
     }
 
-    /// Finds slow nodes that hold up other nodes fetching from them, and moves each slow node to the end of
-    /// its fetch chain. Call this every few seconds. Returns true if any node moved.
+    /// Moves slow nodes to the end of their fetch chains, so that they no longer delay the nodes that were
+    /// fetching from them. Call this every few seconds. Returns true if any node moved.
     pub fn demote_slow_nodes(&mut self) -> bool {
         let mut slow = Vec::new();
         for (&ino, tracked) in &mut self.files {

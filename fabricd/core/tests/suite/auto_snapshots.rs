@@ -59,7 +59,7 @@ fn each_rule_keeps_the_newest_of_its_periods() {
         ["2027-01-03-2300", "2027-01-05-2300", "2027-01-06-0200", "2027-01-06-0300", "2027-01-06-0400"];
     let kept = kept.map(|time| format!("auto-{time}"));
     assert_eq!(names(&fs), [&["auto-2026-12-28-0000".to_owned()], &kept[..]].concat());
-    // The manual snapshot does not count as automatic, although it took the name of the first automatic one.
+    // The manual snapshot must not be listed as automatic, although it is named like an automatic snapshot.
     assert_eq!(auto_snapshots::names(&fs.tables).expect("names").len(), kept.len());
     // Removing all rules keeps the existing snapshots.
     rules(&mut fs, "").expect("rules");

@@ -11,7 +11,8 @@ use crate::invariants;
 use crate::rng::{self, Rng};
 
 const STRIPE: StripeId = StripeId(1);
-/// The number of extents in a test file: several times [`EXTENTS_MAX`] and the state machine's scan size.
+/// The number of extents in a test file. It is large enough to need several responses (see [`EXTENTS_MAX`])
+/// and several metadata scans.
 const EXTENTS: u64 = 10_000;
 
 /// Creates a file with a one-byte extent at each multiple of `step`, all in one stripe.
@@ -125,7 +126,8 @@ fn many_extents_are_cut_shared_and_dropped() {
     target[500..15_500].copy_from_slice(&source[3001..18_001]);
     assert_eq!(bytes(&map(&fs, to, 0, u64::MAX / 2)), target);
     invariants::check(&fs.tables);
-    // Clone adjacent extents, to check that none is lost between two scans.
+    // Clone a file whose extents have no holes between them. The clone reads them in several scans, and must
+    // not skip an extent where one scan ends and the next starts.
     let dense = comb(&mut fs, "dense", 1);
     fs.run(Op::Clone { from: dense, from_off: 7, to, to_off: 0, len: 5000 }).expect("clone");
     target[..5000].copy_from_slice(&bytes(&map(&fs, dense, 7, 5000)));

@@ -30,8 +30,8 @@ struct DecodedMetadata {
     usage: BTreeMap<Account, QuotaUsage>,
     tombstones: BTreeSet<StripeId>,
     snapshots: Vec<SnapshotRecord>,
-    /// One item for each old record version that is kept for snapshots: the commit that wrote it, the commit
-    /// that replaced it, and the stripe that it references, if any.
+    /// The old record versions that are kept for snapshots. Each item is `(commit that wrote it, commit that
+    /// replaced it, referenced stripe)`.
     history: Vec<(Seq, Seq, Option<StripeId>)>,
 }
 

@@ -272,8 +272,10 @@ fn older_job_records_are_decoded() {
     let mut fs = start();
     let now = queue_job(&mut fs, "x", "--cpus=2").expect("accepted");
     let record = fs.tables.get(&keys::job(now.id)).expect("reads").expect("a record");
-    // Truncate the record to imitate three older formats. The first lacks `data`, the second also
-    // `reserved_ids`, and the third also `failures` and the submitter's directory.
+    // Truncate the record to imitate three older formats:
+    // - 4 bytes shorter: lacks the `data` field.
+    // - 8 bytes shorter: also lacks `reserved_ids`.
+    // - 16 bytes shorter: also lacks `failures` and the submitter's directory.
     for lacks in [4, 8, 16] {
         let earlier = record[..record.len() - lacks].to_vec();
         fs.tables.write([(keys::job(now.id), Some(earlier))].into());
@@ -502,8 +504,8 @@ fn check(fs: &Fs, seed: u64) {
         let counted = job.tasks;
         assert_eq!(
             (counted.running, counted.started),
-            // Count only the records of tasks below `started`. A later task can have a record too, if it was
-            // cancelled before its turn.
+            // Count only the records of tasks whose index is below `counted.started`. A task with a higher
+            // index also has a record if it was cancelled before it could start.
             (
                 running,
                 counted.done + records.iter().filter(|task| task.index < counted.started).count() as u32
@@ -602,7 +604,8 @@ callback = "http://[::1]:80/x?a=1&b=2""#;
     assert_eq!(words.last().map(String::as_str), Some("http://[::1]:80/x?a=1&b=2"));
     let body = &words[words.len() - 2];
     assert!(body.starts_with(r#"{"id":1,"name":"a\"b","state":"failed","exit":3,"#), "{body}");
-    // Neither the job without a callback nor the callback job itself triggers another callback.
+    // No further callback job may appear, neither for the job that has no callback nor when the callback job
+    // itself ends.
     begin(&mut fs, callback.id).expect("begun");
     end(&mut fs, callback.id, 1, 0).expect("ended");
     assert_eq!(job(&fs.tables, JobId(4)).map_err(|e| e.kind()), Err(Kind::NotFound));

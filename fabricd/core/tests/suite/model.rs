@@ -101,8 +101,8 @@ fn check_deterministic(tables: &InMemoryMetadata, command: &Command, first: &Res
     }
 }
 
-/// Writes a command's changes. Checks that the sequence number rises by one, and that exactly the `freed`
-/// stripes become garbage.
+/// Writes a command's changes, and checks that the sequence number rises by one. Also checks that the stripes
+/// which become garbage are exactly the set `freed`.
 fn write_and_check(tables: &mut InMemoryMetadata, applied: Applied, freed: &BTreeSet<StripeId>, what: &str) {
     let garbage = applied.changes.iter().filter(|(key, value)| key[0] == b'G' && value.is_some());
     let garbage: Vec<StripeId> = garbage.map(|(key, _)| StripeId(kos_core::keys::field(key, 9))).collect();

@@ -239,8 +239,8 @@ impl Ops {
         Op::SetXattr { ino, name: name.into(), value, mode }
     }
 
-    /// Picks an ID for a new stripe: usually an unused one, and occasionally that of a live stripe. It never
-    /// picks a freed stripe's ID, because a node never reissues one.
+    /// Picks an ID for a new stripe. The ID is usually unused, but occasionally belongs to a live stripe. It
+    /// never belongs to a freed stripe, because a real node never reissues such an ID.
     fn stripe_id(&mut self, spec: &ReferenceFs) -> StripeId {
         let live: Vec<StripeId> = spec.stripes.keys().copied().collect();
         if let (true, Some(id)) = (self.rng.one_in(40), self.rng.pick(&live)) {

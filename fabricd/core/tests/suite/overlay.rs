@@ -4,8 +4,8 @@ use kos_core::{Changes, InMemoryMetadata, MetadataRead, Overlay};
 
 use crate::rng::{self, Rng};
 
-/// The bytes used in keys. The set is small, so that random keys often collide. It includes 0 and 0xff, where
-/// incrementing or decrementing a key also changes the preceding byte.
+/// The bytes used in keys. The set is small, so that random keys often collide. It includes 0 and 0xff to
+/// test the carry when a key is incremented or decremented.
 const ALPHABET: [u8; 5] = [0, 1, 2, 0xfe, 0xff];
 
 fn key(rng: &mut Rng, len: u64) -> Vec<u8> {
@@ -58,8 +58,8 @@ fn scan_and_get_read_as_after_the_write() {
     });
 }
 
-/// All keys in this test have the same length, as extent keys do, because `last` does not support keys of
-/// mixed length.
+/// Tests `Overlay::last`. That method requires all keys to have the same length, as extent keys do, so this
+/// test uses only such keys.
 #[test]
 fn last_reads_as_after_the_write() {
     rng::for_seeds(5000, |seed| {

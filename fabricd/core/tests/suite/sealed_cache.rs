@@ -1,5 +1,5 @@
-//! Tests of the sealed cache's planner: which nodes cache which files, and how fast chains distribute one
-//! file to many machines.
+//! Tests of the planner that caches sealed files. They check which nodes cache which files, and how quickly a
+//! file reaches many machines that fetch it from each other.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ const fn file(ino: u64, size: u64) -> CacheableFile {
 struct Reader {
     begins: u64,
     dies: Option<u64>,
-    /// The machine fetches one piece every this many steps.
+    /// The number of simulation steps that the machine needs to fetch one piece.
     every: u64,
     done: u64,
     from: Option<NodeId>,
@@ -32,8 +32,9 @@ struct Reader {
     ended: Option<u64>,
 }
 
-/// Simulates the distribution. Returns each machine's fetch time relative to a lone machine's, and how many
-/// times the file was read from its shards.
+/// Simulates several machines fetching the same file. Returns two results:
+/// - Each machine's fetch time, as a multiple of the time that one machine alone would need.
+/// - How many times the file was read from its shards.
 fn read(mut readers: BTreeMap<NodeId, Reader>) -> (Vec<f64>, f64) {
     let (mut planner, all, mut sent) = (SealedCachePlanner::default(), file(1, PIECES), 0);
     readers.keys().for_each(|&node| drop(planner.on_report(node, CAPACITY, &[])));

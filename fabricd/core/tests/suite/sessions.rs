@@ -208,7 +208,7 @@ fn a_gap_in_the_content_versions_is_a_conflict() {
     assert_eq!(fs.tables.get(&keys::fence(expired)), Ok(None));
 
     // Imitate a leader of release 0.1.0, which writes only the first 57 bytes of the state record. This drops
-    // the field that says that file changes are being tracked for fenced mounts.
+    // the `tracking` field, which makes commands record their file changes after a mount was fenced.
     let mut state = fs.tables.get(keys::STATE).expect("reads").expect("a record");
     state.truncate(57);
     fs.tables.write([(keys::STATE.to_vec(), Some(state))].into());
@@ -216,8 +216,8 @@ fn a_gap_in_the_content_versions_is_a_conflict() {
     assert!(!is_unchanged(&fs, interrupted, file) && is_unchanged(&fs, latest, file));
 }
 
-/// A store that keeps tombstones of deleted keys, as RocksDB does, and counts how many of them scans pass
-/// over.
+/// A store that keeps a tombstone for each deleted key, as RocksDB does. It counts the tombstones that are
+/// skipped during scans.
 #[derive(Default)]
 struct TombstoneStore {
     tables: InMemoryMetadata,
@@ -266,8 +266,8 @@ fn a_command_costs_the_same_however_many_came_before() {
     };
     let mut most = 0;
     for seq in 1..2000_u64 {
-        // At times, the client holds back its confirmations of replies, and then confirms more replies at
-        // once than a single command can delete.
+        // For 100 of every 500 commands, the client confirms no replies. It then confirms them all at once.
+        // That leaves more stored replies to delete than one command may delete.
         let answered = if seq % 500 < 100 { (seq / 500 * 500).saturating_sub(1) } else { seq - 1 };
         let origin = Origin { session, epoch, seq, answered, ..Origin::default() };
         let op = if seq % 2 == 1 { create("a") } else { Op::Unlink { parent: ROOT, name: b"a".into() } };

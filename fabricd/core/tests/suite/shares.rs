@@ -76,8 +76,8 @@ fn share_numbers_survive_quota_changes() {
     assert_eq!(all(&fs), []);
     assert_eq!(write(&mut fs, "shares = { a = '1%', d = '0%' }"), Ok(Reply::Done));
     assert_eq!(all(&fs), [is("a", 6, 10), is("d", 9, 0)]);
-    // The number of share names is limited. A configuration that exceeds the limit is rejected, and its names
-    // do not count towards the limit.
+    // Only a limited number of share names can ever be used. A configuration that would exceed the limit is
+    // rejected. A rejected configuration must not use up any of the limit.
     let table = |names: std::ops::Range<u32>| {
         let names: String = names.map(|name| format!("n{name} = '1%'\n")).collect();
         format!("[shares]\n{names}")

@@ -15,8 +15,8 @@ fn take(fs: &mut Fs, name: &str) -> u64 {
     }
 }
 
-/// Runs one `Op::Prune`, which deletes old records that no snapshot needs, and advances `from`. Returns true
-/// if more old records remain to be examined.
+/// Runs one `Op::Prune`, which deletes old records that no snapshot needs. `from` is the scan cursor, and is
+/// updated for the next call. Returns true if more old records remain to be examined.
 fn prune(fs: &mut Fs, from: &mut Vec<u8>, max: u32) -> bool {
     match fs.run(Op::Prune { from: from.clone(), max }) {
         Ok(Reply::Pruned(Some(next))) => {

@@ -124,8 +124,8 @@ fn tmpfile_policy_follows_creation_directory_until_linked() {
     assert_eq!(class(&fs, file), Class::Scratch);
     link(&mut fs, file, disk, "f").expect("link");
     assert_eq!(class(&fs, file), Class::Disk);
-    // An unlinked file inherits no policy. Neither does an unnamed file, once the inode of the directory in
-    // which it was created has been deleted.
+    // An unlinked file inherits no policy. An `O_TMPFILE` file inherits from the directory in which it was
+    // created, but only until that directory's inode is deleted.
     fs.unlink(disk, "f").expect("unlink");
     assert_eq!(class(&fs, file), Class::Disk);
     let other = fs.attr_of(unnamed(memory)).ino;

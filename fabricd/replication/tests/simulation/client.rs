@@ -1,4 +1,5 @@
-//! The workload: clients on every machine write numbered keys and read them back whenever their machine believes that it leads.
+//! The simulation's workload. Every machine runs clients that write numbered keys and read them back. A
+//! client is active only while its machine believes that it is the leader.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -33,7 +33,7 @@ pub(crate) struct Cluster {
     pub(crate) deadline: Duration,
     switch: Arc<Switch>,
     workload: Arc<Workload>,
-    /// What the run has done, for the report of a violation.
+    /// A log of the run's steps, which is included in the report if an invariant is violated.
     timeline: String,
 }
 
@@ -130,7 +130,8 @@ impl Cluster {
         self.note(&format!("{stop:?} of {node:?}"));
         let process = self.processes.remove(&node).expect("the machine runs");
         process.stop(stop == Stop::Shutdown).map_err(|e| self.failure(node, &e))?;
-        // The next process gets a copy of the directory, which a late write of this process cannot change.
+        // Copy the machine's directory for its next process. A late write by the stopped process then cannot
+        // affect the next process.
         let disk = self.disks[&node].image();
         if let Stop::PowerCut(spared) = stop {
             disk.cut_power(spared);
@@ -171,7 +172,8 @@ impl Cluster {
         if self.serves_within(self.deadline)? { Ok(()) } else { Err(self.timeout("service")) }
     }
 
-    /// Waits until every machine knows that all machines vote and are in sync, and until the cluster serves.
+    /// Waits until the cluster is healthy and serves requests. Healthy means that every machine sees all
+    /// machines as voters and as in sync.
     pub(crate) fn await_health(&self) -> Outcome {
         let is_healthy = |cluster: &Self| {
             let record = cluster.server(cluster.choose(Target::Leader)).replica.cluster_state();
@@ -229,7 +231,7 @@ impl Cluster {
 }
 
 impl Drop for Cluster {
-    /// Stops the processes that a violation left running.
+    /// Stops any processes that are still running, as happens when a run fails early.
     fn drop(&mut self) {
         self.processes.values().for_each(|process| process.port.close());
         for (node, process) in std::mem::take(&mut self.processes) {

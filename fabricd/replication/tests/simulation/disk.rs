@@ -12,9 +12,10 @@ use tempfile::TempDir;
 
 use crate::client::keys;
 
-/// The file in which a replica stores the boot ID under which it is up to date.
+/// The file in which a replica stores the kernel's boot ID from when the replica was last up to date.
 const BOOT_ID_FILE: &str = "sure-since";
-/// RocksDB writes its log in blocks. Each fragment has a header: a checksum, a length and a type.
+/// The block size of RocksDB's write-ahead log. A block holds fragments of write batches. Each fragment
+/// starts with a header that has a checksum, a length and a type.
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
 /// The types of the fragments that start a write batch.
@@ -36,7 +37,8 @@ pub(crate) fn options() -> Options {
 pub(crate) struct Disk(TempDir);
 
 impl Disk {
-    /// Prefers a tmpfs: the simulation decides what survives a power cut, so a real `fsync` would only cost time.
+    /// Creates an empty directory, on a tmpfs if possible. A real `fsync` would only cost time, because the
+    /// simulation decides what survives a power cut.
     pub(crate) fn new() -> Self {
         Self(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a directory"))
     }
@@ -64,7 +66,8 @@ impl Disk {
         }
     }
 
-    /// Simulates a power cut: drops the unsynced changes, except for the first `spared`.
+    /// Simulates a power cut by dropping unsynced changes. `spared` is the number of unsynced changes that
+    /// survive, oldest first.
     pub(crate) fn cut_power(&self, spared: u64) {
         let synced = SyncMarker::read(&self.tables()).expect("reads the note").expect("the note is intact");
         self.truncate_logs(synced + spared);
@@ -107,7 +110,7 @@ impl Disk {
         set_aside::list(&self.path()).expect("lists the directory")
     }
 
-    /// The keys in the set-aside replicas that are not damaged.
+    /// Returns the keys in the old replicas that are kept for rescue. Damaged replicas are skipped.
     pub(crate) fn set_aside_keys(&self) -> BTreeSet<u64> {
         let read =
             |item: set_aside::SetAsideItem| keys(&DB::open_for_read_only(&options(), item.path, false)?);
@@ -124,8 +127,8 @@ fn first_batch_after(log: &[u8], last: u64) -> Option<usize> {
         }
         let (&[.., low, high, kind], rest) = log.get(offset..)?.split_first_chunk::<HEADER_BYTES>()?;
         let length = usize::from(u16::from_le_bytes([low, high]));
-        // A batch whose sequence number is split across two blocks is not parsed, so the log is never
-        // truncated there.
+        // Compare the sequence number in the first 8 bytes of a batch. Skip a batch if those bytes are split
+        // across two blocks. The log is therefore never truncated at such a batch.
         if matches!(kind, FULL | FIRST) && length >= 8 && u64::from_le_bytes(*rest.first_chunk()?) > last {
             return Some(offset);
         }

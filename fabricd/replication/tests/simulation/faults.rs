@@ -11,7 +11,8 @@ use crate::disk::Disk;
 use crate::oracle::Outcome;
 use crate::schedule::{Fault, Round, Stop, Target};
 
-/// How long a fault waits for progress that is likely but not guaranteed.
+/// How long the test waits during a fault for the cluster to make progress, in cases where progress is likely
+/// but not guaranteed.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
 
 impl Cluster {
@@ -104,9 +105,11 @@ impl Cluster {
         (*node, image.image())
     }
 
-    /// Stops a machine at a moment when all other machines are voters and have every acknowledged write. On a
-    /// busy host, the cluster can degrade between the health check and the stop. The condition is therefore
-    /// checked again in the stopped machine's Raft log, and the stop is repeated if necessary.
+    /// Stops a machine at a moment when the cluster does not depend on it. All other machines must be voters
+    /// and have every acknowledged write.
+    ///
+    /// On a busy host, this can stop being true between the check and the stop. The function therefore checks
+    /// again afterwards, using the stopped machine's Raft log, and starts over if necessary.
     pub(crate) fn stop_redundant(&mut self, node: NodeId, stop: Stop) -> Outcome {
         loop {
             self.await_health()?;

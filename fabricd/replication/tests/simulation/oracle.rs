@@ -15,7 +15,8 @@ pub(crate) enum Invariant {
     /// Every later leader has each acknowledged write. The only exception is that a power cut may lose
     /// unsynced writes.
     WritesSurvive,
-    /// A term has one leader, and no leader answers once a later leader has answered.
+    /// Each term has only one leader. Once a leader has answered a client, no leader of an earlier term
+    /// answers a new request.
     OneLeader,
     /// If `kos recover` drops acknowledged writes, they remain in an old replica that is kept for rescue.
     DivergedReplicaIsSetAside,
@@ -88,7 +89,7 @@ pub(crate) struct Oracle {
     newest_term: u64,
     last_power_cut: u64,
     last_blackout: u64,
-    /// When the latest acknowledged synced write started.
+    /// The start time of the latest write that was acknowledged as synced.
     pub(crate) last_synced_write: u64,
     /// When the latest acknowledged read started.
     pub(crate) last_read: u64,
@@ -114,7 +115,8 @@ impl Oracle {
     pub(crate) fn elected(&mut self, node: NodeId, term: u64, is_lossy: bool) {
         self.stats.leaders += 1;
         self.lossy_terms.extend(is_lossy.then_some(term));
-        // A sole voter may announce its term twice.
+        // Report a violation only if a different node has led this term. The same node may announce a term
+        // twice if it is the only voter.
         if let Some(other) = self.leaders.insert(term, node).filter(|other| *other != node) {
             self.report(Invariant::OneLeader, format!("{other:?} and {node:?} both led term {term}"));
         }
@@ -169,7 +171,10 @@ impl Oracle {
         self.last_read = self.last_read.max(read.started);
     }
 
-    /// An unsynced write may be lost if all machines lost power, or if some did and a later leader reported a possible loss.
+    /// Returns true if the read is allowed to miss this acknowledged write. That is allowed only for an
+    /// unsynced write, and only in two cases:
+    /// - All machines have lost power.
+    /// - Some machines have lost power, and a later leader has reported a possible loss.
     fn may_be_lost(&self, ack: &Ack, read: Operation) -> bool {
         let is_synced = ack.synced.is_some_and(|synced| synced < read.started);
         let is_reported = self.lossy_terms.iter().any(|term| ack.by.term < *term && *term <= read.term);

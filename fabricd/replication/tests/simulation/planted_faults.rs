@@ -14,16 +14,17 @@ use crate::faults::PATIENCE;
 use crate::oracle::{Invariant, Outcome};
 use crate::schedule::{Stop, Target};
 
-/// How often a test tries its fault. A fault can be harmless if it hits at the wrong moment, for example
-/// during an election.
+/// The maximum number of times that a test injects its fault. One attempt may not be enough, because a fault
+/// can be harmless at some moments, for example during an election.
 const ATTEMPTS: usize = 20;
 
-/// The wire indexes of the Raft and replication variants, in both messages and responses. They are part of
-/// the protocol and never change.
+/// The encoded enum tags that mark a message or response as Raft traffic or as replication traffic. They are
+/// part of the protocol and never change.
 const RAFT: u32 = 0;
 const REPLICATION: u32 = 1;
 
-/// A network that answers a leader's requests itself and does not deliver them.
+/// A faulty network that intercepts a leader's requests and forges the responses. The followers never receive
+/// those requests.
 pub(crate) struct Forger {
     leader: NodeId,
     forges_heartbeats: bool,

@@ -116,7 +116,7 @@ impl Process {
     }
 }
 
-/// Waits until no request from a peer holds a reference to the replica, and takes ownership of it.
+/// Takes the replica out of its `Arc`. Waits until running requests from peers have dropped their references.
 fn unshare(mut member: Arc<Replica>) -> Result<Replica> {
     let until = Instant::now() + DEADLINE;
     while Instant::now() < until {
@@ -129,8 +129,8 @@ fn unshare(mut member: Arc<Replica>) -> Result<Replica> {
     Err(Error::new(Kind::Busy, "a request from another machine does not return"))
 }
 
-/// Reports the replica's role changes to the oracle, and also each moment at which it is seen holding a valid
-/// leader lease.
+/// Reports the replica's role changes to the oracle. Also polls the replica's leader lease, and reports each
+/// time that the lease is valid.
 fn monitor(server: &Server, roles: Receiver<ReplicaRole>) -> Receiver<ReplicaRole> {
     while !server.is_stopped.load(Ordering::SeqCst) {
         if let Ok(role) = roles.recv_timeout(POLL) {

@@ -1,4 +1,4 @@
-//! The faults that a seed chooses. A schedule depends on the seed alone.
+//! Generates the schedule of faults for a run. The same seed always gives the same schedule.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(crate) enum Stop {
     Shutdown,
     /// The process dies. Its unsynced writes survive.
     Kill,
-    /// The machine loses all but this many of its unsynced changes.
+    /// The machine loses power. The field is the number of unsynced changes that survive.
     PowerCut(u64),
 }
 
@@ -31,7 +31,8 @@ pub(crate) enum Fault {
     DropOutbound(Target),
     /// Cuts the link between the leader and one follower.
     CutLink(usize),
-    /// Separates the largest minority that includes the target from the other machines.
+    /// Splits the network into a majority and a minority. The minority includes the target and is as large as
+    /// possible.
     Partition(Target),
     /// Loses one in this many requests and responses.
     Lose(u64),
@@ -43,8 +44,8 @@ pub(crate) enum Fault {
     Restart(Target, Stop),
 }
 
-/// One step of a schedule. Rounds that damage a disk start from a healthy cluster, because no protocol survives the loss of the
-/// only current replica.
+/// One step of a fault schedule. A round that damages a disk first waits for the cluster to be healthy.
+/// Otherwise it could destroy the only up-to-date replica, which no protocol can survive.
 #[derive(Debug, Clone)]
 pub(crate) enum Round {
     /// Starts each fault and waits for its duration, then ends all faults together.
@@ -72,7 +73,8 @@ pub(crate) struct Schedule {
 const DISASTERS: u64 = 5;
 
 impl Schedule {
-    /// Any three consecutive seeds include every kind of round and both cluster sizes.
+    /// Generates the schedule for a seed. Any three consecutive seeds together cover every kind of round and
+    /// both cluster sizes.
     pub(crate) fn new(seed: u64) -> Self {
         let rng = &mut Rng::new(seed);
         let first = 2 * (seed % DISASTERS);
@@ -92,8 +94,8 @@ fn disaster(kind: u64, rng: &mut Rng) -> Round {
     }
 }
 
-/// Generates a round of two or three overlapping faults. Their durations range from below to above the
-/// timeouts for elections and for dropping a replica from the in-sync set.
+/// Generates a round of two or three overlapping faults, with random durations. Some faults end before any
+/// timeout expires. Others last long enough to cause an election, or to drop a replica from the in-sync set.
 fn overlap(rng: &mut Rng) -> Round {
     let count = rng.within(2..4);
     Round::Overlap((0..count).map(|_| (fault(rng), Duration::from_millis(rng.within(0..2600)))).collect())

@@ -1,13 +1,13 @@
 //! The allowlist of machines that may connect.
 //!
-//! A certificate proves a machine's identity, and the allowlist, keyed by public key, says whether the
-//! machine is still a member. The leader stores the list in the CA's directory. Metadata replicas receive it
-//! with the cluster files, and other nodes fetch it. This module handles persistence, refreshes and open
-//! connections; `list` holds the data and its rules.
+//! A certificate proves a machine's identity. The allowlist, keyed by public key, says whether that machine
+//! is still a member. The leader stores the list in the directory of the certificate authority (CA). It sends
+//! the list to the metadata replicas along with the cluster's keys, and other nodes fetch it. This module
+//! handles persistence, refreshes and open connections. The submodule `list` holds the data and its rules.
 //!
-//! The list starts out *open*: an unlisted machine with a valid certificate is added when it connects.
-//! Removing a node that could have known the CA key *closes* the list. An unlisted machine is then refused,
-//! unless its certificate was signed with the CA key created after the removal.
+//! The list starts out *open*: an unlisted machine with a valid certificate is added when it connects. The
+//! list becomes *closed* when a node is removed, because that node may know the CA key. A new CA key is then
+//! created, and an unlisted machine is admitted only if the new key signed its certificate.
 
 mod list;
 
@@ -44,8 +44,8 @@ const FETCH_ATTEMPTS: usize = 120;
 pub(crate) struct Allowlist {
     state: PathBuf,
     inner: Mutex<AllowlistState>,
-    /// True if this data directory holds the CA key. Unlisted machines that are admitted are then added to
-    /// the list.
+    /// Whether to add an unlisted machine to the list when its connection is admitted. True if this data
+    /// directory holds the CA key.
     adds_unlisted: bool,
     /// True if this process is the leader, and so maintains the authoritative list.
     is_leader: AtomicBool,
@@ -93,8 +93,8 @@ fn find(state: &Path) -> Option<Arc<Allowlist>> {
     all.iter().filter_map(Weak::upgrade).find(|allowlist| allowlist.state == state)
 }
 
-/// Fetches the allowlist from the leader in the background, if this process has loaded the list of the data
-/// directory `state`.
+/// Starts fetching the allowlist from the leader in the background. `state` is the data directory. Does
+/// nothing if this process has not loaded that directory's allowlist.
 pub(crate) fn request_refresh(state: &Path) {
     if let Some(allowlist) = find(state) {
         allowlist.refresh_in_background();
@@ -128,8 +128,10 @@ impl Allowlist {
         Ok(allowlist)
     }
 
-    /// Marks this process as the leader, and adds this machine's keys to the allowlist. If this leader uses
-    /// the name `node-1`, all other keys listed under that name belong to earlier leaders and are revoked.
+    /// Marks this process as the leader, and adds this machine's keys to the allowlist.
+    ///
+    /// Successive leaders can have the same name, `node-1`. If this leader has that name, any other key
+    /// listed as `node-1` belongs to an earlier leader, and is revoked.
     pub(crate) fn become_leader(&self) -> Result<()> {
         self.is_leader.store(true, Ordering::SeqCst);
         let own = self.add_local_nodes()?;
@@ -256,8 +258,9 @@ impl Allowlist {
         let mut written = lock(&self.inner).list.clone();
         change(&mut written)?;
         self.write(&written.text())?;
-        // Apply the change again to the live list, to preserve keys that were added during the write. The
-        // thread that added them persists them.
+        // Apply the change to the live list too, instead of installing the written copy. Other threads may
+        // have added keys during the write, and the copy lacks those keys. Those threads persist their own
+        // additions.
         let mut inner = lock(&self.inner);
         let mut list = inner.list.clone();
         change(&mut list)?;

@@ -90,12 +90,12 @@ impl CertificateAuthority {
         Ok(Self { issuer: Issuer::new(params()?, key), pem, cross_signed: older.unwrap_or_default() })
     }
 
-    /// Rotates the CA key, because a removed machine knows it, and issues a new key and certificate to the
-    /// leader. The old CA key cross-signs the new CA key, so machines that trust only the old key also accept
-    /// new certificates.
+    /// Replaces the CA key, and issues a new key and certificate to the leader. This is needed when a removed
+    /// machine knows the old CA key. The old CA key cross-signs the new CA key, so machines that trust only
+    /// the old key also accept new certificates.
     ///
     /// # Errors
-    /// If a file cannot be written. Either the old key stays in use, or
+    /// If a file cannot be written. After an early failure, the old key stays in use. After a later failure,
     /// [`Identity::load`](crate::Identity::load) completes the rotation.
     pub(crate) fn rotate_key(&self, state: &Path) -> io::Result<()> {
         self.begin_rotation(state)?;
@@ -112,7 +112,8 @@ impl CertificateAuthority {
         std::fs::rename(dir.join(CERTIFICATE), dir.join(PREVIOUS_CERTIFICATE))
     }
 
-    /// Issues the leader's new key and certificate, for the node that its previous certificate names.
+    /// Issues a new key and certificate to the leader. The new certificate has the same node ID as the
+    /// previous certificate.
     pub(crate) fn finish_rotation(state: &Path) -> io::Result<()> {
         let dir = state.join(DIR);
         let previous = dir.join(PREVIOUS_CERTIFICATE);
@@ -128,8 +129,8 @@ impl CertificateAuthority {
         kos_types::ignore_not_found(std::fs::remove_file(previous))
     }
 
-    /// Allocates a node ID that is higher than every ID allocated before, listed in `members` or recorded in
-    /// the allowlist.
+    /// Allocates a new node ID. It is higher than all previously allocated IDs, all IDs in `members`, and all
+    /// IDs in the allowlist.
     ///
     /// # Errors
     /// If the allocation cannot be persisted.

@@ -44,8 +44,8 @@ use crate::transport::tls_stream::TlsStream;
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-join/1";
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum JoinRequest {
-    /// Redeems a join token for a certificate for this public key, as either a storage node or a mount-only
-    /// machine.
+    /// Requests a certificate for the public key `key`, in exchange for a join token. The machine joins as a
+    /// storage node if `is_node` is true, and otherwise as a mount-only machine.
     Certificate { secret: [u8; TOKEN_PART_BYTES], key: Vec<u8>, is_node: bool },
     /// Registers or updates the address at which a node serves shards.
     Node { id: u16, addr: SocketAddr },
@@ -55,7 +55,8 @@ pub(crate) enum JoinRequest {
     Revoke(RevocationTarget),
     /// Requests a certificate for the caller's existing public key, signed with the current CA key.
     Renew { key: Vec<u8> },
-    /// Requests a join token for up to `joins` machines. For a guest token, `guest` holds the permissions.
+    /// Requests a join token. `joins` is the number of machines that may use the token. For a guest token,
+    /// `guest` holds the permissions.
     Token { joins: u32, guest: Option<String> },
 }
 
@@ -235,8 +236,10 @@ impl ServerCertVerifier for PinnedCaVerifier {
 }
 
 /// Joins a cluster through one of `hosts` (`HOST:PORT,…`), and stores the issued TLS credentials in the data
-/// directory `state`. Returns the new node ID if `is_node` is set, and the local address of the connection to
-/// the leader.
+/// directory `state`.
+///
+/// Returns the new node ID and the local address of the connection to the leader. The ID is `None` if
+/// `is_node` is false.
 ///
 /// # Errors
 /// `NotPermitted` if the token is not valid; `Io`.
@@ -267,11 +270,14 @@ pub fn join(
     Ok((node.map(NodeId), own))
 }
 
-/// Lets a former leader rejoin its cluster as a new node, with the data directory `new`. No join token is
-/// needed, because the machine has the CA key in its previous data directory, `old`.
+/// Lets a former leader rejoin its cluster as a new node. No join token is needed, because the machine still
+/// has the CA key.
+/// - `old` is the previous data directory, which holds the CA key.
+/// - `new` is the data directory of the new node.
+/// - `known` lists possible addresses of the current leader. If it is empty, the other nodes are asked for
+///   the address.
 ///
-/// `known` lists possible addresses of the current leader. If the list is empty, the other nodes are asked
-/// for the address. Returns the leader's address, the new node ID and the local address.
+/// Returns the leader's address, the new node ID and the local address.
 ///
 /// # Errors
 /// As [`join`], or `TimedOut` if no node knows the leader.

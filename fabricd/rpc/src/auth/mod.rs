@@ -1,7 +1,11 @@
-//! Decides which machines may connect. Each cluster has its own certificate `authority`. A machine redeems a
-//! `token` for a certificate (`joining`), and presents that certificate on every later TLS connection
-//! (`tls`). The `allowlist` excludes machines that were removed (`revocation`), `renewal` reissues
-//! certificates after the authority's key has changed, and `rights` confines guests to one directory.
+//! Decides which machines may connect.
+//!
+//! - `authority` is the cluster's own certificate authority (CA).
+//! - `token` and `joining` let a new machine exchange a join token for a certificate.
+//! - `tls` presents that certificate on every later connection.
+//! - `revocation` removes machines, and `allowlist` keeps removed machines out.
+//! - `renewal` reissues certificates after the CA key has changed.
+//! - `rights` confines guests to one directory.
 
 pub(crate) mod allowlist;
 pub(crate) mod authority;

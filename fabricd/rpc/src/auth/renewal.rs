@@ -20,8 +20,8 @@ use crate::auth::revocation::call_leader_at;
 use crate::auth::tls::{CERTIFICATE, DIR, KEY, PeerRole, ROOT, certificates, has_role, public_key_of};
 use crate::transport::tls_stream::TlsStream;
 
-/// Starts a background certificate renewal if the leader's certificate chain `leader_chain` uses a different CA key
-/// than this machine last saw.
+/// Renews this machine's certificate in the background if the CA key has changed. It detects a change by
+/// comparing the CA certificate in `leader_chain` with the locally stored CA certificate.
 pub(crate) fn renew_if_ca_changed(state: &Path, leader: SocketAddr, leader_chain: &[CertificateDer<'_>]) {
     /// Set while a renewal is running, so that only one runs at a time.
     static IS_RENEWING: AtomicBool = AtomicBool::new(false);

@@ -35,14 +35,15 @@ impl ClusterSim {
             9 => Op::Sync,
             _ => Op::Read,
         };
-        // Sometimes start at a random machine, as a client with different information about the leader would.
+        // Sometimes send the request to a random machine first. This simulates a client that is wrong about
+        // which machine leads.
         let any = self.rng.within(0..self.machines.len() as u64) as usize;
         let to = if self.rng.one_in(self.misdirect_one_in) { any } else { self.clients[c].leader };
         self.start_request(c, to, op);
     }
 
-    /// Has client `c` send a request to machine `m`, retrying on other machines for six seconds. Returns true
-    /// if it got a response.
+    /// Sends a request from client `c` to machine `m`, and retries on other machines for up to six seconds.
+    /// Returns true if the client got a response.
     pub(super) fn run_request(&mut self, c: usize, m: usize, op: Op) -> Result<bool, String> {
         self.start_request(c, m, op);
         let end = self.now + 6 * SECOND;
@@ -52,7 +53,7 @@ impl ClusterSim {
         Ok(self.clients[c].pending.is_none())
     }
 
-    /// Has client `c` start a new request, which it first sends to machine `to`.
+    /// Starts a new request on client `c`. `to` is the index of the machine to try first.
     pub(super) fn start_request(&mut self, c: usize, to: usize, op: Op) {
         let client = &mut self.clients[c];
         client.leader = to;
@@ -87,7 +88,8 @@ impl ClusterSim {
         let client = &mut self.clients[c];
         if client.tries == tries && client.pending.is_some() {
             let machine = &self.machines[client.last_target];
-            // A live leader is only slow, so retry on the same machine.
+            // If the request timed out on a running leader, that leader is merely slow. Retry on the same
+            // machine.
             if self.raft.leader == Some(node(client.last_target))
                 && machine.process.is_some()
                 && !machine.is_paused

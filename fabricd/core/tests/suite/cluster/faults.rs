@@ -30,7 +30,8 @@ impl ClusterSim {
         self.resume(m);
     }
 
-    /// Simulates a power failure, which keeps the synced changes and a random prefix of the rest.
+    /// Simulates a power failure. All synced changes survive, and so does a random number of the oldest
+    /// unsynced changes.
     pub(super) fn cut_power(&mut self, m: usize) {
         self.kill(m);
         self.stats.power_cuts += 1;
@@ -120,8 +121,8 @@ impl ClusterSim {
         self.after(delay, SimEvent::Exit(m, incarnation));
     }
 
-    /// Ends all faults. Sometimes first cuts the power to all machines, one of which then stays down for a
-    /// long time.
+    /// Ends all faults and starts the stopped machines. In some runs, all machines first lose power together,
+    /// and one of them restarts only after `LONG_OUTAGE`.
     pub(super) fn heal(&mut self) {
         self.drop_one_in = u64::MAX;
         self.delay_one_in = 1000;
@@ -142,8 +143,8 @@ impl ClusterSim {
         }
     }
 
-    /// Checks that only unsynced changes were lost when machine `m` became the leader without finding an
-    /// up-to-date replica.
+    /// Checks that a failover has lost only unsynced changes. Called when machine `m` becomes the leader
+    /// although it found no up-to-date replica.
     pub(super) fn check_lossy_takeover(&mut self, m: usize) {
         self.stats.lossy += 1;
         if self.stats.power_cuts == 0 {

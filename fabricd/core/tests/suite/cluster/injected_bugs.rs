@@ -7,7 +7,7 @@ use super::world::ClusterSim;
 pub(super) enum ReplicationBug {
     /// The Raft leader serves even if its replica is not in sync.
     OutOfSyncLeader,
-    /// Reads return without waiting for the changes they reflect to be replicated.
+    /// A read returns immediately, even if its result includes changes that are not replicated yet.
     ReadsDoNotWait,
     /// A proposed in-sync set is used before Raft has committed it.
     UncommittedInSyncSet,
@@ -15,7 +15,8 @@ pub(super) enum ReplicationBug {
     JoinsUnsynced,
     /// Changes are identified by number only, without their term.
     IgnoresTerms,
-    /// A new leader assumes that the other replicas end at the same change as its own.
+    /// A new leader skips catching up. It assumes that all replicas have the same last change as its own
+    /// replica.
     SkipsCatchUp,
     /// A resync deletes the old replica before the new one is on disk.
     DeletesBeforeResync,

@@ -13,7 +13,8 @@ use super::oracle::ObservedResponse;
 use super::raft::Proposal;
 use super::world::{ClusterSim, MS, SimEvent};
 
-/// The inode numbers skipped per term, which is more than one simulated leader allocates.
+/// How many inode numbers a new leader skips for each elapsed term, to avoid reusing a number. No simulated
+/// leader allocates this many.
 const SKIPPED: u64 = 100_000;
 
 impl ClusterSim {
@@ -47,7 +48,8 @@ impl ClusterSim {
         }
     }
 
-    /// Queues a response to a client, to be sent once the changes that it reflects are replicated.
+    /// Queues a response to a client. The response is sent once all changes that it depends on are
+    /// replicated.
     pub(super) fn queue_response(&mut self, m: usize, call: Call, change: Option<Change>) {
         let bug = self.bug;
         let Some(process) = &mut self.machines[m].process else { return };
@@ -217,7 +219,7 @@ impl ClusterSim {
         }
     }
 
-    /// Has the leader propose any due changes to the replica set and the voters.
+    /// Makes the leader propose changes to the set of replicas and the set of voters, if any are needed.
     pub(super) fn update_membership(&mut self, m: usize) {
         let own = self.local_time(m);
         let SimMachine { disk, process: Some(process), .. } = &self.machines[m] else { return };

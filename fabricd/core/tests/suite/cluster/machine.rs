@@ -30,7 +30,7 @@ pub(super) enum DiskCondition {
 
 #[derive(Debug)]
 pub(super) struct SimDisk {
-    /// All changes that the process has written. The first `synced` of them survive a power failure.
+    /// All changes that the process has written. Only `log[..synced]` is certain to survive a power failure.
     pub(super) log: Vec<Change>,
     pub(super) synced: usize,
     pub(super) staged: Option<Vec<Change>>,
@@ -66,13 +66,13 @@ pub(super) struct Call {
     pub(super) floor: usize,
 }
 
-/// The recipient of a replica's progress once a request completes.
+/// Where a replica reports its progress after it completes a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ReplyTo {
     Leader(usize, u64),
     Own(ReplicationChannel),
-    /// The local leader, which has fetched the changes from another machine. The fields are that machine and
-    /// its progress, which is reported to the leader.
+    /// Report to the leader on this machine, which has fetched changes from another machine. The fields are
+    /// the other machine's index and the progress of its replica. That progress is passed to the leader.
     Source(usize, ReplicaProgress),
     Caller(Call),
 }

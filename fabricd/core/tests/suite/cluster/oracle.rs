@@ -8,9 +8,9 @@ use super::machine::Change;
 /// Everything that leaders have acknowledged to clients so far.
 #[derive(Debug, Default)]
 pub(super) struct Oracle {
-    /// All changes that any response has reflected, in order.
+    /// All changes that clients have observed, in order.
     log: Vec<Change>,
-    /// The length of the prefix of `log` that a sync has acknowledged as durable.
+    /// How many changes at the start of `log` are durable, according to acknowledged syncs.
     durable: usize,
     /// The acknowledged changes, keyed by client and request number.
     changes: BTreeMap<(usize, u64), Change>,
@@ -31,14 +31,15 @@ pub(super) struct ObservedResponse<'a> {
     /// then.
     pub(super) asked: u64,
     pub(super) floor: usize,
-    /// The prefix of the leader's log that the response reflects.
+    /// The changes that this response makes visible to the client. They are a prefix of the leader's log.
     pub(super) shows: &'a [Change],
     pub(super) change: Option<&'a Change>,
     pub(super) is_sync: bool,
 }
 
 impl Oracle {
-    /// Returns the number of changes observed so far, which every later request must see.
+    /// Returns the number of changes that clients have observed so far. Every later request must see all of
+    /// these changes.
     pub(super) const fn floor(&self) -> usize {
         self.log.len()
     }
@@ -72,8 +73,8 @@ impl Oracle {
         }
     }
 
-    /// Records that a leader took over with only the changes `left` after a power failure. Fails if a synced
-    /// change was lost.
+    /// Records a failover that may have lost changes in a power failure. `left` holds the changes that the
+    /// new leader still has. Fails if a synced change was lost.
     pub(super) fn record_loss(&mut self, now: u64, left: &[Change]) -> Result<(), String> {
         let same = self.log.iter().zip(left).take_while(|(one, other)| one == other).count();
         if same < self.durable {

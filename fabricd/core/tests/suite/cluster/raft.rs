@@ -42,8 +42,8 @@ impl Raft {
         2 * self.voters.intersection(reachable).count() > self.voters.len()
     }
 
-    /// Elects `node` and returns the new term. A random prefix of the previous leader's proposals still
-    /// commits.
+    /// Elects `node` and returns the new term. The previous leader's pending proposals are cut off at a
+    /// random point, and the proposals before that point still commit.
     pub(super) fn elect(&mut self, node: NodeId, rng: &mut Rng) -> u64 {
         let stay = rng.within(0..self.proposed.len() as u64 + 1) as usize;
         self.proposed.truncate(stay);
@@ -59,7 +59,8 @@ impl Raft {
         }
     }
 
-    /// Commits the proposals if the machines that the leader reaches, including itself, form a quorum.
+    /// Commits the pending proposals if the leader can reach a quorum. The set `reachable` includes the
+    /// leader itself.
     pub(super) fn try_commit(&mut self, reachable: &BTreeSet<NodeId>) {
         let enough = self.proposed.iter().all(|item| match item {
             Proposal::Voters(next) => 2 * next.intersection(reachable).count() > next.len(),

@@ -45,8 +45,9 @@ impl ClusterSim {
                 disk.log = disk.staged.take().expect("it was written");
                 disk.synced = disk.log.len();
             }
-            // Record the sync only if the replica still has the synced change. Otherwise a resync has
-            // replaced the replica in the meantime, and the new data is already durable.
+            // Record that the log is synced up to position `at`, if the replica still contains that position.
+            // If it does not, a resync has replaced the replica during the sync, and the new data is already
+            // durable.
             Some(ReplicaTask::Sync(at)) if process.replica.history().contains(at) => {
                 disk.synced = disk.synced.max(at.number as usize)
             }
@@ -87,8 +88,8 @@ impl ClusterSim {
                 self.step_leader(m, LeaderEvent::Progress(node(m), ReplicationChannel::Changes, progress));
                 self.queue_response(m, call, job.changes.first().copied());
             }
-            // The replica knows a newer term, so this leader was deposed. Do nothing: the new leader will
-            // tell it.
+            // The replica rejected the request because it knows a newer term. Ignore the rejection, because
+            // the deposed leader will hear from the new leader.
             (_, Err(_)) => {}
         }
         if is_next {

@@ -50,7 +50,8 @@ fn recover_alone(world: &mut ClusterSim, m: usize) {
 fn leader_power_failure_with_fast_reboot_loses_nothing() {
     for count in [2, 3, 5] {
         let mut world = stable_cluster(count, None);
-        // The leader loses changes that the followers have, and whose inode numbers clients already know.
+        // The leader loses its unsynced changes. The followers still have those changes, and clients already
+        // know the inode numbers that the changes allocated.
         lose_unsynced(&mut world, 0);
         world.after(50 * MS, SimEvent::Start(0));
         assert_eq!(world.run_request(1, 0, Op::Change), Ok(true), "{count}");
@@ -191,8 +192,8 @@ fn responses_wait_for_replica_until_its_removal_commits() {
     assert!(crash_during_in_sync_change(Some(ReplicationBug::UncommittedInSyncSet)).is_err());
 }
 
-/// A replica joins the in-sync set after a sync was acknowledged without it, and then becomes the only
-/// survivor of a power failure.
+/// A sync is acknowledged while one replica is down. That replica restarts and rejoins the in-sync set. Then
+/// all machines lose power, and the cluster is recovered from that replica alone.
 fn rejoin_then_lose_power(bug: Option<ReplicationBug>) -> Result<(), String> {
     let mut world = stable_cluster(2, bug);
     world.kill(1);

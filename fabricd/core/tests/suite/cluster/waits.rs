@@ -5,8 +5,8 @@ use super::world::{ClusterSim, MS, SECOND};
 
 const SEEDS: u64 = 5;
 
-/// Returns the longest client wait in milliseconds when `fault` hits the leader (if `leads`) or a follower
-/// among `count` machines.
+/// Injects a fault into a cluster of `count` machines, and returns the longest client wait in milliseconds.
+/// The fault hits the leader if `leads` is true, and a follower otherwise.
 fn longest_wait_ms(count: usize, leads: bool, fault: impl Fn(&mut ClusterSim, usize)) -> u64 {
     let wait = |seed| {
         let mut world = ClusterSim::new(seed, count, None);

@@ -21,8 +21,8 @@ pub(super) const SECOND: u64 = 1000 * MS;
 pub(super) const HEAL: u64 = 12 * SECOND;
 /// The time after which clients start no new requests.
 pub(super) const CLIENTS_STOP: u64 = HEAL + 2 * SECOND;
-/// The time by which all replicas must be identical and all clients answered. It leaves room for a new
-/// leader's longest wait for an up-to-date replica.
+/// The deadline by which all replicas must be identical and all clients must have their responses. It is late
+/// enough even if a new leader waits the maximum time for an up-to-date replica.
 const END: u64 = HEAL + 70 * SECOND;
 /// How long one machine may stay down after all machines have lost power.
 pub(super) const LONG_OUTAGE: u64 = 50 * SECOND;
@@ -54,8 +54,8 @@ impl Clock {
     }
 }
 
-/// A scheduled simulation event. An event for a machine is dropped if its process has restarted in the
-/// meantime.
+/// A scheduled simulation event. An event for a machine is dropped if that machine's daemon has restarted
+/// since the event was scheduled.
 #[derive(Debug, Clone)]
 pub(super) enum SimEvent {
     Tick(usize, u64),
@@ -131,7 +131,8 @@ pub(super) struct ClusterSim {
     /// One in this many messages is lost. Likewise, one in `delay_one_in` is delayed.
     pub(super) drop_one_in: u64,
     pub(super) delay_one_in: u64,
-    /// The latest arrival time for each sender and receiver, which keeps their messages in order.
+    /// The arrival time of the latest message for each `(sender, receiver)` pair. It is used to deliver their
+    /// messages in order.
     last: BTreeMap<(usize, usize), u64>,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     events: BTreeMap<u64, SimEvent>,
@@ -183,7 +184,7 @@ impl ClusterSim {
         world
     }
 
-    /// Starts the clients, which wait at most `idle` between requests.
+    /// Starts the clients. `idle` is the longest pause between two requests of a client.
     pub(super) fn start_clients(&mut self, idle: u64) {
         self.idle = idle;
         for c in 0..CLIENTS {

@@ -133,7 +133,8 @@ fn waiter(request: u64) -> Option<LockWaiter> {
 #[test]
 fn cycle_of_waiting_owners_is_a_deadlock() {
     let mut locks = LockTable::default();
-    // Each owner locks its own file and waits for the next owner's. The last request would close the cycle.
+    // Each owner locks its own file, and then waits for the lock on the next owner's file. The last owner's
+    // request would complete a deadlock cycle.
     for n in 0..5 {
         assert_eq!(locks.set(Ino(n), write(n, 0, 1), None).0, Answer::Granted);
     }

@@ -36,7 +36,8 @@ pub(super) struct Log {
     open: BTreeSet<SessionId>,
     replies: BTreeSet<(SessionId, u64)>,
     committed: BTreeMap<Cell, u64>,
-    /// The version that every read must return. It is either committed or buffered by the lease holder.
+    /// For each cell, the version that a read must return. This version is either committed, or buffered on
+    /// the mount that holds the lease.
     current: BTreeMap<Cell, Version>,
     versions: u64,
 }

@@ -14,8 +14,8 @@ use crate::rng::{Rng, for_seeds};
 
 const MOUNTS: u64 = 1000;
 const INODES: u64 = 6;
-/// Sets the limit on inodes with read leases to one less than the simulation uses, so that the leader refuses
-/// some requests.
+/// Limits that make the leader refuse some read leases. They allow read leases on all but one of the
+/// simulation's inodes.
 const LIMITS: LeaseLimits = LeaseLimits { read_leased_inodes: INODES as usize - 1, ..LeaseLimits::DEFAULT };
 const EPOCH: Epoch = Epoch(1);
 /// The length of a simulation step. All times are in microseconds.
@@ -183,8 +183,8 @@ impl Crowd {
         }
     }
 
-    /// Applies the changes that the leader allows, checking for stale caches, and occasionally starts
-    /// another.
+    /// Applies each pending change that the leader now allows, and checks that no mount still caches the
+    /// changed inode. Occasionally starts a new change.
     fn change(&mut self) -> Result<(), String> {
         self.step(LeaseEvent::Tick);
         for (ino, since) in self.changes.clone() {

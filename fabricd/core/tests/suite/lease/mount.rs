@@ -43,8 +43,10 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Returns the pages that the operation keeps locked. A read that locks the pages of several stripes may
-    /// be failed to unblock a recall, even in a run without faults. It is then retried for a single stripe.
+    /// Returns the pages that the operation keeps locked.
+    ///
+    /// A read that locks pages of several stripes can block a recall. The mount then fails the read, which is
+    /// retried for a single stripe. This can happen even in a run without faults.
     pub(super) fn holds(&self) -> HeldPages {
         match self {
             Self::Fill(cells) => {
@@ -67,10 +69,10 @@ pub(super) struct Op {
     pub(super) then: Option<Kind>,
     pub(super) task: u64,
     pub(super) began: u64,
-    /// An earlier request that stays running until this operation ends. Only the injected bug `UpgradeHolds`
-    /// sets it.
+    /// An earlier request whose lease stays in use until this operation ends. This field is set only with the
+    /// injected bug `UpgradeHolds`.
     pub(super) holds: Option<RequestId>,
-    /// Set if the operation was allowed to run during a recall of this inode.
+    /// The inode being recalled, if the operation was allowed to run during a recall.
     pub(super) admitted: Option<Ino>,
 }
 
@@ -174,7 +176,7 @@ impl Mount {
         cells.iter().copied().find(|cell| !there(cell))
     }
 
-    /// Returns true if invalidating this range must wait for a request that has locked its pages.
+    /// Returns true if a request has locked pages in this range, so that invalidating the range has to wait.
     pub(super) fn is_stuck(&self, ino: Ino, lane: Lane, span: Span) -> bool {
         self.ops.values().any(|op| {
             let held = matches!(&op.kind, Kind::Fill(cells) if cells.iter().any(|&cell| is_in(cell, ino, lane, span)));

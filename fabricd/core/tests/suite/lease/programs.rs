@@ -15,8 +15,8 @@ const DEADLINE: u64 = 4000 * MS;
 /// The interval at which a blocked invalidation or request is retried.
 const RETRY_INTERVAL: u64 = MS;
 
-/// Returns everything that the simulation can lease: the three stripes and the size of each of two files, and
-/// the entries of two directories.
+/// Returns everything that the simulation can lease. There are two files, each with three stripes and a size.
+/// There are also two directories, each leased as a whole.
 pub(super) fn cells() -> impl Iterator<Item = Cell> {
     let files =
         (10..12).flat_map(|ino| (0..3).map(move |n| (ino, Lane::Data, n)).chain([(ino, Lane::Attr, 0)]));
@@ -44,7 +44,8 @@ impl LeaseSim {
                 }
             }
             Event::Tick(c) => {
-                // Ignore timers that an earlier deadline has superseded.
+                // Handle the tick only if the mount's timer is due. Otherwise the event is left over from a
+                // timer that has been rescheduled.
                 if self.mounts[c].tick <= self.now {
                     self.mounts[c].tick = u64::MAX;
                     self.step_mount(c, LeaseInput::Tick);
@@ -223,7 +224,8 @@ impl LeaseSim {
         self.step_mount(c, LeaseInput::Tick);
         let Some(op) = self.mounts[c].ops.get(&request) else { return };
         if self.mounts[c].client.is_frozen() {
-            // Retry later: only the leader can confirm that the session is still valid.
+            // The session may have expired. Retry later, because the request must wait until the leader
+            // confirms that the session is still valid.
             return self.at(self.now + RETRY_INTERVAL, Event::Work(c, request, None));
         }
         let (kind, then) = (op.kind.clone(), op.then.clone());
@@ -235,8 +237,9 @@ impl LeaseSim {
                 versions.push((cell, version));
             }
         }
-        // If the mount has a valid session, the request still has its leases. The session cannot be a newer
-        // one, because the mount opens a new session only after all running requests have finished.
+        // Check whether the request still has its leases, by checking that the mount's session is valid. This
+        // is still the session in which the leases were granted, because a mount opens no new session while a
+        // request is running.
         let mount = &self.mounts[c];
         let held = mount.client.valid_until().is_some_and(|until| mount.clock.at(self.now) < until);
         // A fenced session's writes are lost, so other mounts need not see them.
@@ -253,13 +256,13 @@ impl LeaseSim {
                 mount.cache.insert(cell, version);
             }
             if mount.missing(cells).is_some() {
-                // More cells remain to be fetched, or an earlier recall has emptied the cache in the
-                // meantime.
+                // Run the request again, because some of its data is not cached. Either that data was not
+                // fetched yet, or an earlier recall has emptied the cache since the fetch.
                 return self.ready(c, request);
             }
-            // Do not check a fenced mount's reads of its own lost writes. The mount may see those writes
-            // until it learns of the fence or its session expires, and no other mount gets the leases before
-            // then.
+            // Check each value read, except where a fenced mount reads its own buffered writes. Those writes
+            // are lost, but the mount may see them until it learns of the fence or its session expires. That
+            // is allowed, because no other mount gets the leases before then.
             for &cell in cells.iter().filter(|cell| !is_fenced || !mount.dirty.contains_key(cell)) {
                 let seen = mount.dirty.get(&cell).or_else(|| mount.cache.get(&cell)).copied();
                 let current = self.log.current(cell);

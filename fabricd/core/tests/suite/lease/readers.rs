@@ -36,8 +36,8 @@ fn readers_share_one_entry_per_file_and_writer_recalls_all() {
         assert_eq!(grants(&leader.ask(session, &files)).len(), 1);
     }
     assert_eq!(leader.table.leased(), files.len());
-    // The new session reuses the closed session's position in the bitmaps of lease holders, but must not
-    // inherit the closed session's leases.
+    // Close a session and open a new one. The new session gets the same bit in the bitmaps of lease holders,
+    // but must not inherit the closed session's leases.
     leader.step(LeaseEvent::Closed { session: SessionId(70) });
     leader.step(LeaseEvent::Opened { session: SessionId(2000), epoch: Epoch(1) });
     let asked = leader.ask(1000, &[LeaseSpec { mode: Mode::Exclusive, ..read(100) }]);

@@ -172,7 +172,8 @@ fn a_session_holds_a_bounded_number_of_leases() {
         let actions = leader.ask(0, &[LeaseSpec::attr(Ino(100 + ino), mode)]);
         held += grants(&actions).len() as u64;
         for (_, recall, given) in recalls(&actions) {
-            // The exclusive lease is not evicted while shared leases remain.
+            // Inode 100 has the only exclusive lease. That lease must not be evicted while shared leases
+            // remain.
             assert!(given > Ino(100));
             held -= 1;
             held += grants(&leader.receive(0, ToLeader::Ack { recall, seq: 0 })).len() as u64;
@@ -223,7 +224,7 @@ fn a_lost_session_is_abandoned_before_the_next() {
     assert_eq!(client.step(20, begin(1)).len(), 1);
     let ready = client.step(30, LeaseInput::Message { epoch: Epoch(1), message: granted });
     assert_eq!(ready, [LeaseOutput::Ready { request: RequestId(1) }]);
-    // The session's lifetime counts from the time at which it was requested.
+    // The session's lifetime starts when the mount sends its request to open the session.
     let over = 5 + LIMITS.ttl;
     assert_eq!(client.valid_until(), Some(over));
     assert!(client.may_use(over - 1, &LeaseSpec::attr(Ino(0), Mode::Shared)));
@@ -232,7 +233,8 @@ fn a_lost_session_is_abandoned_before_the_next() {
     let gone = LeaseInput::Message { epoch: Epoch(1), message: ToClient::SessionEnded };
     assert_eq!(client.step(over, gone), [LeaseOutput::Abandon]);
     assert!(client.step(over, begin(2)).is_empty());
-    // The running request may cache data after the first cleanup, so a second cleanup must follow.
+    // The mount has dropped the lost session's cached data (`Abandoned`), but request 1 is still running and
+    // may cache more. The mount must therefore drop its cached data again when that request ends.
     assert!(client.step(over, LeaseInput::Abandoned).is_empty());
     let end = client.step(over, LeaseInput::End { request: RequestId(1) });
     assert_eq!(end, [LeaseOutput::Lost { request: RequestId(1) }, LeaseOutput::Abandon]);
@@ -319,8 +321,8 @@ fn request_blocking_recall_is_admitted_if_leases_are_held() {
 fn resent_recall_applies_to_merged_ranges() {
     let part = |nth: u64, mode| LeaseSpec::data(FILE, nth * STRIPE_BYTES_MAX as u64, 1, mode);
     let mut client = holding(&[part(0, Mode::Shared), part(1, Mode::Shared)]);
-    // The recall was lost with a broken connection, and a grant on the new connection arrives before the
-    // resent recall.
+    // Simulate reordered messages. A recall is lost when the connection breaks. On the new connection, a
+    // newer grant arrives first, and the resent recall arrives after it.
     let (recall, newer) = (GrantId { term: 1, counter: 2 }, GrantId { term: 1, counter: 3 });
     let grants = vec![part(2, Mode::Shared)];
     deliver(&mut client, ToClient::Granted { request: RequestId(9), id: newer, grants });
@@ -406,7 +408,7 @@ fn overlapping_recall_is_acknowledged_after_earlier_one() {
     let mut client = holding(&parts);
     let [first, second] = [2, 3].map(|counter| GrantId { term: 1, counter });
     let recall = |id, span| ToClient::Recall { id, ino: FILE, lane: parts[0].lane, span };
-    // On the mount, the first recall marks the whole file, including the range of the second recall.
+    // The first recall covers the whole file, so it overlaps the second recall.
     assert!(matches!(deliver(&mut client, recall(first, Span::ALL))[..], [LeaseOutput::Flush { .. }]));
     assert!(deliver(&mut client, recall(second, parts[1].span)).is_empty(), "it is still in the caches");
     assert!(matches!(
@@ -433,8 +435,8 @@ fn recall_waits_for_admitted_request() {
         client.step(2, LeaseInput::Admit { recalls: vec![ids[0]], ino: FILE, span: Span::ALL }).len(),
         2
     );
-    // The request that was allowed to run during the first recall also uses the second lease. The second
-    // recall must therefore wait for that request.
+    // The second recall must wait for request 2. That request was allowed to run during the first recall, and
+    // it also uses the lease that is now being recalled.
     assert!(deliver(&mut client, recall(1)).is_empty());
     let ended = client.step(2, LeaseInput::End { request: RequestId(2) });
     assert!(matches!(ended[..], [LeaseOutput::Flush { recall, .. }] if recall == ids[1]), "{ended:?}");
@@ -461,8 +463,8 @@ fn page_faults_wait_while_session_is_in_doubt() {
     assert_eq!(client.locked_pages(FILE), [pages[1], pages[0]]);
     let rest = Span { start: pages[2].start, end: pages[2].end };
     assert_eq!(touch(&mut client, 2), []);
-    // No request is failed, even though its locked pages block the emptying of the cache. This includes the
-    // request that arrived after the locked pages were listed.
+    // All requests must keep waiting instead of failing, although their locked pages keep the cache from
+    // being emptied. This also applies to the request that arrived after the call to `locked_pages`.
     assert_eq!(client.step(over, LeaseInput::Admit { recalls: vec![], ino, span }), []);
     assert_eq!(client.step(over, LeaseInput::Admit { recalls: vec![], ino, span: rest }), []);
     let renewed = ToClient::Renewed { sent: over, alone: false };
@@ -470,8 +472,8 @@ fn page_faults_wait_while_session_is_in_doubt() {
     assert!([3, 4, 9].iter().all(|&request| thawed.contains(&ready(request))), "{thawed:?}");
 }
 
-/// A recall can finish its flush while the mount does not know yet whether its session has expired. The
-/// recall must not fail the page faults that are waiting at that time.
+/// A recall must not fail waiting page faults while the session is frozen. Frozen means that the mount does
+/// not know yet whether its session has expired. In this test, a recall finishes its flush in that state.
 #[test]
 fn recall_on_frozen_session_fails_no_page_fault() {
     let want = LeaseSpec::data(FILE, 0, 1, Mode::Exclusive);
@@ -527,7 +529,7 @@ fn recall_all_completes_after_every_acknowledgement() {
     leader.receive(1, ToLeader::Ack { recall: asked[0].1, seq: 0 });
     assert!(!leader.table.poll_recalls(Some(since)).0, "the earlier one is open");
     leader.receive(0, ToLeader::Ack { recall: earlier, seq: 0 });
-    // `poll_recalls` ignores a recall that starts after `since` was obtained.
+    // `poll_recalls` must ignore this new recall, which starts after the first poll.
     assert_eq!(recalls(&leader.ask(2, &[buffered[0]])).len(), 1);
     assert!(leader.table.poll_recalls(Some(since)).0);
 }

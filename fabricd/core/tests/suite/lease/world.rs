@@ -50,7 +50,8 @@ pub(super) enum Bug {
     NextSession,
     /// The leader expires sessions sooner than the mounts do.
     NoMargin,
-    /// Mounts count a session's lifetime from when a renewal's response arrives, not from when it was sent.
+    /// A mount counts its session's lifetime from when the response to a renewal arrives. The correct start
+    /// is when the mount sent the renewal.
     CountedFromArrival,
     /// Recalls are acknowledged before the flush.
     NotFlushed,
@@ -64,8 +65,8 @@ pub(super) enum Bug {
     UpgradeHolds,
     /// Mounts never acknowledge recalls.
     NeverAcknowledged,
-    /// A read that has locked pages of several stripes keeps waiting instead of failing when it blocks a
-    /// recall.
+    /// A read keeps waiting although it has locked pages of several stripes and blocks a recall. A correct
+    /// mount fails such a read.
     NeverYields,
 }
 
@@ -221,7 +222,8 @@ impl LeaseSim {
         for c in 0..self.mounts.len() {
             for _ in 0..self.rng.within(0..5) {
                 let at = self.rng.within(0..HEAL);
-                // Choose durations around the session lifetime, where races are most likely.
+                // Make the fault last roughly as long as a session's lifetime, because races are then most
+                // likely.
                 let end = (at + self.rng.within(1..600 * MS)).min(HEAL);
                 if self.rng.one_in(2) {
                     self.at(at, Event::Stop(c));
@@ -408,8 +410,8 @@ impl LeaseSim {
         self.at(at, Event::Down(c, own.number, epoch, message));
     }
 
-    /// Returns the arrival time of a message sent now, which is never before that of earlier messages in the
-    /// same direction.
+    /// Returns the arrival time of a message that is sent now. The message never overtakes earlier messages
+    /// in the same direction.
     pub(super) fn arrival(&mut self, direction: impl FnOnce(&mut Mount) -> &mut u64, c: usize) -> u64 {
         let delay = if self.faults && self.rng.one_in(self.slow) { 1..200 * MS } else { 10..500 };
         let at = self.now + self.rng.within(delay);
@@ -474,7 +476,8 @@ impl LeaseSim {
         }
     }
 
-    /// Checks that mount `c` and another mount do not both believe that they hold conflicting leases.
+    /// Checks that no lease of mount `c` conflicts with a lease of another mount. It compares the leases that
+    /// the mounts themselves believe to be valid.
     pub(super) fn check_no_conflicting_leases(&mut self, c: usize) {
         for cell in super::programs::cells() {
             let shared = self.mounts[c].believes(self.now, cell, Mode::Shared);

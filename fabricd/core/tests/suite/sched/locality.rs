@@ -41,8 +41,8 @@ fn decide(
     }
 }
 
-/// Simulates the workload, and returns each task's start time and node. `learned` presets the run-time
-/// estimates.
+/// Simulates the workload, and returns each task's start time and node. The argument `learned` gives the
+/// scheduler's initial run-time estimates, as `(workload name, milliseconds)`.
 fn run(
     policy: &SchedulingPolicy,
     nodes: &[u32],
@@ -210,9 +210,9 @@ struct Copied {
     blind: u64,
 }
 
-/// Runs random single-core jobs, and checks two rules after each scheduling round. A job may wait while a
-/// core is free only if some node has cached the job's input. That wait must not last longer than
-/// transferring the input would.
+/// Runs random single-core jobs, and checks two rules after each scheduling round:
+/// - While a core is free, a job may wait only if some node has cached the job's input.
+/// - Such a job must not wait longer than it would take to transfer the input.
 fn run_seed(seed: u64, copied: &mut Copied) {
     let rng = &mut Rng::new(seed);
     let nodes: Vec<_> = ["a", "b", "c", "d"].map(|name| node(name, rng.within(1..5) as u32)).into();

@@ -73,8 +73,8 @@ fn fair_share_does_not_let_one_user_shut_out_another() {
     assert!(run("policy = 'fifo'", 4, &loads)[1000].0 >= 200_000);
 }
 
-/// Returns how many of the first 100 seconds each user gets on one core, when all users always have queued
-/// work.
+/// Simulates users who compete for one core and always have queued work. Returns how many of the first 100
+/// seconds each user gets.
 fn shares(terms: &str, uids: &[u32]) -> Vec<usize> {
     let mut loads = Vec::new();
     for &uid in uids {

@@ -26,7 +26,8 @@ const ROUNDS_MAX: u32 = 20;
 pub(super) enum Bug {
     /// The scheduler sees one core too many on each node.
     Overbooks,
-    /// The scheduler leaves out the last task of a job whose tasks must all start together (a gang).
+    /// The scheduler starts a gang without its last task. A gang is a job whose tasks must all start
+    /// together.
     HalfGang,
     /// Low priorities go first.
     InvertsPriorities,
@@ -69,14 +70,14 @@ pub(super) struct SchedulerSim {
 
 type Which = fn(&SchedRequest) -> bool;
 
-/// A limit on the `[cores, GPUs, tasks]` of all requests that match `of`.
+/// A limit on the total `[cores, GPUs, tasks]` of a set of requests. The predicate `of` selects the requests.
 struct Limit {
     of: Which,
     most: [u32; 3],
 }
 
-/// Generates quotas for some users, groups and job types. Each quota is at or slightly above the needs of the
-/// largest job whose tasks must start together.
+/// Generates quotas for some users, groups and job types. Each quota is just large enough for the largest
+/// gang, or slightly larger. A gang is a job whose tasks must start together.
 fn quotas(rng: &mut Rng) -> (Quotas, Vec<Limit>) {
     let all: [(&str, Which); 4] = [
         ("users.1000", |request| request.uid == 1000),

@@ -72,7 +72,8 @@ impl ReferenceFs {
         let attr = &mut self.writable(ino)?.attr;
         attr.size = attr.size.max(size_min);
         if let Some(mtime) = mtime {
-            // The mtime moves backwards only if it had been set to a future time.
+            // Use the write's mtime if it is newer than the file's mtime, or if the file's mtime is in the
+            // future.
             if attr.mtime > now || mtime > attr.mtime {
                 attr.mtime = mtime;
             }
@@ -139,8 +140,8 @@ impl ReferenceFs {
         self.stat(ino)
     }
 
-    /// Frees the stripes that no file or snapshot references. The stripes in `unnamed` are kept, because the
-    /// commit in progress has added them but has not applied their extents yet.
+    /// Frees the stripes that no file or snapshot references, except for the set `unnamed`. That set holds
+    /// the new stripes of the commit in progress, whose extents have not been added yet.
     pub(super) fn free_unreferenced(&mut self, unnamed: &BTreeSet<StripeId>) {
         let past = self.snapshots.values().flat_map(|(_, nodes)| nodes.values());
         let bytes = self.nodes.values().chain(past).flat_map(|node| node.data.values());

@@ -73,7 +73,7 @@ impl ReferenceFs {
         }
     }
 
-    /// Applies a command to the model. `fresh` is the number to use if it creates an inode.
+    /// Applies a command to the model. If the command creates an inode, that inode gets the number `fresh`.
     pub(crate) fn apply(&mut self, command: &Command, fresh: Ino) -> Result<Reply> {
         self.now = command.now;
         self.freed.clear();
@@ -174,8 +174,8 @@ impl ReferenceFs {
         Ok(Attr { nlink: self.nlink(ino), bytes: node.data.len() as u64, ..node.attr.clone() })
     }
 
-    /// Computes an inode's link count. For a directory, it counts its name, `.`, and the `..` of each
-    /// subdirectory.
+    /// Computes an inode's link count. A directory's links are its name, its `.` entry, and the `..` entry of
+    /// each subdirectory.
     pub(crate) fn nlink(&self, ino: Ino) -> u32 {
         let names = self.nodes.values().flat_map(|dir| &dir.names).filter(|name| name.1 == ino).count();
         if !self.is_dir(ino) {

@@ -30,11 +30,12 @@ pub(super) struct AllowlistEntry {
 /// The stored allowlist. Machines are keyed by the fingerprint of their public key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(super) struct AllowlistData {
-    /// If true, unlisted machines are refused unless `signer` signed their certificate.
+    /// If true, an unlisted machine is admitted only if its certificate was signed by the CA key in the field
+    /// `signer`.
     #[serde(default)]
     pub(super) closed: bool,
-    /// The certificate of the CA key that was created after the last node was revoked. No revoked machine
-    /// knows this key.
+    /// The certificate of a CA key that no revoked machine knows. The key was created after the most recent
+    /// revocation of a node.
     #[serde(default)]
     pub(super) signer: Option<String>,
     #[serde(default)]
@@ -81,8 +82,9 @@ impl AllowlistData {
         self.machine.get(key).map_or(!self.closed, |entry| !entry.forgotten)
     }
 
-    /// Whether `signer` signed the peer's certificate. This admits a machine that joined so recently that
-    /// this copy of the list lacks it. Node 1 is excluded, because its key is always listed.
+    /// Returns true if the current CA key (`self.signer`) signed the peer's certificate. This check admits a
+    /// newly joined machine that is not in the local copy of the list yet. It always returns false for node
+    /// 1, because the real key of node 1 is always listed.
     pub(super) fn is_signed_by_current_ca(&self, peer: &[CertificateDer<'_>]) -> bool {
         let signer =
             self.signer.as_ref().and_then(|text| CertificateDer::from_pem_slice(text.as_bytes()).ok());
