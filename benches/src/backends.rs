@@ -91,7 +91,8 @@ impl ClientProcess {
         assert_eq!(line.trim_end(), expected, "a client failed");
     }
 
-    /// Lets the client exit, and returns its median latency in seconds.
+    /// Closes the client's stdin, which tells the client to exit. Returns the median latency that the client
+    /// prints, in seconds.
     fn end(mut self) -> f64 {
         drop(self.input);
         let mut median = String::new();
@@ -187,8 +188,8 @@ fn measure(number: usize, clients: u64, targets: &[MeasuredFs]) {
     }
 }
 
-/// Starts a node with the given FUSE backend and creates a directory of class `memory` on it. Returns `None`
-/// if the backend is unavailable.
+/// Starts a node with the given FUSE backend. On its mount, creates a directory with the durability class
+/// `memory`. Returns `None` if the backend is unavailable.
 fn node(backend: &'static str) -> Option<(Daemon, MeasuredFs)> {
     let mut daemon = Daemon::unstarted(RAM_BYTES);
     daemon.env.push(("KOS_SESSION".to_owned(), backend.to_owned()));
@@ -202,7 +203,8 @@ fn node(backend: &'static str) -> Option<(Daemon, MeasuredFs)> {
     Some((daemon, target))
 }
 
-/// Measures and prints the selected rows. `KOS_BENCH_ONLY=session` selects all of them.
+/// Runs the workloads that the environment variable `KOS_BENCH_ONLY` selects, and prints the results as a
+/// table. The value `session` selects all workloads of this table.
 pub(crate) fn table() {
     let is_row_wanted = |row: &usize| is_selected(&format!("session {}", ROWS[*row].name));
     let wanted: Vec<usize> = (0..ROWS.len()).filter(is_row_wanted).collect();
@@ -225,7 +227,8 @@ pub(crate) fn table() {
         targets.push(target);
     }
     let data = Rng::new(4).bytes(SHARED_BYTES as usize);
-    // Skip bindfs. It exposes the tmpfs directory, so it sees the file that is written there.
+    // Write the shared file on every filesystem except bindfs. bindfs mirrors the tmpfs directory, so it
+    // shows the file from tmpfs.
     for target in targets.iter().filter(|target| target.name != "bindfs") {
         let mut file = File::create(target.dir.join("shared")).expect("create");
         file.write_all(&data).and_then(|()| file.sync_all()).expect("write");

@@ -16,7 +16,8 @@ pub(crate) struct Bindfs {
 }
 
 impl Bindfs {
-    /// Mounts the directory `over` at `mount`. Returns `None` if bindfs is not installed.
+    /// Starts bindfs. `over` is the source directory, and `mount` is the mount point. Returns `None` if
+    /// bindfs is not installed.
     pub(crate) fn start(over: &Path, mount: PathBuf) -> Option<Self> {
         fs::create_dir(&mount).expect("mkdir");
         let child = Command::new("bindfs")

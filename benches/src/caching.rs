@@ -19,19 +19,19 @@ use crate::cluster::{BenchCluster, Gluster};
 use crate::is_selected;
 use crate::work::SCALE;
 
-/// The number of consecutive runs of a workload in one series. The first runs warm the caches. The benchmark
-/// runs `SERIES` such series and reports the fastest run.
+/// The number of times that a workload runs back to back. These runs form one series, in which the early runs
+/// warm the caches. `SERIES` is the number of series. The benchmark reports the fastest run.
 const ROUNDS: usize = 5;
 const SERIES: usize = 4;
 const FILES: usize = 500;
 const MIB: usize = 1 << 20;
 const PACKAGES: &str = "asyncio email http unittest xml sqlite3 json collections concurrent";
-/// The pause between setup and measurement. A mount treats a directory as busy for a while after modifying
-/// it, and this pause is long enough for that state to end.
+/// The pause between setup and measurement. Setup modifies the test directories, and a mount treats a
+/// recently modified directory as busy. After this pause, the mount treats them as idle again.
 const IDLE_TIME: Duration = Duration::from_secs(6);
 
-/// A workload: its name, its target time as a multiple of the standalone mount's time, and the function that
-/// runs it in a directory.
+/// A workload, as `(name, goal, function)`. The goal is a run time, given as a multiple of the run time on a
+/// standalone mount. The function runs the workload in the given directory.
 type Row = (&'static str, f64, fn(&Path));
 
 const ROWS: [Row; 7] = [
@@ -124,7 +124,7 @@ pub(crate) fn table() {
 const NAMES: u64 = 20;
 /// The interval between two renames, and between two passes of a reader over the directory.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The largest number of mounts that poll the directory at the full rate. With more mounts, each one polls
+/// Up to this number of mounts, each mount polls the directory once per `PAUSE`. With more mounts, each polls
 /// less often, because they all share the same few cores.
 const FULL_RATE_MOUNTS_MAX: u32 = 8;
 
@@ -134,8 +134,8 @@ fn rename_while_reading(dir: &Path, readers: &[SecondMount]) -> (Vec<Duration>, 
     let (is_over, stat_count, nanos) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
     let pause = PAUSE * (readers.len() as u32).div_ceil(FULL_RATE_MOUNTS_MAX);
     let read = |nth: u32, reader: &SecondMount| {
-        // Stagger the readers. If all ran at once, a rename would wait for a CPU, which would not happen on
-        // separate machines.
+        // Start each reader at a different time. If all readers polled at once, they would occupy every CPU
+        // and delay the renames. Readers on separate machines would not cause that delay.
         thread::sleep(pause * nth / readers.len() as u32);
         while !is_over.load(Ordering::Relaxed) {
             let (dir, started) = (reader.mem(), Instant::now());

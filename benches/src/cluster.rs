@@ -69,8 +69,9 @@ impl BenchCluster {
         self.networks.as_ref().map(|(name, _)| format!("{name}{node}"))
     }
 
-    /// Starts a cluster with replicated metadata, as on several machines. Each node's data directory is put
-    /// on a separate filesystem, which makes the leader give that node a metadata replica.
+    /// Starts a cluster in which the metadata is replicated, as it would be on several machines. The leader
+    /// gives a node a metadata replica if the node's data directory is on a separate filesystem. This
+    /// function therefore creates one filesystem per node.
     fn with_replicas(nodes: u32) -> Self {
         let mut cluster = Self::empty("copies").up(1);
         cluster.kos(&["down"]);
@@ -127,8 +128,8 @@ impl BenchCluster {
         addr.to_string()
     }
 
-    /// Mounts the cluster over the network with the identity of `node`. Returns the mount point and the PID
-    /// of the mount process.
+    /// Mounts the cluster over the network, as a client on the given node's machine would. Returns the mount
+    /// point and the PID of the mount process.
     pub(crate) fn remote_mount(&mut self, addr: &str, node: u32) -> (PathBuf, u32) {
         let dir = self.root.join(format!("far-{node}"));
         fs::create_dir(&dir).expect("mkdir");

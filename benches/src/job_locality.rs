@@ -52,7 +52,7 @@ impl Drop for Machines {
     }
 }
 
-/// Returns the network traffic in MB of the first round, and of all later rounds together.
+/// Runs an example and returns its network traffic in MB, as `(first round, sum of all later rounds)`.
 fn network_traffic(example: &str, variables: &str) -> (f64, f64) {
     let script = kos_tests::repository().join("examples").join(example).join("run.sh");
     let mut machines = Machines::start();

@@ -143,7 +143,7 @@ fn large_arrays(daemon: &Daemon) {
     row(&format!("{BATCHED} tasks in wasm that do nothing"), &format!("an array, {BATCH} a process"), rate);
 }
 
-/// Measures `kos ps` on a separate node that has many pending jobs.
+/// Starts a new node, submits many jobs that stay pending, and measures how long `kos ps` takes to list them.
 fn list_pending_jobs() {
     let (daemon, count) = (Daemon::start(), (LISTED / *SCALE).max(1));
     for n in 0..count {

@@ -139,7 +139,10 @@ fn row(work: &Workload, ours: Sample, baselines: &[Option<Sample>]) {
 }
 
 /// Returns whether a benchmark should run. `KOS_BENCH_ONLY=TEXT` selects the benchmarks whose name contains
-/// `TEXT`. A read workload works only if the write workload, which creates its input file, is selected too.
+/// `TEXT`.
+///
+/// The read workloads use a file that the write workload creates. To run a read workload, select the write
+/// workload too.
 fn is_selected(name: &str) -> bool {
     std::env::var("KOS_BENCH_ONLY").map_or(true, |only| name.contains(&only))
 }
@@ -149,7 +152,7 @@ struct Baseline<'a> {
     name: &'a str,
     target: WorkloadTarget<'a>,
     pid: Option<u32>,
-    /// The name prefix of workloads that this filesystem cannot run.
+    /// Workloads whose names start with this prefix are skipped, because this filesystem cannot run them.
     unsupported_prefix: Option<&'a str>,
 }
 

@@ -30,8 +30,8 @@ fn create(name: String) -> Op {
     Op::Create { parent: ROOT, name, kind, mode: 0o600, umask: 0, cred, rdev: 0, target: Vec::new() }
 }
 
-/// Creates files from `callers` threads. Returns the best round's files per second and CPU microseconds per
-/// file.
+/// Creates files concurrently. `callers` is the number of threads. Returns the result of the best round, as
+/// `(files per second, CPU microseconds per file)`.
 fn measure(node: &MetadataServer, callers: usize) -> (f64, f64) {
     let round = |round: usize| {
         let cpu = || cpu_seconds(std::process::id());

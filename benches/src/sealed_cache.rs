@@ -23,7 +23,8 @@ use crate::{ROUNDS, cpu_seconds, drop_caches, is_selected, measure, rate};
 const REQUEST: usize = 1 << 20;
 /// The size of the sealed file.
 const BYTES: u64 = 512 << 20;
-/// The file size in the slow-link benchmark, whose links are slow enough that CPU time does not matter.
+/// The file size in the slow-link benchmark. In that benchmark, the network limits the speed and CPU time
+/// does not matter.
 const BYTES_SLOW: u64 = 192 << 20;
 const RATE: &str = "200mbit";
 /// How many times the slow-link benchmark is repeated.
@@ -86,7 +87,7 @@ fn write(path: &Path, bytes: u64) {
 
 /// Unseals and reseals the file, so that no machine has any of it cached.
 fn reseal(path: &Path) {
-    // On the first call the file is not sealed yet.
+    // Accept `ENODATA`: on the first call, the file has no seal to remove.
     assert!(matches!(unseal(path), Ok(()) | Err(Errno::NODATA)), "the file is still open");
     seal(path);
     drop_caches();

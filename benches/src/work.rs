@@ -15,7 +15,8 @@ use rustix::fs::XattrFlags;
 
 const REQUEST: usize = 1 << 20;
 const THREADS: u64 = 4;
-/// Concurrent reads in the high-queue-depth workload, equivalent to four jobs at depth 32.
+/// The number of concurrent reads in the high-queue-depth workload. It equals four readers with a queue depth
+/// of 32 each.
 const DEPTH: u64 = 128;
 const SMALL_BYTES: usize = 16 << 10;
 /// The size of the file that receives small synced writes.
@@ -69,8 +70,8 @@ fn page_fault_count() -> u64 {
 /// The directory in which a workload runs.
 pub(crate) struct WorkloadTarget<'a> {
     pub(crate) dir: &'a Path,
-    /// The amount to write, as a percentage of the normal amount. A baseline without redundancy writes more,
-    /// to match kosfs's parity overhead.
+    /// How much data to write, where 100 is the normal amount. kosfs writes parity in addition to the data.
+    /// For a fair comparison, a baseline filesystem without parity gets a value above 100.
     pub(crate) percent: u64,
 }
 
@@ -137,7 +138,8 @@ pub(crate) const CLUSTER_WORKLOADS: [Workload; 4] = [
     },
 ];
 
-/// A network baseline, in which one thread sends another as many bytes over TCP as the large file contains.
+/// A baseline for raw network speed: one thread sends data to another thread over TCP. The amount equals the
+/// size of the large test file.
 pub(crate) const TCP_BASELINE: Workload = Workload {
     name: "the same bytes over TCP",
     kind: ResultKind::Bytes,
@@ -312,7 +314,7 @@ pub(crate) const WORKLOADS: [Workload; 21] = [
 fn no_setup(_target: &WorkloadTarget<'_>) {}
 
 fn remove_large(target: &WorkloadTarget<'_>) {
-    // The files do not exist in the first round.
+    // Ignore errors, because the files do not exist yet in the first round.
     let _ = fs::remove_file(target.dir.join("large"));
     let _ = fs::remove_file(target.dir.join("more"));
 }
@@ -328,7 +330,8 @@ fn write_large(target: &WorkloadTarget<'_>) -> Option<Duration> {
     };
     write("large", large_file_bytes());
     if target.percent > 100 {
-        // Write the extra bytes to a second file, so that `large` has the same size on every filesystem.
+        // If `percent` is above 100, write the excess to a second file. The file `large` then has the same
+        // size on every filesystem.
         write("more", large_file_bytes() * (target.percent - 100) / 100);
     }
     None
@@ -412,7 +415,8 @@ fn read_singly(target: &WorkloadTarget<'_>) -> Option<Duration> {
     median(took)
 }
 
-/// Calls `sync` with random offsets in the small file and 3 KB of data each time. Returns the median latency.
+/// Returns the median latency of small synced writes. The callback `sync` performs one such write. It
+/// receives a random file offset and 3 KB of data.
 fn median_small_write(mut sync: impl FnMut(usize, &[u8])) -> Option<Duration> {
     let mut rng = Rng::new(3);
     let each = |_| {
@@ -495,7 +499,7 @@ fn git(target: &WorkloadTarget<'_>, words: &[&str]) {
 
 fn make_repository(target: &WorkloadTarget<'_>) {
     let dir = target.dir.join("repository");
-    // The directory does not exist in the first round.
+    // Ignore errors, because the directory does not exist yet in the first round.
     let _ = fs::remove_dir_all(&dir);
     let mut rng = Rng::new(6);
     for number in 0..300 {
@@ -540,7 +544,7 @@ fn query(target: &WorkloadTarget<'_>, sql: &str) {
 
 fn remove_database(target: &WorkloadTarget<'_>, journal: &str) {
     for end in ["", "-wal", "-shm", "-journal"] {
-        // The file does not exist in the first round.
+        // Ignore errors, because the file does not exist yet in the first round.
         let _ = fs::remove_file(target.dir.join(format!("db{end}")));
     }
     query(target, &format!("pragma journal_mode = {journal}; create table numbers(number, text);"));

@@ -54,8 +54,8 @@ impl Bar {
         Self(parts.iter().map(|&(class, part)| (class, percent(part))).collect())
     }
 
-    /// Renders the bar in `cells` terminal cells. Returns the class of each cell, or `None` for an unfilled
-    /// cell.
+    /// Lays out the bar for a terminal. `cells` is the width in characters. Returns the CSS class of each
+    /// character cell, or `None` for an unfilled cell.
     pub(crate) fn cells(&self, cells: usize) -> Vec<Option<&'static str>> {
         let (mut all, mut until) = (Vec::new(), 0.0);
         for (class, percent) in &self.0 {

@@ -9,7 +9,7 @@ use std::{io, thread};
 
 /// The maximum number of unreachable nodes that the health summary lists by name.
 const LISTED_NODES_MAX: usize = 4;
-/// The minimum number of machines that each thread queries, one after another.
+/// Machines are queried by several threads in parallel. This is the minimum number of machines per thread.
 const MACHINES_PER_THREAD_MIN: usize = 8;
 const THREADS_MAX: usize = 16;
 const NO_REDUNDANCY: &str =
@@ -149,8 +149,8 @@ impl ClusterStatus {
     }
 }
 
-/// Returns whether a worker (an agent process that runs jobs) belongs to a node. A worker that manages the
-/// whole machine has the node's name. Other workers are named `NODE-NUMBER`.
+/// Returns whether the named worker belongs to the named node. A worker is an agent process that runs jobs.
+/// If it manages the whole machine, it has the same name as the node. Otherwise it is named `NODE-NUMBER`.
 pub(crate) fn worker_is_on_node(worker: &str, node: &str) -> bool {
     let rest = worker.strip_prefix(node);
     rest.is_some_and(|rest| {

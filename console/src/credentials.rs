@@ -39,11 +39,12 @@ impl UserCredentials {
         Self { uid, groups: vec![NOBODY] }
     }
 
-    /// Looks up a user's current groups. It runs `id`, which also consults directory services such as LDAP.
-    /// Fails if the account is missing or locked.
+    /// Looks up a user's current groups by running the `id` command, which also consults directory services
+    /// such as LDAP. Fails if the account is missing or locked.
     pub(crate) fn look_up(uid: u32) -> io::Result<Self> {
         if !geteuid().is_root() {
-            // An unprivileged process already has its user's groups, and cannot change them.
+            // Skip the lookup if this process is not root. Such a process cannot change its groups, and
+            // already has the groups of its own user.
             return Ok(Self::without_groups(uid));
         }
         let output = Command::new("id").args(["-G", &uid.to_string()]).stdin(Stdio::null()).output()?;

@@ -1,5 +1,7 @@
-//! Parses the event log `sys/events`, and derives each event's ID from its timestamp. Line numbers would not
-//! be stable IDs, because the log periodically drops its older half and each leader has a separate log.
+//! Parses the event log `sys/events`.
+//!
+//! Each event's ID is derived from its timestamp. Line numbers would not be stable IDs: the older half of the
+//! log is dropped periodically, and each leader has a separate log.
 
 use crate::source::MountAccess;
 use kos_view::status::unix_seconds;
@@ -59,8 +61,8 @@ fn parse(text: &str) -> Vec<Event> {
 /// The next chunk of an event stream.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct EventBatch {
-    /// The events in the server-sent events format. A batch without events holds a comment line instead,
-    /// because the server needs to send something to notice that a client has disconnected.
+    /// The events in the server-sent events format. If there are no new events, this is a keep-alive comment
+    /// line. The server can notice a disconnected client only by sending something.
     pub(crate) text: String,
     /// The ID of the last event sent, after which the next batch starts.
     pub(crate) last_id: u64,

@@ -31,9 +31,10 @@ pub(crate) struct JobDetails {
     pub(crate) nodes: Vec<String>,
     /// The tasks that failed or await a retry, up to a limit.
     pub(crate) tasks: Vec<TaskRow>,
-    /// The task index and node of each running rank (one process of a distributed job) or service instance.
+    /// Where the job is running, as `(task index, node)`. A distributed job has one entry per running process
+    /// (rank). A service has one entry per running instance.
     pub(crate) placements: Vec<(String, String)>,
-    /// The tasks that are past their first attempt, up to a limit.
+    /// The tasks that have been restarted at least once. The list may be truncated.
     pub(crate) restarted: Vec<TaskRow>,
     /// The address at which the job accepts connections, if it is a service.
     pub(crate) address: Option<String>,

@@ -16,8 +16,9 @@ use std::time::{Duration, Instant};
 
 /// How long to wait for a concurrent submission with the same file name to finish.
 const NAME_CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for a submitted job to leave the state `new`. The job does so when the mount learns that
-/// the job file's last descriptor was closed. Linux reports that asynchronously, after `close` has returned.
+/// How long to wait for a submitted job to leave the state `new`. A job stays `new` until the mount learns
+/// that the job file is no longer open. Linux tells the mount asynchronously, so this can happen after
+/// `close` has returned.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
 const NAME_BYTES_MAX: usize = 240;
@@ -115,8 +116,8 @@ fn write_ctl(source: &MountAccess, id: u64, verb: &str) -> HttpResult<u64> {
 }
 
 fn remove(source: &MountAccess, id: u64) -> HttpResult<u64> {
-    // Opening `ctl` for writing checks that the caller may control the job. Otherwise another user could
-    // delete some of the job's files and leave the rest.
+    // Check that the caller may control the job, by opening its `ctl` file for writing. Without this check,
+    // an unauthorized removal could delete some of the job's files and then fail.
     source.open_as(format!("jobs/{id}/ctl"), OFlags::WRONLY, 0).map_err(job_error(id))?;
     if !status(source, id)?.has_ended() {
         return Err(HttpError::new(
@@ -158,9 +159,13 @@ fn name_error(name: &str) -> Option<&'static str> {
 
 /// Submits a job file and returns the new job's ID.
 ///
-/// The ID comes from the link `jobs/by-name/NAME`, which a later job with the same name would replace. To
-/// reserve the name until the link has been read, this function holds two descriptors of the job file.
-/// Closing the first makes the node validate the job. The file stays in `jobs/` until the second is closed.
+/// The ID is read from the link `jobs/by-name/NAME`. Another submission with the same name would replace that
+/// link, so this function keeps the name reserved until it has the ID:
+///
+/// 1. Write the job file, and keep two descriptors of it open.
+/// 2. Close one descriptor. The node now validates the job.
+/// 3. Read the link. The file is still in `jobs/`, which reserves the name.
+/// 4. Close the other descriptor. The file now disappears from `jobs/`.
 fn submit_job(source: &MountAccess, name: &str, text: &[u8], closed: bool) -> HttpResult<u64> {
     if let Some(why) = name_error(name).or_else(|| text.is_empty().then_some("The job file is empty.")) {
         return Err(HttpError::bad_request(why));

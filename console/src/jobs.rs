@@ -19,12 +19,13 @@ use utoipa::IntoParams;
 pub(crate) const ROWS: usize = 50;
 /// The maximum number of jobs that one `sched/find` query returns.
 const FIND_RESULTS_MAX: usize = 1000;
-/// The value of the state filter that selects the private jobs that the user may read.
+/// A special value for `JobFilter::state`. It selects private jobs, limited to those that the user may read.
 pub(crate) const PRIVATE: &str = "closed";
 /// The maximum number of jobs whose `status` files are read individually to fill one page.
 const SCANNED_MAX: usize = 500;
-/// The number of jobs at which `sched/jobs` may be truncated. The file may also be truncated once it reaches
-/// `TABLE_BYTES_THRESHOLD`, which is its size limit minus a margin of more than one line.
+/// The limits of the job list in `sched/jobs`. The list may be incomplete if it has reached `TABLE_JOBS_MAX`
+/// jobs or `TABLE_BYTES_THRESHOLD` bytes. The byte threshold is below the file's real size limit, by more
+/// than the length of one line.
 const TABLE_JOBS_MAX: usize = 10_000;
 const TABLE_BYTES_THRESHOLD: usize = (3 << 20) - (64 << 10);
 
@@ -36,7 +37,8 @@ pub(crate) const VIEWS: [(&str, &[&str]); 4] = [
     ("done", &["done"]),
 ];
 
-/// The groups in which pages count and list jobs. Unlike the [`VIEWS`], they keep cancelled jobs apart from failed jobs.
+/// The categories under which the web pages count and list jobs, each with its job states. They match the
+/// subdirectories of `jobs/` ([`VIEWS`]), except that cancelled jobs have their own category.
 pub(crate) const GROUPS: [(&str, &[&str]); 5] =
     [VIEWS[0], VIEWS[1], ("failed", &["failed", "lost"]), ("cancelled", &["cancelled"]), VIEWS[3]];
 
@@ -62,15 +64,15 @@ impl JobFilter {
         let all = || VIEWS.iter().flat_map(|(_, states)| states.iter().copied());
         match VIEWS.iter().find(|(view, _)| *view == self.state) {
             _ if self.state.is_empty() || self.state == PRIVATE => Some(all().collect()),
-            // `failed` is both a job state and a subdirectory of `jobs/`. Select all states of the
-            // subdirectory, which also lists cancelled and lost jobs.
+            // The filter names a subdirectory of `jobs/`, so select all states that the subdirectory lists.
+            // For example, `failed` also selects cancelled and lost jobs.
             Some((_, states)) => Some(states.to_vec()),
             None => self.state.split(',').map(|filter| all().find(|state| *state == filter)).collect(),
         }
     }
 
-    /// Returns the filter that pages use, in which the name of one of the [`GROUPS`] is expanded to exactly
-    /// the states of that group.
+    /// Returns a copy of this filter for use by the web pages. If `state` names one of the [`GROUPS`], the
+    /// copy lists that group's states instead. For example, `failed` becomes `failed,lost`.
     pub(crate) fn by_group(&self) -> Self {
         let group = GROUPS.iter().find(|(name, _)| *name == self.state);
         Self {
@@ -109,7 +111,8 @@ impl JobListing {
         self.jobs.iter().filter(|job| states.contains(&&*job.display("state"))).count()
     }
 
-    /// Returns the waiting jobs, oldest first, with the jobs that no current node can run at the front.
+    /// Returns the waiting jobs. Jobs that cannot run on any current node come first. Otherwise the order is
+    /// oldest first.
     fn waiting(&self) -> Vec<&StatusFields> {
         let mut jobs: Vec<_> =
             self.jobs.iter().filter(|job| ["ready", "waiting"].contains(&&*job.display("state"))).collect();
@@ -190,7 +193,8 @@ pub(crate) fn running(source: &MountAccess, limit: usize) -> io::Result<Vec<Stat
         .collect())
 }
 
-/// Returns the seconds from submission to start for the newest jobs that have started, in ascending order.
+/// Returns how long recent jobs waited between submission and start, in seconds, shortest wait first. Jobs
+/// that have not started are left out.
 pub(crate) fn queue_times(source: &MountAccess) -> io::Result<Vec<u64>> {
     let begun = search(source, &format!("state=running+done+failed,max={FIND_RESULTS_MAX}"));
     let jobs = begun.map_or_else(|| JobListing::of(source).map(|table| table.jobs), Ok)?;
@@ -308,8 +312,8 @@ fn find_older(
     Ok(scan_jobs(source, &older, matches, jobs))
 }
 
-/// Returns one page of private jobs. No control file lists them, so this reads the jobs that appear in
-/// `jobs/` but not in the public list.
+/// Returns one page of private jobs. The control files list only public jobs. A job is therefore private if
+/// it has a directory in `jobs/` but is missing from the public list.
 fn find_private(
     source: &MountAccess,
     before: u64,
@@ -330,8 +334,9 @@ fn find_private(
     Ok(JobSearchPage { jobs, next })
 }
 
-/// Reads the status of each job in `older` and appends the matching jobs. If a limit stops the scan, returns
-/// the `after` value for the next page.
+/// Reads the `status` file of each job ID in `older`, and appends the matching jobs to `jobs`. Stops early if
+/// the page is full or `SCANNED_MAX` jobs were read. In that case, returns the cursor (`after`) for the next
+/// page.
 fn scan_jobs(
     source: &MountAccess,
     older: &[u64],
@@ -340,7 +345,7 @@ fn scan_jobs(
 ) -> Option<u64> {
     for (scanned, &id) in older.iter().enumerate() {
         if jobs.len() == ROWS || scanned == SCANNED_MAX {
-            // The next page starts with this job, which has not been read yet.
+            // Make the next page start with this unread job. A page lists the IDs below its cursor, so add 1.
             return Some(id + 1);
         }
         // Skip jobs that the user may not read, or that were removed concurrently.

@@ -43,8 +43,8 @@ impl AuthKey {
         blake3::hash(self.to_string().as_bytes()).to_hex().to_string()
     }
 
-    /// Derives the `LABEL` in a login URL's host name, `LABEL.localhost`. The label cannot be guessed without
-    /// the key, and reveals nothing about the key.
+    /// Derives a subdomain from the key. Login URLs use it in their host name, `SUBDOMAIN.localhost`. The
+    /// subdomain cannot be guessed without the key, and reveals nothing about the key.
     pub(crate) fn label(&self) -> String {
         blake3::hash(format!("label {self}").as_bytes()).to_hex()[..16].to_owned()
     }
@@ -144,7 +144,7 @@ impl<'a> KeyStore<'a> {
         }
     }
 
-    /// Returns the file name and grant of every key, including expired keys.
+    /// Returns the name and contents of every key file, including the files of expired keys.
     pub(crate) fn all(&self) -> io::Result<Vec<(String, KeyGrant)>> {
         let mut all = Vec::new();
         // Read more than `KEYS_MAX` entries, because concurrent additions can exceed that limit.

@@ -120,10 +120,11 @@ fn list(source: &MountAccess, uid: u32) -> io::Result<String> {
     Ok(all.into_iter().map(line).collect())
 }
 
-/// Replaces a loopback address in the console's URL with an unguessable subdomain of `localhost`.
+/// Replaces a loopback address in the console's URL with an unguessable subdomain of `localhost`. Such a name
+/// still resolves to this machine.
 ///
-/// Browsers send the cookies of 127.0.0.1 to all of its ports, on which other users' services may listen. A
-/// host name that no other user knows keeps the cookie private, and still resolves to this machine.
+/// This keeps the login cookie private. A browser sends a host's cookies to every port of that host. With
+/// 127.0.0.1, another user's service on a different port could receive the cookie.
 fn private_url(address: &str, key: &AuthKey) -> String {
     match address.strip_prefix("http://127.0.0.1:").or_else(|| address.strip_prefix("http://[::1]:")) {
         Some(port) => format!("http://{}.localhost:{port}", key.label()),

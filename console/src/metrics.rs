@@ -68,10 +68,12 @@ impl Chart {
         (self.seconds + 30) / 60
     }
 
-    /// Divides the time span into at most `steps` intervals, oldest first. Returns each interval's highest
-    /// value on a scale from 0 to 1, or `None` if it has no sample.
+    /// Downsamples the chart into equal time intervals. `steps` is the maximum number of intervals. Returns
+    /// the peak value of each interval, oldest first, scaled to the range 0 to 1. An interval without samples
+    /// gives `None`.
     pub(crate) fn steps(&self, steps: usize) -> Vec<Option<f64>> {
-        // Samples arrive about every 10 s, so shorter intervals would show false gaps.
+        // Make each interval at least 12 s long. Samples arrive about every 10 s, so a shorter interval could
+        // be empty and show as a gap.
         let steps = steps.min(self.seconds as usize / 12);
         let mut all = vec![None; steps];
         for &(age, value) in &self.values {
@@ -113,9 +115,10 @@ impl MetricSamples {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| *value as u64)
     }
 
-    /// Finds the samples whose name begins with `start`, and yields each sample's last label value and
-    /// numeric value. `start` must extend to the opening quote of the last label, as in
-    /// `kos_call_seconds_count{call="`.
+    /// Yields `(label value, sample value)` for each sample whose name has the prefix `start`. The prefix
+    /// must end with the opening quote of the last label.
+    ///
+    /// For example, the prefix `kos_call_seconds_count{call="` yields the name and count of each call.
     fn labelled<'a>(&'a self, start: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
         self.0
             .iter()
@@ -152,8 +155,8 @@ impl MetricSamples {
             .collect()
     }
 
-    /// During a rebuild, returns a sentence with the estimated time left, the number of rebuilt stripes and
-    /// the total number to rebuild.
+    /// Returns the progress of the current rebuild, as `(text, stripes rebuilt, total stripes to rebuild)`.
+    /// The text gives the estimated time left. Returns `None` if no rebuild is running.
     pub(crate) fn rebuild(&self) -> Option<(String, u64, u64)> {
         let left = self.number("kos_rebuild_stripes_left").filter(|&left| left > 0)?;
         let (done, seconds) =

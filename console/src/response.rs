@@ -76,8 +76,8 @@ impl HttpError {
         Self { command: "kos login", ..Self::new(StatusCode::UNAUTHORIZED, text) }
     }
 
-    /// Converts an I/O error on a requested object, such as a job. If the object is missing or access is
-    /// denied, the message names it as `what`.
+    /// Converts an I/O error that occurred while accessing one object, such as a job. `what` is the object's
+    /// name, for use in "not found" and "access denied" messages.
     pub(crate) fn for_object(what: &str, cause: io::Error) -> Self {
         match cause.kind() {
             ErrorKind::NotFound => Self::not_found(format!("Cannot find {what}.")),

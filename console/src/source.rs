@@ -74,8 +74,8 @@ impl MountAccess {
         self.read_cached(file, Duration::ZERO)
     }
 
-    /// Reads a control file that older versions lack. Returns `None` if the file cannot be read, or contains
-    /// an error message instead of data.
+    /// Reads a control file that may not exist on older kosfs versions. Returns `None` if the file cannot be
+    /// read, or if it contains an error message instead of data.
     pub(crate) fn read_optional(&self, file: &str) -> Option<Arc<str>> {
         self.read(file).ok().filter(|text| !text.starts_with("# ") && !text.starts_with("error"))
     }

@@ -51,8 +51,8 @@ impl Driver {
         Self { volumes, busy: Mutex::default() }
     }
 
-    /// Runs `call`, or fails with `Aborted` if another call on the same volume or target is in progress. That
-    /// happens when a client times out and retries.
+    /// Runs `call` with exclusive access to one volume or target path, which `at` names. Fails with `Aborted`
+    /// if another call is still working on it. Such an overlap happens when a client times out and retries.
     fn exclusively<T>(&self, at: &str, call: impl FnOnce() -> Result<T>) -> Result<T> {
         if !lock(&self.busy).insert(at.to_owned()) {
             return Err(Status::aborted(format!(
@@ -137,7 +137,8 @@ impl Driver {
             VolumeId::Provisioned(name) => self.exclusively(name, || self.volumes.expand(name, size))?,
             VolumeId::Existing(path) => return Err(not_provisioned_error(path)),
         };
-        // A volume without a quota reports the requested size.
+        // Report at least the requested size. A volume without a quota would otherwise report a capacity of
+        // 0.
         Ok(ControllerExpandVolumeResponse { capacity_bytes: capacity(quota).max(capacity(size.quota())) })
     }
 

@@ -28,8 +28,8 @@ enum TargetState {
 }
 
 fn inspect(path: &Path) -> Result<TargetState> {
-    // statfs(2) detects a stale mount because it always reaches the filesystem, whereas stat(2) may be
-    // answered from the kernel's cache.
+    // Also call statfs(2), to detect a stale mount. The kernel always passes statfs to the filesystem, but
+    // may answer stat(2) from its cache.
     let found =
         fs::symlink_metadata(path).and_then(|found| Ok((statfs(path)?.f_type == FUSE_SUPER_MAGIC, found)));
     match found {

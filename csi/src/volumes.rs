@@ -80,8 +80,8 @@ impl Volumes {
         File::open(&self.mount).ok().filter(is_kosfs).ok_or_else(unavailable)
     }
 
-    /// Opens the parent directory of the driver's volumes, creating it if necessary. It is created with
-    /// access for root only, because the volumes in it are world-writable.
+    /// Opens the parent directory of the driver's volumes, creating it if necessary. The volumes themselves
+    /// are world-writable. To keep other users out of them, the parent is created with access for root only.
     fn volumes_dir(&self) -> Result<File> {
         let root = self.root()?;
         match mkdirat(&root, VOLUMES_DIR, Mode::RWXU) {
@@ -179,7 +179,8 @@ fn provision(parent: &File, name: &str, bytes: u64, attributes: &[(String, &str)
     finish().or_else(|e| remove(parent, &new).and(Err(e)))
 }
 
-/// Returns the first requested extended attribute for which the volume reports a different value or no value.
+/// Compares the volume's extended attributes with the requested `attributes`. Returns the first requested
+/// attribute that is missing or has a different value.
 fn first_mismatch<'a>(volume: &File, attributes: &'a [(String, &str)]) -> Result<Option<(&'a str, &'a str)>> {
     for (name, value) in attributes {
         if attribute(volume, name)?.as_deref() != Some(value.as_bytes()) {

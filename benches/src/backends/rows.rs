@@ -31,7 +31,8 @@ pub(super) struct ClientConfig {
 /// Runs one operation, given its sequence number.
 pub(super) type Operation = Box<dyn FnMut(u64)>;
 
-/// An operation to measure, and how many times all clients together run it.
+/// One row of the results table: an operation to measure. `amount` is the total number of operations across
+/// all clients.
 pub(super) struct Row {
     pub(super) name: &'static str,
     pub(super) amount: u64,

@@ -191,9 +191,10 @@ impl Device {
             for (kind, file) in [("cpu", "cpu"), ("memory", "memory"), ("disk", "disks"), ("gpu", "gpus")] {
                 for lines in KeyValues::parse_paragraphs(&source.read_node_file(&node, file)) {
                     let mut fields = fields(&lines);
-                    // Drop two kinds of key. A key that repeats in the file would be misleading, because the
-                    // parser keeps only its last value. `node` and `kind` would clash with the fields of
-                    // `Device`.
+                    // Leave out these keys:
+                    // - `cache`, `numa`, `share` and `file` can occur several times. The parser keeps only
+                    //   the last value, which would be misleading.
+                    // - `node` and `kind` would clash with the fields of `Device`.
                     fields.retain(|key, _| {
                         !["cache", "numa", "share", "file", "node", "kind"].contains(&&**key)
                     });

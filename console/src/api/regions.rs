@@ -63,8 +63,8 @@ impl Regions {
             )),
             _ => HttpError::for_object(&format!("directory {path}"), why),
         })?;
-        // The heap retains only the names that sort first, so memory use is bounded however large the
-        // directory is.
+        // Collect one page of names in a heap, and discard the names that sort after that page. This bounds
+        // memory use even for a huge directory.
         let mut first = BinaryHeap::new();
         for name in dir.names()? {
             let name = name?;

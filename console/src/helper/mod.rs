@@ -30,7 +30,8 @@ use std::time::{Duration, Instant};
 
 /// How long a browser stays logged in.
 pub(crate) const BROWSER_LOGIN_SECONDS: u64 = 12 * 3600;
-/// The maximum number of users whose groups and file contents are cached. Entries expire after `USER_CACHE_TTL`.
+/// The maximum number of users in the helper's cache. An entry holds a user's groups and the control files
+/// that were read for that user. Entries expire after `USER_CACHE_TTL`.
 const USERS_MAX: usize = 16;
 const USER_CACHE_TTL: Duration = Duration::from_secs(30);
 
@@ -132,8 +133,8 @@ impl PrivilegedHelper {
     /// Verifies a login key or API token. Returns its stored purpose, name and expiry time, or `None` if it
     /// is invalid.
     ///
-    /// The user ID in the key is still only the client's claim, so this check does not look it up in the
-    /// system's user database.
+    /// The key contains a user ID, which is untrusted until this check succeeds. The check therefore runs as
+    /// that user ID without looking up the account or its groups.
     fn grant(&self, key: &AuthKey) -> io::Result<Option<KeyGrant>> {
         let source = MountAccess::new(self.mount.clone(), None);
         let found = UserCredentials::without_groups(key.uid).run_as(|| {

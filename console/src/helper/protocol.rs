@@ -1,7 +1,8 @@
 //! The protocol between the HTTP server and the privileged helper.
 //!
-//! For each request, the server passes a new socket over the helper's standard input. The helper reads the
-//! request from that socket until end of file, and writes the response to it.
+//! The helper's standard input is a Unix socket that is connected to the server. For each request, the server
+//! creates a socket pair and passes one end to the helper over that connection. The helper reads the request
+//! from the new socket until end of file, and writes the response to the same socket.
 
 use crate::keys::KeyKind;
 use crate::request::ConsoleRequest;
@@ -54,9 +55,9 @@ impl HelperClient {
 
     /// Sends a request to the helper and waits for the response.
     ///
-    /// The wait deliberately has no timeout. Each unfinished request thus occupies one thread of the HTTP
-    /// server's bounded pool, which limits the number of requests in the helper. The HTTP handler enforces
-    /// the client's deadline separately.
+    /// The wait deliberately has no timeout, so each unfinished request keeps one thread of the HTTP server
+    /// busy. The number of those threads is limited, and this also limits the number of requests in the
+    /// helper. The client does not wait forever, because the HTTP handler has its own timeout.
     pub(crate) fn call(&self, request: &HelperRequest) -> io::Result<HttpResponse> {
         let (mut local_end, helper_end) = UnixStream::pair()?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

@@ -19,8 +19,8 @@ pub(super) fn exit_with_node(mount: &Path, state: &Path) {
     let (mut seen, mut server) = (Instant::now(), None);
     while seen.elapsed() < UNMOUNTED_TIMEOUT && !matches!(state.try_exists(), Ok(false)) {
         thread::sleep(POLL_INTERVAL);
-        // Check that a process that could serve the mount still exists. The mount table alone is not enough,
-        // because a dead mount stays listed as long as any process remains in its mount namespace.
+        // Look for a running FUSE server process, in addition to checking the mount table. A mount stays in
+        // the table after its server has died, for as long as any process remains in the mount namespace.
         server = server.filter(|known: &PathBuf| is_mount_server(known)).or_else(find_server);
         if server.is_some() && is_mounted(mount) {
             seen = Instant::now();
@@ -33,8 +33,8 @@ fn find_server() -> Option<PathBuf> {
     fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path()).find(|process| is_mount_server(process))
 }
 
-/// Returns whether the process with this `/proc` directory runs one of the `SERVERS` in the console's mount
-/// namespace.
+/// Returns whether a process runs one of the `SERVERS` and is in the same mount namespace as the console.
+/// `process` is the path `/proc/PID`.
 fn is_mount_server(process: &Path) -> bool {
     let words = fs::read(process.join("cmdline")).unwrap_or_default();
     let program = words.split(|&byte| byte == 0).next().unwrap_or_default();

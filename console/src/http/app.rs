@@ -30,8 +30,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The state that all HTTP handlers share.
 #[derive(Debug, Clone)]
 pub(super) struct AppState {
-    /// Reads the mount for anonymous requests. `None` if an ordinary user runs the node, in which case a
-    /// login is required.
+    /// The access to the mount that is used for anonymous requests. `None` if the node runs under an ordinary
+    /// user's account. Every request then requires a login.
     anonymous: Option<Arc<MountAccess>>,
     helper: Arc<HelperClient>,
     readers: Arc<Semaphore>,
@@ -91,8 +91,8 @@ pub(super) struct HttpCaller {
     /// of a host.
     cookie: String,
     key: Option<(KeyKind, String)>,
-    /// Whether the request has an `Origin` header. The `guard` middleware has already rejected foreign
-    /// origins.
+    /// Whether the request has an `Origin` header. If it has one, the origin is this console, because the
+    /// `guard` middleware rejects all others.
     has_origin: bool,
 }
 

@@ -1,8 +1,10 @@
 //! The discovery socket, through which local programs find the console.
 //!
-//! It is an abstract Unix socket, so it disappears when the console exits, and its peer credentials show
-//! which user runs the console. A client sends one line: an empty line to get the console's URL, or `home` to
-//! have its home directory created on the mount.
+//! It is an abstract Unix socket, so it disappears when the console exits. Its peer credentials tell a client
+//! which user runs the console. A client sends one line:
+//!
+//! - An empty line asks for the console's URL.
+//! - `home` asks the console to create the calling user's home directory on the mount.
 
 use super::app::AppState;
 use kos_types::log_line;
@@ -19,14 +21,14 @@ use tokio::time::{sleep, timeout};
 const HOME: &[u8] = b"home\n";
 /// The time limit for receiving the request line, and for sending the response line.
 const LINE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a client waits for its home directory to be created. This is longer than the time that the
-/// console allows itself to handle the request.
+/// How long a client waits for the console to create the user's home directory. It is longer than the
+/// console's own timeout for that request.
 const HOME_TIMEOUT: Duration = Duration::from_secs(15);
 const CALLERS_MAX: usize = 32;
 const RESPONSE_BYTES_MAX: u64 = 1024;
 
-/// Binds the abstract socket `name`. Any user can occupy an abstract name, so an unpredictable suffix is
-/// appended if the name is in use.
+/// Binds an abstract Unix socket with the given name. If the name is in use, appends an unpredictable suffix.
+/// The fallback is needed because any local user can take any abstract name.
 pub(super) fn bind(name: &str) -> Result<UnixListener, String> {
     let bind =
         |name: &str| SocketAddr::from_abstract_name(name).and_then(|addr| UnixListener::bind_addr(&addr));

@@ -84,7 +84,7 @@ fn rejection_reason(headers: &HeaderMap, own: &[String]) -> Option<&'static str>
     text(header::ORIGIN).is_some_and(is_foreign).then_some("Cross-origin requests are not allowed.")
 }
 
-/// Whether a `Host` is an address, or one of this machine's names.
+/// Returns whether the value of a `Host` header is an IP address or one of this machine's names.
 fn is_allowed_host(host: &str, own: &[String]) -> bool {
     let Ok(host) = host.parse::<Authority>() else { return false };
     let name = host.host();

@@ -39,8 +39,10 @@ pub(crate) fn listen(web: Option<&str>) -> Result<(TcpListener, Vec<String>), St
 pub(crate) fn url(addr: SocketAddr, host_names: &[String], has_tls: bool) -> String {
     match host_names.first() {
         _ if !has_tls => format!("http://{addr}/"),
-        // Prefer a host name if the user gave one with `--web`, or if the address is a wildcard. A name from
-        // `--web` is first in the list, before the machine's host name.
+        // Use a host name in the URL in two cases:
+        // - The user gave a name with `--web`. The list then has that name first, followed by the machine's
+        //   own host name.
+        // - The server listens on a wildcard address such as 0.0.0.0.
         Some(name) if host_names.len() > 1 || addr.ip().is_unspecified() => {
             format!("https://{name}:{}/", addr.port())
         }

@@ -18,7 +18,8 @@ use tokio_rustls::TlsAcceptor;
 const CONNECTIONS_MAX: usize = 256;
 /// The time limit for receiving a request. It is also the idle timeout of a connection.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The lifetime of a connection. When it expires, a request in progress gets a grace period to finish.
+/// The maximum age of a connection. An older connection is closed, but a request in progress first gets a
+/// grace period to finish.
 pub(super) const CONNECTION_LIFETIME: Duration = Duration::from_secs(600);
 const REQUEST_BYTES_MAX: usize = 32 << 10;
 /// The first byte of a TLS handshake. No HTTP request starts with this byte.
@@ -52,7 +53,8 @@ pub(super) async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, route
                 });
             }
             Err(e) => {
-                // Errors such as too many open files clear when connections close, so retry after a pause.
+                // Retry after a pause. Errors such as "too many open files" go away when other connections
+                // close.
                 kos_types::log_line(format_args!("kos serve: cannot accept a connection: {e}"));
                 sleep(Duration::from_secs(1)).await;
             }

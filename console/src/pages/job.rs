@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 const NAME_MAX: usize = 120;
-/// The maximum number of nodes listed. It also bounds each node's list of ranks and the number of explanation
-/// lines.
+/// The maximum length of three lists on the page: the job's nodes, the ranks (processes) on each node, and
+/// the lines from the job's `why` file.
 const LISTED_NODES_MAX: usize = 16;
 
 #[derive(Debug, Template)]
@@ -37,7 +37,8 @@ pub(crate) struct JobPage {
     pub(crate) may_not: String,
     /// The address at which the job accepts connections, if it is a service.
     pub(crate) address: Option<String>,
-    /// The section's heading, and the ranks or service instances that run on each node.
+    /// The page section that shows where the job runs, as `(heading, rows)`. Each row has a node and the
+    /// ranks or service instances on that node.
     pub(crate) places: Option<(&'static str, Vec<(String, String)>)>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
@@ -56,7 +57,8 @@ pub(crate) struct OfferedAction {
     pub(crate) what: &'static str,
     /// The equivalent shell command.
     pub(crate) line: String,
-    /// The button's URL verb and keyboard shortcut, or `None` if the user may not perform the action.
+    /// The button for the action, as `(verb in its URL, keyboard shortcut)`. `None` if the user may not
+    /// perform the action.
     pub(crate) button: Option<(&'static str, char)>,
     /// The confirmation prompt of a destructive action. Empty for other actions.
     pub(crate) question: String,
@@ -119,7 +121,8 @@ impl JobPage {
 
 /// Returns the lines that explain why the job is waiting or failed, and which of its settings kosfs ignores.
 fn why(job: &JobDetails, state: &str) -> Vec<String> {
-    // Once the job has started, the first line of its `why` file only repeats the page's summary line.
+    // If the job has started, skip the first line of its `why` file. That line would repeat the summary at
+    // the top of the page.
     let has_started = ["running", "done", "failed", "cancelled", "lost"].contains(&state);
     let reason = Some(job.status.display("reason")).filter(|reason| reason != "-");
     let lines = job.why.iter().skip(usize::from(has_started)).take(LISTED_NODES_MAX);
@@ -128,7 +131,7 @@ fn why(job: &JobDetails, state: &str) -> Vec<String> {
 
 /// A sentence that reports the restarts of the job or of its tasks, if there were any.
 fn restarts(job: &JobDetails) -> Option<String> {
-    // The status has the attempt number of the task that started last.
+    // In a job with several tasks, this is the attempt number of the most recently started task.
     let attempt = job.status.count("attempt");
     if job.status.count("tasks") <= 1 {
         return (attempt > 1).then(|| format!("This job was restarted {}.", counted(attempt - 1, "time")));
@@ -263,7 +266,8 @@ fn current_usage(source: &MountAccess, id: u64, is_service: bool) -> Vec<UsageRo
 fn tasks_text(status: &StatusFields) -> String {
     let [all, done, running, failed] =
         ["tasks", "tasks_done", "tasks_running", "tasks_failed"].map(|key| count(status.count(key)));
-    // The scheduler counts the tasks that a cancellation stopped together with the failed tasks.
+    // The scheduler's count of failed tasks includes cancelled tasks. For a cancelled job, the label
+    // therefore names both.
     let unfinished = if status.display("state") == "cancelled" { "cancelled or failed" } else { "failed" };
     format!("{done} of {all} done, {running} running, {failed} {unfinished}")
 }

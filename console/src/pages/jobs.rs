@@ -125,7 +125,7 @@ fn why(job: &StatusFields, state: &str) -> String {
     }
 }
 
-/// A note for a job that is past its first attempt; empty otherwise.
+/// Returns a note that the job was restarted, or an empty string if it was not.
 fn restart_note(job: &StatusFields) -> String {
     match job.count("attempt") {
         0 | 1 => String::new(),
@@ -138,8 +138,9 @@ fn joined(parts: [String; 2]) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ")
 }
 
-/// Returns the longest estimated time left in these rows of `sched/running`. Returns `None` if there is no
-/// estimate, or if it is zero, which means that the job has already run longer than predicted.
+/// Returns the longest estimated remaining time among these rows of `sched/running`, in seconds. Returns
+/// `None` if there is no estimate. An estimate of zero also gives `None`: it means that the job has already
+/// run longer than predicted.
 pub(super) fn seconds_left<'a>(rows: impl IntoIterator<Item = &'a StatusFields>) -> Option<u64> {
     rows.into_iter().filter_map(|row| integer(row, "seconds_left")).max().filter(|&left| left > 0)
 }

@@ -17,7 +17,7 @@ use std::io;
 
 const EVENTS_MAX: usize = 8;
 const WAITING_MAX: usize = 8;
-/// The number of running jobs, oldest first, that are checked for being a service.
+/// To find services for the overview, the page examines at most this many running jobs, oldest first.
 const SERVICE_CANDIDATES_MAX: usize = 64;
 const SERVICES_MAX: usize = 8;
 /// The number of points in the SVG chart that is shown without JavaScript.

@@ -91,7 +91,8 @@ fn percentile(sorted: &[u64], percent: usize) -> Option<u64> {
     sorted.get((sorted.len() * percent).div_ceil(100).checked_sub(1)?).copied()
 }
 
-/// Formats a queue time as at least one second, which is the resolution of job timestamps.
+/// Formats the time that a job spent in the queue. Zero is shown as one second, because job timestamps have a
+/// resolution of one second.
 fn within(seconds: u64) -> String {
     format_span(seconds.max(1))
 }

@@ -78,7 +78,8 @@ pub(crate) struct DiskRow {
     pub(crate) space: Option<(Bar, String)>,
     pub(crate) shards: u64,
     pub(crate) failed: String,
-    /// The p99 latencies of reads, writes and syncs, each from the disk's slowest shard directory.
+    /// The p99 latencies in seconds, as `[read, write, sync]`. If the disk has several shard directories,
+    /// each value is the highest among them.
     pub(crate) seconds: [Option<f64>; 3],
     /// The used fraction of the disk, from 0 to 1000.
     pub(crate) thousandths: u64,
@@ -149,7 +150,8 @@ fn bytes(row: &StatusFields, key: &str) -> String {
     integer(row, key).map(size).unwrap_or_default()
 }
 
-/// The memory types that hold any data, followed by the row of totals, which is the last row of `sys/memory`.
+/// Builds the memory table from the rows of `sys/memory`. Memory types that hold no data are left out. The
+/// last row has the totals, in both the input and the result.
 fn types_in_use(rows: &[StatusFields]) -> Vec<(String, [String; 6])> {
     let Some((totals, types)) = rows.split_last() else { return Vec::new() };
     let is_used = |row: &&StatusFields| {
@@ -165,8 +167,8 @@ fn memory_type_row(row: &StatusFields) -> (String, [String; 6]) {
     )
 }
 
-/// Builds the snapshot table from `sys/held`: the total, which is the file's last row, followed by the newest
-/// snapshots.
+/// Builds the snapshot table from the rows of `sys/held`, in reverse order. The table starts with the totals
+/// row, followed by the newest snapshots.
 fn held(rows: &[StatusFields]) -> Vec<[String; 3]> {
     let row = |(nth, row): (usize, &StatusFields)| {
         let name = if nth == 0 {
@@ -203,8 +205,9 @@ fn slow(call: &StatusFields, users: &HashMap<String, String>) -> [String; 5] {
     ]
 }
 
-/// Sums the usage of each share (a named portion of the memory tier) over all nodes, and returns the fullest
-/// share first. The input lines have the form `share NAME bytes_used N bytes_total N`.
+/// Returns the cluster-wide usage of each share, fullest first. A share is a named portion of the RAM that
+/// stores file data. The input has one text per node, with lines of the form `share NAME bytes_used N
+/// bytes_total N`.
 fn shares(memories: impl Iterator<Item = std::sync::Arc<str>>) -> Vec<LimitedUsage> {
     let mut all: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for text in memories {

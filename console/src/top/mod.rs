@@ -31,8 +31,8 @@ const POLL_WHILE_LOADING: Duration = Duration::from_millis(10);
 const COLUMNS: usize = 100;
 const PRINT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A request to the reader thread: an optional job action to perform first, the view to load, and the
-/// terminal width. At most one request is outstanding.
+/// A request to the background thread that reads the mount, as `(job action, view, terminal width)`. The
+/// thread performs the action, if there is one, and then loads the view. At most one request is outstanding.
 type ReaderRequest = (Option<JobAction>, TopView, usize);
 /// The reader thread's response: the result of the job action, the requested view, and that view's contents.
 type ReaderResponse = (Option<HttpResult<u64>>, TopView, HttpResult<ViewContent>);

@@ -25,7 +25,8 @@ pub(super) struct TopState {
     pub(super) prompt: Footer,
     /// A job action that is waiting to be sent to the reader thread.
     pub(super) pending_action: Option<JobAction>,
-    /// An action key that was pressed in a list. It takes effect once the selected job's page has loaded.
+    /// The shortcut key of a job action, if the user pressed one while viewing a job list. The UI first loads
+    /// the selected job's page, and then handles the key.
     pending_key: Option<char>,
     pub(super) is_paused: bool,
 }
@@ -52,8 +53,8 @@ pub(super) enum KeyOutcome {
 }
 
 impl TopState {
-    /// Applies a response from the thread that reads the mount. Returns false if the UI has moved to a page
-    /// other than `view`, in which case `content` is discarded.
+    /// Applies a response from the thread that reads the mount. If the user has switched to another page
+    /// since the request, discards the loaded content and returns false.
     pub(super) fn apply_response(
         &mut self,
         changed: Option<HttpResult<u64>>,
@@ -179,7 +180,8 @@ impl TopState {
         }
     }
 
-    /// Moves the selection by one job. Scrolls by one row instead if no further job follows.
+    /// Selects the next or previous job. Moving down past the last job scrolls the view by one row instead.
+    /// Moving up first undoes that scrolling.
     fn move_selection(&mut self, is_down: bool) {
         let Some(ViewContent { rows, .. }) = &self.content else { return };
         let jobs: Vec<_> = rows.iter().filter_map(|row| row.job).collect();

@@ -37,7 +37,8 @@ impl TextRow {
         self
     }
 
-    /// Appends a column that is `cells` wide, followed by a gap. The text is padded or truncated to fit.
+    /// Appends a table column, followed by a gap. `cells` is the column's width in terminal cells. The text
+    /// is padded or truncated to fit.
     pub(super) fn cell(self, text: &str, cells: usize, class: &'static str) -> Self {
         let width = |text: &str| Span::raw(text).width();
         let mut text = text.to_owned();

@@ -134,7 +134,8 @@ fn event_stream_delivers_new_events_once() {
         let mut stream = TcpStream::connect("127.0.0.1:7670").expect("connects");
         stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a deadline");
         write!(stream, "GET /api/events HTTP/1.0\r\nHost: localhost\r\n{head}\r\n").expect("asks");
-        // The server sends a keep-alive line every second, so limit the number of lines to bound the wait.
+        // Give up after 200 lines. This acts as a timeout, because the server sends a keep-alive line every
+        // second.
         let lines = BufReader::new(stream).lines().take(200).map(|line| line.expect("a line"));
         lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok())
     };

@@ -1,5 +1,5 @@
-//! Tests that pages stay small on large clusters. A cluster that is too large to start is simulated by
-//! writing its control files, in the format of an older leader.
+//! Tests that pages stay small on large clusters. Where a real cluster would be too large to start, the test
+//! writes fake control files instead. These files use the format of an older kosfs version.
 
 use std::fs;
 use std::process::Command;

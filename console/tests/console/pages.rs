@@ -193,7 +193,8 @@ fn foreign_hosts_and_anonymous_changes_are_rejected() {
             && status.contains("CapPrm:\t0000000000000000\n")
     );
 
-    // Submit more than one page of jobs, with names that grow the most under HTML escaping.
+    // Submit more jobs than fit on one page. To make the page as large as possible, fill their names with
+    // characters that need HTML escaping.
     for n in 0..60 {
         console.submit_job(&format!("{n}{}", "<&".repeat(100)), "#!/bin/sh\n#KOS --cpus=4000\ntrue\n");
     }

@@ -83,8 +83,9 @@ impl Acl {
         out
     }
 
-    /// Returns the three permissions that correspond to mode bits, each with its bit offset in the mode: the
-    /// owner, the mask (or the group if there is no mask), and others.
+    /// Returns the three ACL entries that correspond to the file mode's owner, group and other bits. Each is
+    /// given as `(bit offset in the mode, permissions)`. If the ACL has a mask entry, the mask takes the
+    /// place of the group entry.
     fn mode_entries(&mut self) -> [(u32, Option<&mut u16>); 3] {
         let group = if self.0.iter().any(|e| e.tag == MASK) { MASK } else { GROUP_OBJ };
         let (mut user, mut middle, mut other) = (None, None, None);

@@ -47,7 +47,8 @@ pub(crate) fn pin(value: &[u8]) -> Result<Pin> {
     }
 }
 
-/// Returns true if setting [`SEAL`] to `value` immediately seals an inode of this `kind`.
+/// Validates a value of the attribute `user.kos.seal` for the given file type. Returns true if the value
+/// seals the file (makes it immutable) right away.
 ///
 /// # Errors
 /// `Invalid` if the value is not allowed for this kind of inode.

@@ -30,8 +30,8 @@ const SCAN_BATCH: usize = 1024;
 /// left out of the result.
 pub(crate) const STRIPES_MAX: usize = 1 << 20;
 
-/// A line of the schedule: take one snapshot every `secs` seconds (an hour, day or week), and retain `keep`
-/// of them.
+/// One line of the snapshot schedule. `secs` is the interval between snapshots: an hour, a day or a week.
+/// `keep` is the number of snapshots to retain.
 #[derive(Debug, Clone, Copy)]
 struct RetentionRule {
     secs: i64,
@@ -93,9 +93,9 @@ pub(crate) fn set_rules<T: MetadataRead>(txn: &mut Txn<'_, T>, text: &str) -> Re
 /// Returns all snapshots as `[automatic, manual]`, each list oldest first.
 pub(crate) fn all<T: MetadataRead>(tables: &T) -> Result<[Vec<SnapshotRecord>; 2]> {
     let marks = tables.get(keys::AUTO_SNAPSHOTS)?.unwrap_or_default();
-    // `marks` lists the automatic snapshots by sequence number, which is never reused. Snapshot IDs (view
-    // IDs) would not work, because they are reused, and older kosfs versions delete a snapshot without
-    // removing it from this list.
+    // `marks` holds the sequence numbers of the automatic snapshots. It can contain stale entries, because
+    // older kosfs versions delete snapshots without updating it. Stale entries are harmless, because sequence
+    // numbers are never reused. Snapshot IDs are reused, so they would not be safe here.
     let marks: BTreeSet<u64> = marks.as_chunks::<8>().0.iter().map(|seq| u64::from_le_bytes(*seq)).collect();
     let mut found: Vec<_> = history::records(tables)?.into_iter().map(|(_, record)| record).collect();
     found.sort_unstable_by_key(|record| record.seq);
@@ -121,11 +121,11 @@ pub fn names<T: MetadataRead>(tables: &T) -> Result<Vec<Vec<u8>>> {
     Ok(automatic.into_iter().map(|record| record.name).collect())
 }
 
-/// Returns true if the current period has no automatic snapshot yet. The period is the shortest interval in
-/// the schedule: an hour, day or week.
+/// Returns true if an automatic snapshot is due. The shortest interval in the schedule decides. For example,
+/// with a daily interval, a snapshot is due if none has been taken today.
 ///
-/// `since` is the monotonic time since the last snapshot, if known. No snapshot is due until `since` reaches
-/// half a period. This keeps changes to the wall clock from causing a burst of snapshots.
+/// `since` is the time since the last snapshot on the monotonic clock, if known. It must be at least half the
+/// interval. This keeps changes to the wall clock from causing a burst of snapshots.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -146,8 +146,8 @@ pub fn is_due<T: MetadataRead>(tables: &T, now: Time, since: Option<Duration>) -
     }
 }
 
-/// Returns the snapshots to retain. Each rule groups the snapshots by its period (hour, day or week), takes
-/// the `keep` most recent groups, and retains the newest snapshot of each group. `automatic` must be sorted
+/// Returns the snapshots that at least one rule retains. For example, the rule `daily 2` finds the two most
+/// recent days that have snapshots, and retains the newest snapshot of each day. `automatic` must be sorted
 /// oldest first.
 fn retained(rules: &[RetentionRule], automatic: &[SnapshotRecord]) -> BTreeSet<Seq> {
     let mut kept = BTreeSet::new();
@@ -182,8 +182,8 @@ pub(crate) fn take_due<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<Reply> {
     Ok(Reply::Snapshot(taken))
 }
 
-/// The data that only automatic snapshots still reference. In both lists, the first field of a tuple says how
-/// many snapshots must be deleted, oldest first, to free that data.
+/// The data that deleting automatic snapshots would free. Each entry in the two lists starts with a count N.
+/// The entry's data is freed once the N oldest automatic snapshots are deleted.
 #[derive(Debug, Default)]
 pub struct ReclaimableSpace {
     /// The stripes that would be freed.
@@ -231,9 +231,11 @@ pub fn reclaimable_space<T: MetadataRead>(tables: &T) -> Result<ReclaimableSpace
     Ok(found)
 }
 
-/// Calls `visit` for each old extent that is kept for snapshots in the history table. `visit` receives the
-/// range of sequence numbers during which the extent was part of its file, and the location of the extent's
-/// data.
+/// Calls `visit` for each overwritten or deleted extent that is still kept for snapshots. `visit` receives
+/// two arguments:
+///
+/// - when the extent was part of its file, as a range of command sequence numbers;
+/// - where the extent's data is stored.
 pub(crate) fn for_each_history_extent<T: MetadataRead>(
     tables: &T,
     mut visit: impl FnMut(Range<Seq>, ExtentLocation),

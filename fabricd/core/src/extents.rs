@@ -41,9 +41,10 @@ fn check_kind(inode: &Inode) -> Result<()> {
     }
 }
 
-/// Returns true if stripes with IDs from `batch` may still be committed. Stripe IDs are allocated in numbered
-/// ranges called batches. The current batch is open, and so is the previous one, because writes may have been
-/// in flight when its IDs ran out.
+/// Returns true if a commit may add new stripes whose IDs come from the given batch.
+///
+/// Stripe IDs are allocated in numbered ranges called batches. Only the current batch and the previous batch
+/// are accepted. The previous batch is included because writes with its IDs may still be in flight.
 const fn is_batch_open<T>(txn: &Txn<'_, T>, batch: u64) -> bool {
     batch <= txn.state.batch && batch + 1 >= txn.state.batch
 }
@@ -97,8 +98,8 @@ pub(crate) fn commit<T: MetadataRead>(
         put_inline(txn, &mut inode, *off, bytes)?;
     }
     for &(id, ..) in stripes {
-        // Reject a new stripe that no extent references, including one whose extents this same commit
-        // overwrote.
+        // Every new stripe must be referenced by an extent at the end of the commit. An extent does not count
+        // if a later extent of the same commit has overwritten it.
         if read::stripe(&txn.tables, id)?.is_some_and(|s| s.refs == 0) {
             return Err(Error::new(Kind::Invalid, "commit: stripe without an extent"));
         }
@@ -107,8 +108,9 @@ pub(crate) fn commit<T: MetadataRead>(
     if let Some(written) = mtime {
         let attr = &mut inode.attr;
         attr.mtime = attr.mtime.after_write(written, txn.now);
-        // If another mount has committed a newer write, this older write changes the contents only now, so
-        // ctime must be the current time.
+        // Normally ctime becomes the time of the write. But another mount may already have committed a newer
+        // write. This commit still changes the contents, so ctime must advance: use the current time in that
+        // case.
         let changed = if attr.mtime == written { written } else { txn.now };
         attr.ctime = attr.ctime.max(changed);
     }
@@ -144,8 +146,8 @@ fn put_inline<T: MetadataRead>(
     }
     let (ino, end) = (inode.attr.ino, end_of(off, bytes.len() as u64)?);
     inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
-    // Look for a preceding inline extent to merge with only if this write is below the maximum inline size.
-    // Otherwise the merged extent would be too large, because extents are never empty.
+    // Look for an inline extent that ends where this write starts, so that the two can be merged. Skip the
+    // lookup if this write already has the maximum inline size, because any merge would exceed that size.
     let may_join = bytes.len() < INLINE_BYTES_MAX;
     let before = if may_join { inline_before(&txn.tables, ino, off)? } else { None };
     let mut put = |off: u64, bytes: Vec<u8>| {
@@ -191,8 +193,9 @@ fn register_stripe<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     (id, policy, len): (StripeId, Policy, u64),
 ) -> Result<()> {
-    // Stripe IDs are allocated in ranges called batches. Reject an ID from a batch that is already closed:
-    // the uncommitted stripes of such a batch count as garbage, and their data may have been deleted.
+    // Reject a stripe whose ID is too old. Stripe IDs are allocated in ranges called batches, and only the
+    // two newest batches may be committed. An uncommitted stripe of an older batch counts as garbage, so its
+    // data may already have been deleted.
     if !is_batch_open(txn, id.batch()) {
         return Err(Error::new(Kind::Stale, "commit: the stripe belongs to a closed batch"));
     }
@@ -209,8 +212,9 @@ fn register_stripe<T: MetadataRead>(
     Ok(())
 }
 
-/// Replaces contiguous `extents` with one extent in a new stripe. Needs no lease: it fails with `Busy` if a
-/// writer has changed any of the extents since they were read.
+/// Replaces contiguous `extents` with one extent in a new stripe. Fails with `Busy` if a writer has changed
+/// any of the extents since the caller read them. Because of this check, the caller needs no lease on the
+/// file.
 pub(crate) fn compact<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     ino: Ino,
@@ -381,8 +385,9 @@ pub(crate) fn unmap_range<T: MetadataRead>(
                 let right = record.slice(txn.seq(), end - start, stop - end);
                 txn.tables.put(keys::extent(ino, end), right.encode());
             }
-            // Each remaining part of the extent needs one reference to the stripe. If the old extent is part
-            // of a snapshot, its record is preserved in the history table and needs one reference as well.
+            // Adjust the stripe's reference count. The old extent held one reference. Now each remaining part
+            // (left, right) needs one. If a snapshot contains the old extent, the record kept for that
+            // snapshot needs one too.
             let parts = u8::from(keeps_left) + u8::from(keeps_right);
             match (parts, txn.is_in_snapshot(record.birth)) {
                 (2, false) | (1, true) => add_ref(txn, &record)?,
@@ -473,7 +478,8 @@ pub(crate) fn move_shards<T: MetadataRead>(
 /// Deletes the garbage records of stripes whose shards have been freed.
 ///
 /// Also deletes a bounded number of obsolete tombstones. A tombstone keeps a freed stripe's ID from being
-/// committed again, and is obsolete once the whole range (batch) of that ID is closed to commits.
+/// committed again. Stripe IDs are allocated in ranges called batches, and commits accept only the two newest
+/// batches. Tombstones for older batches are therefore no longer needed.
 pub(crate) fn forget_collected<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     stripes: &[(u64, StripeId)],

@@ -1,14 +1,16 @@
-//! Records which files changed after a session was fenced, that is, after the leader began to reject the
-//! writes of an unresponsive mount. If the mount returns, any leader can use these records to decide whether
-//! the mount may still commit its buffered writes.
+//! Records which files have changed since a mount was fenced.
+//!
+//! The leader fences an unresponsive mount by rejecting the writes of that mount's session. The mount may
+//! return later with writes still in its buffer. Any leader can then use these records to decide whether
+//! those writes may be committed.
 //!
 //! A fence starts a *tracking period* of [`RECLAIM_SECS`], or extends the current one. During that period,
-//! each command that changes a file's bytes or size stores its sequence number as the file's *content
-//! version*. Outside the period, commands store nothing extra.
+//! each command that changes a file's bytes or size stores the command's sequence number. This number is the
+//! file's *content version*. Outside the period, commands store nothing extra.
 //!
-//! The period is stored in the `StateRecord`. A leader that runs release 0.1.0 stores no content versions,
-//! but it also drops the period when it rewrites that record. Later leaders therefore never rely on
-//! incomplete content versions.
+//! The period is stored in the `StateRecord`. A leader that runs release 0.1.0 stores no content versions.
+//! This is safe, because such a leader also drops the period when it rewrites the record. Later leaders then
+//! see that changes were not tracked.
 
 use kos_types::{Ino, Op, Result, Seq, SessionId};
 
@@ -18,8 +20,8 @@ use crate::{MetadataRead, keys, read};
 
 /// Seconds for which a fenced session can reclaim its buffered writes and locks.
 pub const RECLAIM_SECS: u32 = 3600;
-/// The maximum number of expired fence records that each new fence deletes. Any number above one keeps the
-/// table bounded.
+/// Each time a fence record is added, up to this many expired fence records are deleted. Any value above one
+/// keeps the table bounded, because records can then be deleted faster than they are added.
 const REMOVED_MAX: usize = 16;
 
 /// Returns the file whose bytes or size `op` changes, if any. Compaction does not count, because it only
@@ -49,8 +51,9 @@ pub(crate) fn record_fence<T: MetadataRead>(txn: &mut Txn<'_, T>, session: Sessi
     Ok(())
 }
 
-/// Records this command's sequence number for the file whose contents `op` has changed. This happens only
-/// during the tracking period that a fence starts. If that period has expired, ends it instead.
+/// If `op` changed a file's contents, stores this command's sequence number as the file's content version.
+/// Changes are tracked only for a limited period after a mount was fenced. Once that period has expired, this
+/// function turns tracking off and stores no version.
 pub(crate) fn record_change<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) {
     let now = txn.now.secs;
     txn.state.tracking.take_if(|period| period.until <= now);
@@ -60,7 +63,8 @@ pub(crate) fn record_change<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) {
     }
 }
 
-/// Whether the file's contents are certain to be the same as when the session was fenced.
+/// Returns true if the file's contents have not changed since the given session was fenced. Returns false if
+/// they have changed, or if that is unknown.
 ///
 /// # Errors
 /// `Io` when the tables cannot be read.
@@ -69,8 +73,8 @@ pub fn is_unchanged_since<T: MetadataRead>(tables: &T, fenced: SessionId, ino: I
     let fenced_at = TrackingPeriod::read(&mut RecordReader(&fence))?.since;
     let version = tables.get(&keys::content_version(ino))?;
     let version = version.map_or(Ok(0), |bytes| RecordReader(&bytes).u64()).map(Seq)?;
-    // Check that changes are still being tracked only after reading `version`. If tracking ended before that
-    // read, `version` may be missing a change.
+    // `version` is reliable only if changes were tracked from the fence until it was read. Tracking can end
+    // at any time, so this check must come after that read.
     let is_tracked = read::state(tables)?.tracking.is_some_and(|period| period.since <= fenced_at);
     Ok(is_tracked && version < fenced_at)
 }

@@ -1,8 +1,13 @@
 //! Snapshots, and the history table that preserves the old records they need.
 //!
-//! A versioned record starts with its *birth*: the sequence number of the command that wrote it. The command
-//! that overwrites or deletes it is its *death*. If a snapshot was taken in between, the record moves to the
-//! key `H|key|death`.
+//! Two sequence numbers describe the lifetime of a record:
+//!
+//! - Its *birth* is the number of the command that wrote it. This number is stored at the start of the
+//!   record.
+//! - Its *death* is the number of the command that overwrote or deleted it.
+//!
+//! If a snapshot was taken between the two, the old record moves to the history table. Its key there is the
+//! letter `H`, then the original key, then the death.
 
 use alloc::vec::Vec;
 

@@ -1,8 +1,8 @@
 //! Prevents the reuse of IDs after a crash.
 //!
-//! A power failure can lose the newest metadata changes, while surviving clients still use the inode numbers
-//! and other IDs that those changes allocated. After an unclean shutdown, the counters therefore skip more
-//! IDs than can have been lost.
+//! A power failure can lose the newest metadata changes. Those changes may have allocated inode numbers and
+//! other IDs that surviving clients still use. After an unclean shutdown, each ID counter therefore jumps
+//! ahead. The jump is larger than the number of IDs that the lost changes could have allocated.
 
 use alloc::vec::Vec;
 
@@ -13,15 +13,18 @@ use crate::{Changes, MetadataRead, job, keys, read};
 
 /// The approximate limit on the number of records written between two syncs.
 pub const UNSYNCED_MAX: u64 = 1 << 18;
-/// The number of sequence numbers and session IDs to skip after an unclean shutdown. Inode numbers derive
-/// from sequence numbers, so each skip also uses up inode numbers. There are enough for 16 million skips.
+/// How far the counters for sequence numbers and session IDs jump ahead after an unclean shutdown. Each jump
+/// also uses up inode numbers, because they are derived from sequence numbers. The inode number space is
+/// large enough for 16 million jumps.
 const SKIPPED: u64 = 4 * UNSYNCED_MAX;
-/// The number of snapshot IDs (view IDs) to skip after an unclean shutdown. These IDs wrap around, so the
-/// skipped IDs are reused after all others.
+/// How far the counter for snapshot IDs (view IDs) jumps ahead after an unclean shutdown. The counter wraps
+/// around, so the skipped IDs become available again in its next cycle.
 const VIEWS_SKIPPED: u64 = 64;
-/// The number of job IDs to skip if metadata changes may have been lost. Each job writes more than thirty
-/// records, and about `UNSYNCED_MAX` records can be unsynced. Only large array jobs can therefore use more
-/// IDs than this between two syncs.
+/// How far the job ID counter jumps ahead if metadata changes may have been lost.
+///
+/// A crash loses at most about `UNSYNCED_MAX` records. Each job writes more than thirty records, so fewer
+/// than 10,000 jobs can be lost. The jump can be too small only for large array jobs, which use many IDs
+/// each.
 const JOBS_SKIPPED: u64 = 10_000;
 
 /// How much metadata may have been lost in an unclean shutdown.
@@ -52,10 +55,12 @@ pub fn on_startup<T: MetadataRead>(tables: &T, lost: MetadataLoss, times: u64) -
         state.session += SKIPPED * times;
         state.view += VIEWS_SKIPPED * times;
     }
-    // Damaged metadata may have lost the record that a file changed after a mount was fenced. End the
-    // tracking period (see `fences`), so that no file is wrongly considered unchanged.
+    // If the metadata was damaged, stop relying on the records of which files changed after a mount was
+    // fenced (see `fences`). Some of those records may be lost, so a changed file could appear unchanged.
     state.tracking.take_if(|_| lost == MetadataLoss::Any);
-    // Older versions do not record whether they shut down cleanly (`None`), so that case skips no job IDs.
+    // Skip job IDs if the metadata was damaged, or if an unclean shutdown may have lost recent changes. Older
+    // kosfs versions do not record how they shut down (`is_clean` is `None`). That does not count as unclean
+    // here.
     if state.is_clean == Some(false) && lost == MetadataLoss::Tail || lost == MetadataLoss::Any {
         changes
             .extend(job::skip_job_ids(tables, JOBS_SKIPPED)?.map(|jobs| (keys::JOBS.to_vec(), Some(jobs))));

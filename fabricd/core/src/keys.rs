@@ -101,15 +101,19 @@ pub fn stripe(id: StripeId) -> Vec<u8> {
     key(b'S', &[id.0], &[])
 }
 
-/// `T|stripe`: marks a freed stripe, so that its ID cannot be committed again. Stripe IDs are allocated in
-/// ranges called batches, and the mark is needed only while commits still accept IDs from the stripe's batch.
+/// `T|stripe`: the key of a tombstone, which keeps the ID of a freed stripe from being committed again.
+///
+/// Tombstones are temporary. Stripe IDs are allocated in ranges called batches, and commits accept new
+/// stripes only from the two newest batches. An older ID is rejected anyway, so its tombstone can be deleted.
 #[must_use]
 pub fn tombstone(id: StripeId) -> Vec<u8> {
     key(b'T', &[id.0], &[])
 }
 
-/// `O|ino`: marks an orphan, an inode that has no name but may still be open. The value is empty if the inode
-/// was unlinked. If it never had a name, the value is the directory in which it was created, big-endian.
+/// `O|ino`: marks an orphan, which is an inode that has no name but may still be open.
+///
+/// For an unlinked inode, the value is empty. For an inode that was created without a name, the value
+/// identifies the directory in which it was created. It is that directory's inode number, big-endian.
 #[must_use]
 pub fn orphan(ino: Ino) -> Vec<u8> {
     key(b'O', &[ino.0], &[])
@@ -131,8 +135,8 @@ pub fn snapshot(view: u64) -> Vec<u8> {
 /// The key prefix of the history table, which holds old record versions for snapshots.
 pub const HISTORY: &[u8] = b"H";
 
-/// Returns true if snapshots preserve old versions of this record. The value of such a record starts with the
-/// sequence number that wrote it.
+/// Returns true if snapshots preserve old versions of the record with this key. The value of such a record
+/// starts with the sequence number of the command that wrote the record.
 #[must_use]
 pub fn is_versioned(key: &[u8]) -> bool {
     key.first().is_some_and(|table| b"IDLPEX".contains(table))
@@ -148,11 +152,12 @@ pub fn is_extent(key: &[u8]) -> bool {
     key.first() == Some(&b'E')
 }
 
-/// `H|key|death`: the key of an old version of the record `of`, which is kept for snapshots. `death` is the
-/// sequence number of the command that replaced that version.
+/// `H|key|death`: the key of an old record version that is kept for snapshots. `of` is the record's original
+/// key. `death` is the sequence number of the command that replaced this version.
 ///
-/// These keys sort by original key and then by `death`, even if one name is a prefix of another. The reason
-/// is that the first byte of a sequence number is zero, and names contain no zero byte.
+/// These keys sort by original key, and then by `death`. That holds even for keys that end in file names such
+/// as `a` and `ab`. `death` starts with a zero byte, which names never contain, so all versions of `a` sort
+/// before `ab`.
 #[must_use]
 pub fn history(of: &[u8], death: Seq) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + of.len() + 8);
@@ -199,15 +204,17 @@ pub fn tree(dir: Ino) -> Vec<u8> {
     key(b'U', &[dir.0], &[])
 }
 
-/// `F|ino`: stores the sequence number of the command that last changed a file's contents. It is updated only
-/// while a fenced mount could still return and try to commit its buffered writes.
+/// `F|ino`: stores the sequence number of the command that last changed a file's contents.
+///
+/// The record is updated only for a limited time after the leader has fenced (cut off) an unresponsive mount.
+/// If that mount returns with buffered writes, the record shows whether the file has changed in the meantime.
 #[must_use]
 pub fn content_version(ino: Ino) -> Vec<u8> {
     key(b'F', &[ino.0], &[])
 }
 
-/// `F|0|session`: stores the sequence number of the command that first fenced a session, and the time at
-/// which this record expires.
+/// `F|0|session`: records that the leader has fenced a session, and so rejects its writes. The value has the
+/// sequence number of the command that first fenced the session, and the record's expiry time.
 #[must_use]
 pub fn fence(session: SessionId) -> Vec<u8> {
     key(b'F', &[0, session.0], &[])
@@ -258,8 +265,9 @@ pub const POLICY: &[u8] = b"Y";
 /// The key of the job quotas, which limit concurrent resource use.
 pub const QUOTAS: &[u8] = b"Yq";
 
-/// The key of the list of all memory share names that were ever defined. A memory share is a named portion of
-/// the memory tier, and its number derives from its position in this list.
+/// The key of the list of memory share names. A memory share is a named portion of the RAM that stores file
+/// data. A share's numeric ID comes from its position in this list, so the list keeps every name that was
+/// ever defined.
 pub const SHARES: &[u8] = b"Ys";
 
 /// The key prefix of all job accounting records.

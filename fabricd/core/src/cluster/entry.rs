@@ -1,8 +1,8 @@
 //! The Raft log entries that change the cluster state.
 //!
-//! Entries are encoded as TOML, both in the log and in messages. Later versions may add fields that have
-//! defaults. They may also add kinds of entry, but propose those only once [`super::ClusterState::version`] shows
-//! that all machines can read them.
+//! Entries are encoded as TOML, both in the log and in messages. Later kosfs versions may add fields,
+//! provided that the fields have defaults. They may also add new kinds of entry. A new kind must not be
+//! proposed until [`super::ClusterState::version`] shows that all machines can read it.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -17,8 +17,8 @@ use super::state::{ClusterMachine, JoinTokenRecord, MachineDetails, MachineRole}
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClusterEntry {
-    /// Makes `node` the leader from `term` on. A leader proposes this entry first, so once it is applied, all
-    /// entries of earlier leaders have been applied too.
+    /// Records that a node has become the leader in the given term. This is the first entry that a new leader
+    /// proposes. Once it is applied, all entries of earlier leaders have been applied too.
     Leads { term: u64, node: NodeId },
     /// Sets the in-sync replicas. Rejected unless `term` is the current leader's term.
     InSync { term: u64, nodes: BTreeSet<NodeId> },
@@ -27,7 +27,8 @@ pub enum ClusterEntry {
     Copies { term: u64, nodes: BTreeSet<NodeId> },
     /// Registers a join token under its hash.
     Token { hash: String, token: JoinTokenRecord },
-    /// Admits the machine with certificate key `key`, if `hash` identifies a valid join token.
+    /// Admits a machine to the cluster if its join token is valid. `hash` is the hash of the token. `key` is
+    /// the key of the machine's TLS certificate.
     Join { hash: String, key: String, about: MachineDetails, now: u64 },
     /// Adds a machine that the leader has admitted, or replaces its details, such as its addresses.
     Machine { node: NodeId, machine: ClusterMachine },
@@ -36,9 +37,10 @@ pub enum ClusterEntry {
     Starts { node: NodeId, about: MachineDetails, now: u64 },
     /// Changes a machine's membership state, for example to drain or remove it.
     State { node: NodeId, state: MachineRole, now: u64 },
-    /// Revokes the access of the guest with this key.
+    /// Revokes the access of a guest, which is a machine that is confined to one directory. `key` is the key
+    /// of the guest's TLS certificate.
     Forget { key: String },
-    /// Raises the cluster version, which all machines then use.
+    /// Raises the cluster version, which is the protocol version that all machines use.
     Raise { version: u32 },
 }
 

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 /// older term must be resynced (replaced with a complete copy).
 const TERMS_MAX: usize = 1024;
 
-/// The position of a metadata change in the replicated log. Two leaders may use the same number, but each
-/// term has only one leader, so the pair is unique.
+/// The position of a metadata change in the replicated log: a leader's term and a sequence number. The number
+/// alone is not unique, because two leaders can assign it to different changes. The pair is unique, because
+/// each term has only one leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash, Serialize, Deserialize)]
 pub struct LogPosition {
     /// The term of the leader that made the change.
@@ -57,15 +58,16 @@ impl TermHistory {
         })
     }
 
-    /// Finds the next change after `after`, and returns the last position in that change's term. Returns
-    /// `after` itself if there is no later change.
+    /// Returns how far the log continues from the given position within a single term. The term in question
+    /// is that of the next change, and the result is the last position in that term. If no change follows,
+    /// returns the given position.
     #[must_use]
     pub fn term_end_after(&self, after: LogPosition) -> LogPosition {
         self.0.iter().find(|end| end.number > after.number).copied().unwrap_or(after)
     }
 
-    /// Like `extend_to`, but returns the result: records that the replica now has all changes up to `last`.
-    /// All added changes must belong to the term of `last`.
+    /// Returns this history, extended to include all changes up to the position `last`. All added changes
+    /// must belong to the term `last.term`.
     #[must_use]
     pub fn extended_to(mut self, last: LogPosition) -> Self {
         self.extend_to(last);

@@ -35,11 +35,14 @@ impl LeaderLease {
         self.quorum_acked = self.quorum_acked.max(Some(sent));
     }
 
-    /// Checks whether the leader may have been paused, by comparing its clock with a client's. `sent` is the
-    /// time on the clock of `machine` at which that machine sent a request.
+    /// Returns how recently a quorum must have confirmed this leader before it may answer a request. The
+    /// result is a time on the leader's clock. A quorum must have acknowledged a heartbeat sent at or after
+    /// that time.
     ///
-    /// Returns a time on the leader's clock. The leader may respond only after a quorum has acknowledged a
-    /// heartbeat sent at or after that time.
+    /// `machine` identifies the client, and `sent` is the request's timestamp on the client's clock. If that
+    /// clock has advanced further than the leader's, the leader may have been paused. The result is then
+    /// `now`, which forces a new heartbeat. The same applies if there is no recent sample of the client's
+    /// clock.
     pub(super) fn compare_clocks(&mut self, now: u64, machine: u64, sent: u64) -> u64 {
         let is_consistent = |sample: &&ClockSample| {
             now - sample.local < CLOCK_SAMPLE_TTL

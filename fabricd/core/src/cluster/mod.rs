@@ -40,25 +40,31 @@ const MS: u64 = 1000;
 
 /// The interval between the leader's heartbeats.
 pub const HEARTBEAT: u64 = 100 * MS;
-/// A voter takes part in no election for this long after a heartbeat. It also waits this long after it
-/// starts, because it may have acknowledged a heartbeat just before the restart.
+/// After receiving a heartbeat from the leader, a Raft voter stays out of elections for this long. A voter
+/// also waits this long after its process starts, because it may have acknowledged a heartbeat just before
+/// the restart.
 pub const ELECTION_HOLDOFF: u64 = 1000 * MS;
-/// How long a leader may serve after sending a heartbeat that a quorum acknowledged. It is shorter than
-/// `ELECTION_HOLDOFF` to allow for clock drift and for an undetected pause of up to [`PAUSE_THRESHOLD`].
+/// The length of the leader's lease. When a quorum acknowledges a heartbeat, the leader may serve for this
+/// long from the time that the heartbeat was sent.
+///
+/// The lease must end before voters can elect another leader (`ELECTION_HOLDOFF`). The difference between the
+/// two allows for clock drift, and for an undetected pause of up to [`PAUSE_THRESHOLD`].
 pub const LEASE: u64 = 800 * MS;
-/// If the leader's clock falls behind another machine's by more than this, the leader assumes that it was
-/// paused.
+/// The leader assumes that its own machine was paused if its clock falls behind another machine's clock by
+/// more than this.
 pub const PAUSE_THRESHOLD: u64 = 100 * MS;
 /// A replica's response counts as overdue after this time.
 const OVERDUE_AFTER: u64 = 250 * MS;
 /// A replica leaves the in-sync set once its responses have been overdue for this long in total. With this
 /// value, a dead machine delays clients by at most three seconds, and a slow machine by at most five.
 const REPLICA_DELAY_MAX: u64 = 2000 * MS;
-/// How long a new leader waits for all in-sync replicas to respond, in case one has newer changes. This short
-/// timeout applies once a replica that has every acknowledged change has responded.
+/// How long a new leader normally waits for all in-sync replicas to respond, in case one of them has newer
+/// changes. This timeout applies once any replica has confirmed that it has every acknowledged change. Until
+/// then, `LOSSY_TAKEOVER_WAIT` applies.
 const TAKEOVER_WAIT: u64 = 300 * MS;
-/// How long a new leader waits for all in-sync replicas to respond, if each replica that has responded so far
-/// may have lost acknowledged changes. The timeout is long enough for a machine to boot.
+/// How long a new leader waits for all in-sync replicas to respond when acknowledged changes are at risk.
+/// That is the case until some replica confirms that it has lost none of them. The timeout is long enough for
+/// a machine to boot.
 const LOSSY_TAKEOVER_WAIT: u64 = 40_000 * MS;
 /// The interval between background syncs of each replica. It bounds the loss in a power failure, and reveals
 /// stalled disks.

@@ -7,8 +7,11 @@ use kos_types::NodeId;
 
 use super::state::{ClusterMachine, ClusterState, MachineRole};
 
-/// Returns the number of replicas for a cluster of this size. Two replicas preserve the metadata if one
-/// machine is lost. Three keep a quorum after one failure, and five after two.
+/// Returns the number of metadata replicas for a cluster of this size:
+///
+/// - Two replicas preserve the metadata if one machine is lost.
+/// - Three replicas still have a quorum after one failure.
+/// - Five replicas still have a quorum after two failures.
 const fn replica_count(machines: usize) -> usize {
     match machines {
         0..=2 => machines,
@@ -17,9 +20,11 @@ const fn replica_count(machines: usize) -> usize {
     }
 }
 
-/// Returns the machines that should hold metadata replicas. `unreachable` lists the machines that have been
-/// unreachable for [`super::REPLACE_REPLICA_AFTER`]. A reachable machine that is to lose its replica stays in
-/// the result until the new replicas are in sync.
+/// Returns the machines that should hold metadata replicas. `unreachable` lists the machines that have not
+/// responded for at least [`super::REPLACE_REPLICA_AFTER`].
+///
+/// When a replica moves away from a reachable machine, the result includes both the old and the new machine.
+/// The old machine is dropped once the new replicas are in sync.
 #[must_use]
 pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let members = one_node_per_machine(cluster, unreachable);
@@ -67,17 +72,18 @@ pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTree
     }
 }
 
-/// Returns the machines that should be Raft voters. Only machines with a metadata replica vote, because only
-/// they can lead. The leader must be in `answering`, the set of machines that currently respond.
+/// Returns the machines that should be Raft voters. `current` is the present set of voters. `answering` is
+/// the set of machines that respond, and must include the leader.
 ///
-/// The leader is the sole voter in two cases:
+/// A candidate must have a metadata replica, because only such a machine can lead. It must also either
+/// respond or be a voter already. Normally all candidates become voters. The exceptions are:
 ///
-/// - There are fewer than three candidates. Two machines cannot tell a dead peer from a network partition.
-/// - Only one replica is in sync. No other machine could take over anyway, and a sole voter keeps working if
-///   the others fail.
-///
-/// A machine is added to the `current` voters only if it responds. The voters also never change to a set
-/// without a responding majority, because Raft could neither commit nor undo that change.
+/// - With fewer than three candidates, only the leader votes. Two machines cannot tell a dead peer from a
+///   network partition.
+/// - With only one replica in sync, only the leader votes. No other machine could take over anyway, and a
+///   sole voter keeps working if the others fail.
+/// - If no majority of the candidates responds, the voters stay unchanged. Raft could neither commit nor undo
+///   the change.
 #[must_use]
 pub fn voters(
     cluster: &ClusterState,
@@ -93,8 +99,9 @@ pub fn voters(
     }
 }
 
-/// Returns the machine to which a drained leader transfers its leadership: one of the `ready` machines that is in sync and not
-/// drained. Returns `None` if the leader is not drained or no machine qualifies.
+/// Chooses the next leader if the current leader's machine is being drained. The chosen machine must be in
+/// the set `ready`, have an in-sync replica, and not be drained itself. Returns `None` if the leader is not
+/// drained or no machine qualifies.
 #[must_use]
 pub fn successor(cluster: &ClusterState, ready: &BTreeSet<NodeId>) -> Option<NodeId> {
     cluster.leader.filter(|(_, leader)| is_drained(cluster, *leader))?;
@@ -108,9 +115,11 @@ pub fn is_drained(cluster: &ClusterState, node: NodeId) -> bool {
     cluster.machines.get(&node).is_some_and(|machine| machine.state == MachineRole::Drained)
 }
 
-/// Returns the members that may hold a metadata replica. Nodes that share an IP address (`kos up --nodes`)
-/// fail together, so only one of them is returned. Nodes with a loopback address are all returned, because
-/// such an address does not identify a machine.
+/// Returns the nodes that may hold a metadata replica, at most one per machine. Nodes on the same machine
+/// (`kos up --nodes`) would fail together.
+///
+/// Machines are told apart by IP address. A loopback address does not identify a machine, so all nodes with
+/// such an address are returned.
 fn one_node_per_machine<'a>(
     cluster: &'a ClusterState,
     unreachable: &BTreeSet<NodeId>,

@@ -11,8 +11,8 @@ use super::{LogPosition, TermHistory};
 /// A request from the leader to a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationRequest {
-    /// Appends the changes after `after`, up to and including `last`. They all belong to one term. If `after
-    /// == last`, the request carries no changes and only asks for the replica's status.
+    /// Appends the changes in the range `(after, last]`. They all belong to one term. If the range is empty,
+    /// the request only asks for the replica's status.
     Append {
         /// The replica applies the append only if its last change is at this position.
         after: LogPosition,
@@ -28,8 +28,9 @@ pub enum ReplicationRequest {
     Sync,
 }
 
-/// A disk operation that the caller must perform before it calls `ReplicaStateMachine::next_task` again. Syncs may run
-/// concurrently with other tasks; the other tasks run one at a time.
+/// A disk operation that the replica needs in order to handle a request. The caller performs it, and then
+/// calls `ReplicaStateMachine::next_task` again. Tasks run one at a time, except that `Sync` may overlap with
+/// other tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaTask {
     /// Write the received changes and the replica's new position. The write survives a process crash, but not
@@ -41,8 +42,8 @@ pub enum ReplicaTask {
     InstallResync,
     /// Sync all changes up to this position to disk.
     Sync(LogPosition),
-    /// Store the machine's boot ID next to the replica, which marks the replica as up to date until the next
-    /// reboot.
+    /// Store the machine's current boot ID next to the replica. This marks the replica as up to date. A
+    /// reboot can lose unsynced changes, but it also changes the boot ID and so invalidates the mark.
     RecordBootId,
 }
 
@@ -116,8 +117,8 @@ impl ReplicaStateMachine {
         &self.history
     }
 
-    /// Returns true if another replica that ends at `after` can catch up from this replica's log, without a
-    /// resync.
+    /// Returns true if another replica can catch up from this replica's log, and so needs no full copy
+    /// (resync). `after` is the position of the other replica's last change.
     #[must_use]
     pub fn can_catch_up_from(&self, after: LogPosition) -> bool {
         self.history.contains(after) && after.number + 1 >= self.log_start
@@ -135,8 +136,9 @@ impl ReplicaStateMachine {
         }
     }
 
-    /// Advances the handling of `request` from the leader of `term`. `done` is the task that the caller has
-    /// just completed. Returns the next task, or `None` when the caller should respond with [`Self::progress`].
+    /// Returns the next disk task for handling a leader's request. Call this repeatedly, and pass the task
+    /// just completed as `done`. When it returns `None`, respond to the leader with [`Self::progress`].
+    /// `term` is the term of the leader that sent the request.
     ///
     /// # Errors
     /// `StaleTerm` if the replica knows a higher term.

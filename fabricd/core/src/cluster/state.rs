@@ -20,11 +20,12 @@ const FULL: &str = "the cluster already has the maximum of 64 machines";
 /// The maximum number of stored join tokens. At the limit, the token with the earliest expiry is evicted.
 const TOKENS_MAX: usize = 256;
 /// The number of former cluster IDs to remember. Recovering from a lost quorum (`kos recover`) gives the
-/// cluster a new ID. The former IDs let a machine that returns afterwards learn that its cluster was
-/// replaced.
+/// cluster a new ID. A machine that was down during the recovery still has an old ID. The list lets that
+/// machine learn that its cluster was replaced.
 const PREDECESSORS_MAX: usize = 16;
-/// The cluster version rises automatically this many seconds after all machines support the next one. Until
-/// then, a downgrade is possible.
+/// The delay before the cluster version (the protocol version in use) is raised automatically, in seconds.
+/// The delay starts once all machines support the next version. Machines can be downgraded until the version
+/// is raised.
 const AUTO_RAISE_SECS: u64 = 7 * 24 * 3600;
 
 /// The replicated cluster state: membership, the leader, the replica sets, join tokens and guests.
@@ -43,9 +44,9 @@ pub struct ClusterState {
     /// The Unix time since which all machines have supported a later cluster version.
     #[serde(default)]
     later_since: Option<u64>,
-    /// An offset that is added to Raft's term, so that leader terms never repeat. Raft's term restarts at 1
-    /// when `kos recover` rebuilds the cluster after a lost quorum. The offset is the number of terms used
-    /// until then.
+    /// An offset that is added to Raft's term, so that leader terms never repeat. When `kos recover` rebuilds
+    /// the cluster after a lost quorum, Raft's term restarts at 1. The offset is then set to the last term
+    /// before the recovery.
     terms: u64,
     /// All machines, including removed ones, so that node IDs are never reused.
     pub machines: BTreeMap<NodeId, ClusterMachine>,
@@ -118,7 +119,7 @@ pub struct JoinTokenRecord {
     pub guest: Option<GuestGrant>,
 }
 
-/// The access that a guest machine is granted.
+/// The access rights of a guest, which is a machine that is confined to one directory of the filesystem.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestGrant {
     /// The path that the guest's directory had when access was granted. Used only for display.
@@ -156,9 +157,9 @@ impl ClusterState {
         }
     }
 
-    /// Returns the state with which the cluster continues after the other Raft voters are lost. It has the
-    /// new cluster ID `id`, and only this machine holds a metadata replica. If the lost machines return, they
-    /// can neither vote nor be accepted, because they still have the old ID.
+    /// Returns the cluster state for recovering from the loss of the other Raft voters. In that state, only
+    /// this machine holds a metadata replica. `id` becomes the new cluster ID. The lost machines still have
+    /// the old ID, so they are rejected and cannot vote if they return.
     #[must_use]
     pub fn successor_cluster(&self, id: u64, local_node: NodeId) -> Self {
         let alone = BTreeSet::from([local_node]);
@@ -201,7 +202,8 @@ impl ClusterState {
         read.check_version(VERSION).map(|()| read)
     }
 
-    /// Checks that a binary whose newest supported version is `speaks` can take part in this cluster.
+    /// Checks that a kosfs binary is compatible with the cluster version. `speaks` is the newest version that
+    /// the binary supports.
     fn check_version(&self, speaks: u32) -> Result<()> {
         match speaks {
             _ if speaks < self.version => refuse(
@@ -253,8 +255,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Applies a committed Raft entry. If the entry is a join by a machine other than a guest, returns the
-    /// machine's node ID.
+    /// Applies a committed Raft entry. For a `Join` entry, returns the node ID of the joining machine.
+    /// Returns `None` for other entries, and for a machine that joins as a guest.
     ///
     /// # Errors
     /// The reason why the entry was rejected. The state is then unchanged.

@@ -14,7 +14,7 @@ use crate::{MetadataRead, keys};
 /// The length of the month prefix of a timestamp, such as `2026-12`.
 const MONTH_LEN: usize = 7;
 
-/// The resource usage of the attempts that ended in one month.
+/// The total resource usage of the task runs (attempts) that ended in one month.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct UsageTotals {
     /// The number of attempts.
@@ -57,8 +57,8 @@ pub(super) fn charge_attempt<T: MetadataRead>(
 ) -> Result<()> {
     let [cores, gpus, mem_bytes] = match txn.tables.get(&keys::job_need(job.id))? {
         Some(record) => decode(&record)?,
-        // Get the resources from the job file, because the older kosfs version that accepted this job did not
-        // store them separately.
+        // An older kosfs version accepted this job and stored no resource record. Parse the resources from
+        // the job file instead.
         None => spec::parse(&read::text(&txn.tables, job.id)?).map_or([1, 0, 0], |spec| need(&spec)),
     };
     let millis = |time: Time| time.secs.saturating_mul(1000).saturating_add((time.nanos / 1_000_000).into());
@@ -103,7 +103,8 @@ pub fn monthly_usage<T: MetadataRead>(tables: &T, max: usize) -> Result<Vec<(Usa
     Ok(found)
 }
 
-/// Decodes an accounting key. Also returns the largest possible key before it, for iterating backwards.
+/// Decodes an accounting key. Also returns the key that sorts immediately before it, so that the caller can
+/// continue a backward scan from there.
 fn account(key: &[u8]) -> Option<(UsageAccount, Vec<u8>)> {
     let (month, ids) = key.strip_prefix(keys::JOB_USAGE)?.split_at_checked(MONTH_LEN)?;
     let (uid, gid) = (*ids.first_chunk()?, keys::last_u32(key));

@@ -1,7 +1,8 @@
-//! Allocates the port on which every machine forwards connections to a service.
+//! Allocates a cluster-wide port for each service job. Every machine forwards connections on that port to the
+//! service.
 //!
-//! A service inherits the port of an active service that the same user submitted under the same file name.
-//! The shared port identifies the two jobs as versions of one service.
+//! A user updates a service by submitting a new job under the same file name. If the old job is still active,
+//! the new job gets the same port. The shared port identifies the two jobs as versions of one service.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -14,8 +15,8 @@ use crate::record::RecordReader;
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
-/// The maximum number of active services. It is limited because each machine receives all service instances
-/// in one message.
+/// The maximum number of active services. The limit exists because the list of all service instances is sent
+/// to each machine in a single message.
 pub const SERVICES_MAX: usize = 128;
 /// The ports for services, which are above Linux's default ephemeral range.
 const PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
@@ -32,8 +33,9 @@ fn decode(record: &[u8]) -> Result<u16> {
     u16::try_from(RecordReader(record).u32()?).map_err(|_| Error::new(Kind::Io, "job record: no port"))
 }
 
-/// Returns all port assignments, oldest service first. A finished service's entry remains until the next
-/// allocation, so that finishing a job never has to touch this table.
+/// Returns all port assignments, oldest service first. The result can include finished services. Their
+/// entries are removed only when the next port is allocated, so that finishing a job never has to update this
+/// table.
 fn all<T: MetadataRead>(tables: &T) -> Result<Vec<(JobId, u16)>> {
     let found = tables.scan(keys::PORTS, &keys::prefix_end(keys::PORTS), SERVICES_MAX)?;
     found.iter().map(|(key, port)| Ok((JobId(keys::field(key, keys::PORTS.len())), decode(port)?))).collect()

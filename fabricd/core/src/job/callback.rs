@@ -23,7 +23,8 @@ pub(super) fn submit_callback<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) 
     if !text.windows(KEY.len()).any(|word| word == KEY) {
         return Ok(());
     }
-    // Skip the callback if this version cannot parse a specification that another version accepted.
+    // Skip the callback if the job file does not parse. That can happen if a different kosfs version accepted
+    // the job.
     let Some(url) = spec::parse(&text).ok().and_then(|spec| spec.callback) else { return Ok(()) };
     let name = format!("callback-{}", job.id.0);
     // Bypass quotas, because finishing a job must not fail.

@@ -13,10 +13,11 @@ use super::{read, state};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
-/// When a dependency is given by name, this many of the newest jobs are searched for a job that has that file
-/// name and the same submitter.
+/// The maximum number of jobs to search, newest first, when resolving a dependency by name. The search looks
+/// for a job that the same user submitted under that file name.
 const SEARCHED_MAX: u64 = 10_000;
-/// The maximum number of jobs that a `singleton` job can wait for.
+/// The maximum number of jobs that one job can wait for with Slurm's `--dependency=singleton`. That option
+/// makes a job wait for its owner's earlier jobs of the same name.
 const NAMESAKES_MAX: usize = 1000;
 
 impl DependencyKind {
@@ -100,13 +101,14 @@ pub(super) fn unregister<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job) {
     }
 }
 
-/// Returns the job that the dependency `word` refers to. `word` is a job ID or the name of a job file.
+/// Resolves one dependency of a job to a job ID. `word` is the dependency as the user wrote it: a job ID or
+/// the name of a job file.
 ///
-/// A name refers to the submitter's newest job with that file name. If the submitter has no such job, it
-/// refers to the newest such job of any user. The file name of `job` itself never matches, because the job
-/// behind that name changes whenever the file is written.
+/// A name refers to the submitter's newest job with that file name. If the submitter has none, it refers to
+/// the newest such job of any user. A job's own file name gives `None`, because that name refers to a
+/// different job each time the file is written.
 ///
-/// `own` caches the submitter's jobs, so that a submission searches for them at most once.
+/// `own` is a cache of the submitter's jobs, so that a submission searches for them at most once.
 fn find<T: MetadataRead>(
     txn: &Txn<'_, T>,
     job: &Job,

@@ -12,8 +12,11 @@ use super::spec::{Export, Spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
-/// Variables that `--export=ALL` omits. Some describe the submitter's login session or machine, and would be
-/// useless or unsafe in a job. kosfs sets the others itself for each task.
+/// The variables that a job does not inherit even with `--export=ALL`. There are two kinds:
+///
+/// - Variables that describe the submitter's login session or machine. They would be useless or unsafe in a
+///   job.
+/// - Variables that kosfs sets itself for each task.
 const EXCLUDED_NAMES: &str = " HOME USER LOGNAME PWD OLDPWD SHLVL _ TMPDIR TMP TEMP XDG_RUNTIME_DIR DBUS_SESSION_BUS_ADDRESS DISPLAY \
      WAYLAND_DISPLAY XAUTHORITY TMUX TMUX_PANE STY LD_PRELOAD LD_AUDIT CUDA_VISIBLE_DEVICES JOB_COMPLETION_INDEX ";
 const EXCLUDED_PREFIXES: [&str; 5] = ["KOS_", "SLURM", "SBATCH_", "SSH_", "XDG_SESSION_"];
@@ -26,8 +29,9 @@ pub type Variables = Vec<(String, String)>;
 pub(super) fn store<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec, env: &[u8]) -> Result<()> {
     let export = spec.slurm.as_ref().map_or(&Export::Nothing, |slurm| &slurm.export);
     let invalid = |why: String| Err(Error::new(Kind::Invalid, why));
-    // If `env` is empty, keep any environment that is already stored. A mount process that took over from
-    // another process can resubmit a job file without ever having seen the submitter's environment.
+    // If `env` is empty, keep any environment that is already stored. This matters when a new process takes
+    // over a mount. The new process can submit an open job file again, but has never seen the submitter's
+    // environment.
     let is_stored = txn.tables.get(&keys::job_env(id))?.is_some();
     match export {
         Export::Nothing if is_stored => txn.tables.delete(keys::job_env(id)),

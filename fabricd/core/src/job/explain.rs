@@ -18,8 +18,9 @@ pub const NOT_YET_SCHEDULED: &str = "it has just come in and has not been schedu
 /// The categories of reasons why a job waits, as used in job filters.
 pub const WHY_KINDS: [&str; 9] =
     ["never", "quota", "room", "turn", "data", "retry", "after", "suspended", "open"];
-/// Maps the prefix of an explanation to its category. Queue positions and the explanations that
-/// [`sched::is_unschedulable`] recognizes are classified separately.
+/// Classifies the messages that explain why a job waits, as `(message prefix, category)`. Two kinds of
+/// message are classified without this table: a position in the queue, and "no node can run this job"
+/// ([`sched::is_unschedulable`]).
 const KIND_BY_PREFIX: [(&str, &str); 8] = [
     ("sched/quotas: ", "quota"),
     ("it waits for ", "data"),
@@ -47,7 +48,8 @@ pub fn why_kind(line: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns the category of the wait reason if the job's state alone determines it.
+/// Returns why a job in this state is waiting, as one of [`WHY_KINDS`]. Returns `None` if the state alone
+/// does not tell.
 #[must_use]
 pub const fn state_kind(state: JobState) -> Option<&'static str> {
     match state {
@@ -102,7 +104,8 @@ pub fn why(job: &Job) -> Option<String> {
 pub fn spec_warnings<T: MetadataRead>(tables: &T, id: JobId, text: &[u8]) -> Result<String> {
     const ENVIRONMENT: &str = "\n--export=ALL has no effect: the submitter's environment is unknown; \
         submit with `kos submit` or cp to pass it";
-    // Another kosfs version may have accepted a specification that this version cannot parse.
+    // Return no warnings if the job file does not parse. That can happen if a different kosfs version
+    // accepted the job.
     let Ok(spec) = spec::parse(text) else { return Ok(String::new()) };
     let unused = spec.slurm.as_ref().map(|slurm| slurm.ignored.join(", ")).unwrap_or_default();
     let mut unmet = if unused.is_empty() { unused } else { format!("\nignored Slurm options: {unused}") };

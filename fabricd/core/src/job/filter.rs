@@ -14,12 +14,14 @@ use crate::units::digits;
 const ROWS_DEFAULT: usize = 50;
 const ROWS_MAX: usize = 1000;
 
-/// The conditions that a job must all meet to be listed, and the order and size of the listing.
+/// Selects the jobs for a listing, and sets the listing's order and size. A job must meet all conditions to
+/// be listed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct JobListFilter {
     /// Matches jobs in any of these states. An empty list matches all jobs.
     pub states: Vec<JobState>,
-    /// Matches jobs that wait for any of these [`WHY_KINDS`]. An empty list matches all jobs.
+    /// Matches jobs whose reason for waiting is in one of these categories (see [`WHY_KINDS`]). An empty list
+    /// matches all jobs.
     pub kinds: Vec<&'static str>,
     /// Matches the jobs of this user.
     pub uid: Option<u64>,

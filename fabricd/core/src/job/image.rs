@@ -12,8 +12,8 @@ use crate::MetadataRead;
 /// The directory in which container images are stored under their names.
 const IMAGES: &str = "/kos/mem/images";
 
-/// Returns the path of the job's image, or `None` if the job names no image or its Kubernetes image is
-/// missing.
+/// Returns the path of the job's container image. Returns `None` if the job names no image. For a Kubernetes
+/// Job, also returns `None` if the image is not stored in the filesystem.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.

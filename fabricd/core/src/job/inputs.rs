@@ -53,8 +53,13 @@ pub struct SealedInputs {
 }
 
 impl<T: MetadataRead> InputFinder<'_, T> {
-    /// Returns the paths that a job is expected to use: its `reads` and `writes`, the files among a kernel's
-    /// arguments, and its program's directory. `dropped` is the name of the job file.
+    /// Returns the paths that a job is expected to use:
+    ///
+    /// - the paths listed in the job file under `reads` and `writes`;
+    /// - for a compute kernel, the arguments that are file paths;
+    /// - the directory of the job's program.
+    ///
+    /// `dropped` is the name of the job file.
     ///
     /// # Errors
     /// `Io` if the metadata cannot be read.
@@ -67,8 +72,10 @@ impl<T: MetadataRead> InputFinder<'_, T> {
         Ok(named.into_iter().chain(kernel_files.cloned()).chain(program).collect())
     }
 
-    /// Returns the directory that contains the job's program. For a submitted script this is the submitter's
-    /// working directory, provided that the script exists there.
+    /// Returns the directory that contains the job's program.
+    ///
+    /// If the job file is itself the script, looks for a file of the same name in the submitter's working
+    /// directory. Returns that directory if the file exists. `dropped` is the name of the job file.
     fn program_dir(&self, spec: &Spec, dropped: &[u8]) -> Result<Option<String>> {
         let path = match &spec.command {
             _ if spec.kernel.is_some() => None,
@@ -82,8 +89,9 @@ impl<T: MetadataRead> InputFinder<'_, T> {
         Ok(path.rsplit_once('/').filter(|_| exists).map(|(dir, _)| dir.to_owned()))
     }
 
-    /// Returns true if `path` is on the mount and not directly inside a shared top-level directory such as
-    /// `mem`.
+    /// Returns true if `path` is at least three levels below the mount point. For example,
+    /// `/kos/mem/project/run.sh` qualifies. `/kos/mem/run.sh` does not, because it is directly inside a
+    /// shared top-level directory.
     fn is_in_subdirectory(&self, path: &str) -> bool {
         let names = self
             .strip_mount_point(path.as_bytes())
@@ -158,8 +166,8 @@ impl<T: MetadataRead> InputFinder<'_, T> {
         Ok(Some(at))
     }
 
-    /// Returns the top-level directory of an absolute `path`, and pushes the remaining components onto the
-    /// front of `names`.
+    /// Begins resolving an absolute path. Returns the inode of the first directory below the mount point,
+    /// such as `mem`. Pushes the remaining path components onto the front of `names`.
     fn enter(&self, path: &[u8], names: &mut VecDeque<Vec<u8>>) -> Option<Ino> {
         push_components(names, self.strip_mount_point(path)?);
         let first = names.pop_front()?;

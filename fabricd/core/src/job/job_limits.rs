@@ -1,5 +1,7 @@
-//! Limits that apply to a job as a whole: the deadline of a Kubernetes Job, and the total number of failures
-//! of a Kubernetes Job or a job with ranks.
+//! Limits that apply to a job as a whole, rather than to each task:
+//!
+//! - A Kubernetes Job can have a deadline.
+//! - Kubernetes Jobs and distributed jobs (`ranks`) limit the total number of task failures.
 
 use kos_types::{Job, Time};
 
@@ -14,7 +16,8 @@ pub fn exceeded_limit(spec: &Spec, job: &Job, now: Time) -> Option<&'static str>
     if until.is_some_and(|until| until <= now) {
         return Some("its time was over");
     }
-    // A job with a single task fails through that task's own retry limit.
+    // Skip the job-wide failure limit if the job has only one task. The per-task retry limit already covers
+    // that case.
     if job.tasks.total == 1 || job.failures <= spec.retries {
         return None;
     }

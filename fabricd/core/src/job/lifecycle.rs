@@ -1,7 +1,7 @@
-//! The lifecycle of a job, from the last close of its job file until it finishes.
+//! The lifecycle of a job, from the last close of its job file until the job finishes.
 //!
-//! Tasks start in index order. A task has a record only while it runs or waits for a retry, and after it has
-//! failed or been cancelled.
+//! Tasks start in index order. A task has a metadata record only if it is running, is waiting for a retry,
+//! has failed or was cancelled. Other tasks, including successful tasks, have no record.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -18,8 +18,8 @@ use crate::{MetadataRead, keys};
 /// The exit status of a job whose file was never closed. It is the status that SIGKILL produces.
 const EXIT_LOST: i32 = 128 + 9;
 
-/// If a long-running job (a service or an actor) fails after running for longer than this, its restart delay
-/// returns to the initial value.
+/// A long-running job (a service or an actor) is restarted after each failure, with a growing delay. The
+/// delay is reset if the job ran for more than this many seconds before it failed.
 const BACKOFF_RESET_SECS: i64 = 600;
 /// The maximum restart backoff of a service instance. It is short because clients are waiting for the
 /// service.
@@ -58,8 +58,8 @@ pub(super) fn ready<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result<
     put(txn, job)
 }
 
-/// Sets the number of tasks of a job whose size is decided only when it is about to start. Has no effect once
-/// a task has started.
+/// Sets a job's number of tasks. For some jobs, this number is decided only just before they start. Has no
+/// effect once a task has started.
 pub(super) fn set_task_count<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, tasks: u32) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
     if job.tasks.started == 0 && !job.state.is_ended() {
@@ -72,7 +72,8 @@ pub(super) fn set_task_count<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, t
     put(txn, job)
 }
 
-/// Advances the index of the next task to start past tasks that were cancelled before they started.
+/// Skips tasks that were cancelled before they started. `job.tasks.started` is the index of the next task to
+/// start, and this function advances it past such tasks.
 fn skip_cancelled<T: MetadataRead>(txn: &Txn<'_, T>, job: &mut Job) -> Result<()> {
     while job.tasks.started < job.tasks.total && read::task(&txn.tables, job.id, job.tasks.started)?.is_some()
     {
@@ -150,7 +151,8 @@ pub(super) fn end<T: MetadataRead>(
     };
     job.tasks.running -= 1;
     job.usage = job.usage.combine(end.usage);
-    // Do not charge for a lost attempt: its end time is unknown, and its owner got no result.
+    // Charge the job's owner for this attempt, unless the attempt was lost. A lost attempt has no known end
+    // time and produced no result.
     if end.cause != EndCause::Lost {
         accounting::charge_attempt(txn, &job, task.started, end.usage)?;
     }
@@ -163,14 +165,16 @@ pub(super) fn end<T: MetadataRead>(
     let is_done = end.exit == 0 && end.reason.is_empty() && cause == EndCause::Exited;
     let is_cancelled = job.cancel || task.cancel;
     let may_be_rank = (2..=spec::RANKS_MAX).contains(&job.tasks.total);
-    // If this version cannot parse a specification that another version accepted, the task is not retried.
+    // Parse the job file only if it is needed. Parsing can fail if a different kosfs version accepted the
+    // job. The task is then not retried.
     let needs_spec = !is_done || job.cancel || may_be_rank;
     let spec = if needs_spec { read::spec(&txn.tables, &job).ok() } else { None };
     let is_rank = may_be_rank && spec.as_ref().is_some_and(|spec| spec.ranks.is_some());
     let has_steps = spec.as_ref().and_then(|spec| spec.ranks.as_ref()).is_some_and(|ranks| ranks.has_steps);
     let (is_done, cause) = if is_rank && has_steps && index > 0 && read::task(&txn.tables, id, 0)?.is_none() {
-        // Count this task as successful. In a multi-node Slurm job, task 0 runs the script and the other
-        // tasks only serve its `srun` calls. Task 0 has already completed the script.
+        // In a multi-node Slurm job, task 0 runs the script, and the other tasks only execute the script's
+        // `srun` commands. Task 0 has already succeeded, so count this task as successful whatever its exit
+        // status.
         (exit, reason) = (0, "");
         (true, EndCause::Exited)
     } else if is_rank && job.tasks.requeued > 0 && !is_cancelled {
@@ -224,7 +228,8 @@ pub(super) fn end<T: MetadataRead>(
     store_and_propagate(txn, job)
 }
 
-/// Requeues the ranks that had already succeeded, because all ranks of a job restart together.
+/// Requeues the tasks (ranks) of a distributed job that have already succeeded. When such a job restarts, all
+/// of its ranks must run again.
 fn restart_finished_ranks<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job, attempt: u32) -> Result<()> {
     for index in 0..job.tasks.started {
         if read::task(&txn.tables, job.id, index)?.is_none() {
@@ -301,8 +306,8 @@ pub(super) fn cancel<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result
     store_and_propagate(txn, job)
 }
 
-/// Cancels one task, so that it is neither started nor retried. If the job has a single task or uses ranks,
-/// cancels the whole job.
+/// Cancels one task, so that it is neither started nor retried. Cancels the whole job instead if this is its
+/// only task, or if it is a distributed job (`ranks`).
 pub(super) fn cancel_task<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, index: u32) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
     if index >= job.tasks.total {
@@ -349,8 +354,8 @@ pub(super) fn cancel_task<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, inde
     store_and_propagate(txn, job)
 }
 
-/// The stored `reason` that marks a task as requeued. Its attempt is stopped like that of a cancelled task,
-/// but the task then runs again.
+/// The value of a task's `reason` field that marks the task as requeued. A requeued task is stopped in the
+/// same way as a cancelled task, but then runs again.
 const REQUEUED: &str = "it is to begin again";
 
 fn is_requeued(task: &JobTask) -> bool {
@@ -376,10 +381,10 @@ pub(super) fn requeue<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, index: O
     Ok(job)
 }
 
-/// Handles a job whose job file was still open when the node restarted. If the mount survived the restart
-/// (`resumes`), the job is queued once the file is closed. Otherwise the job is marked as lost.
+/// After a node restart, handles a job whose job file was still open. `resumes` is true if the mount survived
+/// the restart. In that case, the job is queued once the file is closed. Otherwise the job is marked as lost.
 ///
-/// Running attempts need no handling here, because their workers report them to the restarted daemon.
+/// Running tasks need no handling here, because their workers report them to the restarted daemon.
 pub(super) fn recover<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job, resumes: bool) -> Result<()> {
     if job.state != JobState::New {
         return Ok(());
@@ -389,7 +394,8 @@ pub(super) fn recover<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job, resum
         mark_ended(&mut job, JobState::Lost, EXIT_LOST, why, txn.now);
         return store_and_propagate(txn, job).map(drop);
     }
-    // A job file is removed after its last close, so a missing file means that the job is ready.
+    // A job file disappears from `jobs/` after its last close. If the file is gone, it has therefore been
+    // closed, and the job can be queued.
     match crate::read::dentry(&txn.tables, JOBS, &job.file_name)? {
         Some(_) => Ok(()),
         None => ready(txn, job.id).map(drop),

@@ -54,8 +54,8 @@ use crate::txn::Txn;
 use crate::{MetadataRead, keys, quotas};
 
 pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<Reply> {
-    // Quotas apply only to submission. An accepted job must be able to update its symbolic links even if its
-    // owner is over quota.
+    // Enforce storage quotas only when a job is submitted. Later state changes update the job's symbolic
+    // links in `jobs/`, and must succeed even if the owner is over quota.
     txn.ignores_quotas |= !matches!(op, JobOp::Submit { .. });
     let job = match op {
         JobOp::Open { resumes } => return open(txn, *resumes).map(|()| Reply::Done),

@@ -6,7 +6,7 @@ use kos_types::{Job, JobId};
 /// The milliseconds between asking an attempt to terminate and killing it.
 pub const GRACE_MS: u64 = 5_000;
 
-/// An attempt that is in progress on a worker. Timestamps are Unix milliseconds.
+/// One run (attempt) of a task, in progress on a worker. Timestamps are Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ActiveAttempt {
     pub id: JobId,
@@ -68,7 +68,8 @@ impl ActiveAttempt {
         self.since_ms = (!is_frozen).then_some(now_ms);
     }
 
-    /// Shifts the timestamps forward by `ms`, to discount a clock jump during which nothing ran.
+    /// Compensates for a forward clock jump of `ms` milliseconds, during which nothing ran. Moves the
+    /// timestamps forward by the same amount, so that the jump does not count as elapsed time.
     pub fn skip(&mut self, ms: u64) {
         for at in [&mut self.since_ms, &mut self.terminate_sent_ms].into_iter().flatten() {
             *at += ms;
@@ -80,8 +81,8 @@ impl ActiveAttempt {
     pub fn next_action(&self, now_ms: u64, job: Option<&Job>) -> Option<AttemptAction> {
         match (job, self.terminate_sent_ms) {
             _ if self.is_killed => None,
-            // The job's directory was removed, so there is no output to wait for and no need for a grace
-            // period.
+            // Kill the attempt without a grace period. The job's directory was removed, so there is no output
+            // to wait for.
             (None, _) => Some(AttemptAction::Kill),
             (_, Some(asked)) => (asked.saturating_add(GRACE_MS) <= now_ms).then_some(AttemptAction::Kill),
             (Some(job), None) if job.cancel || self.is_preempted || self.is_timed_out(now_ms) => {

@@ -23,7 +23,8 @@ pub fn job<T: MetadataRead>(tables: &T, id: JobId) -> Result<Job> {
     record::decode(id, &bytes)
 }
 
-/// If `id` is the job ID of a task in a Slurm array, returns the ID of the array job.
+/// Each task of a Slurm array has a job ID of its own. Given such an ID, returns the ID of the array job that
+/// contains the task.
 pub(super) fn of_task<T: MetadataRead>(tables: &T, id: JobId) -> Result<Option<JobId>> {
     // An array's tasks use the consecutive IDs after the array job's ID. The only candidate is therefore the
     // nearest job at or below `id`.
@@ -41,18 +42,19 @@ pub fn text<T: MetadataRead>(tables: &T, id: JobId) -> Result<Vec<u8>> {
     tables.get(&keys::job_text(id))?.ok_or_else(|| not_found(id))
 }
 
-/// Returns a job's parsed specification, adjusted to the number of machines that was chosen for it.
+/// Returns a job's parsed specification. If the job was split across several machines, the result has the
+/// resources per machine.
 ///
 /// # Errors
-/// `NotFound` if the job does not exist, or `Invalid` if only another kosfs version can parse the
-/// specification.
+/// `NotFound` if the job does not exist. `Invalid` if a different kosfs version accepted the specification
+/// and this version cannot parse it.
 pub fn spec<T: MetadataRead>(tables: &T, job: &Job) -> Result<Spec> {
     let spec = spec::parse(&text(tables, job.id)?)?;
     Ok(spec::split_across_machines(&spec, job.tasks.total).unwrap_or(spec))
 }
 
-/// Returns a task's record. A task has one while it runs or waits for a retry, and after it has failed or
-/// been cancelled.
+/// Returns a task's record. A record exists only if the task is running, is waiting for a retry, has failed
+/// or was cancelled.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -74,7 +76,8 @@ pub fn tasks<T: MetadataRead>(tables: &T, id: JobId, from: u32, max: usize) -> R
 /// Returns the scheduling policy.
 ///
 /// # Errors
-/// `Io`, or `Invalid` if only another kosfs version can parse the stored policy.
+/// `Io` if the metadata cannot be read. `Invalid` if a different kosfs version stored the policy and this
+/// version cannot parse it.
 pub fn policy<T: MetadataRead>(tables: &T) -> Result<SchedulingPolicy> {
     let text = tables.get(keys::POLICY)?.unwrap_or_default();
     SchedulingPolicy::parse(&String::from_utf8_lossy(&text))
@@ -104,7 +107,8 @@ pub fn is_public<T: MetadataRead>(tables: &T, dir: Ino) -> bool {
     read::inode(tables, dir).is_ok_and(|dir| dir.attr.mode & ENTERED_BY_ALL != 0)
 }
 
-/// Among the newest `max` jobs, returns the jobs whose directories all users may enter, oldest first.
+/// Examines the newest `max` jobs and returns the public ones, oldest first. A job is public if all users may
+/// enter its directory.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -121,8 +125,8 @@ pub(super) fn newest_matching<T: MetadataRead>(
     let (mut jobs, mut left, mut id) = (Vec::new(), max, counters(tables)?.last);
     while left > 0 && id > 0 {
         let Some(record) = tables.get(&keys::job(JobId(id)))? else {
-            // This ID belongs to a removed job or an array task. Such gaps can be long, so seek to the
-            // previous job.
+            // No job record has this ID: the job was removed, or the ID belongs to an array task. Many
+            // consecutive IDs can lack a record, so seek directly to the previous job.
             let below = tables.last(&keys::job(JobId(1)), &keys::job(JobId(id)))?;
             id = below.map_or(0, |(key, _)| keys::field(&key, 1));
             continue;
@@ -164,7 +168,8 @@ pub fn of_dir<T: MetadataRead>(tables: &T, dir: Ino) -> Result<Option<JobId>> {
     let found = tables.scan(&prefix, &keys::prefix_end(&prefix), 1)?;
     let Some((key, _)) = found.first() else { return Ok(None) };
     let Some(id) = id_of(&key[prefix.len()..]) else { return Ok(None) };
-    // A submitted job file can also have a numeric name, so compare the inode.
+    // Check that this inode really is the job's directory. It could also be a job file in `jobs/` whose name
+    // happens to be a number.
     match job(tables, id) {
         Ok(job) => Ok((job.dir == dir).then_some(id)),
         Err(e) if e.kind() == Kind::NotFound => Ok(None),
@@ -177,8 +182,8 @@ pub(super) fn counters<T: MetadataRead>(tables: &T) -> Result<JobCounters> {
     tables.get(keys::JOBS)?.map_or_else(|| Ok(JobCounters::default()), |bytes| JobCounters::decode(&bytes))
 }
 
-/// Returns the encoded job counters with the next `numbers` job IDs skipped, or `None` if no job was ever
-/// submitted.
+/// Returns an updated record of the job counters, for the caller to store. In that record, the job ID counter
+/// is advanced by the amount `numbers`. Returns `None` if no job was ever submitted.
 pub(crate) fn skip_job_ids<T: MetadataRead>(tables: &T, numbers: u64) -> Result<Option<Vec<u8>>> {
     let JobCounters { last, stored } = counters(tables)?;
     Ok((last > 0).then(|| JobCounters { last: last + numbers, stored }.encode()))

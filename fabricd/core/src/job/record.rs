@@ -56,7 +56,7 @@ fn maybe_time(r: &mut RecordReader<'_>) -> Result<Option<Time>> {
 }
 
 fn put_state(out: &mut Vec<u8>, state: JobState) {
-    // ALL holds every state, so the position exists and is small.
+    // `JobState::ALL` lists every state, so the search always succeeds. The index fits in a `u8`.
     out.push(JobState::ALL.iter().position(|one| *one == state).map_or(0, |at| at as u8));
 }
 
@@ -156,8 +156,8 @@ pub(crate) fn decode(id: JobId, record: &[u8]) -> Result<Job> {
     Ok(job)
 }
 
-/// Completes a job record from the early format that had no tasks. The job gets a single task, and is queued
-/// again if it was running.
+/// Fills in the task counts of a job record that was stored in an older format without tasks. The job gets a
+/// single task. If the job was running, it is queued again.
 fn upgrade_taskless_record(job: &mut Job) {
     let has_ended = u32::from(job.state.is_ended());
     job.tasks = TaskCounts { total: 1, started: has_ended, requeued: 0, running: 0, done: has_ended };

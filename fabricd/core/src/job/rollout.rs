@@ -1,8 +1,8 @@
-//! Rolling updates of services: one instance of the new version starts, and once it is healthy, one old
-//! instance stops.
+//! Rolling updates of services. One instance of the new version starts. Once it is healthy, one old instance
+//! stops. This repeats until all instances are replaced.
 //!
-//! The old version is only scaled down, not cancelled, until the new one is fully healthy. If the rollout
-//! fails, the old instances start again.
+//! The old version's job is not cancelled until all new instances are healthy. If the update fails before
+//! then, the stopped old instances start again.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -33,7 +33,8 @@ pub struct RolloutInstance {
 /// One version of a service. Each version is a separate job, and all versions share a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RolloutVersion {
-    /// The desired number of instances: the job's tasks that have not permanently finished.
+    /// The desired number of instances. This is the number of the job's tasks, minus the tasks that have
+    /// ended and will not restart.
     pub wanted: usize,
     /// The instances that are currently running.
     pub instances: Vec<RolloutInstance>,
@@ -58,8 +59,8 @@ impl RolloutVersion {
     }
 }
 
-/// Returns the next actions for each of `versions`, which are ordered oldest first. At least `evicted` old
-/// instances stay stopped, because new instances need their resources.
+/// Returns the next actions for each version of a service. `versions` must be ordered oldest first. `evicted`
+/// is the minimum number of old instances that must stay stopped, because new instances need their resources.
 #[must_use]
 pub fn plan_rollout(versions: &[RolloutVersion], evicted: usize) -> Vec<RolloutStep> {
     let mut steps = vec![RolloutStep::default(); versions.len()];
@@ -78,8 +79,9 @@ pub fn plan_rollout(versions: &[RolloutVersion], evicted: usize) -> Vec<RolloutS
     let had = old.iter().map(|version| version.wanted).max().unwrap_or(0);
     let mut old_budget = if is_complete { 0 } else { had.saturating_sub(healthy.max(evicted)) };
     for (at, version) in old.iter().enumerate().rev() {
-        // Among the old versions, only the oldest may start instances again, because only that version was
-        // ever fully rolled out. The others keep at most their healthy instances.
+        // Decide how many instances this old version may have. The oldest version may restart stopped
+        // instances, because it is the only version that was fully rolled out. The versions after it may only
+        // keep instances that are already healthy.
         let allowed =
             old_budget.min(if at == 0 { version.wanted } else { version.count(RolloutHealth::Healthy) });
         old_budget -= allowed;

@@ -24,8 +24,11 @@ pub(super) const HOSTS: &[u8] = b"hosts";
 /// The file in a service's job directory that holds the service's address.
 pub(super) const ADDRESS: &[u8] = b"address";
 
-/// Stores a job's record. If its state changed, also moves its symbolic link, updates the index of queued
-/// jobs, and submits any callback.
+/// Stores a job's record. If the job's state has changed, also does the following:
+///
+/// - Moves the job's symbolic link to the directory for the new state, such as `jobs/running`.
+/// - Updates the index of queued jobs.
+/// - Submits the job's HTTP callback, if the job has finished and has one.
 pub(super) fn put<T: MetadataRead>(txn: &mut Txn<'_, T>, job: Job) -> Result<Job> {
     let was = txn.tables.get(&keys::job(job.id))?.map(|record| decode(job.id, &record)).transpose()?;
     let was = was.map(|job| job.state);
@@ -54,7 +57,8 @@ pub(super) fn admit<T: MetadataRead>(txn: &Txn<'_, T>, submitter: &Submitter) ->
     admission::admit(txn, submitter)
 }
 
-/// Creates a job and its directory from a specification, without checking the limits of `admit`.
+/// Creates a job and its directory from a specification. Does not check the limits on the number of jobs; the
+/// function `admit` does that.
 pub(super) fn submit<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     dropped: &[u8],
@@ -169,10 +173,11 @@ fn create_special_file<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job, spec: &
     Ok(())
 }
 
-/// Replaces a job's specification after its job file was rewritten before the last close.
+/// Replaces a job's specification. This happens when the job file is rewritten while it is still open.
 ///
-/// The tasks of a Slurm array use the consecutive IDs after the job's ID. Returns `None` if the job now needs
-/// more of these IDs and another job has taken them. The caller must then submit the file as a new job.
+/// Returns `None` if the new specification needs job IDs that are no longer free. The caller must then submit
+/// the file as a new job. This can happen when a Slurm array grows, because its tasks use the IDs directly
+/// after the job's own ID.
 pub(super) fn resubmit<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     id: JobId,
@@ -190,7 +195,7 @@ pub(super) fn resubmit<T: MetadataRead>(
             let last = id.0 + u64::from(spec.task_id_count());
             txn.tables.put(keys::JOBS.to_vec(), JobCounters { last, ..counters }.encode());
         }
-        // Job IDs are never reused, so IDs that the job no longer needs stay unused.
+        // If the job now needs fewer task IDs, the surplus IDs are not given back. Job IDs are never reused.
         job.reserved_ids = spec.task_id_count();
         apply_spec(txn, &mut job, &spec, (text, env))?;
         create_special_file(txn, &job, &spec)?;

@@ -16,10 +16,11 @@ use crate::{MetadataRead, keys, namespace};
 /// The mode of the directories in which users submit jobs and add compute kernels. As in `/tmp`, all users
 /// may create files, but may remove only their own files.
 const SHARED_MODE: u32 = 0o1777;
-/// Replaces `SHARED_MODE` if the node does not run as root, because such a node cannot run other users' jobs.
+/// The mode of directories that only their owner may write to. It is used in two cases:
 ///
-/// The directories that hold symbolic links to jobs always have this mode. Linux would refuse to resolve
-/// another user's link in a world-writable sticky directory (`fs.protected_symlinks`).
+/// - In place of `SHARED_MODE`, if the node does not run as root. Such a node cannot run other users' jobs.
+/// - For the directories that hold symbolic links to jobs. In a world-writable sticky directory, Linux would
+///   refuse to follow another user's link (`fs.protected_symlinks`).
 const OWNER_ONLY_MODE: u32 = 0o755;
 
 /// Returns the directory that lists jobs in `state`. A job whose file is still open is not listed.
@@ -65,8 +66,8 @@ pub(super) fn move_state_link<T: MetadataRead>(
     Ok(())
 }
 
-/// Creates the built-in directories that are missing, because the filesystem is new or an older version
-/// created it.
+/// Creates any built-in directories that are missing. They can be missing in a new filesystem, or in a
+/// filesystem that an older kosfs version created.
 pub(super) fn make_tree<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     let root = txn.inode(ROOT)?.attr;
     let mode = if root.uid == 0 { SHARED_MODE } else { OWNER_ONLY_MODE };
@@ -98,8 +99,9 @@ fn make_dir<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, mode: u32, root: &A
     Ok(true)
 }
 
-/// Creates one of several inodes within a single command. Each consumes a sequence number, because inode
-/// numbers and directory positions are derived from it.
+/// Advances the sequence number, and then creates an inode. This lets a single command create several inodes.
+/// Each inode needs its own sequence number, because its inode number and readdir position are derived from
+/// that number.
 pub(super) fn create_inode<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
@@ -119,7 +121,8 @@ pub(super) fn unlink_and_reap<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino
     }
 }
 
-/// Removes the link `by-name/<dropped>`. If `only` is set, removes it only if it points to that job.
+/// Removes a symbolic link from `jobs/by-name`. `dropped` is the link's name, which is the name of a job
+/// file. If the argument `only` names a job, a link to any other job is left in place.
 pub(super) fn drop_link<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     dropped: &[u8],

@@ -51,18 +51,22 @@ pub enum LeaseInput {
         wants: Vec<LeaseSpec>,
         /// The time at which the request fails if it is still waiting.
         deadline: u64,
-        /// The pages that the Linux kernel keeps locked until the request completes. A recall that has to
-        /// drop these pages from the page cache must wait for them.
+        /// The page-cache pages that the Linux kernel keeps locked until the request completes. If the leader
+        /// recalls the lease on these pages, the mount cannot invalidate them until then.
         holds: HeldPages,
     },
-    /// A running request has completed: its changes are buffered or committed, and the kernel has the reply.
-    /// A running request must never wait for another lease.
+    /// A running request has completed. Its changes are buffered or committed, and the kernel has received
+    /// the reply. Between getting its leases and reporting this event, a request must never wait for another
+    /// lease.
     End { request: RequestId },
     /// Makes a request that is waiting for leases time out immediately, because the calling process was
     /// killed.
     Interrupt { request: RequestId },
-    /// A [`LeaseOutput::Flush`] has completed. The data was committed, discarded and reported as lost, or
-    /// left in the buffer because the session has ended.
+    /// A [`LeaseOutput::Flush`] has completed, with one of three outcomes:
+    ///
+    /// - The data was committed.
+    /// - The data was discarded and reported as lost.
+    /// - The data remains in the buffer, because the session has ended.
     Flushed {
         /// The recall that required the flush.
         recall: GrantId,
@@ -79,30 +83,38 @@ pub enum LeaseInput {
     },
     /// A [`LeaseOutput::Abandon`] has completed.
     Abandoned,
-    /// Breaks a deadlock between recalls and parked requests (requests that are waiting for leases). The
-    /// recalls cannot drop pages that the kernel has locked for the requests, and the requests are waiting
-    /// for the recalls to finish. Each parked request is handled as follows:
+    /// Breaks a deadlock between lease recalls and filesystem requests. To finish a recall, the mount must
+    /// drop pages from the page cache. The kernel has locked those pages for a request. That request is
+    /// waiting for a lease, which it cannot get until the recall has finished.
     ///
-    /// - A request with locked pages runs now if the mount still holds the leases that it needs. The blocked
-    ///   recalls will invalidate whatever the request caches. A lease that another recall is returning does
-    ///   not count as held, because that recall may already have invalidated the cache.
-    /// - A [`HeldPages::AcrossLeases`] request fails if any of its leases is missing.
-    /// - A request without locked pages stays parked. Otherwise a stream of new requests could delay the
+    /// Each waiting request is handled as follows:
+    ///
+    /// - A request with locked pages runs now, if the mount has not yet given back the leases that the
+    ///   request needs. This is safe, because the blocked recalls will afterwards invalidate whatever the
+    ///   request caches. The request may not use a lease under any other recall, because that recall may
+    ///   already have invalidated the cache.
+    /// - A request whose pages span several leases ([`HeldPages::AcrossLeases`]) fails if any of them is
+    ///   missing.
+    /// - A request without locked pages keeps waiting. Otherwise a stream of new requests could delay the
     ///   recalls forever.
     /// - If the session is lost, every request with locked pages fails.
-    /// - If the mount does not know yet whether its session has expired, a client mount lets the requests
-    ///   wait, because an error would kill programs that map the file. The embedded mount fails the requests.
+    /// - If it is not known yet whether the session has expired, the requests keep waiting. An error would
+    ///   kill programs that have mapped the file. Only the mount inside the leader's process fails them in
+    ///   this case.
     Admit {
-        /// The blocked recalls. Empty if the cleanup of an expired session is waiting for the pages instead.
+        /// The recalls that are waiting for the locked pages. The list is empty if the mount needs to drop
+        /// the pages because its session has expired.
         recalls: Vec<GrantId>,
         /// The file to which the locked pages belong.
         ino: Ino,
         /// The byte range that is being invalidated.
         span: Span,
     },
-    /// The mount has found that no leader was running at time `at`. The mount treats its session as renewed
-    /// at that time. This is safe because a leader that starts later grants no leases for one session
-    /// lifetime.
+    /// The mount has found that no leader was running at the given time. This counts as a session renewal at
+    /// that time, so the mount keeps its leases.
+    ///
+    /// No other mount can get a conflicting lease before the renewed session expires. A newly started leader
+    /// waits for one full session lifetime before it grants any lease.
     Leaderless {
         /// The local time at which the leader was found to be absent.
         at: u64,
@@ -125,7 +137,7 @@ pub enum LeaseOutput {
     /// Run the request although its leases are being recalled, and then report `LeaseInput::End`.
     Admitted {
         request: RequestId,
-        /// The file whose recall the request is blocking.
+        /// The file whose lease is being recalled. The recall cannot finish until this request completes.
         ino: Ino,
     },
     /// Fail the request, because it did not get its leases in time.
@@ -152,8 +164,8 @@ pub enum LeaseOutput {
         /// The ID of the leader's flush request.
         id: GrantId,
     },
-    /// Drop a recalled range from all caches. To avoid deadlock, never do this on a thread that a request may
-    /// wait for.
+    /// Drop a recalled range from all caches. Invalidation can block until filesystem requests complete. To
+    /// avoid deadlock, never run it on a thread that those requests may need.
     Invalidate {
         /// The recall to name in `LeaseInput::Invalidated`.
         recall: GrantId,
@@ -182,7 +194,8 @@ pub(super) struct MountSessionState {
     pub(super) id: SessionId,
     pub(super) epoch: Epoch,
     term: u64,
-    /// The local time at which the last acknowledged renewal was sent.
+    /// The time of the last successful session renewal, on the mount's clock. This is when the mount sent the
+    /// renewal, not when the leader acknowledged it.
     renewed: u64,
 }
 
@@ -216,11 +229,13 @@ pub(super) enum SessionPhase {
     /// The mount has just started and has not requested a session yet.
     New,
     Live,
-    /// The session was not renewed in time. Either it was fenced, or the leader is down and the session is
-    /// still valid.
+    /// The session was not renewed in time, and the mount does not know yet whether it is still valid. The
+    /// leader may have fenced (revoked) the session. Or the leader may just be down, in which case the
+    /// session remains valid.
     Frozen,
-    /// The mount is emptying its caches after losing its session. `again` is true if requests were still
-    /// running when this began, in which case the caches must be emptied a second time.
+    /// The mount has lost its session and is emptying its caches. `again` is true if filesystem requests were
+    /// still running when the mount began to do so. Those requests may cache more data, so the caches must
+    /// later be emptied a second time.
     Abandoning {
         again: bool,
     },
@@ -274,9 +289,9 @@ impl MountLeaseState {
 
     /// Creates the state for the embedded mount, which runs inside the leader's process.
     ///
-    /// While its session may have expired, this mount fails the requests for which the kernel has locked
-    /// pages. Letting them wait could block a shutdown, because the daemon cannot exit while the kernel waits
-    /// for a reply.
+    /// This mount behaves differently when its session was not renewed in time. It fails requests that hold
+    /// locked pages, whereas other mounts let them wait. A waiting request could block a shutdown, because
+    /// the daemon cannot exit while the kernel waits for a reply.
     #[must_use]
     pub const fn in_process(limits: LeaseLimits) -> Self {
         let mut client = Self::new(limits);
@@ -284,8 +299,8 @@ impl MountLeaseState {
         client
     }
 
-    /// Creates the state for a mount that has lost its previous session. The first output discards what was
-    /// cached under that session.
+    /// Creates the state for a mount that has lost its previous session. The state machine begins by telling
+    /// the mount to discard everything that it cached in that session.
     #[must_use]
     pub fn after_loss(limits: LeaseLimits) -> Self {
         let phase = SessionPhase::Abandoning { again: false };
@@ -373,7 +388,7 @@ impl MountLeaseState {
         core::mem::take(&mut self.out)
     }
 
-    /// Returns true if the mount has a session that is not known to be lost.
+    /// Returns true if the mount has a session that is valid or may still be valid.
     const fn has_session(&self) -> bool {
         matches!(self.phase, SessionPhase::Live | SessionPhase::Frozen)
     }
@@ -401,28 +416,29 @@ impl MountLeaseState {
         parked.chain(renewal).chain(self.valid_until()).min()
     }
 
-    /// Returns true if the mount may use the lease `want` now. Any lease allows caching, and an exclusive
-    /// lease also allows buffering writes.
+    /// Returns true if the mount holds the given lease and may use it now. The session must be valid, and the
+    /// lease must not be under recall. Any lease allows caching. An exclusive lease also allows buffering
+    /// writes.
     #[must_use]
     pub fn may_use(&self, now: u64, want: &LeaseSpec) -> bool {
         self.valid_until().is_some_and(|until| now < until) && self.covers(want)
     }
 
-    /// Returns true if the mount holds the lease `want`, even if the lease is being recalled. This is always
-    /// true for the range of a buffered write.
+    /// Returns true if the mount holds the given lease, even if the leader is recalling it. In this sense,
+    /// the mount always holds a lease on every range for which it has buffered writes.
     #[must_use]
     pub fn holds(&self, want: &LeaseSpec) -> bool {
         self.has(want, |_| true)
     }
 
-    /// Returns true if the mount holds the lease `want`, or the lease on the whole filesystem. Leases that
-    /// are being recalled do not count.
+    /// Returns true if the mount holds the given lease, or a lease on the whole filesystem. Leases that are
+    /// being recalled do not count.
     pub(super) fn covers(&self, want: &LeaseSpec) -> bool {
         self.has(want, |p| p.recall.is_none())
     }
 
-    /// Returns true if the held leases that match `which` cover `want`, either directly or through the lease
-    /// on the whole filesystem.
+    /// Returns true if the mount's leases cover the wanted lease. A lease on the whole filesystem counts too.
+    /// `which` is a filter that selects the leases to consider.
     fn has(&self, want: &LeaseSpec, which: impl Fn(&LeaseRange) -> bool) -> bool {
         let by = |ino, want| self.held.get(&ino).is_some_and(|pieces| pieces.cover(want, &which));
         by(want.ino, want) || by(TREE, &LeaseSpec::TREE)
@@ -441,8 +457,8 @@ impl MountLeaseState {
         self.connect(now, term);
     }
 
-    /// Handles a new connection: reports the held leases to the leader, and requests the leases of all parked
-    /// requests again.
+    /// Handles a new connection to the leader. Tells the leader which leases the mount holds. Then resends
+    /// the lease requests of all filesystem operations that are still waiting.
     fn connect(&mut self, now: u64, term: u64) {
         self.connected = true;
         for parked in self.parked.values_mut() {
@@ -539,9 +555,11 @@ impl MountLeaseState {
         }
     }
 
-    /// Runs the waiting requests for which the mount now holds all leases. `granted` is the request that the
-    /// leader has just granted. Any other request that can run is still in the leader's queue, so the mount
-    /// tells the leader to cancel it.
+    /// Runs each waiting request for which the mount now holds all leases.
+    ///
+    /// `granted` identifies the request whose leases the leader has just granted. The same leases may also
+    /// satisfy other requests. The leader still has those requests in its queue, so the mount cancels them
+    /// there.
     fn run_ready(&mut self, granted: Option<RequestId>) {
         let ready = self.parked.iter().filter(|(_, parked)| parked.wants.iter().all(|w| self.covers(w)));
         for ready in ready.map(|(&id, _)| id).collect::<Vec<_>>() {

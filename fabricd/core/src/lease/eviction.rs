@@ -12,8 +12,8 @@ use super::table::LeaseTable;
 const EVICTION_BATCH_MAX: usize = 1024;
 
 impl LeaseTable {
-    /// Returns true if the session may take `more` additional leases. Otherwise starts recalling some of its
-    /// leases.
+    /// Returns true if the session can take more leases without exceeding its limit. `more` is the number of
+    /// new leases. If there is no room, starts recalling some of the session's leases and returns false.
     pub(super) fn ensure_capacity(&mut self, now: u64, session: SessionId, more: usize) -> bool {
         let bound = self.limits.session_leases;
         let held = self.sessions.get(&session).map_or(0, |state| state.leases);
@@ -45,10 +45,11 @@ impl LeaseTable {
         self.readers.len() + self.inodes.len()
     }
 
-    /// Recalls an eighth of a session's leases, up to `EVICTION_BATCH_MAX`, but no fewer than `least`.
-    /// Recalling a batch avoids searching for a victim on every grant.
+    /// Recalls a batch of a session's leases. The batch size is an eighth of those leases, capped at
+    /// `EVICTION_BATCH_MAX`. The argument `least` sets a minimum size. Recalling a batch avoids searching for
+    /// a victim on every grant.
     ///
-    /// The shared leases in the `readers` bitmaps are chosen first, in round-robin order. If there are too
+    /// Shared leases on whole files and directories are chosen first, in round-robin order. If there are too
     /// few of them, the oldest byte-range leases are recalled too.
     fn recall_some(&mut self, now: u64, session: SessionId, least: usize) {
         let Some(state) = self.sessions.get_mut(&session) else { return };

@@ -8,7 +8,8 @@ use core::ops::RangeBounds;
 
 use kos_types::SessionId;
 
-/// The index of a session's bit in the holder bitmaps. Each session gets the lowest free index.
+/// The bit position that represents a session in the bitmaps of lease holders. A new session gets the lowest
+/// free position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SessionBit(usize);
 
@@ -58,7 +59,7 @@ impl SessionBits {
     }
 }
 
-/// For each leased key, a bitmap of the sessions that hold it.
+/// Maps each leased object (the key) to a bitmap of the sessions that hold a lease on it.
 #[derive(Debug)]
 pub(super) struct HolderBitmaps<K>(BTreeMap<K, Vec<u64>>);
 
@@ -92,7 +93,8 @@ impl<K: Ord + Copy> HolderBitmaps<K> {
         (0..words.len() * 64).map(SessionBit).filter(|bit| bit.is_in(words)).collect()
     }
 
-    /// Returns the keys within the range `keys` that a session holds.
+    /// Returns the keys on which a session holds a lease. `bit` identifies the session, and `keys` is the
+    /// range to search.
     pub(super) fn held_by(&self, bit: SessionBit, keys: impl RangeBounds<K>) -> impl Iterator<Item = K> {
         self.0.range(keys).filter(move |(_, words)| bit.is_in(words)).map(|(&key, _)| key)
     }

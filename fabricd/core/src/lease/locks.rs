@@ -89,7 +89,8 @@ impl LockTable {
     /// Replacing a write lock with a read lock can unblock waiting requests. The second return value lists
     /// the requests that were granted as a result.
     pub fn set(&mut self, ino: Ino, lock: RangeLock, wait: Option<LockWaiter>) -> (Answer, Vec<LockWaiter>) {
-        // Locking the middle of an existing lock splits it, which adds two entries.
+        // Require room for two more locks. In the worst case, the new lock is in the middle of an existing
+        // lock, so one entry becomes three.
         let full = self.counts.get(&lock.owner.session).is_some_and(|held| held + 2 > SESSION_LOCKS_MAX);
         if self.test(ino, &lock).is_none() {
             if full {
@@ -145,8 +146,8 @@ impl LockTable {
         self.held.get(&ino).into_iter().flatten()
     }
 
-    /// Returns true if waiting for `lock` would deadlock, because a conflicting holder is directly or
-    /// indirectly waiting for the lock's owner.
+    /// Returns true if waiting for `lock` would deadlock. That is the case if the holder of a conflicting
+    /// lock is itself waiting for the requester, directly or through other waiters.
     fn would_deadlock(&self, ino: Ino, lock: &RangeLock) -> bool {
         let holders = |ino, lock: RangeLock| {
             self.of(ino).filter(move |held| held.conflicts(&lock)).map(|held| held.owner)

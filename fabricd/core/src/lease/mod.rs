@@ -41,8 +41,8 @@ pub struct LeaseLimits {
     /// survive a long pause on a busy machine, but other mounts must wait this long for the leases of a dead
     /// mount.
     pub ttl: u64,
-    /// The session lifetime for mounts that are not on the leader's machine. It is shorter than `ttl`, so
-    /// that other mounts wait less than 3 s if such a mount's machine loses power.
+    /// The session lifetime for mounts that are not on the leader's machine. It is shorter than `ttl`. If a
+    /// remote machine loses power, other mounts therefore wait less than 3 s for its leases.
     pub ttl_remote: u64,
     /// The extra time that the leader waits before it expires a session. It covers clock drift and the time
     /// that the mount needs to empty its caches.
@@ -64,9 +64,9 @@ pub struct LeaseLimits {
     /// The maximum number of leased inodes. Each inode costs the leader a few hundred bytes, however many
     /// mounts read it. Above the limit, the leader recalls some leases from the session that holds the most.
     pub leased_inodes: usize,
-    /// The maximum number of separate byte ranges that one session leases on one inode. A recall normally
-    /// splits off only the conflicting part of a range. At the limit, the leader recalls the whole range
-    /// instead.
+    /// The maximum number of separate byte ranges that one session may lease on one inode. The leader
+    /// normally recalls only the conflicting part of a range, which can split the range in two. At this
+    /// limit, the leader recalls the whole range instead.
     pub inode_ranges: usize,
     /// The maximum number of requests per session that wait for leases. The leader and the mount each apply
     /// this limit to their own queue.
@@ -74,7 +74,8 @@ pub struct LeaseLimits {
     /// The maximum number of leases in one request. A directory listing can therefore lease the attributes of
     /// at most this many files at once.
     pub request_wants: usize,
-    /// The maximum number of read leases per session. Further requests are refused.
+    /// The maximum number of read leases per session. A read lease lets a mount cache the leader's responses
+    /// about an inode. Requests beyond the limit are refused.
     pub session_read_leases: usize,
     /// The maximum number of inodes with read leases. Each costs at most 200 bytes, regardless of its number
     /// of holders. Requests for further inodes are refused.
@@ -101,17 +102,20 @@ impl LeaseLimits {
     };
 
     /// Returns the limits that the leader uses with the given failure timeout. A longer timeout makes the
-    /// leader wait longer before it fences an unresponsive session. The extra time is added to `margin` and
-    /// not to `ttl`, because each mount computes its session's expiry from its own copy of `ttl`.
+    /// leader wait longer before it fences an unresponsive session.
+    ///
+    /// The extra time is added to `margin`, the leader's grace period. The session lifetime `ttl` stays the
+    /// same, because each mount computes its session's expiry from its own copy of that value.
     #[must_use]
     pub const fn for_leader(timeout: FailureTimeout) -> Self {
         let Self { ttl, margin, recall, .. } = Self::DEFAULT;
         Self { margin: margin + timeout.scale(ttl) - ttl, recall: timeout.scale(recall), ..Self::DEFAULT }
     }
 
-    /// Returns the delay until the next renewal of a session that expires in `left`. A session with a
-    /// shortened lifetime is renewed more often, so that it survives as long a pause as a session with the
-    /// full lifetime.
+    /// Returns how long to wait before renewing a session. `left` is the time until the session expires.
+    ///
+    /// A session with a short lifetime is renewed more often. The aim is to keep the same time in reserve as
+    /// a normal session has, so that both survive equally long pauses.
     fn renewal_delay(&self, left: u64) -> u64 {
         let spare = left.saturating_sub(self.ttl.saturating_sub(self.renew));
         spare.max(self.renew / 4).min(left / 3)

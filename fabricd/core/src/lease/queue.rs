@@ -1,7 +1,7 @@
 //! The leader's queue of lease requests, and the recalls that they trigger.
 //!
-//! A request is granted completely or not at all, so it holds nothing while it waits. Conflicting requests
-//! are granted in arrival order, so none starves.
+//! A request can ask for several leases. They are granted all at once, so a waiting request never holds only
+//! some of them. Conflicting requests are granted in arrival order, so no request starves.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -57,8 +57,8 @@ impl LeaseTable {
         for want in &request.wants {
             if let Some(inode) = self.inodes.get_mut(&want.ino) {
                 inode.waiting.remove(&arrival);
-                // No range changes here. The call only marks the inode's other waiting requests to be checked
-                // again.
+                // Mark the inode's other waiting requests to be checked again. `update_ranges` does that as a
+                // side effect, so call it with a closure that changes nothing.
                 self.update_ranges(request.session, want.ino, |_| ());
             }
         }
@@ -113,8 +113,10 @@ impl LeaseTable {
             .any(|other| other.session != session && other.wants.iter().any(|theirs| theirs.conflicts(want)))
     }
 
-    /// Returns the leases of other sessions that conflict with `want`. Call `expand_conflicting` first, so that
-    /// leases stored as bits are included.
+    /// Returns the leases of other sessions that conflict with the wanted lease.
+    ///
+    /// This searches only `LeaseRange` records, but most shared leases are stored in bitmaps. Call
+    /// `expand_conflicting` first to convert those leases to records.
     pub(super) fn blockers(&self, session: SessionId, want: &LeaseSpec) -> impl Iterator<Item = Blocker> {
         let own = self.inodes.get(&want.ino).into_iter();
         let own = own.flat_map(move |inode| inode.ranges.blocking(session, want).map(|p| (want.ino, *p)));
@@ -122,12 +124,12 @@ impl LeaseTable {
         own.chain(tree.filter(move |p| p.owner != session).map(|p| (TREE, *p)))
     }
 
-    /// Recalls the part of a lease that overlaps `span`. If the lease is exclusive and younger than
-    /// `min_hold`, sets a timer to try again instead.
+    /// Recalls the part of a lease that overlaps `span`. An exclusive lease is protected from recalls for the
+    /// time `min_hold` after it was granted. For such a lease, this function only sets a timer to try again.
     ///
-    /// The recall never covers bytes outside the held lease, because that could deadlock. The kernel cannot
-    /// invalidate a range until all reads of the range have finished, and a read outside the held lease may
-    /// itself be waiting for a lease.
+    /// The recall is limited to the bytes that the lease covers, because a wider recall could deadlock. The
+    /// mount's kernel cannot invalidate a range until all reads of that range have finished. A read of
+    /// unleased bytes may itself be waiting for a lease.
     fn recall_unless_new(&mut self, now: u64, ino: Ino, range: &LeaseRange, span: Span) {
         let until = range.since + self.limits.min_hold;
         if range.recall.is_some() || !self.is_live(range.owner) {
@@ -148,9 +150,8 @@ impl LeaseTable {
             self.recall_read_leases(now);
             self.expand_all();
         }
-        // Unless the leader is shutting down, mounts only need to flush and may keep their leases. Send each
-        // mount one flush request instead of recalls, because a mount can hold more leases than it could
-        // return in time.
+        // Ask each mount to flush its buffered writes, and let it keep its leases. That is enough unless the
+        // leader is shutting down. Recalling every lease could time out, because a mount can hold very many.
         let flushes = |(&id, state): (&SessionId, &LeaseSession)| {
             (state.supports_flush && self.is_live(id)).then_some(id)
         };
@@ -160,8 +161,8 @@ impl LeaseTable {
         let mut all: Vec<Blocker> = Vec::new();
         for (&ino, inode) in &self.inodes {
             let due = |p: &&LeaseRange| {
-                // At shutdown, do not recall the embedded mount's leases. That mount passes its unflushed
-                // writes to the next daemon process.
+                // At shutdown, do not recall the leases of the mount that runs inside the leader's process.
+                // That mount passes its unflushed writes to the next daemon process.
                 let is_other = !self.retired || !self.is_in_process(p.owner);
                 let asked = is_other && (retire || p.mode == Mode::Exclusive);
                 asked && p.recall.is_none() && self.is_live(p.owner) && !flushing.contains(&p.owner)
@@ -197,8 +198,8 @@ impl LeaseTable {
         let (session, id) = (request.session, self.next_id());
         for want in &mut request.wants {
             let wide = LeaseSpec { span: Span::ALL, ..*want };
-            // If no other session is affected, grant the whole file. Most files are used by a single mount,
-            // which then needs only one lease.
+            // Widen the lease to the whole file if that conflicts with no other session. Most files are used
+            // by a single mount, which then needs only one lease per file.
             if want.lane == Lane::Data && self.is_uncontended(session, &wide) {
                 *want = wide;
             }

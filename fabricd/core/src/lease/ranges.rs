@@ -28,8 +28,10 @@ impl LeaseRange {
         self.lane == lane && self.span.overlaps(span)
     }
 
-    /// Returns true if `next` starts where this range ends and the two can be merged. Both ranges must be at
-    /// least `hold` old. A newer range is still protected from recalls, so it needs its own grant time.
+    /// Returns true if the range `next` starts where this range ends and the two can be merged.
+    ///
+    /// `hold` is the time for which a newly granted lease is protected from recalls. A range is not merged
+    /// during that time, because it must keep its own grant time.
     fn can_merge(&self, next: &Self, now: u64, hold: u64) -> bool {
         let is_same_kind = self.owner == next.owner && self.lane == next.lane && self.mode == next.mode;
         let free = self.recall.is_none() && next.recall.is_none();
@@ -58,14 +60,18 @@ impl LeaseRanges {
         self.0.iter().filter(|range| range.owner == owner).count()
     }
 
-    /// Adds ranges without merging them. Their sessions must have no other ranges in the same lane.
+    /// Adds ranges without merging them. The session that owns a new range must not already have a range in
+    /// the same lane (lease category).
     pub(super) fn extend(&mut self, new: impl Iterator<Item = LeaseRange>) {
         self.0.extend(new);
     }
 
-    /// Adds a lease. Where the owner already holds a lease on the same bytes, the stronger lease is kept
-    /// (exclusive is stronger than shared). An owner's ranges therefore never overlap, unless one of them is
-    /// being recalled. Also merges the owner's adjacent ranges if they are older than `hold`.
+    /// Adds a lease. If the same session already has a lease on some of the bytes, the stronger lease applies
+    /// to those bytes. Exclusive is stronger than shared. A session's ranges therefore never overlap, unless
+    /// one of them is being recalled.
+    ///
+    /// Also merges the session's adjacent ranges. `hold` is the minimum age that a range must have to be
+    /// merged.
     pub(super) fn insert(&mut self, new: LeaseRange, hold: u64) {
         let own = |p: &LeaseRange| p.owner == new.owner && p.recall.is_none();
         self.replace_within(new.lane, new.span, |p| own(p) && p.mode <= new.mode, |_| None);
@@ -86,12 +92,11 @@ impl LeaseRanges {
         });
     }
 
-    /// Marks the owner's leases within `span` as recalled. A range that crosses either end of `span` is
+    /// Marks a session's leases within `span` as recalled. A range that crosses either end of `span` is
     /// split. Returns true if any lease was marked.
     ///
-    /// Even leases that were granted after the recall was first sent are marked. By the time a recall is
-    /// resent on a new connection, such leases may have been merged with older leases and cannot be told
-    /// apart.
+    /// A recall can be resent on a new connection. It then also marks leases that were granted after the
+    /// original recall. Those leases may have been merged with older leases, so they cannot be told apart.
     pub(super) fn mark_recalled(
         &mut self,
         owner: SessionId,
@@ -103,8 +108,11 @@ impl LeaseRanges {
         self.replace_within(lane, span, due, |inside| Some(LeaseRange { recall: Some(recall), ..inside }))
     }
 
-    /// Splits the ranges that match `which` at the ends of `span`, and replaces each inner part with the
-    /// result of `inside`. Returns true if any range was affected.
+    /// Replaces or removes the parts of leases that are inside `span`. The parts outside `span` are kept.
+    /// Returns true if any lease was affected.
+    ///
+    /// `which` is a filter that selects the leases to change. The callback `inside` receives each affected
+    /// part, and returns its replacement or `None` to remove it.
     fn replace_within(
         &mut self,
         lane: Lane,
@@ -133,7 +141,8 @@ impl LeaseRanges {
         self.0.retain(which);
     }
 
-    /// Returns true if the ranges that match `which` together cover all of `want`.
+    /// Returns true if the ranges together cover all of the wanted lease. `which` is a filter that selects
+    /// the ranges to consider.
     pub(super) fn cover(&self, want: &LeaseSpec, which: impl Fn(&LeaseRange) -> bool) -> bool {
         let fits = |p: &&LeaseRange| p.lane == want.lane && p.mode >= want.mode && which(p);
         let mut from = want.span.start;

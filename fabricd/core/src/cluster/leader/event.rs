@@ -25,16 +25,19 @@ pub enum LeaderEvent {
     Progress(NodeId, ReplicationChannel, ReplicaProgress),
     /// A request to a replica timed out or was rejected.
     RequestFailed(NodeId, ReplicationChannel),
-    /// Asks for permission to send a response to a client. `LeaderEffect::Respond` grants the permission.
-    /// This event is valid only after this leader has started serving.
+    /// A response to a client is ready, but must wait for replication. The state machine emits
+    /// `LeaderEffect::Respond` when the response may be sent. This event is valid only after this leader has
+    /// started serving.
     AwaitReplication(PendingResponse),
     /// Cancels the pending response with this ID, because its client has disconnected or is retrying.
     Cancel(u64),
     /// The given machine should become the leader, because it can reach more machines than the current leader
     /// can.
     BetterConnected(NodeId),
-    /// A quorum has acknowledged a heartbeat that was sent at the given time. A leader that is the only Raft
-    /// voter must also report this event continually, because more voters may be added later.
+    /// A quorum has acknowledged a heartbeat. The value is the time at which the heartbeat was sent.
+    ///
+    /// The caller must keep reporting this event even while the leader is the only Raft voter, because more
+    /// voters may be added later.
     QuorumAck(u64),
 }
 
@@ -43,20 +46,21 @@ pub enum LeaderEvent {
 pub enum ReplicationChannel {
     /// Requests that append changes to the replica, or replace it with a complete copy (resync).
     Changes,
-    /// Disk syncs, which are separate because they take longer.
+    /// Requests to sync the replica to disk. They have their own channel because they take longer.
     Syncs,
 }
 
-/// A response to a change, read or sync, which is held back until the changes that it reflects are
-/// replicated.
+/// A response that the leader has computed but not yet sent to the client. The response may depend on
+/// metadata changes that are not replicated yet, so it is held back until they are. This applies to responses
+/// to changes, reads and syncs.
 #[derive(Debug, Clone, Copy)]
 pub struct PendingResponse {
     /// An ID chosen by the caller, and returned in `LeaderEffect::Respond`.
     pub id: u64,
-    /// The number of the last change that the response reflects. This was the newest change in the local
-    /// replica when the response was computed.
+    /// The response waits until all changes up to this sequence number are replicated. This was the leader's
+    /// newest change when the response was computed.
     pub depends_on: u64,
-    /// True if the reflected changes must also be durable on disk.
+    /// True if the response must also wait until the changes up to `depends_on` are synced to disk.
     pub on_disk: bool,
     /// The ID of the machine that sent the request.
     pub machine: u64,
@@ -70,9 +74,12 @@ pub enum LeaderEffect {
     /// Send a request to a replica, possibly the local one. The caller may shorten an append to fewer
     /// changes.
     Send(NodeId, ReplicationRequest),
-    /// Fetch the changes after the given position from the given machine's replica
-    /// ([`crate::cluster::ReplicaStateMachine::catch_up_request`]), and apply them locally. Then report that
-    /// replica's progress with `LeaderEvent::Progress`.
+    /// Catch up the local replica from the replica on the given machine:
+    ///
+    /// 1. Fetch the changes after the given position
+    ///    ([`crate::cluster::ReplicaStateMachine::catch_up_request`]).
+    /// 2. Apply them locally.
+    /// 3. Report the remote replica's progress with `LeaderEvent::Progress`.
     Fetch(NodeId, LogPosition),
     /// The pending response with this ID may now be sent.
     Respond(u64),
@@ -80,9 +87,9 @@ pub enum LeaderEffect {
     Propose(ClusterEntry),
     /// Start serving clients.
     StartServing {
-        /// The number of leader terms that have begun since the last metadata change. In each term, a leader
-        /// may have issued IDs that clients still use but that were never replicated. To avoid reusing those
-        /// IDs, the counters for inodes, stripes and sessions skip ahead once per term.
+        /// The number of leader terms that have begun since the last metadata change. The ID counters for
+        /// inodes, stripes and sessions must skip ahead once for each of these terms. The leader of such a
+        /// term may have issued IDs without replicating that fact, and clients may still use those IDs.
         terms: u64,
         /// True if no replica was known to be up to date, so changes that were not synced may have been lost.
         is_lossy: bool,
@@ -92,7 +99,7 @@ pub enum LeaderEffect {
     /// Transfer the leadership to the given machine, making it a Raft voter if necessary. If the target is
     /// the local machine, start a new term.
     ///
-    /// This state machine never serves clients again, because the voters elect the target without waiting for
-    /// the current leader's lease to expire.
+    /// After this effect, the state machine never serves clients again. Its leader lease no longer protects
+    /// it, because the voters elect the target without waiting for that lease to expire.
     TransferLeadership(NodeId),
 }

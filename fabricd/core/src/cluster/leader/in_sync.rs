@@ -19,7 +19,8 @@ impl LeaderStateMachine {
         self.in_sync.iter().chain(self.proposed_in_sync.iter().flatten()).chain(joining).copied().collect()
     }
 
-    /// Advances `replicated_up_to` to the progress of the slowest replica that responses must wait for.
+    /// Updates `replicated_up_to`. A change counts as replicated once every replica in `awaited()` has it, so
+    /// the slowest of those replicas sets the value.
     pub(super) fn advance_replicated(&mut self, local: &ReplicaStateMachine) {
         let awaited = self.awaited();
         let reached = |node| self.peers.get(node).map_or([0, 0], |peer| peer.reached(local));
@@ -57,16 +58,16 @@ impl LeaderStateMachine {
             return false;
         };
         if !self.in_sync.contains(&node) {
-            // Earlier changes and syncs were acknowledged without this replica, so it must catch up on both
-            // before it joins.
+            // A replica may join the in-sync set only after it has caught up. It must have every acknowledged
+            // change. Changes that were acknowledged as durable must also be on its disk.
             let [changes, synced] = self.acknowledged();
             let reached = peer.reached(local);
             return peer.is_joining && reached[0] >= changes && reached[1] >= synced;
         }
         let leaves = progress.is_stopping || !self.replicas.contains(&node);
-        // A leader that wants to leave the in-sync set stays in it until the other in-sync replicas have all
-        // of the leader's changes. Otherwise the leader's replica would diverge from theirs and need a
-        // resync.
+        // A replica that wants to leave the in-sync set may do so at once, unless it is the leader's own. The
+        // leader's replica stays until the other in-sync replicas have all of its changes. Otherwise it would
+        // diverge from them and need a resync.
         let end = Some(local.progress().last);
         let last = |node| self.peers.get(node).and_then(|peer| peer.progress).map(|progress| progress.last);
         !leaves || node == self.local_node && self.in_sync.iter().any(|other| last(other) != end)

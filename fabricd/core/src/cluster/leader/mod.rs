@@ -26,8 +26,9 @@ use peer::ReplicaTracker;
 
 use super::{LeaderLease, LogPosition, OVERDUE_AFTER, ReplicaStateMachine, ReplicationRequest};
 
-/// The most time that one timer tick can add to a slow replica's accumulated delay. A longer gap between
-/// ticks may mean that the leader's own machine was paused, which is not the replica's fault.
+/// An upper limit on the elapsed time that one timer tick counts. At each tick, the leader adds the elapsed
+/// time to the delay of every overdue replica. A very long gap may mean that the leader's own machine was
+/// paused, which must not count against the replicas.
 const TICK_MAX: u64 = 2 * OVERDUE_AFTER;
 
 /// The leader's replication state machine for one term.
@@ -46,14 +47,17 @@ pub struct LeaderStateMachine {
     /// The number of the newest change when this leader started serving. Earlier leaders may have
     /// acknowledged any change up to this number.
     base: u64,
-    /// How far replication has progressed, as `[in memory, on disk]`. Every replica that responses must wait
-    /// for has reached these change numbers.
+    /// The sequence number of the last fully replicated change, as `[in memory, on disk]`. A change is fully
+    /// replicated once every replica in `awaited()` has it.
     replicated_up_to: [u64; 2],
     /// The responses to clients that are being held back, as `[awaiting replication, awaiting disk sync]`.
     /// Their number is bounded by the number of calls in flight.
     ///
-    /// The key is the number of the change that the response waits for, and the response's ID. The value is a
-    /// time: the response also waits until a quorum has acknowledged a heartbeat sent at or after that time.
+    /// Each map has entries of the form `(change number, response ID) -> time`. A response is sent once both
+    /// conditions hold:
+    ///
+    /// - That change has been replicated or synced.
+    /// - A quorum has acknowledged a heartbeat that was sent at or after that time.
     pending_responses: [BTreeMap<(u64, u64), u64>; 2],
     lease: LeaderLease,
     last_tick: u64,
@@ -63,9 +67,11 @@ pub struct LeaderStateMachine {
 }
 
 impl LeaderStateMachine {
-    /// Creates the leader of `term`. Call this only after the term's [`super::ClusterEntry::Leads`] has been
-    /// applied, because entries of the previous leader can take effect until then. The first event must be
+    /// Creates the state machine for a newly elected leader. The first event must be
     /// `LeaderEvent::ReplicaSets`.
+    ///
+    /// Call this only after Raft has applied the [`super::ClusterEntry::Leads`] entry for `term`. Until then,
+    /// entries of the previous leader can still take effect.
     #[must_use]
     pub fn new(local: NodeId, term: u64, now: u64) -> Self {
         Self {
@@ -77,8 +83,9 @@ impl LeaderStateMachine {
             in_sync: BTreeSet::new(),
             proposed_in_sync: None,
             peers: BTreeMap::new(),
-            // Use the highest possible number until the takeover is complete. This keeps any replica from
-            // concluding too early that it has all acknowledged changes.
+            // The number of the last acknowledged change is unknown until the takeover is complete. Assume
+            // the maximum until then, so that no replica wrongly concludes that it has all acknowledged
+            // changes.
             base: u64::MAX,
             replicated_up_to: [0; 2],
             pending_responses: Default::default(),
@@ -133,9 +140,9 @@ impl LeaderStateMachine {
         Some(ReplicationRequest::Append { after, last, acknowledged: self.acknowledged()[0] })
     }
 
-    /// Returns true if this leader's replica is in sync and the leader has not started a leadership transfer.
-    /// A transfer rules out responses because its target can take over at any time, even before this leader's
-    /// lease expires.
+    /// Returns true if this leader may respond to clients. Its own replica must be in sync, and it must not
+    /// have started a leadership transfer. During a transfer, the new leader can take over at any time, even
+    /// before this leader's lease expires.
     fn may_respond(&self) -> bool {
         self.in_sync.contains(&self.local_node) && self.transfer_started.is_none()
     }
@@ -216,9 +223,11 @@ impl LeaderStateMachine {
             (!self.pending_responses[ReplicationChannel::Syncs as usize].is_empty(), self.acknowledged()[0]);
         let awaited = self.awaited();
         for (&node, peer) in &mut self.peers {
-            // Before this leader starts serving, it contacts only the replicas whose progress is unknown.
-            // Afterwards it contacts all remote replicas. The local replica gets its changes through
-            // `begin_append`, so it needs a request here only to learn that it is up to date.
+            // Decide whether to contact this replica:
+            // - A replica whose progress is unknown is always contacted.
+            // - Other remote replicas are contacted once this leader is serving.
+            // - The local replica gets its changes through `begin_append`. A serving leader contacts it here
+            //   only if it is not yet marked as up to date. The request lets it set that mark.
             let needs_request = match peer.progress {
                 None => true,
                 Some(progress) => self.is_serving && (node != self.local_node || !progress.is_up_to_date),
@@ -236,8 +245,8 @@ impl LeaderStateMachine {
         }
     }
 
-    /// Releases each held-back response whose changes have reached all the replicas that it must wait for.
-    /// Releases nothing unless the leader's lease is valid.
+    /// Lets the caller send the held-back client responses whose changes are now replicated. Does nothing
+    /// unless the leader's lease is valid.
     fn release_responses(&mut self, now: u64, effects: &mut Vec<LeaderEffect>) {
         if !self.is_serving || !self.lease.is_valid(now) {
             return;

@@ -8,9 +8,9 @@ use crate::cluster::{
     ReplicaStateMachine, ReplicationRequest,
 };
 
-/// Once an out-of-sync replica lags by at most this many changes, the leader starts to hold back client
-/// responses until that replica has the changes too. This lets the replica close the gap and join the in-sync
-/// set.
+/// An out-of-sync replica can begin to join the in-sync set once it lags by at most this many changes. From
+/// then on, the leader also waits for this replica before it responds to clients. This lets the replica close
+/// the remaining gap.
 const JOIN_LAG_MAX: u64 = 1000;
 
 /// The leader's state for one replica, which may be the local one.
@@ -22,14 +22,15 @@ pub(super) struct ReplicaTracker {
     /// The time at which the replica was last asked to sync.
     last_sync_request: u64,
     channels: [ChannelState; 2],
-    /// The accumulated time for which the replica's responses were overdue. Each second in which the replica
-    /// is on time subtracts half a second.
+    /// A measure of how slow the replica is, in microseconds. It grows while a response from the replica is
+    /// overdue. While the replica is on time, it shrinks by half a second per second.
     delay: u64,
-    /// True if the replica is about to join the in-sync set. Responses to clients already wait for such a
-    /// replica.
+    /// True if the replica is about to join the in-sync set. The leader already waits for such a replica
+    /// before it acknowledges a change to a client.
     pub(super) is_joining: bool,
-    /// How often this replica was offered the leadership, or was passed over for a better-connected machine.
-    /// A leadership transfer prefers the replica with the lowest count.
+    /// A count for choosing the target of a leadership transfer: the replica with the lowest count is
+    /// preferred. The count rises when this replica is offered the leadership. It also rises when another
+    /// machine is found to be better connected.
     pub(super) transfer_offers: u32,
 }
 
@@ -74,8 +75,10 @@ impl ReplicaTracker {
         self.channels[channel as usize].since.map_or(0, |since| now.saturating_sub(since))
     }
 
-    /// Updates the replica's accumulated delay after `passed` microseconds, and allows failed requests to be
-    /// retried. A slow replica delays clients just as a dead one does, so both are treated the same.
+    /// Handles a timer tick: updates the replica's accumulated delay, and allows failed requests to be
+    /// retried. `passed` is the time since the previous tick, in microseconds.
+    ///
+    /// Slow and dead replicas are treated the same, because both delay clients.
     pub(super) fn tick(&mut self, now: u64, passed: u64, failure_timeout: FailureTimeout) {
         let (late, passed) = (failure_timeout.scale(OVERDUE_AFTER), failure_timeout.unscale(passed));
         let is_late = [ReplicationChannel::Changes, ReplicationChannel::Syncs]
@@ -116,9 +119,10 @@ impl ReplicaTracker {
         progress.map_or([0, 0], |progress| [progress.last.number, progress.synced.min(progress.last.number)])
     }
 
-    /// Returns the next append, resync or status probe for the replica, if one is due. `is_awaited` means
-    /// that responses to clients wait for this replica. Such a replica is never resynced: it must leave the
-    /// in-sync set first.
+    /// Returns the next append, resync or status probe for the replica, if one is due.
+    ///
+    /// `is_awaited` is true if the leader waits for this replica before it responds to clients. In that case
+    /// no resync is returned: the replica must leave the in-sync set first.
     pub(super) fn next_request(
         &self,
         now: u64,

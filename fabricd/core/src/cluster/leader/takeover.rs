@@ -16,12 +16,14 @@ impl LeaderStateMachine {
         self.in_sync.iter().filter_map(|node| Some((*node, self.peers.get(node)?.progress?)))
     }
 
-    /// Fetches missing changes from the most advanced in-sync replica, and then starts serving. Changes can
-    /// be missing because the local replica was rolled back, or lost them in a power failure.
+    /// Advances the takeover by a newly elected leader, which has three steps:
     ///
-    /// The leader first waits for all in-sync replicas to report their progress. The timeout is short once
-    /// one replica has reported that it is up to date, because that replica has all acknowledged changes.
-    /// Until then, the timeout is long.
+    /// 1. Wait for all in-sync replicas to report their progress. The timeout is long at first. It becomes
+    ///    short once any replica reports that it is up to date, because that replica has all acknowledged
+    ///    changes.
+    /// 2. Fetch any missing changes from the most advanced in-sync replica. The local replica can lack
+    ///    changes after a rollback or a power failure.
+    /// 3. Start serving clients.
     pub(super) fn take_over(&mut self, now: u64, local: &ReplicaStateMachine) -> Option<LeaderEffect> {
         let is_up_to_date = self.responding_replicas().any(|(_, progress)| progress.is_up_to_date);
         let timeout =
@@ -51,8 +53,8 @@ impl LeaderStateMachine {
         Some(LeaderEffect::StartServing { terms: self.term - after.term, is_lossy: !is_up_to_date })
     }
 
-    /// Transfers the leadership to an in-sync replica that has responded. The target can be this machine, in
-    /// a new term, if its replica is now the most advanced.
+    /// Transfers the leadership to an in-sync replica that has responded. If the local replica is now the
+    /// most advanced, this machine can choose itself. It then starts a new term.
     pub(super) fn transfer_leadership(&mut self, now: u64) -> Option<LeaderEffect> {
         if self.transfer_started.is_some_and(|transfer_started| {
             now < transfer_started + self.failure_timeout.scale(LEADER_TRANSFER_TIMEOUT)

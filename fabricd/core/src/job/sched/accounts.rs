@@ -1,7 +1,7 @@
 //! Enforces the quotas of users, groups and job types during a scheduling round.
 //!
-//! Cores count only while a task runs, so a frozen task uses none. All other resources count until the task
-//! finishes. A quota never terminates a task.
+//! A task's cores count against a quota only while the task runs, not while it is frozen (suspended). Its
+//! other resources count until it finishes. Exceeding a quota never causes a task to be terminated.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -35,7 +35,7 @@ fn sum(ResourceVector([cpus, mem, gpus]): ResourceVector, tasks: i64) -> QuotaVe
     [cpus, mem, gpus, tasks]
 }
 
-/// Returns the total resources that `tasks` tasks of this request need.
+/// Returns the resources that one task of the job needs, multiplied by the number of tasks.
 fn need_of(request: &SchedRequest, tasks: usize) -> QuotaVector {
     let tasks = i64::try_from(tasks).unwrap_or(i64::MAX);
     sum(request.need.amount(), 1).map(|need| need.saturating_mul(tasks))
@@ -102,19 +102,22 @@ impl<'a> QuotaAccounts<'a> {
         }
     }
 
-    /// Charges the owners for starting `tasks` tasks. A negative count undoes the charge.
+    /// Charges newly started tasks to the quotas of the job's user, group and type. `tasks` is the number of
+    /// tasks. A negative number undoes the charge.
     pub(super) fn start(&mut self, request: &'a SchedRequest, tasks: i64) {
         self.charge(request, sum(request.need.amount(), 1).map(|need| need * tasks));
     }
 
-    /// Charges the owners for a task's cores (with 1), or refunds the cores (with -1).
+    /// Charges one task's cores to the quotas of the job's user, group and type. `sign` is 1 to charge the
+    /// cores, or -1 to refund them.
     pub(super) fn charge_cpus(&mut self, request: &'a SchedRequest, sign: i64) {
         self.charge(request, [i64::from(request.need.cpus) * sign, 0, 0, 0]);
     }
 
-    /// Returns true if the quotas let an already started task use its cores. A user, group or job type that
-    /// currently uses no cores may always run one task. This lets a started task finish even if the limit has
-    /// since been lowered below its needs.
+    /// Returns true if the core quotas allow a started task to resume or keep running.
+    ///
+    /// A quota with no cores in use always allows one task, even if that task exceeds the limit. Otherwise a
+    /// started task could never finish after the limit was lowered.
     pub(super) fn allows_resume(&self, request: &SchedRequest) -> bool {
         let cpus = [i64::from(request.need.cpus), 0, 0, 0];
         let lets = |account: &QuotaAccount| {
@@ -123,18 +126,20 @@ impl<'a> QuotaAccounts<'a> {
         owners(request).iter().filter_map(|owner| self.0.get(owner)).all(lets)
     }
 
-    /// Returns true if the quotas would allow `tasks` tasks to run together when nothing else is running.
+    /// Returns true if the given number of the job's tasks would fit within the quotas if nothing else were
+    /// running.
     pub(super) fn could_ever_allow(&self, request: &SchedRequest, tasks: usize) -> bool {
         let need = need_of(request, tasks);
         let mut own = owners(request).into_iter().filter_map(|owner| self.0.get(&owner));
         own.all(|account| account.exceeded_resource(QuotaVector::default(), need).is_none())
     }
 
-    /// Returns true if the quotas allow `tasks` tasks to start now.
+    /// Returns true if the quotas allow the given number of the job's tasks to start now. Otherwise reserves
+    /// quota for these tasks, so that smaller tasks cannot starve them.
     ///
-    /// If the tasks have to wait, quota is reserved for them so that smaller tasks cannot starve them. Quota
-    /// is reserved in the order user, group, job type, up to and including the first account that has too
-    /// little left. A user who is at their limit therefore does not tie up the quota of the whole group.
+    /// Three quotas are checked, in the order user, group, job type. The reservation is made in the first
+    /// quota that has too little left, and in the quotas before it. A user who is at their own limit
+    /// therefore does not tie up the quota of the whole group.
     pub(super) fn admit_or_reserve(&mut self, request: &'a SchedRequest, tasks: usize) -> bool {
         if self.0.is_empty() {
             return true;
@@ -168,7 +173,8 @@ impl<'a> QuotaAccounts<'a> {
         }
     }
 
-    /// Describes the quota that keeps a task, or a gang of `tasks` tasks, from running.
+    /// Describes the quota that keeps a task from running. `tasks` is the number of tasks that must start
+    /// together.
     pub(super) fn explain(&self, item: &SchedTask<'_>, tasks: usize) -> Option<String> {
         let need = match item.state {
             SchedState::Queued => need_of(item.request, tasks),

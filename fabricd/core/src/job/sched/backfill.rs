@@ -1,5 +1,6 @@
-//! EASY backfill: nodes are reserved for the first task that does not fit. A later task may use them only if
-//! it will finish before the reserving task could start.
+//! Backfill scheduling with the EASY algorithm. The first task in the queue that does not fit gets a
+//! reservation on the nodes. A later task may use those nodes only if it will finish before the first task
+//! could start.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -10,7 +11,8 @@ use super::pass::SchedulingPass;
 use super::view::{NodeView, SchedAction, SchedRequest, SchedState, SchedTask};
 
 impl SchedulingPass<'_> {
-    /// Reserves nodes and quota for `tasks` tasks of item `at`'s job, which did not fit in this round.
+    /// Reserves nodes and quota for a task that did not fit in this round. `at` is the task's index in
+    /// `self.items`. `tasks` is the number of the job's tasks that must start together.
     pub(super) fn reserve_nodes(&mut self, at: usize, tasks: usize) {
         if !self.reserved_until.contains(&None) {
             return;
@@ -44,8 +46,8 @@ impl SchedulingPass<'_> {
         }
     }
 
-    /// Returns the time at which all `tasks` tasks will fit, assuming that running tasks use their full time
-    /// limits. Returns `None` if that time is unknown.
+    /// Returns the earliest time at which the given number of the job's tasks can start together. Assumes
+    /// that each running task runs until its time limit. Returns `None` if the time cannot be predicted.
     fn earliest_start(&self, request: &SchedRequest, tasks: usize, eligible: &[bool]) -> Option<u64> {
         let ends = |item: &SchedTask<'_>, since_ms: u64| {
             Some(since_ms + item.request.limit_ms?.saturating_sub(item.ran_ms))

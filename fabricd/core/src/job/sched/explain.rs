@@ -19,9 +19,10 @@ use super::resources::ResourceVector;
 use super::view::{NodeView, SchedState, SchedTask};
 use super::{gang, order};
 
-/// The prefixes of the explanations which mean that no current node can run the task.
+/// An explanation that starts with one of these prefixes means that no current node can run the task.
 const UNSCHEDULABLE_PREFIXES: [&str; 3] = ["there is no node", "it needs a GPU, and no node", "no node "];
-/// The suffix of the explanation for a gang that is too large for the cluster.
+/// An explanation ends with this text if a job's tasks must all start together, but the cluster is too small
+/// for that.
 const TOO_SMALL: &str = ", and the nodes are too small for that";
 
 /// Returns true if an explanation from [`why`] means that no current node can run the task.
@@ -30,7 +31,7 @@ pub fn is_unschedulable(line: &str) -> bool {
     UNSCHEDULABLE_PREFIXES.iter().any(|begins| line.starts_with(begins)) || line.ends_with(TOO_SMALL)
 }
 
-/// Returns the explanation that `reasons` gives for item `at`.
+/// Explains why the task `items[at]` is not running. See `reasons` for the format.
 #[must_use]
 pub fn why(
     policy: &SchedulingPolicy,
@@ -72,7 +73,8 @@ pub fn reasons(
         let best = (0..nodes.len())
             .filter(|&node| is_eligible(node))
             .max_by_key(|&node| (allocator.free[node], Reverse(node)));
-        // Add the task to the forecast so that it delays later tasks, unless no node can run it.
+        // Predict this task's start time, if some node can run it. This also adds the task to the forecast,
+        // so that the predictions for later tasks account for it.
         let starts_ms = best.and_then(|_| {
             forecast.start(item.missing(), estimated_remaining_ms(memory, now_ms, item), is_eligible)
         });
@@ -194,7 +196,8 @@ fn expected_completions(
     items.iter().filter_map(end).collect()
 }
 
-/// Estimates a task's remaining run time from its workload's average, or else from its time limit.
+/// Estimates a task's remaining run time from the average run time of similar tasks. If no average is known,
+/// uses the task's time limit instead.
 #[must_use]
 pub fn estimated_remaining_ms(memory: &SchedulerMemory, now_ms: u64, item: &SchedTask<'_>) -> Option<u64> {
     let total = memory.learned_ms(&item.request.workload).or(item.request.limit_ms)?;

@@ -1,9 +1,12 @@
 //! Fair-share scheduling.
 //!
-//! Users form a tree below their groups, as in Slurm's Fair Tree. The group with the lowest usage relative to
-//! its shares goes first, and within it the user with the lowest. A task's usage is its share of its dominant
-//! resource (DRF, NSDI 2011). A user's usage is that of the running tasks plus an exponentially decaying
-//! average of the past.
+//! Groups and users are ranked by their usage divided by their configured weight (shares). The group with the
+//! lowest value goes first. Within a group, the user with the lowest value goes first. This follows Slurm's
+//! Fair Tree.
+//!
+//! A task's usage is the largest fraction that it takes of any one cluster resource (Dominant Resource
+//! Fairness, NSDI 2011). A user's usage has two parts: the user's running tasks, and an exponentially
+//! decaying average of past usage.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -32,8 +35,8 @@ pub struct FairShare {
 }
 
 impl FairShare {
-    /// Returns a user's keys in `shares`, as `[user, top level]`. The top level is the user's group, or the
-    /// user if there is no group.
+    /// Returns the two keys under which a user's weights are found in `shares`. For a member of a group, they
+    /// are `["GROUP/UID", "GROUP"]`. For a user without a group, both keys are the user ID.
     fn keys(&self, uid: u32) -> [String; 2] {
         let uid = uid.to_string();
         let member = |key: &&String| key.split_once('/').is_some_and(|(_, member)| member == uid);
@@ -52,8 +55,9 @@ impl FairShare {
 #[derive(Debug, Clone, Default)]
 pub(super) struct FairShareUsage {
     users: BTreeMap<u32, u128>,
-    /// The share of the cluster that each user's tasks have occupied since the last scheduling round. The
-    /// next round cannot recompute this value, because its input omits the tasks that have finished by then.
+    /// The fraction of the cluster that each user's tasks occupied at the end of the last scheduling round.
+    /// The next round charges users for it. The value must be stored, because that round will not see tasks
+    /// that have finished in the meantime.
     running: BTreeMap<u32, u128>,
     aged_ms: u64,
 }
@@ -89,15 +93,19 @@ impl FairShareUsage {
         }
     }
 
-    /// Returns the constant usage that is equivalent to a user's decayed total. A constant usage `x`
-    /// accumulates to `x * half_life / ln 2`.
+    /// Returns a user's average past usage, as a fraction of the cluster.
+    ///
+    /// The stored value is a decaying sum over time. A constant usage `x` makes that sum approach `x *
+    /// half_life / ln 2`. This function solves that formula for `x`.
     fn average(&self, config: &FairShare, uid: u32) -> u128 {
         let used = self.users.get(&uid).copied().unwrap_or(0);
         (used * 693 / 1000).checked_div(config.half_life_ms.into()).unwrap_or(0)
     }
 
-    /// Sorts `order` from submission order into fair-share order. Each task counts as usage for its owner's
-    /// later tasks, so owners alternate within one round.
+    /// Sorts the task indexes in `order` by fair share. On entry, they must be in submission order.
+    ///
+    /// Each task is ranked as if its owner's earlier tasks had already started. Users therefore take turns,
+    /// even within one round.
     pub(super) fn sort(
         &self,
         config: &FairShare,
@@ -115,8 +123,8 @@ impl FairShareUsage {
             }
         }
         let mut ranks = vec![0; items.len()];
-        // Sort by user and then by group. The sort is stable, so groups take precedence and the order within
-        // each group is preserved.
+        // Sort twice: first by the user's usage, then by the group's usage. The second sort decides the order
+        // between groups. It is stable, so it preserves the order within each group.
         for level in [0, 1] {
             let mut used: BTreeMap<&str, u128> = BTreeMap::new();
             for (own, keys) in users.values() {

@@ -9,7 +9,8 @@ use super::accounts::QuotaAccounts;
 use super::policy::{QueueOrder, SchedulingPolicy};
 use super::view::{NodeView, SchedRequest, SchedState, SchedTask};
 
-/// For each gang: the item indexes of its queued tasks, and whether any of its tasks are already on nodes.
+/// The gangs, which are jobs whose tasks must start together. Each value has the indexes of the job's queued
+/// tasks, and a flag. The flag is true if any task of the job is already on a node.
 pub(super) type Gangs = BTreeMap<JobId, (Vec<usize>, bool)>;
 
 pub(super) fn is_gang(policy: &SchedulingPolicy, item: &SchedTask<'_>) -> bool {
@@ -30,9 +31,9 @@ pub(super) fn gangs(
             SchedState::Running { .. } | SchedState::Frozen { .. } => *begun = true,
         }
     }
-    // The `gang` policy starts all tasks of each job together. That is impossible for a job that exceeds the
-    // cluster's capacity or its owner's quota. Schedule such a job task by task, unless the job itself asked
-    // to be a gang.
+    // Under the `gang` policy, all tasks of a job start together. A job that exceeds the cluster's capacity
+    // or its owner's quota could then never start. Start the tasks of such a job individually, unless its job
+    // file explicitly requires them to start together.
     let stays = |waiting: &[usize]| match waiting {
         [] | [_] => true,
         [first, ..] => {
@@ -45,14 +46,15 @@ pub(super) fn gangs(
     gangs
 }
 
-/// Returns true if `nodes` could run `tasks` tasks at once when idle.
+/// Returns true if the nodes, when idle, could run the given number of the job's tasks at the same time.
 pub(super) fn fits(request: &SchedRequest, tasks: usize, nodes: &[NodeView]) -> bool {
     let need = request.need.amount();
     nodes.iter().map(|node| need.times_in(&node.capacity.amount())).sum::<usize>() >= tasks
 }
 
-/// Returns the smallest number of nodes across which a job can be split, or `None` if one node is enough or
-/// no split fits. `of(n)` gives the request of each part in an `n`-way split.
+/// Returns the smallest number of nodes across which a job must be split in order to fit. Returns `None` if
+/// one node is enough, or if no split fits. The callback `of` takes a number of nodes, and returns what the
+/// job would need on each of them.
 pub fn min_node_count(of: impl Fn(u32) -> Option<SchedRequest>, nodes: &[NodeView]) -> Option<u32> {
     (1..)
         .zip(nodes)

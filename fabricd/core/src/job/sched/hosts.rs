@@ -10,8 +10,8 @@ use super::view::NodeView;
 const NODE: &str = "node=";
 const HOST: &str = "host=";
 
-/// Adds the label `node=HOST` to each node, unless several nodes share the host name or a node already has
-/// that label.
+/// Lets jobs select a node by host name, by giving each node the extra label `node=HOST`. Skips a label that
+/// would be ambiguous: several nodes have that host name, or some node already has the label.
 pub fn add_host_aliases(nodes: &mut [NodeView]) {
     let hosts: Vec<Option<String>> = nodes.iter().map(|node| host(node).map(String::from)).collect();
     for (at, host) in hosts.iter().enumerate() {

@@ -18,17 +18,19 @@ use super::memory::{LocalityWait, SchedulerMemory};
 use super::pass::SchedulingPass;
 use super::view::{CachedInput, SchedAction, SchedRequest, SchedState, SchedTask};
 
-/// Returns how much of a job's input each node has cached, indexed by node, or an empty list if the job has
-/// no input. It is called only for jobs that could start, so a long queue costs nothing.
+/// A callback that reports how much of a job's input each node has cached. The result is indexed by node, and
+/// is empty if the job has no input. The scheduler calls it only for jobs that could start now, so a long
+/// queue causes no extra lookups.
 pub type LocalityLookup<'a> = dyn Fn(&SchedRequest) -> Vec<CachedInput> + 'a;
 
 /// The assumed transfer rate between nodes until one is measured, in bytes per millisecond. It corresponds to
 /// a 1 Gbit/s link.
 const DEFAULT_TRANSFER_RATE: u64 = 100_000;
-/// Less cached data than this does not influence placement, because fetching it is faster than starting a
-/// task.
+/// The minimum amount of cached input that influences the choice of a node. Fetching a smaller amount takes
+/// less time than starting a task.
 const BYTES_MIN: u64 = 1_000_000;
-/// The maximum number of tasks that wait for data locality at once. Each is examined again in every round.
+/// The maximum number of tasks that may be waiting for a node that has cached their input. The limit exists
+/// because every scheduling round examines each of these tasks again.
 const WAITING_MAX: usize = 256;
 
 /// How a job's cached input is distributed across the nodes.
@@ -78,16 +80,17 @@ impl<'a> LocalityState<'a> {
             .clone()
     }
 
-    /// Returns the time at which the job started waiting for data locality, or `now_ms` if it has not waited
-    /// yet.
+    /// Returns the time at which the job began to wait for a node that has cached its input. Returns `now_ms`
+    /// if the job has not waited yet.
     pub(super) fn waits_since_ms(&self, job: JobId, now_ms: u64) -> u64 {
         self.memory.waits.get(&job).map_or(now_ms, |wait| wait.since_ms)
     }
 }
 
 impl SchedulingPass<'_> {
-    /// Returns true, and records the wait, if item `at` should skip node `free` and wait for a node that has
-    /// cached more of its input.
+    /// Decides whether a task should wait for a busy node that has cached more of its input. If so, records
+    /// the wait and returns true. `at` is the task's index, and `free` is the node on which it could start
+    /// now.
     pub(super) fn waits_for_data(&mut self, at: usize, free: usize) -> bool {
         let (request, now_ms) = (self.items[at].request, self.now_ms);
         let cached = self.locality.locations(request).cached;
@@ -117,8 +120,8 @@ impl SchedulingPass<'_> {
         found.is_some()
     }
 
-    /// Returns true if a busy node is expected to have capacity for item `at` by `until_ms`. If so, adds the
-    /// task to the node's forecast, so that later tasks queue behind it.
+    /// Returns true if a busy node is expected to have room for the task `items[at]` by the time `until_ms`.
+    /// If so, also adds the task to the node's forecast, so that later tasks queue behind it.
     fn has_capacity_by(&mut self, at: usize, node: usize, until_ms: u64) -> bool {
         if self.locality.forecasts.is_empty() {
             self.locality.forecasts = self.forecasts();
@@ -163,8 +166,8 @@ impl SchedulerMemory {
         self.transfer_rate = Some(self.transfer_rate.map_or(new, |known| (known * 3 + new) / 4));
     }
 
-    /// Records this round's locality waits. A job's wait is remembered for as long as it has queued tasks,
-    /// even through rounds in which no node is free.
+    /// Records which jobs are waiting for a node that has cached their input. An entry is kept until the job
+    /// has no queued tasks left. It therefore survives rounds in which no node is free.
     pub(super) fn record_waits(
         &mut self,
         now_ms: u64,
@@ -183,7 +186,8 @@ impl SchedulerMemory {
         self.waits.retain(|_, wait| wait.seen_ms == now_ms);
     }
 
-    /// Returns the node that a job is waiting for because of data locality, and the deadline of the wait.
+    /// If a job is waiting for a node that has cached its input, returns that node's name and the deadline of
+    /// the wait.
     pub(super) fn waits_for(&self, job: JobId, now_ms: u64) -> Option<(&str, u64)> {
         let wait = self.waits.get(&job).filter(|wait| wait.until_ms > now_ms)?;
         Some((&wait.node, wait.until_ms))

@@ -12,7 +12,8 @@ use super::mlfq::TaskHistory;
 use super::policy::{QueueOrder, SchedulingPolicy};
 use super::view::{Decision, NodeView, SchedAction, SchedTask};
 
-/// A job's wait for a node that has cached its input, during which it declines other free nodes.
+/// Records that a job is waiting for a busy node that has cached the job's input. During the wait, the job
+/// does not start on other nodes, even if they are free.
 #[derive(Debug, Clone)]
 pub(super) struct LocalityWait {
     /// The time at which the first of the job's tasks started waiting.
@@ -22,8 +23,8 @@ pub(super) struct LocalityWait {
     pub(super) seen_ms: u64,
 }
 
-/// The maximum number of workloads whose run times are remembered. It is well above the number normally in
-/// use.
+/// The maximum number of stored run-time averages. There is one average for each workload (group of similar
+/// jobs). A cluster normally has far fewer workloads.
 const LEARNED_MAX: usize = 4096;
 
 /// The scheduler's state between rounds: queue levels, fair-share usage, run-time estimates and locality
@@ -43,7 +44,8 @@ pub struct SchedulerMemory {
 }
 
 impl SchedulerMemory {
-    /// Updates a workload's average run time with a task that exited on its own after `ran_ms`.
+    /// Adds a task's run time to the moving average of its workload (group of similar jobs). Call this only
+    /// for a task that exited on its own.
     pub fn learn(&mut self, workload: &str, ran_ms: u64) {
         if let Some(known) = self.learned.get_mut(workload) {
             *known = (*known * 3 + ran_ms) / 4;
@@ -61,12 +63,14 @@ impl SchedulerMemory {
         self.learned.get(workload).copied()
     }
 
-    /// Discounts a clock jump of `ms` during which nothing ran.
+    /// Compensates for a forward clock jump of `ms` milliseconds, during which nothing ran. The jump is then
+    /// not charged as run time.
     pub const fn skip(&mut self, ms: u64) {
         self.last_ms += ms;
     }
 
-    /// Charges the time since the last round to fair-share usage or to time slices, depending on the policy.
+    /// Accounts for the time that tasks have run since the last round. The fair-share policy adds this time
+    /// to each user's usage. The feedback-queue policy deducts it from each task's time slice.
     pub(super) fn account(&mut self, policy: &SchedulingPolicy, now_ms: u64, items: &[SchedTask<'_>]) {
         match &policy.order {
             QueueOrder::Fair(config) => self.usage.account(config, self.last_ms, now_ms),

@@ -11,7 +11,8 @@ use super::view::{SchedState, SchedTask};
 pub struct Mlfq {
     /// The number of queue levels.
     pub levels: u32,
-    /// The total time that a task may run at the top level. It doubles at each lower level.
+    /// The time slice at the top level: a task moves down one level after running for this long in total. The
+    /// time slice doubles at each lower level.
     pub quantum_ms: u64,
     /// The interval at which all tasks return to the top level, or 0 for never.
     pub boost_ms: u64,
@@ -67,8 +68,9 @@ impl SchedulerMemory {
         }
     }
 
-    /// Returns a task's sort key; lower keys run first. Within a level, running tasks with quantum left
-    /// precede the queue.
+    /// Returns a task's sort key; lower keys run first. Tasks are sorted by queue level. Within a level,
+    /// running tasks come first if their time slice is not used up. The other tasks follow in the order in
+    /// which they joined the level.
     pub(super) fn mlfq_rank(&self, item: &SchedTask<'_>) -> (u64, u64) {
         let history = self.task_history.get(&item.id()).copied().unwrap_or_default();
         let runs = matches!(item.state, SchedState::Running { .. }) && !history.spent;

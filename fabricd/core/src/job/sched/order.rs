@@ -1,5 +1,5 @@
-//! Sorts tasks into scheduling order. The order includes preemptible running tasks, which any task ahead of
-//! them may displace.
+//! Sorts tasks into the order in which they get resources. The order includes both waiting tasks and
+//! preemptible running tasks. A running task can be preempted by any task that sorts before it.
 
 use alloc::vec::Vec;
 
@@ -51,11 +51,12 @@ fn is_preemptible(policy: &SchedulingPolicy, memory: &SchedulerMemory, item: &Sc
             config.preemptive && memory.requeued(item) < REQUEUES_MAX
         }
         (QueueOrder::Mlfq(_), Preempt::Freeze) => true,
-        // Do not preempt a task that would be terminated rather than suspended, because it would lose its
-        // progress after every time slice.
+        // The feedback-queue policy preempts tasks after every time slice. Exempt tasks that are preempted by
+        // termination (`Requeue`), because they would lose their progress each time.
         (QueueOrder::Mlfq(_), Preempt::Requeue) => false,
     };
-    // Never preempt a gang's task, because the rest of the gang is useless without it.
+    // Never preempt a task of a gang, which is a job whose tasks must run together. The other tasks would be
+    // useless without it.
     policy_allows && !item.request.gang
 }
 

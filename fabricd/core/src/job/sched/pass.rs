@@ -1,7 +1,8 @@
 //! The main pass of a scheduling round, which visits the tasks in scheduling order.
 //!
-//! Each task takes free resources, or preempts tasks that are later in the order. If neither is enough, it
-//! reserves nodes, which later tasks may use only for backfill.
+//! Each task takes free resources, or preempts tasks that are later in the order. A task that still does not
+//! fit reserves nodes. Later tasks may use a reserved node only if they will finish before it is needed
+//! (backfill).
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec;
@@ -45,16 +46,18 @@ pub(super) struct SchedulingPass<'a> {
     pub(super) gangs: Gangs,
     /// Each running task's position in the scheduling order, indexed by item.
     positions: Vec<usize>,
-    /// For each node, the running tasks that are later in the order than the current task. They can be
-    /// preempted, last first.
+    /// For each node, the running tasks that the task being scheduled may preempt. These are the tasks that
+    /// come after it in the scheduling order. Victims are taken from the back of the list.
     preemptible: Vec<VecDeque<usize>>,
     /// For each node, the resources that preempting all tasks in `preemptible` would release.
     reclaimable: Vec<ResourceVector>,
     /// The number of frozen tasks on each node.
     frozen: Vec<usize>,
-    /// For each node that is reserved for a waiting task, the time by which a backfilled task must finish.
+    /// For each node, the time at which a waiting task needs the node, or `None` if the node is not reserved.
+    /// Another task may start on a reserved node only if it will finish by that time.
     pub(super) reserved_until: Vec<Option<u64>>,
-    /// The task shapes that are known not to fit on any node.
+    /// The requirements (`Shape`) of tasks that did not fit on any node. Later tasks with the same
+    /// requirements are skipped.
     unfit_shapes: BTreeSet<Shape>,
     /// The tasks that this pass has not visited yet.
     pub(super) later: &'a [usize],
@@ -135,8 +138,8 @@ impl SchedulingPass<'_> {
         self.decisions.push(Decision { item, action: act });
     }
 
-    /// Returns true if a running gang has lost a task. The whole gang must then be requeued and restart
-    /// together.
+    /// Returns true if the job's tasks must run together (a gang), but some are on nodes while others are
+    /// queued. All of the tasks must then be requeued, so that they restart together.
     fn is_broken(&self, request: &SchedRequest) -> bool {
         let gang = self.gangs.get(&request.job).filter(|_| request.gang);
         gang.is_some_and(|(waiting, begun)| *begun && !waiting.is_empty())
@@ -149,8 +152,8 @@ impl SchedulingPass<'_> {
         self.decisions = rest.map(|item| Decision { item, action: SchedAction::Requeue }).collect();
     }
 
-    /// Visits a running task. Unless an earlier task has preempted it, it keeps running, or is frozen if its
-    /// owner's core quota is used up.
+    /// Decides whether a running task keeps running. Freezes the task if its owner's core quota is used up.
+    /// Does nothing if the task was already preempted in this round.
     fn visit_running(&mut self, at: usize, node: usize) {
         if self.preemptible[node].front() != Some(&at) {
             return;
@@ -184,9 +187,9 @@ impl SchedulingPass<'_> {
             self.decide(at, SchedAction::Thaw);
             return;
         }
-        // The task cannot resume yet, so reserve its cores. The reservation blocks only new tasks. Other
-        // frozen tasks may still resume, because a waiting task may need them to finish and free their
-        // memory.
+        // The task cannot resume yet, so reserve its cores. The reservation keeps new tasks from starting,
+        // but lets other frozen tasks resume. Those tasks hold memory until they finish, and a waiting task
+        // may need that memory.
         self.accounts.reserve_cpus(request);
         if is_within_quota {
             self.reserved_until[node].get_or_insert(0);
@@ -198,7 +201,8 @@ impl SchedulingPass<'_> {
         if self.is_broken(request) {
             return;
         }
-        // Schedule all of a gang's tasks when the pass reaches its first task.
+        // If the job's tasks must start together (a gang), take all of them now. The list is then empty when
+        // the pass reaches the job's other tasks.
         let tasks =
             self.gangs.get_mut(&request.job).map_or_else(|| vec![at], |gang| core::mem::take(&mut gang.0));
         let alone = tasks.len() == 1 && request.constraints == PlacementConstraints::default();
@@ -219,8 +223,10 @@ impl SchedulingPass<'_> {
         }
     }
 
-    /// Starts a task. A task outside a gang may instead be left waiting for data locality. Returns false only
-    /// if the task fits nowhere.
+    /// Tries to start the task `items[at]`. Returns false only if the task fits on no node.
+    ///
+    /// `is_alone` is true if the task need not start together with other tasks. Such a task may be left
+    /// waiting for a node that has cached its input. The result is true in that case too.
     fn start(&mut self, at: usize, is_alone: bool) -> bool {
         let request = self.items[at].request;
         let mut free = self.free_node(request);
@@ -239,7 +245,8 @@ impl SchedulingPass<'_> {
         true
     }
 
-    /// Allocates resources for item `at` on `node`, where it must fit, and records the decision to start it.
+    /// Allocates resources for the task `items[at]` on the given node, and records the decision to start it.
+    /// The caller must have checked that the task fits.
     pub(super) fn start_on(&mut self, at: usize, node: usize) {
         let request = self.items[at].request;
         self.allocator.allocate(request, node, request.need.amount());
@@ -248,7 +255,8 @@ impl SchedulingPass<'_> {
         self.decide(at, SchedAction::Start { node });
     }
 
-    /// Returns true if `node` is not reserved, or the task would finish before the reservation is needed.
+    /// Returns true if the task can use the node without delaying a waiting task that has reserved it. Either
+    /// the node is not reserved, or this task's time limit ends before the node is needed.
     pub(super) fn reservation_allows(&self, request: &SchedRequest, node: usize) -> bool {
         let ends_ms = request.limit_ms.map(|limit| self.now_ms.saturating_add(limit));
         self.reserved_until[node].is_none_or(|until| ends_ms.is_some_and(|ends| ends <= until))
@@ -265,8 +273,8 @@ impl SchedulingPass<'_> {
         self.allocator.best_node(request, &cached, |node| self.reservation_allows(request, node))
     }
 
-    /// Chooses a node on which preempting other tasks would make this task fit. Among such nodes, picks the
-    /// node with the preemptible task that is last in the scheduling order.
+    /// Chooses a node on which preempting other tasks would make this task fit. If several nodes qualify,
+    /// compares the first victim on each. The node whose victim is last in the scheduling order wins.
     fn preemption_node(&self, request: &SchedRequest) -> Option<usize> {
         let would_fit = |&node: &usize| {
             let free = self.allocator.free[node] + self.reclaimable[node];
@@ -298,12 +306,14 @@ impl SchedulingPass<'_> {
                 self.allocator.count_tasks(request, node, -1);
                 self.decide(at, SchedAction::Requeue);
             }
-            // The preemption may have released more than was needed, so shapes that did not fit may fit now.
+            // Forget which kinds of task did not fit. The preemption may have released more than was needed,
+            // so they may fit now.
             self.unfit_shapes.clear();
         }
     }
 
-    /// Rolls back the decisions from index `before` on, for a gang that fits only partly.
+    /// Rolls back the decisions in `self.decisions[before..]`. This is needed when a job's tasks must start
+    /// together, but only some of them fit.
     fn undo(&mut self, before: usize) {
         for Decision { item: at, action: act } in self.decisions.split_off(before).into_iter().rev() {
             let request = self.items[at].request;

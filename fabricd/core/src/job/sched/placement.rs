@@ -40,7 +40,8 @@ pub(super) struct NodeAllocator<'a> {
     /// The number of tasks for each job name and node. Maintained only if some job has affinity or
     /// anti-affinity rules.
     tasks_by_name: BTreeMap<(&'a str, usize), i32>,
-    /// For each job name and node, the number of tasks on the node that refuse to share it with that job.
+    /// Maps `(job name, node)` to the number of tasks on that node that have an anti-affinity rule against
+    /// the named job.
     anti_affinity: BTreeMap<(&'a str, usize), i32>,
     has_affinity_rules: bool,
     /// The number of tasks for each job and node, for jobs that set `spread` or `scatter`.
@@ -111,7 +112,8 @@ impl<'a> NodeAllocator<'a> {
         }
     }
 
-    /// Updates the affinity counts when `tasks` tasks arrive on `node`, or leave it if negative.
+    /// Updates the per-node task counts that the affinity rules use. `tasks` is the number of tasks added to
+    /// the node, and is negative if tasks are removed.
     pub(super) fn count_tasks(&mut self, request: &'a SchedRequest, node: usize, tasks: i32) {
         if request.constraints.spread || request.constraints.scatter {
             *self.spread.entry((request.job, node)).or_default() += tasks;
@@ -144,8 +146,8 @@ impl<'a> NodeAllocator<'a> {
             });
         }
         if need.0[0] == 0 {
-            // Search all nodes instead of `ranked`. That set omits nodes without a free core, but this task
-            // needs no cores.
+            // This task needs no cores, so search all nodes. `ranked` contains only the nodes that have a
+            // free core.
             return (0..self.nodes.len())
                 .filter(suits)
                 .min_by_key(|&node| (Reverse(self.affinity(request, data, node)), self.score(node)));
@@ -157,8 +159,9 @@ impl<'a> NodeAllocator<'a> {
         nodes.min_by_key(|&node| Reverse(self.affinity(request, data, node)))
     }
 
-    /// Returns how strongly a task prefers `node`: first by cached input, then by the number of tasks that it
-    /// wants to run with.
+    /// Returns a score for running a task on the given node; higher is better. The first value measures how
+    /// much of the task's input is cached there. The second value breaks ties: it counts the node's tasks
+    /// that match the job's affinity rules.
     fn affinity(&self, request: &SchedRequest, data: &[CachedInput], node: usize) -> (u64, i32) {
         let colocated =
             request.constraints.together.iter().filter_map(|name| self.tasks_by_name.get(&(name, node)));

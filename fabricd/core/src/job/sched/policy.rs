@@ -26,10 +26,11 @@ pub struct SchedulingPolicy {
     pub order: QueueOrder,
     /// The strategy for choosing a task's node.
     pub placement: PlacementStrategy,
-    /// True if short tasks may overtake the first task that does not fit, provided that they finish before it
-    /// could start.
+    /// True if short tasks may overtake a task that is waiting for resources at the head of the queue. They
+    /// may do so only if they will finish before the waiting task could start.
     pub backfill: bool,
-    /// How long a waiting gang may reserve nodes before it lets other tasks use them.
+    /// How long a waiting gang may keep nodes reserved before other tasks get to use them. A gang is a job
+    /// whose tasks must start together.
     pub gang_timeout_ms: u64,
     /// Cores reserved for particular users.
     pub reservations: Vec<CpuReservation>,
@@ -139,7 +140,8 @@ fn set(policy: &mut SchedulingPolicy, key: &str, value: &DeValue<'_>) -> ParseRe
             let tables = tables.iter().map(|value| CpuReservation::parse(value.get_ref()));
             policy.reservations = tables.collect::<ParseResult<_>>()?;
         }
-        // Require at least 10 ms, because each switch signals all processes of two tasks.
+        // Require a time slice of at least 10 ms. Switching tasks is costly, because every process of both
+        // tasks must be signalled.
         ("quantum", QueueOrder::Mlfq(config)) => config.quantum_ms = millis(key, value, 10)?,
         ("levels", QueueOrder::Mlfq(config)) if config.levels > 1 => {
             config.levels = number(key, value, 2..=16)?

@@ -7,7 +7,8 @@ use super::view::SchedTask;
 pub struct PriorityConfig {
     /// True if tasks may preempt running tasks of lower priority.
     pub preemptive: bool,
-    /// The waiting time that raises a task's priority by one. 0 disables aging, so low priorities can starve.
+    /// A task's priority rises by one each time the task has waited this long. The value 0 disables this, so
+    /// low-priority tasks can starve.
     pub aging_ms: u64,
 }
 

@@ -11,7 +11,8 @@ use toml::de::DeValue;
 use super::view::{NodeView, SchedRequest};
 use crate::quotas::value::{ParseResult, UtcTimestamp, number, string, timestamp};
 
-/// The error messages for an incomplete reservation, which later lines of the file could still complete.
+/// The error messages for a reservation that lacks required keys. The `settings` module matches on them to
+/// recognize a policy file that further lines could still make valid.
 pub(crate) const NEEDS_RESOURCES: &str = "set `node`, `cpus` or both";
 pub(crate) const NEEDS_END: &str = "`until` is required and must be later than `from`";
 
@@ -115,7 +116,8 @@ impl<'a> PlacedReservation<'a> {
         }
     }
 
-    /// Returns the number of cores on `node` that this reservation withholds from a task that starts now.
+    /// Returns how many of the node's cores a task may not use because of this reservation, if the task
+    /// starts now.
     pub(super) fn withheld_from(&self, request: &SchedRequest, node: usize, now_ms: u64) -> i64 {
         let ends = request.limit_ms.map_or(u64::MAX, |limit| now_ms.saturating_add(limit));
         let overlaps = now_ms < self.reservation.until_ms && self.reservation.from_ms < ends;

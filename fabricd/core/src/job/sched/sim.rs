@@ -9,8 +9,8 @@ use super::resources::Resources;
 use super::round;
 use super::view::{NodeView, Round, SchedAction, SchedRequest, SchedState, SchedTask};
 
-/// After this many rounds with no running or future tasks, the simulation concludes that the queued tasks
-/// will never start.
+/// The number of idle rounds after which the simulation concludes that the queued tasks will never start. A
+/// round is idle if no task is running and no more jobs will arrive.
 const IDLE_MAX: u32 = 1000;
 
 /// A job in the simulated workload.

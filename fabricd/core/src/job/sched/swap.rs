@@ -8,8 +8,8 @@ use super::view::{SchedRequest, SchedState};
 
 /// The number of following tasks that are considered for a swap.
 const LOOKAHEAD_MAX: usize = 64;
-/// A task can be overtaken for at most this multiple of its expected run time. After that it starts on any
-/// free node.
+/// Limits how long later tasks may keep overtaking a task. The limit is this factor times the task's expected
+/// run time. After that, the task starts on any free node.
 const DELAY_FACTOR_MAX: u64 = 2;
 
 /// Returns true if two jobs look identical to the scheduler, apart from their input data.
@@ -21,8 +21,9 @@ fn is_interchangeable(one: &SchedRequest, other: &SchedRequest) -> bool {
 }
 
 impl SchedulingPass<'_> {
-    /// Starts a later task on node `free` instead of item `at`, if only the later task's input is cached
-    /// there. Returns true if it started one.
+    /// Tries to give a free node to a later task instead of the task `items[at]`. This happens if the node
+    /// has cached the later task's input, but not this task's input. `free` is the node's index. Returns true
+    /// if a later task was started.
     pub(super) fn swap_for_locality(&mut self, at: usize, free: usize) -> bool {
         let Some((other, wait)) = self.find_swap(at, free) else { return false };
         self.locality.waits.push((self.items[at].request.job, wait));
@@ -31,9 +32,12 @@ impl SchedulingPass<'_> {
         true
     }
 
-    /// Finds a later, equivalent task to start on node `free` in place of task `at`. The later task's input
-    /// must be cached on `free`, and the input of task `at` on another node. Returns the later task's index,
-    /// and the wait to record for task `at`.
+    /// Finds a later, equivalent task that should get a free node instead of the current task. `at` is the
+    /// current task's index, and `free` is the node's index.
+    ///
+    /// The free node must have cached the later task's input. Another node must have cached the current
+    /// task's input. Returns the later task's index, and a record of the current task's wait for that other
+    /// node.
     fn find_swap(&mut self, at: usize, free: usize) -> Option<(usize, LocalityWait)> {
         let (request, items, now_ms) = (self.items[at].request, self.items, self.now_ms);
         let locations = self.locality.locations(request);
@@ -42,7 +46,8 @@ impl SchedulingPass<'_> {
             self.locality.memory.learned_ms(&request.workload).filter(|_| !locations.is_best_node(free))?;
         let since_ms = self.locality.waits_since_ms(request.job, now_ms);
         let until_ms = since_ms + runs_ms * DELAY_FACTOR_MAX;
-        // Stop at the first task of a different kind, which would be delayed if tasks behind it moved ahead.
+        // Stop searching at the first task that is not interchangeable with this one. Starting a task from
+        // further back in the queue would delay that unrelated task.
         let others = self.later.iter().take(if now_ms < until_ms { LOOKAHEAD_MAX } else { 0 });
         let others = others.take_while(|&&other| {
             items[other].state == SchedState::Queued && is_interchangeable(request, items[other].request)

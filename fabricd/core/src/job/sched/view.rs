@@ -14,7 +14,7 @@ pub struct SchedRequest {
     pub job: JobId,
     /// The job's name, which other jobs' affinity rules refer to.
     pub name: String,
-    /// The key under which the run times of similar jobs are averaged.
+    /// A key that similar jobs have in common. The scheduler keeps one average run time per key.
     pub workload: String,
     /// The user who submitted the job.
     pub uid: u32,
@@ -56,7 +56,7 @@ pub struct PlacementConstraints {
     pub labels: Vec<String>,
     /// Labels that a node must not have.
     pub avoid: Vec<String>,
-    /// Affinity: the names of jobs whose nodes are preferred.
+    /// Affinity: this job prefers the nodes on which the named jobs are running.
     pub together: Vec<String>,
     /// Anti-affinity: the names of jobs that must not share a node with this job. Listing the job's own name
     /// puts its tasks on separate nodes.
@@ -106,8 +106,9 @@ pub struct NodeView {
     pub labels: Vec<String>,
     /// True if the node accepts no new tasks.
     pub draining: bool,
-    /// The resources of paused and terminating tasks. They are excluded from `capacity`, but still count
-    /// against their owners' quotas.
+    /// The resources that paused and terminating tasks still occupy on this node. They have already been
+    /// subtracted from `capacity`. They are listed here because they still count against their owners'
+    /// quotas.
     pub held: Vec<(Arc<SchedRequest>, Resources)>,
 }
 
@@ -116,13 +117,13 @@ pub struct NodeView {
 pub struct CachedInput {
     /// The bytes that the node has cached or is currently fetching.
     pub cached: u64,
-    /// The further bytes that would fit in the node's cache once a task reads them there.
+    /// The input bytes that the node has not cached yet, but has room to cache when a task reads them.
     pub cacheable: u64,
 }
 
 impl CachedInput {
-    /// Returns the node's locality score. Cached bytes count fully. Cacheable bytes count half, because they
-    /// save only later transfers.
+    /// Returns the node's locality score. Bytes that are already cached count fully. Bytes that the node has
+    /// room to cache count half: this task must still fetch them, so only later tasks benefit.
     pub(super) const fn score(self) -> u64 {
         self.cached.saturating_add(self.cacheable / 2)
     }

@@ -9,7 +9,8 @@ use kos_types::limits;
 
 use crate::units::digits;
 
-/// The task numbers of an array job: `count` numbers starting at `first`, `step` apart.
+/// The task numbers of an array job. They are `first`, `first + step`, `first + 2 * step` and so on. `count`
+/// is the number of tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Array {
     /// The number of the first task.
@@ -37,14 +38,15 @@ impl Array {
         self.count.div_ceil(self.batch)
     }
 
-    /// Returns the first task number in batch `index`.
+    /// Returns the first task number of the batch with the given index. A batch is a group of array tasks
+    /// that one process runs in sequence.
     #[must_use]
     pub fn number(&self, index: u32) -> u32 {
         let counted = || self.first + index * self.batch * self.step;
         self.listed.as_ref().map_or_else(counted, |listed| listed[index as usize])
     }
 
-    /// Returns the index of the batch that contains task `number`.
+    /// Returns the index of the batch that contains the given task number.
     #[must_use]
     pub fn index(&self, number: u32) -> Option<u32> {
         if let Some(listed) = &self.listed {
@@ -54,7 +56,7 @@ impl Array {
         Some(beyond / self.step).filter(|&at| at < self.count).map(|at| at / self.batch)
     }
 
-    /// Returns the last task number in batch `index`.
+    /// Returns the last task number of the batch with the given index.
     #[must_use]
     pub fn last(&self, index: u32) -> u32 {
         let end = self.count.min((index + 1) * self.batch);

@@ -18,8 +18,9 @@ use crate::job::sched::Preempt;
 pub struct Spec {
     /// The job's name. It defaults to the name of the job file.
     pub name: Option<String>,
-    /// The program and its first arguments. `None` runs the job file itself, such as a script. An empty list
-    /// runs the image's default command.
+    /// The program to run, followed by any arguments. `args` is appended to this list. If this is `None`, the
+    /// job file itself is executed, as for a script. If the list is empty, the container image's default
+    /// command runs.
     pub command: Option<Vec<String>>,
     /// A directory or archive that replaces the machine's root filesystem for the job.
     pub image: Option<String>,
@@ -49,14 +50,14 @@ pub struct Spec {
     pub array: Array,
     /// Start all tasks together, or none.
     pub gang: bool,
-    /// Set if the tasks are the ranks of one distributed program.
+    /// Set if the job is one distributed program. Each task is then one process (rank) of that program.
     pub ranks: Option<Ranks>,
     /// Set if the job is a service, whose tasks are long-running instances that listen on a port.
     pub service: Option<Service>,
     /// The maximum number of processes and threads in each task.
     pub pids: Option<u32>,
-    /// The files and directories that the job may read. If `reads` or `writes` is set, the job can open
-    /// nothing else on the mount. Otherwise it has its submitter's access.
+    /// The files and directories that the job may read. If `reads` or `writes` is set, the job can open only
+    /// the listed paths on the mount. If neither is set, the job has the same access as its submitter.
     pub reads: Vec<String>,
     /// The files and directories that the job may read and write.
     pub writes: Vec<String>,
@@ -88,7 +89,7 @@ pub struct Spec {
     pub preempt: Preempt,
     /// The labels that a node must have to run the job. A leading `!` excludes nodes with that label.
     pub on: Vec<String>,
-    /// The names of jobs whose nodes this job prefers.
+    /// Affinity: this job prefers the nodes on which the named jobs are running.
     pub with: Vec<String>,
     /// The names of jobs that must not share a node with this job.
     pub apart: Vec<String>,
@@ -119,8 +120,8 @@ impl Spec {
         if self.slurm.is_some() && is_array { self.array.batches() } else { 0 }
     }
 
-    /// Returns the cores to schedule for each task, if specified. A Kubernetes request takes precedence over
-    /// the limit.
+    /// Returns the number of cores that the scheduler allocates to each task, if the job specifies one. For a
+    /// Kubernetes Job, `resources.requests` takes precedence over `resources.limits`.
     #[must_use]
     pub fn cores(&self) -> Option<u32> {
         self.kubernetes.as_ref().and_then(|asked| asked.cpus).or(self.cpus)

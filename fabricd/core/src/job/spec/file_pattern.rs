@@ -12,7 +12,8 @@ const PATTERNS: &str = "%j %A %a %x %u %N %n %t %s %J %b, or %% for a percent si
 pub struct PatternValues<'a> {
     /// The job's ID (`%A`).
     pub job: u64,
-    /// The task's own job ID in a Slurm array, and otherwise the job's ID (`%j`).
+    /// The value of `%j`, which is the job ID. In a Slurm array, each task has its own job ID, and that ID is
+    /// used.
     pub id: u64,
     /// The task's number in an array job (`%a`).
     pub task: Option<u32>,
@@ -52,7 +53,7 @@ pub fn fill(file: &str, of: &PatternValues<'_>) -> Option<String> {
             continue;
         };
         let number = |number: u64| format!("{number:0width$}", width = width.min(WIDTH_MAX));
-        // Slurm prints this value for a job that is not an array.
+        // If the job is not an array, use `u32::MAX - 1` as the task number, as Slurm does.
         let task = of.task.unwrap_or(u32::MAX - 1);
         match letter {
             'j' => out.push_str(&number(of.id)),

@@ -35,8 +35,9 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// Chooses the device for a task that has `gpus` GPUs. `Auto` picks a GPU if there is one, unless earlier
-    /// runs on both devices show that the CPU is faster.
+    /// Chooses whether a task runs the compute kernel on the CPU or a GPU. `gpus` is the number of GPUs that
+    /// the task has. With `Device::Auto`, a GPU is used if there is one, unless earlier runs on both devices
+    /// show that the CPU is faster.
     #[must_use]
     pub fn choose(&self, gpus: u32, learned_ms: impl Fn(&str) -> Option<u64>) -> Device {
         let learned_ms = |device| learned_ms(&self.workload(device));
@@ -50,8 +51,9 @@ impl Kernel {
         }
     }
 
-    /// Returns the key under which this kernel's run times on `device` are averaged. It includes the thread
-    /// count rounded down to a power of two, because launches of similar size take similar time.
+    /// Returns the key under which the scheduler stores this compute kernel's average run time on the given
+    /// device. The key includes the thread count, rounded down to a power of two. Launches of similar size
+    /// take similar time, so they share one average.
     #[must_use]
     pub fn workload(&self, device: Device) -> String {
         let extents = self.grid.iter().flatten().chain(&self.block).map(|&extent| u64::from(extent));
@@ -84,7 +86,8 @@ impl Device {
     }
 }
 
-/// Returns the command line with which `program` runs the job's kernel, or `None` if the job has no kernel.
+/// Builds the command line that runs the job's compute kernel. `program` is the executable that launches the
+/// kernel. Returns `None` if the job has no kernel.
 #[must_use]
 pub fn kernel_argv(program: &str, spec: &Spec) -> Option<Vec<String>> {
     let kernel = spec.kernel.as_ref()?;

@@ -93,7 +93,8 @@ pub(super) fn set_all(spec: &mut Spec, table: &[(String, SpecItem)]) -> Result<(
     serves.map_or(Ok(()), |(_, item)| service::finalize(spec, item.line))
 }
 
-/// Checks that a job which sets `batch` is an array with a single range. Errors refer to `line`.
+/// Validates the use of the `batch` key. The job must be an array whose task numbers form a single range.
+/// `line` is the line number to report in errors.
 pub(super) fn check_batch(spec: &Spec, line: usize) -> Result<(), SpecError> {
     if spec.array.listed.is_some() {
         return Err(spec_error(

@@ -28,13 +28,17 @@ const IGNORED_POD_FIELDS: [&str; 11] = [
     "tolerations",
 ];
 
-/// The options specific to a Kubernetes Job. For such a job, `Spec::retries` limits the failures of all tasks
-/// together, and exceeding it fails the job.
+/// The options specific to a Kubernetes Job.
+///
+/// For such a job, `Spec::retries` limits the total number of failures across all tasks. The job fails when
+/// that limit is exceeded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Kubernetes {
-    /// The cores from `resources.requests`, which are used for scheduling instead of the limit.
+    /// The cores from `resources.requests`. If set, the scheduler uses this value instead of
+    /// `resources.limits`.
     pub cpus: Option<u32>,
-    /// The memory from `resources.requests`, which is used for scheduling instead of the limit.
+    /// The memory from `resources.requests`. If set, the scheduler uses this value instead of
+    /// `resources.limits`.
     pub mem_bytes: Option<u64>,
     /// The time limit for the whole job, counted from the start of its first task.
     pub deadline_secs: Option<u64>,
@@ -127,7 +131,8 @@ fn job_spec(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
     }
     spec.array.at_once = at_once.unwrap_or(1);
     let is_indexed = find("completionMode").is_some_and(|mode| mode.as_text() == Ok("Indexed"));
-    // `subdomain` applies only to Indexed jobs, because a pod's host name contains its index.
+    // Apply the pod's `subdomain` field only if `completionMode` is `Indexed`. Each pod's host name in the
+    // subdomain is built from the pod's index, and other modes have no index.
     let template = find("template").and_then(|item| item.as_table().ok()).unwrap_or_default();
     let pod = template.iter().find(|(key, _)| key == "spec").and_then(|(_, item)| item.as_table().ok());
     let subdomain = pod.unwrap_or_default().iter().find(|(key, _)| key == "subdomain").filter(|_| is_indexed);

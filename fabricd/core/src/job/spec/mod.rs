@@ -1,8 +1,12 @@
-//! Parses job files into a `Spec`.
+//! Parses job files into a `Spec`. These modules handle the formats:
 //!
-//! A job file is a script with `#KOS` or `#SBATCH` lines (`script`, `slurm`), a TOML, YAML or JSON document
-//! (`toml`, `yaml`), a Kubernetes Job (`kubernetes`), or a binary (`program`). The text formats produce the
-//! common values of `tree`, and share the schema in `keys`.
+//! - `script` and `slurm`: a script with `#KOS` or `#SBATCH` lines;
+//! - `toml` and `yaml`: a TOML, YAML or JSON document;
+//! - `kubernetes`: a Kubernetes Job;
+//! - `program`: a binary.
+//!
+//! All text formats are parsed into the value types of the `tree` module. The `keys` module then validates
+//! each key.
 //!
 //! Parsing depends only on the file's bytes. Errors in syntax or in a single key report their line number.
 

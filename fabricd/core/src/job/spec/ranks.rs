@@ -1,5 +1,5 @@
-//! Distributed jobs. Each rank is a task; the ranks communicate over the network, and all start and fail
-//! together.
+//! Distributed jobs. The tasks of such a job are called ranks. They communicate over the network, start
+//! together and fail together.
 
 use alloc::format;
 use alloc::string::String;
@@ -61,8 +61,8 @@ pub fn split_across_machines(spec: &Spec, count: u32) -> Option<Spec> {
     finalize(&mut spec).ok().map(|()| spec)
 }
 
-/// Turns the pods of a Kubernetes Job that has a `subdomain` into ranks. `completions` and `parallelism` must
-/// already be applied.
+/// Turns a Kubernetes Job with a `subdomain` into a distributed job, with one rank (task) per pod. The Job's
+/// `completions` and `parallelism` fields must already be stored in `spec`.
 pub(super) fn of_kubernetes(spec: &mut Spec, subdomain: &str) -> core::result::Result<(), String> {
     let Array { count, at_once, .. } = spec.array;
     if at_once < count || count > RANKS_MAX {

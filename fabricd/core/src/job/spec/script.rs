@@ -43,7 +43,8 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), SpecError> {
         } else {
             set_kos_options(spec, number, &words)?;
         }
-        // Validate `batch` only at the end, because `array` may be set on a later line.
+        // Remember the line that sets `--batch`, and validate the option after the loop. It requires
+        // `--array`, which may be on a later line.
         batch = words.iter().any(|word| word.starts_with("--batch=")).then_some(number).or(batch);
         service_line = service_line.or_else(|| spec.service.as_ref().map(|_| number));
     }
@@ -86,7 +87,8 @@ fn words(line: &str, is_slurm: bool) -> Result<Vec<String>, String> {
         }
     }
     match quote {
-        // An unclosed single quote is an apostrophe, so split again without single quoting.
+        // Treat an unclosed single quote as an apostrophe. Split the line again, with single quotes as
+        // ordinary characters.
         Some('\'') => return self::words(line, false),
         Some(_) => return Err("a double quote is not closed".to_owned()),
         None => {}

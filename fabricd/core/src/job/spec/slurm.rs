@@ -15,8 +15,8 @@ use super::tree::SpecItem;
 use super::{array, keys};
 use crate::units::{self, digits};
 
-/// Ignored options that require a value. The options in `IGNORED_FLAGS` are ignored too, but take a value only
-/// after `=`.
+/// The `#SBATCH` options that are accepted but ignored. An option in `IGNORED_OPTIONS` always has a value. An
+/// option in `IGNORED_FLAGS` has a value only if it is written as `--option=value`.
 const IGNORED_OPTIONS: &str = " partition p account A qos q mail-type mail-user comment wckey reservation clusters M priority tmp hint \
      distribution m threads-per-core cores-per-socket sockets-per-node ntasks-per-core ntasks-per-socket mincpus mem-bind \
      cpu-freq acctg-freq profile power switches time-min deadline delay-boot propagate prefer kill-on-invalid-dep \
@@ -43,7 +43,8 @@ pub struct Slurm {
     gpus: Option<u32>,
     /// `--chdir`: the job's working directory. A relative path is resolved against the default one.
     pub chdir: Option<String>,
-    /// True if the job and its steps append to their output files instead of truncating them.
+    /// True if output files are appended to instead of truncated. This applies to the batch script and to the
+    /// commands that it starts with `srun`.
     pub appends: bool,
     /// The variables that the job inherits from its submitter's environment.
     pub export: Export,
@@ -53,7 +54,7 @@ pub struct Slurm {
     pub is_held: bool,
     /// `--dependency=singleton`: the job waits for its owner's earlier jobs of the same name.
     pub is_singleton: bool,
-    /// The last line that set a number of tasks or cores.
+    /// The line number of the last option that set a task count or core count, for error messages.
     cores_line: Option<usize>,
     /// The options that were accepted but ignored, so that they can be reported to the user.
     pub ignored: Vec<String>,
@@ -66,7 +67,8 @@ pub struct TimeLimitSignal {
     pub signal: i32,
     /// How long before the time limit the signal is sent.
     pub before_secs: u64,
-    /// True to signal only the batch script, and false to signal the processes of its steps.
+    /// True to signal only the batch script. False to signal the processes that the script started with
+    /// `srun`.
     pub to_script: bool,
 }
 
@@ -226,7 +228,8 @@ impl Slurm {
     /// Computes the cores, memory and GPUs needed on each machine, and stores them in `spec`.
     fn set_node_resources(&self, spec: &mut Spec) {
         let cpus = self.tasks_per_node().saturating_mul(self.cpus_per_task);
-        // A script that sets no task or core count gets no core limit, so it may use idle cores.
+        // Update the core limit only if the job has one. A script that sets neither a task count nor a core
+        // count stays unlimited, so that it can use idle cores.
         if self.nodes() > 1 && spec.cpus.is_some() {
             spec.cpus = Some(cpus);
         }
@@ -241,8 +244,11 @@ impl Slurm {
         }
     }
 
-    /// Returns the per-machine specification for running on `count` machines. Returns `None` if the script
-    /// fixes the number of machines, or `count` is not between 2 and its number of processes.
+    /// Splits the job across several machines, and returns a specification with the resources per machine.
+    /// `count` is the number of machines. Returns `None` in these cases:
+    ///
+    /// - The script itself sets the number of machines, or the number of processes per machine.
+    /// - `count` is less than 2, or greater than the job's number of processes.
     pub(super) fn split_across_machines(&self, spec: &Spec, count: u32) -> Option<Spec> {
         let is_open = self.nodes.is_none() && self.per_node.is_none() && (2..=self.ntasks()).contains(&count);
         let mut spec = is_open.then(|| spec.clone())?;
@@ -312,8 +318,8 @@ fn warning(item: &SpecItem, value: &str) -> Result<TimeLimitSignal, SpecError> {
     Ok(TimeLimitSignal { signal: keys::signal(item, signal)?, before_secs: before, to_script })
 }
 
-/// Converts `--signal` into a one-time checkpoint signal before the time limit. Call this after all lines are
-/// parsed.
+/// Implements `--signal`, which warns a job shortly before its time limit. The warning is stored as a
+/// checkpoint signal that is sent only once. Call this after all lines are parsed.
 pub(super) fn schedule_signal(spec: &mut Spec) {
     let Some(warning) = spec.slurm.as_ref().and_then(|slurm| slurm.signal) else { return };
     let after = spec.time_secs.map(|time| time.saturating_sub(warning.before_secs).max(1));

@@ -45,8 +45,8 @@ fn of_value(text: &str, value: &DeValue<'_>) -> SpecValue {
             SpecValue::List(array.iter().map(item).collect())
         }
         DeValue::Table(table) => of_table(text, table),
-        // The schema has no types for these values. Pass them on as text, so that each key can accept them or
-        // report its own error.
+        // `SpecValue` has no variant for these TOML values, so convert them to text. The parser of each key
+        // can then accept the text or report its own error.
         DeValue::Integer(number) => SpecValue::Text(number.to_string()),
         DeValue::Float(number) => SpecValue::Text(number.to_string()),
         DeValue::Datetime(time) => SpecValue::Text(time.to_string()),

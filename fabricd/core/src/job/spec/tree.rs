@@ -47,8 +47,8 @@ impl SpecItem {
         }
     }
 
-    /// Returns the value as a string without NUL characters, which is safe in an argument or environment
-    /// variable.
+    /// Returns the value as a string. Fails if it contains a NUL character, so the result is safe to use as a
+    /// program argument or environment variable.
     pub(super) fn as_text(&self) -> Result<&str, SpecError> {
         match &self.value {
             SpecValue::Text(text) if text.contains('\0') => {

@@ -58,7 +58,8 @@ impl<'a> Events<'a> {
         Ok(SpecItem { line, value })
     }
 
-    /// Checks a copy of `value` at `depth` against the limits on memory and nesting.
+    /// Accounts for a value that is copied for a YAML anchor or alias. Adds the value's size to
+    /// `copied_bytes`. Fails if that total is too large, or if the copy would be nested too deeply.
     fn count_copy(&mut self, value: &SpecValue, line: usize, depth: usize) -> Result<(), SpecError> {
         self.copied_bytes += size_of::<SpecItem>();
         match value {
@@ -103,15 +104,15 @@ impl<'a> Events<'a> {
             }
             let value = self.next()?;
             let item = self.item(value, depth + 1)?;
-            // Report errors at the key's line. A nested list or table starts on a later line, but users look
-            // for the key.
+            // Give the value the line number of its key, for error messages. A nested list or table starts on
+            // a later line, but users look for the key.
             table.push((key, SpecItem { line, ..item }));
         }
     }
 }
 
-/// Replaces the key `<<` with the entries of the tables that it names. A table's own keys take precedence, and
-/// then those of earlier tables.
+/// Expands YAML's merge key `<<`, which copies the entries of other tables into this table. If a key occurs
+/// more than once, this table's own value wins. Among the merged tables, the table listed first wins.
 fn merge(mut table: Vec<(String, SpecItem)>) -> Result<Vec<(String, SpecItem)>, SpecError> {
     let Some(at) = table.iter().position(|(key, _)| key == "<<") else { return Ok(table) };
     let (_, item) = table.remove(at);
@@ -124,8 +125,8 @@ fn merge(mut table: Vec<(String, SpecItem)>) -> Result<Vec<(String, SpecItem)>, 
     Ok(table)
 }
 
-/// Types a scalar by the YAML 1.2 core schema, except that only plain decimal integers are numbers. Other
-/// numeric forms become text.
+/// Converts a YAML scalar to null, a boolean, a number or text. This follows the YAML 1.2 core schema, except
+/// that only plain decimal integers become numbers. Other numeric forms become text.
 fn scalar(text: &str, style: ScalarStyle) -> SpecValue {
     match text {
         _ if style != ScalarStyle::Plain => SpecValue::Text(text.to_owned()),
